@@ -6,9 +6,9 @@ and no processor, as on a GPU (`--step_s 0`: none). Each process has a network a
 counts what it sends, and links can be slow; that needs root.
 
     quiet      so many local steps: seconds, bytes, accuracy of each process's own model and of their mean
-    slow 3     the last process is 3 times slower: samples a second, against what each does without communication
+    slow 3     the last process is 3 times slower, and all train for --seconds: samples a second, and accuracy
     slow 10    10 times
-    killed     the second process is killed (-9) a third of the way: samples a second, the same
+    killed     the second process is killed (-9) a third of the way, and not started again: the same figures
     100 Mbit   as quiet, and every link carries 100 Mbit/s; 10 Mbit: ten times less
     10 Mbit far    the same, each packet takes 20 ms, and 1 % of them are lost
 
@@ -52,7 +52,7 @@ def main() -> int:
     parser.add_argument("--peers", type=int, default=4)
     parser.add_argument("--steps", type=int, default=600, help="local steps of a process")
     parser.add_argument("--step_s", type=float, default=0.05, help="seconds of a local step besides its arithmetic")
-    parser.add_argument("--seconds", type=float, default=30.0, help="where samples a second are counted")
+    parser.add_argument("--seconds", type=float, default=30.0, help="of training where one is slow or killed")
     parser.add_argument("--interval", type=int, default=20, help="local steps between two rounds")
     parser.add_argument("--marks", type=int, default=12, help="how often accuracy is measured on the way")
     parser.add_argument("--data", default="", help="module:function instead of the digits")
@@ -64,8 +64,6 @@ def main() -> int:
     parser.add_argument("--out", type=Path, default=Path("compare.json"))
     parser.add_argument("--resume", action="store_true", help="leave out what OUT has already")
     options = parser.parse_args()
-    if options.step_s == 0 and any(CONDITIONS[name].slowness != 1.0 for name in options.conditions):
-        parser.error("with --step_s 0 nobody is slow: leave these --conditions out")
     options.out.parent.mkdir(parents=True, exist_ok=True)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # it removes its networks then
     if options.out.exists() and not options.resume:

@@ -33,7 +33,7 @@ from ray_gossip.secret_file import TEXT
 from ray_gossip.training.modes import evaluating
 
 HERE = Path(__file__).parent.parent
-START_S, LOOK_S = 240.0, 0.2
+START_S, SAVE_S, LOOK_S = 240.0, 15.0, 0.2
 MEMORY_S = 5.0  # from one look at the memory to the next
 SLOWEST = 30.0  # times as long as the local steps alone take: then it is not waited for any more
 REAL_STEP_S = 5.0  # where nobody knows how long they take
@@ -42,6 +42,8 @@ LIBRARIES = re.compile(r"/\S+/site-packages/")  # where they are is nobody's bus
 NOWHERE = Place("", "127.0.0.1", "lo")
 FOREVER = 10**9
 GLANCE = 1000  # test samples of each evaluation; the final mean of all processes is evaluated on all of them
+
+State = dict[str, torch.Tensor]
 
 
 @dataclass(frozen=True)
@@ -64,6 +66,7 @@ class Outcome:
     megabytes: float | None = None  # sent by all
     memory_mb: float = math.nan  # of a process and what belongs to it, mean; the most at once
     marks: tuple[Mark, ...] = ()
+    accuracy: float | None = None  # after a fixed time: of the mean of the processes that were not killed
     ended: str = ""  # of those that were not killed, the first that ended all the same, and its last words
 
 
@@ -92,6 +95,7 @@ def perform(method: Method, task: Task, condition: Condition, *, seconds: float,
         return Outcome(why_not="see against_ray_train.py: it begins again from a checkpoint")
     steps = FOREVER if condition.counts_samples else task.steps * task.world // world
     task = replace(task, world=world, steps=steps, slowness=condition.slowness)
+    task = replace(task, seconds=seconds if condition.counts_samples else None)
     with contextlib.ExitStack() as opened:
         folder = Path(opened.enter_context(tempfile.TemporaryDirectory()))
         places = [NOWHERE] * places_needed
@@ -142,10 +146,13 @@ class Processes:
                 )
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def terminate(self) -> None:
         for process in self.all:
             if process.poll() is None:
                 process.terminate()  # Ray takes what it has started along
+
+    def __exit__(self, *_: object) -> None:
+        self.terminate()
         for process in self.all:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(timeout=10.0)
@@ -213,7 +220,7 @@ def _measured(processes: Processes, task: Task, condition: Condition, *, seconds
     began = max(told[0]["at"] for told in lines.values())
     start_s = began - processes.started_at
     if condition.counts_samples:
-        return _counted(processes, condition, seconds=seconds, start_s=start_s)
+        return _counted(processes, task, condition, seconds=seconds, start_s=start_s)
     longest_s = task.steps * (SLOWEST * task.step_s if task.step_s else REAL_STEP_S)
     memory_mb = math.nan
     for _ in _until(processes, time.monotonic() + START_S + longest_s, "it is not done"):
@@ -235,10 +242,10 @@ def _measured(processes: Processes, task: Task, condition: Condition, *, seconds
     )
 
 
-def _counted(processes: Processes, condition: Condition, *, seconds: float, start_s: float) -> Outcome:
-    """Samples a second in a stretch of time, after which nobody is left to end in order."""
+def _counted(processes: Processes, task: Task, condition: Condition, *, seconds: float, start_s: float) -> Outcome:
+    """Returns samples per second and accuracy of a training that lasts a fixed time."""
     since, killed, memory_mb, ended = time.time(), None, math.nan, ""
-    while time.time() < since + seconds:
+    while time.time() < since + seconds and any(process.poll() is None for process in processes.all):
         if condition.kills and killed is None and time.time() > since + seconds / 3:
             killed = processes.lines()[1][0]["pid"]
             os.kill(killed, signal.SIGKILL)
@@ -251,7 +258,27 @@ def _counted(processes: Processes, condition: Condition, *, seconds: float, star
     for told in processes.lines().values():
         inside = [line["samples"] for line in told if since <= line["at"] <= since + seconds]
         seen += inside[-1] - inside[0] if inside else 0
-    return Outcome(start_s=start_s, seconds=seconds, samples_per_s=seen / seconds, memory_mb=memory_mb, ended=ended)
+    ended = ended or processes.ended_badly(but=None if killed is None else 1)
+    ranks = [rank for rank in range(task.world) if killed is None or rank != 1]
+    return Outcome(
+        start_s=start_s,
+        seconds=seconds,
+        samples_per_s=seen / seconds,
+        memory_mb=memory_mb,
+        accuracy=_final_accuracy(processes, task, ranks),
+        ended=ended,
+    )
+
+
+def _final_accuracy(processes: Processes, task: Task, ranks: Sequence[int]) -> float | None:
+    """Returns the accuracy of the mean of these ranks' final parameters, or None if one of them hangs."""
+    deadline = time.monotonic() + SAVE_S
+    while not all(any(line["mark"] == task.marks for line in processes.lines()[rank]) for rank in ranks):
+        if time.monotonic() > deadline:
+            return None
+        time.sleep(LOOK_S)
+    processes.terminate()  # the evaluation needs the cores
+    return Judge(task).accuracy(_mean([_state(task, rank, task.marks) for rank in ranks]))
 
 
 def _until(processes: Processes, deadline: float, why: str) -> Iterator[None]:
@@ -267,21 +294,41 @@ def _until(processes: Processes, deadline: float, why: str) -> Iterator[None]:
         time.sleep(LOOK_S)
 
 
-def _marks(task: Task, lines: dict[int, list[dict[str, Any]]], began: float) -> Iterator[Mark]:
-    """Of those that all ranks have saved."""
-    config = task.config()
-    dataset = data.load(config.data)
-    network = models.build(config.model, in_shape=dataset.in_shape, num_classes=dataset.num_classes, seed=0)
-    inputs = data.Normaliser(dataset.scale, device=torch.device("cpu"))(dataset.test_inputs)
+class Judge:
+    """Evaluates saved parameters on the test split."""
 
-    def accuracy(state: dict[str, torch.Tensor], every: int) -> float:
-        network.load_state_dict(state)
-        some = inputs[::every], dataset.test_labels[::every]
-        batches = zip(*(torch.split(each, 500) for each in some), strict=True)
-        with evaluating(network), torch.no_grad():
-            right = [(network(some).argmax(dim=1) == labels).float() for some, labels in batches]
+    def __init__(self, task: Task) -> None:
+        config = task.config()
+        dataset = data.load(config.data)
+        self._network = models.build(config.model, in_shape=dataset.in_shape, num_classes=dataset.num_classes, seed=0)
+        self._inputs = data.Normaliser(dataset.scale, device=torch.device("cpu"))(dataset.test_inputs)
+        self._labels = dataset.test_labels
+
+    def accuracy(self, state: State, *, is_glance: bool = False) -> float:
+        """Returns the accuracy on all test samples, or on at most `GLANCE` of them."""
+        self._network.load_state_dict(state)
+        every = math.ceil(len(self._inputs) / GLANCE) if is_glance else 1
+        batches = zip(torch.split(self._inputs[::every], 100), torch.split(self._labels[::every], 100), strict=True)
+        with evaluating(self._network), torch.no_grad():
+            right = [(self._network(inputs).argmax(dim=1) == labels).float() for inputs, labels in batches]
         return torch.cat(right).mean().item()
 
+
+def _state(task: Task, rank: int, mark: int) -> State:
+    state: State = torch.load(Path(task.folder) / f"state-{rank}-{mark}.pt", weights_only=True)
+    return state
+
+
+def _mean(states: Sequence[State]) -> State:
+    return {
+        name: torch.stack([state[name] for state in states]).mean(dim=0) if value.is_floating_point() else value
+        for name, value in states[0].items()
+    }
+
+
+def _marks(task: Task, lines: dict[int, list[dict[str, Any]]], began: float) -> Iterator[Mark]:
+    """Of those that all ranks have saved."""
+    judge = Judge(task)
     by_mark: defaultdict[int, list[dict[str, Any]]] = defaultdict(list)
     for told in lines.values():
         for line in told:
@@ -290,17 +337,11 @@ def _marks(task: Task, lines: dict[int, list[dict[str, Any]]], began: float) -> 
     for mark, reached in sorted(by_mark.items()):
         if len(reached) < task.world:
             continue
-        paths = [Path(task.folder) / f"state-{rank}-{mark}.pt" for rank in range(task.world)]
-        states = [torch.load(path, weights_only=True) for path in paths]
-        glance = math.ceil(len(inputs) / GLANCE)
-        mean = {
-            name: torch.stack([state[name] for state in states]).mean(dim=0) if value.is_floating_point() else value
-            for name, value in states[0].items()
-        }
+        states = [_state(task, rank, mark) for rank in range(task.world)]
         yield Mark(
             seconds=statistics.fmean(line["at"] for line in reached) - began,
             samples=sum(line["samples"] for line in reached),
             megabytes=sum(line["sent"] for line in reached) / 1e6 if reached[0]["sent"] is not None else None,
-            own=tuple(accuracy(state, glance) for state in states),
-            merged=accuracy(mean, 1 if mark == task.marks else glance),
+            own=tuple(judge.accuracy(state, is_glance=True) for state in states),
+            merged=judge.accuracy(_mean(states), is_glance=mark != task.marks),
         )

@@ -79,8 +79,11 @@ def _rates(rows: Sequence[Row]) -> tuple[list[str], list[list[str]]]:
     for name, own in by_method(rows):
         rates = [row["samples_per_s"] for row in own]
         share = f"{statistics.fmean(rates) / statistics.fmean(alone):.3f}" if alone else "-"
-        lines.append([name, mean(rates), share, mean(row["memory_mb"] for row in own)])
-    return ["", "samples/s", f"of {ALONE}", "MB a process"], lines
+        accuracy = mean(row.get("accuracy") for row in own)
+        lines.append([name, accuracy, mean(rates), share, mean(row["memory_mb"] for row in own)])
+    header = ["", "accuracy of the mean", "samples/s", f"of {ALONE}", "MB a process"]
+    known = [column for column in range(len(header)) if any(line[column] != "-" for line in lines)] or [0]
+    return [header[column] for column in known], [[line[column] for column in known] for line in lines]
 
 
 def reached(marks: Sequence[Row], target: float, what: str) -> float | None:

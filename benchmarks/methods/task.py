@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import json
 import math
 import os
@@ -44,10 +45,11 @@ class Task:
     ip_address: str = "127.0.0.1"
     interface: str = ""  # of a network of this process's own, whose bytes the kernel counts; empty: it has none
     method: str = ""  # which of those of a program
+    seconds: float | None = None  # of training, where the run is ended from outside
 
     @property
-    def own_step_s(self) -> float:
-        return self.step_s * (self.slowness if self.rank == self.world - 1 else 1.0)
+    def own_slowness(self) -> float:
+        return self.slowness if self.rank == self.world - 1 else 1.0
 
     def text(self) -> str:
         return json.dumps(asdict(self))
@@ -93,7 +95,7 @@ class Course:
         self.task, config = task, task.config()
         dataset = data.load(config.data)
         network = models.build(config.model, in_shape=dataset.in_shape, num_classes=dataset.num_classes, seed=task.seed)
-        self.network, self.model = network, Paced(network, task.own_step_s)
+        self.network, self.model = network, Paced(network, task.step_s * task.own_slowness)
         self.optimizer = torch.optim.SGD(network.parameters(), lr=task.lr, momentum=0.9, weight_decay=5e-4)
         shard = data.deal(dataset.train_labels, task.world, config=config.data, seed=task.seed)[task.rank]
         seed, device = 1000 * task.seed + task.rank, torch.device("cpu")
@@ -101,16 +103,26 @@ class Course:
         self._folder = Path(task.folder)
         self._log = (self._folder / f"log-{task.rank}.jsonl").open("a")
         self._at = {math.ceil(task.steps * (mark + 1) / task.marks): mark for mark in range(task.marks)}
-        self._step, self._told_at = 0, -math.inf
+        self._step, self._told_at, self._is_finished = 0, -math.inf, False
 
     def batches(self) -> Iterator[tuple[Tensor, Tensor]]:
         """One for each local step. Who asks for the next has done the last."""
         self._tell()
+        began = time.monotonic()
+        if self.task.seconds is not None:
+            atexit.register(self.finish)  # what a process has learned also counts when its method fails
         while self._step < self.task.steps:
-            share = (1 + math.cos(math.pi * self._step / self.task.steps)) / 2
+            if self.task.seconds is None:
+                progress = self._step / self.task.steps
+            else:
+                progress = min(1.0, (time.monotonic() - began) / self.task.seconds)
+            if progress == 1.0:
+                self.finish()  # and go on, because others may wait for this process in their last step
             for group in self.optimizer.param_groups:
-                group["lr"] = self.task.lr * share
+                group["lr"] = self.task.lr * (1 + math.cos(math.pi * progress)) / 2
+            processor_s = time.thread_time()
             yield next(self._batches)
+            self._slow_down(time.thread_time() - processor_s)
             self._step += 1
             if self._step in self._at:
                 self._save(self._at[self._step])
@@ -118,8 +130,17 @@ class Course:
                 self._tell()
 
     def finish(self) -> None:
-        """Whatever the method does in the end is done."""
-        self._save(self.task.marks)
+        """Saves the final parameters, once."""
+        if not self._is_finished:
+            self._is_finished = True
+            self._save(self.task.marks)
+
+    def _slow_down(self, processor_s: float) -> None:
+        """Makes the arithmetic of a slow process take longer, where local steps consist of nothing else."""
+        if self.task.step_s == 0:
+            until = time.thread_time() + (self.task.own_slowness - 1) * processor_s
+            while time.thread_time() < until:
+                pass
 
     def _save(self, mark: int) -> None:
         state = {name: value.detach().clone() for name, value in self.network.state_dict().items()}

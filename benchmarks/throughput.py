@@ -1,0 +1,157 @@
+"""Samples per second beside DDP, when training keeps every core busy.
+
+The speed of a shared machine drifts by more than the two methods differ. So the same four processes train ResNet-20 in
+short phases that take turns: without communication, with DDP over gloo, and as a swarm with default settings. Each turn
+gives one ratio. The second table shows where the processor time of a local step goes.
+
+    python benchmarks/throughput.py
+    python benchmarks/throughput.py --turns 20 gossip.group_size=2
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import copy
+import statistics
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any
+
+import psutil
+import torch
+from harness import START_S, all_at_once, conclude, print_table
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+import ray_gossip
+from ray_gossip import models
+from ray_gossip.config import Config, load
+from ray_gossip.testing import Peers, RemotePeer, processes_of
+
+METHODS = ("no communication", "DDP", "ours")
+IN_SHAPE, NUM_CLASSES, BATCH_SIZE = (3, 32, 32), 10, 32
+WARM_UP_STEPS = 20
+PARTS = ("training process", "network process", "DHT", "libp2p", "idle")
+
+
+class Worker:
+    """One process that can train by each method, each on its own copy of the model."""
+
+    def __init__(self, config: Config, rank: int, store: str, initial_peers: Sequence[str]) -> None:
+        torch.set_num_threads(1)
+        torch.manual_seed(rank)
+        self._config, self._rank, self._store, self._initial_peers = config, rank, store, initial_peers
+        network = models.build(config.model, in_shape=IN_SHAPE, num_classes=NUM_CLASSES, seed=0)
+        self._models: dict[str, nn.Module] = {method: copy.deepcopy(network) for method in METHODS}
+        self._optimizers = {
+            method: torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9) for method, model in self._models.items()
+        }
+        self._peer = ray_gossip.join(self._models["ours"], config=config, initial_peers=initial_peers)
+
+    def multiaddrs(self) -> list[str]:
+        return list(self._peer.multiaddrs)
+
+    def start_ddp(self, world_size: int) -> None:
+        store = torch.distributed.FileStore(self._store, world_size)  # type: ignore[attr-defined]
+        torch.distributed.init_process_group(
+            "gloo", store=store, rank=self._rank, world_size=world_size, timeout=timedelta(seconds=START_S)
+        )
+        self._models["DDP"] = DistributedDataParallel(self._models["DDP"])
+
+    def train(self, method: str, num_steps: int) -> int:
+        """Trains on random images. Returns the number of rounds in which this peer averaged."""
+        model, optimizer, before = self._models[method], self._optimizers[method], self._peer.rounds["averaged"]
+        for _ in range(num_steps):
+            inputs, labels = torch.randn(BATCH_SIZE, *IN_SHAPE), torch.randint(NUM_CLASSES, [BATCH_SIZE])
+            optimizer.zero_grad()
+            nn.functional.cross_entropy(model(inputs), labels).backward()  # type: ignore[no-untyped-call]
+            optimizer.step()
+            if method == "ours":
+                self._peer.step()
+        return self._peer.rounds["averaged"] - before
+
+
+def processor_s(processes: Sequence[tuple[str, psutil.Process]]) -> dict[str, float]:
+    """Returns the processor seconds so far, by part."""
+    found = dict.fromkeys(PARTS, 0.0) | {"idle": psutil.cpu_times().idle}
+    for part, process in processes:
+        times = process.cpu_times()
+        found[part] += times.user + times.system
+    return found
+
+
+def parts_of(pid: int) -> list[tuple[str, psutil.Process]]:
+    """Returns the processes of one peer, each with the name of its part."""
+    processes = {process.pid: process for process in processes_of(pid)}
+
+    def part(process: psutil.Process) -> str:
+        if process.pid == pid:
+            return "training process"
+        if process.name() == "p2pd":
+            return "libp2p"
+        return "DHT" if process.ppid() in processes else "network process"
+
+    return [(part(process), process) for process in processes.values()]
+
+
+def start_workers(config: Config, num_peers: int, store: str, stack: contextlib.ExitStack) -> Peers:
+    workers: list[RemotePeer] = []
+    for rank in range(num_peers):
+        initial_peers = workers[0].call(Worker.multiaddrs) if workers else []
+        workers.append(RemotePeer(Worker, config, rank, store, initial_peers))
+        stack.callback(workers[-1].close)
+        workers[-1].receive(START_S)
+    all_at_once(workers, Worker.start_ddp, num_peers, wait_s=START_S)
+    return Peers(workers)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("overrides", nargs="*", metavar="KEY=VALUE", help="settings of the swarm")
+    parser.add_argument("--peers", type=int, default=4)
+    parser.add_argument("--turns", type=int, default=10)
+    parser.add_argument("--steps", type=int, default=12, help="local steps of a phase")
+    options = parser.parse_args()
+    config = load(None, ["model.name=resnet20", *options.overrides])
+    seconds: dict[str, list[float]] = {method: [] for method in METHODS}
+    spent: dict[str, Counter[Any]] = {method: Counter() for method in METHODS}
+    num_rounds = 0
+    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
+        workers = start_workers(config, options.peers, f"{folder}/store", stack)
+        for method in METHODS:
+            all_at_once(workers, Worker.train, method, WARM_UP_STEPS if method == "ours" else 2, wait_s=START_S)
+        processes = [each for worker in workers for each in parts_of(worker.process.pid or 0)]
+        for turn in range(options.turns):
+            for method in METHODS[:: 1 if turn % 2 else -1]:
+                before, started = processor_s(processes), time.monotonic()
+                num_rounds += sum(all_at_once(workers, Worker.train, method, options.steps, wait_s=START_S))
+                seconds[method].append(time.monotonic() - started)
+                spent[method].update(processor_s(processes))
+                spent[method].subtract(before)
+
+    num_steps = options.peers * options.steps * options.turns
+    rates = {method: num_steps * BATCH_SIZE / sum(seconds[method]) for method in METHODS}
+    ratios = [ddp / ours for ddp, ours in zip(seconds["DDP"], seconds["ours"], strict=True)]
+    ratio, error = statistics.fmean(ratios), statistics.stdev(ratios) / len(ratios) ** 0.5
+    print_table(
+        f"{options.peers} processes; ours averaged after {num_rounds / num_steps:.0%} of its local steps",
+        ["", "samples/s", "of no communication"],
+        [[method, rate, rate / rates[METHODS[0]]] for method, rate in rates.items()],
+    )
+    print_table(
+        "ms of processor time for a local step",
+        ["", *PARTS],
+        [[method, *(1e3 * spent[method][part] / num_steps for part in PARTS)] for method in METHODS],
+    )
+    print(f"\nours has {ratio:.3f} ± {error:.3f} of DDP's samples per second (mean and standard error of the turns)")
+    failures = [f"ours has {ratio:.3f} of DDP's samples per second"] if ratio < 1 else []
+    return conclude({"samples_per_s": rates, "of_ddp": ratio, "standard_error": error}, failures)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
