@@ -78,7 +78,7 @@ class Member:
             time.sleep(self._step_s)
             self.local_step += 1
             reports += self.engine.after_step(self.local_step)
-        notices, self.engine.notices[:] = tuple(self.engine.notices), []
+        notices, self.engine.notices[:] = tuple(notice.text for notice in self.engine.notices), []
         return Turn(
             time.monotonic() - started,
             self.local_step - before,

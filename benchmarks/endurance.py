@@ -102,7 +102,7 @@ class VectorPeer(BenchmarkPeer):
             self.rounds_begun += 1
             reports += self.engine.after_step(self.rounds_begun)
             longest_s = max(longest_s, time.monotonic() - started)
-        notices, self.engine.notices[:] = list(self.engine.notices), []
+        notices, self.engine.notices[:] = [notice.text for notice in self.engine.notices], []
         return Turn(reports, longest_s, notices)
 
 

@@ -61,7 +61,7 @@ def contents(source: random.Random, ours: Make) -> bytes:
 
 
 STAGE = (False, 10**6, 0)
-ARRIVING = of_the_right_form(STAGE, ["A", "B"], "", -1, 0.0, 1.0)
+ARRIVING = of_the_right_form(STAGE, ["A", "B"], None, -1, 0.0, 1.0)
 ASKING = of_the_right_form(STAGE, True)
 CONNECTING = of_the_right_form("127.0.0.1")
 RECORD = of_the_right_form(b"\x81\xa5event\xa8Progress", b"\x80")

@@ -34,7 +34,7 @@ import torch
 from harness import SteppingPeer, all_at_once, conclude, measure, print_table, start_peers
 
 from ray_gossip import data, models
-from ray_gossip.causes import FAR_OUT
+from ray_gossip.causes import Cause, Code
 from ray_gossip.config import Config, parse
 from ray_gossip.records import RoundReport
 from ray_gossip.testing import Peers
@@ -169,7 +169,7 @@ def _named(reports: Sequence[RoundReport]) -> tuple[int, ...]:
         (index, report.round)
         for report in reports
         for index in report.group
-        if f"peer-{index:02d} {FAR_OUT}" in report.cause
+        if Cause(Code.FAR_OUT, peer_index=index) in report.causes
     }
     return tuple(
         index

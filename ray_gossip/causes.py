@@ -1,75 +1,194 @@
-"""The words in which a round says why it did not average, or who was missing.
+"""Why a round did not average, or lacked a peer.
 
-`hive` says them; `telemetry` looks for them, to tell what is likely wrong. A member's name stands before those in lower
-case: `peer-02 could not be reached`.
+Code passes a `Cause` around and compares its `Code`. The table in `Code` is the only place that turns one into a
+sentence and into advice.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping
+from enum import Enum
+from typing import Annotated, Any, NamedTuple
 
-# There was nobody to meet.
-SCHEDULED_ALONE = "scheduled alone"  # an odd number in pairs, say
-NO_OTHERS = "no other member in the swarm"
-CUT_OFF = "sees no other member, where several were lately that have not left"
-EXPIRED = "could not renew its declaration in the DHT, so that the others do not see it"
-NOBODY_FOUND = "hivemind's matchmaking found nobody"
+from pydantic import BeforeValidator, Field
 
-# This peer could not try.
-RESTARTS = "its network side is started again"
-CAME_LATE = "came too late"  # the others have met without it
-WAS_AWAY = "was away for long"  # and takes over the swarm's model
-
-# A groupmate did not come to the meeting.
-HAS_LEFT = "has left"
-OTHER_VIEW = "sees other members this round"
-IS_DONE = "has done its local steps"
-UNREACHABLE = "could not be reached"
-SILENT = "does not answer"
-BUSY = "is busy"
-TOO_LATE = "did not come within"
-ANSWERS_NONSENSE = "gives an answer that nobody understands"
-OTHER_MODEL = "averages tensors of another size: not the same model"
-
-# The all-reduce was not complete.
-LOST = "was lost in the all-reduce"
-GAVE_UP = "could not average and said so"
-HAD_ENDED = "had ended this round already"
-NO_ANSWER = "did not answer in time"
-INCOMPLETE = "of the mean arrived"
-BAD_PART = "sent a part that nobody can average"
-TOOK_LONGER = "took longer than"
-
-LEFT_BY_ITSELF = "the loop left by itself"  # instead of final rounds
-DIVERGED = "the training has diverged"  # how a notice begins of a peer that goes on with another's model
-
-# A groupmate was there, and what it sent counted for less, or would have counted alone.
-FAR_OUT = "is far from the others, and held back by gossip.robust"
-TOO_FEW = "too few for gossip.robust"
-
-# What would be averaged is no number, or none that could travel.
-NOT_FINITE = "not finite"
-OUT_OF_RANGE = "its parameters are beyond the range of gossip.compression,"
-
-OTHER = "for another cause"
+MOST_LETTERS = 1000  # of a detail
 
 
-_KNOWN = tuple(words for name, words in sorted(globals().items()) if name.isupper() and name != "DIVERGED")
-# As it was to be, or told elsewhere.
-EXCUSED = (SCHEDULED_ALONE, IS_DONE, HAS_LEFT, NO_OTHERS, CUT_OFF, EXPIRED, RESTARTS, WAS_AWAY)
+class Row(NamedTuple):
+    """What users read about a code."""
+
+    name: str  # stored in events.jsonl and summary.json, and counted by `ray-gossip why`: do not change it
+    text: str = ""  # default: the name; `{}` takes the detail, and a final colon introduces the causes that follow
+    advice: str = ""  # may contain `{interval}`, `{compress}` and `{late}`, which depend on the config
+    final_advice: str = ""  # for a final round; default: the advice if it is lasting, else more time
+    is_lasting: bool = False  # it does not go away by itself
+    is_expected: bool = False  # it needs no fix, or another warning covers it
+    is_counted: bool = True  # in summary.json
 
 
-def known_in(cause: str) -> list[str]:
-    """Those of these words that a round's cause says, which may name several members."""
-    return [words for words in _KNOWN if words in cause] or [OTHER]
+_DIVERGED = "the training has diverged: lower optimizer.lr"
+_SLOW_NETWORK = "the network is slow, or a groupmate stalls: {compress}{interval} or gossip.allreduce_s"
+_OVERLOADED = "machines are overloaded, or peers stand still: start fewer on each machine, or {interval}"
+_OTHER_RELEASE = "give all peers the same release of ray_gossip, and the same gossip.*"
+CHECK_NETWORK = "look at the network between their machines"
 
 
-def peers_in(cause: str) -> set[int]:
-    """Indices of the peers that it names."""
-    return {int(index) for index in re.findall(r"\bpeer-(\d+)", cause)}
+class Code(str, Enum):
+    """A kind of cause. Where a round has several, the first one in this table that has advice gives it."""
+
+    def __new__(cls, name: str, *_: Any) -> Code:
+        self = str.__new__(cls, name)
+        self._value_ = name
+        return self
+
+    def __init__(self, *fields: Any) -> None:
+        self.row = Row(*fields)
+
+    def __str__(self) -> str:
+        return self.row.name
+
+    # The parameters cannot be averaged.
+    NOT_FINITE = Row("not finite", "its parameters are not finite", _DIVERGED, is_lasting=True)
+    MEAN_NOT_FINITE = Row("the group's mean is not finite", advice=_DIVERGED, is_lasting=True)
+    OUT_OF_RANGE = Row(
+        "its parameters are beyond the range of gossip.compression,",
+        "its parameters are beyond the range of gossip.compression, {}",
+        "set gossip.compression=none, or lower optimizer.lr",
+        is_lasting=True,
+    )
+    OTHER_MODEL = Row(
+        "averages tensors of another size: not the same model",
+        advice="give all peers the same model.name or model.factory",
+        is_lasting=True,
+    )
+
+    # A groupmate was lost, slow or wrong.
+    UNREACHABLE = Row(
+        "could not be reached",
+        advice="if it has not died, open all ports between the machines; a peer behind a router needs "
+        "--announce_maddr (announce_maddrs in join)",
+        is_lasting=True,
+    )
+    LOST = Row(
+        "was lost in the all-reduce",
+        advice="it has died, or two peers cannot reach each other: if none was lost, open all ports between the "
+        "machines",
+    )
+    TOOK_LONGER = Row(
+        "took longer than", "the all-reduce took longer than {} s:", _SLOW_NETWORK, "raise gossip.allreduce_s"
+    )
+    INCOMPLETE = Row("of the mean arrived", "{} of the mean arrived:", _SLOW_NETWORK)
+    BUSY = Row(
+        "is busy",
+        "is busy: no local step for {} s",
+        "peers evaluate, save or wait for data: let them do that less often, or {interval}",
+    )
+    SILENT = Row("does not answer", advice=_OVERLOADED)
+    NO_ANSWER = Row("did not answer in time", advice=_OVERLOADED)
+    TOO_FEW = Row(
+        "too few for gossip.robust",
+        "a group of {} is too few for gossip.robust",
+        "raise gossip.group_size or swarm.num_peers, or set gossip.robust=none",
+        is_lasting=True,
+    )
+    BAD_PART = Row("sent a part that nobody can average", advice=_OTHER_RELEASE, is_lasting=True)
+    BAD_ANSWER = Row("gives an answer that nobody understands", advice=_OTHER_RELEASE, is_lasting=True)
+    NOBODY_FOUND = Row(
+        "hivemind's matchmaking found nobody",
+        "hivemind's matchmaking found nobody within {} s",
+        "set gossip.schedule=grid, or raise gossip.matchmaking_s",
+    )
+    TOO_LATE = Row("did not come within", "did not come within {} s", "{late}")
+    GAVE_UP = Row("could not average and said so")
+    DECODING_FAILED = Row("could not decode what it received", "could not decode what it received ({})")
+    FAR_OUT = Row("is far from the others, and held back by gossip.robust")
+
+    # Peers were out of step.
+    CAME_LATE = Row("came too late", "came too late: the swarm is about to begin round {}")
+    MISSED_GROUP = Row("came after its group had begun")
+    OTHER_VIEW = Row("sees other members this round")
+    AHEAD = Row("is already in a later round")
+    HAS_MET = Row("has met already")
+    HAD_ENDED = Row("had ended this round already")
+    DID_NOT_WAIT = Row("did not wait for the others")
+
+    # There was nobody to average with.
+    SCHEDULED_ALONE = Row("scheduled alone", is_expected=True)
+    IS_DONE = Row("has done its local steps", is_expected=True)
+    HAS_LEFT = Row("has left", is_expected=True)
+    NO_OTHERS = Row("no other member in the swarm", final_advice=CHECK_NETWORK, is_expected=True)
+    CUT_OFF = Row(
+        "sees no other member, where several were lately that have not left",
+        final_advice=CHECK_NETWORK,
+        is_expected=True,
+    )
+
+    # This peer could not try.
+    EXPIRED = Row("could not renew its declaration in the DHT, so that the others do not see it", is_expected=True)
+    RESTARTS = Row("its network side is started again", "its network process restarts: {}", is_expected=True)
+    WAS_AWAY = Row("was away for long", "this peer was away for long", is_expected=True)
+    LEFT_BY_ITSELF = Row("the loop left by itself", final_advice="end it with peer.leave(), or by returning")
+
+    # These only introduce other causes.
+    NO_GROUP = Row("no group of", "no group of {}:", is_counted=False)
+    NOT_SENT = Row("nothing was sent", "nothing was sent:", is_counted=False)
+
+    OTHER = Row("for another cause", "{}")
 
 
-def lacking(names: Sequence[str]) -> str:
-    """Of a final average, when peers have vanished without a goodbye: they may be dead, or about to be back."""
-    return f"the final average lacks {', '.join(names)}, lately there and gone without a goodbye"
+class Cause(NamedTuple):
+    """One reason. It also travels between peers, which name each other by peer id and leave `peer_index` out."""
+
+    code: Annotated[Code, BeforeValidator(lambda name: Code(name))]
+    detail: Annotated[str, Field(max_length=MOST_LETTERS)] = ""
+    peer_index: int | None = None  # the peer that it concerns; None: the peer that reports it, or the round
+
+
+Causes = tuple[Cause, ...]
+
+
+def of_peers(causes: Mapping[str, Cause], indices: Mapping[str, int]) -> Causes:
+    """Returns causes that are keyed by peer id with the index of each peer, in the order of these indices."""
+    named = [cause._replace(peer_index=indices.get(peer_id)) for peer_id, cause in causes.items()]
+    return tuple(sorted(named, key=lambda cause: (cause.peer_index is None, cause.peer_index)))
+
+
+def codes_of(causes: Iterable[Cause]) -> set[Code]:
+    return {cause.code for cause in causes}
+
+
+def peers_of(causes: Iterable[Cause]) -> set[int]:
+    """Returns the indices of the peers that the causes concern."""
+    return {cause.peer_index for cause in causes if cause.peer_index is not None}
+
+
+def is_expected(causes: Iterable[Cause]) -> bool:
+    return any(cause.code.row.is_expected for cause in causes)
+
+
+def main_code(causes: Iterable[Cause]) -> Code:
+    """Returns the code whose advice applies to a round with these causes."""
+    codes = codes_of(causes)
+    return next((code for code in Code if code in codes and code.row.advice), Code.OTHER)
+
+
+def describe(causes: Iterable[Cause]) -> str:
+    """Returns one line such as `no group of 2: peer-01 could not be reached`."""
+    line = ""
+    for code, detail, peer_index in causes:
+        separator = "" if not line else " " if line.endswith(":") else "; "
+        subject = "" if peer_index is None else f"peer-{peer_index:02d} "
+        line += separator + subject + (code.row.text or code.row.name).format(detail)
+    return line.removesuffix(":")
+
+
+def from_text(line: str) -> Causes:
+    """Returns the causes, without details, of a line that was stored without its codes."""
+    causes: list[Cause] = []
+    for clause in filter(None, re.split(r"; |: (?=peer-\d)", line)):
+        peer = re.match(r"peer-(\d+) ", clause)
+        codes = [code for code in Code if code.row.name in clause] or [Code.OTHER]
+        causes += [Cause(code, peer_index=int(peer[1]) if peer else None) for code in codes]
+    return tuple(causes)

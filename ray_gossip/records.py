@@ -15,9 +15,17 @@ from typing import Any, Literal, TypeVar
 
 from pydantic import TypeAdapter
 
+from ray_gossip.causes import Causes
+
 Form = TypeVar("Form")
 Outcome = Literal["averaged", "partial", "alone", "failed"]
 OUTCOMES: tuple[Outcome, ...] = ("averaged", "partial", "alone", "failed")
+NoticeCode = Literal[
+    "warning",  # of the driver, which follows from other records
+    "restarted",  # a peer's network process is back
+    "began_apart",  # a peer started with another model than the first, and took over that one
+    "restored",  # a peer diverged, and took over a neighbour's model
+]
 Kind = Literal["parameter", "statistic", "momentum"]  # of what is averaged
 Statistics = Literal["none", "averaged", "recalibrated"]  # BatchNorm's, in the merged model; none: it has none
 
@@ -107,7 +115,8 @@ class RoundReport(Record):
 
     round: int
     outcome: Outcome
-    cause: str  # in words; empty when averaged
+    cause: str  # `causes` in words
+    causes: Causes = ()  # why it did not average, or lacked a peer
     group: tuple[int, ...]  # peer_index of all who averaged together, this peer included, sorted
     local_step: int  # local step at which the snapshot was taken
     staleness_steps: int  # local steps taken between snapshot and delta
@@ -137,7 +146,8 @@ class PeerFinished(Record):
     train_s: float  # from its first to its last local step
     bytes_sent: int
     final_outcome: Outcome  # of the final round, in which the swarm mixes to agreement
-    final_cause: str
+    final_cause: str  # `final_causes` in words
+    final_causes: Causes = ()
     sketch: tuple[float, ...]  # of the parameters it ends with
 
 
@@ -168,6 +178,7 @@ class Saved(Record):
     num_bytes: int = 0
     digest: str = ""
     cause: str = ""  # not empty: why there is no file
+    has_diverged: bool = False  # the cause is that its parameters are not finite
 
 
 SCARCE = 0.06  # of a machine's memory, that is left; at 0.05 Ray ends processes
@@ -211,14 +222,14 @@ class Notice(Record):
     """Something that a person should read, e.g. a setting that was skipped. `peer_index` -1: the swarm's."""
 
     text: str
+    code: NoticeCode | None = None  # of notices that the driver acts on
+    took_s: float | None = None  # of a restart
 
     @classmethod
-    def now(cls, text: str, *, peer_index: int = -1) -> Notice:
-        return cls(peer_index=peer_index, wall_time=time.time(), text=text)
-
-
-RESTARTED = "another one took its place after"  # how a notice says that a peer's network side is back, and then when
-BEGAN_APART = "this peer began with another model than"  # how a notice says so: the driver tells it of the swarm
+    def now(
+        cls, text: str, *, peer_index: int = -1, code: NoticeCode | None = None, took_s: float | None = None
+    ) -> Notice:
+        return cls(peer_index=peer_index, wall_time=time.time(), text=text, code=code, took_s=took_s)
 
 
 KINDS: dict[str, type[Record]] = {
@@ -236,6 +247,7 @@ def to_json(record: Record, *, with_sketches: bool = False) -> dict[str, Any]:
     unknown = {
         field.name for field in dataclasses.fields(record) if field.default is getattr(record, field.name) is None
     }
+    unknown |= {name for name in ("causes", "final_causes") if not getattr(record, name, None)}
     fields = {
         name: value
         for name, value in dataclasses.asdict(record).items()

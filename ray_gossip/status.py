@@ -18,7 +18,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from ray_gossip.causes import EXCUSED
+from ray_gossip.causes import is_expected
 from ray_gossip.checkpoints.manifest import all_in, latest_finished, marks_in, wrong_with
 from ray_gossip.console import table
 from ray_gossip.errors import ConfigError, UserError, one_line
@@ -27,7 +27,7 @@ from ray_gossip.records import PeerLost, RoundReport, RunResumed
 from ray_gossip.resume import place_of
 from ray_gossip.storage import is_uri
 from ray_gossip.telemetry import Replay, Replayer, SwarmState, config_of, dump_json, replay
-from ray_gossip.telemetry.advice import advice_on
+from ray_gossip.telemetry.diagnostics import advice_on
 
 __all__ = ["as_json", "code_of", "dump_json", "explain", "latest_run", "replay", "show"]
 
@@ -212,7 +212,7 @@ def explain(run_dir: Path, stream: TextIO, *, peer: int | None, round: int | Non
 
 
 def _advice(wrong: Sequence[RoundReport], found: Replay) -> list[str]:
-    to_mend = [report for report in wrong if not any(words in report.cause for words in EXCUSED)]
+    to_mend = [report for report in wrong if not is_expected(report.causes)]
     if to_mend:
         return [f"commonest: {advice_on(to_mend, found.config.gossip)}"]
     is_well = wrong and not found.state.present_troubles()

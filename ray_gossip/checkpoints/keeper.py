@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 
 from ray_gossip import storage
-from ray_gossip.causes import NOT_FINITE
 from ray_gossip.checkpoints.manifest import BUSY, Manifest, PeerFile, all_in, deal, folder_of, prune, save
 from ray_gossip.config import Config
 from ray_gossip.records import Notice, PeerLeft, PeerLost, PeerStarted, Progress, Record, Saved
@@ -163,13 +162,13 @@ class Keeper:
             if missing := [index for index in awaited if index not in saved]:
                 yield from self._look_for_others(mark, missing)
                 continue
-            causes = [each.cause for index, each in sorted(saved.items()) if each.cause and index in awaited]
+            failed = [each for index, each in sorted(saved.items()) if each.cause and index in awaited]
             whole = [each for _, each in sorted(saved.items()) if not each.cause]
-            if whole and all(NOT_FINITE in cause for cause in causes):
-                causes = []  # it would be restored anyway: another's model stands for it, as for one that is lost
+            if whole and all(each.has_diverged for each in failed):
+                failed = []  # it would be restored anyway: another's model stands for it, as for one that is lost
             told: list[Notice] = []
-            if causes:  # of a peer that is there: without it, what it has seen would be lost
-                told = self._lacking(mark, causes[0])
+            if failed:  # of a peer that is there: without it, what it has seen would be lost
+                told = self._lacking(mark, failed[0].cause)
                 self._remove(mark)  # or what the others write each time would fill the disk
             elif whole and mark > self.latest:
                 told = self._write(mark, whole)

@@ -16,7 +16,6 @@ from typing import IO, Any, cast
 import torch
 
 from ray_gossip import storage
-from ray_gossip.causes import NOT_FINITE
 from ray_gossip.checkpoints.manifest import BUSY, folder_of
 from ray_gossip.errors import ResourceError, SwarmError, one_line
 from ray_gossip.records import Saved
@@ -58,9 +57,10 @@ class Writer:
 
     def _write(self, mark: int, state: Mapping[str, Any]) -> None:
         measured: _Measured | None = None
+        has_diverged = False
         try:
-            if _has_diverged(state):
-                raise SwarmError(f"the parameters of peer {self._peer_index} are {NOT_FINITE}")
+            if has_diverged := _has_diverged(state):
+                raise SwarmError(f"the parameters of peer {self._peer_index} are not finite")
             with storage.writing(folder_of(self._place, mark), self._name) as file:
                 measured = _Measured(file)
                 torch.save(dict(state), cast("IO[bytes]", measured))
@@ -68,7 +68,7 @@ class Writer:
             # of a disk that is full torch tells by a RuntimeError, and not that it is full
             why = error if measured is None or measured.error is None else measured.error
             text = why.strerror if isinstance(why, OSError) and why.strerror else _first_line(why)
-            self._tell(mark, state, cause=f"could not be saved: {text}")
+            self._tell(mark, state, cause=f"could not be saved: {text}", has_diverged=has_diverged)
             return
         self._tell(mark, state, name=self._name, num_bytes=measured.num_bytes, digest=measured.digest.hexdigest())
 

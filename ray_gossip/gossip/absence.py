@@ -8,9 +8,9 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from ray_gossip.causes import WAS_AWAY
+from ray_gossip.causes import Code, codes_of
 from ray_gossip.errors import SwarmError
-from ray_gossip.records import RoundReport
+from ray_gossip.records import Notice, RoundReport
 
 if TYPE_CHECKING:
     from ray_gossip.gossip.identity import SwarmSettings
@@ -65,13 +65,14 @@ def caught_up(engine: Engine, local_step: int, reports: list[RoundReport]) -> in
     Args:
         reports: of the rounds that have ended; one that ends meanwhile is added.
     """
-    if not any(WAS_AWAY in report.cause for report in reports):
+    if not any(Code.WAS_AWAY in codes_of(report.causes) for report in reports):
         return local_step
     reports += engine.settle(local_step, within_s=math.inf)
     try:
         reached = engine.join_running()
     except SwarmError as error:
-        engine.notices.append(f"this peer was away, and goes on with its own model: {error}")
+        engine.notices.append(Notice.now(f"this peer was away, and goes on with its own model: {error}"))
         return local_step
-    engine.notices.append(f"this peer was away, and goes on with the swarm's model, which is at local step {reached}")
+    text = f"this peer was away, and goes on with the swarm's model, which is at local step {reached}"
+    engine.notices.append(Notice.now(text))
     return max(local_step, reached)

@@ -14,7 +14,7 @@ from ray_gossip.gossip.members import View
 from ray_gossip.gossip.round import RoundResult
 from ray_gossip.gossip.shared_memory import Memory, Signals
 from ray_gossip.gossip.snapshot import StateTransfer
-from ray_gossip.records import Record
+from ray_gossip.records import Notice, Record
 
 
 class Interrupted(SwarmError):
@@ -35,7 +35,7 @@ class Commands:
     delta: Tensor  # float32 [size]
     signals: Signals
     first_round: int  # of this peer, after its network side was started again or the run resumed; -1: neither
-    notices: list[str]  # sentences for a person; once passed on, they are taken out
+    notices: list[Notice]  # for a person; once passed on, they are taken out
     kept: Tensor  # float32 [num_kept], what averaging keeps from round to round: anchors and outer momentum
     _halves: list[Tensor]  # of memory: one of them is `kept`
     goes_on = False  # from something kept

@@ -12,7 +12,6 @@ from concurrent.futures import TimeoutError as FutureTimeoutError
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from ray_gossip.causes import NOT_FINITE
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.commands import Commands, Interrupted
@@ -26,7 +25,7 @@ from ray_gossip.gossip.passing import Passing
 from ray_gossip.gossip.protocols import FinalResult, TrainingState
 from ray_gossip.gossip.round import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
-from ray_gossip.records import Record, RoundReport
+from ray_gossip.records import Notice, Record, RoundReport
 
 _TIMES = 2.0  # as long as one usually takes
 _FIRST_S = 5.0  # before the first one has ended
@@ -189,7 +188,7 @@ class GossipEngine:
             self._entry.look_back(local_step)
         self.snapshot.take(local_step)
         if self.gossip.group_size > 1 and not self.snapshot.is_finite:
-            self._guard.restore(f"at local step {local_step}, its last, its parameters are {NOT_FINITE}")
+            self._guard.restore(f"at local step {local_step}, its last, its parameters are not finite")
         return replace(self._leaving.agree(local_step), reports=reports)
 
     def settle(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
@@ -297,7 +296,7 @@ class GossipEngine:
             self.snapshot.state.add_to_state(self.averager.delta)
             self.averager.applied(result)
         if result.is_diverged:
-            self._guard.restore(f"at local step {pending.local_step} its parameters are {NOT_FINITE}")
+            self._guard.restore(f"at local step {pending.local_step} its parameters are not finite")
         if result.allreduce_s and result.outcome == "averaged":  # of one that failed, nothing is to be learned
             self._patience.took(result.allreduce_s)
             self._guard.is_sound()
@@ -325,10 +324,11 @@ class GossipEngine:
         """After the first round: what is not averaged should have stayed as it was."""
         has_looked, self._has_looked = self._has_looked, True
         if not has_looked and (names := self.snapshot.state.drifting()):
-            self.notices.append(
+            text = (
                 f"training changes {', '.join(names)}, which is not averaged: each peer has its own, and the "
                 "merged model has the first one's; what is averaged: ray_gossip/training/averaged.py"
             )
+            self.notices.append(Notice.now(text))
 
     def _note_members(self, result: RoundResult) -> None:
         """The members that count, as soon as two views in a row say so: one may have been incomplete. A peer that sees

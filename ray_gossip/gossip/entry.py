@@ -14,7 +14,7 @@ from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.gossip.commands import Commands, Interrupted
 from ray_gossip.gossip.members import REFRESH_S, Member, View
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
-from ray_gossip.records import BEGAN_APART
+from ray_gossip.records import Notice, NoticeCode
 from ray_gossip.training.memory import forget
 
 _POLL_S = 0.2  # how often a founder looks whether all the others are there
@@ -55,7 +55,7 @@ class Entry:
         swarm: SwarmConfig,
         peer_index: int,
         data: str,
-        notices: list[str],
+        notices: list[Notice],
     ) -> None:
         self._averager, self._snapshot, self._wait, self._swarm = averager, snapshot, wait, swarm
         self._peer_index, self._data, self._notices = peer_index, data, notices
@@ -77,7 +77,7 @@ class Entry:
             self._snapshot.share(local_step, within_s=_POLL_S)  # other founders may begin with this peer's model
             view = self._ask(self._averager.read_members)
         if self._num_missing(view, founders):
-            self._notices.append(
+            self._notify(
                 f"{len(view.members)} of {founders} founders came within swarm.start_s={self._swarm.start_s:g} s: "
                 "this peer begins without the others"
             )
@@ -114,7 +114,8 @@ class Entry:
             mend = f"call torch.manual_seed(0) before the model is made, and it need not download {megabytes:,.0f} MB"
         else:
             return
-        self._notices.append(f"{BEGAN_APART} {first}, and has taken over that one's: {mend}")
+        text = f"this peer began with another model than {first}, and has taken over that one's: {mend}"
+        self._notify(text, code="began_apart")
 
     def join_running(self, *, own_step: int | None = None) -> Entered:
         """Come into a swarm that runs: with the model of one of its peers, from a round that is still ahead.
@@ -175,7 +176,7 @@ class Entry:
                 if isinstance(answer := self._take_over(donor=member.peer_id), int):
                     self._ask(lambda: self._averager.start_anew(is_founder=False))
                     if self._snapshot.state.optimizer is None:
-                        self._notices.append(_NO_OPTIMIZER)
+                        self._notify(_NO_OPTIMIZER)
                     return member.name
                 why = f"no other peer has a model to give, {member.name}: {answer}"
             if not others or time.monotonic() > deadline:
@@ -189,7 +190,7 @@ class Entry:
         own = next(member for member in view.members if member.peer_index == self._peer_index)
         # slower ones have taken fewer local steps, but were in as many rounds
         if 2 * local_step < view.local_step and 2 * (own.round + 1) <= view.latest_round:
-            self._notices.append(
+            self._notify(
                 f"it stopped at local step {local_step}, and others went on to {view.local_step}: its model counts in "
                 "the mean as theirs do, and may spoil it; let all peers stop together"
             )
@@ -207,7 +208,7 @@ class Entry:
         text = f"{others[0].name} has other samples, or in another order: every peer must read the same"
         if all_of_them or 2 * len(others) >= len(with_data):
             raise ConfigError(f"data: {text}")
-        self._notices.append(text)
+        self._notify(text)
 
     def _load_state(self, deadline: float) -> int:
         """Begin with the model of any peer; returns the local step at which that one is."""
@@ -230,7 +231,7 @@ class Entry:
         if self._has_entered and self._snapshot.state.optimizer is not None:
             forget(self._snapshot.state.optimizer)  # the same
         if frozen := self._snapshot.take_over(state_transfer):
-            self._notices.append(
+            self._notify(
                 f"frozen parameters were others here than in the swarm, and are the swarm's now: "
                 f"{', '.join(frozen[:_NAMED])}{', ...' if len(frozen) > _NAMED else ''}"
             )
@@ -243,6 +244,9 @@ class Entry:
                 f"no peer gave its model within swarm.start_s={self._swarm.start_s:g} s; the last one: {latest}"
             )
         time.sleep(_POLL_S)
+
+    def _notify(self, text: str, *, code: NoticeCode | None = None) -> None:
+        self._notices.append(Notice.now(text, code=code))
 
     def _deadline(self) -> float:
         return time.monotonic() + self._swarm.start_s

@@ -6,9 +6,10 @@ import math
 import time
 from collections.abc import Callable
 
-from ray_gossip.causes import DIVERGED
 from ray_gossip.errors import DivergedError, SwarmError
+from ray_gossip.records import Notice
 
+DIVERGED = "the training has diverged"
 _SOUND_S = 3600.0  # of training: restores before it count no more, or one a week would end a long run
 
 
@@ -27,7 +28,7 @@ class Guard:
         restore: Callable[[], str],
         *,
         most: int,
-        notices: list[str],
+        notices: list[Notice],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._restore, self._most, self._notices, self._clock = restore, most, notices, clock
@@ -53,7 +54,6 @@ class Guard:
         except SwarmError as error:
             raise DivergedError(f"{why}, and {error}: {DIVERGED}: lower optimizer.lr") from None
         self._latest = self._clock()
-        self._notices.append(
-            f"{DIVERGED}: {why}; it goes on with the model of {donor}, {self._num_lately} of "
-            f"train.max_restores={self._most}"
-        )
+        count = f"{self._num_lately} of train.max_restores={self._most}"
+        text = f"{DIVERGED}: {why}; it goes on with the model of {donor}, {count}"
+        self._notices.append(Notice.now(text, code="restored"))

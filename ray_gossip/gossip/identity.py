@@ -19,7 +19,7 @@ from ray_gossip.gossip.admission import Secret
 class SwarmSettings:
     """One swarm: its run, and the settings that all its peers share."""
 
-    protocol: ClassVar = 2  # of the messages between peers; who speaks another one cannot read these settings
+    protocol: ClassVar = 3  # of the messages between peers; who speaks another one cannot read these settings
     run_id: str
     num_peers: int  # started by its driver, with the indices 0..num_peers-1; 1 where each peer was started by itself
     has_driver: bool  # whose peers pass on the records of those that join

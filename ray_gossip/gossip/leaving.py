@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import Any
 
-from ray_gossip.causes import OTHER_VIEW
+from ray_gossip.causes import Code, codes_of
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.commands import Commands, Interrupted
 from ray_gossip.gossip.identity import Place
@@ -97,12 +97,12 @@ class Leaving:
             if not result.is_worth_another or time.monotonic() > deadline:
                 break
             attempt += 1
-            if OTHER_VIEW in result.cause:
+            if Code.OTHER_VIEW in codes_of(result.causes):
                 time.sleep(_DISAGREE_S)
         return FinalResult(
             reports=[],
             outcome=result.outcome,
-            cause=result.cause,
+            causes=result.causes,
             agreed=result.outcome == "averaged" or (result.outcome == "alone" and not had_others),
             silent=result.silent,
             bytes_sent=bytes_sent,

@@ -14,13 +14,13 @@ import secrets
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 
-from ray_gossip.causes import SILENT, TOO_LATE, UNREACHABLE
+from ray_gossip.causes import Cause, Code, of_peers
 from ray_gossip.gossip.round import Behind, NoRound, Stage
 
 PROBE_S = 0.25  # a meeting asks after missing members this often: the price of a dead groupmate
 _LONGEST_PAUSE_S = 5.0
 _SELDOM = 0.05  # and more seldom where it lasts: after so much of the time that it has lasted
-_MAY_BE_BACK = (UNREACHABLE, SILENT)
+_MAY_BE_BACK = (Cause(Code.UNREACHABLE), Cause(Code.SILENT))
 CALL_S = 0.05  # a groupmate that comes a moment later by itself need not be called
 
 
@@ -28,7 +28,7 @@ CALL_S = 0.05  # a groupmate that comes a moment later by itself need not be cal
 class Arrival:
     """What a peer brings to a meeting."""
 
-    excuse: str = ""  # not empty: it does not take part, and says why, so that nobody waits for it
+    excuse: Cause | None = None  # why it does not take part, so that nobody waits for it
     anchor: int = 0
     due_in_s: float = 0.0  # until then it calls nobody: it is ahead of the others, and waits for them to begin
     wait_s: float  # how long it waits for those that it has called
@@ -38,7 +38,7 @@ class Arrival:
 class Answer:
     """What a missing member says when it is asked whether it is coming."""
 
-    reason: str = ""  # why not; empty: it is
+    cause: Cause | None = None  # why not; None: it is
     round: int = -1  # where it is instead, if that is why
     hosts: bool = False  # it has a meeting of this group open itself
 
@@ -53,7 +53,7 @@ class Gathering:
 
     group_id: bytes
     present: tuple[str, ...]  # peer ids
-    absent: dict[str, str]  # peer id -> why
+    absent: dict[str, Cause]  # by peer id
     anchors: frozenset[int] = frozenset()  # ids of the anchors from which those present can take differences
     ahead: int = -1  # the latest round in which an absent member is
     moved_to: str = ""  # not empty: nobody averages here, the group meets at this member
@@ -82,7 +82,7 @@ class Meeting:
     back_s: float = 0.0
     opened_by: str = ""
     arrived: dict[str, int] = field(default_factory=dict)  # peer id -> anchor
-    absent: dict[str, str] = field(default_factory=dict)
+    absent: dict[str, Cause] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         loop = asyncio.get_running_loop()
@@ -122,7 +122,7 @@ class Meeting:
                 if self.back_s:
                     self.arrived.pop(peer_id, None)  # missing again: it is asked
                 else:
-                    self._set(peer_id, "did not wait for the others")
+                    self._set(peer_id, Cause(Code.DID_NOT_WAIT))
                     self._end_if_deserted()
             raise
 
@@ -134,7 +134,7 @@ class Meeting:
     def age_s(self) -> float:
         return self._now() - self.opened
 
-    def _set(self, peer_id: str, absent_because: str, anchor: int = 0) -> None:
+    def _set(self, peer_id: str, absent_because: Cause | None, anchor: int = 0) -> None:
         if absent_because:
             self.arrived.pop(peer_id, None)
             self.absent[peer_id] = absent_because
@@ -180,8 +180,8 @@ class Meeting:
                 self._hear(asked)
                 self._ask_the_missing(asked)
             for peer_id in self._missing():
-                came_not = f"{TOO_LATE} {self.age_s:.2g} s"
-                self.absent[peer_id] = came_not if peer_id in self._answered else SILENT
+                came_not = Cause(Code.TOO_LATE, f"{self.age_s:.2g}")
+                self.absent[peer_id] = came_not if peer_id in self._answered else Cause(Code.SILENT)
             self._end_if_complete()
         finally:
             for answer in asked.values():
@@ -209,14 +209,14 @@ class Meeting:
             if answer.hosts and peer_id in self.earlier:
                 self._end(Gathering(b"", (), {}, moved_to=peer_id))
             now = self._now()
-            if answer.reason not in _MAY_BE_BACK:
+            if answer.cause not in _MAY_BE_BACK:
                 self._gone_at.pop(peer_id, None)
-                if not answer.reason and self.absent.get(peer_id) in _MAY_BE_BACK:
+                if not answer.cause and self.absent.get(peer_id) in _MAY_BE_BACK:
                     del self.absent[peer_id]
             elif now - self._gone_at.setdefault(peer_id, now) < max(self.back_s, PROBE_S * (peer_id in self.earlier)):
                 continue
-            if answer.reason and peer_id not in self.arrived:
-                self.absent[peer_id] = answer.reason
+            if answer.cause and peer_id not in self.arrived:
+                self.absent[peer_id] = answer.cause
                 self._ahead = max(self._ahead, answer.round)
         self._end_if_complete()
 
@@ -239,13 +239,13 @@ class Meeting:
             asked[peer_id].add_done_callback(lambda _: self._news.set())
 
 
-def settle(gathering: Gathering, stage: Stage, *, own: str, smallest: int, names: Mapping[str, str]) -> None:
+def check_quorum(gathering: Gathering, stage: Stage, *, own: str, smallest: int, indices: Mapping[str, int]) -> None:
     """Whether this peer averages with those that have met.
 
     Args:
         own: this peer's id.
         smallest: a group of fewer does not average.
-        names: peer id -> name.
+        indices: peer id -> peer index.
 
     Raises:
         Behind: it came too late, and the others are at another round.
@@ -256,11 +256,6 @@ def settle(gathering: Gathering, stage: Stage, *, own: str, smallest: int, names
         if came_late or (gathering.present == (own,) and gathering.ahead >= stage.round):
             raise Behind(max(gathering.ahead, stage.round + 1))
     if own not in gathering.present:
-        raise NoRound("alone", "came after its group had begun")
+        raise NoRound("alone", Cause(Code.MISSED_GROUP))
     if gathering.absent and len(gathering.present) < smallest:
-        raise NoRound("alone", f"no group of {smallest}: {'; '.join(causes_of(gathering.absent, names))}")
-
-
-def causes_of(absent: Mapping[str, str], names: Mapping[str, str]) -> list[str]:
-    """The groupmates that were missing and why, in words."""
-    return sorted(f"{names.get(peer_id, peer_id)} {why}" for peer_id, why in absent.items())
+        raise NoRound("alone", Cause(Code.NO_GROUP, str(smallest)), *of_peers(gathering.absent, indices))

@@ -8,6 +8,8 @@ from typing import Annotated, Any, NamedTuple, TypeVar
 import msgpack
 from pydantic import Field, TypeAdapter, ValidationError
 
+from ray_gossip.causes import Cause
+
 _LARGEST = 2**63  # beyond any number that is meant; TensorBoard takes no larger ones
 _MOST_LETTERS, _MOST_ITEMS = 2**20, 100_000
 
@@ -29,7 +31,7 @@ class Arriving(NamedTuple):
 
     stage: _Stage
     group: _Group
-    excuse: _Words
+    excuse: Cause | None
     anchor: int
     due_in_s: _Wait
     wait_s: _Wait
@@ -39,7 +41,7 @@ class Gathered(NamedTuple):
     """These average together."""
 
     present: _Group
-    absent: dict[_PeerId, _Words]
+    absent: dict[_PeerId, Cause]
     anchors: tuple[int, ...]
     ahead: _Round
     moved_to: Annotated[str, Field(max_length=100)]
@@ -55,7 +57,7 @@ class Asking(NamedTuple):
 class Answering(NamedTuple):
     """Why I am not coming, where I am instead, and whether I host your group myself."""
 
-    reason: _Words
+    cause: Cause | None
     round: _Round
     hosts: bool
 
@@ -94,7 +96,7 @@ class Voided(NamedTuple):
     """I give up the all-reduce, because of this peer."""
 
     blamed: Annotated[str, Field(max_length=100)]  # empty: I do not know of whom
-    why: _Words
+    cause: Cause | None
 
 
 class Described(NamedTuple):

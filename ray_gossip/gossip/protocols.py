@@ -9,7 +9,8 @@ from typing import Any, Protocol
 
 import torch
 
-from ray_gossip.records import Outcome, Record, RoundReport
+from ray_gossip.causes import Causes, describe
+from ray_gossip.records import Notice, Outcome, Record, RoundReport
 from ray_gossip.training.averaged import ModelState
 
 
@@ -67,11 +68,21 @@ class FinalResult:
 
     reports: list[RoundReport]
     outcome: Outcome
-    cause: str
+    causes: Causes
     agreed: bool  # all that were there hold the same parameters now
     silent: tuple[str, ...]  # names of peers that vanished lately without a goodbye: they are not in it
     bytes_sent: int
     sketch: tuple[float, ...]
+
+    @property
+    def cause(self) -> str:
+        """`causes` in words."""
+        return describe(self.causes)
+
+    @property
+    def lacking(self) -> str:
+        """A sentence about the `silent` peers, which may be dead or about to be back."""
+        return f"the final average lacks {', '.join(self.silent)}, lately there and gone without a goodbye"
 
 
 class Engine(Protocol):
@@ -80,7 +91,7 @@ class Engine(Protocol):
     def attach(self, state: TrainingState) -> None:
         """Take the state to average, after the model is on its device. With engine=hivemind, on the main thread."""
 
-    notices: list[str]  # sentences for a person; once passed on, they are taken out
+    notices: list[Notice]  # for a person; once passed on, they are taken out
 
     @property
     def members(self) -> tuple[int, ...] | None:

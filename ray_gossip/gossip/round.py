@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ray_gossip.causes import CAME_LATE, IS_DONE, OTHER_VIEW, RESTARTS
+from ray_gossip.causes import MOST_LETTERS, Cause, Causes, Code, codes_of, describe
 from ray_gossip.gossip.members import Roster
 from ray_gossip.records import Outcome, RoundReport
 
@@ -33,7 +33,7 @@ class RoundResult:
 
     round: int  # in which this peer took part: a later one than it began, if that was over
     outcome: Outcome
-    cause: str
+    causes: Causes
     group: tuple[int, ...]  # peer indices
     matchmaking_s: float
     allreduce_s: float
@@ -51,12 +51,12 @@ class RoundResult:
     kept_in: int = 0  # which half of `Memory.kept` holds what counts in later rounds, if this one is applied
 
     @classmethod
-    def interrupted(cls, round: int, cause: str) -> RoundResult:
+    def interrupted(cls, round: int, why: str) -> RoundResult:
         """Of a round whose end nobody can tell, because the network side has died: as if it had failed."""
         return cls(
             round=round,
             outcome="failed",
-            cause=f"{RESTARTS}: {cause}",
+            causes=(Cause(Code.RESTARTS, why[:MOST_LETTERS]),),
             group=(),
             matchmaking_s=0.0,
             allreduce_s=0.0,
@@ -76,7 +76,8 @@ class RoundResult:
         members (a dead peer expires for one a moment earlier than for the other), or that is a final round ahead."""
         if self.outcome in ("failed", "partial"):
             return self.round + 1 < _FAILED_ATTEMPTS
-        return OTHER_VIEW in self.cause or (self.outcome == "alone" and IS_DONE in self.cause)
+        codes = codes_of(self.causes)
+        return Code.OTHER_VIEW in codes or (self.outcome == "alone" and Code.IS_DONE in codes)
 
     def report(
         self, *, peer_index: int, began_at: int, ended_at: int, interval_steps: int | None, blocked_s: float
@@ -93,7 +94,8 @@ class RoundResult:
             wall_time=time.time(),
             round=self.round,
             outcome=self.outcome,
-            cause=self.cause,
+            cause=describe(self.causes),
+            causes=self.causes,
             group=self.group,
             local_step=began_at,
             staleness_steps=ended_at - began_at,
@@ -109,19 +111,19 @@ class RoundResult:
 
 
 class NoRound(Exception):
-    """This round has ended without averaging, for this outcome and cause."""
+    """This round has ended without averaging, with this outcome and these causes."""
 
-    def __init__(self, outcome: Outcome, cause: str) -> None:
-        super().__init__(cause)
-        self.outcome, self.cause = outcome, cause
+    def __init__(self, outcome: Outcome, *causes: Cause) -> None:
+        super().__init__(describe(causes))
+        self.outcome, self.causes = outcome, causes
 
 
 class Behind(Exception):
     """This round is over, or its group has gone on; the swarm is at a later one."""
 
     def __init__(self, round: int) -> None:
-        super().__init__(f"{CAME_LATE}: the swarm is about to begin round {round}")
-        self.round = round
+        super().__init__(round)
+        self.round, self.cause = round, Cause(Code.CAME_LATE, str(round))
 
 
 class RoundSoFar:
@@ -134,11 +136,11 @@ class RoundSoFar:
     def __init__(self, peer_index: int, *, round: int, wait_s: float, is_final: bool = False) -> None:
         self.round, self.wait_s, self.is_final = round, wait_s, is_final
         self._moves = 0
-        self.resting: list[str] = []  # members that are left out because they are done, in words
+        self.resting: list[Cause] = []  # members that are left out because they are done
         self.due_in_s = 0.0  # until then it calls nobody to the round to which it has moved on
         self.is_lone = False  # by schedule
         self.group = {peer_index}
-        self.notes: list[str] = []  # groupmates that were missing, although the round went on
+        self.causes: list[Cause] = []  # also of groupmates that were missing, although the round went on
         self.matchmaking_s = self.allreduce_s = 0.0
 
     def move_on(self, behind: Behind, *, interval_s: float, overlap: bool) -> None:
@@ -152,7 +154,7 @@ class RoundSoFar:
             NoRound: it waits for no later one.
         """
         if self._moves == _MOVES or not overlap:
-            raise NoRound("alone", str(behind))
+            raise NoRound("alone", behind.cause)
         self._moves += 1
         self.round, self.due_in_s = behind.round, interval_s
 

@@ -14,7 +14,6 @@ import torch
 from torch import Tensor
 
 from ray_gossip import usage
-from ray_gossip.causes import NOT_FINITE
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.protocols import TrainingState
 from ray_gossip.tensor_memory import bytes_of, copy_of, is_finite
@@ -168,7 +167,7 @@ class Snapshot:
                 state = self.values.clone()
                 state_transfer = StateTransfer(local_step=self._local_step, state=state, rest=rest, is_current=False)
         if not is_finite(state_transfer.state):
-            raise SwarmError(f"its parameters are {NOT_FINITE}")
+            raise SwarmError("its parameters are not finite")
         return replace(
             state_transfer, rest_id=digest_of(self.state.rest() if state_transfer.rest is None else state_transfer.rest)
         )

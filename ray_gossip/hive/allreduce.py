@@ -24,7 +24,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from ray_gossip.causes import BAD_PART, GAVE_UP, LOST, NO_ANSWER
+from ray_gossip.causes import MOST_LETTERS, Cause, Code
 from ray_gossip.gossip.messages import Beginning, Malformed, Ready, Voided, from_wire, to_wire
 from ray_gossip.gossip.robust import robust_mean
 from ray_gossip.hive.channel import Channel, Kind
@@ -174,7 +174,7 @@ class AllReduce:
         self._num_received = Counter[str]()  # elements whose mean has come, by the member that averages them
         self._has_ended = Event()  # complete or void
         self._void_at, self._is_over = 0.0, False
-        self._seen: dict[str, str] = {}  # member -> what went wrong with it
+        self._seen: dict[str, Cause] = {}  # member -> what went wrong with it
         self._told: dict[str, Voided] = {}  # by members that have given up
         self._sent_before = sum(channel.bytes_sent for channel in channels.values())
 
@@ -205,12 +205,14 @@ class AllReduce:
         return [member for member, count in counts.items() if 2 * count > len(self._reductions)]
 
     @property
-    def failures(self) -> dict[str, str]:
+    def failures(self) -> dict[str, Cause]:
         """Member -> why the round is void. One that gave up because of another is not named; that other is."""
-        believed = {teller: said for teller, said in self._told.items() if self._seen.get(teller) != BAD_PART}
+        believed = {
+            teller: said for teller, said in self._told.items() if self._seen.get(teller) != Cause(Code.BAD_PART)
+        }
         innocent = {teller for teller, said in believed.items() if said.blamed != teller}
         seen = {member: why for member, why in self._seen.items() if member not in innocent}
-        told = {said.blamed: said.why for said in believed.values() if said.blamed in self._members}
+        told = {said.blamed: said.cause for said in believed.values() if said.cause and said.blamed in self._members}
         others = {member: why for member, why in told.items() if member != self._own}
         return {**others, **seen} or told or self._seen
 
@@ -225,7 +227,7 @@ class AllReduce:
             longest_s: give up after so long.
         """
         for member in {*self._members} - {self._own} - self._channels.keys():
-            self._blame(member, LOST)
+            self._blame(member, Cause(Code.LOST))
         loop, began = asyncio.get_running_loop(), time.monotonic()
         works = [(work, *to) for to in self._channels.items() for work in (self._send, self._receive)]
         left, ended = itertools.count(len(works) - 1, -1), asyncio.Event()
@@ -252,7 +254,7 @@ class AllReduce:
                 elif now > min(moved_at + silent_s, began + longest_s):
                     self._blame_late_ones()
         except asyncio.CancelledError:
-            self._blame(self._own, GAVE_UP)
+            self._blame(self._own, Cause(Code.GAVE_UP))
             with contextlib.suppress(asyncio.TimeoutError):  # the others hear why
                 await asyncio.wait_for(ended.wait(), _FAREWELL_S)
             self._abort()
@@ -272,7 +274,7 @@ class AllReduce:
         if self.is_complete:
             self._has_ended.set()
 
-    def _blame(self, member: str, why: str) -> None:
+    def _blame(self, member: str, why: Cause) -> None:
         """Give up, because of this member."""
         if not self._is_over:
             self._seen.setdefault(member, why)
@@ -284,17 +286,17 @@ class AllReduce:
         missing = {member for reduction in self._reductions for member in reduction.missing}
         unanswered = {member for member in self._channels if self._num_received[member] < expected[member]}
         for member in missing or unanswered or {*self._channels} - self._served:
-            self._blame(member, NO_ANSWER)
+            self._blame(member, Cause(Code.NO_ANSWER))
         self._give_up()
 
     def _verdict(self) -> Voided:
         """What this peer tells the others."""
         if self._own in self._seen:
-            return Voided(self._own, GAVE_UP)
+            return Voided(self._own, Cause(Code.GAVE_UP))
         found = self.failures
-        if len(found) > 1 and {*found.values()} == {NO_ANSWER}:  # some of them wait as this peer does
-            return Voided("", "")
-        return Voided(*next(iter(found.items()), ("", "")))
+        if len(found) > 1 and {*found.values()} == {Cause(Code.NO_ANSWER)}:  # some of them wait as this peer does
+            return Voided("", None)
+        return Voided(*next(iter(found.items()), ("", None)))
 
     # ---- in threads: two for each channel -------------------------------------------------------------------------
 
@@ -302,15 +304,15 @@ class AllReduce:
         try:
             work(member, channel)
         except OSError:
-            self._blame(member, LOST)
+            self._blame(member, Cause(Code.LOST))
         except _BadPart:
-            self._blame(member, BAD_PART)
+            self._blame(member, Cause(Code.BAD_PART))
         except _NotReady:
-            self._blame(member, GAVE_UP)
+            self._blame(member, Cause(Code.GAVE_UP))
         except _GivenUp:
             raise
         except Exception as error:  # whatever it is, the others must hear that this peer cannot go on
-            self._blame(self._own, f"could not decode what it received ({type(error).__name__}: {error})")
+            self._blame(self._own, Cause(Code.DECODING_FAILED, f"{type(error).__name__}: {error}"[:MOST_LETTERS]))
 
     def _send(self, member: str, channel: Channel) -> None:
         channel.send(Kind.BEGIN, to_wire(Beginning(self._group_id, self._size, self._weights[self._own])))
@@ -341,9 +343,9 @@ class AllReduce:
                     _next(channel)
         except _GivenUp as given_up:
             self._told[member] = said = given_up.verdict
-            if said.blamed == member:
+            if said.cause and said.blamed == member:
                 self._seen.pop(member, None)  # it was not lost
-                self._blame(member, said.why)
+                self._blame(member, said.cause)
             self._give_up()
 
     def _receive_all(self, member: str, channel: Channel) -> None:
@@ -399,7 +401,7 @@ def _next(channel: Channel) -> tuple[Kind, memoryview]:
     """The next message. Raises _GivenUp where the member says that the round is void."""
     kind, payload = channel.receive()
     if kind == Kind.VOID:
-        verdict = Voided("", "")
+        verdict = Voided("", None)
         with contextlib.suppress(Malformed):
             verdict = from_wire(Voided, bytes(payload))
         raise _GivenUp(verdict)

@@ -24,7 +24,7 @@ from hivemind.p2p import P2PContext, P2PDaemonError, PeerID, ServicerBase
 from hivemind.proto import averaging_pb2
 from hivemind.utils.asyncio import switch_to_uvloop
 
-from ray_gossip.causes import BUSY
+from ray_gossip.causes import Cause, Code
 from ray_gossip.config import GossipConfig
 from ray_gossip.errors import SwarmError, one_line
 from ray_gossip.gossip.consensus import ConsensusControl
@@ -305,13 +305,13 @@ class GossipAverager(ServicerBase):
     def _cap_s(self, stage: Stage) -> float:
         return self.final_s if stage.is_final else self.gossip.matchmaking_s or _LONGEST_MEETING_S
 
-    def _on_call(self, stage: Stage) -> str:
+    def _on_call(self, stage: Stage) -> Cause | None:
         """A groupmate has begun this round; says why this peer cannot come soon, if it cannot."""
         if stage.is_final or stage.round in (self._rendezvous.round, self.signals.begun):
-            return ""
+            return None
         self.signals.call(stage.round)
         busy_s = self.signals.busy_s if self.gossip.overlap else 0.0
-        return f"{BUSY}: no local step for {busy_s:.0f} s" if busy_s else ""
+        return Cause(Code.BUSY, f"{busy_s:.0f}") if busy_s else None
 
     async def rpc_join_group(
         self, request: averaging_pb2.JoinRequest, context: P2PContext

@@ -22,7 +22,7 @@ from hivemind.p2p import P2P, P2PDaemonError, P2PHandlerError, PeerID
 from hivemind.proto.averaging_pb2 import NO_CODE, JoinRequest, MessageFromLeader
 
 from ray_gossip.addresses import Ports
-from ray_gossip.causes import HAD_ENDED
+from ray_gossip.causes import Cause, Code
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.messages import Beginning, Connecting, Listening, Malformed, Ready, Voided, from_wire, to_wire
 from ray_gossip.hive.channel import KEY_BYTES, Channel, Kind, accept, dial, greet
@@ -80,7 +80,7 @@ class Connections:
         if not is_expected:
             for peer_id, channel in list(self._idle.items()):
                 if channel.begun is not None:
-                    self._lose(peer_id, HAD_ENDED)
+                    self._lose(peer_id, Code.HAD_ENDED)
 
     def is_open(self, peer_id: str) -> bool:
         """Whether there is a connection to this peer, as far as this one has heard."""
@@ -129,7 +129,7 @@ class Connections:
         if isinstance(said, Ready):
             self._hear(peer_id, said)
         elif channel.begun is not None and not self._is_expecting:
-            self._lose(peer_id, HAD_ENDED)
+            self._lose(peer_id, Code.HAD_ENDED)
         else:  # what follows is for the all-reduce; or the rest of a message will come
             self._loop.remove_reader(channel.fileno())
             if channel.begun is None:
@@ -139,15 +139,15 @@ class Connections:
         if self._idle.get(peer_id) is channel:
             self._loop.add_reader(channel.fileno(), self._has_come, peer_id)
 
-    def _lose(self, peer_id: str, why: str = "") -> None:
+    def _lose(self, peer_id: str, why: Code | None = None) -> None:
         """Close a connection; the other end hears why, if there is a reason."""
         self._end(self._forget(peer_id), why)
         self._hear(peer_id, None)
 
-    def _end(self, channel: Channel, why: str) -> None:
-        if why:
+    def _end(self, channel: Channel, why: Code | None) -> None:
+        if why is not None:
             with contextlib.suppress(OSError):  # the other end may have closed it
-                channel.send(Kind.VOID, to_wire(Voided(self._own, why)))
+                channel.send(Kind.VOID, to_wire(Voided(self._own, Cause(why))))
         channel.close()
 
     async def _take(self, peer_id: str, group_id: bytes) -> Channel | None:
@@ -159,7 +159,7 @@ class Connections:
                         raise ConnectionError("it is not ready any more")
                 if channel.begun is None or channel.begun.group_id == group_id:
                     return channel
-            self._end(channel, HAD_ENDED)
+            self._end(channel, Code.HAD_ENDED)
         with contextlib.suppress(*_ERRORS):
             if self._own < peer_id:
                 return await asyncio.wait_for(self._open(peer_id), _CONNECT_S)

@@ -24,7 +24,6 @@ from hivemind.proto import averaging_pb2, runtime_pb2
 from torch import Tensor
 
 from ray_gossip import usage
-from ray_gossip.causes import UNREACHABLE
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.messages import Described, Malformed, Offered, from_wire, to_wire
 from ray_gossip.gossip.snapshot import Damaged, StandsStill, StateTransfer
@@ -109,7 +108,7 @@ def _in_words(error: BaseException) -> str:
     text = str(error) or type(error).__name__
     if isinstance(error, P2PHandlerError):
         return text.partition(": ")[2] or text  # before it, who was asked
-    return UNREACHABLE if isinstance(error, GONE) else text
+    return "could not be reached" if isinstance(error, GONE) else text
 
 
 async def receive(

@@ -9,10 +9,10 @@ from concurrent.futures import Executor
 
 from torch import Tensor
 
-from ray_gossip.causes import FAR_OUT, INCOMPLETE, NO_ANSWER, TOOK_LONGER
+from ray_gossip.causes import Cause, Causes, Code, codes_of, of_peers
 from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import SMALLER
-from ray_gossip.gossip.meeting import Gathering, causes_of
+from ray_gossip.gossip.meeting import Gathering
 from ray_gossip.gossip.round import NoRound
 from ray_gossip.hive.allreduce import AllReduce
 from ray_gossip.hive.connections import Connections
@@ -72,18 +72,18 @@ class GroupMean:
         gathering: Gathering,
         state: Tensor,
         weight: float,
-        names: Mapping[str, str],
+        indices: Mapping[str, int],
         *,
         out: Tensor,
         exact: bool,
         begin: int = 0,
-    ) -> list[str]:
-        """Write the difference between the group's mean and `state` into `out`. Returns notes on groupmates whose
+    ) -> Causes:
+        """Write the difference between the group's mean and `state` into `out`. Returns the groupmates whose
         states are far from the others. Raises NoRound.
 
         Args:
             state: [size], or a piece of it, which begins at `begin`.
-            names: peer id -> name.
+            indices: peer id -> peer index.
             exact: nothing is compressed.
         """
         segments = self._mixer.outgoing(state, exact=exact, anchors=gathering.anchors, begin=begin)
@@ -118,15 +118,13 @@ class GroupMean:
         took_s = time.monotonic() - started
         if allreduce.is_complete:
             self._deadline.met(took_s, num_bytes)
-            return causes_of(dict.fromkeys(allreduce.far, FAR_OUT), names)
-        causes = "; ".join(causes_of(allreduce.failures, names)) or "parts are missing"
-        if NO_ANSWER in allreduce.failures.values():
+            return of_peers(dict.fromkeys(allreduce.far, Cause(Code.FAR_OUT)), indices)
+        causes = of_peers(allreduce.failures, indices)
+        if Code.NO_ANSWER in codes_of(causes):
             self._deadline.missed()
-            raise NoRound("failed", f"the all-reduce {TOOK_LONGER} {took_s:.1f} s: {causes}")
-        raise NoRound(
-            "partial" if allreduce.received_share > 0 else "failed",
-            f"{allreduce.received_share:.0%} {INCOMPLETE}: {causes}",
-        )
+            raise NoRound("failed", Cause(Code.TOOK_LONGER, f"{took_s:.1f}"), *causes)
+        share = allreduce.received_share
+        raise NoRound("partial" if share > 0 else "failed", Cause(Code.INCOMPLETE, f"{share:.0%}"), *causes)
 
     def _longest_s(self, sent_bytes: float, *, exact: bool) -> float:
         longest_s = self._gossip.longest_s(sent_bytes)

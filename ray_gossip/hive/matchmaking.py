@@ -8,7 +8,7 @@ from hivemind.averaging.control import StepControl
 from hivemind.averaging.matchmaking import Matchmaking
 from hivemind.utils import MPFuture, get_dht_time
 
-from ray_gossip.causes import NOBODY_FOUND
+from ray_gossip.causes import Cause, Code
 from ray_gossip.gossip.meeting import Gathering
 from ray_gossip.gossip.messages import Malformed, plain, to_wire
 from ray_gossip.gossip.round import NoRound, Stage
@@ -21,7 +21,7 @@ WINDOW_S = 5.0  # it looks for so long, unless `gossip.matchmaking_s` says other
 async def match(
     matchmaking: Matchmaking,
     stage: Stage,
-    excuse: str,
+    excuse: Cause | None,
     *,
     mixer: Mixer,
     rendezvous: Rendezvous,
@@ -36,7 +36,7 @@ async def match(
         NoRound: it cannot, or there is nobody.
     """
     if excuse:
-        raise NoRound("failed", f"nothing was sent: {excuse}")
+        raise NoRound("failed", Cause(Code.NOT_SENT), excuse)
     deadline = get_dht_time() + 2 * window_s
     step = StepControl(
         scheduled_time=get_dht_time() + window_s,
@@ -50,7 +50,7 @@ async def match(
     rendezvous.go_to(stage, ())
     found = await matchmaking.look_for_group(step)
     if found is None:
-        raise NoRound("alone", f"{NOBODY_FOUND} within {2 * window_s:g} s")
+        raise NoRound("alone", Cause(Code.NOBODY_FOUND, f"{2 * window_s:g}"))
     present = tuple(peer_id.to_base58() for peer_id in found.peer_ids)
     return Gathering(found.group_id, present, {}, frozenset(map(_anchor, found.gathered)))
 

@@ -7,7 +7,7 @@ import hashlib
 import numpy as np
 import torch
 
-from ray_gossip.causes import OUT_OF_RANGE
+from ray_gossip.causes import Cause, Code
 from ray_gossip.config import GossipConfig
 from ray_gossip.hive.allreduce import Segment
 from ray_gossip.hive.compression import CODECS, LARGEST_HALF
@@ -85,14 +85,14 @@ class Mixer:
         if self._outer is not None:
             self._outer.restart(state[: self._num_parameters].numpy())
 
-    def refusal(self, state: torch.Tensor) -> str:
+    def refusal(self, state: torch.Tensor) -> Cause | None:
         """Why this state cannot travel, if it cannot: 16 bits would clip it, and 8 bits need those while there is no
         common anchor."""
         if self._gossip.compression == "none" or not self._num_parameters:
-            return ""
+            return None
         low, high = torch.aminmax(state[: self._num_parameters])
         largest = max(-float(low), float(high))
-        return f"{OUT_OF_RANGE} {LARGEST_HALF:g}: {largest:.3g}" if largest > LARGEST_HALF else ""
+        return Cause(Code.OUT_OF_RANGE, f"{LARGEST_HALF:g}: {largest:.3g}") if largest > LARGEST_HALF else None
 
     def outgoing(self, state: torch.Tensor, *, exact: bool, anchors: frozenset[int], begin: int = 0) -> list[Segment]:
         """What to put into the all-reduce, one after the other, and how each travels; none is empty.

@@ -12,7 +12,7 @@ from typing import Protocol
 from hivemind.p2p import P2PDaemonError, P2PHandlerError
 from hivemind.proto.averaging_pb2 import BEGIN_ALLREDUCE, NO_CODE, JoinRequest, MessageFromLeader
 
-from ray_gossip.causes import ANSWERS_NONSENSE, HAS_LEFT, IS_DONE, OTHER_MODEL, OTHER_VIEW, SILENT, UNREACHABLE
+from ray_gossip.causes import Cause, Code
 from ray_gossip.gossip.meeting import Answer, Arrival, Gathering, Meeting
 from ray_gossip.gossip.messages import Answering, Arriving, Asking, Gathered, Malformed, Ready, from_wire, to_wire
 from ray_gossip.gossip.round import Stage
@@ -34,7 +34,7 @@ class ReadyCheck:
         *,
         at: Callable[[], Stage],
         tell: Callable[[str, Ready], None],
-        on_call: Callable[[Stage], str],
+        on_call: Callable[[Stage], Cause | None],
     ) -> None:
         self._own, self._at, self._tell, self._on_call = own, at, tell, on_call
         self._ready: dict[str, Ready] = {}  # by peer: what it said last
@@ -129,7 +129,15 @@ class Stub(Protocol):
 
 
 class NoMeeting(Exception):
-    """This peer's group could not meet; the message says why."""
+    """This peer's group could not meet.
+
+    Args:
+        causes: by the peer id of the member that prevented it.
+    """
+
+    def __init__(self, causes: dict[str, Cause]) -> None:
+        super().__init__(causes)
+        self.causes = causes
 
 
 class Rendezvous:
@@ -155,7 +163,7 @@ class Rendezvous:
         cap_s: Callable[[Stage], float],
         stub: Callable[[str], Stub],
         others: Callable[[], Sequence[str]],
-        on_call: Callable[[Stage], str],
+        on_call: Callable[[Stage], Cause | None],
         furthest: Callable[[], int],
         is_connected: Callable[[str], bool] = lambda _: False,
         tell: Callable[[str, Ready], None] = lambda *_: None,
@@ -208,7 +216,7 @@ class Rendezvous:
         if gathering is None:
             gathering = await self._attend(stage, group, arrival)
         self._has_met = True
-        self._silent |= {peer_id for peer_id, why in gathering.absent.items() if why == SILENT}
+        self._silent |= {peer_id for peer_id, why in gathering.absent.items() if why.code is Code.SILENT}
         return gathering
 
     async def _attend(self, stage: Stage, group: Sequence[str], arrival: Arrival) -> Gathering:
@@ -216,6 +224,7 @@ class Rendezvous:
             stage, tuple(group), arrival.excuse, arrival.anchor, float(arrival.due_in_s), float(arrival.wait_s)
         )
         request = JoinRequest(schema_hash=self._schema_hash, group_key=stage.key_of(group), gather=to_wire(told))
+        last = self._peer_id
         for host in group:
             is_there = host == self._peer_id or self._is_connected(host)
             if not is_there and not await self._can_host(host, stage, request.group_key):
@@ -225,10 +234,11 @@ class Rendezvous:
                 for _ in group:
                     if not gathering.moved_to:
                         return gathering
-                    gathering = await self._attend_at(gathering.moved_to, stage, group, arrival, request)
+                    last = gathering.moved_to
+                    gathering = await self._attend_at(last, stage, group, arrival, request)
             except GONE:
                 continue
-        raise NoMeeting("no groupmate could be reached")
+        raise NoMeeting({last: Cause(Code.SILENT)})
 
     async def _attend_at(
         self, host: str, stage: Stage, group: Sequence[str], arrival: Arrival, request: JoinRequest
@@ -242,9 +252,11 @@ class Rendezvous:
             if not ended and self._is_connected(host) and not await self._can_host(host, stage, request.group_key):
                 raise ConnectionError("the host is connected, and stands still")
             return _gathering(await answering, group)
+        except Malformed:
+            raise NoMeeting({host: Cause(Code.BAD_ANSWER)}) from None
         except asyncio.TimeoutError:
             self._silent.add(host)
-            raise NoMeeting("the host of the meeting did not answer in time") from None
+            raise NoMeeting({host: Cause(Code.NO_ANSWER)}) from None
         finally:
             answering.cancel()
 
@@ -255,7 +267,7 @@ class Rendezvous:
             ValueError: it averages another model, is not expected here, or says nothing that can be understood.
         """
         if request.schema_hash != self._schema_hash:
-            raise ValueError(f"{guest} {OTHER_MODEL}")
+            raise ValueError(f"{guest} {Code.OTHER_MODEL}")
         said = from_wire(Arriving, request.gather)
         if not {guest, self._peer_id} <= {*said.group}:
             raise ValueError(f"{guest} is not in this group")
@@ -273,33 +285,33 @@ class Rendezvous:
         said = from_wire(Asking, request.gather)
         hosts = False  # for this guest
         if has_left:
-            answer = Answer(HAS_LEFT)
+            answer = Answer(Cause(Code.HAS_LEFT))
         elif request.schema_hash != self._schema_hash:
-            answer = Answer(OTHER_MODEL)
+            answer = Answer(Cause(Code.OTHER_MODEL))
         else:
             answer = self._own_answer(Stage(*said.stage), request.group_key, said.calls)
             hosts = self._hosts(request.group_key)
-        return MessageFromLeader(code=NO_CODE, gathered=[to_wire(Answering(answer.reason, answer.round, hosts))])
+        return MessageFromLeader(code=NO_CODE, gathered=[to_wire(Answering(answer.cause, answer.round, hosts))])
 
     def _own_answer(self, stage: Stage, key: str, calls: bool) -> Answer:
         if self._stage > stage:
             if self._stage.is_final:
                 if calls and stage.round <= self._furthest():  # others whom this peer can tell may train
                     self._hear_of(stage)
-                return Answer(IS_DONE)
-            return Answer("is already in a later round", self._stage.round)
+                return Answer(Cause(Code.IS_DONE))
+            return Answer(Cause(Code.AHEAD), self._stage.round)
         if self._stage == stage and key not in ("", self._key):
-            return Answer(OTHER_VIEW, stage.round)
+            return Answer(Cause(Code.OTHER_VIEW), stage.round)
         if self._stage == stage and self._has_met:
-            return Answer("has met already", stage.round)
+            return Answer(Cause(Code.HAS_MET), stage.round)
         if calls and self._stage < stage and stage.round <= self._furthest():
             self._hear_of(stage)
             return Answer(self._on_call(stage))
         return Answer()
 
-    def _is_called(self, stage: Stage) -> str:
+    def _is_called(self, stage: Stage) -> Cause | None:
         """A connected groupmate is ready for this later stage."""
-        return self._on_call(stage) if stage.round <= self._furthest() else OTHER_VIEW
+        return self._on_call(stage) if stage.round <= self._furthest() else Cause(Code.OTHER_VIEW)
 
     def _hear_of(self, stage: Stage, *, but: Collection[str] = ()) -> None:
         """A round has begun: the meeting calls this peer's group to it, and this peer a few others, who do the same.
@@ -351,7 +363,7 @@ class Rendezvous:
                     return await self._ask(peer_id, stage, key, within_s=within_s, calls=calls)
                 except asyncio.TimeoutError:
                     if was_silent:
-                        return Answer(SILENT)
+                        return Answer(Cause(Code.SILENT))
                     raise  # frozen or only busy: to a peer that waits for it there is no difference
 
             earlier = frozenset(group[: group.index(self._peer_id)])
@@ -366,7 +378,7 @@ class Rendezvous:
         except asyncio.TimeoutError:
             self._silent.add(peer_id)
             return False
-        return answer.reason not in (UNREACHABLE, OTHER_MODEL, ANSWERS_NONSENSE)
+        return answer.cause is None or answer.cause.code not in (Code.UNREACHABLE, Code.OTHER_MODEL, Code.BAD_ANSWER)
 
     async def _ask(self, peer_id: str, stage: Stage, key: str, *, within_s: float, calls: bool = False) -> Answer:
         """Whether this peer is coming.
@@ -380,13 +392,13 @@ class Rendezvous:
         try:
             answer = await self._stub(peer_id).rpc_coming(request, timeout=within_s)
         except GONE:
-            return Answer(UNREACHABLE)
+            return Answer(Cause(Code.UNREACHABLE))
         self._silent.discard(peer_id)
         try:
             said = from_wire(Answering, _only(answer))
         except Malformed:
-            return Answer(ANSWERS_NONSENSE)
-        return Answer(said.reason, said.round, said.hosts)
+            return Answer(Cause(Code.BAD_ANSWER))
+        return Answer(said.cause, said.round, said.hosts)
 
 
 def _only(answer: MessageFromLeader) -> bytes:
@@ -394,12 +406,9 @@ def _only(answer: MessageFromLeader) -> bytes:
 
 
 def _gathering(answer: MessageFromLeader, group: Sequence[str]) -> Gathering:
-    """What the host of a meeting of this group answers. Raises NoMeeting."""
-    try:
-        said = from_wire(Gathered, _only(answer))
-        named = {*said.present, *said.absent} | ({said.moved_to} if said.moved_to else set())
-        if not named <= {*group} or len({*said.present}) < len(said.present) or len(answer.group_id) > _ID_BYTES:
-            raise Malformed("it names others than the group")
-    except Malformed as error:
-        raise NoMeeting(f"the host of the meeting {ANSWERS_NONSENSE}: {error}") from None
+    """What the host of a meeting of this group answers. Raises Malformed."""
+    said = from_wire(Gathered, _only(answer))
+    named = {*said.present, *said.absent} | ({said.moved_to} if said.moved_to else set())
+    if not named <= {*group} or len({*said.present}) < len(said.present) or len(answer.group_id) > _ID_BYTES:
+        raise Malformed("it names others than the group")
     return Gathering(answer.group_id, said.present, said.absent, frozenset(said.anchors), said.ahead, said.moved_to)

@@ -9,22 +9,12 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from ray_gossip.causes import (
-    CUT_OFF,
-    EXPIRED,
-    HAS_LEFT,
-    IS_DONE,
-    NO_OTHERS,
-    NOT_FINITE,
-    SCHEDULED_ALONE,
-    TOO_FEW,
-    WAS_AWAY,
-)
+from ray_gossip.causes import Cause, Code, of_peers
 from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import OUTVOTED
 from ray_gossip.gossip.absence import Absence
 from ray_gossip.gossip.consensus import summary
-from ray_gossip.gossip.meeting import Arrival, Gathering, causes_of, settle
+from ray_gossip.gossip.meeting import Arrival, Gathering, check_quorum
 from ray_gossip.gossip.members import Member, Roster, View
 from ray_gossip.gossip.round import Behind, NoRound, RoundResult, RoundSoFar, Stage
 from ray_gossip.gossip.shared_memory import Signals
@@ -63,7 +53,7 @@ class Rounds:
         connections: Connections,
         mixer: Mixer,
         group_mean: GroupMean,
-        match: Callable[[Stage, str], Awaitable[Gathering]],
+        match: Callable[[Stage, Cause | None], Awaitable[Gathering]],
     ) -> None:
         self._gossip, self._seed, self._num_parameters = gossip, seed, num_parameters
         self._snapshot, self._delta, self._signals = snapshot, delta, signals
@@ -92,19 +82,19 @@ class Rounds:
                     view = await self._view(run, local_step, declared)
                     own, step_s = self._membership.own, self._signals.usual_step_s
                     if not run.is_final and self._absence.is_over(run.round, own, step_s=step_s):
-                        raise NoRound("alone", f"this peer {WAS_AWAY}")
+                        raise NoRound("alone", Cause(Code.WAS_AWAY))
                     change = await self._change(view, snapshot, before, weight, run)
                 except Behind as behind:
                     if behind.round > self._membership.furthest:
-                        raise NoRound("alone", str(behind)) from None
+                        raise NoRound("alone", behind.cause) from None
                     run.move_on(behind, interval_s=interval_s, overlap=self._gossip.overlap)
         except NoRound as ended:
             outcome = ended.outcome
-            run.notes.insert(0, ended.cause)
+            run.causes[:0] = ended.causes
         finally:
             self._signals.reduce(begins=False)
             self._connections.expect(False)
-        self._membership.is_doubted |= bool(run.notes)
+        self._membership.is_doubted |= bool(run.causes)
         if not run.is_final:
             self._membership.control_consensus()
         moved, after = 0.0, before
@@ -115,7 +105,7 @@ class Rounds:
         return RoundResult(
             round=run.round,
             outcome=outcome,
-            cause="; ".join(run.notes),
+            causes=tuple(run.causes),
             group=tuple(sorted(run.group)),
             matchmaking_s=run.matchmaking_s,
             allreduce_s=run.allreduce_s,
@@ -155,16 +145,17 @@ class Rounds:
             Behind: this peer came too late.
         """
         if self._membership.has_expired and not run.is_final:  # they would hear its calls all the same, and begin
-            raise NoRound("alone", EXPIRED)
+            raise NoRound("alone", Cause(Code.EXPIRED))
         members = [each for each in view.at(run.round, is_final=run.is_final) if run.is_final or not each.is_done]
-        run.resting = [f"{each.name} {IS_DONE}" for each in view.at(run.round) if each.is_done and not run.is_final]
+        resting = [each for each in view.at(run.round) if each.is_done and not run.is_final]
+        run.resting = [Cause(Code.IS_DONE, peer_index=each.peer_index) for each in resting]
         if self._membership.own.left:  # as this round began
-            raise NoRound("alone", f"this peer {HAS_LEFT}")
-        names = {member.peer_id: member.name for member in members}
+            raise NoRound("alone", Cause(Code.HAS_LEFT, peer_index=self._membership.own.peer_index))
+        indices = {member.peer_id: member.peer_index for member in members}
         is_exact = run.is_final or self._is_exact(run.round)
-        excuse = "" if is_exact else self._mixer.refusal(snapshot)
+        excuse = None if is_exact else self._mixer.refusal(snapshot)
         if not np.isfinite(sketch).all():
-            excuse = f"its parameters are {NOT_FINITE}"
+            excuse = Cause(Code.NOT_FINITE)
         begin, end = (0, len(snapshot)) if is_exact else self._piece(run.round)
         own = state = snapshot[begin:end]
         total = self._delta[begin:end]
@@ -179,18 +170,18 @@ class Rounds:
                 gathering = await self._meet(stage, members, schedule, turn, excuse, run)
             finally:
                 run.matchmaking_s += time.monotonic() - started
+            absent = of_peers(gathering.absent, indices)
             if self._gossip.robust != "none" and len(gathering.present) < OUTVOTED:
-                left = "".join(f"; {cause}" for cause in (*causes_of(gathering.absent, names), *run.resting))
-                raise NoRound("alone", f"a group of {len(gathering.present)} is {TOO_FEW}={self._gossip.robust}{left}")
+                raise NoRound("alone", Cause(Code.TOO_FEW, str(len(gathering.present))), *absent, *run.resting)
             run.group |= {member.peer_index for member in members if member.peer_id in gathering.present}
-            run.notes += causes_of(gathering.absent, names)
+            run.causes += absent
             started = time.monotonic()
             out = total if index == 0 else torch.empty_like(total)
             self._signals.reduce(begins=True)
             try:
                 # of several all-reduces each but the first would need the weights of whole groups
-                run.notes += await self._group_mean.difference(
-                    gathering, state, 1.0 if is_exact else weight, names, out=out, exact=is_exact, begin=begin
+                run.causes += await self._group_mean.difference(
+                    gathering, state, 1.0 if is_exact else weight, indices, out=out, exact=is_exact, begin=begin
                 )
             finally:
                 run.allreduce_s += time.monotonic() - started
@@ -201,7 +192,7 @@ class Rounds:
         self._mixer.change(own, total, alpha=1.0 if is_exact else self._gossip.alpha, plain=is_exact, begin=begin)
         change = self._sketch_of(self._delta)
         if not np.isfinite(change).all():
-            raise NoRound("failed", f"the group's mean is {NOT_FINITE}")
+            raise NoRound("failed", Cause(Code.MEAN_NOT_FINITE))
         if is_exact and needs_state:
             self._mixer.set_anchor(state)
         return change
@@ -237,7 +228,7 @@ class Rounds:
         members: Sequence[Member],
         schedule: str,
         turn: int,
-        excuse: str,
+        excuse: Cause | None,
         run: RoundSoFar,
     ) -> Gathering:
         if schedule == "hivemind":
@@ -246,19 +237,21 @@ class Rounds:
         self._rendezvous.go_to(stage, group)
         run.is_lone = len(group) == 1
         if run.is_lone:
-            lone = "; ".join(run.resting) or (CUT_OFF if self._membership.is_isolated else NO_OTHERS)
-            raise NoRound("alone", lone if len(members) == 1 else SCHEDULED_ALONE)
+            if len(members) > 1:
+                raise NoRound("alone", Cause(Code.SCHEDULED_ALONE))
+            nobody = Cause(Code.CUT_OFF if self._membership.is_isolated else Code.NO_OTHERS)
+            raise NoRound("alone", *(run.resting or [nobody]))
+        indices = {member.peer_id: member.peer_index for member in members}
         arrival = Arrival(excuse=excuse, anchor=self._mixer.anchor_id, due_in_s=run.due_in_s, wait_s=run.wait_s)
         try:
             gathering = await self._rendezvous.attend(stage, group, arrival)
         except NoMeeting as error:
-            raise NoRound("failed", str(error)) from None
+            raise NoRound("failed", *of_peers(error.causes, indices)) from None
         if excuse:
-            raise NoRound("failed", f"nothing was sent: {excuse}")
-        names = {member.peer_id: member.name for member in members}
+            raise NoRound("failed", Cause(Code.NOT_SENT), excuse)
         # An incomplete stage would weigh its members more than those of other groups: the mean would move.
         smallest = 2 if run.is_final else len(group) if self._is_exact(run.round) else self._gossip.min_group_size
-        settle(gathering, stage, own=self._membership.own.peer_id, smallest=smallest, names=names)
+        check_quorum(gathering, stage, own=self._membership.own.peer_id, smallest=smallest, indices=indices)
         return gathering
 
     def _scheduled_group(self, members: Sequence[Member], schedule: str, turn: int) -> list[str]:

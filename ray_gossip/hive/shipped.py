@@ -28,6 +28,7 @@ from hivemind.proto import averaging_pb2
 from hivemind.utils import MPFuture
 
 from ray_gossip.addresses import Ports
+from ray_gossip.causes import MOST_LETTERS, Cause, Code, describe
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, UserError
 from ray_gossip.gossip.engine import GossipEngine
@@ -298,13 +299,17 @@ class HivemindEngine:
             outcome = "failed"
         else:
             outcome = "averaged" if observed.received_share == 1.0 else "partial"
+        causes = [Cause(Code.OTHER, observed.cause[:MOST_LETTERS])] if observed.cause else []
+        if outcome != "averaged" and not causes:
+            causes = [Cause(Code.INCOMPLETE, f"{observed.received_share:.0%}")]
         self._rounds += 1
         return RoundReport(
             peer_index=self.peer_index,
             wall_time=observed.wall_time,
             round=self._rounds - 1,
             outcome=outcome,
-            cause=observed.cause or ("" if outcome == "averaged" else f"{observed.received_share:.0%} of the mean"),
+            cause=describe(causes),
+            causes=tuple(causes),
             group=group,
             local_step=local_step,
             staleness_steps=0,

@@ -28,6 +28,7 @@ from ray_gossip.loop.peer import LoopPeer
 from ray_gossip.loop.saved import Saved
 from ray_gossip.loop.session import Session, current
 from ray_gossip.loop.voice import Driver, Screen, say
+from ray_gossip.records import Notice
 from ray_gossip.resources import machine_id
 from ray_gossip.secret_file import given_for, keep
 from ray_gossip.sidecar.network import Network
@@ -280,7 +281,8 @@ def _found(engine: GossipEngine, saved: Saved, *, founders: int) -> int:
     if saved.own is None and engine.is_late():
         # it read its data for longer than they waited: a new model would undo some of what they have learned
         local_step = engine.join_running()
-        engine.notices.append(f"the others have begun without it: it goes on from theirs, at local step {local_step}")
+        text = f"the others have begun without it: it goes on from theirs, at local step {local_step}"
+        engine.notices.append(Notice.now(text))
         return local_step
     if saved.kept is not None:
         engine.averager.keep(saved.kept)

@@ -363,6 +363,9 @@ class LoopPeer:
         self.rounds.update(report.outcome for report in reports)
         self.bytes_sent += sum(report.bytes_sent for report in reports)
         self._voice.rounds(reports, self._engine.roster)
-        while self._engine.notices:
-            self._voice.tell(self._engine.notices.pop(0))
+        if self._session is not None:
+            self._session.pass_on(self._engine.notices)
+        else:
+            while self._engine.notices:
+                self._voice.tell(self._engine.notices.pop(0).text)
         return [replace(report, sketch_before=(), sketch_after=()) for report in reports]

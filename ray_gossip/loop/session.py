@@ -10,7 +10,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
@@ -73,6 +73,11 @@ class Session:
 
     def say(self, text: str) -> None:
         self.records.put(Notice.now(text, peer_index=self.peer_index))
+
+    def pass_on(self, notices: list[Notice]) -> None:
+        """Moves the engine's notices to the driver."""
+        while notices:
+            self.records.put(replace(notices.pop(0), peer_index=self.peer_index))
 
     def report(self, metrics: Any, *, local_step: int) -> None:
         """Show what can be drawn as curves; of a metric that cannot, the first peer says so once for all.
@@ -156,8 +161,7 @@ class Session:
             self.merged = copied(model.state_dict())
 
     def _stay(self, engine: Engine, local_step: int) -> None:
-        while engine.notices:
-            self.say(engine.notices.pop(0))
+        self.pass_on(engine.notices)
         if self.state is not None and self.state_step == local_step:
             self.checkpoint(local_step, self.state)
         else:

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
-from ray_gossip.causes import NO_OTHERS, lacking
+from ray_gossip.causes import Code, codes_of
 from ray_gossip.config import Config
 from ray_gossip.gossip.members import Roster
 from ray_gossip.gossip.protocols import FinalResult
@@ -49,7 +49,7 @@ class Screen:
             for notice in self._observer.see(report):
                 if isinstance(notice, Notice):
                     self.tell(notice.text)
-            is_with_others = report.outcome != "alone" or report.cause != NO_OTHERS
+            is_with_others = report.outcome != "alone" or codes_of(report.causes) != {Code.NO_OTHERS}
             if self._is_with_others and not is_with_others:
                 self.tell("no other peer is in the swarm any more: this one trains on alone")
             self._is_with_others = is_with_others
@@ -84,10 +84,10 @@ def farewell(final: FinalResult, rounds: Mapping[Outcome, int], *, has_met: bool
 
 
 def _wrong_with(final: FinalResult, *, has_met: bool) -> list[str]:
-    silent = [lacking(final.silent)] if final.silent else []
+    silent = [final.lacking] if final.silent else []
     if final.outcome == "averaged":
         return [*([f"the final average lacks some of the swarm: {final.cause}"] if final.cause else []), *silent]
-    if not (has_met or final.silent or final.cause != NO_OTHERS):
+    if not (has_met or final.silent or codes_of(final.causes) != {Code.NO_OTHERS}):
         return [f"no other peer was ever here, so that nothing was averaged; {HOW_TO_MEET}"]
     cause = f" ({final.cause})" if final.cause else ""
     return [

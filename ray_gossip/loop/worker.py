@@ -16,7 +16,7 @@ from dataclasses import replace
 
 import torch
 
-from ray_gossip.causes import LEFT_BY_ITSELF, lacking
+from ray_gossip.causes import Cause, Code, describe
 from ray_gossip.checkpoints.writer import Resumed, Saving
 from ray_gossip.config import Config
 from ray_gossip.errors import UserError, one_line
@@ -214,7 +214,8 @@ class LoopWorker:
         peer.leave()
         final = peer.final
         if final is not None and final.silent:
-            session.say(lacking(final.silent))
+            session.say(final.lacking)
+        causes = final.causes if final is not None else (Cause(Code.LEFT_BY_ITSELF),)
         session.records.put(
             PeerFinished(
                 peer_index=session.peer_index,
@@ -224,7 +225,8 @@ class LoopWorker:
                 train_s=peer.train_s,
                 bytes_sent=peer.bytes_sent,
                 final_outcome=final.outcome if final is not None else "alone",
-                final_cause=final.cause if final is not None else LEFT_BY_ITSELF,
+                final_cause=describe(causes),
+                final_causes=causes,
                 sketch=final.sketch if final is not None else (),
             )
         )

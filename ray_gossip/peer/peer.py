@@ -7,13 +7,13 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any, Literal
 
 import torch
 from torch import Tensor
 
 from ray_gossip import data, models
-from ray_gossip.causes import lacking
 from ray_gossip.checkpoints.writer import Resumed, Saving
 from ray_gossip.config import Config
 from ray_gossip.data import Dataset
@@ -268,7 +268,7 @@ class Peer:
         if final.agreed:
             yield from self._evaluate("merged", batch_norm=batch_norm)
         if final.silent and not self.swarm_settings.has_driver:
-            self.engine.notices.append(lacking(final.silent))
+            self.engine.notices.append(Notice.now(final.lacking))
         self._finished = True
         self._saving.finish()
         yield [*self._told(), *self._saving.told(), finished, *self.engine.guest_records()]
@@ -363,7 +363,8 @@ class Peer:
     def _told(self) -> Iterator[Notice]:
         """What trainer and engine have to say to the user since the last call."""
         yield from reports.told(self.trainer.notices, self.peer_index)
-        yield from reports.told(self.engine.notices, self.peer_index)
+        while self.engine.notices:
+            yield replace(self.engine.notices.pop(0), peer_index=self.peer_index)
 
     def _progress(self) -> Progress:
         has_loss = self.trainer.has_progress  # none, when the model was taken over just now

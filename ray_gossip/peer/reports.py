@@ -106,6 +106,7 @@ def finished(trainer: Trainer, peer_index: int, final: FinalResult, *, train_s: 
         bytes_sent=bytes_sent,
         final_outcome=final.outcome,
         final_cause=final.cause,
+        final_causes=final.causes,
         sketch=final.sketch,
     )
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import mean, median, stdev
 
-from ray_gossip.causes import peers_in
+from ray_gossip.causes import peers_of
 from ray_gossip.errors import ConfigError
 from ray_gossip.plan.expected import Conditions
 from ray_gossip.records import Outcome, PeerLost, PeerStarted, Progress, Record, RoundReport
@@ -86,7 +86,8 @@ def spoilt_rounds(records: Sequence[Record]) -> Counter[Outcome]:
         if isinstance(each, RoundReport)
         and each.outcome != "averaged"
         and any(
-            gone_at < each.wall_time < back_at and index in peers_in(each.cause) for index, gone_at, back_at in absences
+            gone_at < each.wall_time < back_at and index in peers_of(each.causes)
+            for index, gone_at, back_at in absences
         )
     )
 

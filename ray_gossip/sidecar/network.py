@@ -24,7 +24,7 @@ from ray_gossip.gossip.round import RoundResult
 from ray_gossip.gossip.shared_memory import Heartbeat, Memory, num_kept
 from ray_gossip.gossip.snapshot import StateTransfer
 from ray_gossip.linux import memory_file
-from ray_gossip.records import RESTARTED
+from ray_gossip.records import Notice
 from ray_gossip.sidecar.client import Sidecar
 
 _HUNG_S = 15.0  # a sidecar that has given no sign of life for so long is hung
@@ -76,7 +76,7 @@ class Network(Commands):
         self._asked: Future[Neighbours] | None = None
         self._is_connected = True
         self.first_round = -1
-        self.notices: list[str] = []
+        self.notices: list[Notice] = []
         self._sidecar, self.identity = self._first(place=place, shared=shared)
 
     @property
@@ -229,7 +229,7 @@ class Network(Commands):
                 self._others = found.addresses or self._others
                 if found.refused and not self._refused:  # told once: they may try a thousand times
                     self._refused = found.refused[0]
-                    self.notices.append(f"{self._refused}; later refusals are not shown")
+                    self.notices.append(Notice.now(f"{self._refused}; later refusals are not shown"))
             self._asked = None
         every_s = 0.5 if not self._others else _LOOK_S if self._is_connected else _DIAL_S
         if self._asked is None and time.monotonic() - self._asked_at > every_s:
@@ -254,7 +254,7 @@ class Network(Commands):
             initial_peers, start_s = (self._others, _DIALS_S) if attempt == 0 and self._others else ((), _RESTART_S)
             if not is_told and time.monotonic() - started > _TELL_S:
                 is_told = True
-                self.notices.append(f"{why}; no other one could take its place so far: {latest}")
+                self.notices.append(Notice.now(f"{why}; no other one could take its place so far: {latest}"))
             time.sleep(pause_s)
             if self._is_ending:
                 return
@@ -279,7 +279,9 @@ class Network(Commands):
                 self._sidecar = sidecar
             self.identity = replace(self.identity, peer_id=identity.peer_id, multiaddrs=identity.multiaddrs)
             self._heartbeat, self._is_connected = Heartbeat(), False
-            self.notices.append(f"{why}; {RESTARTED} {time.monotonic() - started:.1f} s")
+            took_s = time.monotonic() - started
+            text = f"{why}; another one took its place after {took_s:.1f} s"
+            self.notices.append(Notice.now(text, code="restarted", took_s=took_s))
             self._is_restarting.clear()
             return
         self._given_up = f"{why}, and no other one could take its place" + (f": {latest}" if latest != why else "")

@@ -7,14 +7,12 @@
       swarm/            TensorBoard, the swarm: means and extremes under the peers' tags, consensus distance
       summary.json      the end of the story
 
-`observer` owns the current picture: `state` folds records into it, `watch` says when something is wrong with it, by
-what `tally` counts and `advice` knows, `recovery` how the run got over faults on purpose. `hung` speaks for peers that
-say nothing. `curves` and `summary` read the picture; only `log` touches the disk.
+`observer` owns the current state of a run. `state` folds records into it, `diagnostics` warns of problems, and
+`recovery` follows injected faults. `curves` and `summary` read the state. Only `log` writes to the disk.
 """
 
-from ray_gossip.telemetry.diagnostics import Silence
 from ray_gossip.telemetry.log import RUN_FILES, RunLog, dump_json
-from ray_gossip.telemetry.observer import Observer
+from ray_gossip.telemetry.observer import Observer, Silence
 from ray_gossip.telemetry.replay import Recorded, Replay, Replayer, config_of, recorded, replay
 from ray_gossip.telemetry.state import News, PeerState, Status, SwarmRound, SwarmState, Trouble
 from ray_gossip.telemetry.summary import Summary, means, summarise

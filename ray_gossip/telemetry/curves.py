@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from ray_gossip.causes import SCHEDULED_ALONE
+from ray_gossip.causes import Code, codes_of
 from ray_gossip.config import Config, dump
 from ray_gossip.records import (
     OUTCOMES,
@@ -192,7 +192,7 @@ class Curves:
     def _is_drawn(self, record: Record) -> bool:
         """All, but for most of the rounds that went as they were to go in a long run."""
         went_well = isinstance(record, RoundReport) and (
-            record.outcome == "averaged" or SCHEDULED_ALONE in record.cause
+            record.outcome == "averaged" or Code.SCHEDULED_ALONE in codes_of(record.causes)
         )
         if not (went_well or isinstance(record, SwarmRound)):
             return True

@@ -10,9 +10,8 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from ray_gossip.causes import SCHEDULED_ALONE, peers_in
+from ray_gossip.causes import Code, codes_of, peers_of
 from ray_gossip.records import (
-    RESTARTED,
     Fault,
     Notice,
     Outcome,
@@ -77,7 +76,7 @@ class Recovery:
                 self.faults.append(Recovered(fault=record))
             case Progress():
                 self._marks[record.peer_index].append(_Mark(record.wall_time, record.samples))
-            case RoundReport() if SCHEDULED_ALONE not in record.cause:
+            case RoundReport() if Code.SCHEDULED_ALONE not in codes_of(record.causes):
                 self._rounds[record.outcome] += 1
                 for each in self.faults:
                     _look_at(each, record)
@@ -96,10 +95,9 @@ class Recovery:
             case PeerStarted():
                 for each in self._open(record.peer_index):
                     each.back_at = record.wall_time
-            case Notice() if RESTARTED in record.text:
+            case Notice(code="restarted"):
                 for each in self._open(record.peer_index, is_felled=False):
-                    took_s = float(record.text.rpartition(RESTARTED)[2].split()[0])
-                    each.noticed_at = max(each.fault.wall_time, record.wall_time - took_s)
+                    each.noticed_at = max(each.fault.wall_time, record.wall_time - (record.took_s or 0.0))
                     each.back_at = record.wall_time
 
     @property
@@ -201,7 +199,7 @@ def _look_at(each: Recovered, report: RoundReport) -> None:
         is_over = report.wall_time > fault.wall_time + (fault.for_s or _UNNOTICED_S)
         if is_over and report.outcome == "averaged" and not each.is_felled:
             each.back_at = report.wall_time
-    elif report.outcome != "averaged" and fault.peer_index in peers_in(report.cause):
+    elif report.outcome != "averaged" and fault.peer_index in peers_of(report.causes):
         each.disturbed[report.peer_index] += 1
 
 

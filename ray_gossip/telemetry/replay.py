@@ -6,16 +6,17 @@ import dataclasses
 import json
 import math
 import os
+import re
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
+from ray_gossip import causes
 from ray_gossip.config import Config, load
 from ray_gossip.errors import ConfigError
 from ray_gossip.records import KINDS, Notice, PeerStarted, Record, RoundReport, RunResumed, checked
-from ray_gossip.telemetry.diagnostics import TROUBLE
 from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.state import SwarmRound, SwarmState, Trouble
 
@@ -156,20 +157,35 @@ def _records_in(file: IO[bytes]) -> Iterator[Record | None]:
             file.seek(-len(line), os.SEEK_CUR)
             return
         record = _record(line)
-        if not (isinstance(record, Notice) and record.text.startswith(TROUBLE)):
+        if not (isinstance(record, Notice) and record.code == "warning"):
             yield record
 
 
 def _record(line: bytes) -> Record | None:
     """As the driver wrote it: numbers that are not finite are null there. What another version adds is left out."""
     try:
-        values = json.loads(line)
+        values = _with_codes(json.loads(line))
         kind = _KINDS[values["event"]]
         known = {field.name: field for field in dataclasses.fields(kind)}
         taken = {name: _value(value, known[name]) for name, value in values.items() if name in known}
         return checked(kind, {**({"sketch": ()} if "sketch" in known else {}), **taken})
     except (ValueError, TypeError, KeyError, AttributeError):
         return None
+
+
+def _with_codes(values: dict[str, Any]) -> dict[str, Any]:
+    """Adds the codes to an event of a version that stored only sentences."""
+    if values["event"] == "RoundReport" and "causes" not in values:
+        values["causes"] = causes.from_text(values["cause"])
+    elif values["event"] == "PeerFinished" and "final_causes" not in values:
+        values["final_causes"] = causes.from_text(values["final_cause"])
+    elif values["event"] == "Saved" and "has_diverged" not in values:
+        values["has_diverged"] = "not finite" in values.get("cause", "")
+    elif values["event"] == "Notice" and "code" not in values:
+        for code, pattern in _NOTICES.items():
+            if found := re.match(pattern, values["text"], re.DOTALL):
+                return {**values, "code": code, **found.groupdict()}
+    return values
 
 
 def _value(value: Any, field: dataclasses.Field[Any]) -> Any:
@@ -180,4 +196,10 @@ def _value(value: Any, field: dataclasses.Field[Any]) -> Any:
     return value
 
 
+_NOTICES = {
+    "warning": "trouble: ",
+    "began_apart": "this peer began with another model than",
+    "restored": "the training has diverged",
+    "restarted": r".*another one took its place after (?P<took_s>[\d.]+) s",
+}
 _KINDS = {**KINDS, SwarmRound.__name__: SwarmRound}

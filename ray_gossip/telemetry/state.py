@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from ray_gossip.causes import known_in
+from ray_gossip.causes import codes_of
 from ray_gossip.mixing import spread_of_sketches
 from ray_gossip.records import (
     OUTCOMES,
@@ -77,7 +77,7 @@ _MAX_OPEN_ROUNDS = 64
 class Trouble:
     """A way in which a run is not what it looks like."""
 
-    kind: str  # `watch` lists them
+    kind: str  # `diagnostics` lists them
     text: str  # one line: what, the likely cause, the key to turn
     first_round: int | None  # None: not of rounds
     count: int  # in how many rounds, counted for each peer, it was seen
@@ -194,13 +194,13 @@ class SwarmState:
         self.peers = {index: self._new_peer(index) for index in peers}
         self.founders = frozenset(self.peers)
         self.rounds: dict[Outcome, int] = dict.fromkeys(OUTCOMES, 0)  # peer-rounds: a group of M counts M times
-        self.causes: Counter[str] = Counter()  # in the words of `causes`, counted as `rounds` are
+        self.causes: Counter[str] = Counter()  # by the name of the code, counted as `rounds` are
         self.bytes_sent = 0
         self.samples = 0  # seen since each peer's first report, in this part of a run that was interrupted
         self.earlier_s = 0.0  # that the parts before it took
         self.meetings: Counter[tuple[int, int]] = Counter()  # (peer, groupmate) -> rounds averaged together
         self.last_round: SwarmRound | None = None
-        self.troubles: dict[str, Trouble] = {}  # by kind, in the order in which they began; `watch` writes them
+        self.troubles: dict[str, Trouble] = {}  # by kind, in the order in which they began; `diagnostics` writes them
         self.news: list[News] = []  # what a person should read, in order
         self.num_old_news = 0  # of which a person was told when the run was interrupted
         self.first_step_time: float | None = None  # of the founders, in seconds since 1970
@@ -250,7 +250,7 @@ class SwarmState:
             case RoundReport():
                 peer.round = record
                 self.rounds[record.outcome] += 1
-                self.causes.update(known_in(record.cause) if record.cause else [])
+                self.causes.update(sorted(code.value for code in codes_of(record.causes) if code.row.is_counted))
                 if record.outcome == "averaged":
                     self.meetings.update((record.peer_index, mate) for mate in peer.groupmates)
                 self._count_bytes(peer, peer.bytes_sent + record.bytes_sent)

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from ray_gossip.records import RESTARTED
 from tests.job.networks import PACED
 from tests.job.processes import family, wait_until_gone
 from tests.job.runs import RUN_S, Run
@@ -120,7 +119,7 @@ def casualties(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
 
 @pytest.mark.slow
 def test_a_peer_that_loses_its_sidecar_says_so_gets_another_and_goes_on(casualties: Run) -> None:
-    (told,) = (each for each in casualties.events("Notice") if RESTARTED in each["text"])
+    (told,) = (each for each in casualties.events("Notice") if each.get("code") == "restarted")
     assert told["peer_index"] == 2
     later = [r for r in casualties.events("RoundReport") if r["wall_time"] > told["wall_time"] and r["peer_index"] == 2]
     assert any(report["outcome"] == "averaged" for report in later)

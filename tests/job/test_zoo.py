@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ray_gossip.causes import IS_DONE
+from ray_gossip.causes import Code
 from tests.job.runs import Run, train
 
 pytestmark = pytest.mark.slow
@@ -31,6 +31,6 @@ def test_a_merged_model_is_as_good_as_its_peers(
     assert summary["rounds"]["averaged"] >= 12
     # a peer that was called to its rounds early may have one more due when its groupmate is done
     spoilt = [report["cause"] for report in run.events("RoundReport") if report["outcome"] != "averaged"]
-    assert all(IS_DONE in cause for cause in spoilt), spoilt
+    assert all(Code.IS_DONE in cause for cause in spoilt), spoilt
     assert summary["averaged_bytes"] == averaged_bytes
     assert summary["merged_batch_norm"] == ("recalibrated" if kind == "Several" else "none")

@@ -85,7 +85,7 @@ def knocks(addresses: Sequence[str], secret: str | None) -> tuple[str, list[str]
 
 
 def notices(peer: GossipPeer) -> list[str]:
-    return list(peer.network.notices)
+    return [notice.text for notice in peer.network.notices]
 
 
 def test_a_stranger_gets_no_answer_and_a_member_does() -> None:

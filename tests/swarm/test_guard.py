@@ -26,7 +26,7 @@ def diverge(peer: GossipPeer) -> None:
 
 
 def notices(peer: GossipPeer) -> list[str]:
-    return peer.engine.notices
+    return [notice.text for notice in peer.engine.notices]
 
 
 def restored_by_loss(peer: GossipPeer) -> torch.Tensor:

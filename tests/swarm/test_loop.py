@@ -16,7 +16,7 @@ import pytest
 from torch import nn
 
 import ray_gossip
-from ray_gossip.causes import NO_OTHERS
+from ray_gossip.causes import Code
 from ray_gossip.testing import RemotePeer, processes_of
 
 GOSSIP = {"steps": 1, "overlap": False, "matchmaking_s": 2}
@@ -280,7 +280,7 @@ def test_of_two_peers_that_lose_each_other_both_say_so_in_the_end(start: Start) 
         loop.call(Loop.steps_in_background)
     wait_for_cause(first, "")  # of a round that has averaged
     second.process.kill()
-    wait_for_cause(first, NO_OTHERS)  # its declaration has expired
+    wait_for_cause(first, Code.NO_OTHERS)  # its declaration has expired
     first.call(Loop.stop)
     outcome, told = first.call(Loop.leave_and_tell)
     assert outcome == "alone"

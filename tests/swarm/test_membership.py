@@ -15,7 +15,7 @@ from hivemind.dht import DHTNode
 from hivemind.utils import get_dht_time
 
 from ray_gossip import config
-from ray_gossip.causes import EXPIRED
+from ray_gossip.causes import Code
 from ray_gossip.config import Config
 from ray_gossip.hive import membership
 from ray_gossip.hive.averager import GossipAverager
@@ -188,7 +188,7 @@ def test_a_peer_whose_dht_process_stands_still_says_so_calls_nobody_meanwhile_an
         with stopped([pid]):
             peers.all(paced_for, 8.0, 0.05)
             *others, unseen = peers.all(paced_for, 6.0, 0.05)
-        assert {report.cause for report in unseen} == {EXPIRED}
+        assert {report.cause for report in unseen} == {Code.EXPIRED}
         for reports in others:
             assert {report.outcome for report in reports} == {"averaged"}, reports
             begun = [report.local_step for report in reports]
@@ -317,7 +317,7 @@ class OddBeginner(GossipPeer):
 
 
 def notices_of(peer: GossipPeer) -> list[str]:
-    return peer.engine.notices
+    return [notice.text for notice in peer.engine.notices]
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from ray_gossip.causes import FAR_OUT, TOO_FEW
+from ray_gossip.causes import Code
 from ray_gossip.testing import GossipPeer, Peers, start_swarm
 from tests.swarm.swarms import blocking, fill, values_of
 
@@ -40,7 +40,7 @@ def test_the_others_hardly_move_name_it_and_agree(peers: Peers) -> None:
     peers[BAD].call(spoil)
     reports = peers.all(GossipPeer.round)
     assert [report.outcome for report in reports] == ["averaged"] * 4
-    assert {report.cause for report in reports} == {f"peer-{BAD:02d} {FAR_OUT}"}
+    assert {report.cause for report in reports} == {f"peer-{BAD:02d} {Code.FAR_OUT}"}
     honest = torch.stack([values_of(index, SIZE) for index in range(4) if index != BAD])
     for index in range(4):
         if index != BAD:
@@ -54,4 +54,4 @@ def test_a_group_in_which_nobody_can_be_outvoted_does_not_average(peers: Peers) 
         peers[index].call(GossipPeer.shutdown)
     reports = Peers([peers[0], peers[3]]).all(GossipPeer.round)
     assert [report.outcome for report in reports] == ["alone"] * 2
-    assert all(TOO_FEW in report.cause for report in reports)
+    assert all(Code.TOO_FEW in report.cause for report in reports)

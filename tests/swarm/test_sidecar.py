@@ -58,7 +58,7 @@ def ports(peer: GossipPeer) -> list[int]:
 
 
 def notices(peer: GossipPeer) -> list[str]:
-    return list(peer.engine.notices)
+    return [notice.text for notice in peer.engine.notices]
 
 
 class ImpatientPeer(GossipPeer):

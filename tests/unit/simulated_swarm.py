@@ -13,8 +13,9 @@ from typing import Any, Literal
 
 from hivemind.proto.averaging_pb2 import JoinRequest, MessageFromLeader
 
+from ray_gossip.causes import Cause, Code
 from ray_gossip.config import GossipConfig
-from ray_gossip.gossip.meeting import Arrival, settle
+from ray_gossip.gossip.meeting import Arrival, check_quorum
 from ray_gossip.gossip.members import MOST_AHEAD
 from ray_gossip.gossip.pace import Pace
 from ray_gossip.gossip.round import Behind, NoRound, RoundSoFar, Stage
@@ -25,7 +26,6 @@ LATENCY_S = 0.01
 ALLREDUCE_S = 0.05
 EXPIRES_S = 15.0  # a dead peer counts as a member for so long
 BUSY_S = 2.0
-SCHEDULED_ALONE = "scheduled alone"
 
 
 class _Jumping(selectors.DefaultSelector):
@@ -193,7 +193,7 @@ class SimulatedPeer:
             await asyncio.sleep(ALLREDUCE_S)
             if any(not self.network.peers[f"peer-{i:02d}"].is_running.is_set() for i in group):
                 await asyncio.sleep(5.0)  # the least deadline of an all-reduce
-                raise NoRound("failed", "a groupmate has stopped")
+                raise NoRound("failed", Cause(Code.NO_ANSWER))
         except NoRound as ended:
             outcome, cause = ended.outcome, str(ended)
         return Ended(
@@ -215,21 +215,21 @@ class SimulatedPeer:
         self.rendezvous.go_to(stage, group)
         run.is_lone = len(group) == 1
         if run.is_lone:
-            raise NoRound("alone", SCHEDULED_ALONE)
+            raise NoRound("alone", Cause(Code.SCHEDULED_ALONE))
         try:
             arrival = Arrival(due_in_s=run.due_in_s, wait_s=run.wait_s)
             gathering = await self.rendezvous.attend(stage, group, arrival)
         except NoMeeting as error:
-            raise NoRound("failed", str(error)) from None
-        settle(gathering, stage, own=self.name, smallest=gossip.min_group_size, names={})
+            raise NoRound("failed", *error.causes.values()) from None
+        check_quorum(gathering, stage, own=self.name, smallest=gossip.min_group_size, indices={})
         return tuple(sorted(self.network.peers[name].index for name in gathering.present))
 
-    def _on_call(self, stage: Stage) -> str:
+    def _on_call(self, stage: Stage) -> Cause | None:
         if stage.round == self.rendezvous.round:
-            return ""
+            return None
         self.called = max(self.called, stage.round)
         silent_s = self._now() - self._stepped_at if self.network.gossip.overlap else 0.0
-        return "is busy" if silent_s > max(BUSY_S, 4 * self._pace.usual_step_s) else ""
+        return Cause(Code.BUSY) if silent_s > max(BUSY_S, 4 * self._pace.usual_step_s) else None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -292,7 +292,7 @@ def run_swarm(gossip: GossipConfig, step_s: Sequence[float], events: Sequence[Ev
 
 def wanted(rounds: Sequence[Ended]) -> list[Ended]:
     """Without those in which a peer was scheduled alone: an odd number in pairs leaves one over."""
-    return [ended for ended in rounds if ended.cause != SCHEDULED_ALONE]
+    return [ended for ended in rounds if ended.cause != Code.SCHEDULED_ALONE]
 
 
 def share_averaged(rounds: Sequence[Ended]) -> float:

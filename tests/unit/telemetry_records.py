@@ -6,12 +6,14 @@ import json
 import math
 import random
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from ray_gossip.causes import from_text
 from ray_gossip.config import Config, parse
 from ray_gossip.records import (
     AveragedTensor,
@@ -98,6 +100,7 @@ def report(
         round=number,
         outcome=outcome,
         cause="" if outcome == "averaged" else "a groupmate died",
+        causes=() if outcome == "averaged" else from_text("a groupmate died"),
         group=(peer, peer ^ 1) if peer < peer ^ 1 else (peer ^ 1, peer),
         local_step=10 * number if local_step is None else local_step,
         staleness_steps=2,
@@ -123,6 +126,13 @@ def finished(peer: int, *, bytes_sent: int = 0, sketch: Sketch = (), outcome: Ou
         final_cause="",
         sketch=sketch,
     )
+
+
+def because(record: Any, text: str) -> Any:
+    """The report of a round, or the end of a peer, with the causes that this text names."""
+    if isinstance(record, PeerFinished):
+        return replace(record, final_cause=str(text), final_causes=from_text(text))
+    return replace(record, cause=str(text), causes=from_text(text))
 
 
 def usage(peer: int, step: int = 1) -> Usage:

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ray_gossip.causes import BAD_PART, GAVE_UP, LOST, NO_ANSWER
+from ray_gossip.causes import Cause, Code
 from ray_gossip.gossip.messages import Beginning, Voided, to_wire
 from ray_gossip.hive.allreduce import AllReduce, Segment
 from ray_gossip.hive.channel import Channel, Kind
@@ -182,7 +182,7 @@ def stands_still(channel):
 
 def gives_up(channel):
     begin(channel)
-    channel.send(Kind.VOID, to_wire(Voided(SECOND, GAVE_UP)))
+    channel.send(Kind.VOID, to_wire(Voided(SECOND, Cause(Code.GAVE_UP))))
 
 
 def talks_nonsense(channel):
@@ -192,42 +192,42 @@ def talks_nonsense(channel):
 @pytest.mark.parametrize(
     ("fault", "why"),
     [
-        (dies_at_once, LOST),
-        (dies_after_a_part, LOST),
-        (sends_one_number, BAD_PART),
-        (sends_half_a_number, BAD_PART),
-        (weighs_more_than_a_number_can, BAD_PART),
-        (weighs_nothing, BAD_PART),
-        (is_in_another_group, BAD_PART),
-        (speaks_out_of_turn, BAD_PART),
-        (talks_nonsense, BAD_PART),
-        (stands_still, NO_ANSWER),
-        (gives_up, GAVE_UP),
+        (dies_at_once, Code.LOST),
+        (dies_after_a_part, Code.LOST),
+        (sends_one_number, Code.BAD_PART),
+        (sends_half_a_number, Code.BAD_PART),
+        (weighs_more_than_a_number_can, Code.BAD_PART),
+        (weighs_nothing, Code.BAD_PART),
+        (is_in_another_group, Code.BAD_PART),
+        (speaks_out_of_turn, Code.BAD_PART),
+        (talks_nonsense, Code.BAD_PART),
+        (stands_still, Code.NO_ANSWER),
+        (gives_up, Code.GAVE_UP),
     ],
 )
 def test_all_others_name_the_member_that_broke_the_all_reduce(fault, why):
     with with_a_faulty_second(fault) as others:
         for allreduce in others:
-            assert allreduce.failures == {SECOND: why}
+            assert allreduce.failures == {SECOND: Cause(why)}
 
 
 def test_a_liar_that_blames_another_is_not_believed():
     def lies(channel):
         begin(channel)
         channel.send(Kind.PART, np.zeros(1, np.float32))
-        channel.send(Kind.VOID, to_wire(Voided(FIRST, LOST)))
+        channel.send(Kind.VOID, to_wire(Voided(FIRST, Cause(Code.LOST))))
 
     with with_a_faulty_second(lies) as others:
         for allreduce in others:
-            assert allreduce.failures == {SECOND: BAD_PART}
+            assert allreduce.failures == {SECOND: Cause(Code.BAD_PART)}
 
 
 def test_a_member_that_cannot_be_reached_is_named_by_all():
     with group(dict(zip((FIRST, SECOND, THIRD), random_states(3, SIZE).values(), strict=True))) as members:
         members[FIRST]._channels = {SECOND: members[FIRST]._channels[SECOND]}
         run([members[FIRST], members[SECOND]], silent_s=1.0)
-        assert members[FIRST].failures == {THIRD: LOST}
-        assert members[SECOND].failures == {THIRD: LOST}
+        assert members[FIRST].failures == {THIRD: Cause(Code.LOST)}
+        assert members[SECOND].failures == {THIRD: Cause(Code.LOST)}
 
 
 # How long an all-reduce may take.

@@ -161,7 +161,7 @@ def test_a_peer_that_stopped_long_before_the_others_says_so(others_step, others_
     own = member("A", 0, round=9, local_step=100, is_done=True)
     ending = entry(Sidecars(View((own, member("B", 1, round=others_round, local_step=others_step)))))
     ending.look_back(100)
-    assert any("1000" in notice for notice in ending._notices) == is_told
+    assert any("1000" in notice.text for notice in ending._notices) == is_told
 
 
 def test_where_nobody_is_there_is_no_swarm_to_come_into():

@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 
 from ray_gossip.config import Config, parse
 from ray_gossip.errors import ConfigError
-from ray_gossip.records import RESTARTED, Fault, Notice
+from ray_gossip.records import Fault, Notice
 from ray_gossip.swarm import Storm
 from ray_gossip.telemetry.observer import Observer
-from tests.unit.telemetry_records import lost, progress, report, started
+from tests.unit.telemetry_records import because, lost, progress, report, started
 
 HOUR_S = 3600.0
 
@@ -138,8 +138,8 @@ class TestTheReport:
             fault("kill", 1009.5),
             replace(lost(2), wall_time=1010.0),
             replace(started(2, wall_time=1018.0), incarnation=1),
-            replace(report(1, 5, outcome="failed"), cause="peer-02 was lost in the all-reduce", wall_time=1010.5),
-            replace(report(3, 5, outcome="alone"), cause="scheduled alone", wall_time=1010.5),
+            because(replace(report(1, 5, outcome="failed"), wall_time=1010.5), "peer-02 was lost in the all-reduce"),
+            because(replace(report(3, 5, outcome="alone"), wall_time=1010.5), "scheduled alone"),
             replace(report(0, 5), wall_time=1010.5),
         )
         expected = {"faults": 1, "back": 1, "noticed_median_s": 0.5, "back_median_s": 8.5, "mended_median_s": 8.0}
@@ -148,10 +148,8 @@ class TestTheReport:
         assert {key: found[key] for key in expected} == pytest.approx(expected)
 
     def test_of_a_network_side(self):
-        text = f"the network process of this peer died; {RESTARTED} 0.4 s"
-        found = recovery(
-            *training(2, until=1040), fault("sidecar", 1010.0), Notice(peer_index=2, wall_time=1011.0, text=text)
-        )
+        restarted = Notice(peer_index=2, wall_time=1011.0, text="it is back", code="restarted", took_s=0.4)
+        found = recovery(*training(2, until=1040), fault("sidecar", 1010.0), restarted)
         assert found["noticed_median_s"] == pytest.approx(0.6)
         assert found["back_median_s"] == pytest.approx(1.0)
         assert found["samples_lost"] == 0

@@ -8,6 +8,7 @@ from hivemind.p2p import PeerID
 from hivemind.proto import dht_pb2
 from hivemind.proto.averaging_pb2 import JoinRequest
 
+from ray_gossip.causes import Cause, Code
 from ray_gossip.errors import ConfigError
 from ray_gossip.gossip.admission import Rates, Refused, Secret, Tokens
 from ray_gossip.gossip.members import View
@@ -25,7 +26,7 @@ pytestmark = pytest.mark.timeout(30)
 
 def come(host, guest, round, group):
     """A guest opens a meeting that lasts: one who is expected there does not come."""
-    said = Arriving((False, round, 0), tuple(group), "excused", -1, 0.0, 600.0)
+    said = Arriving((False, round, 0), tuple(group), Cause(Code.NOT_FINITE), -1, 0.0, 600.0)
     return asyncio.create_task(host.answer_meet(JoinRequest(gather=to_wire(said)), guest))
 
 
@@ -140,7 +141,7 @@ def checked(digests, *, all_of_them):
     peer = entry(Sidecars())
     peer._data = "mine"
     peer._check_data(data_view(*digests), all_of_them=all_of_them)
-    return peer._notices
+    return [notice.text for notice in peer._notices]
 
 
 def test_a_joining_peer_believes_most_of_those_that_are_there_about_the_samples():

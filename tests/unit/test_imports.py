@@ -14,8 +14,8 @@ PACKAGE = Path(__file__).parents[2] / "ray_gossip"
 
 # A module may import those on lines above its own, and those of its own folder.
 ORDER = """
-errors
-causes records storage folders screen stopping tensor_memory environment linux
+errors causes
+records storage folders screen stopping tensor_memory environment linux
 addresses board forking
 config
 resources usage factory starter checkpoints
@@ -57,7 +57,7 @@ HOMES = {
     "sklearn": {"data", "templates"},
     "lightning": {"integrations"},
     "transformers": {"integrations"},
-    "pydantic": {"checkpoints", "config", "gossip", "records", "tuning"},
+    "pydantic": {"causes", "checkpoints", "config", "gossip", "records", "tuning"},
 }
 
 HEAVY = {"torch", "ray", "hivemind"}

@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 
 from ray_gossip import storage
-from ray_gossip.causes import NOT_FINITE
 from ray_gossip.checkpoints import manifest as manifests
 from ray_gossip.checkpoints.keeper import Keeper
 from ray_gossip.checkpoints.manifest import all_in, wrong_with
@@ -39,16 +38,16 @@ class Driver:
         self.now = now
         self.keeper.look()
 
-    def saves(self, *marks, peers=(0, 1), cause=""):
-        return [text for mark in marks for peer in peers for text in self.tell(self.saved(peer, mark, cause=cause))]
+    def saves(self, *marks, peers=(0, 1), **failure):
+        return [text for mark in marks for peer in peers for text in self.tell(self.saved(peer, mark, **failure))]
 
-    def saved(self, peer, mark, *, cause=""):
+    def saved(self, peer, mark, *, cause="", has_diverged=False):
         name = f"peer-{peer:02d}-0123abcd.pt"
         if not cause:
             storage.write(manifests.folder_of(str(self.place), mark), name, b"x")
         size, digest = manifests.measured(iter([b"x"]))
         of_peer = {"peer_index": peer, "wall_time": 1.0, "mark": mark, "local_step": mark, "samples": mark}
-        return Saved(**of_peer, name=name, num_bytes=size, digest=digest, cause=cause)
+        return Saved(**of_peer, name=name, num_bytes=size, digest=digest, cause=cause, has_diverged=has_diverged)
 
     def marks(self):
         return [manifest.mark for manifest in all_in(str(self.place))]
@@ -101,7 +100,7 @@ def test_one_that_lacks_a_peer_does_not_count_and_nothing_makes_room_for_it(tmp_
 
 def test_one_with_a_peer_that_has_diverged_counts_as_without_one_that_is_lost(driver):
     driver.saves(100, peers=[0])
-    assert driver.saves(100, peers=[1], cause=f"the parameters of peer 1 are {NOT_FINITE}") == []
+    assert driver.saves(100, peers=[1], cause="its parameters are not finite", has_diverged=True) == []
     assert driver.marks() == [100]
 
 

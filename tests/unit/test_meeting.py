@@ -5,7 +5,7 @@ import asyncio
 
 import pytest
 
-from ray_gossip.causes import SILENT, UNREACHABLE
+from ray_gossip.causes import Cause, Code
 from ray_gossip.gossip.meeting import CALL_S, PROBE_S, Answer, Arrival, Meeting
 from tests.unit.simulated_swarm import simulate, simulated
 
@@ -15,6 +15,7 @@ NEVER = 60.0
 GROUP = frozenset("ABC")
 
 
+UNREACHABLE, DISK_FULL = Cause(Code.UNREACHABLE), Cause(Code.OTHER, "its disk is full")
 PATIENT = Arrival(wait_s=NEVER)
 
 
@@ -31,7 +32,7 @@ class Probe:
 
     async def __call__(self, peer_id, calls):
         (self.called if calls else self.asked).add(peer_id)
-        return Answer(self.reasons.get(peer_id, ""))
+        return Answer(self.reasons.get(peer_id))
 
 
 def attending(meeting, *peer_ids, arrival=PATIENT):
@@ -84,11 +85,11 @@ async def fails(peer_id, calls):
 @pytest.mark.parametrize(
     ("probe", "limits", "lasts_s", "reason"),
     [
-        (coming, {"wait_s": 0.6}, 0.6, "did not come"),
-        (hangs, {"wait_s": 0.6}, 0.6, SILENT),
-        (fails, {"wait_s": 0.6}, 0.6, SILENT),
-        (Probe(C="could not be reached"), {"wait_s": NEVER}, 0.0, "could not be reached"),
-        (Probe(C=UNREACHABLE), {"wait_s": NEVER, "back_s": 0.6}, 0.6, UNREACHABLE),  # it may come back
+        (coming, {"wait_s": 0.6}, 0.6, Code.TOO_LATE),
+        (hangs, {"wait_s": 0.6}, 0.6, Code.SILENT),
+        (fails, {"wait_s": 0.6}, 0.6, Code.SILENT),
+        (Probe(C=UNREACHABLE), {"wait_s": NEVER}, 0.0, Code.UNREACHABLE),
+        (Probe(C=UNREACHABLE), {"wait_s": NEVER, "back_s": 0.6}, 0.6, Code.UNREACHABLE),  # it may come back
     ],
     ids=["busy", "hangs", "fails", "dead", "dead in a final meeting"],
 )
@@ -99,7 +100,7 @@ def test_a_missing_member_is_waited_for_until_the_deadline_unless_it_is_dead(pro
         assert lasts_s <= meeting.age_s < lasts_s + 2 * PROBE_S
         assert sorted(gathering.present) == ["A", "B"]
         assert gathering.absent.keys() == {"C"}
-        assert gathering.absent["C"].startswith(reason)
+        assert gathering.absent["C"].code is reason
         assert await meeting.attend("C", PATIENT) == gathering, "it hears so when it comes late"
         assert not await others_of(meeting)
 
@@ -128,7 +129,7 @@ async def test_a_member_that_comes_while_it_is_asked_for_is_present():
         arrival = asyncio.create_task(meeting.attend("C", PATIENT))
         await asyncio.sleep(0.05)
         await arrival
-        return Answer("could not be reached")
+        return Answer(UNREACHABLE)
 
     meeting = Meeting(GROUP, slow, NEVER)
     gathering, _ = await asyncio.gather(*attending(meeting, "A", "B"))
@@ -140,21 +141,21 @@ async def test_a_member_that_comes_while_it_is_asked_for_is_present():
 async def test_an_excused_member_is_not_waited_for():
     meeting = Meeting(GROUP, coming, NEVER)
     tasks = [asyncio.create_task(meeting.attend(name, Arrival(anchor=ord(name), wait_s=NEVER))) for name in "AB"]
-    excused = await meeting.attend("C", Arrival(excuse="its disk is full", anchor=11, wait_s=NEVER))
+    excused = await meeting.attend("C", Arrival(excuse=DISK_FULL, anchor=11, wait_s=NEVER))
     assert meeting.age_s < PROBE_S
     for gathering in (excused, *await asyncio.gather(*tasks)):
         assert sorted(gathering.present) == ["A", "B"]
-        assert gathering.absent == {"C": "its disk is full"}
+        assert gathering.absent == {"C": DISK_FULL}
         assert gathering.anchors == {ord("A"), ord("B")}
 
 
 @simulated
 async def test_a_member_given_up_for_dead_may_still_come_before_the_end():
-    probe = Probe(C="could not be reached")
+    probe = Probe(C=UNREACHABLE)
     meeting = Meeting(GROUP, probe, NEVER)
     (first,) = attending(meeting, "A")
     await asyncio.sleep(1.5 * PROBE_S)
-    assert meeting.absent == {"C": "could not be reached"}
+    assert meeting.absent == {"C": UNREACHABLE}
     gatherings = await asyncio.gather(first, *attending(meeting, "C", "B"))
     assert sorted(gatherings[0].present) == ["A", "B", "C"]
 
@@ -166,7 +167,7 @@ async def test_a_member_that_hangs_up_is_not_counted_as_present():
     await asyncio.sleep(0)
     impatient.cancel()
     await asyncio.wait([impatient])
-    assert (await meeting.attend("C", PATIENT)).absent == {"B": "did not wait for the others"}
+    assert (await meeting.attend("C", PATIENT)).absent == {"B": Cause(Code.DID_NOT_WAIT)}
     assert sorted((await first).present) == ["A", "C"]
 
 
@@ -203,10 +204,10 @@ async def test_a_peer_that_is_ahead_calls_nobody_until_it_is_due_itself():
 
 @simulated
 async def test_a_final_meeting_waits_for_a_silent_member():
-    said = iter([SILENT, SILENT])
+    said = iter(2 * [Cause(Code.SILENT)])
 
     async def probe(peer_id, calls):
-        return Answer(next(said, ""))
+        return Answer(next(said, None))
 
     meeting = Meeting(frozenset("AB"), probe, 60.0, back_s=60.0)
     first = asyncio.create_task(meeting.attend("A", PATIENT))
@@ -218,7 +219,7 @@ async def test_a_final_meeting_waits_for_a_silent_member():
 @simulated
 async def test_a_gathering_tells_how_far_the_absent_are_ahead():
     async def later(peer_id, calls):
-        return Answer("is already in a later round", {"B": 7, "C": 9}[peer_id])
+        return Answer(Cause(Code.AHEAD), {"B": 7, "C": 9}[peer_id])
 
     gathering = await Meeting(GROUP, later, NEVER).attend("A", PATIENT)
     assert (gathering.present, gathering.ahead) == (("A",), 9)
@@ -226,5 +227,5 @@ async def test_a_gathering_tells_how_far_the_absent_are_ahead():
 
 @simulated
 async def test_a_meeting_to_which_nobody_comes_ends_too():
-    gathering = await Meeting(GROUP, coming, wait_s=0.3).attend("A", Arrival(excuse="its disk is full", wait_s=NEVER))
+    gathering = await Meeting(GROUP, coming, wait_s=0.3).attend("A", Arrival(excuse=DISK_FULL, wait_s=NEVER))
     assert (gathering.present, gathering.absent.keys()) == ((), GROUP)

@@ -13,6 +13,7 @@ from hivemind.utils import ValueWithExpiration
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ray_gossip.causes import Cause, Code
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.guests import GuestBook, pack, pack_all, unpack_all
 from ray_gossip.gossip.members import Member
@@ -36,10 +37,10 @@ from ray_gossip.records import KINDS, Notice, RoundReport
 
 STAGE = (False, 7, 0)
 MESSAGES = [
-    Arriving(STAGE, ("A", "B"), "", 2**55, 0.0, 1.5),
-    Gathered(("A", "B"), {"C": "is busy"}, (-1, 5), 6, ""),
+    Arriving(STAGE, ("A", "B"), Cause(Code.NOT_FINITE), 2**55, 0.0, 1.5),
+    Gathered(("A", "B"), {"C": Cause(Code.BUSY, "5")}, (-1, 5), 6, ""),
     Asking(STAGE, True),
-    Answering("is already in a later round", 9, False),
+    Answering(Cause(Code.AHEAD), 9, False),
     Offered(3, True, "abc", 100, (Described("mask", "float32", (3, 4)),), (), "id", 7),
 ]
 LEAVES = st.one_of(
@@ -83,7 +84,8 @@ def test_what_is_no_message_is_malformed(form, wire):
         MESSAGES[0]._replace(wait_s=math.nan),
         MESSAGES[0]._replace(due_in_s=-1.0),
         MESSAGES[0]._replace(group=("A",) * 20_000),
-        MESSAGES[0]._replace(excuse="x" * 5000),
+        MESSAGES[0]._replace(excuse=Cause(Code.OTHER, "x" * 5000)),
+        MESSAGES[0]._replace(excuse=("no such code", "", None)),
         MESSAGES[0]._replace(stage=(0, 7, 0)),
         MESSAGES[1]._replace(ahead=2**63),
         MESSAGES[4]._replace(rest=(Described("mask", "float32", (-3,)),)),

@@ -55,11 +55,11 @@ def pair_mean(made, state):
 @pytest.mark.parametrize("value", [1e5, -1e5])
 def test_a_parameter_that_a_codec_would_clip_is_refused_and_a_statistic_is_not(compression, refuses, value):
     made, state = mixer(compression=compression), STATE.clone()
-    assert made.refusal(state) == ""
+    assert made.refusal(state) is None
     state[NUM_PARAMETERS:] = value
-    assert made.refusal(state) == ""
+    assert made.refusal(state) is None
     state[3] = value
-    assert ("gossip.compression" in made.refusal(state)) == refuses
+    assert (made.refusal(state) is not None) == refuses
 
 
 def test_the_outer_step_begins_anew_at_a_new_anchor():

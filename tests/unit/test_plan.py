@@ -20,7 +20,7 @@ from ray_gossip.mixing import (
 )
 from ray_gossip.plan.measured import measured, spoilt_rounds
 from ray_gossip.telemetry import Observer, RunLog
-from tests.unit.telemetry_records import a_config, lost, progress, report, started
+from tests.unit.telemetry_records import a_config, because, lost, progress, report, started
 
 OWN_MODEL = ("--parameters", "1e6")
 
@@ -162,7 +162,7 @@ def test_a_run_is_measured_by_its_last_model_and_by_steps_without_the_wait_for_r
 
 def test_a_lost_peer_has_cost_the_rounds_that_name_it_while_it_was_gone():
     def failed(peer, at, cause, outcome="failed"):
-        return replace(report(peer, 5, outcome=outcome), wall_time=at, cause=cause)
+        return because(replace(report(peer, 5, outcome=outcome), wall_time=at), cause)
 
     records = [
         progress(1, 40, wall_time=1000.0),

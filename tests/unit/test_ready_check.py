@@ -7,6 +7,7 @@ import random
 
 import pytest
 
+from ray_gossip.causes import Cause, Code
 from ray_gossip.gossip.round import Stage
 from ray_gossip.hive.rendezvous import ReadyCheck
 from tests.unit.simulated_swarm import simulated
@@ -24,7 +25,7 @@ class Peers:
         def make(name):
             def on_call(stage):
                 self.called.append((name, stage.round))
-                return excuses.get(name, "")
+                return excuses.get(name)
 
             return ReadyCheck(
                 name, at=lambda: self.at[name], tell=lambda other, said: self._send(name, other, said), on_call=on_call
@@ -81,7 +82,7 @@ async def test_a_peer_with_another_view_is_not_waited_for():
 
 @simulated
 async def test_a_peer_that_cannot_come_is_not_waited_for():
-    peers, now = Peers("AB", excuses={"B": "busy: no local step for 9 s"}), asyncio.get_running_loop().time
+    peers, now = Peers("AB", excuses={"B": Cause(Code.BUSY, "9")}), asyncio.get_running_loop().time
     started = now()
     assert await peers.come("A", FIRST, "AB") is None
     assert now() - started < 0.1

@@ -8,7 +8,7 @@ import pytest
 from hivemind.p2p import P2PHandlerError
 from hivemind.proto.averaging_pb2 import JoinRequest
 
-from ray_gossip.causes import OTHER_MODEL
+from ray_gossip.causes import Cause, Code
 from ray_gossip.gossip.meeting import PROBE_S, Arrival
 from ray_gossip.gossip.round import Stage
 from ray_gossip.hive.rendezvous import Rendezvous
@@ -49,7 +49,7 @@ class Network:
             cap_s=lambda _: 60.0,
             stub=lambda other: Stub(self, name, other),
             others=list,
-            on_call=lambda _: "",
+            on_call=lambda _: None,
             furthest=lambda: 100,
         )
 
@@ -148,7 +148,7 @@ async def test_nobody_averages_with_a_peer_of_another_model(odd):
     for name, gathering in zip("ABC", gatherings, strict=True):
         usual = set("ABC") - {odd}
         assert set(gathering.present) == ({odd} if name == odd else usual)
-        assert gathering.absent == dict.fromkeys(usual if name == odd else odd, OTHER_MODEL)
-    request = JoinRequest(schema_hash=b"another", gather=msgpack.packb([Stage(False, 3), "ABC", "", 0, 0.0, 1.0]))
-    with pytest.raises(ValueError, match=OTHER_MODEL):
+        assert gathering.absent == dict.fromkeys(usual if name == odd else odd, Cause(Code.OTHER_MODEL))
+    request = JoinRequest(schema_hash=b"another", gather=msgpack.packb([Stage(False, 3), "ABC", None, 0, 0.0, 1.0]))
+    with pytest.raises(ValueError, match=Code.OTHER_MODEL.value):
         await network.peers[odd].answer_meet(request, "B")

@@ -5,7 +5,7 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ray_gossip.causes import NO_OTHERS
+from ray_gossip.causes import Code
 from ray_gossip.config import parse
 from ray_gossip.gossip.members import Member
 from ray_gossip.hive.membership import view_of
@@ -111,6 +111,6 @@ def test_that_nobody_is_met_while_the_only_other_peer_comes_in_again_is_no_troub
         swarm.see([replace(started(1, wall_time=1010.0), incarnation=1), progress(1, 5, wall_time=1010.1)])
         for number in range(4):
             at = 1010.2 + seconds * (1 + number)
-            alone = rounds_of([0], number, outcome="alone", cause=NO_OTHERS)
+            alone = rounds_of([0], number, outcome="alone", cause=Code.NO_OTHERS)
             swarm.see(replace(each, wall_time=at) for each in alone)
         assert bool(swarm.told) is told

@@ -13,6 +13,7 @@ from typing import Any, cast
 import numpy as np
 import pytest
 
+from ray_gossip.causes import Cause, Code
 from ray_gossip.config import GossipConfig
 from ray_gossip.gossip.round import Stage
 from ray_gossip.gossip.shared_memory import Heartbeat, Signals
@@ -72,8 +73,8 @@ def test_a_peer_that_copies_its_model_out_for_a_round_is_not_busy(monkeypatch: p
         _rendezvous=SimpleNamespace(round=6),
         _on_call=GossipAverager._on_call,
     )
-    assert peer._on_call(peer, Stage(is_final=False, round=7)) == ""
-    assert "no local step for 10 s" in peer._on_call(peer, Stage(is_final=False, round=8))
+    assert peer._on_call(peer, Stage(is_final=False, round=7)) is None
+    assert peer._on_call(peer, Stage(is_final=False, round=8)) == Cause(Code.BUSY, "10")
 
 
 @pytest.mark.parametrize(("failures", "silent"), [({0}, None), (range(1000), "libp2p daemon")])

@@ -12,12 +12,22 @@ from pathlib import Path
 import pytest
 
 from ray_gossip import cli
-from ray_gossip.causes import BUSY, IS_DONE
+from ray_gossip.causes import Code
 from ray_gossip.config import parse
 from ray_gossip.records import Record, RoundReport, RunResumed
 from ray_gossip.status import as_json
 from ray_gossip.telemetry import Observer, Replay, Replayer, RunLog, replay
-from tests.unit.telemetry_records import a_config, evaluation, finished, lost, progress, report, sketches, started
+from tests.unit.telemetry_records import (
+    a_config,
+    because,
+    evaluation,
+    finished,
+    lost,
+    progress,
+    report,
+    sketches,
+    started,
+)
 
 PEERS = range(4)
 CONFIG = parse({"swarm": {"num_peers": 4}, "gossip": {"group_size": 2}, "train": {"local_steps": 40}})
@@ -44,7 +54,7 @@ def the_end() -> list[Record]:
 
 
 def spoilt(peer: int, number: int, cause: str) -> RoundReport:
-    return replace(report(peer, number, outcome="alone"), cause=cause, wall_time=1003.0 + number)
+    return because(replace(report(peer, number, outcome="alone"), wall_time=1003.0 + number), cause)
 
 
 def test_of_a_run_that_goes_on_and_is_well(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -93,7 +103,7 @@ def test_of_a_run_with_a_dead_peer(tmp_path: Path, capsys: pytest.CaptureFixture
 
 
 def test_of_a_run_that_does_not_mix(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    rounds = [spoilt(peer, number, f"peer-0{peer ^ 1} {BUSY}") for number in range(8) for peer in PEERS]
+    rounds = [spoilt(peer, number, f"peer-0{peer ^ 1} {Code.BUSY}") for number in range(8) for peer in PEERS]
     write(tmp_path, [*training(0), *rounds, *(progress(peer, 30) for peer in PEERS)], ends=False)
     observed = replay(tmp_path)
     (trouble,) = observed.state.present_troubles()
@@ -104,7 +114,7 @@ def test_of_a_run_that_does_not_mix(tmp_path: Path, capsys: pytest.CaptureFixtur
     )
     assert cli.main(["why", str(tmp_path), "--peer", "1"]) == 3
     shown = capsys.readouterr().out
-    assert f"32 times: {BUSY}\n" in shown
+    assert f"32 times: {Code.BUSY}\n" in shown
     assert "\nround 7, peer 1: alone after 0.75 s: peer-00 is busy" in shown
     assert "peer 2: alone" not in shown
     assert cli.main(["why", str(tmp_path), "--round", "5", "--peer", "1"]) == 3
@@ -139,7 +149,7 @@ def test_tells_rounds_apart_that_have_one_number_since_the_run_went_on(
 
 
 def test_gives_no_advice_where_there_is_nothing_to_mend(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    write(tmp_path, [*training(), spoilt(0, 3, f"no group of 2: peer-01 {IS_DONE}"), *the_end()], ends=True)
+    write(tmp_path, [*training(), spoilt(0, 3, f"no group of 2: peer-01 {Code.IS_DONE}"), *the_end()], ends=True)
     assert cli.main(["why", str(tmp_path)]) == 0
     assert "\nnothing to mend: " in capsys.readouterr().out
 
@@ -233,7 +243,7 @@ def test_why_of_a_run_without_rounds_claims_nothing(tmp_path: Path, capsys: pyte
 
 def test_why_gives_no_all_clear_where_there_is_a_trouble(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     ends = [finished(peer, sketch=(float("nan"),)) for peer in PEERS]
-    write(tmp_path, [*training(), spoilt(0, 3, f"no group of 2: peer-01 {IS_DONE}"), *ends], ends=True)
+    write(tmp_path, [*training(), spoilt(0, 3, f"no group of 2: peer-01 {Code.IS_DONE}"), *ends], ends=True)
     assert cli.main(["why", str(tmp_path)]) == 3
     shown = capsys.readouterr().out
     assert "trouble: the saved model is not finite" in shown

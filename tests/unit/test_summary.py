@@ -15,6 +15,7 @@ from tests.unit.telemetry_records import (
     TOTAL_STEPS,
     a_config,
     a_swarm,
+    because,
     distance,
     ends_of_four,
     evaluation,
@@ -105,7 +106,7 @@ class TestTheSummary:
     def test_counts_why_rounds_did_not_average(self, write):
         causes = ["scheduled alone", "scheduled alone", "the moon is full"]
         causes.append("no group of 3: peer-01 could not be reached; peer-02 did not come within 2.5 s")
-        rounds = [replace(report(0, number, outcome="alone"), cause=cause) for number, cause in enumerate(causes)]
+        rounds = [because(report(0, number, outcome="alone"), cause) for number, cause in enumerate(causes)]
         found = write([started(0), *rounds]).write_summary()["causes"]
         assert sorted(found.values()) == [1, 1, 1, 2]
         assert found["scheduled alone"] == 2

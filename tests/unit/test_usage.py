@@ -13,7 +13,7 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.errors import ResourceError
 from ray_gossip.gossip.shared_memory import Memory
 from ray_gossip.telemetry import SwarmState
-from ray_gossip.telemetry.diagnostics import KINDS, Watch
+from ray_gossip.telemetry.diagnostics import Diagnostics
 from ray_gossip.usage import Meter, check_memory, memory
 from tests.unit.telemetry_records import GB, started, usage
 
@@ -106,10 +106,10 @@ def test_as_many_files_may_be_open_as_the_system_admits():
     assert done.stdout == "2000 2000\n"
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", SHORT)
 def test_what_runs_out_is_told_once_and_is_over_when_there_is_enough(kind):
     state = SwarmState(peers=range(2), total_steps=10)
-    watch = Watch(state, GossipConfig())
+    watch = Diagnostics(state, GossipConfig())
     assert watch.see(WELL) == []
     short = replace(WELL, **SHORT[kind])
     (notice,) = watch.see(short)

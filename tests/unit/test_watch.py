@@ -7,13 +7,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ray_gossip.causes import CUT_OFF, EXPIRED, FAR_OUT, NO_OTHERS
+from ray_gossip.causes import Code
 from ray_gossip.config import GossipConfig
-from ray_gossip.gossip.round import RoundResult
 from ray_gossip.records import RoundReport, RunResumed
 from ray_gossip.telemetry import SwarmRound, SwarmState
-from ray_gossip.telemetry.diagnostics import Watch
-from tests.unit.telemetry_records import finished, lost, progress, started, usage
+from ray_gossip.telemetry.diagnostics import Diagnostics
+from tests.unit.telemetry_records import because, finished, lost, progress, started, usage
 
 H, INTERVAL_S = 20, 2.0
 BUSY = "no group of 2: peer-01 is busy: no local step for 5 s"
@@ -26,7 +25,8 @@ def rounds_of(peers, number, *, gap=H, interval_s=INTERVAL_S, **like):
         usual = {"outcome": "averaged", "cause": "", "blocked_s": 0.01, "group": (peer,), "local_step": gap * number}
         usual |= {"staleness_steps": 1, "matchmaking_s": 0.2, "allreduce_s": 0.3, "bytes_sent": 1, "moved": 0.1}
         wall_time = 1000.0 + interval_s * number + 0.01 * peer
-        yield RoundReport(peer_index=peer, wall_time=wall_time, round=number, **usual | like)
+        report = RoundReport(peer_index=peer, wall_time=wall_time, round=number, **usual | like)
+        yield because(report, report.cause)
 
 
 class Watched:
@@ -34,7 +34,7 @@ class Watched:
 
     def __init__(self, num_peers=2, **gossip):
         self.state = SwarmState(peers=range(num_peers), total_steps=1000)
-        self.watch = Watch(self.state, GossipConfig(**{"group_size": 2, "steps": H} | gossip))
+        self.watch = Diagnostics(self.state, GossipConfig(**{"group_size": 2, "steps": H} | gossip))
         self.told = []
         self.see([*map(started, range(num_peers)), *(progress(peer, 1) for peer in range(num_peers))])
 
@@ -79,7 +79,7 @@ class TestRoundsThatDoNotAverage:
     def test_of_peers_that_a_run_goes_on_without_are_over(self):
         swarm = Watched(8, group_size=4, robust="clip")
         low = replace(usage(7), memory_free_bytes=1)
-        far = rounds_of([7], 9, cause=f"peer-07 {FAR_OUT}")
+        far = rounds_of([7], 9, cause=f"peer-07 {Code.FAR_OUT}")
         for number in range(10):
             swarm.see([low, *rounds_of(range(6), number), *rounds_of([6, 7], number, outcome="alone", cause=BUSY)])
             swarm.see(replace(each, round=20 + number) for each in far)
@@ -120,12 +120,9 @@ class TestRoundsThatDoNotAverage:
             ({"num_peers": 3}, "scheduled alone"),
             ({"num_peers": 3}, "no group of 2: peer-01 has done its local steps"),
             ({"num_peers": 3}, "no group of 2: peer-01 has left"),
-            ({"num_peers": 4, "group_size": 1}, NO_OTHERS),
-            ({"num_peers": 1}, NO_OTHERS),
-            (
-                {"num_peers": 2},
-                RoundResult.interrupted(0, "the libp2p daemon of this peer died").cause,
-            ),  # a notice tells
+            ({"num_peers": 4, "group_size": 1}, Code.NO_OTHERS),
+            ({"num_peers": 1}, Code.NO_OTHERS),
+            ({"num_peers": 2}, Code.RESTARTS),  # a notice tells
         ],
     )
     def test_are_no_trouble_where_nobody_was_to_average(self, swarm, cause):
@@ -156,7 +153,7 @@ class TestRoundsThatDoNotAverage:
 
 
 class TestAPeerThatSeesNobody:
-    @pytest.mark.parametrize("cause", [NO_OTHERS, EXPIRED])
+    @pytest.mark.parametrize("cause", [Code.NO_OTHERS, Code.EXPIRED])
     def test_is_told_after_three_rounds_though_its_swarm_is_well_until_it_meets_others(self, cause):
         swarm = Watched(8)
         for number in range(10):
@@ -176,14 +173,14 @@ class TestAPeerThatSeesNobody:
         swarm = Watched(2)
         swarm.see(ends)
         for number in range(20):
-            swarm.see(rounds_of([0], 10 + number, outcome="alone", cause=NO_OTHERS))
+            swarm.see(rounds_of([0], 10 + number, outcome="alone", cause=Code.NO_OTHERS))
         assert swarm.told == []
 
     def test_that_was_cut_off_says_so_though_nobody_else_tells_it_anything(self):
         swarm = Watched(1)  # a peer outside Ray: it hears of its own rounds only
         for number in range(8):
             assert swarm.told == []
-            swarm.round(number, **({} if number < 5 else {"outcome": "alone", "cause": CUT_OFF}))
+            swarm.round(number, **({} if number < 5 else {"outcome": "alone", "cause": Code.CUT_OFF}))
         assert swarm.present() == ["isolated"]
 
 
@@ -224,7 +221,7 @@ class TestLuck:
         symptom=st.sampled_from(
             [
                 {"outcome": "failed", "cause": "the all-reduce took longer than 5.0 s: "},
-                {"outcome": "alone", "cause": NO_OTHERS},
+                {"outcome": "alone", "cause": Code.NO_OTHERS},
                 {"gap": 3 * H},
                 {"blocked_s": 0.9},
             ]
@@ -281,7 +278,7 @@ def test_a_distance_of_a_healthy_run_is_no_trouble(distances):
 
 
 GROUP = (0, 1, 2, 3)
-FAR = f"peer-02 {FAR_OUT}"
+FAR = f"peer-02 {Code.FAR_OUT}"
 
 
 def group_round(number, *causes):

@@ -10,14 +10,26 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
-from ray_gossip.causes import CUT_OFF, LEFT_BY_ITSELF, NO_OTHERS, NOT_FINITE, SILENT, TOOK_LONGER
+from ray_gossip import causes
+from ray_gossip.causes import Cause, Code
 from ray_gossip.config import Config, parse
 from ray_gossip.console import LiveView, PlainView
 from ray_gossip.lines import print_summary
-from ray_gossip.records import BEGAN_APART, Notice, PeerLeft
-from ray_gossip.telemetry import Observer, RunLog, SwarmState, advice, diagnostics
-from ray_gossip.telemetry.advice import advice_on, advice_on_end
-from tests.unit.telemetry_records import curve, evaluation, events, finished, fold, lost, progress, report, started
+from ray_gossip.records import Notice, PeerLeft
+from ray_gossip.telemetry import Observer, RunLog, SwarmState, diagnostics
+from ray_gossip.telemetry.diagnostics import advice_on, advice_on_end
+from tests.unit.telemetry_records import (
+    because,
+    curve,
+    evaluation,
+    events,
+    finished,
+    fold,
+    lost,
+    progress,
+    report,
+    started,
+)
 from tests.unit.test_watch import BUSY, Watched, rounds_of
 
 
@@ -45,7 +57,7 @@ class TestTheEnd:
         assert len(told) == num_told
 
     def test_without_agreement_is_told_with_the_cause(self):
-        alone = replace(finished(1, outcome="alone"), final_cause="no group of 2: peer-00 does not answer")
+        alone = because(finished(1, outcome="alone"), "no group of 2: peer-00 does not answer")
         (text,) = self.ended(*self.own(0.9), finished(0), alone)
         assert "peer-00" in text
         assert "swarm.final_s" in text
@@ -66,10 +78,10 @@ class TestTheEnd:
         assert len(self.ended(finished(0, outcome="alone"), num_peers=1)) == 1, "it has no merged model: it was cut off"
 
     def test_alone_is_an_agreement_for_the_only_loop_of_ones_own_which_nobody_evaluates(self):
-        for cause, num_told in ((NO_OTHERS, 0), ("no group of 2: peer-01 does not answer", 1)):
+        for cause, num_told in ((Code.NO_OTHERS, 0), ("no group of 2: peer-01 does not answer", 1)):
             state = SwarmState(peers=[0], total_steps=None)
-            fold(state, [started(0), replace(finished(0, outcome="alone"), final_cause=cause)])
-            assert len(diagnostics.Watch(state, Config().gossip).end()) == num_told
+            fold(state, [started(0), because(finished(0, outcome="alone"), cause)])
+            assert len(diagnostics.Diagnostics(state, Config().gossip).end()) == num_told
 
     def test_says_when_the_merged_model_is_worse_than_the_peers_mean(self):
         ends = (finished(0), finished(1))
@@ -79,21 +91,26 @@ class TestTheEnd:
 
     def test_of_peers_that_began_apart_says_so_as_over(self):
         swarm = Watched()
-        assert len(swarm.see([Notice(peer_index=1, wall_time=1.0, text=f"{BEGAN_APART} peer-00: seed it")])) == 1
+        assert (
+            len(swarm.see([Notice(peer_index=1, wall_time=1.0, text="it began apart: seed it", code="began_apart")]))
+            == 1
+        )
         assert swarm.present() == []
 
 
 class TestTheRoundsOfTheWholeRun:
     def ended(self, swarm, *, final_cause=""):
         outcome = "failed" if final_cause else "averaged"
-        swarm.see(replace(finished(peer, outcome=outcome), final_cause=final_cause) for peer in swarm.state.peers)
+        swarm.see(because(finished(peer, outcome=outcome), final_cause) for peer in swarm.state.peers)
         swarm.watch.end()
         return swarm.state.troubles["rounds"]
 
     def few(self, *spoilt):
         swarm = Watched(2)
         for number, is_spoilt in enumerate(spoilt):
-            swarm.round(number, interval_s=0.01, **({"outcome": "failed", "cause": NOT_FINITE} if is_spoilt else {}))
+            swarm.round(
+                number, interval_s=0.01, **({"outcome": "failed", "cause": Code.NOT_FINITE} if is_spoilt else {})
+            )
         assert swarm.told == []
         return swarm
 
@@ -102,7 +119,7 @@ class TestTheRoundsOfTheWholeRun:
         [
             ((True, True, True, False), "", True),
             ((False, True, True, True), "", False),
-            ((True, True, True, False), NOT_FINITE, False),
+            ((True, True, True, False), Code.NOT_FINITE, False),
             ((True, True, True, False), "peer-00 does not answer", True),
         ],
     )
@@ -114,7 +131,7 @@ class TestTheRoundsOfTheWholeRun:
     def test_are_over_when_only_peers_that_are_gone_ended_badly(self):
         swarm = Watched(3)
         for number in range(4):
-            swarm.see(rounds_of([1, 2], number, interval_s=0.01, outcome="failed", cause=NOT_FINITE))
+            swarm.see(rounds_of([1, 2], number, interval_s=0.01, outcome="failed", cause=Code.NOT_FINITE))
         swarm.see(rounds_of([0], 3))
         swarm.see([lost(1), PeerLeft(peer_index=2, wall_time=1.0, local_step=3)])
         assert self.ended(swarm).is_over
@@ -182,9 +199,11 @@ class TestWhatAPersonSees:
 
     def test_of_a_run_that_diverged_is_in_summary_screen_and_the_end_of_the_curve(self, tmp_path):
         peers, end = range(2), io.StringIO()
-        rounds = [r for n in range(4) for r in rounds_of(peers, n, interval_s=0.01, outcome="failed", cause=NOT_FINITE)]
+        rounds = [
+            r for n in range(4) for r in rounds_of(peers, n, interval_s=0.01, outcome="failed", cause=Code.NOT_FINITE)
+        ]
         last = finished(0, outcome="failed", sketch=(math.nan,))
-        ends = [replace(last, peer_index=peer, final_cause=NOT_FINITE) for peer in peers]
+        ends = [because(replace(last, peer_index=peer), Code.NOT_FINITE) for peer in peers]
         with RunLog(tmp_path / "run", Observer(self.config()), run_id="a") as log:
             for record in [*map(started, peers), *(progress(i, 1000) for i in peers), *rounds, *ends]:
                 log.write(record)
@@ -200,7 +219,7 @@ class TestWhatAPersonSees:
 
     def test_names_only_keys_that_there_are(self):
         config = Config().model_dump()
-        for module, at_least in ((diagnostics, 14), (advice, 10)):
+        for module, at_least in ((diagnostics, 14), (causes, 8)):
             keys = re.findall(rf"\b({'|'.join(config)})\.([a-z_]+[a-z])", inspect.getsource(module))
             assert len(keys) >= at_least
             for section, key in keys:
@@ -209,12 +228,15 @@ class TestWhatAPersonSees:
 
 @pytest.mark.parametrize("compression", ["none", "fp16", "int8"])
 def test_nobody_is_told_to_set_what_is_set(compression):
-    slow = replace(report(0, 5, outcome="failed"), cause=f"the all-reduce {TOOK_LONGER} 5.0 s")
+    slow = because(report(0, 5, outcome="failed"), f"the all-reduce {Code.TOOK_LONGER} 5.0 s")
     text = advice_on([slow], parse({"gossip": {"compression": compression}}).gossip)
     assert "gossip.steps" in text
     assert ("gossip.compression=fp16" in text) == (compression == "none")
 
 
 def test_more_time_is_no_advice_for_who_was_not_there():
-    assert all("swarm.final_s" not in advice_on_end([cause]) for cause in (CUT_OFF, NO_OTHERS, LEFT_BY_ITSELF))
-    assert "swarm.final_s" in advice_on_end([f"peer-01 {SILENT}"])
+    assert all(
+        "swarm.final_s" not in advice_on_end([(Cause(code),)])
+        for code in (Code.CUT_OFF, Code.NO_OTHERS, Code.LEFT_BY_ITSELF)
+    )
+    assert "swarm.final_s" in advice_on_end([(Cause(Code.SILENT, peer_index=1),)])

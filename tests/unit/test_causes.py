@@ -1,0 +1,62 @@
+"""Causes as sentences, in files, and from the files of a version that stored only sentences."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from ray_gossip.causes import Cause, Code, codes_of, describe, from_text, main_code, of_peers
+from ray_gossip.gossip.guests import pack, unpack
+from ray_gossip.records import to_json
+from ray_gossip.telemetry import recorded
+from tests.unit.telemetry_records import finished, report
+
+CAUSES = (Cause(Code.NO_GROUP, "3"), Cause(Code.UNREACHABLE, peer_index=1), Cause(Code.TOO_LATE, "2.5", 102))
+TEXT = "no group of 3: peer-01 could not be reached; peer-102 did not come within 2.5 s"
+
+
+def read_back(folder, *events):
+    (folder / "events.jsonl").write_text("".join(f"{json.dumps(event)}\n" for event in events))
+    return recorded(folder)
+
+
+def test_causes_make_one_line():
+    assert describe(CAUSES) == TEXT
+    assert describe([Cause(Code.INCOMPLETE, "40%")]) == "40% of the mean arrived"
+    assert describe([Cause(Code.OTHER, "{0} {x}")]) == "{0} {x}"
+
+
+def test_the_first_code_of_the_table_gives_the_advice():
+    assert main_code(CAUSES) is main_code(reversed(CAUSES)) is Code.UNREACHABLE
+
+
+def test_a_peer_cannot_choose_whom_its_cause_concerns():
+    claimed = {"B": Cause(Code.BUSY, peer_index=0), "A": Cause(Code.LOST), "unknown": Cause(Code.LOST, peer_index=0)}
+    assert [cause.peer_index for cause in of_peers(claimed, {"A": 1, "B": 2})] == [1, 2, None]
+
+
+def test_causes_survive_the_run_folder_and_the_network(tmp_path):
+    sent = replace(report(0, 1, outcome="alone"), cause="in other words", causes=CAUSES)
+    assert read_back(tmp_path, to_json(sent)) == [sent]
+    assert unpack(pack(sent)) == sent
+
+
+def test_a_run_that_stored_only_sentences_gets_its_codes(tmp_path):
+    notice = {"event": "Notice", "peer_index": 1, "wall_time": 1.0}
+    round, end, restarted, restored = read_back(
+        tmp_path,
+        to_json(report(0, 1)) | {"cause": TEXT},
+        to_json(finished(0)) | {"final_cause": "no other member in the swarm"},
+        notice | {"text": "trouble: it follows from the other records"},
+        notice | {"text": "the libp2p daemon of this peer died; another one took its place after 0.4 s"},
+        notice | {"text": "the training has diverged: its loss is not finite; it goes on with the model of peer-00"},
+    )
+    assert round.cause == TEXT
+    assert round.causes == tuple(cause._replace(detail="") for cause in CAUSES)
+    assert end.final_causes == (Cause(Code.NO_OTHERS),)
+    assert (restarted.code, restarted.took_s, restored.code) == ("restarted", 0.4, "restored")
+
+
+@pytest.mark.parametrize("code", Code, ids=lambda code: code.name)
+def test_every_code_is_found_by_its_stored_name(code):
+    assert code in codes_of(from_text(f"peer-01 {code}"))
