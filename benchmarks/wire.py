@@ -96,6 +96,7 @@ class Socket:
 
 
 def reduce_ours(peer: GossipPeer) -> float:
+    torch.set_num_threads(1)  # as Ray gives it, and as gloo has it here
     report = peer.round()
     if report.outcome != "averaged":
         raise RuntimeError(f"{report.outcome}: {report.cause}")
@@ -103,8 +104,7 @@ def reduce_ours(peer: GossipPeer) -> float:
 
 
 def run_rounds(peer: GossipPeer, number: int) -> list[float]:
-    """Seconds of each, seen from the training process, which has one thread, as Ray gives it."""
-    torch.set_num_threads(1)
+    """Seconds of each, seen from the training process."""
     seconds = []
     for _ in range(number):
         started = time.monotonic()

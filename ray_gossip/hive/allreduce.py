@@ -64,7 +64,7 @@ class _Block(NamedTuple):
     difference: Array  # where the group's mean minus the values is written
     codec: Codec
 
-    def decode(self, payload: memoryview) -> Array:
+    def decode(self, payload: bytes) -> Array:
         """As many values as the block has. Raises _BadPart."""
         try:
             values = self.codec.decode(payload)
@@ -96,10 +96,10 @@ class _Reduction:
         self._lock = Lock()
 
     def add(self, member: str, part: Array) -> None:
-        """Take a member's part, which may change it."""
+        """Adds a member's part."""
         with self._lock:
             if self._robust != "none" or not self.block.codec.is_lossless:
-                self._parts[member] = part.copy()
+                self._parts[member] = part
             is_first = len(self.missing) == len(self._members) - 1
             total = self._weighted(self.block.values, self._own) if is_first else self._mean
             np.add(total, self._weighted(part, member), out=self._mean)
@@ -366,8 +366,8 @@ class AllReduce:
             kind, payload = _next(channel)
             try:
                 if kind == Kind.BEGIN:
-                    return from_wire(Beginning, bytes(payload))
-                said = from_wire(Ready, bytes(payload)) if kind == Kind.READY else None
+                    return from_wire(Beginning, payload)
+                said = from_wire(Ready, payload) if kind == Kind.READY else None
             except Malformed:
                 raise _BadPart from None
             if said is None:
@@ -390,25 +390,26 @@ def _cut(members: Sequence[str], segments: Sequence[Segment], difference: Array)
         for index, member in enumerate(members):
             first = max(start, size * index // len(members))
             last = min(start + len(values), size * (index + 1) // len(members))
-            for begin in range(first, last, _BLOCK):
-                end = min(begin + _BLOCK, last)
+            # Each message has a fixed cost, so a short remainder goes with the block before it.
+            begins = range(first, last - _BLOCK // 2, _BLOCK) or range(first, last)[:1]
+            for begin, end in itertools.pairwise([*begins, last]):
                 blocks[member].append(_Block(values[begin - start : end - start], difference[begin:end], codec))
         start += len(values)
     return blocks
 
 
-def _next(channel: Channel) -> tuple[Kind, memoryview]:
+def _next(channel: Channel) -> tuple[Kind, bytes]:
     """The next message. Raises _GivenUp where the member says that the round is void."""
     kind, payload = channel.receive()
     if kind == Kind.VOID:
         verdict = Voided("", None)
         with contextlib.suppress(Malformed):
-            verdict = from_wire(Voided, bytes(payload))
+            verdict = from_wire(Voided, payload)
         raise _GivenUp(verdict)
     return kind, payload
 
 
-def _payload(channel: Channel, wanted: Kind) -> memoryview:
+def _payload(channel: Channel, wanted: Kind) -> bytes:
     """Of the next message, which must be of this kind. Raises _GivenUp, _BadPart."""
     kind, payload = _next(channel)
     if kind != wanted:

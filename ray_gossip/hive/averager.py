@@ -210,6 +210,9 @@ class GossipAverager(ServicerBase):
         except Exception as unforeseen:  # a daemon that has just died, or a bug: a new process knows nothing of it
             why = f"{type(unforeseen).__name__}: {unforeseen}".rstrip(": ")
             self._give_up(f"the network process of this peer failed: {one_line(why)}", traceback.format_exc())
+        if isinstance(value, RoundResult):  # it is small, and a local step may be waiting for it
+            self._reply(number, value, None)
+            return
         async with self._answering:  # in a thread: the other side may be slow to read
             await asyncio.get_running_loop().run_in_executor(None, self._reply, number, value, error)
 

@@ -15,9 +15,7 @@ from enum import IntEnum
 from typing import Any
 
 from cryptography.exceptions import InvalidTag
-from cryptography.hazmat.primitives.ciphers import Cipher
-from cryptography.hazmat.primitives.ciphers.algorithms import AES
-from cryptography.hazmat.primitives.ciphers.modes import GCM
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 KEY_BYTES = 16
 MOST_BYTES = 2**20  # of a message
@@ -46,12 +44,12 @@ class Channel:
     """
 
     def __init__(self, connection: socket.socket, key: bytes, *, is_dialer: bool) -> None:
-        self._socket, self._key = connection, AES(key)
+        self._socket, self._cipher = connection, AESGCM(key)
         self._directions = bytes([is_dialer]), bytes([not is_dialer])
         self._num_sent = self._num_received = 0  # messages
         self.bytes_sent = 0
         self.begun: Any = None  # what the other end has said of an all-reduce that this end has not begun
-        self._outgoing = self._incoming = memoryview(b"")  # kept: fresh memory takes longer than what is written to it
+        self._incoming = memoryview(b"")  # reused: page faults of fresh memory take longer than the copy into it
         if connection.family != socket.AF_UNIX:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -72,21 +70,14 @@ class Channel:
             OSError: the connection is lost.
         """
         payload = memoryview(payload).cast("B")
-        end = _HEAD.size + payload.nbytes
-        self._outgoing = _at_least(end + _TAG_BYTES, self._outgoing)
-        message = self._outgoing[: end + _TAG_BYTES]
-        _HEAD.pack_into(message, 0, kind, payload.nbytes + _TAG_BYTES)
-        cipher = Cipher(self._key, GCM(self._directions[0] + self._num_sent.to_bytes(11, "big"))).encryptor()
-        cipher.authenticate_additional_data(message[: _HEAD.size])
-        cipher.update_into(payload, message[_HEAD.size : end])
-        cipher.finalize()
-        message[end:] = cipher.tag
+        head = _HEAD.pack(kind, payload.nbytes + _TAG_BYTES)
+        encrypted = self._cipher.encrypt(self._directions[0] + self._num_sent.to_bytes(11, "big"), payload, head)
         self._num_sent += 1
-        self._socket.sendall(message)
-        self.bytes_sent += len(message)
+        self._write(head, encrypted)
+        self.bytes_sent += len(head) + len(encrypted)
 
-    def receive(self) -> tuple[Kind, memoryview]:
-        """The next message, whose payload is valid until the one after it is received.
+    def receive(self) -> tuple[Kind, bytes]:
+        """Returns the next message.
 
         Raises:
             OSError: the connection is lost, or what came is not from the other end.
@@ -96,15 +87,13 @@ class Channel:
         number, num_bytes = _HEAD.unpack(head)
         if not _TAG_BYTES <= num_bytes <= MOST_BYTES + _TAG_BYTES:
             raise ConnectionError(f"a message of {num_bytes:,} bytes is announced, and {MOST_BYTES:,} are the most")
-        self._incoming = _at_least(num_bytes, self._incoming)
-        self._read(self._incoming[:num_bytes])
-        payload, tag = self._incoming[: num_bytes - _TAG_BYTES], self._incoming[num_bytes - _TAG_BYTES : num_bytes]
+        if len(self._incoming) < num_bytes:
+            self._incoming = memoryview(bytearray(num_bytes))
+        encrypted = self._incoming[:num_bytes]
+        self._read(encrypted)
         nonce = self._directions[1] + self._num_received.to_bytes(11, "big")
-        cipher = Cipher(self._key, GCM(nonce, bytes(tag))).decryptor()
-        cipher.authenticate_additional_data(head)
-        cipher.update_into(payload, payload)
         try:
-            cipher.finalize()
+            payload = self._cipher.decrypt(nonce, encrypted, head)
             kind = Kind(number)
         except (InvalidTag, ValueError):
             raise ConnectionError("a message is not from the other end, or damaged") from None
@@ -146,16 +135,18 @@ class Channel:
         self.abort()
         self._socket.close()
 
+    def _write(self, head: bytes, encrypted: bytes) -> None:
+        """Writes both with one system call, so that the other end wakes once."""
+        count = self._socket.sendmsg([head, encrypted])
+        if count < len(head) + len(encrypted):
+            self._socket.sendall((head + encrypted)[count:])
+
     def _read(self, missing: memoryview) -> None:
         while missing:
             count = self._socket.recv_into(missing, len(missing), socket.MSG_WAITALL)
             if not count:
                 raise ConnectionError("the other end has closed the connection")
             missing = missing[count:]
-
-
-def _at_least(num_bytes: int, buffer: memoryview) -> memoryview:
-    return buffer if len(buffer) >= num_bytes else memoryview(bytearray(num_bytes))
 
 
 def dial(address: str, port: int, key: bytes, within_s: float) -> Channel:

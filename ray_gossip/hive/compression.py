@@ -31,7 +31,7 @@ def _encode_half(values: NDArray[np.float32]) -> Any:
 
 
 def _decode_half(payload: Any) -> NDArray[np.float32]:
-    return np.asarray(torch.from_numpy(np.frombuffer(payload, np.float16)).float().numpy())
+    return np.asarray(torch.tensor(np.frombuffer(payload, np.float16)).float().numpy())
 
 
 def _encode_8bit(values: NDArray[np.float32]) -> bytes:

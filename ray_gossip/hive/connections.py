@@ -265,8 +265,8 @@ def _read(channel: Channel) -> Ready | None:
         return None
     _, payload = channel.receive()
     if kind == Kind.READY:
-        return from_wire(Ready, bytes(payload))
-    channel.begun = from_wire(Beginning, bytes(payload))
+        return from_wire(Ready, payload)
+    channel.begun = from_wire(Beginning, payload)
     return None
 
 

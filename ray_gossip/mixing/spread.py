@@ -65,10 +65,8 @@ class Sketch:
         """Sketch flat [size], float32 or float64. Returns [dim]."""
         if flat.shape != self._signs.shape:
             raise ValueError(f"this sketch is for shape {self._signs.shape}, not {flat.shape}")
-        folded = np.zeros(_PERIOD)
+        folded = np.zeros(min(len(flat), _PERIOD))
         for start in range(0, len(flat), _PERIOD):
             signed = flat[start : start + _PERIOD] * self._signs[start : start + _PERIOD]
             folded[: len(signed)] += signed
-        sketch = np.zeros(self._dim)
-        np.add.at(sketch, self._buckets, folded)
-        return sketch
+        return np.bincount(self._buckets[: len(folded)], weights=folded, minlength=self._dim).astype(np.float64)

@@ -136,7 +136,7 @@ def _install(plan: FaultPlan, peer_pid: int) -> None:
             }
 
     class FaultyBlock(allreduce._Block):
-        def decode(self, payload: memoryview) -> Any:
+        def decode(self, payload: bytes) -> Any:
             if plan.fault == Fault.DECODER_RAISES:
                 raise TypeError("only 0-dimensional arrays can be converted to Python scalars")
             return super().decode(payload)
