@@ -21,11 +21,11 @@ import torch
 from ray_gossip.config import Config
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.identity import Listen, Place, SwarmSettings
+from ray_gossip.gossip.network import Network
 from ray_gossip.gossip.protocols import Engine, StateShape, TrainingState
 from ray_gossip.hive import guard_forks, quiet_hivemind, start_dht
 from ray_gossip.hive.shipped import HivemindEngine
 from ray_gossip.records import RoundReport
-from ray_gossip.sidecar.network import Network
 from ray_gossip.testing import Peers, RemotePeer
 
 if TYPE_CHECKING:
@@ -110,7 +110,7 @@ class FlatModel:
         self.optimizer.step()
         self.samples += 1
 
-    def settle(self) -> None:
+    def synchronize(self) -> None:
         """It is on no GPU."""
 
     @torch.no_grad()

@@ -14,9 +14,9 @@ from ray_gossip import data, models
 from ray_gossip.config import Config
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.identity import Listen, Place, SwarmSettings
+from ray_gossip.gossip.network import Network
 from ray_gossip.gossip.protocols import StateShape, TrainingState
 from ray_gossip.records import RoundReport
-from ray_gossip.sidecar.network import Network
 from ray_gossip.testing import RemotePeer, VectorState
 from ray_gossip.training.trainer import Trainer
 

@@ -12,10 +12,9 @@ from pathlib import Path
 
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import UserError
-from ray_gossip.gossip.admission import Secret
+from ray_gossip.gossip.admission import PEER_FOLDERS, Secret
 
 OPTION, TEXT, FILE = "--secret_file", "RAY_GOSSIP_SECRET", "RAY_GOSSIP_SECRET_FILE"
-PEER_FOLDERS = "ray_gossip-"  # in /tmp: each holds the temporary files of one peer's network process
 _LONGEST = 1000
 
 

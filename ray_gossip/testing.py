@@ -20,19 +20,19 @@ import torch
 
 from ray_gossip.config import Config
 from ray_gossip.gossip.engine import GossipEngine
+from ray_gossip.gossip.fork_server import title
 from ray_gossip.gossip.identity import Listen, Place, SwarmSettings
+from ray_gossip.gossip.network import Network
 from ray_gossip.gossip.protocols import StateShape
 from ray_gossip.records import RoundReport
 from ray_gossip.secret_file import given
-from ray_gossip.sidecar.fork_server import title
-from ray_gossip.sidecar.network import Network
 
 START_S = 60.0
 CALL_S = 60.0
 
 
 def processes_of(pid: int) -> list[psutil.Process]:
-    """A training process, all below it, and its sidecar with DHT process and libp2p daemon; a sidecar is no child of
+    """A training process, all below it, and its network process with DHT process and libp2p daemon; a network process is no child of
     its training process."""
     found: dict[int, psutil.Process] = {}
     for process in psutil.process_iter(["name"]):
@@ -50,7 +50,7 @@ class VectorState:
         self.optimizer: Any = None
         self.samples = 0
 
-    def settle(self) -> None:
+    def synchronize(self) -> None:
         """It is on no GPU."""
 
     def read_state(self, out: torch.Tensor) -> None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
-from ray_gossip.sidecar.client import Sidecar
+from ray_gossip.gossip.network import NetworkProcess
 
 
 @contextlib.contextmanager
 def kept_fork_server() -> Iterator[None]:
     """Let it live: it ends when it has no sidecar, and here is one that does nothing."""
-    idle = Sidecar()
+    idle = NetworkProcess()
     try:
         yield
     finally:

@@ -24,7 +24,7 @@ _TRIES_S = 60.0  # in which it gets no other model: then it goes on with its own
 
 
 class Absence:
-    """What one peer has missed. In its sidecar.
+    """What one peer has missed. In its network process.
 
     Args:
         swarm_settings: its driver's peers are replaced when they stand still, and never away.
@@ -67,7 +67,7 @@ def caught_up(engine: Engine, local_step: int, reports: list[RoundReport]) -> in
     """
     if not any(Code.WAS_AWAY in codes_of(report.causes) for report in reports):
         return local_step
-    reports += engine.settle(local_step, within_s=math.inf)
+    reports += engine.finish_round(local_step, within_s=math.inf)
     try:
         reached = engine.join_running()
     except SwarmError as error:

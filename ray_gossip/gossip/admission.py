@@ -22,6 +22,7 @@ from dataclasses import dataclass
 
 from ray_gossip.errors import UserError
 
+PEER_FOLDERS = "ray_gossip-"  # in /tmp: each holds a network process's sockets, and the secret
 _BYTES = 32
 VERSION = b"\x02"  # the first byte of a token
 _HEAD = struct.Struct("!1s d 16s")  # VERSION, seconds since 1970, nonce

@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import statistics
 import time
 from collections import deque
 from collections.abc import Sequence
 from concurrent.futures import Future, wait
-from concurrent.futures import TimeoutError as FutureTimeoutError
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.commands import Commands, Interrupted
-from ray_gossip.gossip.entry import Entry
-from ray_gossip.gossip.guard import Guard
+from ray_gossip.gossip.guests import pack
 from ray_gossip.gossip.identity import PeerIdentity
+from ray_gossip.gossip.joining import Guard, Joining
 from ray_gossip.gossip.leaving import Leaving
 from ray_gossip.gossip.members import Roster, View
+from ray_gossip.gossip.network import TIMEOUTS, Interrupted, Network
 from ray_gossip.gossip.pace import Pace, Stopwatch, Waiting, clock, resumed
-from ray_gossip.gossip.passing import Passing
 from ray_gossip.gossip.protocols import FinalResult, TrainingState
 from ray_gossip.gossip.round import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
@@ -39,7 +37,7 @@ class Patience:
         network: says whether this peer is to stop. Then it waits for none any more.
     """
 
-    def __init__(self, network: Commands) -> None:
+    def __init__(self, network: Network) -> None:
         self._network, self._recent_s = network, deque[float](maxlen=16)
 
     def took(self, allreduce_s: float) -> None:
@@ -72,44 +70,36 @@ class _Pending:
 
 
 class GossipEngine:
-    """Our own round loop, on a network side that runs in another process.
+    """Begins a round when one is due, and applies its result. The round itself runs in the network process.
 
     Args:
-        averager: the network side, which has joined the DHT.
+        network: opened for the shape of the state.
         data: a digest of the swarm's samples, as this peer has them; empty: it has its own, and the swarm's are dealt
             to the others.
     """
 
-    def __init__(self, config: Config, averager: Commands, identity: PeerIdentity, *, data: str = "") -> None:
+    def __init__(self, config: Config, network: Network, identity: PeerIdentity, *, data: str = "") -> None:
         self.gossip, self.swarm, self.peer_index = config.gossip, config.swarm, identity.peer_index
-        self.averager = averager
+        self.network = network
         self.pace = Pace(config.gossip, position=0.0)
         self.snapshot = Snapshot(
-            averager.snapshot, kept=lambda: averager.kept, usual_step_s=lambda: self.pace.usual_step_s
+            network.snapshot, kept=lambda: network.kept, usual_step_s=lambda: self.pace.usual_step_s
         )
-        averager.hand_over_by(self.snapshot.hand_over)
+        network.hand_over_by(self.snapshot.hand_over)
         self.roster: Roster | None = None  # as two views in a row have it; None: not known
-        self.notices = averager.notices
+        self.notices = network.notices
         self._swarm_settings, self._latest = identity.swarm_settings, Roster()
         self._is_guest = self._has_looked = False
-        self._passing = Passing(averager)
+        self._guest_records: Future[list[Record]] | None = None
         self._pending: _Pending | None = None
         self._began_at: int | None = None  # local step of the latest round
-        self._between_steps, self._patience, self._waiting = Stopwatch(), Patience(averager), Waiting()
+        self._between_steps, self._patience, self._waiting = Stopwatch(), Patience(network), Waiting()
         self._snapshot_samples = 0
-        self._leaving = Leaving(averager, self.snapshot, identity.place, wait=self._wait, final_s=config.swarm.final_s)
+        self._leaving = Leaving(network, self.snapshot, identity.place, final_s=config.swarm.final_s)
         self.rest = self._leaving.rest
-        self._entry = entry = Entry(
-            self.averager,
-            self.snapshot,
-            wait=self._wait,
-            swarm=config.swarm,
-            peer_index=identity.peer_index,
-            data=data,
-            notices=self.notices,
-        )
-        self.is_late = entry.is_late
-        self._guard = Guard(entry.restore, most=config.train.max_restores, notices=self.notices)
+        self._joining = Joining(network, self.snapshot, swarm=config.swarm, peer_index=self.peer_index, data=data)
+        self.is_late = self._joining.is_late
+        self._guard = Guard(self._joining.restore, most=config.train.max_restores, notices=self.notices)
 
     @property
     def members(self) -> tuple[int, ...] | None:
@@ -127,7 +117,7 @@ class GossipEngine:
             local_step: at which all founders begin; on a clock in steps, the rounds up to there count as done.
             has_taken_over: this peer begins with the model of one that is there: it need not compare its own.
         """
-        view = self._entry.found(founders=founders, local_step=local_step, has_taken_over=has_taken_over)
+        view = self._joining.found(founders=founders, local_step=local_step, has_taken_over=has_taken_over)
         self._start(resumed(self.gossip, local_step), view)
         return view
 
@@ -144,7 +134,7 @@ class GossipEngine:
         Raises:
             SwarmError: nobody answers, or nobody shares its state, within `swarm.start_s`.
         """
-        entered = self._entry.join_running(own_step=own_step)
+        entered = self._joining.join_running(own_step=own_step)
         self._is_guest = True
         pace = Pace(self.gossip, position=self._position(entered.local_step), round=entered.from_round)
         self._start(pace, entered.view)
@@ -159,7 +149,7 @@ class GossipEngine:
         Raises:
             SwarmError: as `join_running`.
         """
-        local_step = self._entry.state_of_one_that_has_not_begun()
+        local_step = self._joining.state_of_one_that_has_not_begun()
         if local_step is None:
             return self.join_running()
         self.join(founders=founders, local_step=local_step, has_taken_over=True)
@@ -168,8 +158,8 @@ class GossipEngine:
     def after_step(self, local_step: int) -> list[RoundReport]:
         """Tell the engine that a local step is done. Returns the rounds that have ended; mostly none."""
         self.pace.took(self._between_steps.lap())
-        self.averager.signals.stepped(self.pace.usual_step_s)
-        self.averager.check()
+        self.network.signals.stepped(self.pace.usual_step_s)
+        self.network.check()
         self.snapshot.share(local_step)
         reports = []
         if self._pending is not None and self._has_ended(self._pending, local_step):
@@ -183,15 +173,15 @@ class GossipEngine:
 
     def finish(self, local_step: int) -> FinalResult:
         """The final rounds: all peers in one group, until the swarm agrees or `swarm.final_s` is over."""
-        reports = self.settle(local_step)
+        reports = self.finish_round(local_step)
         if self._leaving.has_rested:
-            self._entry.look_back(local_step)
+            self._joining.look_back(local_step)
         self.snapshot.take(local_step)
         if self.gossip.group_size > 1 and not self.snapshot.is_finite:
             self._guard.restore(f"at local step {local_step}, its last, its parameters are not finite")
         return replace(self._leaving.agree(local_step), reports=reports)
 
-    def settle(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
+    def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
         """The end of the round in flight; none, if it takes longer or there is none."""
         if self._pending is None or (within_s < math.inf and not wait([self._pending.result], timeout=within_s).done):
             return []
@@ -200,7 +190,7 @@ class GossipEngine:
     def restore(self, local_step: int, why: str) -> list[RoundReport]:
         """Go on with a neighbour's model, because this peer's training has diverged. Raises DivergedError."""
         before = self._guard.count
-        reports = self.settle(local_step)
+        reports = self.finish_round(local_step)
         if self._guard.count == before:
             self._guard.restore(why)
         return reports
@@ -212,11 +202,20 @@ class GossipEngine:
     def tell_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
         """Pass on this peer's records, when it is a guest; wait at most so long until they have arrived."""
         if self._is_guest and self._swarm_settings.has_driver and records:
-            self._passing.tell(records, wait_s=wait_s)
+            *_, last = [self.network.call("tell_driver", record=pack(record)) for record in records]
+            with contextlib.suppress(*TIMEOUTS, SwarmError):
+                last.result(timeout=wait_s)
 
     def guest_records(self) -> list[Record]:
         """What guests have told this peer up to the last time that this was asked; waits for nothing."""
-        return self._passing.take()
+        records: list[Record] = []
+        if self._guest_records is not None and self._guest_records.done():
+            done, self._guest_records = self._guest_records, None
+            with contextlib.suppress(Interrupted):
+                records = done.result()
+        if self._guest_records is None:
+            self._guest_records = self.network.call("take_guest_records")
+        return records
 
     def shutdown(self) -> None:
         """Announce the departure and end the network side."""
@@ -227,7 +226,7 @@ class GossipEngine:
         self.pace, self._snapshot_samples = pace, self.snapshot.state.samples
         self.roster = self._latest = Roster.of(view.present)
         self._between_steps.lap()
-        self.averager.signals.stepped(0.0)  # who has waited for the others was not busy
+        self.network.signals.stepped(0.0)  # who has waited for the others was not busy
 
     def _position(self, local_step: int) -> float:
         """Where this peer stands: local steps, or seconds."""
@@ -237,7 +236,7 @@ class GossipEngine:
         """A round is due for this peer, or for one that has called it."""
         if self.gossip.group_size == 1:
             return False
-        return self.pace.is_due(self._position(local_step)) or self.averager.signals.called >= self.pace.round
+        return self.pace.is_due(self._position(local_step)) or self.network.signals.called >= self.pace.round
 
     def _has_ended(self, pending: _Pending, local_step: int) -> bool:
         """Whether the round in flight has ended. When the next one is due before that, local steps wait for the
@@ -246,13 +245,13 @@ class GossipEngine:
             return bool(pending.result.done())
         while not pending.result.done() and pending.blocked_s < self._patience.seconds:
             started = time.monotonic()
-            if not self.averager.signals.is_reducing and started - pending.began_at_s > _MEETING_S:
+            if not self.network.signals.is_reducing and started - pending.began_at_s > _MEETING_S:
                 pending.has_late_groupmates = True
             if pending.has_late_groupmates:
                 break
             wait([pending.result], timeout=min(LOOK_S, self._patience.seconds - pending.blocked_s))
             pending.blocked_s += time.monotonic() - started
-            self.averager.check()
+            self.network.check()
         return bool(pending.result.done())
 
     def _ends_at_once(self) -> bool:
@@ -266,15 +265,15 @@ class GossipEngine:
         return self._pending.result.done()
 
     def _begin(self, local_step: int) -> None:
-        called = max(self.averager.signals.called, self.averager.first_round)
+        called = max(self.network.signals.called, self.network.first_round)
         round = self.pace.begin(self._position(local_step), called=called)
-        self.averager.signals.begins(round)  # before the wait: others would take this peer for busy
-        self.snapshot.state.settle()
+        self.network.signals.begins(round)  # before the wait: others would take this peer for busy
+        self.snapshot.state.synchronize()
         started = clock()
         self.snapshot.take(local_step)
         samples = self.snapshot.state.samples
         weight = float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0
-        future = self.averager.gossip_round(
+        future = self.network.gossip_round(
             round, local_step=local_step, weight=weight, wait_s=self.pace.wait_s, interval_s=self.pace.interval_s
         )
         interval_steps = None if self._began_at is None else local_step - self._began_at
@@ -287,14 +286,14 @@ class GossipEngine:
         assert self._pending is not None
         pending, started = self._pending, clock()
         try:
-            result: RoundResult = self._wait(pending.result)
+            result: RoundResult = self.network.wait(pending.result)
         except Interrupted as died:
             result = RoundResult.interrupted(pending.round, str(died))
-            self.averager.signals.reduce(begins=False)  # it may have died in an all-reduce
+            self.network.signals.reduce(begins=False)  # it may have died in an all-reduce
         self._pending = None  # only now: Ctrl-C in a notebook ends the wait, not the round, which reads the snapshot
         if result.outcome == "averaged":
-            self.snapshot.state.add_to_state(self.averager.delta)
-            self.averager.applied(result)
+            self.snapshot.state.add_to_state(self.network.delta)
+            self.network.applied(result)
         if result.is_diverged:
             self._guard.restore(f"at local step {pending.local_step} its parameters are not finite")
         if result.allreduce_s and result.outcome == "averaged":  # of one that failed, nothing is to be learned
@@ -337,18 +336,3 @@ class GossipEngine:
             views = zip(result.roster, self._latest, self.roster, strict=True)
             self.roster = Roster(*(now if now == before else known for now, before, known in views))
         self._latest = result.roster
-
-    def _wait(self, future: Future[Any], *, within_s: float = math.inf) -> Any:
-        """What the network side answers. Rounds and downloads may take long: it bounds these itself.
-
-        Raises:
-            SwarmError: it cannot go on, or has not answered in time.
-        """
-        deadline = time.monotonic() + within_s
-        while True:
-            try:
-                return future.result(timeout=1.0)
-            except (FutureTimeoutError, TimeoutError):
-                self.averager.check()
-                if time.monotonic() > deadline:
-                    raise SwarmError(f"the network side of this peer has not answered for {within_s:g} s") from None

@@ -1,21 +1,17 @@
-"""How a peer ends its part in a swarm: a rest until slower ones are done, final rounds to agreement, a goodbye, and the
-end of its network side."""
+"""How a peer leaves its swarm: it waits for slower peers, averages with all of them, and announces its departure."""
 
 from __future__ import annotations
 
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future
-from concurrent.futures import TimeoutError as FutureTimeoutError
-from typing import Any
+from collections.abc import Iterator
 
 from ray_gossip.causes import Code, codes_of
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.commands import Commands, Interrupted
 from ray_gossip.gossip.identity import Place
 from ray_gossip.gossip.members import View
+from ray_gossip.gossip.network import TIMEOUTS, Interrupted, Network
 from ray_gossip.gossip.protocols import FinalResult
 from ray_gossip.gossip.round import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
@@ -28,26 +24,16 @@ _GOODBYE_S = 5.0  # how long a peer that is done stays for others that are about
 _POLL_S = 0.2
 _REST_S = 1.0  # from one look at who asks for something to the next
 
-_LATE = (FutureTimeoutError, TimeoutError)
-
 
 class Leaving:
-    """One peer's way out.
+    """Takes one peer out of its swarm.
 
     Args:
         final_s: how long the final rounds wait for others.
     """
 
-    def __init__(
-        self,
-        averager: Commands,
-        snapshot: Snapshot,
-        place: Place,
-        *,
-        wait: Callable[[Future[Any]], Any],
-        final_s: float,
-    ) -> None:
-        self._averager, self._snapshot, self._wait, self._final_s = averager, snapshot, wait, final_s
+    def __init__(self, network: Network, snapshot: Snapshot, place: Place, *, final_s: float) -> None:
+        self._network, self._snapshot, self._final_s = network, snapshot, final_s
         self.has_rested = False
         swarm = place.swarm_settings
         self._is_driven = swarm.has_driver and place.peer_index < swarm.num_peers  # no guest
@@ -60,10 +46,10 @@ class Leaving:
         self._snapshot.take(local_step)
         self.has_rested, has_told = True, False
         while not over.is_set():
-            self._averager.check()
-            with contextlib.suppress(Interrupted):  # then the next sidecar tells it, or it is told again
+            self._network.check()
+            with contextlib.suppress(Interrupted):  # then the next network process tells it, or it is told again
                 if not has_told:
-                    self._wait(self._averager.tell_members(is_done=True, local_step=local_step))
+                    self._network.wait(self._network.tell_members(is_done=True, local_step=local_step))
                     has_told = True
             self._snapshot.share(local_step)
             yield
@@ -75,13 +61,13 @@ class Leaving:
         has_restarted = False
         for _ in range(_FINAL_ATTEMPTS):
             self._snapshot.take(local_step)
-            self._averager.wait_until_back(self._final_s)
-            with contextlib.suppress(*_LATE, Interrupted):  # then the last view counts, as in any round
-                self._averager.read_members().result(timeout=_READ_S)
+            self._network.wait_until_back(self._final_s)
+            with contextlib.suppress(*TIMEOUTS, Interrupted):  # then the last view counts, as in any round
+                self._network.read_members().result(timeout=_READ_S)
             wait_s = max(_READ_S, deadline - time.monotonic())
             try:
-                result: RoundResult = self._wait(
-                    self._averager.gossip_round(attempt, is_final=True, local_step=local_step, wait_s=wait_s)
+                result: RoundResult = self._network.wait(
+                    self._network.gossip_round(attempt, is_final=True, local_step=local_step, wait_s=wait_s)
                 )
             except Interrupted as died:  # the others may be in it still
                 result, has_restarted = RoundResult.interrupted(attempt, str(died)), True
@@ -92,8 +78,8 @@ class Leaving:
                 len(result.roster.present) > 1 or result.is_isolated or (has_restarted and bool(result.silent))
             )
             if result.outcome == "averaged":
-                self._snapshot.state.add_to_state(self._averager.delta)
-                self._averager.applied(result)
+                self._snapshot.state.add_to_state(self._network.delta)
+                self._network.applied(result)
             if not result.is_worth_another or time.monotonic() > deadline:
                 break
             attempt += 1
@@ -113,16 +99,16 @@ class Leaving:
         """Announce the departure, then wait until the others have done so too, at most _GOODBYE_S: after a final round
         that all took part in, what is still on its way to them must not be cut off."""
         deadline = time.monotonic() + _GOODBYE_S
-        with contextlib.suppress(*_LATE, SwarmError):
-            self._averager.leave().result(timeout=_GOODBYE_S)
+        with contextlib.suppress(*TIMEOUTS, SwarmError):
+            self._network.call("leave").result(timeout=_GOODBYE_S)
             while time.monotonic() < deadline:
-                view: View = self._averager.read_members().result(timeout=_GOODBYE_S)
+                view: View = self._network.read_members().result(timeout=_GOODBYE_S)
                 if not view.present:
                     return
                 time.sleep(_POLL_S)
 
     def shutdown(self) -> None:
         """Announce the departure and end the network side."""
-        with contextlib.suppress(*_LATE, SwarmError):  # it may have died: then others see the declaration expire
-            self._averager.leave().result(timeout=_LEAVE_S)
-        self._averager.end()
+        with contextlib.suppress(*TIMEOUTS, SwarmError):  # it may have died: then others see the declaration expire
+            self._network.call("leave").result(timeout=_LEAVE_S)
+        self._network.end()

@@ -61,7 +61,7 @@ class Gathering:
 
 @dataclass
 class Meeting:
-    """One group's meeting, in the host's sidecar.
+    """One group's meeting, in the host's network process.
 
     It ends when everybody is there or excused; or when the first of those that have come and called can wait no longer.
 

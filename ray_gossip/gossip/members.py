@@ -114,7 +114,7 @@ class View:
 
 @dataclass(frozen=True)
 class Neighbours:
-    """What a peer knows of the others, for whoever takes the place of its sidecar."""
+    """What a peer knows of the others, for whoever takes the place of its network process."""
 
     addresses: tuple[str, ...]  # multiaddrs at which some of those listen that are connected
     members: tuple[Member, ...]

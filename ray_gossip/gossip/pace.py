@@ -204,7 +204,7 @@ class Pace:
 
 def resumed(gossip: GossipConfig, local_step: int) -> Pace:
     """The pace of a swarm that goes on at this local step: the rounds before count as done. On a clock in seconds, and
-    where peers decide how often they average, a checkpoint says how many they were (`Commands.first_round`), and the
+    where peers decide how often they average, a checkpoint says how many they were (`Network.first_round`), and the
     first interval begins now."""
     pace = Pace(gossip, position=0.0)
     if not pace.is_in_steps:

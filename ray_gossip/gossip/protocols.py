@@ -37,7 +37,7 @@ class TrainingState(Protocol):
     def samples(self) -> int:
         """Seen so far in training."""
 
-    def settle(self) -> None:
+    def synchronize(self) -> None:
         """Wait for what a GPU has yet to do of the local steps so far: no round takes this time."""
 
     def read_state(self, out: torch.Tensor) -> None:
@@ -106,7 +106,7 @@ class Engine(Protocol):
     def after_step(self, local_step: int) -> list[RoundReport]:
         """To be called after every local step; returns the rounds that have ended."""
 
-    def settle(self, local_step: int, *, within_s: float) -> list[RoundReport]:
+    def finish_round(self, local_step: int, *, within_s: float) -> list[RoundReport]:
         """The end of the round in flight, if it ends so soon."""
 
     def restore(self, local_step: int, why: str) -> list[RoundReport]:

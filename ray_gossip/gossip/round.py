@@ -29,7 +29,7 @@ class Stage(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class RoundResult:
-    """What the sidecar says about a round. The delta, if any, is in shared memory."""
+    """What the network process says about a round. The delta, if any, is in shared memory."""
 
     round: int  # in which this peer took part: a later one than it began, if that was over
     outcome: Outcome

@@ -27,7 +27,7 @@ class _At(IntEnum):
     USUAL_STEP_NS = 1  # how long its local steps usually take
     CALLED = 2  # the latest round to which a groupmate has called this peer
     IS_REDUCING = 3  # 1 in the all-reduce of a round, 0 before and after
-    TICKED_NS = 4  # when the averager's event loop last went round
+    TICKED_NS = 4  # when the network process's event loop last went round
     BEGUN = 5  # the latest round that the trainer has begun
 
 
@@ -73,7 +73,7 @@ class Signals:
         self._values[_At.USUAL_STEP_NS] = int(usual_step_s * 1e9)
 
     def begins(self, round: int) -> None:
-        """A round, for which it copies the state out before the sidecar hears of it."""
+        """A round, for which it copies the state out before the network process hears of it."""
         self._values[_At.BEGUN] = round
 
     @property
@@ -88,13 +88,13 @@ class Signals:
 
     @property
     def ticked_ns(self) -> int:
-        """When the averager last gave a sign of life, CLOCK_MONOTONIC."""
+        """When the network process last gave a sign of life, CLOCK_MONOTONIC."""
         return int(self._values[_At.TICKED_NS])
 
-    # ---- the sidecar says ------------------------------------------------------------------------------------------
+    # ---- the network process says ------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """The averager is alive."""
+        """The network process is alive."""
         self._values[_At.TICKED_NS] = time.monotonic_ns()
 
     def call(self, round: int) -> None:
@@ -132,7 +132,7 @@ def num_kept(gossip: GossipConfig, num_parameters: int) -> int:
 
 
 class Memory:
-    """Made by the training process, opened by the sidecar from the same file.
+    """Made by the training process, opened by the network process from the same file.
 
     Args:
         size: elements of snapshot and of delta.
@@ -148,7 +148,7 @@ class Memory:
         self.file = memory_file("ray_gossip") if file is None else file
         weakref.finalize(self, os.close, self.file)  # which holds the memory as much as the mapping does
         if file is None:
-            check_memory(2 * num_bytes, what=f"averaging {4 * size / 1e6:,.0f} MB")  # its averager has as much
+            check_memory(2 * num_bytes, what=f"averaging {4 * size / 1e6:,.0f} MB")  # its network process has as much
             os.ftruncate(self.file, num_bytes)
         whole = torch.frombuffer(mmap.mmap(self.file, num_bytes), dtype=torch.uint8)  # keeps the mapping alive
         sizes = [8 * _SIGNALS, 4 * size, 4 * size, 4 * num_kept, 4 * num_kept]
@@ -156,5 +156,5 @@ class Memory:
         self.signals: NDArray[np.int64] = signals.numpy().view(np.int64)
         self.snapshot: Tensor = snapshot.view(torch.float32)
         self.delta: Tensor = delta.view(torch.float32)
-        # one as it was before a round, one as it is after it: a sidecar may die at any moment
+        # one as it was before a round, one as it is after it: a network process may die at any moment
         self.kept: list[Tensor] = [each.view(torch.float32) for each in kept]

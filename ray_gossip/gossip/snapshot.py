@@ -197,7 +197,7 @@ class Snapshot:
 
 class _Room:
     """In this machine's memory, for what a joining peer gets beside the state. All is there twice: as a copy, and on
-    its way to the sidecar. As much as the state takes is left free."""
+    its way to the network process. As much as the state takes is left free."""
 
     def __init__(self, state: torch.Tensor) -> None:
         self.num_bytes = (usage.memory()[0] - state.nbytes) // 2 - state.nbytes

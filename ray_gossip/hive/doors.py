@@ -27,7 +27,7 @@ _LINE = 400  # bytes: a pipe takes so many at once
 _LINES = 100
 
 _open_to_all = P2P._ping_daemon  # hivemind calls it once, when it has reached the daemon
-_heard, _told = -1, -1  # the ends of a pipe, of one sidecar and of what it forks
+_heard, _told = -1, -1  # the ends of a pipe, of one network process and of what it forks
 
 
 def close_doors(secret: Secret | None) -> None:

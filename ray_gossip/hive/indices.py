@@ -68,7 +68,7 @@ def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: f
     def pause() -> None:
         _pause(deadline, within_s, took_s=time.monotonic() - looked_at)
 
-    return settle(own, claims, claim, first=swarm_settings.num_peers, pause=pause)
+    return choose_index(own, claims, claim, first=swarm_settings.num_peers, pause=pause)
 
 
 def _pause(deadline: float, within_s: float, *, took_s: float = 0.0) -> None:
@@ -89,7 +89,7 @@ def refuge(peer: bytes) -> int:
     return _REFUGES + int.from_bytes(hashlib.sha256(peer).digest()[:8], "big") % (MOST_INDEX - _REFUGES)
 
 
-def settle(
+def choose_index(
     own: bytes,
     claims: Callable[[], dict[bytes, int]],
     claim: Callable[[int], None],

@@ -75,7 +75,7 @@ def view_of(
 
 
 class Membership:
-    """This peer's declaration and its view of the others. Lives in the sidecar.
+    """This peer's declaration and its view of the others. Lives in the network process.
 
     Args:
         control: if rounds are held only when they are needed.

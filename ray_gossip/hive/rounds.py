@@ -1,25 +1,27 @@
-"""The rounds of one peer, from the members of the swarm to what its parameters change by. In its sidecar."""
+"""One round in the network process, from the member list to the change of the parameters."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from concurrent.futures import Executor
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from ray_gossip.causes import Cause, Code, of_peers
+from ray_gossip.causes import Cause, Causes, Code, codes_of, of_peers
 from ray_gossip.config import GossipConfig
-from ray_gossip.config.gossip import OUTVOTED
+from ray_gossip.config.gossip import OUTVOTED, SMALLER
 from ray_gossip.gossip.absence import Absence
 from ray_gossip.gossip.consensus import summary
 from ray_gossip.gossip.meeting import Arrival, Gathering, check_quorum
 from ray_gossip.gossip.members import Member, Roster, View
 from ray_gossip.gossip.round import Behind, NoRound, RoundResult, RoundSoFar, Stage
 from ray_gossip.gossip.shared_memory import Signals
+from ray_gossip.hive.allreduce import AllReduce
 from ray_gossip.hive.connections import Connections
-from ray_gossip.hive.group_mean import GroupMean
 from ray_gossip.hive.membership import Membership
 from ray_gossip.hive.mixer import Mixer
 from ray_gossip.hive.rendezvous import NoMeeting, Rendezvous
@@ -28,9 +30,14 @@ from ray_gossip.mixing.schedule import group_of, radices
 from ray_gossip.records import Outcome
 from ray_gossip.tensor_memory import is_finite
 
+_LEAST_S = 5.0  # a machine may stand still for a second or two
+_SLACK = 4.0  # times the slowest of the recent ones
+_ENOUGH = 3  # of which a deadline is learned
+_KEPT = 16
+
 
 class Rounds:
-    """What is needed for them, and the rounds, one at a time.
+    """Runs this peer's averaging rounds, one at a time.
 
     Args:
         snapshot: float32 [size], the state before a round.
@@ -64,9 +71,23 @@ class Rounds:
         self._absence = Absence(membership.swarm_settings)
 
     async def run(
-        self, round: int, *, local_step: int, weight: float, wait_s: float, interval_s: float, is_final: bool
+        self,
+        round: int,
+        *,
+        local_step: int,
+        wait_s: float,
+        is_final: bool,
+        weight: float = 1.0,
+        interval_s: float = 0.0,
     ) -> RoundResult:
-        """One round; see `GossipAverager.gossip_round`."""
+        """Runs one round on the snapshot. If the outcome is `averaged`, `delta` holds what to add to the model.
+
+        Args:
+            round: its number; final rounds count from 0 again.
+            wait_s: how long to wait for groupmates that are late.
+            interval_s: until this peer's next round is due. If this round is already over, the peer waits so long for
+                the swarm's next one before it calls others to it.
+        """
         sent_before, processor_s = self._group_mean.bytes_sent, time.process_time()
         snapshot = self._snapshot
         before = self._sketch_of(snapshot)
@@ -123,7 +144,7 @@ class Rounds:
         )
 
     async def _view(self, run: RoundSoFar, local_step: int, summary: bytes) -> View:
-        """The members that count in this round; a peer that the swarm has left behind by rounds catches up first."""
+        """Returns the members that count in this round. A peer that the swarm has left behind by rounds catches up first."""
         if run.is_final:
             return self._membership.view
         view = await self._membership.at_round(run.round, local_step=local_step, summary=summary)
@@ -198,13 +219,15 @@ class Rounds:
         return change
 
     def _sketch_of(self, state: torch.Tensor) -> NDArray[np.float64]:
-        """Of its parameters: statistics may be of any size, and momentum stays noisy when peers are near. It sums up
-        all of them; so it is finite just when each is, and the rest as well."""
+        """Returns a sketch of the parameters, which is finite only if the whole state is.
+
+        Statistics are left out because they have any scale, and momentum because it stays noisy when peers are near.
+        """
         found = self._sketch(state[: self._num_parameters].numpy())
         return found if is_finite(state[self._num_parameters :]) else np.full_like(found, np.nan)
 
     def _piece(self, round: int) -> tuple[int, int]:
-        """Where what a round averages begins and ends."""
+        """Returns where the fragment of this round begins and ends."""
         size, at = len(self._snapshot), round % self._num_pieces
         return at * size // self._num_pieces, (at + 1) * size // self._num_pieces
 
@@ -212,7 +235,7 @@ class Rounds:
         return self._gossip.exact_every > 0 and (round + 1) % self._gossip.exact_every == 0
 
     def _schedules(self, run: RoundSoFar, num_members: int) -> list[tuple[str, int]]:
-        """The schedule of each stage, and the round number that it is asked for."""
+        """Returns the schedule of each stage, and the round number to ask it for."""
         if run.is_final:
             return [("all", run.round)]
         if self._is_exact(run.round):
@@ -255,7 +278,7 @@ class Rounds:
         return gathering
 
     def _scheduled_group(self, members: Sequence[Member], schedule: str, turn: int) -> list[str]:
-        """Peer ids of this stage's group, in the order in which they serve as its host."""
+        """Returns the peer ids of this stage's group, in the order in which they serve as its leader."""
         position = [member.peer_id for member in members].index(self._membership.own.peer_id)
         chosen = group_of(
             position,
@@ -268,5 +291,115 @@ class Rounds:
             cross_every=self._gossip.cross_every,
         )
         group = [members[i].peer_id for i in chosen]
-        first = turn % len(group)  # so that no peer hosts every meeting
+        first = turn % len(group)  # so that no peer leads every meeting
         return group[first:] + group[:first]
+
+
+class GroupMean:
+    """Computes the mean of a group that has met, or the causes why there is none.
+
+    Args:
+        own: this peer's id.
+        gossip: `robust`, `weight_by_samples`, and the longest that an all-reduce may take.
+        threads: for the all-reduce, two for each groupmate.
+    """
+
+    def __init__(
+        self, connections: Connections, *, own: str, mixer: Mixer, gossip: GossipConfig, threads: Executor
+    ) -> None:
+        self._connections, self._own, self._mixer, self._threads = connections, own, mixer, threads
+        self._gossip, self._deadline = gossip, Deadline(gossip.allreduce_s)
+        self.bytes_sent = 0  # in all rounds so far
+
+    async def difference(
+        self,
+        gathering: Gathering,
+        state: torch.Tensor,
+        weight: float,
+        indices: Mapping[str, int],
+        *,
+        out: torch.Tensor,
+        exact: bool,
+        begin: int = 0,
+    ) -> Causes:
+        """Write the difference between the group's mean and `state` into `out`. Returns the groupmates whose
+        states are far from the others. Raises NoRound.
+
+        Args:
+            state: [size], or a piece of it, which begins at `begin`.
+            indices: peer id -> peer index.
+            exact: nothing is compressed.
+        """
+        segments = self._mixer.outgoing(state, exact=exact, anchors=gathering.anchors, begin=begin)
+        num_bytes = sum(len(values) * codec.bytes_each for values, codec in segments)
+        started, members = time.monotonic(), gathering.present
+        others = [member for member in members if member != self._own]
+        channels = await self._connections.take(others, gathering.group_id)
+        allreduce = AllReduce(
+            group_id=gathering.group_id,
+            members=members,
+            own=self._own,
+            channels=channels,
+            segments=segments,
+            difference=out.numpy(),
+            weight=weight,
+            all_alike=exact or not self._gossip.weight_by_samples,
+            robust=self._gossip.robust,
+        )
+        try:
+            await allreduce.run(
+                self._threads,
+                silent_s=self._deadline.of(num_bytes),
+                longest_s=self._longest_s(2 * num_bytes * (len(members) - 1) / len(members), exact=exact),
+            )
+        finally:
+            self.bytes_sent += allreduce.bytes_sent
+            for member, channel in channels.items():
+                if allreduce.is_complete:
+                    self._connections.give_back(member, channel)
+                else:
+                    channel.close()
+        took_s = time.monotonic() - started
+        if allreduce.is_complete:
+            self._deadline.met(took_s, num_bytes)
+            return of_peers(dict.fromkeys(allreduce.far, Cause(Code.FAR_OUT)), indices)
+        causes = of_peers(allreduce.failures, indices)
+        if Code.NO_ANSWER in codes_of(causes):
+            self._deadline.missed()
+            raise NoRound("failed", Cause(Code.TOOK_LONGER, f"{took_s:.1f}"), *causes)
+        share = allreduce.received_share
+        raise NoRound("partial" if share > 0 else "failed", Cause(Code.INCOMPLETE, f"{share:.0%}"), *causes)
+
+    def _longest_s(self, sent_bytes: float, *, exact: bool) -> float:
+        longest_s = self._gossip.longest_s(sent_bytes)
+        if exact:  # the whole state, uncompressed; and in a group of all each sends up to twice as much as in a pair
+            times = 2 * self._gossip.fragments * SMALLER[self._gossip.compression]
+            longest_s = max(longest_s, times * self._gossip.allreduce_s)
+        return longest_s
+
+
+class Deadline:
+    """Learns from earlier all-reduces how long one may stand still.
+
+    Args:
+        cap_s: the longest, and the one that counts until enough all-reduces have ended.
+    """
+
+    def __init__(self, cap_s: float) -> None:
+        self._cap_s = cap_s
+        self._recent: deque[tuple[float, int]] = deque(maxlen=_KEPT)  # seconds, bytes
+
+    def of(self, num_bytes: int) -> float:
+        """In seconds, for an all-reduce of so many bytes: more bytes than before take longer."""
+        if len(self._recent) < _ENOUGH:
+            return self._cap_s
+        slowest_s = max(seconds * max(1.0, num_bytes / before) for seconds, before in self._recent)
+        return min(self._cap_s, max(_LEAST_S, _SLACK * slowest_s))
+
+    def met(self, seconds: float, num_bytes: int) -> None:
+        """An all-reduce of so many bytes has ended after so long."""
+        self._recent.append((seconds, max(1, num_bytes)))
+
+    def missed(self) -> None:
+        """The deadline has passed: what was learned is no longer true, it may be the network that became slower."""
+        self._recent.clear()

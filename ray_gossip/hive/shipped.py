@@ -187,7 +187,7 @@ class HivemindEngine:
         self._network = NetworkProcesses(self.dht)
         self.run_id = identity.swarm_settings.run_id
         self.notices, self.rest = ends.notices, ends.rest
-        self._averaged_bytes = 4 * ends.averager.snapshot.numel()
+        self._averaged_bytes = 4 * ends.network.snapshot.numel()
         self._names: dict[str, int] = {}  # peer id -> peer index
         self._rounds = 0
         self._optimizer: _ObservedOptimizer | None = None
@@ -234,7 +234,7 @@ class HivemindEngine:
         """hivemind's own way to join is by its progress tracker, and knows no rounds."""
         raise UserError("engine=hivemind cannot join a running swarm here; use engine=gossip")
 
-    def settle(self, local_step: int, *, within_s: float) -> list[RoundReport]:
+    def finish_round(self, local_step: int, *, within_s: float) -> list[RoundReport]:
         """Leave hivemind's rounds as it does itself: they end within a local step."""
         return [*self.after_step(local_step), *self._end_rounds(local_step, cancels=within_s < float("inf"))]
 
@@ -251,8 +251,8 @@ class HivemindEngine:
 
     def after_step(self, local_step: int) -> list[RoundReport]:
         """The rounds that hivemind has ended since the last call."""
-        self._ends.averager.signals.stepped(0.0)
-        self._ends.averager.check()
+        self._ends.network.signals.stepped(0.0)
+        self._ends.network.check()
         if dead := self._network.dead:
             raise SwarmError(f"the {dead} of this peer died")
         if self._optimizer is None:
@@ -263,7 +263,7 @@ class HivemindEngine:
 
     def finish(self, local_step: int) -> FinalResult:
         """Mix to agreement as the engine `gossip` does."""
-        reports = self.settle(local_step, within_s=float("inf"))
+        reports = self.finish_round(local_step, within_s=float("inf"))
         return dataclasses.replace(self._ends.finish(local_step), reports=reports)
 
     def shutdown(self) -> None:

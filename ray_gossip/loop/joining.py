@@ -23,6 +23,7 @@ from ray_gossip.errors import UserError
 from ray_gossip.gossip.admission import OPEN, Secret
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.identity import Listen, Place, SwarmSettings
+from ray_gossip.gossip.network import Network
 from ray_gossip.gossip.protocols import StateShape
 from ray_gossip.loop.peer import LoopPeer
 from ray_gossip.loop.saved import Saved
@@ -31,7 +32,6 @@ from ray_gossip.loop.voice import Driver, Screen, say
 from ray_gossip.records import Notice
 from ray_gossip.resources import machine_id
 from ray_gossip.secret_file import given_for, keep
-from ray_gossip.sidecar.network import Network
 from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.named_tensors import unwrapped
 from ray_gossip.usage import check_copy
@@ -285,8 +285,8 @@ def _found(engine: GossipEngine, saved: Saved, *, founders: int) -> int:
         engine.notices.append(Notice.now(text))
         return local_step
     if saved.kept is not None:
-        engine.averager.keep(saved.kept)
-        engine.averager.first_round = saved.round + 1
+        engine.network.keep(saved.kept)
+        engine.network.first_round = saved.round + 1
     engine.join(founders=founders, local_step=saved.local_step, has_taken_over=saved.own is not None)
     return saved.local_step
 

@@ -27,7 +27,7 @@ from ray_gossip.loop.shares import Shares
 from ray_gossip.loop.voice import Voice, farewell
 from ray_gossip.records import Outcome, Progress, Record, RoundReport
 from ray_gossip.training.averaged import ModelState
-from ray_gossip.training.device import free_device, settle
+from ray_gossip.training.device import free_device, synchronize
 from ray_gossip.training.modes import evaluated_parameters
 
 
@@ -73,8 +73,8 @@ class LoopState:
         self._model, self._state, self.optimizer = model, state, optimizer
         self.samples = 0
 
-    def settle(self) -> None:
-        settle(self._model)
+    def synchronize(self) -> None:
+        synchronize(self._model)
 
     def read_state(self, out: Tensor) -> None:
         with evaluated_parameters(self.optimizer):
@@ -215,7 +215,7 @@ class LoopPeer:
         deck = deck_of(dataset, founders=self._founders, seed=self._seed, shuffle=shuffle)
         if self._shares is None:
             self._shares = Shares(
-                lambda note: self._engine.averager.tell_members(note=note),
+                lambda note: self._engine.network.tell_members(note=note),
                 own=self.peer_index,
                 present=self._present,
                 goes_on=self.resumed is not None,
@@ -265,9 +265,9 @@ class LoopPeer:
             local_step=self.local_step,
             samples=self.samples + self._samples_before,
             is_told=self._is_told,
-            kept=self._engine.averager.kept,
+            kept=self._engine.network.kept,
             averaged=self.averaged.names(),
-        ) | {"round": self._engine.averager.round}
+        ) | {"round": self._engine.network.round}
 
     def report(self, metrics: Mapping[str, Any]) -> None:
         """Show numbers of this peer: curves, columns of the table. In a loop that no driver has started, nobody sees.
@@ -302,7 +302,7 @@ class LoopPeer:
                 self._shares.tell_last()
             if agree:
                 if self._session is not None:
-                    self._heard(self._engine.settle(self.local_step))
+                    self._heard(self._engine.finish_round(self.local_step))
                     self._session.rest(self._engine, self.local_step)
                 self.final = final = self._engine.finish(self.local_step)
                 self._heard(final.reports)

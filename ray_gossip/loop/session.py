@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any
 from ray_gossip.checkpoints.writer import Resumed, Saving
 from ray_gossip.config import Config
 from ray_gossip.errors import one_line
+from ray_gossip.gossip.network import Network
 from ray_gossip.gossip.protocols import Engine
 from ray_gossip.records import Notice, PeerDone, Record, Reported
-from ray_gossip.sidecar.network import Network
 from ray_gossip.tensor_memory import copied
 
 if TYPE_CHECKING:

@@ -22,10 +22,10 @@ from ray_gossip.config import Config
 from ray_gossip.errors import UserError, one_line
 from ray_gossip.factory import Factories, find, loop_arguments
 from ray_gossip.gossip.identity import Founder, Listen
+from ray_gossip.gossip.network import Network
 from ray_gossip.loop.session import Session, Stopped, within
 from ray_gossip.records import PeerFinished, PeerLeft, PeerStarted, Record
 from ray_gossip.resources import pid_namespace
-from ray_gossip.sidecar.network import Network
 from ray_gossip.tensor_memory import copied
 from ray_gossip.training.device import reserved_device
 from ray_gossip.training.whole import in_pieces

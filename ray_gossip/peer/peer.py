@@ -21,11 +21,11 @@ from ray_gossip.errors import ConfigError
 from ray_gossip.factory import NAMED, Factories
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.identity import Founder, Listen
+from ray_gossip.gossip.network import Network
 from ray_gossip.gossip.protocols import Engine, StateShape
 from ray_gossip.peer import reports
 from ray_gossip.peer.restoring import Restoring, go_on, snapshot_of, take_up
 from ray_gossip.records import Notice, PeerLeft, PeerStarted, Progress, Record, Statistics
-from ray_gossip.sidecar.network import Network
 from ray_gossip.training.device import reserved_device
 from ray_gossip.training.modes import has_modes
 from ray_gossip.training.optimizer import build_optimizer
@@ -238,7 +238,7 @@ class Peer:
         train_s = time.monotonic() - started
         if not self._stopping.is_set():
             with self._turns.mine():
-                ended = self.engine.settle(trainer.local_step, within_s=math.inf)
+                ended = self.engine.finish_round(trainer.local_step, within_s=math.inf)
             bytes_sent += sum(report.bytes_sent for report in ended)
             yield [*records, *ended]
             yield from self._evaluate("peer")
@@ -261,7 +261,7 @@ class Peer:
         self._saving.after_step(trainer.local_step, self._whole_state)
         with self._turns.mine():
             final = self.engine.finish(trainer.local_step)
-            batch_norm = trainer.settle_statistics() if final.agreed else "none"
+            batch_norm = trainer.finish_statistics() if final.agreed else "none"
         bytes_sent += final.bytes_sent + sum(report.bytes_sent for report in final.reports)
         finished = reports.finished(trainer, self.peer_index, final, train_s=train_s, bytes_sent=bytes_sent)
         yield [*final.reports]
@@ -340,7 +340,7 @@ class Peer:
     def _leave(self) -> list[Record]:
         """Nothing is lost of what this peer has seen: the round in flight is waited for, if it ends soon."""
         with self._turns.mine():
-            ended = self.engine.settle(self.trainer.local_step, within_s=_LEAVE_S)
+            ended = self.engine.finish_round(self.trainer.local_step, within_s=_LEAVE_S)
         self.engine.shutdown()
         progress = [self._progress()] if self.trainer.has_progress else []
         left = PeerLeft(peer_index=self.peer_index, wall_time=time.time(), local_step=self.trainer.local_step)

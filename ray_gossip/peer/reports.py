@@ -12,10 +12,10 @@ import torch
 
 from ray_gossip.config import Config
 from ray_gossip.gossip.identity import PeerIdentity
+from ray_gossip.gossip.network import Network
 from ray_gossip.gossip.protocols import FinalResult
 from ray_gossip.records import Evaluating, Evaluation, Notice, PeerDone, PeerFinished, PeerStarted, Statistics
 from ray_gossip.resources import pid_namespace
-from ray_gossip.sidecar.network import Network
 from ray_gossip.training.criterion import Measured
 from ray_gossip.training.trainer import Trainer
 from ray_gossip.usage import Meter

@@ -15,7 +15,7 @@ from ray_gossip.checkpoints.writer import Resumed, load
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError, DivergedError, OverflowsError, UserError
 from ray_gossip.gossip.absence import caught_up
-from ray_gossip.gossip.commands import Commands
+from ray_gossip.gossip.network import Network
 from ray_gossip.gossip.protocols import Engine
 from ray_gossip.records import Progress, RoundReport
 from ray_gossip.training.trainer import Trainer
@@ -58,7 +58,7 @@ class SpikeGuard:
         return f"its training loss {loss:.3g} is above train.loss_spike={self._factor:g} times the usual {usual:.3g}"
 
 
-def go_on(trainer: Trainer, network: Commands, resumed: Resumed, *, dealt_to: Sequence[int]) -> None:
+def go_on(trainer: Trainer, network: Network, resumed: Resumed, *, dealt_to: Sequence[int]) -> None:
     """From what this peer, or another, has saved; before the first local step, and before it is declared.
 
     Args:

@@ -17,8 +17,8 @@ from typing import Any
 import psutil
 
 from ray_gossip.config import LASTING, FaultsConfig
+from ray_gossip.gossip.fork_server import title
 from ray_gossip.records import Fault
-from ray_gossip.sidecar.fork_server import title
 
 _SLOWED = 2 / 3  # of the time a slow process stands still
 

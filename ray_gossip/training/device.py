@@ -26,7 +26,7 @@ def reserved_device(gpus: float) -> torch.device:
     return torch.device("cpu")
 
 
-def settle(model: nn.Module) -> None:
+def synchronize(model: nn.Module) -> None:
     """Wait for what its GPU has yet to do, if it is on one."""
     device = next(model.parameters()).device
     if device.type == "cuda":

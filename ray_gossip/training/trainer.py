@@ -21,7 +21,7 @@ from ray_gossip.records import Statistics
 from ray_gossip.tensor_memory import copied
 from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.criterion import Criterion, Measured
-from ray_gossip.training.device import layout_of, settle
+from ray_gossip.training.device import layout_of, synchronize
 from ray_gossip.training.evaluation import EvaluationSplit, measure_afresh, measured_layers
 from ray_gossip.training.memory import counts_of, follow_parameters, groups_with, lie_as_parameters
 from ray_gossip.training.modes import evaluated_parameters, evaluating, set_training
@@ -213,7 +213,7 @@ class Trainer:
                 )
             )
 
-    def settle_statistics(self) -> Statistics:
+    def finish_statistics(self) -> Statistics:
         """To be called on the merged model, before it is evaluated: measures its BatchNorm statistics afresh if the
         config asks for it, of layers that are in training mode. The samples are drawn from all shards by the seed, so
         that all peers get the same.
@@ -230,8 +230,8 @@ class Trainer:
             measure_afresh(layers, self.model, self._test_split.in_pieces(self._calibration))
         return "recalibrated"
 
-    def settle(self) -> None:
-        settle(self.model)
+    def synchronize(self) -> None:
+        synchronize(self.model)
 
     def read_state(self, out: Tensor) -> None:
         """Copy the state into `out`, [state_size] float32 on the CPU. Waits for the steps queued so far."""

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ray_gossip.sidecar.fork_server import title
+from ray_gossip.gossip.fork_server import title
 from tests.job.forked import WORKERS
 from tests.job.waiting import wait_for
 

@@ -8,9 +8,9 @@ import socket
 from collections.abc import Callable
 from typing import Any
 
-from ray_gossip.hive.averager import GossipAverager
-from ray_gossip.sidecar import client, program
-from ray_gossip.sidecar.wire import Wire
+from ray_gossip.gossip import network
+from ray_gossip.gossip.wire import Wire
+from ray_gossip.hive import process
 
 
 def fork_sidecars(change: Callable[[], None]) -> None:
@@ -23,14 +23,14 @@ def fork_sidecars(change: Callable[[], None]) -> None:
         if pid == 0:
             ours.close()
             change()
-            program.serve(Wire(theirs))
+            process.serve(Wire(theirs))
         theirs.close()
         wire = Wire(ours)
-        wire.send("hello", file=2)
+        wire.send(None, file=2)
         wire.receive()
         return wire, pid, None
 
-    client._connect = connect
+    network._connect = connect
 
 
 def fail_in(*commands: str, by: Callable[[], None]) -> None:
@@ -40,11 +40,11 @@ def fail_in(*commands: str, by: Callable[[], None]) -> None:
     def connect() -> tuple[Wire, int, str | None]:
         command = next(left, None)
         fork_sidecars(lambda: _change(command, by) if command else None)
-        begun = client._connect()
-        client._connect = connect
+        begun = network._connect()
+        network._connect = connect
         return begun
 
-    client._connect = connect
+    network._connect = connect
 
 
 def _change(command: str, fail: Callable[[], None]) -> None:
@@ -53,13 +53,13 @@ def _change(command: str, fail: Callable[[], None]) -> None:
         def sync(*_: Any, **__: Any) -> None:
             fail()
 
-        setattr(program._Program, command, sync)
+        setattr(process.NetworkServer, command, sync)
     else:
 
         async def failing(*_: Any, **__: Any) -> None:
             fail()
 
-        setattr(GossipAverager, command, failing)
+        setattr(process.NetworkServer, command, failing)
 
 
 def die() -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
-import ray_gossip.hive.group_mean
+import ray_gossip.hive.rounds
 from ray_gossip.config import Config
 from ray_gossip.gossip.messages import Beginning, from_wire, to_wire
 from ray_gossip.hive import allreduce
@@ -141,5 +141,5 @@ def _install(plan: FaultPlan, peer_pid: int) -> None:
                 raise TypeError("only 0-dimensional arrays can be converted to Python scalars")
             return super().decode(payload)
 
-    ray_gossip.hive.group_mean.AllReduce = FaultyAllReduce  # type: ignore[attr-defined,misc]
+    ray_gossip.hive.rounds.AllReduce = FaultyAllReduce  # type: ignore[attr-defined,misc]
     allreduce._Block = FaultyBlock  # type: ignore[misc]

@@ -26,7 +26,7 @@ def finish_later(peer: GossipPeer) -> FinalResult:
     ends_at = time.monotonic() + 4.0
     while time.monotonic() < ends_at:
         time.sleep(0.05)
-        peer.engine.averager.check()
+        peer.engine.network.check()
     return finish(peer)
 
 

@@ -19,9 +19,10 @@ from typing import Any
 import psutil
 import pytest
 
-from ray_gossip.sidecar import client, fork_server
-from ray_gossip.sidecar.program import _Program
-from ray_gossip.sidecar.wire import Wire
+from ray_gossip.gossip import fork_server
+from ray_gossip.gossip import network as client
+from ray_gossip.gossip.wire import Wire
+from ray_gossip.hive.process import NetworkServer
 
 pytestmark = pytest.mark.slow
 
@@ -46,7 +47,7 @@ def test_a_sidecar_ends_whose_training_process_has_died_before_it_looked_for_it(
     gone.wait()
     wire: Any = SimpleNamespace(other=(gone.pid, os.getuid()))
     network: Any = SimpleNamespace(dead="")
-    assert forked(lambda: _Program(wire, folder=None)._watch(network)) == 0
+    assert forked(lambda: NetworkServer(wire, folder=None)._watch(network)) == 0
 
 
 def test_a_sidecar_runs_where_its_training_process_may(tmp_path: Path) -> None:
@@ -62,7 +63,7 @@ def test_a_sidecar_runs_where_its_training_process_may(tmp_path: Path) -> None:
     with owner, there, socket.socket(socket.AF_UNIX) as listener, pytest.MonkeyPatch.context() as patch:
         patch.setattr(fork_server, "other_end", lambda _: (owner.pid, os.getuid()))
         patch.setattr(tempfile, "mkdtemp", lambda **_: str(tmp_path))
-        born = fork_server.SidecarForkServer(listener, serve)._fork(here)
+        born = fork_server.NetworkForkServer(listener, serve)._fork(here)
         assert born is not None
         code = code_of(born.pid)
         owner.kill()
@@ -81,7 +82,7 @@ def test_a_fork_server_that_can_make_no_folder_forks_all_the_same(monkeypatch: p
     monkeypatch.setattr(tempfile, "mkdtemp", full)
     ours, theirs = socket.socketpair()
     with theirs, socket.socket(socket.AF_UNIX) as listener:
-        born = fork_server.SidecarForkServer(listener, serve)._fork(ours)
+        born = fork_server.NetworkForkServer(listener, serve)._fork(ours)
     assert born is not None
     assert code_of(born.pid) == 0
     for descriptor in (born.ended, born.owner_ended):
@@ -92,11 +93,11 @@ def test_a_fork_server_that_hangs_is_replaced_and_its_sidecars_live_on(monkeypat
     monkeypatch.setattr(client, "address", lambda: f"\0ray_gossip.{os.getpid()}")
     gc.collect()  # what tests before have left open
     num_open = len(list(Path("/proc/self/fd").iterdir()))
-    first = client.Sidecar()
+    first = client.NetworkProcess()
     parent = psutil.Process(first.pid).ppid()
     os.kill(parent, signal.SIGSTOP)
-    monkeypatch.setattr(client, "_START_S", 25.0)  # also for what the next one imports
-    second = client.Sidecar()
+    monkeypatch.setattr(client, "_IMPORT_S", 25.0)  # also for what the next one imports
+    second = client.NetworkProcess()
     assert psutil.Process(second.pid).ppid() != parent
     for each in (first, second):
         assert psutil.pid_exists(each.pid)
@@ -131,8 +132,8 @@ def test_a_folder_to_which_processes_still_write_while_it_is_removed_is_removed_
 
 def test_a_sidecar_whose_fork_server_was_killed_leaves_no_folder(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "address", lambda: f"\0ray_gossip.{os.getpid()}")
-    for end in (client.Sidecar.end, client.Sidecar.kill):
-        sidecar = client.Sidecar()
+    for end in (client.NetworkProcess.end, client.NetworkProcess.kill):
+        sidecar = client.NetworkProcess()
         assert sidecar._folder is not None
         folder = Path(sidecar._folder)
         assert folder.is_dir()

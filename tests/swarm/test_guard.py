@@ -75,8 +75,8 @@ def test_a_loss_that_says_so_is_enough(swarm: Peers) -> None:
 
 def restored_and_kept(peer: GossipPeer) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     """The model with which it goes on; and what averaging keeps, before and after."""
-    before = peer.engine.averager.kept.clone()
-    return restored_by_loss(peer), before, peer.engine.averager.kept.clone()
+    before = peer.engine.network.kept.clone()
+    return restored_by_loss(peer), before, peer.engine.network.kept.clone()
 
 
 @pytest.mark.slow

@@ -163,14 +163,14 @@ def test_a_peer_reports_the_bytes_of_all_its_attempts_at_a_final_round() -> None
 def finish_and_count(peer: FaultyPeer) -> tuple[list[int], int]:
     """What each attempt sent, and what is reported in the end."""
     attempts: list[int] = []
-    gossip_round = peer.engine.averager.gossip_round
+    gossip_round = peer.engine.network.gossip_round
 
     def count(*args: Any, **kwargs: Any) -> Any:
         future = gossip_round(*args, **kwargs)
         attempts.append(future.result(timeout=SOON_S).bytes_sent)
         return future
 
-    peer.engine.averager.gossip_round = count  # type: ignore[method-assign]
+    peer.engine.network.gossip_round = count  # type: ignore[method-assign]
     return attempts, peer.engine.finish(peer.step).bytes_sent
 
 

@@ -14,13 +14,13 @@ from hivemind.utils import get_dht_time
 from ray_gossip import config
 from ray_gossip.config import Config
 from ray_gossip.gossip.identity import Listen, SwarmSettings
+from ray_gossip.gossip.network import Network
 from ray_gossip.hive import guard_forks, indices, quiet_hivemind, start_dht
 from ray_gossip.hive.dht import renew_locks
 from ray_gossip.hive.dht_records import make_identity
 from ray_gossip.hive.indices import refuge
 from ray_gossip.hive.swarm_settings import SWARM_SETTINGS_KEY, look_up
 from ray_gossip.secret_file import given
-from ray_gossip.sidecar.network import Network
 from ray_gossip.testing import GossipPeer, Peers, RemotePeer, start_swarm
 from tests.swarm.changed import fork_sidecars
 from tests.swarm.test_membership import SIZE

@@ -18,7 +18,7 @@ from ray_gossip import config
 from ray_gossip.causes import Code
 from ray_gossip.config import Config
 from ray_gossip.hive import membership
-from ray_gossip.hive.averager import GossipAverager
+from ray_gossip.hive.process import NetworkServer
 from ray_gossip.records import PeerStarted, RoundReport
 from ray_gossip.testing import START_S, GossipPeer, Peers, RemotePeer, start_swarm
 from tests.swarm.changed import fork_sidecars
@@ -47,7 +47,7 @@ def join_running(peer: GossipPeer) -> torch.Tensor:
 
 
 def num_members(peer: GossipPeer) -> int:
-    return len(peer.engine.averager.read_members().result(timeout=10.0).present)
+    return len(peer.engine.network.read_members().result(timeout=10.0).present)
 
 
 def wait_until(condition: Callable[[], bool]) -> None:
@@ -141,18 +141,18 @@ async def num_known(dht: DHT, node: DHTNode) -> int:
     return len(node.protocol.routing_table.uid_to_peer_id)
 
 
-async def _forget_all(averager: GossipAverager) -> None:
-    await averager._dht.run_coroutine(forget_all, return_future=True)
+async def _forget_all(server: NetworkServer) -> None:
+    await server._dht.run_coroutine(forget_all, return_future=True)
 
 
-async def _num_known(averager: GossipAverager) -> int:
-    found: int = await averager._dht.run_coroutine(num_known, return_future=True)
+async def _num_known(server: NetworkServer) -> int:
+    found: int = await server._dht.run_coroutine(num_known, return_future=True)
     return found
 
 
 def command(peer: GossipPeer, name: str) -> Any:
     """One that the sidecar of `SoonForgotten` has learned."""
-    return peer.network._call(name).result(timeout=10.0)
+    return peer.network.call(name).result(timeout=10.0)
 
 
 class SoonForgotten(GossipPeer):
@@ -162,7 +162,7 @@ class SoonForgotten(GossipPeer):
         def change() -> None:
             membership.MEMBER_TTL_S, membership.REDECLARE_S = 3.0, 0.5
             for command in (_forget_all, _num_known):
-                setattr(GossipAverager, command.__name__, command)
+                setattr(NetworkServer, command.__name__, command)
 
         fork_sidecars(change)
         super().__init__(config, peer_index, size, initial_peers)

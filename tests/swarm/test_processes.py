@@ -121,7 +121,7 @@ def test_a_peer_leaves_while_others_are_in_a_round_with_it() -> None:
 
 
 def called_to(peer: GossipPeer) -> int:
-    return peer.engine.averager.signals.called
+    return peer.engine.network.signals.called
 
 
 @pytest.mark.slow

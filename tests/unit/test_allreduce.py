@@ -16,7 +16,7 @@ from ray_gossip.gossip.messages import Beginning, Voided, to_wire
 from ray_gossip.hive.allreduce import AllReduce, Segment
 from ray_gossip.hive.channel import Channel, Kind
 from ray_gossip.hive.compression import CODECS
-from ray_gossip.hive.group_mean import Deadline
+from ray_gossip.hive.rounds import Deadline
 
 CAP_S, SOON_S = 60.0, 5.0
 THREADS = ThreadPoolExecutor(64)

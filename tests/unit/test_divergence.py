@@ -5,7 +5,7 @@ import math
 import pytest
 
 from ray_gossip.errors import DivergedError
-from ray_gossip.gossip.guard import Guard
+from ray_gossip.gossip.joining import Guard
 from ray_gossip.peer.restoring import SpikeGuard
 
 HOUR_S = 3600.0

@@ -10,32 +10,26 @@ from typing import Any
 import torch
 
 from ray_gossip import config
-from ray_gossip.gossip.commands import Commands, Interrupted
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.identity import PeerIdentity, Place, SwarmSettings
 from ray_gossip.gossip.members import Roster, View
+from ray_gossip.gossip.network import Interrupted
 from ray_gossip.gossip.round import RoundResult
-from ray_gossip.gossip.shared_memory import Memory
 from ray_gossip.testing import VectorState
 from tests.unit.dictionary_dht import member
+from tests.unit.fake_network import FakeNetwork
 
 
-class Rounds(Commands):
+class Rounds(FakeNetwork):
     """A network side whose rounds see these members; none: it dies over the round."""
 
     def __init__(self, *seen: tuple[int, ...]) -> None:
-        self.use(Memory(4, num_kept=0))
-        self.notices, self.first_round, self._seen = [], -1, iter(seen)
+        super().__init__()
+        self._seen = iter(seen)
 
-    def hand_over_by(self, hand_over: object) -> None:
-        pass
-
-    def check(self) -> None:
-        pass
-
-    def _call(self, method: str, **arguments: Any) -> Future[Any]:
+    def call(self, method: str, **arguments: Any) -> Future[Any]:
         future = Future[Any]()
-        if method != "_gossip_round":
+        if method != "gossip_round":
             future.set_result(View((member("A", 0, began_as="0.0"), member("B", 1, began_as="0.0"))))
         elif present := next(self._seen):
             result = RoundResult.interrupted(arguments["round"], "")
@@ -48,12 +42,12 @@ class Rounds(Commands):
 class KilledInItsAllReduce(Rounds):
     """The next network process waits for groupmates that are late."""
 
-    def _call(self, method: str, **arguments: Any) -> Future[Any]:
-        if method == "_gossip_round":
+    def call(self, method: str, **arguments: Any) -> Future[Any]:
+        if method == "gossip_round":
             if arguments["round"] > 0:
                 return Future()
             self.signals.reduce(begins=True)
-        return super()._call(method, **arguments)
+        return super().call(method, **arguments)
 
 
 def engine_on(network: Rounds, *overrides: str) -> GossipEngine:

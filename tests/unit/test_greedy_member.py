@@ -18,7 +18,7 @@ from ray_gossip.hive import repairs
 from ray_gossip.hive.doors import ClosedClient
 from tests.unit.dictionary_dht import member
 from tests.unit.simulated_swarm import asynchronous
-from tests.unit.test_entry import Sidecars, entry
+from tests.unit.test_joining import ScriptedNetwork, entry
 from tests.unit.test_rendezvous import Network
 
 pytestmark = pytest.mark.timeout(30)
@@ -138,10 +138,10 @@ def data_view(*digests):
 
 
 def checked(digests, *, all_of_them):
-    peer = entry(Sidecars())
+    peer = entry(ScriptedNetwork())
     peer._data = "mine"
     peer._check_data(data_view(*digests), all_of_them=all_of_them)
-    return [notice.text for notice in peer._notices]
+    return [notice.text for notice in peer._network.notices]
 
 
 def test_a_joining_peer_believes_most_of_those_that_are_there_about_the_samples():

@@ -26,7 +26,6 @@ doctor
 gossip
 secret_file
 hive
-sidecar
 telemetry
 testing peer
 loop

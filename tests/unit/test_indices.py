@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.members import MOST_INDEX
 from ray_gossip.hive import indices
-from ray_gossip.hive.indices import next_index, refuge, settle
+from ray_gossip.hive.indices import choose_index, next_index, refuge
 
 
 def name(peer):
@@ -30,7 +30,7 @@ def claim_all(peers, start_with, *, first):
                 turn.notify_all()
                 assert turn.wait_for(lambda: peer not in waiting, timeout=10.0)
 
-        ended[peer] = settle(
+        ended[peer] = choose_index(
             name(peer), lambda: dict(shared), lambda i: shared.__setitem__(name(peer), i), first=first, pause=pause
         )
         with turn:
@@ -65,7 +65,7 @@ def test_one_that_copies_every_claim_keeps_nobody_out(peers, first):
         claimed.update({peer: index, copier: index})
 
     ended = [
-        settle(peer, lambda: dict(claimed), partial(claim_and_copy, peer), first=first, pause=lambda: None)
+        choose_index(peer, lambda: dict(claimed), partial(claim_and_copy, peer), first=first, pause=lambda: None)
         for peer in honest
     ]
     assert len(set(ended)) == len(honest)
@@ -80,7 +80,7 @@ def test_nobody_waits_longer_for_an_index_than_asked(monkeypatch):
     claimed = {}
     deadline = time.monotonic() + 0.2
     with pytest.raises(SwarmError, match=r"no peer index was free within 0\.2 s"):
-        settle(
+        choose_index(
             b"2",
             lambda: dict(claimed),
             lambda index: claimed.update({b"2": index, b"1": index}),

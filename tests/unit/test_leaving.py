@@ -8,37 +8,33 @@ from types import SimpleNamespace
 import pytest
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.gossip.commands import Commands, Interrupted, interrupted
 from ray_gossip.gossip.engine import GossipEngine, Patience, _Pending
 from ray_gossip.gossip.identity import Place, SwarmSettings
 from ray_gossip.gossip.leaving import Leaving
+from ray_gossip.gossip.network import interrupted
+from tests.unit.fake_network import FakeNetwork
 
 FINAL_S = 0.5
 
 
-class DyingSidecars(Commands):
+class DyingNetwork(FakeNetwork):
     """Each dies over whatever it is asked."""
 
     def wait_until_back(self, within_s):
         time.sleep(0.02)
 
-    def _call(self, method, **arguments):
-        future = Future()
-        future.set_exception(Interrupted("it died"))
-        return future
+    def call(self, method, **arguments):
+        return interrupted("it died")
 
 
-class Network(Commands):
+class Network(FakeNetwork):
     """Its sidecar dies over the first thing that it is asked."""
 
     def __init__(self):
         self.asked = []
-        self.num_checks = 0
+        super().__init__()
 
-    def check(self):
-        self.num_checks += 1
-
-    def _call(self, method, **arguments):
+    def call(self, method, **arguments):
         self.asked.append((method, arguments))
         if len(self.asked) == 1:
             return interrupted("it died")
@@ -53,7 +49,7 @@ def place(peer_index, *, has_driver=True):
 
 def resting(network, at, over):
     snapshot = SimpleNamespace(take=lambda local_step: None, share=lambda local_step: None)
-    return Leaving(network, snapshot, at, wait=lambda future: future.result(), final_s=FINAL_S).rest(7, over)
+    return Leaving(network, snapshot, at, final_s=FINAL_S).rest(7, over)
 
 
 def test_a_peer_that_is_done_rests_until_the_run_is_over():
@@ -61,7 +57,7 @@ def test_a_peer_that_is_done_rests_until_the_run_is_over():
     for turn, _ in enumerate(resting(network, place(1), over)):
         if turn == 2:
             over.set()
-    assert network.asked == 2 * [("_tell_members", {"is_done": True, "local_step": 7})]
+    assert network.asked == 2 * [("tell_members", {"is_done": True, "local_step": 7})]
     assert network.num_checks == 3, "which starts another one"
 
 
@@ -73,7 +69,7 @@ def test_guests_and_peers_without_a_driver_do_not_rest():
 def test_a_peer_whose_final_rounds_all_fail_has_not_agreed():
     """It cannot know whether others were there."""
     snapshot = SimpleNamespace(take=lambda local_step: None, state=None)
-    leaving = Leaving(DyingSidecars(), snapshot, place(0), wait=lambda future: future.result(), final_s=FINAL_S)
+    leaving = Leaving(DyingNetwork(), snapshot, place(0), final_s=FINAL_S)
     started = time.monotonic()
     ended = leaving.agree(7)
     assert time.monotonic() - started < FINAL_S + 5.0
@@ -84,7 +80,9 @@ def test_a_peer_whose_final_rounds_all_fail_has_not_agreed():
 class Reducing(Network):
     """In the middle of an all-reduce."""
 
-    signals = SimpleNamespace(is_reducing=True)
+    def __init__(self):
+        super().__init__()
+        self.signals.reduce(begins=True)
 
 
 @pytest.mark.parametrize("is_told_to_stop", [True, False])
@@ -94,7 +92,7 @@ def test_local_steps_wait_for_an_all_reduce_unless_the_peer_is_to_stop(is_told_t
     patience.took(60.0 if is_told_to_stop else 0.5)  # twice as long is waited for
     engine = SimpleNamespace(
         gossip=GossipConfig(steps=20),
-        averager=network,
+        network=network,
         _patience=patience,
         _position=float,
         pace=SimpleNamespace(is_due=lambda _: True),

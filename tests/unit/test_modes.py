@@ -88,7 +88,7 @@ def test_training_and_evaluation_leave_layers_in_evaluation_mode_alone():
 def test_recalibration_measures_layers_in_training_mode_and_no_others():
     model = TwoNorms()
     trainer = trainer_of(model, seed=5)
-    assert trainer.settle_statistics() == "recalibrated"
+    assert trainer.finish_statistics() == "recalibrated"
     chosen = torch.randperm(DIGITS.num_train, generator=torch.Generator().manual_seed(5))[:300]
     seen = (DIGITS.train_inputs[chosen].flatten(1) + 1) / (0.5 + 1e-5) ** 0.5
     torch.testing.assert_close(model.free.running_mean, seen.mean(0))
@@ -106,7 +106,7 @@ def test_a_body_that_train_keeps_in_evaluation_mode_has_no_statistics_to_measure
     trainer = trainer_of(model)
     for _ in range(5):
         trainer.step()
-    assert trainer.settle_statistics() == "none"
+    assert trainer.finish_statistics() == "none"
     assert "train.recalibrate_samples=300 is skipped" in trainer.notices[0]
     assert (model.norm.running_mean == -1).all()
 
@@ -122,7 +122,7 @@ def test_a_model_in_evaluation_mode_stays_there_and_says_so():
 def test_without_samples_to_measure_statistics_stay_the_mean_of_the_peers():
     trainer = make_trainer(model=with_batch_norm(), train={"recalibrate_samples": 0})
     before = trainer.model_state()
-    assert trainer.settle_statistics() == "averaged"
+    assert trainer.finish_statistics() == "averaged"
     assert all(map(torch.equal, before.values(), trainer.model_state().values()))
 
 
@@ -133,7 +133,7 @@ def test_peers_with_other_shards_measure_the_same_statistics():
         for shard in (torch.arange(100), torch.arange(500, 700))
     )
     for trainer in (first, second):
-        trainer.settle_statistics()
+        trainer.finish_statistics()
     assert state_of(first).equal(state_of(second))
 
 
@@ -158,5 +158,5 @@ def test_a_merged_model_with_batch_norm_is_no_worse_than_its_peers(shards):
         for peer in peers:
             peer.write_state(mean)
     averaged = accuracy_of(peers[0])
-    assert peers[0].settle_statistics() == "recalibrated"
+    assert peers[0].finish_statistics() == "recalibrated"
     assert min(averaged, accuracy_of(peers[0])) >= sum(accuracies) / 4

@@ -13,8 +13,8 @@ import pytest
 
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import UserError
-from ray_gossip.gossip.admission import Secret
-from ray_gossip.secret_file import PEER_FOLDERS, TEXT, forget, given_for, keep, keep_for_neighbours
+from ray_gossip.gossip.admission import PEER_FOLDERS, Secret
+from ray_gossip.secret_file import TEXT, forget, given_for, keep, keep_for_neighbours
 
 
 @pytest.fixture

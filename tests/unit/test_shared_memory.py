@@ -8,18 +8,16 @@ import pytest
 
 from ray_gossip.config import parse
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.commands import Commands
+from ray_gossip.gossip import network
 from ray_gossip.gossip.identity import Listen
 from ray_gossip.gossip.round import RoundResult
-from ray_gossip.gossip.shared_memory import Memory
-from ray_gossip.sidecar import network
+from tests.unit.fake_network import FakeNetwork
 
 
 def test_what_averaging_keeps_is_that_of_the_model_as_it_is():
     """A round may have ended whose delta is not in the model yet: a checkpoint has what was kept before."""
-    network, memory = Commands(), Memory(1000, num_kept=3)
-    network.use(memory)
-    memory.kept[1][:] = 1.0  # by the sidecar, as the round ended
+    network = FakeNetwork(2, compression="int8")
+    network._memory.kept[1][:] = 1.0  # by the sidecar, as the round ended
     assert network.kept.tolist() == [0.0, 0.0, 0.0]
     network.applied(replace(RoundResult.interrupted(0, ""), kept_in=1))
     assert network.kept.tolist() == [1.0, 1.0, 1.0]
@@ -33,7 +31,7 @@ def test_a_network_that_does_not_start_leaves_no_open_file(monkeypatch):
     def fail():
         raise SwarmError("it does not start")
 
-    monkeypatch.setattr(network, "Sidecar", fail)
+    monkeypatch.setattr(network, "NetworkProcess", fail)
     gc.collect()  # what earlier tests have left
     before = num_files()
     for _ in range(5):

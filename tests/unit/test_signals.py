@@ -14,11 +14,11 @@ import numpy as np
 import pytest
 
 from ray_gossip.causes import Cause, Code
-from ray_gossip.config import GossipConfig
+from ray_gossip.config import Config
 from ray_gossip.gossip.round import Stage
 from ray_gossip.gossip.shared_memory import Heartbeat, Signals
 from ray_gossip.hive import health
-from ray_gossip.hive.averager import GossipAverager
+from ray_gossip.hive.process import NetworkServer
 
 
 class Clock:
@@ -68,10 +68,10 @@ def test_a_peer_that_copies_its_model_out_for_a_round_is_not_busy(monkeypatch: p
     later = time.monotonic_ns() + 10**10
     monkeypatch.setattr(time, "monotonic_ns", lambda: later)
     peer: Any = SimpleNamespace(
-        signals=signals,
-        gossip=GossipConfig(),
+        _signals=signals,
+        _config=Config(),
         _rendezvous=SimpleNamespace(round=6),
-        _on_call=GossipAverager._on_call,
+        _on_call=NetworkServer._on_call,
     )
     assert peer._on_call(peer, Stage(is_final=False, round=7)) is None
     assert peer._on_call(peer, Stage(is_final=False, round=8)) == Cause(Code.BUSY, "10")

@@ -368,7 +368,7 @@ def test_no_piece_of_an_evaluation_is_of_one_sample(monkeypatch: pytest.MonkeyPa
     """Of which BatchNorm has no variance: 1,000 samples are 37 pieces of 27, and one more."""
     monkeypatch.setattr(evaluation, "_BATCH_ELEMENTS", 64 * 27)
     trainer = make_trainer(model=with_batch_norm(), train={"recalibrate_samples": 1000})
-    assert trainer.settle_statistics() == "recalibrated"
+    assert trainer.finish_statistics() == "recalibrated"
     for batch_size in range(3, 40):
         monkeypatch.setattr(evaluation, "_BATCH_ELEMENTS", 64 * batch_size)
         split = evaluation.EvaluationSplit(DIGITS, num_samples=None, device=CPU, layout=torch.contiguous_format)

@@ -8,10 +8,9 @@ import torch
 from torch import nn
 
 from ray_gossip.checkpoints.writer import Resumed, Writer
-from ray_gossip.gossip.commands import Commands
-from ray_gossip.gossip.shared_memory import Memory
 from ray_gossip.peer.restoring import go_on
 from ray_gossip.training.whole import go_on_from, seed_random_numbers, whole_state
+from tests.unit.fake_network import FakeNetwork
 from tests.unit.trainers import EVERYTHING, make_trainer
 
 KEPT = torch.arange(3.0)
@@ -89,15 +88,8 @@ def test_it_goes_on_bit_for_bit_in_a_shard_that_it_was_dealt_on_the_way():
     assert all(map(torch.equal, replacement.model_state().values(), origin.model_state().values()))
 
 
-def a_network():
-    network = Commands()
-    network.use(Memory(1000, num_kept=0))
-    network.first_round = -1
-    return network
-
-
 def test_rounds_are_counted_on_after_two_interruptions(tmp_path):
-    network, writer = a_network(), Writer(str(tmp_path), peer_index=0)
+    network, writer = FakeNetwork(), Writer(str(tmp_path), peer_index=0)
     network.signals.begins(7)
     for mark in (1, 2):
         state = whole_state(trainer(), kept=network.kept) | {"dealt_to": [0], "round": network.round}
@@ -107,7 +99,7 @@ def test_rounds_are_counted_on_after_two_interruptions(tmp_path):
         resumed = Resumed(
             place=str(tmp_path), mark=mark, name=saved.name, num_bytes=saved.num_bytes, samples=0, is_same_shard=True
         )
-        network = a_network()
+        network = FakeNetwork()
         go_on(trainer(), network, resumed, dealt_to=[0])
         assert network.first_round == 8
 

@@ -15,14 +15,14 @@ import psutil
 from torch import nn
 
 import ray_gossip
-from ray_gossip.sidecar import client
+from ray_gossip.gossip import network
 
 if __name__ == "__main__":
-    own = mock.patch.object(client, "address", return_value=f"\0ray_gossip.{os.getpid()}")
+    own = mock.patch.object(network, "address", return_value=f"\0ray_gossip.{os.getpid()}")
     own.start()  # a fork server of its own
     sys.path.append(Path("/nowhere"))  # type: ignore[arg-type]
     peer = ray_gossip.join(nn.Linear(4, 1), config={"gossip": {"steps": 1}})
-    sidecar = peer._engine.averager.pid  # type: ignore[attr-defined]
+    sidecar = peer._engine.network.pid  # type: ignore[attr-defined]
     for number in range(2):
         child = os.fork()
         if child == 0 and number == 0:

@@ -1,69 +1,47 @@
 """A peer that comes in waits for its network side, asks it again when it has died meanwhile, and not for ever."""
 
 import time
-from concurrent.futures import Future
-from functools import partial
 from types import SimpleNamespace
 
-import numpy as np
 import pytest
 import torch
 
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.commands import Commands, Interrupted
-from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.gossip.entry import Entry
+from ray_gossip.gossip.joining import Joining
 from ray_gossip.gossip.members import View
-from ray_gossip.gossip.shared_memory import Signals
+from ray_gossip.gossip.network import Interrupted
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
 from ray_gossip.loop.joining import _found
 from ray_gossip.training.memory import memory_of
 from tests.unit.dictionary_dht import member
+from tests.unit.fake_network import FakeNetwork, answered
 from tests.unit.trainers import make_trainer, state_of
 
 START_S = 1.0
 
 
-class Sidecars(Commands):
+class ScriptedNetwork(FakeNetwork):
     """Answers each command with the next of these: a value, an error, or None for nothing at all."""
 
     def __init__(self, *answers):
         self._answers = iter(answers)
-        self.notices, self.kept, self.signals = [], torch.zeros(3), Signals(np.zeros(6, np.int64))
-
-    def check(self):
-        pass
+        super().__init__()
 
     def wait_until_back(self, within_s):
         time.sleep(min(within_s, 0.05))
 
-    def _call(self, method, **arguments):
-        future, answer = Future(), next(self._answers, Interrupted("it died"))
-        if isinstance(answer, Exception):
-            future.set_exception(answer)
-        elif answer is not None:
-            future.set_result(answer)
-        return future
+    def call(self, command, **arguments):
+        return answered(next(self._answers, Interrupted("it died")))
 
 
-def entry(sidecars):
-    engine = SimpleNamespace(averager=sidecars)
-    unused = None
-    return Entry(
-        sidecars,
-        unused,
-        wait=partial(GossipEngine._wait, engine),
-        swarm=SwarmConfig(start_s=START_S),
-        peer_index=0,
-        data="",
-        notices=[],
-    )
+def entry(network):
+    return Joining(network, None, swarm=SwarmConfig(start_s=START_S), peer_index=0, data="")
 
 
 def test_a_question_that_its_dead_network_side_left_open_is_asked_again():
     running = View((member("A", 1, round=4),))
-    assert entry(Sidecars(Interrupted("it died"), running)).state_of_one_that_has_not_begun() is None
+    assert entry(ScriptedNetwork(Interrupted("it died"), running)).state_of_one_that_has_not_begun() is None
 
 
 class Models:
@@ -93,7 +71,7 @@ def test_a_founder_whose_first_has_died_begins_with_the_model_of_the_next(others
     first, own = member("A", 0, began_as="a"), member("C", 2, began_as="own")
     given = StateTransfer(local_step=0, state=torch.zeros(0))
     answers = ["done", View((first, *others, own)), "it cannot be reached", View((*others, own)), given, "done"]
-    beginning, models = entry(Sidecars(*answers)), Models()
+    beginning, models = entry(ScriptedNetwork(*answers)), Models()
     beginning._snapshot, beginning._peer_index = models, 2
     view = beginning.found(founders=2, local_step=0)
     assert view == View((*others, own))
@@ -102,31 +80,31 @@ def test_a_founder_whose_first_has_died_begins_with_the_model_of_the_next(others
 
 @pytest.mark.parametrize(
     ("answers", "error"),
-    [((None,), "the network side of this peer has not answered for 1 s"), ((), "it died")],
+    [((None,), "the network process of this peer has not answered for 1 s"), ((), "it died")],
     ids=["it never answers", "it dies again and again"],
 )
 def test_a_peer_that_comes_in_waits_for_its_network_side_for_start_s(answers, error):
     started = time.monotonic()
     with pytest.raises(SwarmError, match=error):
-        entry(Sidecars(*answers)).state_of_one_that_has_not_begun()
+        entry(ScriptedNetwork(*answers)).state_of_one_that_has_not_begun()
     assert START_S <= time.monotonic() - started < START_S + 5.0
 
 
 def test_a_founder_waits_for_none_that_is_lost():
     own, other = member("A", 0, began_as="own"), member("B", 1, began_as="own")
-    network = Sidecars("done", View((own, other)))
+    network = ScriptedNetwork("done", View((own, other)))
     network.lost_founders = frozenset({1, 2})  # the first of the two had declared itself before
     waiting = entry(network)
     waiting._snapshot = Models()
     assert waiting.found(founders=3, local_step=0) == View((own, other))
-    assert not waiting._notices
+    assert not waiting._network.notices
 
 
 def test_a_peer_with_a_model_goes_on_at_the_latest_local_step():
     """They declare theirs when they begin a round, and 0 until then."""
     for declared, goes_on_at in ((0, 70), (90, 90)):
         others = View((member("B", 1, local_step=declared),))
-        coming = entry(Sidecars(others, "shared", others, others))
+        coming = entry(ScriptedNetwork(others, "shared", others, others))
         coming._snapshot = Models()
         assert coming.join_running(own_step=70).local_step == goes_on_at
 
@@ -141,7 +119,7 @@ def test_a_restored_peer_forgets_the_state_of_its_optimizer(gives_memory):
         remembered["exp_avg"].fill_(1e30)
     memory = memory_of(donor.optimizer) if gives_memory else {}
     given = StateTransfer(local_step=1, state=state_of(donor), memory=memory, rest=None)
-    restored = entry(Sidecars(View((member("B", 1),)), given, "begun anew"))
+    restored = entry(ScriptedNetwork(View((member("B", 1),)), given, "begun anew"))
     values, kept = torch.empty(sick.averaged.size), torch.empty(0)
     restored._snapshot = Snapshot(values, kept=lambda: kept, usual_step_s=lambda: 0.0)
     restored._snapshot.of(sick)
@@ -159,19 +137,19 @@ def test_a_restored_peer_forgets_the_state_of_its_optimizer(gives_memory):
 )
 def test_a_peer_that_stopped_long_before_the_others_says_so(others_step, others_round, is_told):
     own = member("A", 0, round=9, local_step=100, is_done=True)
-    ending = entry(Sidecars(View((own, member("B", 1, round=others_round, local_step=others_step)))))
+    ending = entry(ScriptedNetwork(View((own, member("B", 1, round=others_round, local_step=others_step)))))
     ending.look_back(100)
-    assert any("1000" in notice.text for notice in ending._notices) == is_told
+    assert any("1000" in notice.text for notice in ending._network.notices) == is_told
 
 
 def test_where_nobody_is_there_is_no_swarm_to_come_into():
     with pytest.raises(SwarmError, match=r"^no running swarm was found"):
-        entry(Sidecars(*[View((member("A", 0),))] * 1000)).join_running()
+        entry(ScriptedNetwork(*[View((member("A", 0),))] * 1000)).join_running()
 
 
 def test_founders_do_not_begin_with_the_model_of_a_joining_peer():
     joining_peer, own = member("A", 0, began_as=""), member("C", 2, began_as="own")
-    beginning, models = entry(Sidecars("done", View((joining_peer, own)))), Models()
+    beginning, models = entry(ScriptedNetwork("done", View((joining_peer, own)))), Models()
     beginning._snapshot, beginning._peer_index = models, 2
     beginning.found(founders=2, local_step=0)
     assert models.num_taken == 0
@@ -179,9 +157,9 @@ def test_founders_do_not_begin_with_the_model_of_a_joining_peer():
 
 @pytest.mark.parametrize(("round", "begins_at"), [(-1, 0), (3, 70)], ids=["they wait", "they have begun"])
 def test_a_founder_that_comes_too_late_brings_no_new_model(round, begins_at):
-    late = entry(Sidecars(View((member("B", 1, round=round),)))).is_late
+    late = entry(ScriptedNetwork(View((member("B", 1, round=round),)))).is_late
     engine = SimpleNamespace(
-        is_late=late, join=lambda **_: None, join_running=lambda: 70, notices=[], averager=Sidecars()
+        is_late=late, join=lambda **_: None, join_running=lambda: 70, notices=[], network=ScriptedNetwork()
     )
     new = SimpleNamespace(own=None, kept=None, local_step=0)
     assert _found(engine, new, founders=2) == begins_at

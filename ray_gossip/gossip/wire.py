@@ -9,7 +9,7 @@ import pickle
 import socket
 import struct
 import threading
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -18,6 +18,47 @@ from ray_gossip.gossip.snapshot import StateTransfer
 from ray_gossip.linux import memory_file
 
 _HEAD = struct.Struct("!Q?")  # bytes that follow; whether a file comes along
+
+
+class Request(NamedTuple):
+    """The client calls a command."""
+
+    number: int
+    command: str
+    arguments: dict[str, Any]
+
+
+class Reply(NamedTuple):
+    """The server answers a request. A model comes as a file, not as `value`."""
+
+    number: int
+    value: Any = None
+    error: Exception | None = None
+
+
+class Exit(NamedTuple):
+    """The server says why it ends."""
+
+    why: str
+
+
+class ModelRequest(NamedTuple):
+    """The server asks for this peer's model, for a joining peer."""
+
+    number: int
+
+
+class ModelPromise(NamedTuple):
+    """The client has begun to copy the model, which may take long."""
+
+    number: int
+
+
+class ModelAnswer(NamedTuple):
+    """The client sends the model as a file, or says why it has none."""
+
+    number: int
+    error: str = ""
 
 
 class Wire:
@@ -65,7 +106,7 @@ class Wire:
             if not head:
                 raise EOFError
             size, has_file = _HEAD.unpack(head)
-            message = pickle.loads(self._read(size))  # noqa: S301 - of a process of the same user, as `own_user` has seen
+            message = pickle.loads(self._read(size))  # noqa: S301 - both ends have checked that the user is the same
         except TimeoutError:
             raise
         except OSError:
@@ -87,10 +128,6 @@ class Wire:
                 raise EOFError
             view = view[count:]
         return bytes(whole)
-
-
-def own_user() -> int:
-    return os.getuid()
 
 
 def packed(state_transfer: StateTransfer) -> int:

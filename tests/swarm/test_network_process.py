@@ -16,8 +16,8 @@ import torch
 from hivemind.p2p import P2P, PeerID
 from hivemind.proto import averaging_pb2
 
-import ray_gossip.hive.averager
-import ray_gossip.sidecar.network
+import ray_gossip.gossip.network
+import ray_gossip.hive.process
 from ray_gossip import config
 from ray_gossip.config import Config
 from ray_gossip.hive.averager import GossipAverager
@@ -65,10 +65,10 @@ class ImpatientPeer(GossipPeer):
     """To this one a process is hung after three seconds without a sign of life, not after fifteen."""
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
-        ray_gossip.sidecar.network._HUNG_S = 3.0
+        ray_gossip.gossip.network._HUNG_S = 3.0
 
         def impatient() -> None:
-            ray_gossip.hive.averager.SILENT_S = 3.0
+            ray_gossip.hive.process.SILENT_S = 3.0
 
         fork_sidecars(impatient)
         super().__init__(config, peer_index, size, initial_peers)
@@ -194,7 +194,7 @@ class CuriousPeer(GossipPeer):
     """Asks without a pause where the others can be dialled, as any does every few seconds."""
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
-        ray_gossip.sidecar.network._LOOK_S = 0.0
+        ray_gossip.gossip.network._LOOK_S = 0.0
         super().__init__(config, peer_index, size, initial_peers)
 
 
@@ -262,7 +262,7 @@ class MistakenPeer(GossipPeer):
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
         if peer_index == 1:
-            fail_in(*["_gossip_round"] * 3, by=mistaken)
+            fail_in(*["gossip_round"] * 3, by=mistaken)
         super().__init__(config, peer_index, size, initial_peers)
 
 
@@ -285,9 +285,9 @@ class FrailPeer(GossipPeer):
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
         if peer_index == 1:
-            fail_in("join_dht", "open", "_share_state", "_join", "_read_members", by=die)
+            fail_in("join_dht", "open", "share_state", "declare", "read_members", by=die)
         elif peer_index == 2:
-            fail_in("join_dht", "open", "_read_members", "_download", "_share_state", "_join", by=die)
+            fail_in("join_dht", "open", "read_members", "download", "share_state", "declare", by=die)
         super().__init__(config, peer_index, size, initial_peers)
 
 

@@ -1,7 +1,7 @@
-"""The process from which all sidecars of a machine are forked: it has imported what they need, once.
+"""The process from which all network processes of a machine are forked: it has imported what they need, once.
 
-It starts with the first sidecar and ends with the last. A sidecar whose training process has died is killed by it; its
-own death ends no sidecar. Nothing of a peer runs here.
+It starts with the first network process and ends with the last. A network process whose training process has died is killed by it; its
+own death ends no network process. Nothing of a peer runs here.
 """
 
 from __future__ import annotations
@@ -24,33 +24,34 @@ from typing import Any
 
 from ray_gossip.forking.launcher import changed_at, other_end
 from ray_gossip.forking.server import Child, ForkServer, prepared
+from ray_gossip.gossip.admission import PEER_FOLDERS
+from ray_gossip.gossip.wire import Wire
 from ray_gossip.linux import end_of
 from ray_gossip.resources import pid_namespace
-from ray_gossip.secret_file import PEER_FOLDERS
-from ray_gossip.sidecar.wire import Wire, own_user
 from ray_gossip.usage import allow_many_files
 
-_IDLE_S = 0.5  # without a sidecar; then it ends
+_SERVER = "ray_gossip.hive.process"  # only the fork server imports it, and hivemind with it
+_IDLE_S = 0.5  # without a network process; then it ends
 _REMOVE_S, _AGAIN_S = 5.0, 0.05  # for which a folder is tried to be removed, and how often
 
 
-@functools.cache  # a sidecar that is replaced comes from the same fork server, whatever was changed since
+@functools.cache  # a network process that is replaced comes from the same fork server, whatever was changed since
 def address() -> str:
     """Of this machine's fork server for this user, this job's share of the machine, this Python and this code. An
     abstract socket: no file is left."""
     package, share = Path(__file__).parents[1], Path("/proc/self/cgroup").read_text()
     files = Path("/proc/self/ns/mnt").stat().st_ino  # those of a container end with it
-    identity = f"{own_user()}:{pid_namespace()}:{files}:{share}:{sys.executable}:{package}:{changed_at()}"
+    identity = f"{os.getuid()}:{pid_namespace()}:{files}:{share}:{sys.executable}:{package}:{changed_at()}"
     return f"\0ray_gossip.{hashlib.sha256(identity.encode()).hexdigest()[:24]}"
 
 
 def title(parent: int) -> str:
-    """What `ps -o pid,comm` shows of the sidecar of a training process, and of what it has forked; 15 characters."""
+    """What `ps -o pid,comm` shows of the network process of a training process, and of what it has forked; 15 characters."""
     return f"sidecar {parent}"
 
 
 class Leftovers:
-    """Folders of sidecars that have ended. Their DHT processes and daemons die a moment later, and may still write."""
+    """Folders of network processes that have ended. Their DHT processes and daemons die a moment later, and may still write."""
 
     def __init__(self) -> None:
         self._until: dict[str, float] = {}  # folder -> when to give it up
@@ -72,19 +73,19 @@ class Leftovers:
         return bool(self._until)
 
 
-class SidecarForkServer(ForkServer):
-    """Forks sidecars; a child's owner is the training process that it belongs to."""
+class NetworkForkServer(ForkServer):
+    """Forks network processes; a child's owner is the training process that it belongs to."""
 
     def __init__(self, listener: socket.socket, serve: Callable[..., None]) -> None:
         super().__init__(listener, idle_s=_IDLE_S)
         self._serve = serve
-        self._folders: dict[int, str] = {}  # of temporary files, by the process id of a sidecar
+        self._folders: dict[int, str] = {}  # of temporary files, by the process id of a network process
         self._leftovers = Leftovers()
 
     def _fork(self, connection: socket.socket) -> Child | None:
         with connection:
             parent, user = other_end(connection)
-            if user != own_user():
+            if user != os.getuid():
                 return None
             try:
                 parent_ended = end_of(parent)
@@ -92,7 +93,7 @@ class SidecarForkServer(ForkServer):
                 return None
             try:  # in /tmp: a socket's path has 107 characters at most
                 folder = tempfile.mkdtemp(prefix=f"{PEER_FOLDERS}{parent}-", dir="/tmp")
-            except OSError:  # a full disk ends no fork server; the sidecar says what it cannot do without
+            except OSError:  # a full disk ends no fork server; the network process says what it cannot do without
                 folder = None
             pid = os.fork()
             if pid == 0:
@@ -142,8 +143,6 @@ def main(name: str, report: int) -> None:
     allow_many_files()  # connections are files
     import_when_used("scipy.optimize")  # a sixth of all imports, for a way of hivemind's to split that is not ours
     # this imports hivemind and torch, whose threads, of OpenBLAS, are made anew after a fork
-    listener = prepared(name, report, ["ray_gossip.sidecar.program"], kind=socket.SOCK_STREAM, has_threads=True)
+    listener = prepared(name, report, [_SERVER], kind=socket.SOCK_STREAM, has_threads=True)
     if listener is not None:
-        from ray_gossip.sidecar import program
-
-        SidecarForkServer(listener, program.serve).serve()
+        NetworkForkServer(listener, sys.modules[_SERVER].serve).serve()

@@ -1,4 +1,4 @@
-"""How a peer comes into its swarm: as one of those that begin it, or as a joining peer to one that runs."""
+"""How a peer gets the swarm's model: when the swarm starts, when it joins a running one, and after it diverged."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from ray_gossip.config import SwarmConfig
-from ray_gossip.errors import ConfigError, SwarmError
-from ray_gossip.gossip.commands import Commands, Interrupted
+from ray_gossip.errors import ConfigError, DivergedError, SwarmError
 from ray_gossip.gossip.members import REFRESH_S, Member, View
+from ray_gossip.gossip.network import Interrupted, Network
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
 from ray_gossip.records import Notice, NoticeCode
 from ray_gossip.training.memory import forget
@@ -21,9 +21,11 @@ _POLL_S = 0.2  # how often a founder looks whether all the others are there
 _NAMED = 5  # parameters in a notice
 _LARGE_MB = 100.0  # of a model whose download takes a while
 _RESTORE_S = 10.0  # for a neighbour to give its model to a peer that has lost its own
+_SOUND_S = 3600.0  # of training; earlier restores no longer count, or one a week would end a long run
+_DIVERGED = "the training has diverged"
 _NO_OPTIMIZER = (
     "the optimizer of this loop may remember what has diverged, and bring it back: join(model, optimizer=optimizer) "
-    "lets the swarm mend it, too"
+    "lets the swarm reset it too"
 )
 
 
@@ -36,29 +38,16 @@ class Entered:
     from_round: int  # the first in which it counts
 
 
-class Entry:
-    """One peer's way into its swarm.
+class Joining:
+    """Brings one peer into its swarm.
 
     Args:
-        averager: the network side.
-        wait: for what the averager answers, at most so long.
-        data: a digest of the swarm's samples, as this peer has them; empty: it has its own.
-        notices: sentences for a person are added to these.
+        data: a digest of the swarm's samples as this peer has them; empty: it brings its own.
     """
 
-    def __init__(
-        self,
-        averager: Commands,
-        snapshot: Snapshot,
-        *,
-        wait: Callable[..., Any],
-        swarm: SwarmConfig,
-        peer_index: int,
-        data: str,
-        notices: list[Notice],
-    ) -> None:
-        self._averager, self._snapshot, self._wait, self._swarm = averager, snapshot, wait, swarm
-        self._peer_index, self._data, self._notices = peer_index, data, notices
+    def __init__(self, network: Network, snapshot: Snapshot, *, swarm: SwarmConfig, peer_index: int, data: str) -> None:
+        self._network, self._snapshot, self._swarm = network, snapshot, swarm
+        self._peer_index, self._data = peer_index, data
         self._has_entered = False
 
     def found(self, *, founders: int, local_step: int, has_taken_over: bool = False) -> View:
@@ -69,28 +58,28 @@ class Entry:
         """
         deadline = self._deadline()
         self._snapshot.take(local_step)
-        self._ask(self._averager.share_state)
+        self._ask(self._network.share_state)
         began_as = self._snapshot.state.digest()
-        view: View = self._ask(lambda: self._averager.declare(from_round=0, is_founder=True, began_as=began_as))
+        view: View = self._ask(lambda: self._network.declare(from_round=0, is_founder=True, began_as=began_as))
         while self._num_missing(view, founders) and time.monotonic() < deadline:
-            self._averager.signals.stepped(0.0)  # who waits is not busy: one that has seen all may call it
+            self._network.signals.stepped(0.0)  # who waits is not busy: one that has seen all may call it
             self._snapshot.share(local_step, within_s=_POLL_S)  # other founders may begin with this peer's model
-            view = self._ask(self._averager.read_members)
+            view = self._ask(self._network.read_members)
         if self._num_missing(view, founders):
             self._notify(
                 f"{len(view.members)} of {founders} founders came within swarm.start_s={self._swarm.start_s:g} s: "
                 "this peer begins without the others"
             )
             # before the first round nothing else tells those that it has begun
-            self._ask(lambda: self._averager.tell_members(local_step=max(1, local_step)))
+            self._ask(lambda: self._network.tell_members(local_step=max(1, local_step)))
         self._check_data(view)
         view = view if has_taken_over else self._as_the_first(view, began_as, deadline)
         self._has_entered = True
         return view
 
     def _num_missing(self, view: View, founders: int) -> int:
-        """Founders that may still come."""
-        known = {member.peer_index for member in view.members} | self._averager.lost_founders
+        """Returns how many initial peers may still come."""
+        known = {member.peer_index for member in view.members} | self._network.lost_founders
         return max(0, founders - len(known))
 
     def _as_the_first(self, view: View, began_as: str, deadline: float) -> View:
@@ -98,23 +87,23 @@ class Entry:
         while (first := _first_founder(view)).began_as != began_as and first.peer_index != self._peer_index:
             answer = self._take_over(donor=first.peer_id)
             if isinstance(answer, int):
-                self._ask(self._averager.start_anew)
+                self._ask(lambda: self._network.call("start_anew", is_founder=True))
                 self._tell_began_apart(first.name)
                 break
             self._check_time(deadline, answer)
-            view = self._ask(self._averager.read_members)
+            view = self._ask(self._network.read_members)
         return view
 
     def _tell_began_apart(self, first: str) -> None:
         """Loops of users need no seed: a small model is the first one's at once. To download a large one takes long."""
         megabytes = self._snapshot.values.nbytes / 1e6
         if self._data:
-            mend = "let the random numbers of model.factory come from torch, which is seeded"
+            fix = "let the random numbers of model.factory come from torch, which is seeded"
         elif megabytes >= _LARGE_MB:
-            mend = f"call torch.manual_seed(0) before the model is made, and it need not download {megabytes:,.0f} MB"
+            fix = f"call torch.manual_seed(0) before the model is made, and it need not download {megabytes:,.0f} MB"
         else:
             return
-        text = f"this peer began with another model than {first}, and has taken over that one's: {mend}"
+        text = f"this peer began with another model than {first}, and has taken over that one's: {fix}"
         self._notify(text, code="began_apart")
 
     def join_running(self, *, own_step: int | None = None) -> Entered:
@@ -127,12 +116,12 @@ class Entry:
             SwarmError: nobody answers, or nobody shares its model, within `swarm.start_s`.
         """
         deadline = self._deadline()
-        view: View = self._ask(self._averager.read_members)
+        view: View = self._ask(self._network.read_members)
         while not any(member.peer_index != self._peer_index for member in view.present):
             if time.monotonic() > deadline:
                 raise SwarmError("no running swarm was found: is the run id the same, and has it begun?")
             time.sleep(_POLL_S)
-            view = self._ask(self._averager.read_members)
+            view = self._ask(self._network.read_members)
         self._check_data(view, all_of_them=False)
         started, first = time.monotonic(), view.latest_round
         if own_step is None:
@@ -140,23 +129,23 @@ class Entry:
         else:
             local_step = max(own_step, view.local_step)  # others declare theirs only when they begin a round
             self._snapshot.take(local_step)
-        self._ask(self._averager.share_state)
+        self._ask(self._network.share_state)
         time.sleep(max(0.0, REFRESH_S - (time.monotonic() - started)))  # members declare their rounds as often
-        view = self._ask(self._averager.read_members)
+        view = self._ask(self._network.read_members)
         rounds_per_s = (view.latest_round - first) / (time.monotonic() - started)
         from_round = view.latest_round + 2 + math.ceil(2 * REFRESH_S * rounds_per_s)
-        declared: View = self._ask(lambda: self._averager.declare(from_round, is_founder=False))
+        declared: View = self._ask(lambda: self._network.declare(from_round, is_founder=False))
         self._has_entered = True
         return Entered(view=declared, local_step=local_step, from_round=from_round)
 
     def is_late(self) -> bool:
-        """The others have begun without this founder."""
-        view: View = self._ask(self._averager.read_members)
+        """Returns whether the others have started without this initial peer."""
+        view: View = self._ask(self._network.read_members)
         return view.latest_round >= 0 or view.local_step > 0
 
     def state_of_one_that_has_not_begun(self) -> int | None:
         """Take over the model of a swarm that is about to begin; returns its local step. None: it runs already."""
-        view: View = self._ask(self._averager.read_members)
+        view: View = self._ask(self._network.read_members)
         return self._load_state(self._deadline()) if view.latest_round < 0 else None
 
     def restore(self) -> str:
@@ -169,12 +158,12 @@ class Entry:
         if self._snapshot.state.optimizer is not None:
             forget(self._snapshot.state.optimizer)  # a donor may have nothing to give in its place
         while True:
-            view: View = self._ask(self._averager.read_members)
+            view: View = self._ask(self._network.read_members)
             others = [member for member in view.present if member.peer_index != self._peer_index]
             why = "there is no other peer"
             for member in sorted(others, key=lambda member: -member.local_step):
                 if isinstance(answer := self._take_over(donor=member.peer_id), int):
-                    self._ask(lambda: self._averager.start_anew(is_founder=False))
+                    self._ask(lambda: self._network.call("start_anew", is_founder=False))
                     if self._snapshot.state.optimizer is None:
                         self._notify(_NO_OPTIMIZER)
                     return member.name
@@ -186,7 +175,7 @@ class Entry:
     def look_back(self, local_step: int) -> None:
         """Before the final rounds: say so if this peer stopped before the others had done half of their training, as by
         early stopping. Parameters so far apart may have no mean that is of use, and nobody measures that of a loop."""
-        view: View = self._ask(self._averager.read_members)
+        view: View = self._ask(self._network.read_members)
         own = next(member for member in view.members if member.peer_index == self._peer_index)
         # slower ones have taken fewer local steps, but were in as many rounds
         if 2 * local_step < view.local_step and 2 * (own.round + 1) <= view.latest_round:
@@ -218,16 +207,16 @@ class Entry:
         return answer
 
     def _take_over(self, *, donor: str = "", rest_id: str = "") -> int | str:
-        """Begin with the model of this peer, or of any: the local step at which it is. Or why it gave none."""
+        """Takes over the model of this peer, or of any. Returns its local step, or why there is none."""
         rest_id = rest_id or self._snapshot.rest_id()
         state_transfer: StateTransfer | str = self._ask(
-            lambda: self._averager.download(donor=donor, rest_id=rest_id), within_s=math.inf
+            lambda: self._network.call("download", donor=donor, rest_id=rest_id), within_s=math.inf
         )
         if isinstance(state_transfer, str):
             return state_transfer
         if not donor:  # it is coming in, and has not declared itself
-            self._averager.goes_on = False  # from what it kept itself, if it was away: a donor may have nothing to give
-            self._averager.keep(state_transfer.kept)
+            self._network.goes_on = False  # from what it kept itself, if it was away: a donor may have nothing to give
+            self._network.keep(state_transfer.kept)
         if self._has_entered and self._snapshot.state.optimizer is not None:
             forget(self._snapshot.state.optimizer)  # the same
         if frozen := self._snapshot.take_over(state_transfer):
@@ -238,7 +227,7 @@ class Entry:
         return state_transfer.local_step
 
     def _check_time(self, deadline: float, latest: str) -> None:
-        """A moment before the next try. Raises SwarmError when it is too late for one."""
+        """Pauses before the next attempt. Raises SwarmError if it is too late for one."""
         if time.monotonic() > deadline:
             raise SwarmError(
                 f"no peer gave its model within swarm.start_s={self._swarm.start_s:g} s; the last one: {latest}"
@@ -246,25 +235,71 @@ class Entry:
         time.sleep(_POLL_S)
 
     def _notify(self, text: str, *, code: NoticeCode | None = None) -> None:
-        self._notices.append(Notice.now(text, code=code))
+        self._network.notices.append(Notice.now(text, code=code))
 
     def _deadline(self) -> float:
         return time.monotonic() + self._swarm.start_s
 
     def _ask(self, command: Callable[[], Future[Any]], *, within_s: float | None = None) -> Any:
-        """What the network side answers, within `swarm.start_s` or so long. One that dies over it is asked again
-        when it is back."""
+        """Returns the result of a command, which is repeated if the network process dies. Each attempt may take
+        `within_s`, by default `swarm.start_s`."""
         deadline, within_s = self._deadline(), self._swarm.start_s if within_s is None else within_s
         while True:
             try:
-                return self._wait(command(), within_s=within_s)
+                return self._network.wait(command(), within_s=within_s)
             except Interrupted:
                 if time.monotonic() > deadline:
                     raise
-                self._averager.wait_until_back(deadline - time.monotonic())
+                self._network.wait_until_back(deadline - time.monotonic())
 
 
 def _first_founder(view: View) -> Member:
-    """The first that began by itself: a joining peer has its model from another, and may be here before all have
-    begun."""
+    """Returns the first peer that built its own model. A joining peer may be here before the swarm has started."""
     return next((member for member in view.present if member.began_as), view.present[0])
+
+
+class Guard:
+    """Restores a diverged peer from a neighbour, a limited number of times.
+
+    Args:
+        restore: takes over a neighbour's model; returns whose.
+        most: how often, before this peer ends with the cause; counted anew after an hour of sound rounds.
+        notices: gets one for each restore.
+        clock: seconds, from any moment.
+    """
+
+    def __init__(
+        self,
+        restore: Callable[[], str],
+        *,
+        most: int,
+        notices: list[Notice],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._restore, self._most, self._notices, self._clock = restore, most, notices, clock
+        self.count = self._num_lately = 0
+        self._latest = -math.inf  # when it was last restored
+
+    def is_sound(self) -> None:
+        """A round of this peer has averaged."""
+        if self._clock() - self._latest >= _SOUND_S:
+            self._num_lately = 0
+
+    def restore(self, why: str) -> None:
+        """Takes over a neighbour's model.
+
+        Raises:
+            DivergedError: it was restored too often, or nobody has a model to give.
+        """
+        if self._num_lately == self._most:
+            raise DivergedError(f"{why}, after train.max_restores={self._most}: {_DIVERGED}: lower optimizer.lr")
+        self.count += 1
+        self._num_lately += 1
+        try:
+            donor = self._restore()
+        except SwarmError as error:
+            raise DivergedError(f"{why}, and {error}: {_DIVERGED}: lower optimizer.lr") from None
+        self._latest = self._clock()
+        count = f"{self._num_lately} of train.max_restores={self._most}"
+        text = f"{_DIVERGED}: {why}; it goes on with the model of {donor}, {count}"
+        self._notices.append(Notice.now(text, code="restored"))

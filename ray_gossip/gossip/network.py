@@ -1,0 +1,523 @@
+"""The client of a peer's network process: it starts the process, calls it, and replaces it when it dies or hangs.
+
+The commands are the public methods of `NetworkServer` in `hive/process.py`. The client never forks the training process
+and imports no hivemind, so it works in any thread, after CUDA was used, and with every start method.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from concurrent.futures import TimeoutError as FutureTimeoutError
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from torch import Tensor
+
+from ray_gossip.addresses import Ports
+from ray_gossip.config import Config
+from ray_gossip.errors import SwarmError
+from ray_gossip.forking.launcher import is_ready, send_signal, start_server
+from ray_gossip.gossip.fork_server import Leftovers, address
+from ray_gossip.gossip.identity import Listen, PeerIdentity, Place
+from ray_gossip.gossip.members import Member, Neighbours, View
+from ray_gossip.gossip.protocols import StateShape
+from ray_gossip.gossip.round import RoundResult
+from ray_gossip.gossip.shared_memory import Heartbeat, Memory, Signals, num_kept
+from ray_gossip.gossip.snapshot import StateTransfer
+from ray_gossip.gossip.wire import Exit, ModelAnswer, ModelPromise, ModelRequest, Reply, Request, Wire, opened, packed
+from ray_gossip.linux import end_of, memory_file
+from ray_gossip.records import Notice
+
+Result = TypeVar("Result")
+TIMEOUTS = (FutureTimeoutError, TimeoutError)  # two classes before Python 3.11
+
+_HUNG_S = 15.0  # without a sign of life
+_SUMS_PER_S = 1e8  # elements: arithmetic on a large state delays the signs of life
+_PAUSES_S = (0.0, 1.0, 2.0, 4.0, 8.0)  # before each attempt to start a process
+_FIRST_ATTEMPTS = 3
+_DIAL_OTHERS_S = 8.0  # for a restart that dials the others: a peer that is cut off never answers
+_RESTART_S = 30.0  # for a restart that does not
+_NOTIFY_S = 5.0  # a restart that takes longer is reported while it goes on
+_BUDGET, _BUDGET_S = 10, 300.0  # more restarts in this time mean a fault that no restart fixes
+_LOOK_S = 5.0  # how often to ask for the addresses of the others
+_DIAL_S = 2.0  # how often to dial them while nobody is connected
+_IMPORT_S = 60.0  # for the imports of the fork server, on busy cores
+_END_S = 5.0
+
+
+class Interrupted(SwarmError):
+    """The network process died before it answered. Only this call is lost."""
+
+
+class Network:
+    """The network side of a peer, seen from its training process. Creating it joins the DHT.
+
+    Args:
+        initial_peers: multiaddrs to dial; empty: start a swarm.
+        place: given by a driver, or chosen by the first peer; None: take the swarm's settings and a free index.
+        shared: prefixes of the keys in which the config must equal the swarm's.
+
+    Raises:
+        ConfigError: the config does not fit the swarm.
+        SwarmError: the peer cannot listen, or finds no swarm.
+    """
+
+    # Shared with the network process, from `open` on.
+    snapshot: Tensor  # float32 [size], the state before a round
+    delta: Tensor  # float32 [size], what a round adds to it
+    kept: Tensor  # float32 [num_kept], reference parameters and outer momentum that belong to the model as it is
+    signals: Signals
+
+    def __init__(
+        self,
+        config: Config,
+        *,
+        listen: Listen,
+        initial_peers: Sequence[str],
+        place: Place | None = None,
+        shared: tuple[str, ...] = ("",),
+    ) -> None:
+        self.notices: list[Notice] = []  # for the user; whoever passes them on removes them
+        self.first_round = -1  # after a restart or in a resumed run; -1: neither
+        self.goes_on = False  # from `kept`, which `keep` has filled
+        self.lost_founders: frozenset[int] = frozenset()  # indices of initial peers that will not come
+        self.is_leaving = False  # local steps then wait for no round, unless `gossip.overlap` is off
+
+        self._config, self._listen, self._ports = config, listen.absolute(), Ports(config.swarm.port_range)
+        self._key_file = memory_file("ray_gossip identity")  # keeps the peer id through restarts
+        self._close_key_file = weakref.finalize(self, os.close, self._key_file)
+        self._lock = threading.Lock()  # of `_process` and `_is_ending`
+        self._is_restarting, self._is_ending = threading.Event(), False
+        self._restarts: deque[float] = deque(maxlen=_BUDGET)
+        self._given_up = ""  # why no process can be started any more
+
+        # What the next process needs to take over.
+        self._addresses = tuple(initial_peers)
+        self._members: tuple[Member, ...] = ()  # the others
+        self._hand_over: Callable[[], StateTransfer] | None = None
+        self._began_as: str | None = None  # None until this peer is declared
+        self._shares_state, self._kept_in = False, 0
+
+        self._neighbours: Future[Neighbours] | None = None
+        self._asked_at, self._is_connected, self._has_told_refusal = time.monotonic(), True, False
+        self._process, self.identity = self._start_first(place, shared)
+
+    @property
+    def pid(self) -> int:
+        """The id of the current network process."""
+        return self._process.pid
+
+    @property
+    def round(self) -> int:
+        """The latest round that this peer has begun, also in earlier parts of the run; -1: none."""
+        return max(self.signals.begun, self.first_round - 1)
+
+    def open(self, shape: StateShape, *, node: str = "", data: str = "") -> None:
+        """Prepares the averaging of states of this shape.
+
+        Args:
+            node: peers with the same node share a machine.
+            data: a digest of the swarm's samples as this peer has them; empty: it brings its own.
+        """
+        self._shape, self._heartbeat = shape, Heartbeat()
+        self._memory = memory = Memory(shape.size, num_kept=num_kept(self._config.gossip, shape.num_parameters))
+        self.snapshot, self.delta, self.kept = memory.snapshot, memory.delta, memory.kept[0]
+        self.signals = Signals(memory.signals)
+        self.signals.begin()
+        _, index, incarnation = self.identity.place
+        own = Member(peer_id=self.identity.peer_id, peer_index=index, incarnation=incarnation, node=node)
+        self._own = replace(own, has_own_data=not data, data=data)
+        try:
+            self._open(self._process)
+        except Interrupted as died:
+            self._restart(str(died))
+            self.check()
+
+    def hand_over_by(self, hand_over: Callable[[], StateTransfer]) -> None:
+        """Sets the function that gives this peer's model to a joining peer. It is called in a thread of its own."""
+        self._hand_over = self._process.hand_over = hand_over
+
+    def keep(self, kept: Tensor) -> None:
+        """Goes on from saved reference parameters and outer momentum, if they fit the config. Call it before
+        `declare`."""
+        if kept.shape == self.kept.shape:
+            self.kept.copy_(kept)
+            self.goes_on = True
+
+    def applied(self, result: RoundResult) -> None:
+        """Notes that the delta of this round is in the model."""
+        self.kept = self._memory.kept[result.kept_in]
+
+    def end(self) -> None:
+        """Ends the network process and its children, by force if they take too long."""
+        with self._lock:
+            self._is_ending = True
+        self._process.end()
+        self._ports.release()
+        if not self._is_restarting.is_set():  # else a thread may be about to pass the file on
+            self._close_key_file()
+
+    # ---- calls ----------------------------------------------------------------------------------------------------
+
+    def call(self, command: str, **arguments: Any) -> Future[Any]:
+        """Calls a method of `NetworkServer`. The future fails with `Interrupted` if the process dies first."""
+        if self._is_restarting.is_set():
+            return interrupted("the network process of this peer is being started again")
+        return self._process.call(command, **arguments)
+
+    def wait(self, future: Future[Result], *, within_s: float = math.inf) -> Result:
+        """Returns the result of a call, and watches the process meanwhile. The server bounds rounds and downloads.
+
+        Raises:
+            SwarmError: the call failed or took too long, or no process can be started any more.
+        """
+        deadline = time.monotonic() + within_s
+        while True:
+            try:
+                return future.result(timeout=1.0)
+            except TIMEOUTS:
+                self.check()
+                if time.monotonic() > deadline:
+                    raise SwarmError(f"the network process of this peer has not answered for {within_s:g} s") from None
+
+    # These commands change what the next process must know, so the client records them.
+
+    def declare(self, from_round: int, *, is_founder: bool, began_as: str = "") -> Future[View]:
+        self._began_as = began_as
+        options = {"is_founder": is_founder, "began_as": began_as, "goes_on": self.goes_on}
+        return self._recorded(self.call("declare", from_round=from_round, **options))
+
+    def read_members(self) -> Future[View]:
+        return self._recorded(self.call("read_members"))
+
+    def tell_members(self, **fields: Any) -> Future[View]:
+        self._own = replace(self._own, **fields)
+        return self._recorded(self.call("tell_members", **fields))
+
+    def gossip_round(self, round: int, **arguments: Any) -> Future[RoundResult]:
+        return self._recorded(self.call("gossip_round", round=round, **arguments))
+
+    def share_state(self) -> Future[None]:
+        self._shares_state = True
+        return self.call("share_state")
+
+    def _recorded(self, future: Future[Result]) -> Future[Result]:
+        def record(done: Future[Result]) -> None:
+            match None if done.exception() else done.result():
+                case View(present=present):
+                    self._members = tuple(each for each in present if each.peer_id != self.identity.peer_id)
+                case RoundResult(kept_in=kept_in):
+                    self._kept_in = kept_in
+
+        future.add_done_callback(record)
+        return future
+
+    # ---- start and restart ----------------------------------------------------------------------------------------
+
+    def check(self) -> None:
+        """Restarts the process in the background if it has died or hangs. Cheap enough for every local step.
+
+        Raises:
+            SwarmError: restarts have failed, or were needed too often.
+        """
+        if self._given_up:
+            raise SwarmError(self._given_up)
+        if self._is_restarting.is_set() or self._is_ending:
+            return
+        hung_s = _HUNG_S + self._shape.size / _SUMS_PER_S
+        if self._process.why_dead:
+            self._begin_restart(self._process.why_dead)
+        elif self._heartbeat.feel(self.signals.ticked_ns) > hung_s:
+            self._begin_restart(f"the network process of this peer has been hung for {hung_s:.0f} s")
+        else:
+            self._refresh_neighbours()
+
+    def wait_until_back(self, within_s: float) -> None:
+        """Waits for a restart to end, if one is needed."""
+        deadline = time.monotonic() + within_s
+        self.check()
+        while self._is_restarting.is_set() and time.monotonic() < deadline:
+            time.sleep(0.05)
+
+    def _start_first(self, place: Place | None, shared: tuple[str, ...]) -> tuple[NetworkProcess, PeerIdentity]:
+        start_s = self._config.swarm.start_s
+        deadline = time.monotonic() + start_s
+        for pause_s in _PAUSES_S[:_FIRST_ATTEMPTS]:
+            time.sleep(pause_s)
+            process = NetworkProcess()
+            try:
+                return process, self._join_dht(process, self._addresses, place=place, shared=shared, start_s=start_s)
+            except SwarmError as error:  # also when the DHT process or the daemon dies
+                process.kill()
+                latest = error
+                if time.monotonic() > deadline:
+                    break
+            except BaseException:
+                process.end()
+                raise
+        raise latest
+
+    def _begin_restart(self, why: str) -> None:
+        now = time.monotonic()
+        if len(self._restarts) == _BUDGET and now - self._restarts[0] < _BUDGET_S:
+            self._given_up = f"{why}, for the {_BUDGET + 1}th time in {_BUDGET_S:g} s"
+            raise SwarmError(self._given_up)
+        self._restarts.append(now)
+        self._is_restarting.set()
+        threading.Thread(target=self._restart, args=[why], name="network restart", daemon=True).start()
+
+    def _restart(self, why: str) -> None:
+        started, latest, has_notified = time.monotonic(), why, False
+        self._process.kill()
+        for attempt, pause_s in enumerate(_PAUSES_S):
+            if not has_notified and time.monotonic() - started > _NOTIFY_S:
+                has_notified = True
+                self.notices.append(Notice.now(f"{why}; no other one could take its place so far: {latest}"))
+            time.sleep(pause_s)
+            if self._is_ending:
+                return
+            try:
+                # If the others are gone or restart too, later attempts start alone; `_refresh_neighbours` dials on.
+                process, identity = self._start_replacement(self._addresses if attempt == 0 else ())
+            except Exception as error:  # if this thread ended, the training process would never hear why
+                latest = str(error) or type(error).__name__
+                continue
+            with self._lock:
+                if self._is_ending:
+                    process.kill()
+                    return
+                self._process = process
+            self.identity = replace(self.identity, peer_id=identity.peer_id, multiaddrs=identity.multiaddrs)
+            self._heartbeat, self._is_connected = Heartbeat(), False
+            took_s = time.monotonic() - started
+            text = f"{why}; another one took its place after {took_s:.1f} s"
+            self.notices.append(Notice.now(text, code="restarted", took_s=took_s))
+            break
+        else:
+            self._given_up = f"{why}, and no other one could take its place" + (f": {latest}" if latest != why else "")
+        self._is_restarting.clear()
+
+    def _start_replacement(self, initial_peers: Sequence[str]) -> tuple[NetworkProcess, PeerIdentity]:
+        """Starts a process with the id, port and index of the last one, and brings it to where that one was."""
+        process, within_s = NetworkProcess(), self._config.swarm.start_s
+        try:
+            process.hand_over = self._hand_over
+            self._listen = self._listen.at_port_of(self.identity.multiaddrs)
+            start_s = _DIAL_OTHERS_S if initial_peers else _RESTART_S
+            identity = self._join_dht(process, initial_peers, place=self.identity.place, shared=(), start_s=start_s)
+            self._own = replace(self._own, peer_id=identity.peer_id)
+            self._open(process)
+            if self._shares_state:
+                process.ask("share_state", within_s=within_s)
+            if self._began_as is not None:
+                self.first_round = process.ask(
+                    "declare_again",
+                    within_s=within_s,
+                    called=self.signals.called,
+                    began_as=self._began_as,
+                    kept_in=self._kept_in,
+                    before=self._members,
+                )
+        except Exception:
+            process.kill()
+            raise
+        return process, identity
+
+    def _join_dht(
+        self, process: NetworkProcess, initial_peers: Sequence[str], *, start_s: float, **arguments: Any
+    ) -> PeerIdentity:
+        identity: PeerIdentity = process.ask(
+            "join_dht",
+            within_s=4 * start_s,
+            file=self._key_file,
+            config=self._config,
+            listen=self._listen.within(self._ports),
+            initial_peers=initial_peers,
+            start_s=start_s,
+            **arguments,
+        )
+        return identity
+
+    def _open(self, process: NetworkProcess) -> None:
+        within_s = 2 * self._config.swarm.start_s
+        process.ask("open", within_s=within_s, file=self._memory.file, shape=self._shape, own=self._own)
+
+    def _refresh_neighbours(self) -> None:
+        """Keeps the addresses of the others current, because the initial peers may be gone by the next restart."""
+        if self._neighbours is not None and self._neighbours.done():
+            with contextlib.suppress(SwarmError):
+                found = self._neighbours.result()
+                self._is_connected, self._members = bool(found.addresses), found.members
+                self._addresses = found.addresses or self._addresses
+                if found.refused and not self._has_told_refusal:  # a stranger may try a thousand times
+                    self._has_told_refusal = True
+                    self.notices.append(Notice.now(f"{found.refused[0]}; later refusals are not shown"))
+            self._neighbours = None
+        every_s = 0.5 if not self._addresses else _LOOK_S if self._is_connected else _DIAL_S
+        if self._neighbours is None and time.monotonic() - self._asked_at > every_s:
+            self._asked_at = time.monotonic()
+            self._neighbours = self.call("neighbours", known=self._addresses)
+
+
+def interrupted(why: str) -> Future[Any]:
+    """Returns a future that has failed with `Interrupted`."""
+    future = Future[Any]()
+    future.set_exception(Interrupted(why))
+    return future
+
+
+class NetworkProcess:
+    """The connection to one network process, from its start to its end."""
+
+    def __init__(self) -> None:
+        self._numbers, self._futures = itertools.count(), dict[int, Future[Any]]()
+        self._lock = threading.Lock()  # of `_futures`, `why_dead` and `_pidfd`
+        self.why_dead = ""
+        self.hand_over: Callable[[], StateTransfer] | None = None
+        self._wire, self.pid, self._folder = _connect()
+        self._pidfd: int | None = end_of(self.pid)
+        threading.Thread(target=self._receive, name="network client", daemon=True).start()
+
+    def call(self, command: str, *, file: int | None = None, **arguments: Any) -> Future[Any]:
+        """Sends a command. `file` is a descriptor that becomes its first argument."""
+        number, future = next(self._numbers), Future[Any]()
+        with self._lock:
+            if self.why_dead:
+                return interrupted(self.why_dead)
+            self._futures[number] = future
+        with contextlib.suppress(OSError):  # the receiving thread sees the end too
+            self._wire.send(Request(number, command, arguments), file=file)
+        return future
+
+    def ask(self, command: str, *, within_s: float, **arguments: Any) -> Any:
+        """Returns the result of a command. Raises SwarmError if it takes too long."""
+        try:
+            return self.call(command, **arguments).result(timeout=within_s)
+        except TIMEOUTS:
+            raise SwarmError(f"the network process of this peer has not answered for {within_s:g} s") from None
+
+    def end(self) -> None:
+        """Asks the process to end, and kills what is left."""
+        with contextlib.suppress(*TIMEOUTS, Interrupted):
+            self.call("end").result(timeout=_END_S)
+        self.kill()
+
+    def kill(self) -> None:
+        """Kills the process. The kernel then kills its children."""
+        self._wire.close()
+        with self._lock:
+            pidfd, self._pidfd = self._pidfd, None
+        if pidfd is not None:
+            with contextlib.suppress(ProcessLookupError):
+                send_signal(pidfd, signal.SIGKILL, pid=self.pid)
+            is_ready(pidfd, within_s=_END_S)
+            os.close(pidfd)
+            if self._folder is not None:  # the fork server removes it too, but may be gone
+                leftovers = Leftovers()
+                leftovers.add(self._folder)
+                leftovers.remove_all()
+
+    def _receive(self) -> None:
+        why = "the network process of this peer died"
+        try:
+            while True:
+                match self._wire.receive():
+                    case Reply() as reply, file:
+                        self._resolve(reply, file)
+                    case ModelRequest(number), _:
+                        threading.Thread(target=self._give_model, args=[number], daemon=True).start()
+                    case Exit() as message, _:
+                        why = message.why
+        except EOFError:
+            pass
+        finally:  # an unreadable message also ends this thread, and nobody may wait for it then
+            with self._lock:
+                self.why_dead = why
+                left, self._futures = self._futures, {}
+            for future in left.values():
+                future.set_exception(Interrupted(why))
+
+    def _resolve(self, reply: Reply, file: int | None) -> None:
+        with self._lock:
+            future = self._futures.pop(reply.number)
+        if reply.error is not None:
+            future.set_exception(reply.error)
+            return
+        try:
+            value = reply.value if file is None else opened(file)
+        except Exception as error:  # the caller must hear of it, and later replies must still arrive
+            future.set_exception(SwarmError(f"there is no room for the model that came: {error}"))
+        else:
+            future.set_result(value)
+
+    def _give_model(self, number: int) -> None:
+        assert self.hand_over is not None
+        with contextlib.suppress(OSError):  # the process may end meanwhile
+            self._wire.send(ModelPromise(number))
+            try:
+                file = packed(self.hand_over())
+            except BaseException as error:  # also a Ctrl-C that the training thread gets while it copies
+                self._wire.send(ModelAnswer(number, str(error) or type(error).__name__))
+                if isinstance(error, SwarmError) or not isinstance(error, Exception):  # it has nothing to give
+                    return
+                raise
+            try:
+                self._wire.send(ModelAnswer(number), file=file)
+            finally:
+                os.close(file)
+
+
+def _connect() -> tuple[Wire, int, str | None]:
+    """Has the fork server fork a network process. Returns the wire to it, its id, and its temporary folder."""
+    name, why = address(), "its fork server ended again and again"
+    for _ in range(5):
+        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        try:
+            connection.connect(name)
+        except OSError:
+            connection.close()
+            if why := _start_fork_server(name):  # the next one would fail alike
+                break
+            continue
+        wire = Wire(connection)
+        if wire.other[1] != os.getuid():
+            raise SwarmError("another user of this machine listens where the network processes of this one should")
+        connection.settimeout(_IMPORT_S)
+        try:
+            wire.send(None, file=2 if connection.fileno() > 2 else None)  # standard error, unless that is closed
+            (pid, folder), _ = wire.receive()
+        except TimeoutError:  # the fork server hangs; the processes that it has forked live on
+            os.kill(wire.other[0], signal.SIGKILL)
+            wire.close()
+            continue
+        except (EOFError, OSError):  # it has just ended, because nobody needed it
+            wire.close()
+            continue
+        connection.settimeout(None)
+        return wire, pid, folder
+    raise SwarmError(
+        f"the network process of this peer did not start: {why}; does `python -c 'import hivemind'` work there?"
+    )
+
+
+def _start_fork_server(name: str) -> str:
+    """Returns why it did not start, or an empty text."""
+    # A module beside the user's script may shadow one that the server needs, so that folder is left out.
+    users = {"", str(Path.cwd()), str(Path(sys.argv[0]).absolute().parent)}
+    path = [each for each in map(str, sys.path) if each not in users or Path(each, "hivemind/__init__.py").is_file()]
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(path), "CUDA_VISIBLE_DEVICES": ""}
+    module = "ray_gossip.gossip.fork_server"
+    return start_server(module, name, python=sys.executable, within_s=_IMPORT_S, environment=environment, cwd="/")

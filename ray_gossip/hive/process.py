@@ -1,0 +1,479 @@
+"""The network process of a peer: it joins the DHT, runs the rounds, and answers its training process.
+
+The main thread reads requests. It also starts the DHT, because the kernel ties the lives of forked children to the
+thread that forks them. Everything else runs in an event loop in a second thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import itertools
+import os
+import pickle
+import signal
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
+from functools import lru_cache, partial
+from pathlib import Path
+from types import TracebackType
+from typing import Any, NoReturn
+
+import torch
+from hivemind.averaging.matchmaking import Matchmaking
+from hivemind.p2p import P2PDaemonError, PeerID
+from hivemind.proto.averaging_pb2 import JoinRequest
+from hivemind.utils.asyncio import switch_to_uvloop
+
+from ray_gossip.causes import Cause, Code
+from ray_gossip.config import Config
+from ray_gossip.errors import SwarmError, one_line
+from ray_gossip.gossip.consensus import ConsensusControl
+from ray_gossip.gossip.guests import GuestBook, pack_all
+from ray_gossip.gossip.identity import Listen, PeerIdentity, Place
+from ray_gossip.gossip.members import Member, Neighbours, View, donors
+from ray_gossip.gossip.network import TIMEOUTS
+from ray_gossip.gossip.protocols import StateShape
+from ray_gossip.gossip.round import RoundResult, Stage
+from ray_gossip.gossip.shared_memory import Memory, Signals, num_kept
+from ray_gossip.gossip.snapshot import StateTransfer
+from ray_gossip.gossip.wire import Exit, ModelAnswer, ModelPromise, ModelRequest, Reply, Request, Wire, opened, packed
+from ray_gossip.hive import claim_index, guard_forks, quiet_hivemind, read_swarm_settings, start_dht, stop_dht
+from ray_gossip.hive.averager import GossipAverager
+from ray_gossip.hive.connections import Connections
+from ray_gossip.hive.dht import NetworkProcesses, go_to_background, keep_files_in, renew_locks
+from ray_gossip.hive.dht_records import make_identity
+from ray_gossip.hive.doors import refusals
+from ray_gossip.hive.download import fetch
+from ray_gossip.hive.health import first_silent
+from ray_gossip.hive.matchmaking import WINDOW_S, match
+from ray_gossip.hive.membership import Membership
+from ray_gossip.hive.mixer import Mixer
+from ray_gossip.hive.rendezvous import ANSWER_S, GONE, Rendezvous
+from ray_gossip.hive.reunion import dial, where_listen
+from ray_gossip.hive.rounds import GroupMean, Rounds
+from ray_gossip.linux import end_of
+from ray_gossip.records import Record
+from ray_gossip.secret_file import keep_for_neighbours
+
+SILENT_S = 15.0  # a DHT process or daemon that does not answer for so long hangs; others see this peer expire by then
+_TICK_S = 0.5  # between two signs of life
+_LONGEST_MEETING_S = 600.0  # mostly the interval of the first member ends a meeting
+_SHUTDOWN_S = 1.0  # a killed process leaves nothing behind either
+_DYING_S = 0.2  # a dying child loses its sockets a moment before it is seen dead
+_MOST_THREADS = 20_000  # two for each groupmate; they are started as needed
+
+_parse_peer_id = lru_cache(1024)(PeerID.from_base58)  # each call takes 20 us
+
+
+def serve(wire: Wire, *, folder: str | None = None) -> None:
+    """Serves the training process at the other end of the wire until one of the two ends. Never returns.
+
+    Args:
+        folder: for sockets and temporary files. Whoever has forked this process removes it.
+    """
+    if folder is not None:
+        keep_files_in(folder)
+    _, stderr = wire.receive()
+    if stderr is not None:
+        os.dup2(stderr, 1)
+        os.dup2(stderr, 2)
+        os.close(stderr)
+    for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
+        signal.signal(number, signal.SIG_IGN)  # the training process handles them, and ends this one in order
+    sys.excepthook = _ignore_lost_connections
+    go_to_background()
+    torch.set_num_threads(1)  # more would spin on the cores that training needs
+    renew_locks()
+    guard_forks()
+    quiet_hivemind()
+    with contextlib.suppress(EOFError, OSError):  # the training process is gone
+        wire.send((os.getpid(), folder))
+        NetworkServer(wire, folder=folder).run()
+    os._exit(0)  # the kernel ends what this process has forked
+
+
+def _ignore_lost_connections(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    """multiprocessing prints a trace when a child dies while it is passed a file. `_watch` reports that death."""
+    if not issubclass(kind, (ConnectionError, EOFError)):
+        sys.__excepthook__(kind, error, trace)
+
+
+class NetworkServer:
+    """Its public methods below `run` are the commands that `Network.call` names.
+
+    A command that runs in the event loop returns a value or raises `SwarmError`. Any other error ends this process,
+    and the client starts a new one.
+    """
+
+    def __init__(self, wire: Wire, *, folder: str | None) -> None:
+        self._wire, self._folder = wire, folder
+        self._dht: Any = None
+        self._children: NetworkProcesses | None = None
+        self._averager: GossipAverager | None = None
+        # The loop holds tasks, and hivemind its futures, by weak references: a waiting command would be collected.
+        self._running: set[Future[None]] = set()
+        self._model_requests: dict[int, Future[StateTransfer]] = {}
+        self._numbers = itertools.count()
+        self._untold: list[bytes] = []  # records for the driver
+        self._kept_in = 0  # the half of `Memory.kept` that is current
+
+    def run(self) -> None:
+        """Handles messages until the command `end`."""
+        while True:
+            match self._wire.receive():
+                case ModelPromise(number), _:
+                    self._model_requests[number].set_running_or_notify_cancel()
+                case ModelAnswer() as answer, file:
+                    self._take_model(answer, file)
+                case Request() as request, _ if inspect.iscoroutinefunction(getattr(self, request.command)):
+                    running = asyncio.run_coroutine_threadsafe(self._answer(request), self._loop)
+                    self._running.add(running)
+                    running.add_done_callback(self._running.discard)
+                case Request(number, command, arguments), file:
+                    try:
+                        reply = Reply(number, getattr(self, command)(*([] if file is None else [file]), **arguments))
+                    except Exception as error:
+                        reply = Reply(number, error=error)
+                    self._wire.send(reply)
+                    if command == "end":
+                        return
+
+    # ---- commands in the main thread ------------------------------------------------------------------------------
+
+    def join_dht(
+        self,
+        key_file: int,
+        *,
+        config: Config,
+        listen: Listen,
+        initial_peers: Sequence[str],
+        place: Place | None,
+        shared: tuple[str, ...],
+        start_s: float,
+    ) -> PeerIdentity:
+        """Joins the DHT. Without a `place` it reads the swarm's settings and claims a free index."""
+        has_users_key = listen.identity_path is not None
+        if not has_users_key:
+            path = Path(f"/proc/{os.getpid()}/fd/{key_file}")
+            if os.fstat(key_file).st_size == 0:
+                make_identity(path)
+            listen = replace(listen, identity_path=path)
+        self._dht = start_dht(
+            initial_peers=initial_peers,
+            listen=listen,
+            start_s=start_s,
+            may_be_taken=has_users_key and place is None,
+            signs=config.engine == "gossip",
+        )
+        self._children = NetworkProcesses(self._dht)
+        threading.Thread(target=self._watch, args=[self._children], daemon=True).start()
+        if place is None:
+            swarm_settings = read_swarm_settings(self._dht, within_s=start_s)
+            swarm_settings.check(config, only=shared)
+            place = Place(swarm_settings, claim_index(self._dht, swarm_settings, within_s=start_s))
+        self._config, self._settings = config, place.swarm_settings
+        peer_id = self._dht.peer_id.to_base58()
+        if listen.secret is not None and self._folder is not None:
+            keep_for_neighbours(listen.secret, folder=Path(self._folder), peer_id=peer_id)
+        multiaddrs = tuple(str(address) for address in self._dht.get_visible_maddrs())
+        return PeerIdentity(peer_id=peer_id, place=place, secret=listen.secret, multiaddrs=multiaddrs)
+
+    def open(self, memory_file: int, *, shape: StateShape, own: Member) -> None:
+        """Maps the shared memory, starts the event loop, and answers other peers from now on."""
+        gossip = self._config.gossip
+        self._shape, self._mixer = shape, Mixer(gossip, num_parameters=shape.num_parameters)
+        self._memory = Memory(shape.size, num_kept=num_kept(gossip, shape.num_parameters), file=memory_file)
+        self._signals = Signals(self._memory.signals)
+        control = None if gossip.consensus_target is None else ConsensusControl(gossip.consensus_target)
+        self._membership = Membership(self._dht, swarm_settings=self._settings, own=own, control=control)
+        self._guests = GuestBook(self._settings.num_peers)
+        started = Future[None]()
+        threading.Thread(target=self._run_loop, args=[started], name="event loop", daemon=True).start()
+        started.result(self._config.swarm.start_s)
+
+    def end(self) -> None:
+        """Cancels the round in flight, stops answering other peers, and leaves the DHT."""
+        if self._averager is not None:
+            with contextlib.suppress(*TIMEOUTS):
+                asyncio.run_coroutine_threadsafe(self._stop_answering(self._averager), self._loop).result(_SHUTDOWN_S)
+        if self._dht is not None:
+            stop_dht(self._dht)
+
+    # ---- commands in the event loop -------------------------------------------------------------------------------
+
+    async def gossip_round(self, round: int, *, is_final: bool = False, **arguments: Any) -> RoundResult:
+        """Runs one round on the snapshot; see `Rounds.run`."""
+        result = await self._rounds.run(round, is_final=is_final, **arguments)
+        self._rendezvous.has_ended(is_last=is_final and not result.is_worth_another)
+        if result.outcome == "averaged":
+            self._kept_in = 1 - self._kept_in
+            self._mixer.keep(self._memory.kept[self._kept_in])
+        return replace(result, kept_in=self._kept_in)
+
+    async def declare(self, from_round: int, is_founder: bool, began_as: str, goes_on: bool) -> View:
+        """Declares this peer, now and every few seconds. The snapshot must hold the parameters that it starts with."""
+        self._start_mixer(is_founder=is_founder, kept_in=self._kept_in if goes_on else None)
+        return await self._membership.join(from_round, began_as=began_as)
+
+    async def declare_again(self, called: int, began_as: str, kept_in: int, before: tuple[Member, ...]) -> int:
+        """Takes over from a network process that has died. Returns the first round in which this peer counts."""
+        self._start_mixer(is_founder=False, kept_in=kept_in)
+        return await self._membership.join_again(called=called, began_as=began_as, before=before)
+
+    async def start_anew(self, is_founder: bool) -> None:
+        """Restarts outer momentum at the snapshot, which now holds another peer's model.
+
+        Args:
+            is_founder: the whole swarm starts from this model, so it also serves as reference parameters.
+        """
+        self._start_mixer(is_founder=is_founder)
+
+    async def read_members(self) -> View:
+        return await self._membership.read()
+
+    async def tell_members(self, **fields: Any) -> View:
+        """Declares new values for these fields of `Member`, and reads the others' declarations."""
+        if fields.get("is_done"):
+            self._rendezvous.go_to(Stage(is_final=True, round=-1), ())
+        return await self._membership.tell(**fields)
+
+    async def leave(self) -> None:
+        """Announces the departure. The others leave this peer out from their next round on."""
+        await self._membership.leave()
+
+    async def share_state(self) -> None:
+        """Lets joining peers download this peer's model from now on."""
+        assert self._averager is not None
+        self._averager.shares_state = True
+
+    async def download(self, donor: str, rest_id: str) -> StateTransfer | str:
+        """Returns the model of the peer `donor`, or of any if that is empty; or why there is none.
+
+        Args:
+            rest_id: a digest of the tensors that are not averaged. They are left out if the donor has the same.
+        """
+        asked = [donor] if donor else donors(await self._membership.read(), self._membership.own.peer_id)
+        return await fetch(asked, stub=self._stub, size=self._shape.size, layout=self._shape.layout, rest_id=rest_id)
+
+    async def neighbours(self, known: tuple[str, ...]) -> Neighbours:
+        """Returns the other members and the addresses of those that are connected. Dials `known` if none is."""
+        others = [member for member in self._membership.view.present if member.peer_id != self._membership.own.peer_id]
+        found = await where_listen(self._p2p, {member.peer_id for member in others})
+        if not found and (there := await dial(self._p2p, known)):
+            await self._membership.reunite(there)
+        return Neighbours(tuple(found), tuple(others), refusals())
+
+    async def tell_driver(self, record: bytes) -> None:
+        """Sends a record of this external peer to one of the driver's peers. It is lost if none can be reached."""
+        self._untold.append(record)
+        async with self._telling:  # keeps the order; an earlier call may have taken this record along
+            told, self._untold = self._untold, []
+            for member in self._membership.view.present:
+                if told and member.peer_index < self._settings.num_peers:
+                    with contextlib.suppress(*GONE, asyncio.TimeoutError):
+                        await self._stub(member.peer_id).rpc_tell(JoinRequest(gather=pack_all(told)), timeout=ANSWER_S)
+                        return
+
+    async def take_guest_records(self) -> list[Record]:
+        """Returns what external peers have sent this one for the driver since the last call."""
+        return self._guests.take(self._membership.view)
+
+    # ---- the event loop -------------------------------------------------------------------------------------------
+
+    def _run_loop(self, started: Future[None]) -> None:
+        self._loop = switch_to_uvloop()
+        self._loop.run_until_complete(self._serve(started))
+
+    async def _serve(self, started: Future[None]) -> None:
+        self._ended, self._telling, self._replying = asyncio.Event(), asyncio.Lock(), asyncio.Lock()
+        try:
+            await self._start_answering()
+        except Exception as error:
+            started.set_exception(error)
+            return
+        started.set_result(None)
+        watching = [asyncio.create_task(self._tick()), asyncio.create_task(self._check_children())]
+        await self._ended.wait()
+        for task in watching:
+            task.cancel()
+
+    async def _start_answering(self) -> None:
+        self._p2p = await self._dht.replicate_p2p()
+        config, gossip, membership, run_id = self._config, self._config.gossip, self._membership, self._settings.run_id
+        schema = f"{self._shape.size}.{self._shape.layout}".encode()
+        threads = ThreadPoolExecutor(_MOST_THREADS, "all-reduce")
+        self._connections = connections = Connections(
+            self._p2p,
+            name=f"{run_id}::rounds",
+            stub=self._stub,
+            ports=config.swarm.port_range,
+            threads=threads,
+            hear=lambda peer_id, said: self._rendezvous.hear(peer_id, said),
+        )
+        self._rendezvous = rendezvous = Rendezvous(
+            peer_id=membership.own.peer_id,
+            schema_hash=schema,
+            cap_s=lambda stage: config.swarm.final_s if stage.is_final else gossip.matchmaking_s or _LONGEST_MEETING_S,
+            stub=self._stub,
+            others=lambda: [member.peer_id for member in membership.view.present],
+            on_call=self._on_call,
+            furthest=lambda: membership.furthest,
+            is_connected=connections.is_open,
+            tell=connections.tell,
+        )
+        window_s = gossip.matchmaking_s or WINDOW_S
+        matchmaking = Matchmaking(
+            self._p2p,
+            schema,
+            self._dht,
+            servicer_type=GossipAverager,
+            prefix=run_id,
+            target_group_size=gossip.group_size,
+            min_group_size=gossip.min_group_size,
+            min_matchmaking_time=window_s,
+            request_timeout=min(3.0, window_s / 2),
+            client_mode=False,
+        )
+        self._rounds = Rounds(
+            gossip,
+            snapshot=self._memory.snapshot,
+            delta=self._memory.delta,
+            num_parameters=self._shape.num_parameters,
+            seed=config.seed,
+            signals=self._signals,
+            membership=membership,
+            rendezvous=rendezvous,
+            connections=connections,
+            mixer=self._mixer,
+            group_mean=GroupMean(
+                connections, own=membership.own.peer_id, mixer=self._mixer, gossip=gossip, threads=threads
+            ),
+            match=partial(match, matchmaking, mixer=self._mixer, rendezvous=rendezvous, window_s=window_s),
+        )
+        self._averager = GossipAverager(
+            membership=membership,
+            rendezvous=rendezvous,
+            connections=connections,
+            matchmaking=matchmaking,
+            guests=self._guests,
+            layout=self._shape.layout,
+            request_model=self._request_model,
+        )
+        await self._averager.add_p2p_handlers(self._p2p, namespace=run_id)
+        await connections.start()
+
+    async def _stop_answering(self, averager: GossipAverager) -> None:
+        for command in list(self._running):
+            command.cancel()
+        with contextlib.suppress(OSError, P2PDaemonError):  # a dead daemon calls nobody
+            await averager.remove_p2p_handlers(self._p2p, namespace=self._settings.run_id)
+        self._connections.close()
+        self._ended.set()
+
+    async def _answer(self, request: Request) -> None:
+        try:
+            reply = Reply(request.number, await getattr(self, request.command)(**request.arguments))
+        except SwarmError as error:
+            reply = Reply(request.number, error=error)
+        except Exception as error:  # a daemon that has just died, or a bug
+            why = f"{type(error).__name__}: {error}".rstrip(": ")
+            self._give_up(f"the network process of this peer failed: {one_line(why)}", traceback.format_exc())
+        if isinstance(reply.value, RoundResult):  # it is small, and a local step may be waiting for it
+            self._send(reply)
+        else:
+            async with self._replying:  # in a thread, because the client may be slow to read
+                await self._loop.run_in_executor(None, self._send, reply)
+
+    def _send(self, reply: Reply) -> None:
+        file: int | None = None
+        if isinstance(reply.value, StateTransfer):  # a model may be large
+            try:
+                file, reply = packed(reply.value), Reply(reply.number)
+            except (OSError, RuntimeError) as error:
+                reply = Reply(reply.number, error=SwarmError(f"there is no room for a copy of the model: {error}"))
+        with contextlib.suppress(OSError):  # the client is gone, and this process is about to end
+            self._wire.send(reply, file=file)
+        if file is not None:
+            os.close(file)
+
+    def _start_mixer(self, *, is_founder: bool, kept_in: int | None = None) -> None:
+        self._mixer.start(self._memory.snapshot, is_founder=is_founder and kept_in is None)
+        if kept_in is not None:
+            self._kept_in = kept_in
+            self._mixer.restore(self._memory.kept[kept_in])
+        self._mixer.keep(self._memory.kept[self._kept_in])
+
+    def _stub(self, peer_id: str) -> Any:
+        """Returns the RPC stub of another peer."""
+        return GossipAverager.get_stub(self._p2p, _parse_peer_id(peer_id), namespace=self._settings.run_id)
+
+    def _on_call(self, stage: Stage) -> Cause | None:
+        """Tells the training process that a groupmate has begun a round. Returns why it cannot come soon, if so."""
+        if stage.is_final or stage.round in (self._rendezvous.round, self._signals.begun):
+            return None
+        self._signals.call(stage.round)
+        busy_s = self._signals.busy_s if self._config.gossip.overlap else 0.0
+        return Cause(Code.BUSY, f"{busy_s:.0f}") if busy_s else None
+
+    # ---- this peer's model, for joining peers ---------------------------------------------------------------------
+
+    def _request_model(self) -> Future[StateTransfer]:
+        """One request serves all who ask until it is answered: initial peers may all ask the first one at once."""
+        if (pending := next(iter([*self._model_requests.values()]), None)) is not None:
+            return pending
+        number, future = next(self._numbers), Future[StateTransfer]()
+        self._model_requests[number] = future
+        self._wire.send(ModelRequest(number))
+        return future
+
+    def _take_model(self, answer: ModelAnswer, file: int | None) -> None:
+        future = self._model_requests.pop(answer.number)
+        if file is None:
+            future.set_exception(SwarmError(answer.error))
+            return
+        try:
+            future.set_result(opened(file, is_read_only=True))
+        except pickle.UnpicklingError:  # tensors of a library that this process does not have
+            future.set_exception(SwarmError("its model or its optimizer holds what is no plain tensor"))
+
+    # ---- health ---------------------------------------------------------------------------------------------------
+
+    async def _tick(self) -> None:
+        while True:
+            self._signals.tick()
+            await asyncio.sleep(_TICK_S)
+
+    async def _check_children(self) -> None:
+        silent = await first_silent(self._dht, self._p2p, silent_s=SILENT_S)
+        self._give_up(f"the {silent} of this peer has been hung for {SILENT_S:g} s")
+
+    def _watch(self, children: NetworkProcesses) -> None:
+        """Ends this process when the DHT process, the daemon or the training process dies."""
+        try:  # the wire does not show it: children of the training process may hold the other end
+            trainer = end_of(self._wire.other[0])
+        except ProcessLookupError:
+            os._exit(0)
+        if not (dead := children.wait(trainer)):
+            os._exit(0)
+        self._exit(f"the {dead} of this peer died")
+
+    def _give_up(self, why: str, trace: str = "") -> NoReturn:
+        """Ends this process. If a child has just died, that is the real cause."""
+        deadline, dead = time.monotonic() + _DYING_S, ""
+        while self._children is not None and time.monotonic() < deadline and not (dead := self._children.dead):
+            time.sleep(0.01)
+        if trace and not dead:
+            print(trace, file=sys.stderr, flush=True)
+        self._exit(f"the {dead} of this peer died" if dead else why)
+
+    def _exit(self, why: str) -> NoReturn:
+        with contextlib.suppress(OSError):
+            self._wire.send(Exit(why))
+        os._exit(1)

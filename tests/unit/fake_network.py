@@ -1,0 +1,35 @@
+"""The real client of a network process, without the process: a test answers its calls."""
+
+from concurrent.futures import Future
+from types import SimpleNamespace
+
+from ray_gossip.config import parse
+from ray_gossip.gossip.identity import Listen, PeerIdentity, Place, SwarmSettings
+from ray_gossip.gossip.network import Network
+from ray_gossip.gossip.protocols import StateShape
+
+
+def answered(answer):
+    """A future with this value or error; None: one that never ends."""
+    future = Future()
+    if isinstance(answer, Exception):
+        future.set_exception(answer)
+    elif answer is not None:
+        future.set_result(answer)
+    return future
+
+
+class FakeNetwork(Network):
+    """Open for a state of so many elements. A subclass overrides `call`."""
+
+    def __init__(self, size=4, **gossip):
+        self.num_checks = 0
+        super().__init__(parse({"gossip": gossip}), listen=Listen(), initial_peers=[])
+        self.open(StateShape(size=size, num_parameters=size))
+
+    def check(self):
+        self.num_checks += 1
+
+    def _start_first(self, place, shared):
+        place = Place(SwarmSettings.of(self._config, run_id="r", has_driver=True), 0)
+        return SimpleNamespace(ask=lambda *_, **__: None), PeerIdentity(peer_id="A", place=place, multiaddrs=())
