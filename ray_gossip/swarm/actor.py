@@ -7,8 +7,11 @@ import os
 import pickle
 import signal
 import sys
+import sysconfig
 import threading
+import traceback
 from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -17,12 +20,11 @@ from ray import cloudpickle
 from ray.util import get_node_ip_address
 
 from ray_gossip.config import Config
-from ray_gossip.errors import SwarmError, UserError
+from ray_gossip.errors import DivergedError, RayGossipError, SwarmError, UserError, one_line
 from ray_gossip.factory import Factories
 from ray_gossip.forking.workers import use_threads
 from ray_gossip.records import PeerStarted, Record
 from ray_gossip.resources import machine_id
-from ray_gossip.swarm.failure import Failure
 
 _HIDES_NONE = "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES"  # then each peer of a node would train on its first GPU
 _GRACE_S = 10.0  # after SIGTERM, for the driver to fetch what this process holds
@@ -213,3 +215,36 @@ def _addresses(given: list[Any]) -> tuple[str, ...]:
     if not found:
         raise SwarmError("the first peer, through which the others join, did not come up")
     return found
+
+
+@dataclass(frozen=True)
+class Failure:
+    cause: str  # one line: the name of the exception, what it says, and the user's own line that led to it
+    traceback: str
+    mistake: UserError | None  # the exception itself, where the user can mend it
+    would_recur: bool  # in any process that takes this one's place
+
+    @classmethod
+    def of(cls, error: Exception) -> Failure:
+        place = "" if isinstance(error, RayGossipError) else _own_line(error)
+        cause = one_line(f"{type(error).__name__}: {error}".rstrip(": ") + place)
+        trace = "".join(traceback.format_exception(error)).rstrip()
+        mistake = error if isinstance(error, UserError) else None
+        return cls(cause, trace, mistake, would_recur=isinstance(error, (UserError, DivergedError)))
+
+    def __str__(self) -> str:
+        """A sentence, and below it where it happened."""
+        return f"{self.cause}\n{self.traceback}"
+
+
+def _own_line(error: Exception) -> str:
+    """Where code of the user's own was when it happened; empty if it was nowhere."""
+    libraries = (
+        str(Path(__file__).parents[1]),
+        *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")),
+    )
+    frames = traceback.extract_tb(error.__traceback__)
+    own = [
+        frame for frame in frames if not frame.filename.startswith(("<", *(f"{each}{os.sep}" for each in libraries)))
+    ]
+    return f" ({own[-1].filename}, line {own[-1].lineno})" if own else ""

@@ -6,8 +6,9 @@ The pending item of each peer's stream of reports is its heartbeat: when the act
 from __future__ import annotations
 
 import math
+import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from typing import IO, Any
 
@@ -15,16 +16,16 @@ import ray
 from ray.util.placement_group import PlacementGroup
 
 from ray_gossip.config import Config
-from ray_gossip.errors import UserError
+from ray_gossip.errors import RayGossipError, SwarmError, UserError
 from ray_gossip.factory import NAMED, Factories
 from ray_gossip.gossip.admission import Secret
 from ray_gossip.records import Notice, PeerLeft, PeerLost, PeerStarted, Record
-from ray_gossip.swarm.failure import Failure, cause_of, nobody_came_up
+from ray_gossip.swarm.actor import Failure
 from ray_gossip.swarm.fault_injection import Storm
 from ray_gossip.swarm.heartbeat import Heartbeat, ready_of
 from ray_gossip.swarm.peers import Crew, Known, Saves, done_first, why_no_process
-from ray_gossip.swarm.placement import Places
-from ray_gossip.swarm.replacement import Draining, Moves, Replacements
+from ray_gossip.swarm.placement import Draining, Places
+from ray_gossip.swarm.replacement import Moves, Replacements
 
 _POLL_S = 0.2  # how often the driver looks up from waiting, so that Ctrl-C is answered at once
 _SAVES_NOTHING = Saves()
@@ -317,3 +318,19 @@ class Swarm:
     def _begin_stop(self) -> float:
         self._stop_by = self._stop_by or time.monotonic() + self.config.swarm.stop_s
         return self._stop_by
+
+
+def nobody_came_up(causes: Mapping[int, str], mistakes: Mapping[int, UserError]) -> RayGossipError:
+    """What is raised when no peer has started. By peer: why, and what the user can mend."""
+    first = min(causes)  # the others join through it: its cause is behind theirs
+    why = f"no peer came up; peer {first}: {causes[first].splitlines()[0]}"
+    return mistakes.get(first) or SwarmError(why)
+
+
+def cause_of(error: ray.exceptions.RayError) -> str:
+    """Why Ray lost a peer: a sentence, and what Ray knows below it."""
+    text = re.sub(r"\x1b\[\d*m", "", str(error)).strip()
+    text = text.partition(" Some common causes include")[0]  # a paragraph of guesses
+    if isinstance(error, ray.exceptions.RayTaskError):
+        return f"it raised {type(error.cause).__name__}: {error.cause}\n{text}"
+    return f"its {'node' if 'node has died' in text else 'process'} died\n{text}"

@@ -9,7 +9,7 @@ import pytest
 
 from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError, SwarmError
-from ray_gossip.swarm.failure import Failure
+from ray_gossip.swarm.actor import Failure
 from ray_gossip.swarm.peers import Crew
 from ray_gossip.swarm.supervision import Swarm
 

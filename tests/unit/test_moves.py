@@ -13,8 +13,8 @@ from ray_gossip.config import load, parse
 from ray_gossip.errors import ConfigError, ResourceError
 from ray_gossip.resources import check_fits, num_that_fit, this_machine
 from ray_gossip.swarm import placement
-from ray_gossip.swarm.placement import Places
-from ray_gossip.swarm.replacement import Draining, Moves
+from ray_gossip.swarm.placement import Draining, Places
+from ray_gossip.swarm.replacement import Moves
 
 
 class OnNodes:
