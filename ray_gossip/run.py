@@ -1,11 +1,10 @@
-"""One run, from the first peer to the summary: what `train` shows on a terminal, and what a trial of a sweep is."""
+"""One run, from the start of its peers to its summary. `train` and the trials of a sweep both use it."""
 
 from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
-from functools import partial
 from itertools import chain
 from pathlib import Path
 
@@ -21,24 +20,25 @@ from ray_gossip.gossip.admission import OPEN, Secret
 from ray_gossip.records import Fault, Notice, Record
 from ray_gossip.resume import Resumption
 from ray_gossip.secret_file import OPTION, forget, keep
-from ray_gossip.swarm import Metrics, Saves, Storm, Swarm
+from ray_gossip.swarm.fault_injection import FaultInjector
+from ray_gossip.swarm.metrics import Metrics
+from ray_gossip.swarm.placement import Placement
+from ray_gossip.swarm.supervisor import Supervisor
 from ray_gossip.telemetry import Observer, RunLog, Silence, Summary, SwarmState, means
 
-_BEGINS = Resumption()
+_NEW_RUN = Resumption()
 
 
 class Run:
-    """A swarm and the log of what it does. Use as a context manager: leaving it ends every peer and closes every file.
-
-    Its iterators yield each record once it is written, and None when there is nothing to tell for a moment.
+    """Supervises a swarm and logs what it does. Use it as a context manager: leaving it ends peers and closes files.
 
     Args:
-        started_at: in seconds since 1970; the summary's durations count from there.
-        group: bundles that somebody else reserved for the peers; None: the run reserves its own.
-        factories: the user's own model and data, where they are handed over instead of named in the config.
-        start: a snapshot that all peers go on from, at its local step; None: they begin with a new model.
-        checkpoints: where its peers save themselves now and then; None: nowhere.
-        resumption: where an interrupted run goes on.
+        started_at: in seconds since 1970. The durations in the summary count from it.
+        group: bundles that the caller has reserved for the peers. None: the run reserves its own.
+        factories: the user's model and data, if they are passed as objects instead of named in the config.
+        start: a snapshot that all peers start from, at its local step. None: they start with a new model.
+        checkpoints: the folder or URI for checkpoints. None: the run saves none.
+        resumption: the point from which an interrupted run continues.
     """
 
     def __init__(
@@ -52,107 +52,102 @@ class Run:
         factories: Factories = NAMED,
         start: bytes | None = None,
         checkpoints: str | None = None,
-        resumption: Resumption = _BEGINS,
+        resumption: Resumption = _NEW_RUN,
     ) -> None:
         self.config, self.run_dir = config, run_dir
-        self.summary: Summary | None = None  # once it has finished or was stopped
+        self.summary: Summary | None = None  # set by `finish` or `stop`
+        self._run_id, self._group, self._factories, self._checkpoint_dir = run_id, group, factories, checkpoints
         self._observer, self._resumption = Observer(config), resumption
         for record in resumption.records:
             self._observer.see(record)
-        kept = resumption.steps()
-        self._log = RunLog(run_dir, self._observer, run_id=run_id, started_at=started_at, kept_until=kept)
-        self._storm = Storm(
-            config.faults, num_peers=config.swarm.num_peers, seed=config.seed, happened=_faults(resumption)
+        self._log = RunLog(run_dir, self._observer, run_id=run_id, started_at=started_at, kept_until=resumption.steps())
+        happened = [record for record in resumption.records if isinstance(record, Fault)]
+        self._faults = FaultInjector(
+            config.faults, num_peers=config.swarm.num_peers, seed=config.seed, happened=happened
         )
-        self._is_trial = group is not None  # of a sweep, which is resumed as a whole
-        self._run_id, self._secret = run_id, None if config.swarm.open else Secret.new()
-        self._again = partial(
-            Swarm,
-            config,
-            run_id=run_id,
-            group=group,
-            factories=factories,
-            storm=self._storm,
-            secret=self._secret,
-        )
-        saves = Saves(place=checkpoints, resumed=resumption.peers(config.swarm.num_peers))
-        self._swarm = self._again(start=start, saves=saves)
+        self._secret = None if config.swarm.open else Secret.new()
+        self._supervisor = self._new_supervisor(resumption, snapshot=start)
         self._metrics, self._silence = Metrics(run_id), Silence(report_s=config.train.report_s)
-        self._num_restored, self._restored_from = 0, -1  # times in a row; mark of the checkpoint
+        self._restart_step, self._num_restarts = -1, 0  # the checkpoint of the last restart, and the restarts from it
         self._keeper: Keeper | None = None
         if checkpoints is not None:
             self._keeper = Keeper(
                 config,
                 place=checkpoints,
                 run_id=run_id,
-                ask=lambda mark: self._swarm.save(mark),  # of a later swarm, perhaps
+                ask=lambda step: self._supervisor.save(step),  # a restart replaces the supervisor
                 measured=lambda: means(peer.measures for peer in self.state.live_peers()),
             )
             self._keeper.resume(resumption.manifest)
-        self._open: ExitStack
+        self._exit_stack: ExitStack
+
+    def __enter__(self) -> Run:
+        with ExitStack() as stack:  # closes the log if the next step fails
+            stack.enter_context(self._log)
+            stack.enter_context(self._supervisor)
+            self._exit_stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._exit_stack.close()
 
     @property
     def state(self) -> SwarmState:
         return self._observer.state
 
-    def __enter__(self) -> Run:
-        with ExitStack() as entered:  # closes what is open already if the next cannot be opened
-            entered.enter_context(self._log)
-            entered.enter_context(self._swarm)
-            self._open = entered.pop_all()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._open.close()
+    @property
+    def would_recur(self) -> bool:
+        """Whether a peer was lost to an error that any new process would raise too."""
+        return self._supervisor.would_recur
 
     def records(self) -> Iterator[Record | None]:
-        """Start the peers and let them train, until each has finished or is lost."""
-        yield from self._written(self._resumption.begins(self.config.swarm.num_peers))
+        """Starts the peers and lets them train until each has finished or is lost.
+
+        Yields each record after it is logged, and None when nothing has happened for a moment.
+        """
+        yield from self._logged(self._resumption.begins(self.config.swarm.num_peers))
         remarks = [*skipped(self.config), *map(str, unwise(self.config))]
-        yield from self._written([*self._resumption.told(), *map(Notice.now, remarks)])
+        yield from self._logged([*self._resumption.told(), *map(Notice.now, remarks)])
         while True:
-            yield from self._written(self._swarm.start())
+            yield from self._logged(self._supervisor.start())
             if self.config.engine == "gossip":
-                yield from self._written([*self._open_to_all(), Notice.now(self._how_to_join())])
-            yield from self._written(self._swarm.run(None if self._keeper is None else self._keeper.end_mark))
-            if not (before := self._before_all_were_lost()):
-                yield from self._written(self._left_of_the_plan())
-                return
-            yield from self._written(before.told())
+                warnings = [OPEN] if self.config.swarm.open else []
+                yield from self._logged(map(Notice.now, [*warnings, self._join_instructions()]))
+            yield from self._logged(self._supervisor.run(None if self._keeper is None else self._keeper.end_mark))
+            if (restart := self._restart_if_all_were_lost()) is None:
+                break
+            yield from self._logged(restart.told())
+        if num_left := self._faults.num_planned:
+            text = f"{num_left} of {len(self.config.faults.plan)} faults of faults.plan did not happen"
+            yield from self._logged([Notice.now(text)])
 
     def snapshot(self) -> bytes:
-        """What another run can `start` from: one peer's model, optimizer and local step, taken between two local steps.
-        The swarm goes on meanwhile.
+        """Returns one peer's model, optimizer and local step, from which another run can `start`. Training continues.
 
         Raises:
-            SwarmError: no peer is there to give its state.
+            SwarmError: no peer answered.
         """
-        snapshot = self._swarm.snapshot()
+        snapshot = self._supervisor.snapshot()
         if snapshot is None:
-            raise SwarmError(f"no peer is there to give its state; {self.run_dir / 'events.jsonl'} says why")
+            raise SwarmError(f"no peer is left to take a snapshot of; {self.run_dir / 'events.jsonl'} says why")
         return snapshot
 
     def stop_faults(self) -> bool:
-        """No more faults on purpose; returns whether the run has got over those there were."""
-        self._storm.end()
+        """Stops fault injection, and returns whether the swarm has recovered from the faults so far."""
+        self._faults.stop()
         return self._observer.is_whole
 
-    @property
-    def would_recur(self) -> bool:
-        """A peer was lost for a reason that would end any other, too."""
-        return self._swarm.would_recur
-
     def finish(self) -> Summary:
-        """Save the merged model and write the summary.
+        """Saves the averaged model and writes the summary.
 
         Raises:
-            UserError: every peer was lost before its first local step, for a reason that the user can mend.
-            SwarmError: no peer is left to give its model, or the disk does not take it.
+            UserError: every peer was lost before its first local step, for a reason that the user can fix.
+            SwarmError: no peer is left to give its model, or the model cannot be written.
         """
         with self._log.writing("model.pt") as file:
-            if not self._swarm.write_model(file, meanwhile=self._beat):
-                if self._swarm.mistake is not None and self.state.first_step_time is None:
-                    raise self._swarm.mistake
+            if not self._supervisor.write_model(file, on_wait=self._show_alive):
+                if self._supervisor.user_error is not None and self.state.first_step_time is None:
+                    raise self._supervisor.user_error
                 causes = [peer.lost.cause.splitlines() for peer in self.state.peers.values() if peer.lost]
                 why = f": {one_line(causes[0][0])}" if causes and causes[0] else ""
                 raise SwarmError(f"every peer was lost{why}; more is in {self.run_dir / 'events.jsonl'}")
@@ -160,107 +155,109 @@ class Run:
         return self.summary
 
     def stop(self, why: str | None = None, *, show: Callable[[], None] = lambda: None) -> None:
-        """Stop in order, for at most half of `swarm.stop_s`, and write the summary. If that is cut short, leaving the
-        context kills what is left at once.
+        """Stops the peers gracefully, within half of `swarm.stop_s`, and writes the summary.
+
+        If this is interrupted, leaving the context kills the remaining peers at once.
 
         Args:
-            why: a notice that goes before everything else.
-            show: called after every record, and when there is none as well.
+            why: a notice to log first.
+            show: called after every record, and regularly while there is none.
         """
         try:
             keeper = self._keeper
-            ending = self._swarm.stop(keeper.last_mark if keeper is not None else None)
-            kept = self._kept(keeper) if keeper is not None else []
-            for _ in self._written(chain([Notice.now(why)] if why else [], ending, kept)):
+            last_records = self._supervisor.stop(keeper.last_mark if keeper is not None else None)
+            instructions = self._resume_instructions(keeper) if keeper is not None else []
+            for _ in self._logged(chain([Notice.now(why)] if why else [], last_records, instructions)):
                 show()
         except BaseException:
-            self._swarm.give_up()
+            self._supervisor.abort()
             raise
         finally:
             self.summary = self._log.write_summary()
 
-    def _left_of_the_plan(self) -> Iterator[Record]:
-        if left := self._storm.num_planned:
-            yield Notice.now(f"{left} of {len(self.config.faults.plan)} faults of faults.plan did not happen")
+    def _new_supervisor(self, resumption: Resumption, *, snapshot: bytes | None = None) -> Supervisor:
+        return Supervisor(
+            self.config,
+            run_id=self._run_id,
+            placement=Placement(self.config.swarm, self._group),
+            factories=self._factories,
+            snapshot=snapshot,
+            checkpoint_dir=self._checkpoint_dir,
+            resumed=resumption.peers(self.config.swarm.num_peers),
+            faults=self._faults,
+            secret=self._secret,
+        )
 
-    def _before_all_were_lost(self) -> Resumption | None:
-        """Where nobody is left, all begin again from the latest checkpoint; not for ever."""
-        keeper, swarm = self._keeper, self._swarm
-        if keeper is None or swarm.has_finished or swarm.would_recur or not self.config.max_replacements:
+    def _restart_if_all_were_lost(self) -> Resumption | None:
+        """Prepares a new swarm from the latest checkpoint, at most `swarm.max_replacements` times for each checkpoint.
+
+        Returns the point from which it continues, or None if the run is over.
+        """
+        keeper, supervisor = self._keeper, self._supervisor
+        if keeper is None or supervisor.has_finished or supervisor.would_recur or not self.config.max_replacements:
             return None
         notices: list[str] = []
         manifest = latest_sound(keeper.place, model=self.config.model.model_dump(mode="json"), notices=notices)
         if manifest is None:
             return None
-        if manifest.mark > self._restored_from:  # the swarm has gone on since
-            self._num_restored, self._restored_from = 0, manifest.mark
-        if self._num_restored >= self.config.max_replacements:
+        if manifest.mark > self._restart_step:  # the swarm has made progress since the last restart
+            self._restart_step, self._num_restarts = manifest.mark, 0
+        if self._num_restarts >= self.config.max_replacements:
             return None
-        self._num_restored += 1
+        self._num_restarts += 1
         keeper.resume(manifest)
         notices.append(f"every peer was lost: all go on from checkpoint {manifest.mark}")
-        before = Resumption(manifest=manifest, place=keeper.place, notices=notices)
-        self._log.go_back(before.steps())
-        swarm.close()
-        saves = Saves(place=keeper.place, resumed=before.peers(self.config.swarm.num_peers))
-        self._swarm = self._open.enter_context(self._again(saves=saves))
-        return before
+        restart = Resumption(manifest=manifest, place=keeper.place, notices=notices)
+        self._log.go_back(restart.steps())
+        supervisor.close()
+        self._supervisor = self._exit_stack.enter_context(self._new_supervisor(restart))
+        return restart
 
-    def _kept(self, keeper: Keeper) -> Iterator[Record]:
-        """How to go on after a stop, for which peers were asked to save themselves."""
+    def _resume_instructions(self, keeper: Keeper) -> Iterator[Record]:
+        """Closes the keeper after a stop, and tells the user which checkpoint the run can resume from."""
         yield from keeper.close()
         if keeper.latest >= 0:
-            where = shlex.join(["--run-dir", str(self.run_dir), "--resume"])
-            what = "is saved" if keeper.is_up_to_date else "is the latest, and what came after it is lost"
-            how = "" if self._is_trial else f"; to go on, give the same command with {where}"
-            yield Notice.now(f"checkpoint {keeper.latest} {what}{how}")
+            options = shlex.join(["--run-dir", str(self.run_dir), "--resume"])
+            status = "is saved" if keeper.is_up_to_date else "is the latest, and what came after it is lost"
+            is_trial = self._group is not None  # a sweep is resumed as a whole
+            how = "" if is_trial else f"; to go on, give the same command with {options}"
+            yield Notice.now(f"checkpoint {keeper.latest} {status}{how}")
         elif not keeper.is_up_to_date:
-            yield Notice.now("no checkpoint was saved, before the stop or in it: there is nothing to go on from")
+            yield Notice.now("no checkpoint was saved before or during the stop: the run cannot be resumed")
 
-    def _open_to_all(self) -> Iterator[Record]:
-        if self.config.swarm.open:
-            yield Notice.now(OPEN)
-
-    def _how_to_join(self) -> str:
+    def _join_instructions(self) -> str:
+        """Returns how an external peer joins. Keeps the secret in a file until the run ends."""
         address = next(peer.started for peer in self.state.live_peers() if peer.started).multiaddrs[0]
-        path = self._kept_secret()
+        secret_file = None
+        if self._secret is not None:
+            secret_file = keep(self._secret, run_id=self._run_id, run_dir=self.run_dir)
+            self._exit_stack.callback(forget, secret_file)
         if self.config.train.loop is not None:
-            also = f", secret_file='{path}'" if path is not None else ""
-            return f"a loop elsewhere joins with ray_gossip.join(model, initial_peers=['{address}']{also})"
-        words = ["ray-gossip", "peer", str((self.run_dir / "config.yaml").absolute()), "--initial_peer", address]
-        words += [OPTION, str(path)] if path is not None else []
-        return f"from another shell, join with: {shlex.join(words)}"
+            argument = f", secret_file='{secret_file}'" if secret_file is not None else ""
+            return f"a loop elsewhere joins with ray_gossip.join(model, initial_peers=['{address}']{argument})"
+        command = ["ray-gossip", "peer", str((self.run_dir / "config.yaml").absolute()), "--initial_peer", address]
+        command += [OPTION, str(secret_file)] if secret_file is not None else []
+        return f"from another shell, join with: {shlex.join(command)}"
 
-    def _kept_secret(self) -> Path | None:
-        """The file with it, until this run is left; None: the run is open to all."""
-        if self._secret is None:
-            return None
-        path = keep(self._secret, run_id=self._run_id, run_dir=self.run_dir)
-        self._open.callback(forget, path)
-        return path
-
-    def _written(self, records: Iterable[Record | None]) -> Iterator[Record | None]:
+    def _logged(self, records: Iterable[Record | None]) -> Iterator[Record | None]:
+        """Logs and yields each record, and does the driver's periodic work between them."""
         for record in records:
             if record is not None:
                 self._write(record)
             for repeated in self._silence.look(self.state):
                 self._write(repeated)
-            self._beat()
+            self._show_alive()
             if self._keeper is not None:
                 self._keeper.look()
             yield record
 
-    def _beat(self) -> None:
-        """Show that this driver lives, in the run's folder and on Ray's metrics page."""
+    def _show_alive(self) -> None:
+        """Shows that the driver is alive, in the run's folder and in Ray's metrics."""
         self._log.beat()
-        self._metrics.look(self.state)
+        self._metrics.update_gauges(self.state)
 
     def _write(self, record: Record) -> None:
         self._log.write(record)
-        self._metrics.see(record)
+        self._metrics.count(record)
         for notice in self._keeper.see(record) if self._keeper is not None else ():
             self._log.write(notice)
-
-
-def _faults(resumption: Resumption) -> list[Fault]:
-    return [record for record in resumption.records if isinstance(record, Fault)]

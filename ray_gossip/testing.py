@@ -32,8 +32,8 @@ CALL_S = 60.0
 
 
 def processes_of(pid: int) -> list[psutil.Process]:
-    """A training process, all below it, and its network process with DHT process and libp2p daemon; a network process is no child of
-    its training process."""
+    """A training process, all below it, and its network process with DHT process and libp2p daemon; a network process
+    is no child of its training process."""
     found: dict[int, psutil.Process] = {}
     for process in psutil.process_iter(["name"]):
         if process.pid == pid or process.info["name"] == title(pid):

@@ -1,7 +1,7 @@
 """The process from which all network processes of a machine are forked: it has imported what they need, once.
 
-It starts with the first network process and ends with the last. A network process whose training process has died is killed by it; its
-own death ends no network process. Nothing of a peer runs here.
+It starts with the first network process and ends with the last. A network process whose training process has died is
+killed by it; its own death ends no network process. Nothing of a peer runs here.
 """
 
 from __future__ import annotations
@@ -46,12 +46,14 @@ def address() -> str:
 
 
 def title(parent: int) -> str:
-    """What `ps -o pid,comm` shows of the network process of a training process, and of what it has forked; 15 characters."""
+    """What `ps -o pid,comm` shows of the network process of a training process, and of what it has forked; 15
+    characters."""
     return f"sidecar {parent}"
 
 
 class Leftovers:
-    """Folders of network processes that have ended. Their DHT processes and daemons die a moment later, and may still write."""
+    """Folders of network processes that have ended. Their DHT processes and daemons die a moment later, and may still
+    write."""
 
     def __init__(self) -> None:
         self._until: dict[str, float] = {}  # folder -> when to give it up

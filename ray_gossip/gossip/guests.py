@@ -1,8 +1,8 @@
 """Guests: peers that joined a running swarm by themselves. The driver does not know them; a peer of its own passes on
 what they tell.
 
-A guest sends its records to any peer that the driver has started, from one network process to the other; that peer keeps them
-until its own training process takes them along with the next report.
+A guest sends its records to any peer that the driver has started, from one network process to the other; that peer
+keeps them until its own training process takes them along with the next report.
 """
 
 from __future__ import annotations

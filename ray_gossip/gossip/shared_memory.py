@@ -91,7 +91,8 @@ class Signals:
         """When the network process last gave a sign of life, CLOCK_MONOTONIC."""
         return int(self._values[_At.TICKED_NS])
 
-    # ---- the network process says ------------------------------------------------------------------------------------------
+    # ---- the network process says
+    # ------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
         """The network process is alive."""

@@ -144,7 +144,8 @@ class Rounds:
         )
 
     async def _view(self, run: RoundSoFar, local_step: int, summary: bytes) -> View:
-        """Returns the members that count in this round. A peer that the swarm has left behind by rounds catches up first."""
+        """Returns the members that count in this round. A peer that the swarm has left behind by rounds catches up
+        first."""
         if run.is_final:
             return self._membership.view
         view = await self._membership.at_round(run.round, local_step=local_step, summary=summary)

@@ -1,16 +1,18 @@
-"""The actor that hosts one peer."""
+"""The Ray actor that hosts one peer, and the functions with which the driver sends it code and reads its answers."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import pickle
+import re
 import signal
 import sys
 import sysconfig
 import threading
+import time
 import traceback
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -25,73 +27,98 @@ from ray_gossip.factory import Factories
 from ray_gossip.forking.workers import use_threads
 from ray_gossip.records import PeerStarted, Record
 from ray_gossip.resources import machine_id
+from ray_gossip.swarm.fault_injection import apply_fault
 
-_HIDES_NONE = "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES"  # then each peer of a node would train on its first GPU
-_GRACE_S = 10.0  # after SIGTERM, for the driver to fetch what this process holds
+_RAY_SHOWS_ALL_GPUS = "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES"  # all peers of a node would use its first GPU
+_SIGTERM_GRACE_S = 10.0  # for the driver to fetch this peer's snapshot
+_FETCH_POLL_S = 1.0
 
 
-# A call of the group "control" may wait for the final rounds; nothing but a process that is stuck holds up "pulse".
+@dataclass(frozen=True)
+class Failure:
+    """An exception of a peer as a value, which reaches the driver even if the exception cannot be pickled."""
+
+    cause: str  # one line: the exception's type and message, and the line of the user's code that led to it
+    traceback: str
+    user_error: UserError | None  # the exception itself, if the user can fix it
+    would_recur: bool  # a replacement would raise it too
+
+    @classmethod
+    def of(cls, error: Exception) -> Failure:
+        location = "" if isinstance(error, RayGossipError) else _user_code_location(error)
+        cause = one_line(f"{type(error).__name__}: {error}".rstrip(": ") + location)
+        trace = "".join(traceback.format_exception(error)).rstrip()
+        user_error = error if isinstance(error, UserError) else None
+        return cls(cause, trace, user_error, would_recur=isinstance(error, (UserError, DivergedError)))
+
+    def __str__(self) -> str:
+        return f"{self.cause}\n{self.traceback}"
+
+
+# A call in the group "control" may wait for the final round. Only a stuck process delays the group "heartbeat".
 @ray.remote(concurrency_groups={"control": 2, "heartbeat": 1}, max_restarts=0, max_task_retries=0)
 class PeerActor:
-    """One peer in a Ray actor. `__init__` is on the main thread, as hivemind's forks need for `engine=hivemind`.
+    """Hosts one peer. Ray runs `__init__` on the main thread, which `engine=hivemind` needs in order to fork.
 
     Args:
-        founder: what a `peer.Founder` holds of its place.
-        initial_peers: multiaddrs to dial; or a reference to those of the first peer, nested in a list, so that Ray does
-            not wait for it before this peer has done its imports.
-        pickled_user_code: the user's own functions, as `pack` makes it.
-        start: a snapshot to go on from, if any.
-        saves: where it saves itself, and from what it goes on, if it does: arguments of a `Peer`.
-        loopback: listen on 127.0.0.1 only: all peers are on one machine.
-        secret: of the run; None: it is open to all.
+        identity: the fields of this peer's `Founder`.
+        initial_peers: the multiaddrs to dial, or a reference to those of the first peer. The reference is nested in a
+            list so that Ray starts this actor without waiting for its value.
+        loopback: listen on 127.0.0.1 only, because all peers are on one machine.
+        pickled_user_code: the result of `pack_user_code`.
+        snapshot: the state to start from, if any.
+        checkpoint_dir: the folder or URI to save checkpoints to, if any.
+        resumed: the fields of the `Resumed` checkpoint to load, if any.
+        secret: the secret of the run, or None if anybody may join.
     """
 
-    _index = -1  # Ray asks for its name also when its arguments did not arrive
+    _index = -1  # Ray calls __repr__ even if the arguments never arrived
 
     def __init__(
         self,
         config: Config,
         *,
-        founder: Mapping[str, Any],
+        identity: Mapping[str, Any],
         initial_peers: list[Any],
         loopback: bool,
         pickled_user_code: bytes,
-        start: bytes | None,
-        saves: Mapping[str, Any],
+        snapshot: bytes | None,
+        checkpoint_dir: str | None,
+        resumed: Mapping[str, Any] | None,
         secret: Any,
     ) -> None:
-        self._index = founder["peer_index"]
+        self._index = identity["peer_index"]
         self._has_snapshot = config.train.loop is None
         self._failure: Failure | None = None
         self._pieces: Iterator[bytes] = iter(())
-        del sys.argv[1:]  # Ray's own: a script that reads its arguments would take them for its own
-        if not config.swarm.gpus_per_peer:  # Ray lets such an actor see all: trainers would take them
+        del sys.argv[1:]  # a user's script would parse Ray's arguments as its own
+        if not config.swarm.gpus_per_peer:  # Ray shows all GPUs to such an actor, and trainers would use them
             os.environ["CUDA_VISIBLE_DEVICES"] = ""
-        elif os.environ.get(_HIDES_NONE):
+        elif os.environ.get(_RAY_SHOWS_ALL_GPUS):
             os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, ray.get_gpu_ids()))
         try:
             use_threads()
-            factories = _unpack(pickled_user_code)
+            factories = _unpack_user_code(pickled_user_code)
             from ray_gossip.checkpoints.writer import Resumed
             from ray_gossip.gossip.identity import Founder, Listen
             from ray_gossip.loop.worker import LoopWorker
             from ray_gossip.peer import Peer
 
-            place: dict[str, Any] = {
+            arguments: dict[str, Any] = {
                 "listen": Listen.at("127.0.0.1" if loopback else get_node_ip_address(), secret=secret),
-                "founder": Founder(**founder, has_driver=True),
-                "initial_peers": lambda: _addresses(initial_peers),
+                "founder": Founder(**identity, has_driver=True),
+                "initial_peers": lambda: _resolve_multiaddrs(initial_peers),
                 "node": machine_id(),
                 "factories": factories,
-                "checkpoints": saves.get("place"),
-                "resumed": Resumed(**saves["resumed"]) if "resumed" in saves else None,
+                "checkpoints": checkpoint_dir,
+                "resumed": None if resumed is None else Resumed(**resumed),
             }
             self._peer: Peer | LoopWorker
             if config.train.loop is None:
-                self._peer = Peer(config, **place, start=start)
+                self._peer = Peer(config, **arguments, start=snapshot)
             else:
-                self._peer = LoopWorker(config, **place)
-            signal.signal(signal.SIGTERM, self._leave_and_end)
+                self._peer = LoopWorker(config, **arguments)
+            signal.signal(signal.SIGTERM, self._on_sigterm)
         except Exception as error:
             self._failure = Failure.of(error)
 
@@ -100,7 +127,7 @@ class PeerActor:
 
     @ray.method(concurrency_group="control")
     def multiaddrs(self) -> tuple[str, ...]:
-        """Empty where this peer could not start."""
+        """Returns this peer's addresses, or none if it could not start."""
         return () if self._failure else self._peer.multiaddrs()
 
     @ray.method(concurrency_group="control")
@@ -109,14 +136,11 @@ class PeerActor:
 
     @ray.method(concurrency_group="heartbeat")
     def ping(self) -> None:
-        """Its answer says that this process runs."""
+        """Does nothing. The answer shows that this process runs."""
 
     @ray.method(concurrency_group="heartbeat")
-    def strike(self, kind: str, for_s: float) -> None:
-        """Hit this peer on purpose."""
-        from ray_gossip.swarm.fault_injection import strike
-
-        strike(kind, for_s=for_s)
+    def inject_fault(self, kind: str, for_s: float) -> None:
+        apply_fault(kind, for_s=for_s)
 
     @ray.method(num_returns="streaming")
     def run(self, *, founders: int) -> Iterator[list[Record] | Failure]:
@@ -126,16 +150,17 @@ class PeerActor:
             yield Failure.of(error)
 
     @ray.method(concurrency_group="control")
-    def save(self, mark: int, *, is_last: bool = False) -> None:
-        self._peer.save(mark, is_last=is_last)
+    def save(self, step: int, *, is_last: bool = False) -> None:
+        self._peer.save(step, is_last=is_last)
 
     @ray.method(concurrency_group="control")
-    def agree(self, mark: int | None) -> None:
-        self._peer.agree(mark)
+    def agree(self, checkpoint_step: int | None) -> None:
+        """Begins the final round, after saving the checkpoint with this step if one is given."""
+        self._peer.agree(checkpoint_step)
 
     @ray.method(concurrency_group="control")
     def begin_without(self, peer_index: int) -> None:
-        """This founder is lost: the others need not wait for it."""
+        """Stops waiting for an initial peer that is lost."""
         self._peer.begin_without(peer_index)
 
     @ray.method(concurrency_group="control")
@@ -148,7 +173,7 @@ class PeerActor:
 
     @ray.method(concurrency_group="control")
     def model_piece(self, *, is_first: bool) -> bytes:
-        """The next one of the model's file; empty: that was all."""
+        """Returns the next piece of the serialized model, or b"" after the last."""
         if is_first:
             self._pieces = self._peer.model()
         return next(self._pieces, b"")
@@ -158,93 +183,105 @@ class PeerActor:
         return self._peer.snapshot()
 
     @ray.method(concurrency_group="control")
-    def parting(self) -> bytes | None:
-        """What this peer leaves to its next process; None: a loop, which keeps that to itself."""
+    def snapshot_for_move(self) -> bytes | None:
+        """Returns the state for this peer's next process, or None for a user's loop, which has no snapshot."""
         return self._peer.snapshot() if self._has_snapshot else None
 
     @ray.method(concurrency_group="control")
     def shutdown(self) -> None:
         self._peer.shutdown()
 
-    def _leave_and_end(self, *_: object) -> None:
-        """On SIGTERM: whoever takes this process away means it, and most wait for some seconds."""
+    def _on_sigterm(self, *_: object) -> None:
+        """Leaves the swarm, and terminates after a grace period. Most senders wait some seconds before they kill."""
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         self._peer.leave()
-        last = threading.Timer(_GRACE_S, os.kill, [os.getpid(), signal.SIGTERM])
-        last.daemon = True
-        last.start()
+        timer = threading.Timer(_SIGTERM_GRACE_S, os.kill, [os.getpid(), signal.SIGTERM])
+        timer.daemon = True
+        timer.start()
 
 
-def pack(factories: Factories) -> bytes:
-    """The user's own functions for the way to the peers, where modules are found here, and the folder of the command.
+def pack_user_code(factories: Factories) -> bytes:
+    """Pickles the user's functions, together with the driver's `sys.path` and working directory.
 
     Raises:
-        UserError: they hold something that cannot be sent to another process.
+        UserError: they hold something that cannot be pickled, or the working directory is gone.
     """
     try:
-        own = str(Path.cwd())
+        working_dir = str(Path.cwd())
     except FileNotFoundError:
-        raise UserError("the folder of this process is not there any more: change to another") from None
-    here = [str(Path(folder).absolute()) for folder in sys.path]  # "" is the folder of the command
+        raise UserError("the working directory no longer exists: change to another one") from None
+    import_path = [str(Path(folder).absolute()) for folder in sys.path]  # "" stands for the working directory
     try:
-        return cloudpickle.dumps((here, own, cloudpickle.dumps(factories)))
+        return cloudpickle.dumps((import_path, working_dir, cloudpickle.dumps(factories)))
     except (TypeError, AttributeError, pickle.PicklingError) as error:
         raise UserError(
             f"cannot send model, data, train_loop_per_worker or train_loop_config to the peers: {error}"
         ) from error
 
 
-def _unpack(pickled_user_code: bytes) -> Factories:
-    """Also makes importable what is so for the driver, last of all, and goes to its folder, so that a script finds and
-    leaves its files there: for peers on its machine, and where folders are shared. Elsewhere Ray's `working_dir` brings
-    the user's modules along."""
-    folders, own, packed = cloudpickle.loads(pickled_user_code)
-    sys.path += [folder for folder in folders if folder not in sys.path]
-    if os.access(own, os.X_OK):
-        os.chdir(own)
-    factories: Factories = cloudpickle.loads(packed)
+def _unpack_user_code(pickled_user_code: bytes) -> Factories:
+    """Appends the driver's `sys.path`, changes to its working directory, and unpickles the user's functions.
+
+    That serves peers on the driver's machine or on a shared file system. Elsewhere, Ray's `working_dir` brings the
+    user's modules.
+    """
+    import_path, working_dir, pickled_factories = cloudpickle.loads(pickled_user_code)
+    sys.path += [folder for folder in import_path if folder not in sys.path]
+    if os.access(working_dir, os.X_OK):
+        os.chdir(working_dir)
+    factories: Factories = cloudpickle.loads(pickled_factories)
     return factories
 
 
-def _addresses(given: list[Any]) -> tuple[str, ...]:
-    if all(isinstance(each, str) for each in given):
-        return tuple(given)
-    found: tuple[str, ...] = ()
-    with contextlib.suppress(ray.exceptions.RayError):  # it has died
-        found = ray.get(given[0])
-    if not found:
+def _resolve_multiaddrs(initial_peers: list[Any]) -> tuple[str, ...]:
+    if all(isinstance(each, str) for each in initial_peers):
+        return tuple(initial_peers)
+    multiaddrs: tuple[str, ...] = ()
+    with contextlib.suppress(ray.exceptions.RayError):  # the first peer has died
+        multiaddrs = ray.get(initial_peers[0])
+    if not multiaddrs:
         raise SwarmError("the first peer, through which the others join, did not come up")
-    return found
+    return multiaddrs
 
 
-@dataclass(frozen=True)
-class Failure:
-    cause: str  # one line: the name of the exception, what it says, and the user's own line that led to it
-    traceback: str
-    mistake: UserError | None  # the exception itself, where the user can mend it
-    would_recur: bool  # in any process that takes this one's place
-
-    @classmethod
-    def of(cls, error: Exception) -> Failure:
-        place = "" if isinstance(error, RayGossipError) else _own_line(error)
-        cause = one_line(f"{type(error).__name__}: {error}".rstrip(": ") + place)
-        trace = "".join(traceback.format_exception(error)).rstrip()
-        mistake = error if isinstance(error, UserError) else None
-        return cls(cause, trace, mistake, would_recur=isinstance(error, (UserError, DivergedError)))
-
-    def __str__(self) -> str:
-        """A sentence, and below it where it happened."""
-        return f"{self.cause}\n{self.traceback}"
-
-
-def _own_line(error: Exception) -> str:
-    """Where code of the user's own was when it happened; empty if it was nowhere."""
-    libraries = (
-        str(Path(__file__).parents[1]),
-        *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")),
-    )
+def _user_code_location(error: Exception) -> str:
+    """Returns " (file, line n)" for the innermost frame of the user's code, or "" if the traceback has none."""
+    libraries = [Path(__file__).parents[1], *map(sysconfig.get_path, ("stdlib", "purelib", "platlib"))]
+    not_user_code = ("<", *(f"{folder}{os.sep}" for folder in libraries))
     frames = traceback.extract_tb(error.__traceback__)
-    own = [
-        frame for frame in frames if not frame.filename.startswith(("<", *(f"{each}{os.sep}" for each in libraries)))
-    ]
-    return f" ({own[-1].filename}, line {own[-1].lineno})" if own else ""
+    frames_of_user = [frame for frame in frames if not frame.filename.startswith(not_user_code)]
+    return f" ({frames_of_user[-1].filename}, line {frames_of_user[-1].lineno})" if frames_of_user else ""
+
+
+def ready_now(references: list[Any]) -> list[Any]:
+    """Returns the references whose values are on this node. Does not block."""
+    return list(ray.wait(references, num_returns=len(references), timeout=0)[0]) if references else []
+
+
+def describe_loss(error: ray.exceptions.RayError) -> str:
+    """Returns why Ray lost a peer: a summary in the first line, and Ray's own message below it."""
+    text = re.sub(r"\x1b\[\d*m", "", str(error)).strip()
+    text = text.partition(" Some common causes include")[0]  # a paragraph of guesses
+    if isinstance(error, ray.exceptions.RayTaskError):
+        return f"it raised {type(error.cause).__name__}: {error.cause}\n{text}"
+    return f"its {'node' if 'node has died' in text else 'process'} died\n{text}"
+
+
+def fetch(reference: Any, *, timeout_s: float, on_wait: Callable[[], None] = lambda: None) -> Any:
+    """Returns the value of a reference, or None if it is not computed in time. Its transfer has no time limit."""
+    deadline = time.monotonic() + timeout_s
+    while not ray.wait([reference], timeout=_FETCH_POLL_S, fetch_local=False)[0]:
+        on_wait()
+        if time.monotonic() > deadline:
+            return None
+    while not ray.wait([reference], timeout=_FETCH_POLL_S)[0]:
+        on_wait()
+    return ray.get(reference)
+
+
+def copy_to_this_node(reference: Any) -> Any:
+    """Returns a reference to the same value that outlives the node it came from, or None if there is no value."""
+    with contextlib.suppress(ray.exceptions.RayError):  # the process died before it answered
+        value = ray.get(reference)
+        return None if value is None else ray.put(value)
+    return None

@@ -1,4 +1,4 @@
-"""A run on Ray's metrics page, for Prometheus and Grafana: `jobs/cluster/grafana.json` draws it."""
+"""Exports a run as Ray metrics, for Prometheus. `jobs/cluster/grafana.json` is a dashboard for them."""
 
 from __future__ import annotations
 
@@ -11,35 +11,35 @@ from ray.util.metrics import Counter, Gauge, Histogram, Metric
 from ray_gossip.records import PeerLost, Record, RoundReport
 from ray_gossip.telemetry import PeerState, SwarmState, means
 
-_EVERY_S = 1.0  # that the state is looked at, which takes a while in a large swarm
-_ROUND_S = [0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 60.0]
+_EVERY_S = 1.0  # computing the gauges takes a while in a large swarm
+_ROUND_BUCKETS_S = [0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 60.0]
 
 _AnyMetric = TypeVar("_AnyMetric", bound=Metric)
 
 
 class Metrics:
-    """Give it each record, and the state again and again: Ray drops a gauge that is not set for some 20 s.
+    """The metrics of one run. Call `update_gauges` regularly: Ray drops a gauge that is not set for about 20 s.
 
-    Ray puts `ray_` before each name. Every metric has the tag `run`, its id: a sweep has many.
+    Ray prefixes each name with `ray_`. The tag `run` holds the run id, which tells the trials of a sweep apart.
     """
 
     def __init__(self, run_id: str) -> None:
-        def of_run(metric: _AnyMetric) -> _AnyMetric:
+        def tagged(metric: _AnyMetric) -> _AnyMetric:
             metric.set_default_tags({"run": run_id})
             return metric
 
         run = ("run",)
-        self._rounds = of_run(Counter("gossip_rounds", "Rounds of peers", tag_keys=("run", "outcome")))
-        self._round_s = of_run(Histogram("gossip_round_seconds", "Of rounds that averaged", _ROUND_S, run))
-        self._bytes = of_run(Counter("gossip_sent_bytes", "By all peers, in rounds", run))
-        self._lost = of_run(Counter("gossip_lost_peers", "Replaced or not", ("run", "replaced")))
-        self._measure = of_run(Gauge("gossip_measure", "Mean over the peers that are up", ("run", "measure")))
+        self._rounds = tagged(Counter("gossip_rounds", "Rounds, once for each peer", tag_keys=("run", "outcome")))
+        self._round_s = tagged(Histogram("gossip_round_seconds", "Duration of averaged rounds", _ROUND_BUCKETS_S, run))
+        self._bytes = tagged(Counter("gossip_sent_bytes", "Bytes that all peers sent in rounds", run))
+        self._lost = tagged(Counter("gossip_lost_peers", "Lost peers", ("run", "replaced")))
+        self._measure = tagged(Gauge("gossip_measure", "Mean over the live peers", ("run", "measure")))
         self._gauges = {
-            of_run(Gauge(f"gossip_{name}", description, run)): of for (name, description), of in _GAUGES.items()
+            tagged(Gauge(f"gossip_{name}", description, run)): read for (name, description), read in _GAUGES.items()
         }
-        self._looked_at = -_EVERY_S
+        self._updated_at = -_EVERY_S
 
-    def see(self, record: Record) -> None:
+    def count(self, record: Record) -> None:
         if isinstance(record, RoundReport):
             self._rounds.inc(tags={"outcome": record.outcome})
             if record.outcome == "averaged":
@@ -49,16 +49,16 @@ class Metrics:
         elif isinstance(record, PeerLost):
             self._lost.inc(tags={"replaced": str(record.is_replaced).lower()})
 
-    def look(self, state: SwarmState) -> None:
-        """What is so now. Does nothing within a second of the last time."""
-        if time.monotonic() - self._looked_at < _EVERY_S:
+    def update_gauges(self, state: SwarmState) -> None:
+        """Sets the gauges from the current state, at most once a second."""
+        if time.monotonic() - self._updated_at < _EVERY_S:
             return
-        self._looked_at = time.monotonic()
-        for gauge, of in self._gauges.items():
-            if (value := of(state)) is not None:
+        self._updated_at = time.monotonic()
+        for gauge, read in self._gauges.items():
+            if (value := read(state)) is not None:
                 gauge.set(value)
         for name, mean in means(map(_measures, state.live_peers())).items():
-            tag = name.encode("ascii", "backslashreplace").decode()  # Ray takes no others
+            tag = name.encode("ascii", "backslashreplace").decode()  # Ray accepts only ASCII
             self._measure.set(mean, tags={"measure": tag})
 
 
@@ -67,11 +67,13 @@ def _measures(peer: PeerState) -> Mapping[str, float]:
 
 
 _GAUGES: Mapping[tuple[str, str], Callable[[SwarmState], float | None]] = {
-    ("live_peers", "That are up"): lambda state: len(state.live_peers()),
-    ("local_steps", "Of the peer that is furthest"): lambda state: max(
+    ("live_peers", "Number of live peers"): lambda state: len(state.live_peers()),
+    ("local_steps", "Highest local step of any live peer"): lambda state: max(
         (peer.local_step for peer in state.live_peers()), default=None
     ),
-    ("samples_per_second", "Of all peers"): lambda state: sum(peer.samples_per_s for peer in state.live_peers()),
-    ("consensus_distance", "After the latest round"): lambda state: state.consensus_distance,
-    ("troubles", "Ways in which a run is not what it looks like"): lambda state: len(state.present_troubles()),
+    ("samples_per_second", "Throughput of all peers"): lambda state: sum(
+        peer.samples_per_s for peer in state.live_peers()
+    ),
+    ("consensus_distance", "Consensus distance after the latest round"): lambda state: state.consensus_distance,
+    ("troubles", "Number of active warnings"): lambda state: len(state.present_troubles()),
 }

@@ -1,4 +1,4 @@
-"""Where the peers of a swarm run: a bundle of Ray's for each, which its replacement takes over or leaves."""
+"""Reserves a Ray bundle for each peer, runs actors and tasks in it, and reports which nodes are being drained."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property
 from typing import Any
 
+import psutil
 import ray
 from ray import _raylet
 from ray.core.generated.autoscaler_pb2 import NodeStatus
@@ -23,211 +24,221 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import SwarmError
-from ray_gossip.records import Notice
-from ray_gossip.resources import bundle, num_that_fit
+from ray_gossip.records import Notice, PeerStarted
+from ray_gossip.resources import bundle, num_that_fit, pid_namespace
 from ray_gossip.swarm.actor import PeerActor
 from ray_gossip.swarm.cluster import Launchers, cluster_status, nodes
-from ray_gossip.swarm.heartbeat import kill, state_of
 
-_ROOM_POLL_S = 1  # how often the driver looks up while Ray looks for room; there it counts whole seconds
-_LOOK_S = 0.3  # many that wait for room, each with a question to Ray, would take the driver's time
-_SETTLES_S = 1.0  # after enough bundles are there, for the others
-_TAKEN_S = 5  # for a bundle of which the resources have just been given back; there Ray counts whole seconds
-_PATIENCE_S = 3.0  # a cluster that has room says so sooner; then the user is told what is awaited
+# Ray takes these three timeouts in whole seconds.
+_RESERVE_POLL_S = 1
+_RETAKE_TIMEOUT_S = 5  # for a bundle whose resources were released a moment ago
+_STATUS_TIMEOUT_S = 1
+
+_NO_ROOM_CACHE_S = 0.3  # asking Ray about every waiting peer in every iteration would slow the driver down
+_LATE_BUNDLES_S = 1.0  # once there are enough bundles, the wait for more: nodes tend to arrive together
+_NOTICE_AFTER_S = 3.0  # a cluster that has room answers sooner
+_DRAIN_POLL_S = 1.0
 
 
-class Places:
-    """A bundle for each peer of a swarm, on its own from when all are there, so that one can move without the others.
+class Placement:
+    """Holds one bundle for each peer. Each is a placement group of its own, so that one peer can move alone.
 
     Args:
-        group: reserved by somebody else and left to them: nobody moves there; None: `reserve` does so, and `release`
-            gives all back.
+        group: a placement group that the caller owns, with one bundle for each peer. Peers cannot move out of it.
+            None: `reserve` creates the bundles and `release` removes them.
     """
 
     def __init__(self, swarm: SwarmConfig, group: PlacementGroup | None) -> None:
-        self._swarm, self._given = swarm, group
-        self._own: dict[int, PlacementGroup] = {}  # by peer index; of one bundle each
-        self._full_until: dict[int, float] = {}  # of those without room, when Ray is asked again
+        self._swarm, self._shared_group = swarm, group
+        self._groups: dict[int, PlacementGroup] = {}  # by peer index
+        self._no_room_until: dict[int, float] = {}
+        self._gcs: Any = None
+        self._driver_node: str | None = None
+        self._draining: frozenset[str] = frozenset()
+        self._draining_polled_at = -math.inf
 
     @cached_property
     def _launchers(self) -> Launchers:
         return Launchers(is_used=self._swarm.preload)
 
     def reserve(self, deadline: float) -> Iterator[Notice | None]:
-        """Wait until Ray has set a bundle aside for every peer.
+        """Waits until Ray has reserved a bundle for every peer, or for at least `swarm.min_peers`.
 
         Raises:
-            SwarmError: it has not by this time, of the monotonic clock.
+            SwarmError: the deadline, a time of the monotonic clock, has passed.
         """
-        if self._given is not None:
+        if self._shared_group is not None:
             return
-        swarm = self._swarm
-        if swarm.least < swarm.num_peers:
-            yield from self._reserve_some(deadline)
-            return
-        while len(self._own) < swarm.num_peers:
-            # all or nothing, so that two runs do not wait for each other's halves; and by the strategy asked for
-            together = placement_group([bundle(swarm)] * swarm.num_peers, strategy=swarm.placement)
-            try:
-                yield from self._wait(together.wait, deadline)
-                where = placement_group_table(together)["bundles_to_node_id"]
-                self._launchers.look(where.values())
-            finally:
-                remove_placement_group(together)
-            self._own = {index: self._alone(on=where[index]) for index in range(swarm.num_peers)}
-            if not self._are_at(where):  # others were quicker
-                self.release()
-                time.sleep(random.uniform(0.0, _TAKEN_S))
-                if time.monotonic() >= deadline:
-                    yield from self._wait(lambda _: False, deadline)  # says so
+        if self._swarm.least < self._swarm.num_peers:
+            yield from self._reserve_enough(deadline)
+        else:
+            yield from self._reserve_all(deadline)
 
-    def _are_at(self, where: Mapping[int, str]) -> bool:
-        """All bundles are there; each on its own node, where that is asked for."""
-        is_there = all(group.wait(_TAKEN_S) for group in self._own.values())
-        may_move = self._swarm.placement != "STRICT_SPREAD"
-        return is_there and (may_move or all(self.node_of(index) == where[index] for index in self._own))
+    def release(self) -> None:
+        for group in self._groups.values():
+            remove_placement_group(group)
+        self._groups.clear()
 
-    def _reserve_some(self, deadline: float) -> Iterator[Notice | None]:
-        """As many as there is room for, if they are enough; what the others wait for is seen by an autoscaler."""
-        self._own = {index: self._alone() for index in range(self._swarm.num_peers)}
-
-        def are_enough(within_s: float) -> bool:
-            if len(self.with_room()) < swarm.least:
-                time.sleep(within_s)
-            return len(self.with_room()) >= swarm.least
-
-        swarm = self._swarm
-        yield from self._wait(are_enough, deadline)
-        if len(self.with_room()) < swarm.num_peers:
-            time.sleep(_SETTLES_S)  # several come at once
-        if (present := len(self.with_room())) < swarm.num_peers:
-            text = f"there is room for {present} of {swarm.num_peers} peers: they begin, and the others come later"
-            yield Notice.now(text)
-
-    def with_room(self) -> list[int]:
-        """Peers whose bundles are there."""
-        return [index for index in range(self._swarm.num_peers) if self.has_room(index)]
+    def move(self, index: int) -> None:
+        """Swaps this peer's bundle for a new one, wherever Ray has room now or later. Keeps one of a shared group."""
+        if self._shared_group is None:
+            remove_placement_group(self._groups[index])
+            self._groups[index] = self._new_group()
 
     def has_room(self, index: int) -> bool:
-        """This peer's bundle is there, as far as Ray knows."""
-        if time.monotonic() < self._full_until.get(index, 0.0):
+        """Returns whether Ray has placed this peer's bundle on a node."""
+        if time.monotonic() < self._no_room_until.get(index, 0.0):
             return False
-        group, bundle_index = self._place(index)
-        # not PlacementGroup.wait: with no time to wait it says no to one that is there
-        found = placement_group_table(group)
-        node = found["bundles_to_node_id"].get(bundle_index)
-        is_there = bool(node if self._given is not None else found["state"] == "CREATED")
-        self._full_until[index] = 0.0 if is_there else time.monotonic() + _LOOK_S
-        self._launchers.look([node] if is_there and node else [])  # many may come at once: all are asked before any
-        return is_there
+        group, bundle_index = self._bundle_of(index)
+        # PlacementGroup.wait(0) returns False even for a group that is ready.
+        table = placement_group_table(group)
+        node = table["bundles_to_node_id"].get(bundle_index)
+        is_placed = bool(node if self._shared_group is not None else table["state"] == "CREATED")
+        self._no_room_until[index] = 0.0 if is_placed else time.monotonic() + _NO_ROOM_CACHE_S
+        self._launchers.look([node] if is_placed and node else [])  # ask early, so that new nodes answer in parallel
+        return is_placed
 
-    def _wait(self, is_there: Callable[[int], bool], deadline: float) -> Iterator[Notice | None]:
+    def indices_with_room(self) -> list[int]:
+        return [index for index in range(self._swarm.num_peers) if self.has_room(index)]
+
+    def is_single_node(self) -> bool:
+        """Returns whether the cluster has one node, and the swarm does not expect to grow."""
+        return len(nodes()) == 1 and self._swarm.least == self._swarm.num_peers
+
+    def node_of(self, index: int) -> str | None:
+        """Returns the id of this peer's node, or None if the peer has no node or cannot move."""
+        if (group := self._groups.get(index)) is None:
+            return None
+        node: str | None = placement_group_table(group)["bundles_to_node_id"].get(0)
+        return node or None
+
+    def draining_nodes(self) -> frozenset[str]:
+        """Returns the ids of the nodes that are being drained, as of Ray's last answer.
+
+        Raises:
+            KeyboardInterrupt: once, if the driver's own node is among them, so that the run stops and saves.
+        """
+        if time.monotonic() - self._draining_polled_at < _DRAIN_POLL_S:
+            return self._draining
+        self._draining_polled_at = time.monotonic()
+        if self._gcs is None:
+            context = ray.get_runtime_context()
+            self._gcs = _raylet.GcsClient(address=context.gcs_address)  # type: ignore[attr-defined]
+            self._driver_node = context.get_node_id() if context.get_task_id() is None else None  # None in a trial
+        with contextlib.suppress(ray.exceptions.RayError):  # the GCS is busy or restarting
+            # Older versions of Ray lack GcsClient.get_draining_nodes.
+            states = cluster_status(self._gcs, within_s=_STATUS_TIMEOUT_S).cluster_resource_state.node_states
+            self._draining = frozenset(node.node_id.hex() for node in states if node.status == NodeStatus.DRAINING)
+        if self._driver_node in self._draining:
+            self._driver_node = None
+            raise KeyboardInterrupt("the driver's node is being drained")
+        return self._draining
+
+    def create_actor(self, index: int, *, name: str, **arguments: Any) -> Any:
+        """Creates a PeerActor in this peer's bundle, which must have room."""
+        resources = {"num_cpus": self._swarm.cpus_per_peer, "num_gpus": self._swarm.gpus_per_peer}
+        actor_class = PeerActor.options(name=name, **resources, **self._options(index))  # type: ignore[attr-defined]
+        return actor_class.remote(**arguments)
+
+    def process_status(self, peer: PeerStarted) -> Any:
+        """Returns a reference to psutil's status of this peer's process. It is empty if the process is not found."""
+        return _process_status.options(**self._options(peer.peer_index)).remote(peer.pid, peer.pid_namespace)
+
+    def kill_process(self, peer: PeerStarted) -> None:
+        """Sends SIGKILL to this peer's process from a task on its node. Does not block."""
+        _kill_process.options(**self._options(peer.peer_index)).remote(peer.pid, peer.pid_namespace)
+
+    def _reserve_all(self, deadline: float) -> Iterator[Notice | None]:
+        """Reserves all bundles as one group, then swaps that for one group for each peer on the same nodes.
+
+        The first step is all or nothing, so that two runs never hold one half each, and follows `swarm.placement`.
+        """
+        swarm = self._swarm
+        while len(self._groups) < swarm.num_peers:
+            together = placement_group([bundle(swarm)] * swarm.num_peers, strategy=swarm.placement)
+            try:
+                yield from self._wait_until(together.wait, deadline)
+                node_ids = placement_group_table(together)["bundles_to_node_id"]
+                self._launchers.look(node_ids.values())
+            finally:
+                remove_placement_group(together)
+            self._groups = {index: self._new_group(node_ids[index]) for index in range(swarm.num_peers)}
+            if not self._are_placed_on(node_ids):  # another job took the resources in between
+                self.release()
+                time.sleep(random.uniform(0.0, _RETAKE_TIMEOUT_S))
+                if time.monotonic() >= deadline:
+                    yield from self._wait_until(lambda _: False, deadline)  # raises the timeout
+
+    def _are_placed_on(self, node_ids: Mapping[int, str]) -> bool:
+        """Returns whether all bundles are placed. Only STRICT_SPREAD insists on these nodes."""
+        if not all(group.wait(_RETAKE_TIMEOUT_S) for group in self._groups.values()):
+            return False
+        is_strict = self._swarm.placement == "STRICT_SPREAD"
+        return not is_strict or all(self.node_of(index) == node_ids[index] for index in self._groups)
+
+    def _reserve_enough(self, deadline: float) -> Iterator[Notice | None]:
+        """Requests all bundles and waits for `swarm.min_peers` of them. An autoscaler sees the rest as demand."""
+        swarm = self._swarm
+        self._groups = {index: self._new_group() for index in range(swarm.num_peers)}
+
+        def are_enough(timeout_s: float) -> bool:
+            if len(self.indices_with_room()) < swarm.least:
+                time.sleep(timeout_s)
+            return len(self.indices_with_room()) >= swarm.least
+
+        yield from self._wait_until(are_enough, deadline)
+        if len(self.indices_with_room()) < swarm.num_peers:
+            time.sleep(_LATE_BUNDLES_S)
+        if (num_placed := len(self.indices_with_room())) < swarm.num_peers:
+            yield Notice.now(f"there is room for {num_placed} of {swarm.num_peers} peers: the others will join later")
+
+    def _wait_until(self, is_ready: Callable[[int], bool], deadline: float) -> Iterator[Notice | None]:
+        """Polls `is_ready(timeout_s)`, and tells the user what the run is waiting for."""
         swarm = self._swarm
         wanted = f"{swarm.least} times {bundle(swarm)}"
         if num_that_fit(swarm.model_copy(update={"num_peers": swarm.least}), nodes()):
             why, fix = "other jobs hold the resources", "wait for them, or ask for less"
         else:
-            why, fix = "nodes are missing, which its autoscaler is to bring", "ask for less, or raise swarm.start_s"
-        say_at = time.monotonic() + _PATIENCE_S
-        while not is_there(_ROOM_POLL_S):
+            why, fix = "the autoscaler has yet to add nodes", "ask for less, or raise swarm.start_s"
+        notice_at = time.monotonic() + _NOTICE_AFTER_S
+        while not is_ready(_RESERVE_POLL_S):
             if time.monotonic() >= deadline:
-                limit_s = swarm.start_s
-                raise SwarmError(f"Ray found no room for {wanted} within swarm.start_s={limit_s:g}: {why}; {fix}")
-            if time.monotonic() >= say_at:
-                say_at = math.inf
-                text = f"waiting for Ray to find room for {wanted}: {why}"
-                yield Notice.now(text)
+                raise SwarmError(f"Ray found no room for {wanted} within swarm.start_s={swarm.start_s:g}: {why}; {fix}")
+            if time.monotonic() >= notice_at:
+                notice_at = math.inf
+                yield Notice.now(f"waiting for Ray to find room for {wanted}: {why}")
             yield None
 
-    def node_of(self, index: int) -> str | None:
-        """The id of the node on which this peer's bundle is; None: it cannot move, or has none just now."""
-        if (group := self._own.get(index)) is None:
-            return None
-        node: str | None = placement_group_table(group)["bundles_to_node_id"].get(0)
-        return node or None
+    def _new_group(self, preferred_node: str | None = None) -> PlacementGroup:
+        return placement_group([bundle(self._swarm)], strategy="STRICT_PACK", _soft_target_node_id=preferred_node)
 
-    def move(self, index: int) -> None:
-        """Another bundle for this peer, wherever Ray has room for it now or later; the same, where they are given."""
-        if self._given is None:
-            remove_placement_group(self._own[index])
-            self._own[index] = self._alone()
+    def _bundle_of(self, index: int) -> tuple[PlacementGroup, int]:
+        """Returns this peer's placement group and the index of its bundle in that group."""
+        return (self._groups[index], 0) if self._shared_group is None else (self._shared_group, index)
 
-    def start(self, name: str, index: int, **arguments: Any) -> Any:
-        """An actor in the bundle of this peer, once it is there."""
-        return PeerActor.options(  # type: ignore[attr-defined]
-            name=name,
-            num_cpus=self._swarm.cpus_per_peer,
-            num_gpus=self._swarm.gpus_per_peer,
-            scheduling_strategy=self._strategy(index),
-            runtime_env=self._environment(index),
-        ).remote(**arguments)
-
-    def state_of(self, index: int, process: tuple[int, int]) -> Any:
-        """What the system says of this process, on the node where this peer's bundle is; a reference."""
-        return state_of.options(**self._beside(index)).remote(*process)
-
-    def kill(self, index: int, process: tuple[int, int]) -> None:
-        """This process, on that node; waits for nothing."""
-        kill.options(**self._beside(index)).remote(*process)
-
-    def release(self) -> None:
-        for group in self._own.values():
-            remove_placement_group(group)
-        self._own.clear()
-
-    def _beside(self, index: int) -> dict[str, Any]:
-        """For a task on the node of this peer."""
-        return {"scheduling_strategy": self._strategy(index), "runtime_env": self._environment(index)}
-
-    def _environment(self, index: int) -> dict[str, Any]:
-        group, bundle_index = self._place(index)
-        return self._launchers.environment(placement_group_table(group)["bundles_to_node_id"][bundle_index])
-
-    def _strategy(self, index: int) -> PlacementGroupSchedulingStrategy:
-        return PlacementGroupSchedulingStrategy(*self._place(index))
-
-    def _place(self, index: int) -> tuple[PlacementGroup, int]:
-        """The bundle of this peer: its group, and its number there."""
-        return (self._own[index], 0) if self._given is None else (self._given, index)
-
-    def _alone(self, *, on: str | None = None) -> PlacementGroup:
-        return placement_group([bundle(self._swarm)], strategy="STRICT_PACK", _soft_target_node_id=on)
+    def _options(self, index: int) -> dict[str, Any]:
+        """Returns the Ray options that put an actor or a task into this peer's bundle."""
+        group, bundle_index = self._bundle_of(index)
+        node = placement_group_table(group)["bundles_to_node_id"][bundle_index]
+        return {
+            "scheduling_strategy": PlacementGroupSchedulingStrategy(group, bundle_index),
+            "runtime_env": self._launchers.environment(node),
+        }
 
 
-_EVERY_S, _ANSWER_S = 1.0, 1
+@ray.remote(num_cpus=0, max_retries=0)
+def _process_status(pid: int, namespace: int) -> str:
+    return next((str(process.status()) for process in _find_process(pid, namespace)), "")
 
 
-class Draining:
-    """Asks Ray now and then.
+@ray.remote(num_cpus=0, max_retries=0)
+def _kill_process(pid: int, namespace: int) -> None:
+    for process in _find_process(pid, namespace):
+        process.kill()
 
-    Args:
-        clock: seconds, from any moment.
-    """
 
-    def __init__(self, *, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock = clock
-        self._gcs: Any = None
-        self._own: str | None = None  # the node of this process, if that is a driver
-        self._asked_at = -_EVERY_S
-        self._nodes: frozenset[str] = frozenset()
-
-    def nodes(self) -> frozenset[str]:
-        """Their ids, as of the last time that Ray has answered.
-
-        Raises:
-            KeyboardInterrupt: this driver's own is among them; once.
-        """
-        if self._clock() - self._asked_at >= _EVERY_S:
-            self._asked_at = self._clock()
-            if self._gcs is None:
-                context = ray.get_runtime_context()
-                self._gcs = _raylet.GcsClient(address=context.gcs_address)  # type: ignore[attr-defined]
-                self._own = context.get_node_id() if context.get_task_id() is None else None
-            with contextlib.suppress(ray.exceptions.RayError):  # it is busy, or being started again
-                # not GcsClient.get_draining_nodes, which older versions of Ray lack
-                states = cluster_status(self._gcs, within_s=_ANSWER_S).cluster_resource_state.node_states
-                self._nodes = frozenset(node.node_id.hex() for node in states if node.status == NodeStatus.DRAINING)
-            if self._own in self._nodes:  # nobody else tells a driver: as at a Ctrl-C, it stops in order, and saves
-                self._own = None
-                raise KeyboardInterrupt("the driver's node is being drained")
-        return self._nodes
+def _find_process(pid: int, namespace: int) -> Iterator[psutil.Process]:
+    """Yields the process with this pid, unless it is gone or in another pid namespace."""
+    with contextlib.suppress(psutil.NoSuchProcess):
+        if namespace == pid_namespace():
+            yield psutil.Process(pid)

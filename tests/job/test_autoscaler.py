@@ -128,7 +128,7 @@ def test_a_swarm_waits_for_nodes_that_an_autoscaler_brings(autoscaled: str, tmp_
         assert run.finish().code == 0, run
     assert run.summary["final_outcome"] == ["averaged", "averaged"]
     (notice,) = (n["text"] for n in run.events("Notice") if "waiting" in n["text"])
-    assert notice.endswith("nodes are missing, which its autoscaler is to bring")
+    assert notice.endswith("the autoscaler has yet to add nodes")
 
 
 def test_a_swarm_that_no_node_of_an_autoscaler_could_hold_ends_with_the_fix(autoscaled: str, tmp_path: Path) -> None:
@@ -136,6 +136,5 @@ def test_a_swarm_that_no_node_of_an_autoscaler_could_hold_ends_with_the_fix(auto
     with Run(tmp_path / "run", *words, address=autoscaled) as run:
         assert run.finish(within_s=60.0).code == 1, run
     assert run.stderr.splitlines()[-1].endswith(
-        "within swarm.start_s=6: nodes are missing, which its autoscaler is to bring; "
-        "ask for less, or raise swarm.start_s"
+        "within swarm.start_s=6: the autoscaler has yet to add nodes; ask for less, or raise swarm.start_s"
     )

@@ -65,7 +65,7 @@ def test_a_run_begins_with_the_peers_that_have_room_and_others_come_when_it_is_t
     assert third["local_step"] > 0
     assert third["samples"] == 0
     (notice,) = [each for each in elastic.events("Notice") if "there is room for" in each["text"]]
-    assert notice["text"] == "there is room for 2 of 3 peers: they begin, and the others come later"
+    assert notice["text"] == "there is room for 2 of 3 peers: the others will join later"
 
 
 def test_peers_of_a_node_that_is_drained_leave_soon_and_go_on_when_there_is_room(elastic: Run) -> None:
@@ -140,5 +140,5 @@ def test_a_run_ends_though_a_peer_that_left_has_found_no_other_place(tmp_path: P
         (left,) = run.wait_for("PeerLeft", within_s=30.0)
         assert run.finish().code == 0, run
     told = [each["text"] for each in run.events("Notice") if each["peer_index"] == left["peer_index"]]
-    assert told[-1] == "nobody takes its place: the others are done"
+    assert told[-1] == "it is not replaced: the other peers have finished"
     assert (tmp_path / "run" / "model.pt").exists()

@@ -29,9 +29,9 @@ def since(run: Run, kind: str, event: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 @pytest.fixture(scope="module")
-def storm(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
+def with_losses(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
     """Four peers with Adam: 2 is killed, and its replacement; 0, through which the others joined, hangs."""
-    folder = tmp_path_factory.mktemp("storm")
+    folder = tmp_path_factory.mktemp("losses")
     words = ("optimizer.name=Adam", "optimizer.lr=0.001", "swarm.silent_s=3", "train.local_steps=6000")
     model = ("model.factory=tests.job.networks:Hurried", f"model.args={{order: {folder / 'order'}, step_s: 0.01}}")
     with Run(folder / "run", *words, *model, address=ray) as run:
@@ -51,46 +51,48 @@ def storm(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
     return run
 
 
-def test_each_loss_is_told_with_what_becomes_of_it(storm: Run) -> None:
-    lost = storm.events("PeerLost")
+def test_each_loss_is_told_with_what_becomes_of_it(with_losses: Run) -> None:
+    lost = with_losses.events("PeerLost")
     assert [(each["peer_index"], each["is_replaced"]) for each in lost] == [(2, True), (2, True), (0, True)]
     assert [each["cause"].splitlines()[0] for each in lost[:2]] == 2 * ["its process died"]
     assert "swarm.silent_s=3" in lost[2]["cause"]
 
 
-def test_replacements_go_on_where_the_swarm_is(storm: Run) -> None:
-    back = [each for each in storm.events("PeerStarted") if each["incarnation"]]
+def test_replacements_go_on_where_the_swarm_is(with_losses: Run) -> None:
+    back = [each for each in with_losses.events("PeerStarted") if each["incarnation"]]
     assert [(each["peer_index"], each["incarnation"]) for each in back] == [(2, 1), (2, 2), (0, 1)]
     for started in back:
         others = {
             each["peer_index"]: each["local_step"]
-            for each in storm.events("Progress")
+            for each in with_losses.events("Progress")
             if each["peer_index"] not in (0, 2) and each["wall_time"] < started["wall_time"]
         }
         # it takes its model from any of them; the rest are made while it declares itself
         assert started["local_step"] > min(others.values()) - 250
-        first, *_ = since(storm, "Progress", started)
+        first, *_ = since(with_losses, "Progress", started)
         assert first["samples"] >= started["samples"] > 0
         lost = max(
             each["samples"]
-            for each in storm.events("Progress")
+            for each in with_losses.events("Progress")
             if each["wall_time"] < started["wall_time"] and each["peer_index"] == started["peer_index"]
         )
         assert started["samples"] == lost, "what was seen is counted once"
 
 
-def test_replacements_average_again(storm: Run) -> None:
-    for started in (each for each in storm.events("PeerStarted") if each["incarnation"] and each["peer_index"] == 0):
-        reports = since(storm, "RoundReport", started)
+def test_replacements_average_again(with_losses: Run) -> None:
+    for started in (
+        each for each in with_losses.events("PeerStarted") if each["incarnation"] and each["peer_index"] == 0
+    ):
+        reports = since(with_losses, "RoundReport", started)
         # a replacement begins a little behind the others: its last rounds find nobody who still trains
         together = [report for report in reports if "has done its local steps" not in report["cause"]]
         missed = [(report["round"], report["cause"]) for report in together if report["outcome"] != "averaged"]
         assert len(missed) < 0.1 * len(together), missed
 
 
-def test_all_peers_finish_and_agree(storm: Run) -> None:
-    assert {end["peer_index"] for end in storm.events("PeerFinished")} == {0, 1, 2, 3}
-    summary = storm.summary
+def test_all_peers_finish_and_agree(with_losses: Run) -> None:
+    assert {end["peer_index"] for end in with_losses.events("PeerFinished")} == {0, 1, 2, 3}
+    summary = with_losses.summary
     assert summary["final_outcome"] == ["averaged"] * 4
     assert summary["consensus_distance"] < 1e-5
     assert summary["merged_accuracy"] > 0.9

@@ -67,7 +67,7 @@ def test_metrics_are_set_again_while_peers_have_nothing_to_tell(
     was_set = Counter[str]()
     monkeypatch.setattr(metrics, "_EVERY_S", 0.0)
     monkeypatch.setattr("ray.util.metrics.Gauge.set", lambda gauge, *_, **__: was_set.update([gauge.info["name"]]))
-    monkeypatch.setattr(run, "Swarm", QuietSwarm)
+    monkeypatch.setattr(run, "Supervisor", QuietSwarm)
     quiet = run.Run(config.load(), run_id="r", run_dir=tmp_path / "run", started_at=0.0)
     told = (record for record in quiet.records() if record is None)
     assert [*itertools.islice(told, 5)] == [None] * 5

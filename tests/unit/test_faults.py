@@ -1,4 +1,4 @@
-"""Faults on purpose: when which peer is hit, and what the report says of it."""
+"""Fault injection: which peer gets which fault when, and what the report says about it."""
 
 from dataclasses import replace
 
@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from ray_gossip.config import Config, parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.records import Fault, Notice
-from ray_gossip.swarm import Storm
+from ray_gossip.swarm.fault_injection import FaultInjector
 from ray_gossip.telemetry.observer import Observer
 from tests.unit.telemetry_records import because, lost, progress, report, started
 
@@ -24,16 +24,16 @@ class Clock:
         return self.now
 
 
-def a_storm(clock, *, seed=0, num_peers=4, **faults):
+def an_injector(clock, *, seed=0, num_peers=4, **faults):
     config = parse({"faults": faults, "swarm": {"num_peers": num_peers}})
-    return Storm(config.faults, num_peers=num_peers, seed=seed, clock=clock)
+    return FaultInjector(config.faults, num_peers=num_peers, seed=seed, clock=clock)
 
 
-def happened(storm, clock, *, seconds, peers=4):
+def happened(injector, clock, *, seconds, peers=4):
     """What happens while all peers take part; those that fall are away for one look."""
     found, away = [], set()
     for _ in range(round(seconds)):
-        faults = storm.due({index: -1 for index in range(peers) if index not in away})
+        faults = injector.due({index: -1 for index in range(peers) if index not in away})
         away = {fault.peer_index for fault in faults if fault.kind in ("kill", "stop")}
         found += [(fault.kind, fault.peer_index) for fault in faults]
         clock.now += 1.0
@@ -44,29 +44,31 @@ class TestThePlan:
     def test_hits_each_peer_at_its_moment_and_once(self):
         clock = Clock()
         plan = [{"kind": "drop", "peer": 1, "at_s": 5, "for_s": 2}, {"kind": "slow", "peer": 3, "at_round": 7}]
-        storm = a_storm(clock, plan=plan)
-        assert storm.due({1: 0, 3: 6}) == []
+        injector = an_injector(clock, plan=plan)
+        assert injector.due({1: 0, 3: 6}) == []
         clock.now += 4.9
-        assert storm.due({1: 0, 3: 6}) == []
+        assert injector.due({1: 0, 3: 6}) == []
         clock.now += 0.1
-        (dropped,) = storm.due({1: 0, 3: 6})
+        (dropped,) = injector.due({1: 0, 3: 6})
         assert (dropped.kind, dropped.peer_index, dropped.for_s) == ("drop", 1, 2)
-        (slowed,) = storm.due({1: 0, 3: 7})
+        (slowed,) = injector.due({1: 0, 3: 7})
         assert (slowed.kind, slowed.peer_index, slowed.for_s) == ("slow", 3, 10), "faults.for_s"
         clock.now += HOUR_S
-        assert storm.due({1: 99, 3: 99}) == []
+        assert injector.due({1: 99, 3: 99}) == []
 
     def test_waits_for_a_peer_that_is_away(self):
         clock = Clock()
-        storm = a_storm(clock, plan=[{"kind": "kill", "peer": 2, "at_s": 1}, {"kind": "p2pd", "peer": 2, "at_s": 1}])
-        storm.due({2: 0})
+        injector = an_injector(
+            clock, plan=[{"kind": "kill", "peer": 2, "at_s": 1}, {"kind": "p2pd", "peer": 2, "at_s": 1}]
+        )
+        injector.due({2: 0})
         clock.now += 1.0
-        (killed,) = storm.due({2: 0})
+        (killed,) = injector.due({2: 0})
         assert killed.kind == "kill"
         assert killed.for_s == 0
-        assert storm.due({2: 0}) == [], "it is about to be lost"
-        assert storm.due({0: 0}) == []
-        assert [fault.kind for fault in storm.due({0: 0, 2: 0})] == ["p2pd"]
+        assert injector.due({2: 0}) == [], "it is about to be lost"
+        assert injector.due({0: 0}) == []
+        assert [fault.kind for fault in injector.due({0: 0, 2: 0})] == ["p2pd"]
 
     @pytest.mark.parametrize(
         ("config", "says"),
@@ -89,8 +91,8 @@ class TestChance:
     def test_hits_as_often_as_asked_and_the_same_with_the_same_seed(self, seed, rate, num_peers):
         def found():
             clock = Clock()
-            storm = a_storm(clock, seed=seed, num_peers=num_peers, per_peer_hour=rate)
-            return happened(storm, clock, seconds=HOUR_S / 4, peers=num_peers)
+            injector = an_injector(clock, seed=seed, num_peers=num_peers, per_peer_hour=rate)
+            return happened(injector, clock, seconds=HOUR_S / 4, peers=num_peers)
 
         first, expected = found(), rate * num_peers / 4
         assert first == found()
@@ -101,10 +103,10 @@ class TestChance:
 
     def test_ends_when_it_is_to(self):
         clock = Clock()
-        storm = a_storm(clock, per_peer_hour=3600, plan=[{"kind": "kill", "at_s": 5}])
-        assert happened(storm, clock, seconds=4)
-        storm.end()
-        assert happened(storm, clock, seconds=100) == []
+        injector = an_injector(clock, per_peer_hour=3600, plan=[{"kind": "kill", "at_s": 5}])
+        assert happened(injector, clock, seconds=4)
+        injector.stop()
+        assert happened(injector, clock, seconds=100) == []
 
 
 def fault(kind, at, *, peer=2, for_s=0.0):

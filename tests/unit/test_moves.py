@@ -1,227 +1,73 @@
-"""Where peers are placed, whether they fit, and which leave when nodes are drained."""
+"""Which peers leave when nodes are drained, and what their next processes start from."""
 
-import time
-from types import SimpleNamespace
-
-import pytest
-import ray
 from hypothesis import given
 from hypothesis import strategies as st
-from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply, NodeStatus
 
-from ray_gossip.config import load, parse
-from ray_gossip.errors import ConfigError, ResourceError
-from ray_gossip.resources import check_fits, num_that_fit, this_machine
-from ray_gossip.swarm import placement
-from ray_gossip.swarm.placement import Draining, Places
-from ray_gossip.swarm.replacement import Moves
+from ray_gossip.records import Notice, PeerLeft, PeerLost
+from tests.unit.fake_cluster import training_cluster
 
 
-class OnNodes:
-    """Where peers are."""
-
-    def __init__(self, nodes):
-        self.nodes = nodes
-
-    def node_of(self, index):
-        return self.nodes.get(index)
+def evicted(records):
+    return [record.peer_index for record in records if isinstance(record, Notice)]
 
 
-def moves(nodes, going):
-    return Moves(OnNodes(nodes), lambda: frozenset(going))
+def snapshot_given_to(actor):
+    reference = actor.arguments["snapshot"]
+    return reference and reference.value
 
 
-def test_those_of_a_node_that_is_drained_are_told_once():
-    told = moves({0: "a", 1: "b", 2: "b", 3: "c"}, {"b"})
-    assert told.due({0, 1, 2, 3}) == [1, 2]
-    assert told.due({0, 1, 2, 3}) == []
-    assert told.due({0, 3}) == []
+def test_the_peers_of_a_drained_node_are_asked_to_leave_once():
+    with training_cluster(num_peers=4) as cluster:
+        cluster.nodes |= {1: "b", 2: "b", 3: "c"}
+        cluster.actors[2].is_hung = True  # it does not leave
+        cluster.draining, cluster.spare_node = {"b"}, None
+        assert evicted(cluster.run_for()) == [1, 2]
+        assert cluster.run_for(10.0) == []
+    assert [actor.calls.count("leave") for actor in cluster.actors.values()] == [0, 1, 1, 0]
 
 
-def test_the_last_one_follows_when_others_are_back():
-    places = {0: "a", 1: "a"}
-    told = moves(places, {"a"})
-    assert told.due({0, 1}) == [1]
-    assert told.due({0}) == [], "it is the last that has the model"
-    places[1] = "b"
-    assert told.due({0, 1}) == [0]
+def test_the_last_peer_follows_when_others_are_back():
+    with training_cluster(num_peers=2) as cluster:
+        cluster.draining, cluster.spare_node = {"a"}, None
+        assert evicted(cluster.run_for()) == [1]
+        assert cluster.run_for(10.0) == [], "it is the last that has the model"
+        cluster.nodes[1] = "b"
+        assert evicted(cluster.run_for()) == [0]
 
 
 @given(st.lists(st.sampled_from("abc"), min_size=1, max_size=8), st.sets(st.sampled_from("abc")))
-def test_one_always_stays_and_all_others_of_such_nodes_leave(nodes, going):
-    places = dict(enumerate(nodes))
-    told, training = moves(places, going), set(places)
-    for _ in range(2 * len(nodes)):
-        leaving = told.due(training)
-        training -= set(leaving)
-        also = told.due(training)  # while they are away
-        assert also == []
-        assert training or len(nodes) == 1, "nobody is left"
-        for index in leaving:
-            places[index] = "elsewhere"
-        training |= set(leaving)
-    assert not [index for index, node in places.items() if node in going]
+def test_one_peer_always_stays_and_all_others_leave_drained_nodes(nodes, draining):
+    with training_cluster(num_peers=len(nodes)) as cluster:
+        cluster.nodes, cluster.draining, cluster.spare_node = dict(enumerate(nodes)), draining, None
+        for _ in range(2 * len(nodes)):
+            away = evicted(cluster.run_for())
+            assert cluster.run_for(1.0) == [], "nobody else leaves while they are away"
+            assert len(away) < len(nodes) or len(nodes) == 1, "nobody is left"
+            cluster.nodes |= dict.fromkeys(away, "elsewhere")
+    assert not draining & {*cluster.nodes.values()}
+    assert all(left.is_replaced for left in cluster.reported(PeerLeft))
+    assert cluster.reported(PeerLost) == []
 
 
-@pytest.mark.parametrize(
-    ("swarm", "says"),
-    [
-        ({"min_peers": 5}, "num_peers=4"),
-        ({"min_peers": 2, "placement": "SPREAD"}, "placement=PACK"),
-        ({"min_peers": 2, "max_replacements": 0}, "swarm.max_replacements"),
-    ],
-)
-def test_a_least_number_that_makes_no_sense_is_refused(swarm, says):
-    with pytest.raises(ConfigError, match=says):
-        parse({"swarm": swarm})
+def test_an_old_snapshot_is_only_used_where_nobody_trains():
+    with training_cluster(num_peers=2) as cluster:
+        cluster.actors[0].report_left()
+        cluster.run_for()
+        assert snapshot_given_to(cluster.actors[0]) == "snapshot of 0.0"
 
+        cluster.spare_node = None
+        for actor in cluster.actors.values():
+            actor.report_left()
+        cluster.run_for()
+        cluster.now += 3600.0
+        cluster.nodes = {0: "b", 1: "b"}
+        cluster.run_for()
+        first, second = cluster.actors.values()
+        assert snapshot_given_to(first) == "snapshot of 0.1", "nobody has a newer one"
+        assert (first.arguments["identity"]["begins_again"], first.arguments["initial_peers"]) == (True, [])
+        assert (second.incarnation, snapshot_given_to(second)) == (1, None)
+        assert not second.arguments["identity"]["begins_again"]
 
-def test_a_place_that_somebody_else_has_given_stays_and_has_no_room_while_its_node_is_gone(monkeypatch):
-    places = Places(parse({}).swarm, object())
-    places._launchers = SimpleNamespace(look=lambda nodes: None)
-    monkeypatch.setattr(
-        "ray_gossip.swarm.placement.placement_group_table",
-        lambda group: {"state": "RESCHEDULING", "bundles_to_node_id": {0: "", 1: "there"}},
-    )
-    places.move(1)
-    assert places.node_of(1) is None
-    assert places.has_room(1)
-    assert not places.has_room(0)
-
-
-def test_a_model_that_nobody_has_trained_for_long_is_not_brought_back(monkeypatch):
-    now = [0.0]
-    away = Moves(OnNodes({}), frozenset, clock=lambda: now[0])
-    monkeypatch.setattr(ray, "wait", lambda references, timeout: (references, []))
-    monkeypatch.setattr("ray_gossip.swarm.replacement._here", lambda model: model)
-
-    def leave(index):
-        process = SimpleNamespace(parting=SimpleNamespace(remote=lambda: f"model {index}"))
-        away.has_left(index, process)
-        assert away.take_ready() == [index]
-
-    leave(0)
-    assert away.take_model(0, fresh=True) == "model 0"
-    leave(0)
-    leave(1)
-    now[0] = 3600.0
-    assert away.founder() == 0
-    assert away.take_model(0, fresh=False) == "model 0", "nobody has a newer one"
-    assert away.take_model(1, fresh=True) is None
-    assert away.take_model(2, fresh=False) is None
-
-
-def test_a_driver_whose_own_node_goes_stops_as_at_a_ctrl_c():
-    now, status = [0.0], GetClusterStatusReply()
-    nodes = status.cluster_resource_state.node_states
-    draining = Draining(clock=lambda: now[0])
-    gcs = SimpleNamespace(get_cluster_status=lambda timeout_s: status.SerializeToString())
-    draining._gcs, draining._own = gcs, b"head".hex()
-    nodes.add(node_id=b"head", status=NodeStatus.RUNNING)
-    nodes.add(node_id=b"other", status=NodeStatus.DRAINING)
-    assert draining.nodes() == {b"other".hex()}
-    nodes[0].status = NodeStatus.DRAINING
-    now[0] += 2.0
-    with pytest.raises(KeyboardInterrupt):
-        draining.nodes()
-    now[0] += 2.0
-    assert draining.nodes() == {b"other".hex(), b"head".hex()}, "once: a second one would end it at once"
-
-
-class Cluster:
-    """Has room for so many bundles. What is given back, somebody else takes at once, for a while."""
-
-    def __init__(self, room, *, others):
-        self.room, self._others = room, others
-
-    def placement_group(self, bundles, **_):
-        return Group(self, len(bundles))
-
-    def remove(self, group):
-        if group.is_there:
-            self.room += group.size
-            group.is_there = False
-            if (for_s := next(self._others, 0.0)) > 0:
-                self.room -= 1
-                self.back_at = time.monotonic() + for_s
-
-    back_at = 0.0
-
-    def look(self):
-        if self.back_at and time.monotonic() > self.back_at:
-            self.room, self.back_at = self.room + 1, 0.0
-
-
-class Group:
-    def __init__(self, cluster, size):
-        self._cluster, self.size, self.is_there = cluster, size, False
-
-    def wait(self, within_s):
-        until = time.monotonic() + within_s
-        while not self.is_there:
-            self._cluster.look()
-            if self._cluster.room >= self.size:
-                self.is_there, self._cluster.room = True, self._cluster.room - self.size
-            elif time.monotonic() > until:
-                return False
-            time.sleep(0.001)
-        return True
-
-
-def test_where_others_are_quicker_all_are_reserved_again(monkeypatch):
-    """Never a part: two runs would wait for each other."""
-    cluster = Cluster(3, others=iter([0.5]))
-    monkeypatch.setattr(placement, "placement_group", cluster.placement_group)
-    monkeypatch.setattr(placement, "remove_placement_group", cluster.remove)
-    monkeypatch.setattr(placement, "placement_group_table", lambda _: {"bundles_to_node_id": dict.fromkeys(range(3))})
-    monkeypatch.setattr(placement, "nodes", lambda: [{"CPU": 3.0, "GPU": 0.0}])
-    monkeypatch.setattr(placement, "_TAKEN_S", 0.1)
-    swarm = parse({"swarm": {"num_peers": 3, "cpus_per_peer": 1}}).swarm
-    places = placement.Places(swarm, None)
-    places.__dict__["_launchers"] = type("Nobody", (), {"look": lambda *_: None})()
-    list(places.reserve(time.monotonic() + 20.0))
-    assert (len(places._own), cluster.room) == (3, 0)
-    assert all(group.is_there for group in places._own.values())
-
-
-H100 = {"CPU": 16.0, "GPU": 8.0, "accelerator_type:H100": 1.0, "fast_network": 4.0}
-A100 = {"CPU": 16.0, "GPU": 8.0, "accelerator_type:A100": 1.0}
-
-
-def swarm(**values):
-    return parse({"swarm": {"cpus_per_peer": 1, "num_peers": 8, **values}})
-
-
-def complaint(config, *nodes):
-    with pytest.raises(ResourceError) as refused:
-        check_fits(config.swarm, nodes)
-    return str(refused.value)
-
-
-def test_peers_are_placed_on_the_kind_of_gpu_that_was_asked_for_and_only_there():
-    config = swarm(gpus_per_peer=1, accelerator_type="H100")
-    check_fits(config.swarm, [A100, H100])
-    assert num_that_fit(config.swarm, [A100, H100]) == 1
-    assert num_that_fit(swarm(gpus_per_peer=1).swarm, [A100, H100]) == 2
-    assert "there is A100" in complaint(config, A100)
-    assert "only 8 peers" in complaint(swarm(gpus_per_peer=1, accelerator_type="H100", num_peers=9), A100, H100)
-
-
-def test_custom_resources_are_counted_on_the_nodes_that_have_them():
-    check_fits(swarm(num_peers=4, resources_per_peer={"fast_network": 1}).swarm, [A100, H100])
-    line = complaint(swarm(num_peers=5, resources_per_peer={"fast_network": 1}), A100, H100)
-    assert line.endswith("lower swarm.num_peers or swarm.resources_per_peer.fast_network")
-
-
-def test_a_local_ray_has_no_custom_resources_and_its_gpus_are_seen_when_it_runs():
-    assert "but the cluster has 0" in complaint(swarm(num_peers=1, resources_per_peer={"link": 1}), this_machine())
-    check_fits(swarm(num_peers=1, gpus_per_peer=1, accelerator_type="H100").swarm, [{"CPU": 2.0}])
-
-
-@pytest.mark.parametrize(
-    ("override", "mend"),
-    [("swarm.resources_per_peer={GPU: 1}", "swarm.gpus_per_peer"), ("swarm.resources_per_peer={link: 0}", "0.001")],
-)
-def test_a_resource_that_cannot_be_asked_for_is_refused(override, mend):
-    with pytest.raises(ConfigError, match=mend):
-        load(None, [override])
+        first.die()
+        cluster.run_for()
+        assert (cluster.actors[0].incarnation, snapshot_given_to(cluster.actors[0])) == (3, None), "it left none"

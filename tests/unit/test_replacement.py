@@ -2,88 +2,117 @@
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from ray_gossip.causes import Code
 from ray_gossip.config import parse
+from ray_gossip.errors import DataError
 from ray_gossip.gossip.members import Member
 from ray_gossip.hive.membership import view_of
-from ray_gossip.swarm.replacement import STEADY_S, Replacements
+from ray_gossip.records import Notice, PeerLost, PeerStarted
+from ray_gossip.swarm.actor import Failure
+from ray_gossip.swarm.supervisor import STABLE_S
+from tests.unit.fake_cluster import training_cluster
 from tests.unit.telemetry_records import progress, started
 from tests.unit.test_watch import Watched, rounds_of
 
 
-class Clock:
-    def __init__(self):
-        self.now = 100.0
-
-    def __call__(self):
-        return self.now
-
-
-def after(replacements, clock, *, index):
-    """Seconds until this peer's replacement is due."""
-    started = clock.now
-    while index not in replacements.take_due():
-        clock.now += 0.25
-    return clock.now - started
+def lose(cluster, index):
+    """Kills this peer's process, waits for its replacement if it gets one, and returns the PeerLost."""
+    cluster.actors[index].die()
+    lost, *later = cluster.run_for()
+    while lost.is_replaced and not later:
+        later = cluster.run_for()
+    return lost
 
 
 def test_the_first_replacement_comes_at_once_and_each_further_one_later():
-    clock = Clock()
-    replacements = Replacements(per_peer=5, total=100, clock=clock)
-    pauses = []
-    for _ in range(5):
-        assert replacements.lost(2)
-        assert replacements.are_awaited
-        pauses.append(after(replacements, clock, index=2))
-    assert pauses == [0.0, 1.0, 2.0, 4.0, 8.0]
-    assert not replacements.lost(2)
-    assert not replacements.are_awaited
-    assert replacements.lost(3), "of another peer it is the first"
+    with training_cluster(max_replacements=5) as cluster:
+        pauses = []
+        for _ in range(5):
+            lost = lose(cluster, 2)
+            assert lost.is_replaced
+            pauses.append(cluster.actors[2].created_at - lost.wall_time)
+        assert pauses == pytest.approx([0.0, 1.0, 2.0, 4.0, 8.0], abs=0.21)  # the supervisor polls every 0.2 s
+        assert pauses[0] == 0.0
+        assert not lose(cluster, 2).is_replaced
+        assert cluster.run_for(120.0) == []
+        assert lose(cluster, 3).is_replaced, "for another peer it is the first"
 
 
 @given(
     per_peer=st.integers(0, 4),
     total=st.integers(0, 9),
-    events=st.lists(st.tuples(st.integers(0, 3), st.floats(0, 200)), max_size=60),
+    losses=st.lists(st.tuples(st.integers(0, 3), st.booleans()), max_size=60),
 )
-def test_no_course_of_losses_goes_beyond_the_budget(per_peer, total, events):
-    clock = Clock()
-    replacements = Replacements(per_peer=per_peer, total=total, clock=clock)
-    given_in_all, in_a_row = 0, dict.fromkeys(range(4), 0)
-    for index, trained_s in events:
-        if trained_s > STEADY_S:
-            replacements.trains(index)
-            clock.now += trained_s
-            in_a_row[index] = 0
-        if replacements.lost(index):
-            given_in_all += 1
-            in_a_row[index] += 1
-        replacements.take_due()
-        assert in_a_row[index] <= per_peer
-    assert given_in_all <= total
+def test_no_sequence_of_losses_exceeds_the_budget(per_peer, total, losses):
+    with training_cluster(num_peers=5, max_replacements=per_peer, max_replacements_per_run=total) as cluster:
+        num_given, consecutive = 0, dict.fromkeys(range(4), 0)
+        for index, trains_first in losses:
+            if cluster.actors[index].is_killed:
+                continue
+            cluster.now += STABLE_S if trains_first else 0.0
+            if cluster.now - cluster.actors[index].created_at >= STABLE_S:
+                consecutive[index] = 0
+            if lose(cluster, index).is_replaced:
+                num_given += 1
+                consecutive[index] += 1
+            assert consecutive[index] <= per_peer
+    assert num_given <= total
 
 
 def test_machines_may_come_and_go_for_weeks():
-    clock = Clock()
-    replacements = Replacements(per_peer=1, total=2, clock=clock)
-    for _ in range(100):
-        replacements.trains(0)
-        clock.now += 3600.0
-        assert replacements.lost(0)
-        assert after(replacements, clock, index=0) == 0.0
-    assert replacements.lost(1)
-    assert replacements.lost(2)
-    assert not replacements.lost(3)
-    assert "swarm.max_replacements_per_run=2" in replacements.told("it died")
-    replacements.cancel()
-    assert not replacements.are_awaited
-    assert replacements.take_due() == []
-    replacements.trains(0)
-    clock.now += STEADY_S
-    assert not replacements.lost(0)
+    with training_cluster(num_peers=5, max_replacements=1, max_replacements_per_run=2) as cluster:
+        for _ in range(100):
+            cluster.now += 3601.0
+            lost = lose(cluster, 0)
+            assert lost.is_replaced
+            assert cluster.actors[0].created_at == lost.wall_time
+        cluster.now += STABLE_S
+        assert lose(cluster, 1).is_replaced, "it has trained for long"
+        assert lose(cluster, 2).is_replaced
+        cluster.now += STABLE_S
+        assert [lose(cluster, index).is_replaced for index in (1, 2)] == [True, True]
+        lost = lose(cluster, 0)
+        assert not lost.is_replaced
+        assert lost.cause.splitlines()[0] == "its process died; swarm.max_replacements_per_run=2 is used up"
+
+
+def test_a_stop_cancels_replacements():
+    with training_cluster(num_peers=3) as cluster:
+        cluster.nodes[2] = None
+        cluster.actors[2].die()
+        (lost,) = cluster.run_for()
+        assert lost.is_replaced
+        cluster.nodes[2] = "a"
+        cluster.now += 3601.0
+        cluster.actors[1].die()
+        (lost,) = filter(None, cluster.supervisor.stop())
+    assert (lost.peer_index, lost.is_replaced) == (1, False)
+    assert [actor.incarnation for actor in cluster.actors.values()] == [0, 0, 0]
+
+
+def test_a_replacement_that_has_no_model_yet_ends_with_the_last_training_peer():
+    with training_cluster(num_peers=2) as cluster:
+        cluster.replacements_join = False
+        for index in (0, 1):
+            cluster.actors[index].die()
+            cluster.run_for()
+    assert cluster.is_over
+    assert all(actor.is_killed for actor in cluster.actors.values())
+    assert len(cluster.reported(PeerStarted)) == 2
+    assert [notice.peer_index for notice in cluster.reported(Notice)] == [0, 1]
+
+
+def test_a_user_error_at_the_start_of_a_replacement_is_retried_while_others_train():
+    with training_cluster(num_peers=2, max_replacements=10) as cluster:
+        cluster.start_failures[1] = Failure.of(DataError("the disk is full"))
+        cluster.actors[1].die()
+        cluster.run_for(60.0)
+    assert [lost.is_replaced for lost in cluster.reported(PeerLost)] == [True, True, True, False]
+    assert not cluster.supervisor.would_recur
 
 
 def test_loops_and_shipped_hivemind_have_no_replacements_unless_asked_for():

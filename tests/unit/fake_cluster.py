@@ -1,0 +1,222 @@
+"""A Ray cluster in memory, on a clock that jumps, with a real Supervisor on top of it."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections import deque
+from dataclasses import dataclass, replace
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import ray
+
+from ray_gossip.config import parse
+from ray_gossip.records import PeerDone, PeerLeft
+from ray_gossip.swarm.supervisor import Supervisor
+from tests.unit.telemetry_records import finished, started
+
+MODEL = bytes(range(100))
+PIECE_BYTES = 7
+
+
+@dataclass(eq=False)
+class Reference:
+    value: Any = None  # an exception is raised by `ray.get`
+    is_ready: bool = True
+
+
+class Stream:
+    def __init__(self):
+        self.items, self.is_closed = deque(), False
+
+    @property
+    def is_ready(self):
+        return bool(self.items) or self.is_closed
+
+    def __next__(self):
+        if not self.items:
+            raise StopIteration
+        return Reference(self.items.popleft())
+
+
+class Actor:
+    """Answers as a PeerActor does, and records its calls."""
+
+    def __init__(self, cluster, index, arguments):
+        self.index, self.arguments, self.created_at = index, arguments, cluster.now
+        self.incarnation = arguments["identity"]["incarnation"]
+        self.calls, self.stream = [], Stream()
+        self.is_killed = self.is_hung = False
+        self.model_stalls_at = math.inf  # bytes
+        self.final_outcome = "averaged"
+        self._cluster, self._position = cluster, 0
+        self._started = replace(started(index), incarnation=self.incarnation)
+        self._failure, self._joins = cluster.start_failures.get(index), cluster.replacements_join
+
+    def __getattr__(self, method):
+        return SimpleNamespace(remote=partial(self._call, method))
+
+    def report(self, *records):
+        self.stream.items.append(list(records))
+
+    def report_done(self):
+        self.report(PeerDone(peer_index=self.index, wall_time=0.0, local_step=1))
+
+    def report_left(self):
+        self.report(PeerLeft(peer_index=self.index, wall_time=0.0, local_step=1))
+        self.stream.is_closed = True
+
+    def die(self):
+        self.stream.items.append(ray.exceptions.RayError("it is gone"))
+
+    def _call(self, method, *args, **kwargs):
+        self.calls.append(method)
+        if self.is_hung:
+            return Reference(is_ready=False)
+        match method:
+            case "started":
+                return Reference(self._failure or self._started, is_ready=self.index not in self._cluster.slow_starts)
+            case "run":
+                if self.incarnation and self._joins:
+                    self.report(self._started)
+                return self.stream
+            case "leave":
+                self.report_left()
+            case "agree":
+                self.report(finished(self.index, outcome=self.final_outcome))
+                self.stream.is_closed = True
+            case "stop":
+                self.stream.is_closed = True
+                return Reference(10 + self.index)
+            case "snapshot" | "snapshot_for_move":
+                return Reference(f"snapshot of {self.index}.{self.incarnation}")
+            case "model_piece":
+                self._position = 0 if kwargs["is_first"] else self._position + PIECE_BYTES
+                piece = MODEL[self._position : self._position + PIECE_BYTES]
+                return Reference(piece, is_ready=self._position < self.model_stalls_at)
+        return Reference()
+
+
+class Cluster:
+    """Stands in for Ray, the clock and the Placement."""
+
+    def __init__(self, **swarm):
+        config = parse({"swarm": swarm})
+        self.now = 100.0
+        self.actors = {}  # the latest one of each peer
+        self.records = []
+        self.nodes = dict.fromkeys(range(config.swarm.num_peers), "a")  # None: the peer has no room
+        self.spare_node = "elsewhere"  # to which peers move
+        self.draining = set()
+        self.start_failures, self.slow_starts, self.replacements_join = {}, set(), True
+        self.status_of_hung = "running"
+        self.num_releases, self.is_over = 0, False
+        self._config = config
+
+    def start(self):
+        self.supervisor = Supervisor(self._config, run_id="run", placement=self)
+        self.records += filter(None, self.supervisor.start())
+        self._running = self.supervisor.run()
+
+    def run_for(self, seconds=0.0):
+        """Lets the supervisor work for this long, and at least until it is idle. Returns the new records."""
+        until, num_before = self.now + seconds, len(self.records)
+        num_idle = 0
+        for record in self._running:
+            num_idle = 0 if record else num_idle + 1
+            self.records += [record] if record else []
+            if num_idle >= 2 and self.now >= until:
+                break
+        else:
+            self.is_over = True
+        return self.records[num_before:]
+
+    def reported(self, kind):
+        return [record for record in self.records if isinstance(record, kind)]
+
+    # The clock.
+
+    def monotonic(self):
+        return self.now
+
+    time = monotonic
+
+    def sleep(self, seconds):
+        self.now += seconds
+
+    # Ray.
+
+    def wait(self, references, *, timeout, num_returns=1, fetch_local=True):
+        ready = [reference for reference in references if reference.is_ready]
+        if len(ready) < num_returns:
+            self.now += timeout
+        return ready[:num_returns], []
+
+    def get(self, reference):
+        if isinstance(reference.value, Exception):
+            raise reference.value
+        return reference.value
+
+    def kill(self, actor):
+        actor.is_killed = True
+
+    # The Placement.
+
+    def reserve(self, deadline):
+        return ()
+
+    def release(self):
+        self.num_releases += 1
+
+    def move(self, index):
+        self.nodes[index] = self.spare_node
+
+    def has_room(self, index):
+        return self.nodes[index] is not None
+
+    def indices_with_room(self):
+        return [index for index in self.nodes if self.has_room(index)]
+
+    def is_single_node(self):
+        return False
+
+    def node_of(self, index):
+        return self.nodes[index]
+
+    def draining_nodes(self):
+        return frozenset(self.draining)
+
+    def create_actor(self, index, *, name, **arguments):
+        self.actors[index] = Actor(self, index, arguments)
+        return self.actors[index]
+
+    def process_status(self, peer):
+        return Reference(self.status_of_hung)
+
+    def kill_process(self, peer):
+        pass
+
+
+@contextlib.contextmanager
+def fake_cluster(**swarm):
+    """Yields a Cluster for these keys of the config's `swarm:` section. Its peers are not started yet."""
+    cluster = Cluster(**swarm)
+    with contextlib.ExitStack() as patches:
+        patches.enter_context(
+            mock.patch.multiple(ray, wait=cluster.wait, get=cluster.get, put=Reference, kill=cluster.kill)
+        )
+        for module in ("supervisor", "heartbeat", "actor"):
+            patches.enter_context(mock.patch(f"ray_gossip.swarm.{module}.time", cluster))
+        yield cluster
+
+
+@contextlib.contextmanager
+def training_cluster(**swarm):
+    """Yields a Cluster whose peers all train."""
+    with fake_cluster(**swarm) as cluster:
+        cluster.start()
+        cluster.run_for()
+        yield cluster
