@@ -212,11 +212,11 @@ def explain(run_dir: Path, stream: TextIO, *, peer: int | None, round: int | Non
 
 
 def _advice(wrong: Sequence[RoundReport], found: Replay) -> list[str]:
-    to_mend = [report for report in wrong if not is_expected(report.causes)]
-    if to_mend:
-        return [f"commonest: {advice_on(to_mend, found.config.gossip)}"]
+    to_fix = [report for report in wrong if not is_expected(report.causes)]
+    if to_fix:
+        return [f"commonest: {advice_on(to_fix, found.config.gossip)}"]
     is_well = wrong and not found.state.present_troubles()
-    return ["nothing to mend: peers were scheduled alone, or their groupmates were done or gone"] if is_well else []
+    return ["nothing to fix: peers were scheduled alone, or their groupmates were done or gone"] if is_well else []
 
 
 def _picture(found: Replay) -> Sequence[Table | Text]:
@@ -240,11 +240,10 @@ def _unread(found: Replay) -> list[str]:
 
 
 def _stands(found: Replay) -> str:
-    wrote = f"its driver wrote {found.silent_s:.0f} s ago"
     if found.summary is None and not found.is_abandoned:
-        return f"runs; {wrote}"
+        return f"runs; its driver wrote {found.silent_s:.0f} s ago"
     if found.summary is None:
-        how = f"has not ended, and {wrote}: it is dead, or stopped"
+        how = f"has not ended; no sign of the driver for {found.silent_s:.0f} s: it crashed or was suspended"
     elif found.summary["model"]:
         return "has ended"
     else:

@@ -103,7 +103,7 @@ def all_in(place: str, *, notices: list[str] | None = None) -> list[Manifest]:
             continue
         except (OSError, ValueError, RecursionError) as error:
             if notices is not None:
-                notices.append(f"checkpoint {mark} is passed over: its manifest is damaged: {_line(error)}")
+                notices.append(f"skipping checkpoint {mark}: its manifest is damaged: {_line(error)}")
     return found
 
 
@@ -153,9 +153,9 @@ def latest_sound(place: str, *, model: dict[str, Any], notices: list[str]) -> Ma
     for manifest in all_in(place, notices=notices):
         if other := {key for key in _IDENTITY if manifest.model.get(key) != model.get(key)}:
             its = ", ".join(f"model.{key}={manifest.model.get(key)}" for key in sorted(other))
-            notices.append(f"checkpoint {manifest.mark} is passed over: it is of another model: {its}")
+            notices.append(f"skipping checkpoint {manifest.mark}: it was saved from a different model: {its}")
         elif wrong := wrong_with(place, manifest):
-            notices.append(f"checkpoint {manifest.mark} is passed over: {wrong}")
+            notices.append(f"skipping checkpoint {manifest.mark}: {wrong}")
         else:
             return manifest
     return None

@@ -5,12 +5,10 @@ complete run. Every section is frozen and refuses unknown keys. The text under a
 and when to change it.
 
     swarm.py  gossip.py  data.py  model.py  optimizer.py  train.py  checkpoint.py  faults.py      a section each
-    section.py  own.py      what sections have in common
-    meaning.py              what a key means beyond the peer that has it
+    section.py              the base class of sections, and which keys the peers of a swarm share
+    own.py                  keys that name the user's own code
     schema.py               all sections, and what must hold between them
-    text.py                 YAML as it is meant here
-    loading.py              from words and files to a config, and back
-    changes.py              other values of some keys
+    loading.py              YAML files and overrides to a config, and back
     mistakes.py             a mistake as one line
     skipped.py              settings that a run leaves out
     catalogue.py            all keys, for a person to read

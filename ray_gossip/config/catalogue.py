@@ -87,7 +87,7 @@ def _kind(kind: Any) -> str:
 
 def _bounds(metadata: list[Any]) -> list[str]:
     return [
-        text.format(f"{getattr(bound, name):g}")
+        text.format(_number(getattr(bound, name)))
         for bound in metadata
         for kind, (text, name) in _BOUNDS.items()
         if isinstance(bound, kind)
@@ -100,3 +100,8 @@ def _written(value: Any) -> str:
     if isinstance(value, tuple):
         return f"[{', '.join(map(_written, value))}]"
     return str(value)
+
+
+def _number(bound: float) -> str:
+    """Whole numbers in full: rounded, a bound would not be the one that is checked."""
+    return f"{bound:,}" if isinstance(bound, int) else f"{bound:g}"

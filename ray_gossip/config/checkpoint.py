@@ -16,19 +16,18 @@ class CheckpointConfig(Section):
     """What a run that is interrupted goes on from, with --resume: the state of every peer."""
 
     every_s: Seconds | None = 600.0
-    """Seconds between two checkpoints; more, where peers cannot be saved as often. What a run that dies has done since
-    the last one is lost; one that ends, or is stopped in order (Ctrl-C, SIGTERM), saves once more. Unset, with
-    every_steps unset: never."""
+    """Seconds between two checkpoints, or more if saving takes longer. A run also saves when it ends or is stopped
+    (Ctrl-C, SIGTERM); a crash loses the work since the last checkpoint. Unset this and every_steps to never save."""
     every_steps: Positive | None = None
     """Local steps between two checkpoints, instead of every_s."""
     keep: Positive = 2
-    """The latest so many are kept; older ones are removed."""
+    """Number of recent checkpoints to keep. Older ones are removed."""
     best_by: str | None = None
-    """One more is kept: the best by the mean over the peers of what they were evaluated at or reported last, such as
-    max:accuracy or min:loss."""
+    """Also keep the best checkpoint by the peers' mean of an evaluated or reported metric, such as max:accuracy or
+    min:loss."""
     place: str | None = Field(None, min_length=1, max_length=2000)
-    """Where they lie, below the name of the run's folder: a folder that all nodes share, or a URI such as
-    s3://bucket/name. Unset: checkpoints/ in the run's folder, where those of a sweep's trials always are."""
+    """A folder that all nodes share, or a URI such as s3://bucket/name. Checkpoints go below it, under the name of the
+    run's folder. Unset: checkpoints/ in the run's folder, which the trials of a sweep always use."""
 
     @model_validator(mode="before")
     @classmethod

@@ -31,37 +31,36 @@ class DataConfig(Section):
     """The data set. digits: 1,797 real images of handwritten digits, 8x8, that scikit-learn ships; needs no network.
     cifar10: 60,000 colour images of 32x32 in 10 classes. tiny_imagenet: 110,000 of 64x64 in 200 classes."""
     factory: Annotated[str | None, _SHARED] = None
-    """A data set of your own, instead of `name`: package.module:function, importable on every node, such as from the
-    folder in which the command is given, or from PYTHONPATH. It is called with `args`, and with root=`root` where that
-    is set. It returns a ray_gossip.data.Dataset on the CPU: samples of any shape, with classes for labels. Every peer
-    calls it, and all must get the same."""
+    """Your own data set, instead of `name`: package.module:function, importable on every node from the current folder
+    or PYTHONPATH. It is called with `args`, and with `root` if that is set. It returns a ray_gossip.data.Dataset on the
+    CPU, with samples of any shape. Every peer calls it, and all must get the same data."""
     args: Annotated[Args, _SHARED] = Field(default_factory=dict)
     """Keyword arguments of `factory`."""
     root: Annotated[Path | None, Meaning(option=True)] = None
-    """Folder that holds the data set as it is published, i.e. `cifar-10-batches-py` or `tiny-imagenet-200`; on every
-    node. `~` is each node's own home; a relative folder counts from where the command was given."""
+    """The folder that holds the published data set (`cifar-10-batches-py` or `tiny-imagenet-200`) on every node. `~` is
+    each node's own home; a relative path starts at the current folder."""
     download: bool = False
-    """Fetch what is missing in `root` from where it is published. false: say what to fetch."""
+    """Download the data set into `root` if it is missing. false: stop, and say what to download."""
     cache: Path | None = None
-    """Folder for decoded images, on every node; unset: `root`. A fast local disk when `root` is slow or read-only.
-    Tiny ImageNet takes 1.4 GB there."""
+    """The folder for decoded images on every node; unset: `root`. Use a fast local disk if `root` is slow or read-only.
+    Tiny ImageNet takes 1.4 GB."""
     prepare_s: Seconds = 900.0
-    """Deadline in seconds for a peer that waits while another process of its node downloads or decodes. Better:
-    `ray-gossip data prepare CONFIG` ahead of time."""
+    """How many seconds a peer waits while another process of its node downloads or decodes the data. `ray-gossip data
+    prepare CONFIG` does that ahead of time."""
     batch_size: Annotated[int, _CHANGEABLE] = Field(32, ge=1, le=1_000_000)
-    """Samples of one batch of one peer, 1 or more: of one local step, unless `train.accumulate` makes it several."""
+    """Samples in one batch of one peer. A local step has `train.accumulate` batches."""
     augment: Annotated[Literal["auto", "none", "standard"], _CHANGEABLE] = "auto"
-    """What is done to training images. standard: random crop after padding by `crop_padding`, horizontal flip, cutout.
-    auto: standard for cifar10 and tiny_imagenet, none for digits, whose mirror images are no digits, and your own."""
+    """Augmentation of training images. standard: random crop with `crop_padding`, horizontal flip, and cutout. auto:
+    standard for cifar10 and tiny_imagenet, none for digits and your own data."""
     crop_padding: Annotated[int, _CHANGEABLE] = Field(4, ge=0, le=1000)
-    """Pixels of black that a random crop may move into the image, with augment=standard; 0: no crop."""
+    """Black pixels added on each side before the random crop, with augment=standard; 0: no crop."""
     cutout: Annotated[int | None, _CHANGEABLE] = Field(None, ge=0, le=10_000)
     """Edge in pixels of the square that is greyed out, with augment=standard; 0: none; unset: a quarter of the image's
     height. Raise it for long runs that overfit, 0 for runs of a few passes."""
     shards: Annotated[Literal["iid", "dirichlet", "label_sorted", "by_size"], _SHARED] = "iid"
-    """How samples are dealt to peers. iid: shuffled, then cut into equal parts. dirichlet: every class is split among
-    peers in shares drawn from Dirichlet(dirichlet_alpha). label_sorted: sorted by class, then cut into equal parts, so
-    that a peer sees few classes. by_size: shuffled, then cut into parts as unequal as shard_sizes."""
+    """How samples are split among peers. iid: shuffled, in equal parts. dirichlet: each class in shares drawn from
+    Dirichlet(dirichlet_alpha). label_sorted: sorted by class, in equal parts, so that a peer sees few classes. by_size:
+    shuffled, in parts proportional to shard_sizes."""
     dirichlet_alpha: Annotated[float, _SHARED] = Field(0.5, ge=1e-9, le=1e9)
     """shards=dirichlet: how even the shares are. 100 is close to iid, 0.1 leaves a peer two or three classes."""
     shard_sizes: Annotated[tuple[ShardSize, ...], _SHARED] = Field((), max_length=10_000)

@@ -44,11 +44,11 @@ class FaultsConfig(Section):
     plan: tuple[PlannedFault, ...] = ()
     """Faults at given moments, such as [{kind: kill, peer: 2, at_s: 30}, {kind: drop, at_round: 10, for_s: 5}]."""
     per_peer_hour: float = Field(0.0, ge=0, le=3600)
-    """Faults of each peer in an hour, at random: what and when follow from the seed."""
+    """Random faults per peer and hour. The seed determines their kinds and times."""
     kinds: Annotated[tuple[FaultKind, ...], Field(min_length=1)] = ("kill", "stop", "sidecar", "p2pd", "drop")
-    """What may happen at random. kill: kill -9 of the peer's process. stop: SIGSTOP of it, for good. sidecar, p2pd:
-    kill -9 of its network process, or of the libp2p daemon below that. drop: nothing comes or goes on the network.
-    slow: a third of its speed."""
+    """The kinds of random faults. kill: kill -9 of the peer's process. stop: SIGSTOP of it, for good. sidecar: kill -9
+    of its network process. p2pd: kill -9 of its libp2p daemon. drop: its network drops everything. slow: it runs at a
+    third of its speed."""
     for_s: Seconds = 10.0
     """How long drop and slow last."""
 

@@ -24,82 +24,79 @@ class GossipConfig(Section):
     meaning: ClassVar[Meaning] = Meaning(shared=True, changeable=True)
 
     group_size: Annotated[Peers, _OPTION] = 16
-    """Peers that average together in a round, 1 or more (1: only in the final round, all of them). 4 or 8 serves most
-    swarms; a swarm smaller than this averages as one group."""
+    """Number of peers that average together in a round. 4 or 8 suits most swarms; a smaller swarm averages as one
+    group. With 1, peers average only in the final round."""
     min_group_size: Annotated[int, Meaning(changeable=True, option=True)] = Field(2, ge=2, le=10_000)
-    """The smallest group that goes on when groupmates are missing after matchmaking_s, 2 or more."""
+    """The smallest group that still averages when groupmates are missing."""
     alpha: Annotated[float, Meaning(changeable=True, option=True)] = Field(1.0, gt=0, le=1)
-    """How far a peer moves to its group's mean, in (0, 1]. Below 1 only for lossy compression or to keep spread on
-    purpose: it never helps plain averaging."""
+    """The fraction of the way that a peer moves towards its group's mean. Lower it only for lossy compression, or to
+    keep peers apart on purpose: it never helps plain averaging."""
     steps: Annotated[Positive | Literal["auto"] | None, _OPTION] = "auto"
-    """H: local steps between two rounds, 1 or more. auto: as few as the network allows. Local steps wait for the mean
-    where that takes at most 10 % of their time; else it is applied one step later, and rounds hold them up for at most
-    2 %. The more often and the sooner peers average, the more they learn from the same samples. Set a number to save
-    bytes, or with outer momentum (else 20 then)."""
+    """Local steps between two rounds (H). More frequent rounds learn more from the same samples. auto: as few as the
+    network allows. Local steps then wait for the mean if that takes at most 10 % of their time; otherwise it is applied
+    one step later, and rounds delay them by at most 2 %. Set a number to send fewer bytes. With outer momentum, auto
+    means 20."""
     seconds: Annotated[Seconds | None, _OPTION] = None
-    """Seconds between two rounds, instead of `steps`: for swarms whose network decides how often they may meet. With
-    either, fast and slow peers do different numbers of steps, and nobody is throttled."""
+    """Seconds between two rounds, instead of `steps`. Use it when the network limits how often peers can average. With
+    either key, fast peers take more steps than slow ones and do not wait for them."""
     schedule: Annotated[Literal["grid", "random", "ring", "all", "local", "hivemind"], _OPTION] = "grid"
-    """Who meets whom. grid: a mixed-radix hypercube, exact after log_M N rounds when full. random: seeded random
-    groups, best under churn. ring: neighbours, for networks where only those are near; it needs ever more rounds as the
-    swarm grows. all: one group, i.e. local SGD with an all-reduce. local: within a node, across nodes every
-    cross_every-th round. hivemind: hivemind's own matchmaking, for comparison; with groups smaller than the swarm the
-    same peers keep meeting."""
+    """How groups are formed. grid: a mixed-radix hypercube, which reaches the exact mean after log_M N rounds when it
+    is full. random: seeded random groups, best when peers come and go. ring: neighbours, which mixes more slowly as the
+    swarm grows. all: one group, i.e. local SGD with an all-reduce. local: within a node, and across nodes in every
+    cross_every-th round. hivemind: hivemind's matchmaking, for comparison; in small groups the same peers keep
+    meeting."""
     cross_every: Positive = 4
-    """schedule=local: each n-th round meets across nodes, 1 or more."""
+    """With schedule=local, every n-th round averages across nodes."""
     weight_by_samples: bool = False
-    """Weigh each peer by the samples since its last round. For peers of different speed on a clock in seconds. It
-    moves the swarm's mean towards the fast peers, which equal weights never do. Exact rounds weigh all alike."""
+    """Weight each peer by the samples that it has seen since its last round. Use it for peers of different speeds with
+    `seconds`. It moves the swarm's mean towards the fast peers. Exact rounds use equal weights."""
     robust: Literal["none", "clip", "trimmed"] = "none"
-    """How a group averages when one of its peers may be wrong: a broken GPU, another build, a liar. none: it moves the
-    mean wherever it likes. clip: by twice the usual distance from the median, divided by the group's size; without such
-    a peer the mean is the plain one. trimmed: of each value the largest and the smallest quarter are left out. Needs
-    groups of 3 (trimmed: 4), better 5, for one may be missing; and peers whose updates are about alike: not with label
-    skew, nor with a few fast ones."""
+    """Limits the influence of a faulty or malicious peer. none: no limit. clip: it can move the mean by twice the usual
+    distance from the median, divided by the group's size; without such a peer the mean is unchanged. trimmed: drops the
+    largest and the smallest quarter of each value. Needs groups of 3 (trimmed: 4), better 5, and similar updates from
+    all peers: do not use it with label skew or a few much faster peers."""
     average_momentum: bool = False
-    """Average SGD's momentum with the parameters. It takes as many bytes as these do uncompressed. For short intervals
-    and skewed shards."""
+    """Also average SGD's momentum, which adds as many bytes as the uncompressed parameters. For short intervals and
+    skewed shards."""
     compression: Literal["none", "fp16", "int8"] = "none"
-    """How parameters travel; momentum and statistics are never compressed. fp16: half the bytes, harmless up to 65504.
-    int8: a quarter; 8 bits on the difference from an anchor that the group shares (the start, or the last exact round:
-    set exact_every), never on parameters themselves."""
+    """Compresses the parameters, but not momentum or statistics. fp16: half the bytes, for values up to 65504. int8: a
+    quarter; it quantizes the difference from reference parameters that the group shares, which are those of the start
+    or of the last exact round: set exact_every."""
     fragments: Annotated[int, Field(ge=1, le=1000)] = 1
-    """The state travels in so many pieces, one each round, and each piece meets the same groups in turn. For links on
-    which a round of the whole state takes longer than the interval: n pieces take an n-th of it, and mix n times more
-    slowly. Exact and final rounds send all."""
+    """Splits the state into n pieces and averages one in each round. A round then takes 1/n of the time, and the swarm
+    mixes n times more slowly. Use it when a round of the whole state takes longer than the interval. Exact and final
+    rounds send everything."""
     warmup_rounds: Count = 0
     """Rounds over which the interval grows linearly to `steps` or `seconds`. For large learning rates, when peers
     drift apart early."""
     exact_every: Count = 0
-    """Each n-th round reaches the exact mean of the swarm: log_M N scheduled rounds back to back; 0: never.
-    For compression=int8, and against slow drift in swarms that are no full grid. It takes no outer step. Each of these
-    rounds sends the whole state, whatever compression and fragments say: for 16 peers in fours, 8 times the bytes of
-    another round with int8, and 64 times with 8 fragments as well. Where the number of peers has a prime factor above
-    group_size, it is one all-reduce of all peers."""
+    """Every n-th round computes the exact mean of the swarm, in log_M N stages; 0: never. Use it with compression=int8,
+    and against slow drift in a swarm that is not a full grid. It takes no outer step. Each stage sends the whole state
+    uncompressed: for 16 peers in groups of 4, that is 8 times the bytes of an int8 round, and 64 times with 8
+    fragments. If the number of peers has a prime factor above group_size, it is one all-reduce of all peers."""
     consensus_target: float | None = Field(None, ge=1e-9, le=1e9)
-    """Consensus control: the interval between two rounds becomes up to eight times as long while the consensus distance
-    of the swarm, as a fraction of the parameter norm, is far below this target, and short again above it. Set `steps`
-    to the shortest interval then. To save bytes late in training; 0.01 to 0.05 are sensible."""
+    """Lengthens the interval up to eight times while the consensus distance, relative to the parameter norm, is far
+    below this target, and shortens it again above. Set `steps` to the shortest interval. It saves bytes late in
+    training; 0.01 to 0.05 are sensible."""
     outer: Literal["none", "nesterov", "heavy_ball"] = "none"
-    """What a peer does with its group's mean. none: moves to it by alpha. nesterov: an outer SGD step with Nesterov
-    momentum towards it (DiLoCo; in small groups NoLoCo), for 50 or more local steps between rounds. heavy_ball: the
-    same with plain momentum; diverges in pairs, and in large swarms stands at the edge even in groups of four."""
+    """The outer optimizer. none: move to the group's mean by alpha. nesterov: an SGD step with Nesterov momentum
+    towards it (DiLoCo; in small groups NoLoCo), for intervals of 50 or more local steps. heavy_ball: the same with
+    plain momentum; it diverges in pairs, and is barely stable in groups of four in large swarms."""
     outer_lr: float = Field(0.7, ge=1e-9, le=1e3)
     """Learning rate of the outer step."""
     outer_momentum: float = Field(0.5, ge=0, lt=1)
     """Momentum of the outer step. 0.9 is usual with one group of all; in small groups 0.5 mixes better."""
     overlap: Annotated[bool, _OWN] = True
-    """Local steps go on while a round runs; its delta is applied when it ends. false: they wait.
-    With engine=hivemind they always wait."""
+    """Keep training while a round runs, and apply its result when it ends. false: wait for it. engine=hivemind always
+    waits."""
     matchmaking_s: Annotated[Seconds | None, _OWN] = None
-    """Longest that a group waits for a missing groupmate before the rest go on, in seconds; unset: as long as the
-    interval between two rounds, which costs nothing, and 5 s and a local step with overlap=false. Dead ones are not
-    waited for; nor are busy ones, but with overlap=false, where all tend to evaluate at the same time. There is no need
-    to set it."""
+    """How many seconds a group waits for a missing member before it averages without it. Unset, which is usually best:
+    the interval between two rounds, or 5 s plus a local step with overlap=false. A group does not wait for dead peers,
+    nor for busy ones unless overlap=false."""
     allreduce_s: Annotated[Seconds, _OWN] = 60.0
-    """Longest that an all-reduce may take, in seconds, or 4 s for each MB that a peer sends, if that is more; then the
-    round has failed. Exact and final ones have more time. It has failed sooner where nothing of it moves for four times
-    as long as those before took: for 5 s at least, and for this long at most."""
+    """Deadline in seconds for an all-reduce, or 4 s for each MB that a peer sends if that is longer. Exact and final
+    rounds get more. An all-reduce fails sooner if no data moves for four times the duration of recent ones, and for at
+    least 5 s."""
 
     @property
     def is_auto(self) -> bool:

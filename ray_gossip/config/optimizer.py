@@ -20,17 +20,18 @@ class OptimizerConfig(Section):
     name: Annotated[str | None, Meaning()] = "SGD"
     """Any class of torch.optim, by its name: SGD, AdamW, ..."""
     factory: Annotated[str | None, Meaning()] = None
-    """An optimizer of your own, instead of `name`: package.module:function, importable as `data.factory` is; a class
-    will do. It is called with params, the tensors to train, with `args`, and with lr, if that is set and it has a
-    parameter of this name. It returns a torch.optim.Optimizer, whose learning rates `schedule` scales."""
+    """Your own optimizer, instead of `name`: package.module:function or a class, importable like `data.factory`. It is
+    called with params, with `args`, and with lr if that is set and accepted. It returns a torch.optim.Optimizer, whose
+    learning rates `schedule` scales."""
     args: Args = Field(default_factory=dict)
-    """Its other keyword arguments, such as {betas: [0.9, 0.98]}."""
+    """Other keyword arguments of the optimizer, such as {betas: [0.9, 0.98]}."""
     lr: float | None = Field(None, ge=1e-12, le=1e3)
-    """Learning rate at its highest. None: 0.05 for SGD; for any other, what it takes by itself, such as AdamW 0.001."""
+    """The peak learning rate. Unset: 0.05 for SGD, and the optimizer's own default otherwise, such as 0.001 for
+    AdamW."""
     momentum: float = Field(0.9, ge=0, lt=1)
-    """Momentum, for those of torch.optim that have it; 0 for none."""
+    """Momentum, for the optimizers of torch.optim that have it; 0 for none."""
     weight_decay: float = Field(5e-4, ge=0, le=1e3)
-    """Weight decay (L2), for those of torch.optim that have it."""
+    """Weight decay, for the optimizers of torch.optim that have it."""
     schedule: Literal["constant", "cosine", "linear"] = "cosine"
     """How the learning rate falls from `lr` to zero over the run; constant: not at all."""
     warmup_steps: Count = 0

@@ -26,10 +26,11 @@ class Config(Section):
     """One run."""
 
     engine: Annotated[Literal["gossip", "hivemind"], Meaning(shared=True)] = "gossip"
-    """gossip: scheduled groups, overlap, honest outcomes. hivemind: `hivemind.Optimizer(use_local_updates=True)` as
-    shipped, for comparison and for the open internet."""
+    """The averaging algorithm. gossip: scheduled groups that average while training goes on. hivemind:
+    `hivemind.Optimizer(use_local_updates=True)`, for comparison; no peer can join it while it runs."""
     seed: Annotated[int, Meaning(shared=True)] = Field(0, ge=0, le=2**32 - 1)
-    """Seeds the model, the shards, the batches, the schedule, and what each peer draws in training, such as dropout."""
+    """Seeds the model, the shards, the batches, the schedule, and each peer's random numbers in training, such as
+    dropout."""
     swarm: SwarmConfig = SwarmConfig()
     gossip: GossipConfig = GossipConfig()
     data: DataConfig = DataConfig()

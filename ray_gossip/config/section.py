@@ -38,7 +38,7 @@ class Section(BaseModel):
     def _not_a_switch(cls, value: Any, info: ValidationInfo) -> Any:
         """To YAML, yes and on are true; to Python, true is 1."""
         if isinstance(value, bool) and cls.model_fields[info.field_name or ""].annotation is not bool:
-            raise ValueError(f"{str(value).lower()} is no value for it, because it is no switch")
+            raise ValueError(f"this key does not take true or false, got {str(value).lower()}")
         return value
 
 

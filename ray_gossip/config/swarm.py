@@ -15,52 +15,48 @@ class SwarmConfig(Section):
     """Who takes part, and what each peer gets."""
 
     num_peers: Peers = 4
-    """Peers that the driver starts, 1 or more. One peer = one Ray actor = one hivemind averager."""
+    """Number of peers that the driver starts. Each is one Ray actor."""
     min_peers: Peers | None = None
-    """The run begins when so many peers have room; the others come in when the cluster has grown, and go when it
-    shrinks. Unset: swarm.num_peers, all or nothing. For clusters that scale, and for spot instances."""
+    """The run starts once the cluster has room for this many peers. The others join when it grows, and leave when it
+    shrinks. Unset: swarm.num_peers. Set it for autoscaling clusters and spot instances."""
     cpus_per_peer: float = Field(0.25, ge=0.001, le=1000)
-    """Ray CPUs reserved for a peer. A fraction lets more peers than cores share a machine: good for trying things
-    out. On a GPU cluster 2 or more: libp2p costs CPU."""
+    """Ray CPUs reserved for a peer. A fraction lets more peers than cores share a machine, which suits experiments. Use
+    2 or more on a GPU cluster, because averaging needs CPU."""
     gpus_per_peer: float = Field(0.0, ge=0, le=1000)
     """Ray GPUs reserved for a peer. 0 trains on the CPU; 1 is the normal choice on a cluster; 0.25 lets four peers
     share a GPU."""
     accelerator_type: str | None = Field(None, min_length=1, max_length=100)
-    """The kind of GPU that peers are placed on, as Ray names it: A100, H100, ...; unset: any. For clusters of several
-    kinds."""
+    """The type of GPU that peers are placed on, as Ray names it: A100, H100, ... Unset: any."""
     resources_per_peer: dict[str, Annotated[float, Field(ge=0.001, le=1e15)]] = Field(default_factory=dict)
-    """Other Ray resources reserved for a peer: custom ones, such as {fast_network: 1}, on nodes that were started with
-    them, and memory in bytes."""
+    """Other Ray resources reserved for a peer: custom ones such as {fast_network: 1}, and memory in bytes."""
     preload: bool = True
-    """Processes of peers are forked from one for each node that has imported torch once: each starts in seconds less,
-    and they share its memory. Off: each imports everything by itself. A job with a Python of its own (pip, conda, uv, a
-    container in its runtime environment) always does."""
+    """Fork the peers of a node from one process that has imported torch. They start seconds sooner and share its
+    memory. Has no effect in a job whose runtime environment has its own Python (pip, conda, uv, a container)."""
     placement: Literal["PACK", "SPREAD", "STRICT_SPREAD"] = "PACK"
-    """How Ray places the peers. SPREAD over nodes when the network between them is fast and their memory is not."""
+    """Ray's placement strategy for the peers. Use SPREAD when the network is fast and the memory of a node is short."""
     port_range: tuple[Port, Port] | None = None
-    """First and last of the TCP ports at which peers listen, for firewalls: [20000, 20099]. Each peer of a machine
-    takes one (with engine=hivemind two), and another one for a moment when it connects to a groupmate: where none is
-    free, rounds take longer. Unset: any free ones."""
+    """The first and last TCP port on which peers listen, for firewalls: [20000, 20099]. Each peer of a machine takes
+    one port (two with engine=hivemind), and another for a moment when it connects to a groupmate. Rounds take longer if
+    none is free. Unset: any free ports."""
     start_s: Seconds = 180.0
     """Deadline in seconds for the swarm to come up. Raise it when many peers share few cores."""
     silent_s: Seconds = 60.0
-    """Seconds without a sign of life from a peer's process, after which the peer is lost: it is stopped, or hangs. How
-    long a local step or an evaluation takes does not matter. Raise it when machines stand still for a minute and go on
-    after it."""
+    """A peer counts as lost when its process does not respond for this many seconds. Long local steps and evaluations
+    do not count as silence. Raise it if machines freeze for a minute and then recover."""
     max_replacements: Count | None = None
-    """How often a peer is replaced that is lost again and again, with less than a minute of training in between; 0:
-    never. A replacement takes over model, optimizer and local step of a living peer. Unset: 3; for a `train.loop` 0,
-    because it begins at its beginning: set it where the loop goes on at `peer.local_step`."""
+    """How many times in a row a peer is replaced, with less than a minute of training between losses; 0: never. A
+    replacement takes over the model, optimizer and local step of a live peer. Unset: 3, but 0 for a `train.loop`, which
+    would start from its beginning: set it if the loop continues at `peer.local_step`."""
     max_replacements_per_run: Count = 1000
-    """How often peers are replaced in all; one that has trained for an hour does not count."""
+    """Total number of replacements in a run. Losing a peer that has trained for an hour does not count."""
     open: bool = False
-    """Anybody who can reach a peer can join, read the model and change it. Else only who knows the run's secret, which
-    the driver makes and keeps in a file that only its user can read."""
+    """Let anybody who can reach a peer join, and so read and change the model. Otherwise joining needs the run's
+    secret, which the driver keeps in a file that only its user can read."""
     stop_s: Seconds = 10.0
-    """Deadline in seconds for an orderly stop; what has not stopped by then is killed."""
+    """Deadline in seconds for an orderly stop. Processes that are left then are killed."""
     final_s: Seconds = 60.0
-    """Deadline in seconds for the final rounds, in which the swarm mixes to agreement. They begin when all peers that
-    the driver has started are done; a guest, or a loop without a driver, waits at most this long for slower ones."""
+    """Deadline in seconds for the final rounds, in which all peers average. They begin when all of the driver's peers
+    have finished. An external peer, or a loop without a driver, waits at most this long for slower peers."""
 
     @property
     def least(self) -> int:

@@ -21,49 +21,49 @@ class TrainConfig(Section):
     meaning: ClassVar[Meaning] = Meaning(changeable=True)
 
     local_steps: Annotated[Positive, Meaning(shared=True)] = 1000
-    """Local steps of every peer, 1 or more."""
+    """Number of local steps that every peer takes."""
     loop: Annotated[str | None, Meaning(shared=True)] = None
-    """A training loop of your own instead of all that the sections data, model, optimizer and train say of training:
-    package.module:function, importable as `data.factory` is. It is called in every peer with a mapping, `loop_args`, or
-    with nothing if it has no parameters, and calls ray_gossip.join(model) there."""
+    """Your own training loop: package.module:function, importable like `data.factory`. It replaces the training
+    settings of data, model, optimizer and train. Every peer calls it, with `loop_args` if it has a parameter, and it
+    calls ray_gossip.join(model)."""
     loop_args: Args = Field(default_factory=dict)
-    """What `loop` is called with."""
+    """The mapping that `loop` is called with."""
     loss: Annotated[str, Meaning(shared=True)] = "cross_entropy"
-    """What training minimises. cross_entropy: of classes. mse: mean squared error, of labels that are numbers. Or a
-    function of your own, package.module:function, importable as `data.factory` is: it is called with what the model
-    gives for a batch and the batch's labels, and returns the mean over the batch, one number."""
+    """The training loss. cross_entropy: for classes. mse: mean squared error, for numbers. Or package.module:function,
+    importable like `data.factory`, which takes the model's output and the labels of a batch and returns the mean
+    loss."""
     metrics: dict[Name, str] = Field(default_factory=dict, max_length=20)
-    """What an evaluation measures beside loss and accuracy: a name for the curves, and a function that is called with
-    the model's outputs and the labels of the whole test split, on the CPU, and returns one number, such as {f1:
-    package.module:function}. Where the outputs take more than 2 GB, they are those of fewer samples, spread evenly."""
+    """Extra evaluation metrics by name, such as {f1: package.module:function}. Each function takes the model's outputs
+    and the labels of the whole test split, on the CPU, and returns one number. If the outputs exceed 2 GB, it gets
+    those of fewer, evenly spaced samples."""
     eval_every: Positive = 100
     """Local steps between two evaluations of a peer's own model on the test split."""
     eval_samples: Positive | None = None
     """Test samples of an evaluation, spread evenly over the test split; unset: all. For machines without a GPU, on
     which the 10,000 images of Tiny ImageNet take a minute."""
     report_s: Seconds = 0.5
-    """Seconds between two progress reports of a peer; after ten minutes more and more, up to 10."""
+    """Seconds between two progress reports of a peer. After ten minutes the interval grows slowly, up to 10 s."""
     precision: Literal["fp32", "bf16", "fp16"] = "fp32"
     """bf16: forward and backward pass under autocast; parameters, optimizer and averaging stay float32. About twice
     as fast on a GPU since Ampere. fp16: for GPUs without bf16; the loss is scaled, and an update whose gradients are
     not finite is skipped, which is no local step."""
     accumulate: Positive = 1
-    """Batches whose gradients are averaged for one local step. For steps of more samples than the GPU's memory holds:
-    4 times data.batch_size=32 are 128."""
+    """Number of batches whose gradients are averaged for one local step. Use it for steps that do not fit into GPU
+    memory."""
     clip_norm: Annotated[float | None, Field(ge=1e-9, le=1e9)] = None
-    """Gradients whose norm over all parameters is above it are scaled down to it before a local step; unset: never."""
+    """Clips the norm of all gradients to this value before each local step; unset: no clipping."""
     max_restores: Count = 3
-    """How often a peer whose parameters or training loss are not finite goes on with a neighbour's model and optimizer,
-    at its own local step; after that it ends with the cause. After an hour of sound rounds it counts anew."""
+    """How many times a peer whose parameters or loss are not finite takes over a neighbour's model and optimizer, at
+    its own local step. After that it stops with an error. The count resets after an hour of successful rounds."""
     loss_spike: Annotated[float | None, Field(gt=1, le=1e9)] = None
-    """The same for a peer whose mean training loss of train.report_s is so many times its usual one, the median of 50,
-    three times in a row; unset: any finite loss will do."""
+    """Also restore a peer whose training loss exceeds the median of its last 50 reports by this factor three times in a
+    row. Unset: any finite loss is accepted."""
     compile: bool = False
     """torch.compile the model. A minute at the start, faster steps after it: for runs of many minutes on a GPU."""
     recalibrate_samples: Count = 1000
-    """Training samples, from all shards, on which the merged model's BatchNorm statistics are measured afresh before
-    it is evaluated and saved. 0: they are the mean of the peers', which is worse after short runs and with skewed
-    shards, but keeps every peer to its own shard."""
+    """Number of training samples, from all shards, on which the averaged model's BatchNorm statistics are recomputed
+    before it is evaluated and saved. 0: use the mean of the peers' statistics, which is worse after short runs and with
+    skewed shards, but lets no peer read another's shard."""
 
     def report_every_s(self, age_s: float) -> float:
         """Of a run that has trained for so long. Two reports a second are a million a week, of each peer."""

@@ -118,7 +118,7 @@ def test_a_swarm_goes_on_with_another_number_of_peers_and_counts_each_sample_onc
     damaged = max((tmp_path / "run" / "checkpoints").glob("*/manifest.json"))
     damaged.write_text(damaged.read_text()[:-50])
     shown = checkpoints(ray, tmp_path / "run")
-    assert f"checkpoint {int(damaged.parent.name)} is passed over: its manifest is damaged" in shown.stdout
+    assert f"skipping checkpoint {int(damaged.parent.name)}: its manifest is damaged" in shown.stdout
     with Run(tmp_path / "run", *paced, "swarm.num_peers=3", "--resume", address=ray) as run:
         run.wait_for("PeerStarted", count=5)
         began = {peer["peer_index"]: peer for peer in run.events("PeerStarted")[2:]}

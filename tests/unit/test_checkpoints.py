@@ -69,7 +69,7 @@ class TestAManifest:
         notices: list[str] = []
         assert latest_sound(str(tmp_path), model=MODEL, notices=notices) == before
         assert len(notices) == 1
-        assert notices[0].startswith("checkpoint 200 is passed over: its manifest is damaged")
+        assert notices[0].startswith("skipping checkpoint 200: its manifest is damaged")
 
     def test_of_another_model_or_with_files_that_are_not_as_they_were_is_passed_over(self, tmp_path: Path) -> None:
         before = written(tmp_path, 100)
@@ -87,7 +87,7 @@ class TestAManifest:
         assert latest_sound(str(tmp_path), model=MODEL, notices=notices) == before
         for notice, words in zip(
             notices,
-            ["500 is passed over: it is of another model", "400 .*bytes instead of", "300 .*other bytes", "200 .*read"],
+            ["500: it was saved from a different model", "400 .*bytes instead of", "300 .*other bytes", "200 .*read"],
             strict=True,
         ):
             assert re.search(words, notice), notice
@@ -132,7 +132,7 @@ class TestAManifest:
         file.write_text(json.dumps(values))
         notices: list[str] = []
         assert latest_sound(str(tmp_path), model=MODEL, notices=notices) == before
-        assert notices[0].startswith("checkpoint 200 is passed over: its manifest is damaged: ")
+        assert notices[0].startswith("skipping checkpoint 200: its manifest is damaged: ")
 
     def test_in_a_place_with_other_folders_and_one_that_is_nested_without_end(self, tmp_path: Path) -> None:
         before = written(tmp_path, 100)

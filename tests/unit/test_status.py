@@ -151,7 +151,7 @@ def test_tells_rounds_apart_that_have_one_number_since_the_run_went_on(
 def test_gives_no_advice_where_there_is_nothing_to_mend(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     write(tmp_path, [*training(), spoilt(0, 3, f"no group of 2: peer-01 {Code.IS_DONE}"), *the_end()], ends=True)
     assert cli.main(["why", str(tmp_path)]) == 0
-    assert "\nnothing to mend: " in capsys.readouterr().out
+    assert "\nnothing to fix: " in capsys.readouterr().out
 
 
 def test_of_a_run_whose_driver_was_killed(
@@ -165,9 +165,9 @@ def test_of_a_run_whose_driver_was_killed(
     os.utime(events, (earlier, earlier))
     monkeypatch.setattr(time, "time", lambda: earlier + 100)
     assert cli.main(["status", str(tmp_path)]) == 4
-    assert "has not ended, and its driver wrote 100 s ago: it is dead, or stopped" in capsys.readouterr().out
+    assert "no sign of the driver for 100 s: it crashed or was suspended" in capsys.readouterr().out
     assert cli.main(["why", str(tmp_path)]) == 4
-    assert "it is dead, or stopped" in capsys.readouterr().out
+    assert "it crashed or was suspended" in capsys.readouterr().out
     assert cli.main(["status", "--watch", str(tmp_path)]) == 4  # it does not wait for what never comes
 
 
@@ -247,7 +247,7 @@ def test_why_gives_no_all_clear_where_there_is_a_trouble(tmp_path: Path, capsys:
     assert cli.main(["why", str(tmp_path)]) == 3
     shown = capsys.readouterr().out
     assert "trouble: the saved model is not finite" in shown
-    assert "nothing to mend" not in shown
+    assert "nothing to fix" not in shown
 
 
 @pytest.mark.parametrize(
