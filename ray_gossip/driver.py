@@ -14,16 +14,15 @@ from ray_gossip.config import Config
 from ray_gossip.console import View, open_view
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.factory import NAMED, Factories
-from ray_gossip.factory import check as check_factories
 from ray_gossip.folders import check_writable, held
 from ray_gossip.lines import print_summary
-from ray_gossip.rehearsal import rehearse
 from ray_gossip.resources import check_fits, this_machine
 from ray_gossip.resume import Resumption, can_go_on, check_is_free, ended, place_of, resumption
 from ray_gossip.stopping import raise_missed_interrupt
 from ray_gossip.storage import check_uri, is_uri
 from ray_gossip.telemetry import RUN_FILES, Summary, clear_untrained, is_untrained
 from ray_gossip.tuning.sweep import SWEEP_FILES, Sweep, holds_one
+from ray_gossip.user_code_checks import check_in_subprocess, check_source
 
 if TYPE_CHECKING:
     from ray_gossip.run import Run
@@ -195,7 +194,7 @@ def tune(sweep: Sweep, *, address: str | None, place: str | None, resume: bool, 
     configs = sweep.configs(points)
     for config in configs:
         check_config(config, address=address)
-    rehearse(configs, imports=address is None)
+    check_in_subprocess(configs, import_modules=address is None)
     for swarm in sweep.swarms(points) if address is None else ():
         check_fits(swarm, [this_machine()])
     from ray_gossip.tuning.session import run_sweep  # loads Ray: after what can be checked without
@@ -216,7 +215,7 @@ def check(
             )
         check_overwrites_nothing(run_dir, RUN_FILES)
     check_config(config, address=address, factories=factories)
-    rehearse([config], factories=factories, imports=address is None)
+    check_in_subprocess([config], factories=factories, import_modules=address is None)
 
 
 def check_overwrites_nothing(folder: Path, names: Sequence[str]) -> None:
@@ -251,4 +250,4 @@ def check_config(config: Config, *, address: str | None, factories: Factories = 
             raise ConfigError(f"model.weights={weights}: there is no such file")
     else:
         check_cluster_address(address)
-    check_factories(config, factories)
+    check_source(config, factories)

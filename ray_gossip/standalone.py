@@ -21,10 +21,10 @@ from ray_gossip.errors import ConfigError, DivergedError, SwarmError
 from ray_gossip.gossip.admission import OPEN, Secret
 from ray_gossip.lines import print_summary
 from ray_gossip.records import PeerLeft, PeerStarted, Record
-from ray_gossip.rehearsal import perform
 from ray_gossip.resources import machine_id
 from ray_gossip.secret_file import OPTION, given_for, keep
 from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.user_code_checks import check_in_process
 
 if TYPE_CHECKING:
     from ray_gossip.peer import Peer
@@ -83,7 +83,7 @@ def run_peer(
 
     import torch  # what follows loads it, and hivemind: after what can be checked without
 
-    perform(config)
+    check_in_process(config)
 
     from ray_gossip.gossip.identity import Founder, Listen
     from ray_gossip.peer import Peer

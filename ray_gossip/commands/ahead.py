@@ -12,10 +12,10 @@ from ray_gossip.commands import parser
 from ray_gossip.commands.parser import address, load_config, look_here_for_modules, print_json, split, stream_of
 from ray_gossip.environment import RAY, set_environment
 from ray_gossip.errors import ConfigError
-from ray_gossip.factory import check
 from ray_gossip.screen import screen
 from ray_gossip.stopping import OrderlyStop
 from ray_gossip.storage import is_uri
+from ray_gossip.user_code_checks import check_source
 
 _STEP_MS, _MBIT_PER_S, _MTBF_HOURS = 100.0, 1000.0, 100.0  # of a plan that is told nothing else
 _LEAVE_S = 10.0  # for what asks the nodes to end
@@ -149,7 +149,7 @@ def _submit(options: argparse.Namespace, _: OrderlyStop) -> int:
     is_sweep = not {"space", "tune"}.isdisjoint(configs.load_tree(file, overrides))
     look_here_for_modules(file)
     config = sweeps.load(file, overrides).base if is_sweep else configs.load(file, overrides)
-    check(config)
+    check_source(config)
 
     from ray_gossip import submission  # loads Ray: after the config is known to be good
 

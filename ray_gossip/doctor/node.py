@@ -16,8 +16,8 @@ from pathlib import Path
 from ray_gossip.config import Config
 from ray_gossip.doctor.finding import Finding
 from ray_gossip.errors import UserError
-from ray_gossip.rehearsal import rehearse
 from ray_gossip.usage import memory
+from ray_gossip.user_code_checks import check_in_subprocess
 
 _PACKAGES = ("ray_gossip", "torch", "hivemind")  # Ray itself refuses a node of another Ray or Python
 _PEER = 300_000_000  # bytes that a peer takes beside its model: `benchmarks/start_up.py`
@@ -95,7 +95,7 @@ def _mistakes(config: Config) -> Iterator[str]:
     if (folder := config.data.missing_here()) is not None:
         yield f"data.name={config.data.name}: there is no {folder}"
     try:
-        rehearse([config], imports=True)
+        check_in_subprocess([config], import_modules=True)
     except UserError as error:
         yield str(error)
 

@@ -14,12 +14,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from ray_gossip import data, factory, models
+from ray_gossip import data, models
 from ray_gossip.config import parse
 from ray_gossip.data import Dataset
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.training import evaluation
 from ray_gossip.training.trainer import Trainer
+from ray_gossip.user_code_checks import check_source
 from tests.unit.trainers import CPU, make_trainer
 
 YOURS = str(Path(__file__).parents[1] / "yours")
@@ -308,7 +309,7 @@ def test_a_function_that_is_not_there_is_seen_in_its_source_before_anything_star
         ({"loss": "diabetes.regresion:huber"}, r"train\.loss=.*there is no module diabetes\.regresion"),
     ):
         with pytest.raises(ConfigError, match=line):
-            factory.check(parse({"train": train}))
+            check_source(parse({"train": train}))
     assert "diabetes.regression" not in sys.modules  # nothing of it has run
 
 

@@ -9,12 +9,12 @@ import pytest
 import torch
 from torch import nn
 
-from ray_gossip import data, factory, models
+from ray_gossip import data, models
 from ray_gossip.config import load, parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.factory import NAMED, Factories
-from ray_gossip.factory.source import check_source
 from ray_gossip.training.trainer import Trainer
+from ray_gossip.user_code_checks import check_in_process, check_source
 from tests.unit.trainers import accuracy_of
 
 YOURS = Path(__file__).parents[1] / "yours"
@@ -49,7 +49,7 @@ def trainer_of(config, factories=NAMED):
 
 def test_a_transformer_of_the_users_own_learns_text_of_the_users_own(charlm):
     config = load(charlm / "config.yaml", ["train.local_steps=40", "data.args.num_characters=20000"])
-    factory.check(config, NAMED)
+    check_source(config, NAMED)
     trainer = trainer_of(config)
     untrained, before = accuracy_of(trainer), trainer.evaluate().loss
     for _ in range(40):
@@ -105,7 +105,7 @@ def test_functions_that_are_handed_over_go_before_what_the_config_names(charlm):
         return nn.Sequential(nn.Embedding(num_classes, width), nn.Linear(width, num_classes))
 
     factories = Factories(model=linear)
-    factory.check(config, factories)
+    check_source(config, factories)
     trainer = trainer_of(config, factories)
     trainer.step()
     assert trainer.model[0].weight.shape[1] == 8
@@ -168,10 +168,10 @@ def test_a_function_is_checked_without_running_any_code(source, function, args, 
     (charlm / "mine.py").write_bytes(source + b"\nimport a_package_that_is_not_there\n")
     config = own_config(model={"factory": function, "args": args})
     if not mistake:
-        factory.check(config, NAMED)
+        check_source(config, NAMED)
         return
     with pytest.raises(ConfigError) as error:
-        factory.check(config, NAMED)
+        check_source(config, NAMED)
     assert str(error.value).startswith(f"model.factory={function}")
     assert mistake in str(error.value)
 
@@ -217,7 +217,7 @@ def test_what_is_for_images_refuses_texts(sections, key, charlm):
 
 def test_a_loop_without_parameters_is_called_with_nothing(charlm):
     (charlm / "script.py").write_text("def main():\n    pass\n")
-    for how in (check_source, factory.check_call):
-        factory.check(parse({"train": {"loop": "charlm.script:main"}}), how=how)
+    for check in (check_source, check_in_process):
+        check(parse({"train": {"loop": "charlm.script:main"}}))
         with pytest.raises(ConfigError, match=r"called with \(config\)"):
-            factory.check(parse({"train": {"loop": "charlm.script:main", "loop_args": {"lr": 0.1}}}), how=how)
+            check(parse({"train": {"loop": "charlm.script:main", "loop_args": {"lr": 0.1}}}))

@@ -21,7 +21,7 @@ config
 resources usage factory starter checkpoints
 mixing data
 training
-rehearsal models
+user_code_checks models
 doctor
 gossip
 secret_file

@@ -4,10 +4,10 @@ import pytest
 import torch
 from torch import nn
 
-from ray_gossip import factory
 from ray_gossip.config import dump, load, parse, read_yaml
 from ray_gossip.errors import ConfigError
 from ray_gossip.training.optimizer import build_optimizer, check_optimizer, lr_factor
+from ray_gossip.user_code_checks import check_in_process, check_source
 from tests.unit.trainers import make_trainer, state_of, with_batch_norm
 
 NEEDS_GPU = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
@@ -53,7 +53,7 @@ ADAM = "optimizer.name=AdamW"
 
 def built(words):
     config = load(None, words)
-    factory.check(config)
+    check_source(config)
     check_optimizer(config.optimizer)
     return build_optimizer(config.optimizer, nn.Linear(2, 2))
 
@@ -90,7 +90,7 @@ def test_an_optimizer_that_cannot_work_is_refused_with_its_key(words, key, fix, 
 
 def test_an_optimizer_of_ones_own_gets_the_tensors_the_learning_rate_and_its_arguments(own):
     config = load(None, [f"optimizer.factory={own}:Signs", "optimizer.lr=0.5", "optimizer.args={scale: 0.1}"])
-    factory.check(config, how=factory.check_call)
+    check_in_process(config)
     model = nn.Linear(2, 2)
     optimizer, notices = build_optimizer(config.optimizer, model)
     assert optimizer.param_groups[0]["lr"] == pytest.approx(0.05)

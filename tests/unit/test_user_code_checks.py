@@ -1,4 +1,4 @@
-"""What a process of its own finds out before anything starts."""
+"""What importing the user's modules in a subprocess finds before anything starts."""
 
 import os
 import subprocess
@@ -7,11 +7,10 @@ import time
 
 import pytest
 
-from ray_gossip import rehearsal
 from ray_gossip.config import Config, load
 from ray_gossip.errors import ConfigError
 from ray_gossip.factory import Factories
-from ray_gossip.rehearsal import rehearse
+from ray_gossip.user_code_checks import check_in_subprocess
 
 
 def own(folder, code, *words):
@@ -32,9 +31,9 @@ def own(folder, code, *words):
 def test_what_only_an_import_tells_is_told_without_a_trace(code, told, tmp_path, monkeypatch, capfd):
     monkeypatch.syspath_prepend(tmp_path)
     config = own(tmp_path, code)
-    rehearse([config], factories=Factories(model=int), imports=True)
+    check_in_subprocess([config], factories=Factories(model=int), import_modules=True)
     with pytest.raises(ConfigError, match=r"^model\.factory=mine:build") as error:
-        rehearse([Config(), config], imports=True)
+        check_in_subprocess([Config(), config], import_modules=True)
     assert told in str(error.value)
     assert "mine" not in sys.modules
     assert capfd.readouterr() == ("", "")
@@ -43,10 +42,9 @@ def test_what_only_an_import_tells_is_told_without_a_trace(code, told, tmp_path,
 @pytest.mark.slow
 def test_a_module_that_takes_too_long_is_believed_and_what_it_started_ends(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(rehearsal, "_LIMIT_S", 8.0)
     sleeps = f"{10_000 + os.getpid()}"  # this test's own, on a machine that others test on
     code = f"import subprocess, time\nsubprocess.Popen(['sleep', {sleeps!r}], cwd={str(tmp_path)!r})\ntime.sleep(60)"
-    rehearse([own(tmp_path, code)], imports=True)
+    check_in_subprocess([own(tmp_path, code)], import_modules=True, timeout_s=8.0)
     deadline = time.monotonic() + 5.0  # one that is killed is there for a moment still
     while subprocess.run(["pgrep", "-fx", f"sleep {sleeps}"], capture_output=True, text=True, check=False).stdout:
         assert time.monotonic() < deadline
@@ -56,7 +54,7 @@ def test_a_module_that_takes_too_long_is_believed_and_what_it_started_ends(tmp_p
 def test_a_module_that_reads_its_arguments_sees_none(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     code = "import argparse\n\nargparse.ArgumentParser().parse_args()\n\n\ndef build(**shapes):\n    ..."
-    rehearse([own(tmp_path, code)], imports=True)
+    check_in_subprocess([own(tmp_path, code)], import_modules=True)
 
 
 @pytest.mark.slow
@@ -64,6 +62,6 @@ def test_several_optimizers_are_asked_about_at_once():
     sound, broken = (
         load(None, ["optimizer.name=RMSprop", f"optimizer.args={{{key}: 0.9}}"]) for key in ("alpha", "alfa")
     )
-    rehearse([sound, Config()], imports=True)
+    check_in_subprocess([sound, Config()], import_modules=True)
     with pytest.raises(ConfigError, match=r"^optimizer\.args\.alfa .*did you mean alpha"):
-        rehearse([sound, broken], imports=False)
+        check_in_subprocess([sound, broken], import_modules=False)
