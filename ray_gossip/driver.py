@@ -1,39 +1,38 @@
-"""The composition root: one run, from a config to a summary. Holds no tensor and touches no GPU."""
+"""Drives one run or one sweep, from a config to its summary. Holds no tensor and touches no GPU."""
 
 from __future__ import annotations
 
 import math
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
+from ray_gossip import preflight
 from ray_gossip.config import Config
 from ray_gossip.console import View, open_view
-from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.factory import NAMED, Factories
-from ray_gossip.folders import check_writable, held
+from ray_gossip.folders import held
 from ray_gossip.lines import print_summary
-from ray_gossip.resources import check_fits, this_machine
+from ray_gossip.preflight import raise_on_error
 from ray_gossip.resume import Resumption, can_go_on, check_is_free, ended, place_of, resumption
 from ray_gossip.stopping import raise_missed_interrupt
-from ray_gossip.storage import check_uri, is_uri
-from ray_gossip.telemetry import RUN_FILES, Summary, clear_untrained, is_untrained
-from ray_gossip.tuning.sweep import SWEEP_FILES, Sweep, holds_one
-from ray_gossip.user_code_checks import check_in_subprocess, check_source
+from ray_gossip.storage import is_uri
+from ray_gossip.telemetry import Summary, clear_untrained
+from ray_gossip.tuning.sweep import REPORT_FILES, SWEEP_FILE, Sweep
 
 if TYPE_CHECKING:
     from ray_gossip.run import Run
     from ray_gossip.tuning.trial import WithinTrial
 
 
-_GETS_OVER_S = 60.0  # longest that a last fault is waited for
+_RECOVERY_TIMEOUT_S = 60.0  # how long a timed run waits for the swarm to recover from the last injected fault
 
 
 def new_run_id() -> str:
-    """Sorts by time and is unique: 20261122-081530-3fa9c1."""
+    """Returns a unique id that sorts by time, such as 20261122-081530-3fa9c1."""
     return f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(3)}"
 
 
@@ -44,210 +43,142 @@ def train(
     run_dir: Path | None,
     stream: TextIO,
     factories: Factories = NAMED,
-    beside: Callable[[Path], AbstractContextManager[None]] | None = None,
-    within: WithinTrial | None = None,
+    monitor: Callable[[Path], AbstractContextManager[None]] | None = None,
+    trial: WithinTrial | None = None,
     resume: bool = False,
-    for_s: float | None = None,
+    duration_s: float | None = None,
 ) -> Summary:
-    """Train one swarm; write everything below `run_dir`; show it on `stream`.
+    """Trains one swarm, writes its results to `run_dir`, and shows its progress on `stream`.
 
     Args:
-        address: the Ray cluster to use; None starts a local one.
-        run_dir: new folder for this run; None: `runs/<run_id>`.
-        factories: the user's own model and data, where they are handed over instead of named in the config.
-        within: the trial of a Tuner in which this run is, if it is in one.
-        resume: go on with the run that is there; begin it if none is. One that has ended is left as it is, unless this
+        address: the Ray cluster. If None, starts a local one.
+        run_dir: a new folder for this run. Default: `runs/<run_id>`.
+        factories: the user's functions, if they are passed from Python instead of named in the config.
+        monitor: returns a context for the run's folder, such as a TensorBoard server. It is entered before Ray starts,
+            and exited after the summary is printed.
+        trial: the Ray Tune trial that this run is part of, if any.
+        resume: resume the run in `run_dir`, or start it if there is none. A finished run is left as it is unless this
             config has more steps.
-        for_s: stop in order after so many seconds of training, when it has got over the faults on purpose; None: after
-            `train.local_steps`.
-        beside: asked with the run's folder, entered once all has been checked, left when the summary has been shown.
+        duration_s: stop gracefully after this much training, once the swarm has recovered from injected faults. If
+            None, stop after `train.local_steps`.
 
     Returns:
-        What `summary.json` holds.
+        The content of `summary.json`.
 
     Raises:
-        UserError: mostly before anything of the swarm has been started; at the latest, before it trains.
-        SwarmError: the run could not go on.
-        KeyboardInterrupt: after an orderly stop; everything written so far is readable.
+        UserError: usually before any peer starts, and always before training.
+        SwarmError: the run could not continue.
+        KeyboardInterrupt: after a graceful stop. Everything written so far is readable.
     """
-    started, run_id = time.time(), new_run_id()
+    started_at, run_id = time.time(), new_run_id()
     run_dir = run_dir or Path("runs") / run_id
     if resume and (summary := ended(config, run_dir)) is not None:
-        stream.write(f"the run in {run_dir} has ended: there is nothing to go on with\n")
+        stream.write(f"the run in {run_dir} has finished: there is nothing to resume\n")
         print_summary(summary, run_dir, stream=stream)
         return summary
-    check(config, address=address, run_dir=run_dir, factories=factories, resume=resume)
+    raise_on_error(preflight.check_run_dir(run_dir, resume=resume))
+    raise_on_error(preflight.check_configs([config], address=address, factories=factories))
     if resume and (run_dir / "events.jsonl").exists():
-        stream.write(f"going on with the run in {run_dir}: checking its latest checkpoint\n")
+        stream.write(f"resuming the run in {run_dir}: checking its latest checkpoint\n")
         stream.flush()
-    from ray_gossip.run import Run  # loads Ray: after what can be checked without
-    from ray_gossip.swarm import cluster
+    from ray_gossip.run import Run  # imports Ray, so it comes after the checks that do not need it
+    from ray_gossip.swarm.cluster import cluster
 
     run: Run | None = None
-    with nullcontext() if beside is None else beside(run_dir):
+    with nullcontext() if monitor is None else monitor(run_dir):
         try:
-            with open_view(stream) as view, cluster([config.swarm], address=address), ExitStack() as stack:
-                group = within.group(config.swarm) if within is not None else None
+            with open_view(stream) as view, cluster(address), ExitStack() as stack:
+                raise_on_error(preflight.check_capacity([config.swarm]))
+                group = trial.group(config.swarm) if trial is not None else None
                 stack.enter_context(held(run_dir))
-                place, why_not = _place(config, run_dir)
-                goes_on = resume and can_go_on(place, run_dir)
-                begins = [f"--resume: nothing of a run is in {run_dir}, so it begins there"] if resume else []
-                before = resumption(config, run_dir) if goes_on else Resumption(notices=begins)
-                before.notices.extend(why_not)
-                if not goes_on:
-                    clear_untrained(run_dir)
-                    if place is not None:
-                        check_is_free(place)
+                checkpoints, start = _prepare_checkpoints(config, run_dir, resume=resume)
                 run = Run(
                     config,
                     run_id=run_id,
                     run_dir=run_dir,
-                    started_at=started,
+                    started_at=started_at,
                     group=group,
                     factories=factories,
-                    checkpoints=place,
-                    resumption=before,
+                    checkpoints=checkpoints,
+                    resumption=start,
                 )
                 with run:
-                    summary = _trained(run, view, within, for_s)
-                    if within is not None:
-                        within.end(run.state, summary)
+                    summary = _run_to_end(run, view, trial, duration_s)
+                    if trial is not None:
+                        trial.end(run.state, summary)
                     return summary
         finally:
             if run is not None and run.summary is not None:
                 print_summary(run.summary, run_dir, stream=stream)
 
 
-def _place(config: Config, run_dir: Path) -> tuple[str | None, list[str]]:
-    """Where checkpoints go, or none and why.
-
-    Raises:
-        ConfigError: `checkpoint.place` is not the same on every node.
-    """
-    from ray_gossip.swarm import check_storage
-
+def _prepare_checkpoints(config: Config, run_dir: Path, *, resume: bool) -> tuple[str | None, Resumption]:
+    """Returns where the run saves checkpoints, or None if it saves none, and what it starts from."""
     place = place_of(config, run_dir)
-    if place is None:
-        return None, []
-    try:
-        check_storage(place, key="checkpoint.place=")
-    except ConfigError as error:
-        if config.checkpoint.place is not None:
-            raise
-        return None, [f"no checkpoints are made: {error}"]
-    return place, []
+    warnings = [] if place is None else raise_on_error(preflight.check_checkpoint_place(config, place))
+    if warnings:
+        place = None
+    if resume and can_go_on(place, run_dir):
+        start = resumption(config, run_dir)
+    else:
+        start = Resumption(notices=[f"--resume: {run_dir} holds no run, so a new one starts there"] if resume else [])
+        clear_untrained(run_dir)
+        if place is not None:
+            check_is_free(place)
+    start.notices.extend(warning.problem for warning in warnings)
+    return place, start
 
 
-def _trained(run: Run, view: View, within: WithinTrial | None, for_s: float | None) -> Summary:
-    """Let it train to the end, and show it; whatever interrupts it, its peers stop in order."""
+def _run_to_end(run: Run, view: View, trial: WithinTrial | None, duration_s: float | None) -> Summary:
+    """Trains and updates the view until the run ends. Stops the peers gracefully on any exception."""
+
+    def show() -> None:
+        view.update(run.state)
+
     try:
         for _ in run.records():
             raise_missed_interrupt()
-            view.update(run.state)
-            if within is not None:
-                within.see(run.state)
-            if for_s is not None and _is_over(run, for_s):
-                run.stop(f"{for_s / 60:g} minutes are over: stopping the peers", show=lambda: view.update(run.state))
+            show()
+            if trial is not None:
+                trial.see(run.state)
+            if duration_s is not None and _is_time_up(run, duration_s):
+                run.stop(f"{duration_s / 60:g} minutes are over: stopping the peers", show=show)
                 assert run.summary is not None
                 return run.summary
         return run.finish()
     except BaseException as error:
-        why = f"{str(error) or 'interrupted'}: stopping the peers; once more to stop at once"
-        run.stop(why if isinstance(error, KeyboardInterrupt) else None, show=lambda: view.update(run.state))
+        notice = f"{str(error) or 'interrupted'}: stopping the peers; interrupt again to stop immediately"
+        run.stop(notice if isinstance(error, KeyboardInterrupt) else None, show=show)
         raise
 
 
-def _is_over(run: Run, for_s: float) -> bool:
-    began = run.state.first_step_time
-    left_s = math.inf if began is None else began + for_s - time.time()
-    return left_s <= 0 and (run.stop_faults() or left_s < -_GETS_OVER_S)
+def _is_time_up(run: Run, duration_s: float) -> bool:
+    first_step_time = run.state.first_step_time
+    left_s = math.inf if first_step_time is None else first_step_time + duration_s - time.time()
+    return left_s <= 0 and (run.stop_faults() or left_s < -_RECOVERY_TIMEOUT_S)
 
 
 def tune(sweep: Sweep, *, address: str | None, place: str | None, resume: bool, stream: TextIO) -> dict[str, Any]:
-    """Train a swarm for each point of a sweep; write everything to `place`; tell on `stream` how it goes.
+    """Trains a swarm for each point of a sweep, writes the results to `place`, and shows the progress on `stream`.
 
     Args:
-        address: as for `train`.
-        place: a folder, or a URI such as s3://bucket/name; None: `runs/sweep-<id>`.
-        resume: go on with the sweep that is there.
+        address: the Ray cluster. If None, starts a local one.
+        place: a folder, or a URI such as s3://bucket/name. Default: `runs/sweep-<id>`.
+        resume: resume the sweep in `place`.
 
     Returns:
-        What `report.json` holds.
+        The content of `report.json`.
 
     Raises:
-        UserError: before any trial has been started.
-        KeyboardInterrupt: after an orderly stop; the sweep can be resumed.
+        UserError: before any trial starts.
+        KeyboardInterrupt: after a graceful stop. The sweep can be resumed.
     """
     place = place or f"runs/sweep-{new_run_id()}"
-    if is_uri(place):
-        check_uri(place)
-    else:
-        check_writable(Path(place))
+    raise_on_error(preflight.check_sweep_dir(place, resume=resume, sweep_file=SWEEP_FILE, report_files=REPORT_FILES))
+    if not is_uri(place):
         place = str(Path(place).absolute())
-    if not resume and holds_one(place):
-        raise ConfigError(f"--run-dir {place} already holds a sweep: add --resume, or name a new folder")
-    if not resume and not is_uri(place):
-        check_overwrites_nothing(Path(place), SWEEP_FILES)
-    if address is not None:
-        check_cluster_address(address)
     points, notices = sweep.points()
-    configs = sweep.configs(points)
-    for config in configs:
-        check_config(config, address=address)
-    check_in_subprocess(configs, import_modules=address is None)
-    for swarm in sweep.swarms(points) if address is None else ():
-        check_fits(swarm, [this_machine()])
-    from ray_gossip.tuning.session import run_sweep  # loads Ray: after what can be checked without
+    raise_on_error(preflight.check_configs(sweep.configs(points), address=address, swarms=sweep.swarms(points)))
+    from ray_gossip.tuning.session import run_sweep  # imports Ray, so it comes after the checks that do not need it
 
     return run_sweep(sweep, points, notices, address=address, place=place, resume=resume, stream=stream)
-
-
-def check(
-    config: Config, *, address: str | None, run_dir: Path, factories: Factories = NAMED, resume: bool = False
-) -> None:
-    """Raise UserError for every mistake that can be found before anything is started."""
-    check_writable(run_dir)
-    is_there = (run_dir / "events.jsonl").exists()
-    if not (is_untrained(run_dir) or (resume and is_there)):
-        if is_there:
-            raise ConfigError(
-                f"--run-dir {run_dir} already holds a run: go on with it by --resume, or name a new folder"
-            )
-        check_overwrites_nothing(run_dir, RUN_FILES)
-    check_config(config, address=address, factories=factories)
-    check_in_subprocess([config], factories=factories, import_modules=address is None)
-
-
-def check_overwrites_nothing(folder: Path, names: Sequence[str]) -> None:
-    """Raise ConfigError if a file of one of these names is there already: it is the user's own."""
-    there = [name for name in names if (folder / name).exists()]
-    if there:
-        raise ConfigError(f"--run-dir {folder} would overwrite the {there[0]} that is there: name a new folder")
-
-
-def check_cluster_address(address: str) -> None:
-    """Raise ConfigError where no Ray cluster can be: Ray itself would look for the machine, and say no more."""
-    if address.startswith("ray://"):
-        raise ConfigError(f"cannot drive a swarm through Ray Client ({address}): use ray job submit")
-    if "://" in address:
-        raise ConfigError(
-            f"RAY_ADDRESS={address} is where jobs are submitted (ray job submit --address {address} -- ...); to train "
-            "from here, name the cluster itself: RAY_ADDRESS=auto on one of its nodes, else its head, HOST:6379"
-        )
-
-
-def check_config(config: Config, *, address: str | None, factories: Factories = NAMED) -> None:
-    """Raise UserError for what is wrong with a config whatever folder it writes to."""
-    if address is None:
-        check_fits(config.swarm, [this_machine()])
-        if (folder := config.data.missing_here()) is not None:
-            raise DataError(
-                f"data.name={config.data.name}: there is no {folder}; unpack it in data.root={folder.parent} as it is "
-                "published, or set data.download=true"
-            )
-        weights = config.model.weights
-        if weights is not None and not weights.expanduser().is_file():
-            raise ConfigError(f"model.weights={weights}: there is no such file")
-    else:
-        check_cluster_address(address)
-    check_source(config, factories)

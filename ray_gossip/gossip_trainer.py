@@ -177,7 +177,7 @@ class GossipTrainer:
                 self.config,
                 address=None if address in (None, "", "local") else address,
                 run_dir=run_dir,
-                within=within,
+                trial=within,
                 resume=self._resume,
                 stream=stream,
                 factories=self._factories,

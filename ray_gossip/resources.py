@@ -1,4 +1,4 @@
-"""Whether a cluster has room for a swarm. Loads nothing heavy, so that a mistake is answered before Ray is loaded."""
+"""Computes whether a swarm fits on a cluster. Imports nothing heavy, so that errors are reported before Ray loads."""
 
 from __future__ import annotations
 
@@ -11,113 +11,116 @@ from pathlib import Path
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import ResourceError
 
-Node = Mapping[str, float]  # Ray's resources of one node; without "GPU", what GPUs it has is not known yet
+Node = Mapping[str, float]  # Ray's resources of one node; without the key "GPU", its GPUs are not known yet
 
-_KEYS = {"CPU": "cpus_per_peer", "GPU": "gpus_per_peer"}
-_KIND = "accelerator_type:"  # Ray's name of a node's kind of GPU begins so, and the node has 1 of it
-_SHARE_OF_KIND = 0.001  # as Ray itself asks for it: enough to be placed there
+_CONFIG_KEYS = {"CPU": "cpus_per_peer", "GPU": "gpus_per_peer"}
+_ACCELERATOR = "accelerator_type:"  # prefix of Ray's resource for a GPU model; a node with that model has 1 of it
+_ACCELERATOR_SHARE = 0.001  # what Ray itself requests to be placed on such a node
 
 
 def bundle(config: SwarmConfig) -> dict[str, float]:
-    """What Ray reserves for one peer."""
-    each = {"CPU": config.cpus_per_peer, "GPU": config.gpus_per_peer, **config.resources_per_peer}
+    """Returns the resources that Ray reserves for one peer."""
+    resources = {"CPU": config.cpus_per_peer, "GPU": config.gpus_per_peer, **config.resources_per_peer}
     if config.accelerator_type is not None:
-        each[_KIND + config.accelerator_type] = _SHARE_OF_KIND
-    return {resource: amount for resource, amount in each.items() if amount > 0}
-
-
-def in_words(config: SwarmConfig) -> str:
-    """A peer's bundle: 2 CPUs and 1 GPUs and 1 fast_network and a H100."""
-    named = [
-        f"a {resource.removeprefix(_KIND)}" if resource.startswith(_KIND) else f"{amount:g} {_plural(resource)}"
-        for resource, amount in bundle(config).items()
-    ]
-    return " and ".join(named)
+        resources[_ACCELERATOR + config.accelerator_type] = _ACCELERATOR_SHARE
+    return {resource: amount for resource, amount in resources.items() if amount > 0}
 
 
 def this_machine() -> Node:
-    """What a local Ray will have. GPUs are left open where there may be any: to count them would touch CUDA."""
-    signs = ("/proc/driver/nvidia", "/dev/kfd", "/dev/dxg")  # NVIDIA's, AMD's, Windows' below WSL2
-    may_have_gpus = any(Path(sign).exists() for sign in signs) or shutil.which("nvidia-smi") is not None
+    """Returns the resources of a local Ray. Omits "GPU" if there may be any, because counting them initializes CUDA."""
+    drivers = ("/proc/driver/nvidia", "/dev/kfd", "/dev/dxg")  # NVIDIA, AMD, WSL2
+    may_have_gpus = any(Path(driver).exists() for driver in drivers) or shutil.which("nvidia-smi") is not None
     return {"CPU": float(len(os.sched_getaffinity(0))), **({} if may_have_gpus else {"GPU": 0.0})}
 
 
 def machine_id() -> str:
-    """The same for all processes that share this machine, in whatever container or Ray node, and for nobody else."""
+    """Returns an id that all processes on this machine share, across containers and Ray nodes."""
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 
 def pid_namespace() -> int:
-    """Process ids mean something within one only: each container usually has its own."""
+    """Returns the id of the namespace in which process ids are valid. Each container usually has its own."""
     return Path("/proc/self/ns/pid").stat().st_ino
 
 
-def check_fits(config: SwarmConfig, nodes: Sequence[Node]) -> None:
-    """Raise ResourceError unless the nodes, were they idle, could hold the bundles of all peers that it begins with."""
-    each, least = bundle(config), config.least
-    key_of_least = "num_peers" if config.min_peers is None else "min_peers"
-    short, keys, fewer_would_do = list[str](), list[str](), True
-    for resource, amount in each.items():
-        need, have = least * amount, sum(_amount(node, resource) for node in nodes)
-        if resource.startswith(_KIND) and have == 0:
-            kinds = sorted({name.removeprefix(_KIND) for node in nodes for name in node if name.startswith(_KIND)})
-            raise ResourceError(
-                f"swarm.accelerator_type={config.accelerator_type} is on no node of the cluster; there "
-                f"{'is ' + ', '.join(kinds) if kinds else 'are no GPUs of a kind that Ray knows'}"
-            )
-        if need > have and not resource.startswith(_KIND):
-            key = f"swarm.{_KEYS.get(resource, f'resources_per_peer.{resource}')}"
-            short.append(f"with {key}={amount:g} needs {need:g} {_plural(resource)} but the cluster has {have:g}")
-            keys.append(key)
-            fewer_would_do &= have >= amount
-    if short:
-        fewer = f"swarm.{key_of_least} or " * fewer_would_do
-        raise ResourceError(f"swarm.{key_of_least}={least} {', and '.join(short)}: lower {fewer}{' and '.join(keys)}")
-    if config.port_range is not None:
-        first, last = config.port_range
-        if (last - first + 1) * len(nodes) < least:
-            raise ResourceError(
-                f"swarm.port_range=[{first}, {last}] has fewer ports than swarm.{key_of_least}={least} needs on "
-                f"{len(nodes)} node{'s' * (len(nodes) > 1)}, one for each peer: widen it"
-            )
-    places = [num_bundles(each, node) for node in nodes]
-    if sum(places) < least:
-        raise ResourceError(
-            f"swarm.{key_of_least}={least} but only {sum(places):g} peers with {in_words(config)} each, all on "
-            f"one node, fit on the {len(nodes)} nodes of the cluster: lower swarm.{key_of_least}, or what each "
-            "needs"
-        )
-    roomy = sum(place >= 1 for place in places)
-    if config.placement == "STRICT_SPREAD" and roomy < config.num_peers:
-        raise ResourceError(
-            f"swarm.placement=STRICT_SPREAD needs a node for each of swarm.num_peers={config.num_peers} but the "
-            f"cluster has {roomy} with room for a peer: lower swarm.num_peers or use SPREAD"
-        )
-
-
-def _amount(node: Node, resource: str) -> float:
-    is_open = "GPU" not in node and (resource == "GPU" or resource.startswith(_KIND))
-    is_open |= resource == "memory"  # which every node of Ray has, in bytes, and `this_machine` leaves to it
-    return node.get(resource, math.inf if is_open else 0.0)
-
-
-def _plural(resource: str) -> str:
-    return f"{resource}s" if resource in _KEYS else resource
-
-
-def num_bundles(each: Node, node: Node) -> float:
-    """How many bundles one node holds; infinity when nothing that they need is known of it."""
-    shares = [_amount(node, resource) / amount for resource, amount in each.items()]
+def num_bundles(per_peer: Node, node: Node) -> float:
+    """Returns how many peers fit on a node: infinity if the node's amounts of their resources are all unknown."""
+    shares = [_amount(node, resource) / amount for resource, amount in per_peer.items()]
     return min((share if math.isinf(share) else math.floor(share + 1e-9) for share in shares), default=math.inf)
 
 
 def num_that_fit(config: SwarmConfig, nodes: Sequence[Node]) -> int:
-    """How many such swarms the nodes, were they idle, hold at once."""
-    each = bundle(config)
-    places = [num_bundles(each, node) for node in nodes]
+    """Returns how many such swarms fit on the idle nodes at the same time."""
+    per_peer = bundle(config)
+    slots = [num_bundles(per_peer, node) for node in nodes]
     if config.placement != "STRICT_SPREAD":
-        return int(sum(places)) // config.num_peers
+        return int(sum(slots)) // config.num_peers
     num = 0
-    while sum(min(place, num + 1) for place in places) >= (num + 1) * config.num_peers:  # a peer of each on a node
+    while sum(min(slot, num + 1) for slot in slots) >= (num + 1) * config.num_peers:  # one peer per swarm and node
         num += 1
     return num
+
+
+def check_fits(config: SwarmConfig, nodes: Sequence[Node]) -> None:
+    """Raises ResourceError unless the peers that a run needs to start fit on the idle nodes."""
+    per_peer, num_peers = bundle(config), config.least
+    key = "swarm.num_peers" if config.min_peers is None else "swarm.min_peers"
+    if config.accelerator_type is not None:
+        _check_accelerator(config.accelerator_type, nodes)
+    _check_totals(per_peer, nodes, key=key, num_peers=num_peers)
+    if config.port_range is not None:
+        first, last = config.port_range
+        if (last - first + 1) * len(nodes) < num_peers:
+            raise ResourceError(
+                f"swarm.port_range=[{first}, {last}] has fewer ports than {key}={num_peers} needs on "
+                f"{len(nodes)} node{'s' * (len(nodes) > 1)}, one for each peer: widen it"
+            )
+    slots = [num_bundles(per_peer, node) for node in nodes]
+    if sum(slots) < num_peers:
+        needs = " and ".join(_format_amount(resource, amount) for resource, amount in per_peer.items())
+        raise ResourceError(
+            f"{key}={num_peers} but only {sum(slots):g} peers fit on the {len(nodes)} nodes of the cluster, because "
+            f"each needs {needs} on a single node: lower {key} or the resources per peer"
+        )
+    num_usable = sum(slot >= 1 for slot in slots)
+    if config.placement == "STRICT_SPREAD" and num_usable < config.num_peers:
+        raise ResourceError(
+            f"swarm.placement=STRICT_SPREAD needs a node for each of swarm.num_peers={config.num_peers} but the "
+            f"cluster has {num_usable} with room for a peer: lower swarm.num_peers or use SPREAD"
+        )
+
+
+def _check_accelerator(accelerator_type: str, nodes: Sequence[Node]) -> None:
+    if not any(_amount(node, _ACCELERATOR + accelerator_type) for node in nodes):
+        types = {name.removeprefix(_ACCELERATOR) for node in nodes for name in node if name.startswith(_ACCELERATOR)}
+        available = f"there is {', '.join(sorted(types))}" if types else "there are no GPUs of a type that Ray knows"
+        raise ResourceError(f"swarm.accelerator_type={accelerator_type} is on no node of the cluster; {available}")
+
+
+def _check_totals(per_peer: Node, nodes: Sequence[Node], *, key: str, num_peers: int) -> None:
+    shortages, resource_keys, one_peer_fits = [], [], True
+    for resource, amount in per_peer.items():
+        needed, total = num_peers * amount, sum(_amount(node, resource) for node in nodes)
+        if needed > total and not resource.startswith(_ACCELERATOR):
+            resource_key = f"swarm.{_CONFIG_KEYS.get(resource, f'resources_per_peer.{resource}')}"
+            shortages.append(
+                f"with {resource_key}={amount:g} needs {_format_amount(resource, needed)} but the cluster has {total:g}"
+            )
+            resource_keys.append(resource_key)
+            one_peer_fits &= total >= amount
+    if shortages:
+        fewer = f"{key} or " if one_peer_fits else ""
+        raise ResourceError(f"{key}={num_peers} {', and '.join(shortages)}: lower {fewer}{' and '.join(resource_keys)}")
+
+
+def _amount(node: Node, resource: str) -> float:
+    """Returns how much of a resource a node has, or infinity if that is not known yet."""
+    is_unknown = "GPU" not in node and (resource == "GPU" or resource.startswith(_ACCELERATOR))
+    is_unknown |= resource == "memory"  # every Ray node has it, but `this_machine` omits it
+    return node.get(resource, math.inf if is_unknown else 0.0)
+
+
+def _format_amount(resource: str, amount: float) -> str:
+    if resource.startswith(_ACCELERATOR):
+        return f"a {resource.removeprefix(_ACCELERATOR)}"
+    return f"{amount:g} {resource}{'s' if resource in _CONFIG_KEYS else ''}"

@@ -16,15 +16,15 @@ from ray_gossip.addresses import check_free, check_identity, check_multiaddr
 from ray_gossip.config import Config
 from ray_gossip.config.faults import FaultsConfig
 from ray_gossip.console import open_view
-from ray_gossip.driver import check, new_run_id
+from ray_gossip.driver import new_run_id
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError
 from ray_gossip.gossip.admission import OPEN, Secret
 from ray_gossip.lines import print_summary
+from ray_gossip.preflight import check_standalone_peer, raise_on_error
 from ray_gossip.records import PeerLeft, PeerStarted, Record
 from ray_gossip.resources import machine_id
 from ray_gossip.secret_file import OPTION, given_for, keep
 from ray_gossip.telemetry import Observer, RunLog
-from ray_gossip.user_code_checks import check_in_process
 
 if TYPE_CHECKING:
     from ray_gossip.peer import Peer
@@ -79,11 +79,9 @@ def run_peer(
     if config.engine != "gossip":
         raise ConfigError(f"engine={config.engine} cannot be joined by single peers: give engine=gossip")
     secret = given_for(config.swarm, secret_file, initial_peers=initial_peers)
-    check(config, address="", run_dir=run_dir or Path("runs") / new_run_id())
+    raise_on_error(check_standalone_peer(config, run_dir or Path("runs") / new_run_id()))
 
     import torch  # what follows loads it, and hivemind: after what can be checked without
-
-    check_in_process(config)
 
     from ray_gossip.gossip.identity import Founder, Listen
     from ray_gossip.peer import Peer

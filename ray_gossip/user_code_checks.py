@@ -62,6 +62,18 @@ def check_source(config: Config, factories: Factories = NAMED) -> None:
                 check_signature(key, name, _signature_from_ast(node.args))
 
 
+def check_optimizer_name(name: str | None) -> None:
+    """Looks the name up in the source of torch.optim, which is much faster than importing torch."""
+    if name is None:
+        return
+    label = f"optimizer.name={name}"
+    module = _find_module(label, "torch.optim")
+    names = None if module is None else _defined_names(_parse_module(label, module))
+    if names is not None and name not in names:
+        classes = [each for each in names if each[0].isupper() and each != "Optimizer"]
+        raise ConfigError(f"{label} is not in torch.optim; {hint(name, classes)}")
+
+
 def check_in_process(config: Config, *, on_import: Callable[[str], None] = lambda _: None) -> None:
     """Imports each named function, checks its signature, and has torch check the optimizer.
 
@@ -87,8 +99,8 @@ def check_in_subprocess(
             which may have packages that this one lacks.
         timeout_s: a check that takes longer passes, and the peers report any error later.
     """
-    for name in {config.optimizer.name for config in configs if config.optimizer.name is not None}:
-        _check_optimizer_name(name)
+    for name in {config.optimizer.name for config in configs}:
+        check_optimizer_name(name)
     reduced = (_sections_to_check(config, factories, import_modules=import_modules) for config in configs)
     texts = dict.fromkeys(dump(config) for config in reduced if config != Config())
     if texts:
@@ -169,16 +181,6 @@ def _sections_to_check(config: Config, factories: Factories, *, import_modules: 
 
 
 # Reading source code
-
-
-def _check_optimizer_name(name: str) -> None:
-    """Looks the name up in the source of torch.optim, which is much faster than importing torch."""
-    label = f"optimizer.name={name}"
-    module = _find_module(label, "torch.optim")
-    names = None if module is None else _defined_names(_parse_module(label, module))
-    if names is not None and name not in names:
-        classes = [each for each in names if each[0].isupper() and each != "Optimizer"]
-        raise ConfigError(f"{label} is not in torch.optim; {hint(name, classes)}")
 
 
 def _find_module(label: str, module_name: str) -> ModuleSpec | None:

@@ -94,9 +94,9 @@ def _doctor(options: argparse.Namespace, stop: OrderlyStop) -> int:
     stop.limit_s = _LEAVE_S
     set_environment(RAY)
 
-    from ray_gossip.checkup import check_up  # loads Ray: after the config is known to be good
+    from ray_gossip.doctor import diagnose  # loads Ray: after the config is known to be good
 
-    outcome = check_up(config, address=address(), run_dir=options.run_dir, stream=stream_of(options))
+    outcome = diagnose(config, address=address(), run_dir=options.run_dir, stream=stream_of(options))
     print_json(options, outcome)
     return int(outcome["exit_code"])
 

@@ -113,9 +113,9 @@ def _trained(config: Config, options: argparse.Namespace, stop: OrderlyStop, *, 
         address=address(),
         run_dir=options.run_dir,
         resume=options.resume,
-        for_s=for_s,
+        duration_s=for_s,
         stream=stream,
-        beside=partial(board, stream=stream) if options.tensorboard else None,
+        monitor=partial(board, stream=stream) if options.tensorboard else None,
     )
     return print_json(options, summary)
 

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from ray_gossip.config import Config
-from ray_gossip.doctor import unwise
 from ray_gossip.errors import ConfigError
 from ray_gossip.mixing import MOST_SIMULATED
 from ray_gossip.plan.expected import QUICKEST_S, SENT_BYTE_S, Conditions, Expected, expected, final_round_s
 from ray_gossip.plan.measured import measured
+from ray_gossip.preflight import check_gossip_settings
 from ray_gossip.storage import write_atomically
 from ray_gossip.telemetry import config_of
 
@@ -117,8 +117,8 @@ def _advice(config: Config, yours: Expected, there: Conditions) -> Iterator[str]
     gossip = config.gossip
     if there.num_peers <= _MOST_PEERS:
         swarm = config.swarm.model_copy(update={"num_peers": there.num_peers})
-        for finding in unwise(config.model_copy(update={"swarm": swarm})):
-            yield f"{finding.what}: {finding.mend}"
+        for finding in check_gossip_settings(config.model_copy(update={"swarm": swarm})):
+            yield f"{finding.problem}: {finding.fix}"
     if yours.round_s > (longest_s := gossip.longest_s(yours.sent_bytes)):
         yield (
             f"no round would average: a group takes {yours.round_s:,.0f} s, and may take {longest_s:,.0f}; "

@@ -1,4 +1,4 @@
-"""The Ray cluster: connect to it, or start a local one, and leave nothing of it behind."""
+"""Connects to a Ray cluster or starts a local one, describes its nodes, and decides how its workers start."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import signal
 import socket
 import sys
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import psutil
@@ -21,103 +21,148 @@ from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply
 from ray.experimental.internal_kv import _internal_kv_get
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ray_gossip.config import SwarmConfig
 from ray_gossip.environment import RAY, environment
-from ray_gossip.errors import ResourceError, UserError
+from ray_gossip.errors import UserError
 from ray_gossip.forking import launcher
-from ray_gossip.resources import Node, check_fits, this_machine
+from ray_gossip.resources import Node, this_machine
 
-_STATUS = "__autoscaling_status"  # ray_constants.DEBUG_AUTOSCALING_STATUS, the first autoscaler's word
-_NO_TYPE = "node_"  # what the types of nodes are called by an autoscaler that only looks on
-_ANSWER_S = 10
+_DIAL_TIMEOUT_S = 5.0
+_NUM_START_ATTEMPTS = 3
+_STARTUP_TIMED_OUT = "timed out during startup"  # Ray's message after 30 s on a busy machine
+_OBJECT_STORE_BYTES = 200 * 2**20  # only reports and one model pass through it
+_MAX_SOCKET_PATH_BYTES = 107  # on Linux
+
+_STATUS_KEY = "__autoscaling_status"  # ray_constants.DEBUG_AUTOSCALING_STATUS, written by autoscaler v1
+_READONLY_NODE_TYPE = "node_"  # prefix of the node types of an autoscaler that cannot add nodes
+_STATUS_TIMEOUT_S = 10
+
+_LAUNCHER_TIMEOUT_S = 20.0  # after which a node's workers start without the launcher
+# With one of these in the job's runtime environment, workers need their own Python, so Ray must start them.
+_CUSTOM_PYTHON_KEYS = {"pip", "uv", "conda", "container", "image_uri", "py_executable", "nsight", "rocprof_sys"}
+_NORMAL_PRIORITY = {"env_vars": {"RAY_worker_niceness": "0"}}  # by default, Ray lowers the priority of workers
+
+
+@contextlib.contextmanager
+def cluster(address: str | None) -> Iterator[None]:
+    """Connects to the Ray cluster at `address`, or starts a local one if it is None, and shuts down on exit.
+
+    Does nothing if this process is already connected.
+
+    Raises:
+        UserError: the cluster cannot be reached or started.
+    """
+    with contextlib.ExitStack() as stack:
+        if not ray.is_initialized():
+            if address is None:
+                _start_with_retries(stack)
+            else:
+                stack.callback(ray.shutdown)
+                _connect(address)
+        yield
+
+
+def connected_address() -> str | None:
+    """Returns the address of the cluster that this process is connected to: `ray://` for Ray Client, None for none."""
+    if ray.util.client.ray.is_connected():
+        return "ray://"
+    return ray.get_runtime_context().gcs_address if ray.is_initialized() else None
+
+
+def nodes() -> list[Node]:
+    """Returns the resources of each live node."""
+    return [{"CPU": 0.0, "GPU": 0.0, **node["Resources"]} for node in ray.nodes() if node["Alive"]]
 
 
 def may_grow() -> bool:
-    """Whether an autoscaler can bring nodes. Ray does not tell which kinds, and how many."""
-    return any(name and not name.startswith(_NO_TYPE) for name in _node_types())
-
-
-def _node_types() -> Iterator[str]:
-    """The types of the nodes that an autoscaler, of either version, sees."""
-    status = json.loads(_internal_kv_get(_STATUS) or "{}")
-    yield from ((status.get("autoscaler_report") or {}).get("node_type_mapping") or {}).values()
-    client = _raylet.GcsClient(address=ray.get_runtime_context().gcs_address)  # type: ignore[attr-defined]
-    reply = cluster_status(client, within_s=_ANSWER_S)
-    if reply.HasField("autoscaling_state"):
-        yield from (node.ray_node_type_name for node in reply.cluster_resource_state.node_states)
+    """Returns whether an autoscaler can add nodes. Ray does not reveal which kinds or how many."""
+    return any(name and not name.startswith(_READONLY_NODE_TYPE) for name in _node_types())
 
 
 def cluster_status(client: Any, *, within_s: int) -> GetClusterStatusReply:
-    """What Ray tells an autoscaler: the state of each node, among other things.
-
-    Raises:
-        RayError: no answer in time.
-    """
+    """Returns the status that Ray gives an autoscaler, with the state of each node. Raises RayError on timeout."""
     reply = GetClusterStatusReply()
     reply.ParseFromString(client.get_cluster_status(timeout_s=within_s))
     return reply
 
 
-_ASK_S = 20.0  # a node that has not answered by then starts its workers as Ray does
-# A job whose workers need a Python or a container of their own has Ray start them.
-_OWN_PYTHON = {"pip", "uv", "conda", "container", "image_uri", "py_executable", "nsight", "rocprof_sys"}
-NORMAL = {"env_vars": {"RAY_worker_niceness": "0"}}  # Ray gives workers less of a processor than others get
+def _node_types() -> Iterator[str]:
+    """Yields the node types that autoscaler v1 or v2 sees."""
+    status = json.loads(_internal_kv_get(_STATUS_KEY) or "{}")
+    yield from ((status.get("autoscaler_report") or {}).get("node_type_mapping") or {}).values()
+    client = _raylet.GcsClient(address=ray.get_runtime_context().gcs_address)  # type: ignore[attr-defined]
+    reply = cluster_status(client, within_s=_STATUS_TIMEOUT_S)
+    if reply.HasField("autoscaling_state"):
+        yield from (node.ray_node_type_name for node in reply.cluster_resource_state.node_states)
+
+
+# Starting workers
 
 
 class Launchers:
-    """Of the nodes on which peers are placed.
+    """Finds, for each node, the command that forks a worker from the fork server.
 
     Args:
-        is_used: False: Ray starts all workers by itself.
+        is_used: if False, Ray starts all workers itself.
     """
 
     def __init__(self, *, is_used: bool) -> None:
         context = ray.get_runtime_context()
-        self._is_used = is_used and not _OWN_PYTHON & {*context.runtime_env}
-        self._commands: dict[str, Any] = {context.get_node_id(): _command()}  # or a reference to it, by node id
+        self._is_used = is_used and not _CUSTOM_PYTHON_KEYS & {*context.runtime_env}
+        self._commands: dict[str, Any] = {context.get_node_id(): _launcher_command()}  # a string or an ObjectRef
 
     def look(self, nodes: Iterable[str]) -> None:
-        """Ask those that are not known yet; waits for nothing."""
-        for node in {*nodes} - self._commands.keys() if self._is_used else ():
-            there = NodeAffinitySchedulingStrategy(node, soft=False)
-            self._commands[node] = _command_there.options(scheduling_strategy=there).remote()
+        """Requests the command of each new node without waiting for it."""
+        if not self._is_used:
+            return
+        for node in {*nodes} - self._commands.keys():
+            on_node = NodeAffinitySchedulingStrategy(node, soft=False)
+            self._commands[node] = _remote_launcher_command.options(scheduling_strategy=on_node).remote()
 
     def environment(self, node: str) -> dict[str, Any]:
-        """The runtime environment of a worker on this node; empty: Ray has not chosen one yet."""
+        """Returns the runtime environment for a worker on `node`, which is "" if Ray has not chosen one yet."""
         if not self._is_used or not node:
-            return NORMAL
+            return _NORMAL_PRIORITY
         self.look([node])
         if not isinstance(self._commands[node], str):
             try:
-                self._commands[node] = ray.get(self._commands[node], timeout=_ASK_S)
-            except ray.exceptions.RayError:  # it is slow, or gone
+                self._commands[node] = ray.get(self._commands[node], timeout=_LAUNCHER_TIMEOUT_S)
+            except ray.exceptions.RayError:  # the node is slow or gone
                 self._commands[node] = ""
         command = self._commands[node]
-        return {**NORMAL, "py_executable": command} if command else NORMAL
+        return {**_NORMAL_PRIORITY, "py_executable": command} if command else _NORMAL_PRIORITY
 
 
-def _command() -> str:
+def _launcher_command() -> str:
     return shlex.join([sys.executable, "-I", "-S", launcher.__file__, sys.executable])
 
 
 @ray.remote(num_cpus=0, max_retries=0)
-def _command_there() -> str:
-    return _command()
+def _remote_launcher_command() -> str:
+    return _launcher_command()
 
 
-_OBJECT_STORE_BYTES = 200 * 2**20  # reports and one model pass through it, nothing else
-_LONGEST_SOCKET = 107  # bytes of its path; Linux
+# A local Ray
+
+
+def _start_with_retries(stack: contextlib.ExitStack) -> None:
+    for attempt in range(1, _NUM_START_ATTEMPTS + 1):
+        try:
+            stack.enter_context(local_ray())
+            return
+        except (OSError, RuntimeError, ValueError) as error:
+            if attempt == _NUM_START_ATTEMPTS or _STARTUP_TIMED_OUT not in str(error):
+                raise UserError(f"cannot start Ray on this machine: {_first_line(error)}") from error
 
 
 @contextlib.contextmanager
 def local_ray() -> Iterator[None]:
-    """Start Ray on this machine, and end it afterwards.
+    """Starts Ray on this machine and shuts it down on exit.
 
     Raises:
         OSError, RuntimeError, ValueError: Ray cannot be started.
     """
-    folder, others = _short_folder(), set(psutil.Process().children())
-    with _own_token(), environment(RAY):  # which a command has set already, and a script has not
+    temp_dir, earlier_children = _ray_temp_dir(), set(psutil.Process().children())
+    with _private_token(), environment(RAY):  # the command line has already set RAY, but a script has not
         try:
             with own_signal_handlers(hold_ctrl_c=True):
                 ray.init(
@@ -126,14 +171,14 @@ def local_ray() -> Iterator[None]:
                     include_dashboard=False,
                     object_store_memory=_OBJECT_STORE_BYTES,
                     logging_level="ERROR",
-                    log_to_driver=False,  # what matters is in our records
-                    _temp_dir=folder,
+                    log_to_driver=False,  # peers report through records
+                    _temp_dir=temp_dir,
                 )
         except BaseException as error:
-            # of a start that failed, Ray would leave processes until this one ends
-            for process in () if ray.is_initialized() else set(psutil.Process().children()) - others:
-                process.kill()
-            if type(error) is Exception:  # as Ray has it, where a machine is too busy for it to start in time
+            if not ray.is_initialized():  # after a failed start, Ray's processes would live as long as this one
+                for process in set(psutil.Process().children()) - earlier_children:
+                    process.kill()
+            if type(error) is Exception:  # Ray raises a plain Exception if the start times out
                 raise RuntimeError(str(error)) from error
             raise
         else:
@@ -142,185 +187,134 @@ def local_ray() -> Iterator[None]:
             ray.shutdown()
 
 
-def _short_folder() -> str | None:
-    """Where Ray keeps its sockets; None: where it would."""
-    longest = _LONGEST_SOCKET - len(f"/ray/session_2026-11-26_00-59-43_934724_{os.getpid()}/sockets/plasma_store")
+def _ray_temp_dir() -> str | None:
+    """Returns a folder whose path is short enough for Ray's sockets, or None if Ray's default is."""
+    suffix = f"/ray/session_2026-11-26_00-59-43_934724_{os.getpid()}/sockets/plasma_store"
+    max_bytes = _MAX_SOCKET_PATH_BYTES - len(suffix)
     chosen = os.environ.get("RAY_TMPDIR")
-    if chosen is not None and len(os.fsencode(chosen)) > longest:
-        raise UserError(f"RAY_TMPDIR={chosen} is too long for Ray's sockets: name a folder of at most {longest} bytes")
-    is_long = len(os.fsencode(os.environ.get("TMPDIR", ""))) > longest
-    return "/tmp/ray" if chosen is None and is_long else None
+    if chosen is not None and len(os.fsencode(chosen)) > max_bytes:
+        raise UserError(
+            f"RAY_TMPDIR={chosen} is too long for Ray's sockets: name a folder of at most {max_bytes} bytes"
+        )
+    is_too_long = len(os.fsencode(os.environ.get("TMPDIR", ""))) > max_bytes
+    return "/tmp/ray" if chosen is None and is_too_long else None
 
 
 @contextlib.contextmanager
-def _own_token() -> Iterator[None]:
-    """A password for this Ray alone, unless the user has chosen one. Ray itself would write it into the user's home,
-    which may not be there, and would ask for it on every cluster that is started on this machine from then on."""
+def _private_token() -> Iterator[None]:
+    """Sets a new authentication token for this Ray, unless the user has configured authentication.
+
+    Ray itself would write the token to the home folder, which may not exist, and would then require it for every
+    cluster that is started on this machine.
+    """
     if any(name.startswith("RAY_AUTH_") for name in os.environ):
         yield
         return
-    token = {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}
     try:
-        with environment(token):
-            _read_token_anew()
+        with environment({"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}):
+            _reload_token()
             yield
     finally:
-        _read_token_anew()
+        _reload_token()
 
 
-def _read_token_anew() -> None:
-    """Ray reads it once for a process, which may go on to use another cluster."""
-    if hasattr(_raylet, "AuthenticationTokenLoader"):  # not in older versions
+def _reload_token() -> None:
+    """Clears Ray's cached token, because this process may connect to another cluster later."""
+    if hasattr(_raylet, "AuthenticationTokenLoader"):  # missing in older versions
         _raylet.Config.initialize("")  # type: ignore[attr-defined]
         _raylet.AuthenticationTokenLoader.instance().reset_cache()
 
 
 @contextlib.contextmanager
 def own_signal_handlers(*, hold_ctrl_c: bool) -> Iterator[None]:
-    """Keep ray.init from taking over.
+    """Restores our signal handlers after `ray.init`, whose SIGTERM handler prints a stack and aborts 3 s later.
 
-    Its handlers of SIGTERM print a stack and abort the process 3 s later, whatever it is doing: ours come back. A
-    Ctrl-C while it starts processes would leave some of them behind: the first one is held back until it is done.
+    Args:
+        hold_ctrl_c: delay the first Ctrl-C until the context exits. Interrupting a start leaves processes behind.
     """
-    if threading.current_thread() is not threading.main_thread():  # which alone may touch handlers
+    if threading.current_thread() is not threading.main_thread():  # only the main thread may set handlers
         yield
         return
     terminate, interrupt = signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)
-    held: list[int] = []
+    pending: list[int] = []
 
     def hold(number: int, frame: Any) -> None:
-        if held and callable(interrupt):
+        if pending and callable(interrupt):
             interrupt(number, frame)
-        held.append(number)
+        pending.append(number)
 
     if hold_ctrl_c and callable(interrupt):
         signal.signal(signal.SIGINT, hold)
     try:
         yield
-    except SystemExit as ended:
-        if ended.code != signal.SIGTERM:
+    except SystemExit as system_exit:
+        if system_exit.code != signal.SIGTERM:
             raise
-        held.append(signal.SIGTERM)  # so Ray answers it meanwhile
+        pending.append(signal.SIGTERM)  # Ray's handler turned it into SystemExit
     finally:
         signal.signal(signal.SIGINT, interrupt)
         signal.signal(signal.SIGTERM, terminate)
-        if held:  # whether Ray has started or not: else a second try to start it would forget the Ctrl-C
-            signal.raise_signal(held[0])
+        if pending:  # also after a failed start, or the next attempt would lose the signal
+            signal.raise_signal(pending[0])
 
 
-_TOO_SLOW = "timed out during startup"  # as Ray says it after 30 s: another try may find a machine with less to do
-_DIAL_S = 5.0  # longest that the cluster's first answer may take
-
-
-@contextlib.contextmanager
-def cluster(swarms: Sequence[SwarmConfig], *, address: str | None) -> Iterator[None]:
-    """Connect to the Ray cluster at `address`, or start a local one; leave it (or end it) afterwards.
-
-    Raises:
-        UserError: there is no such cluster, or (ResourceError) it cannot hold each of the swarms, and no autoscaler is
-            there to change that. Nothing of them has been started then.
-    """
-    with contextlib.ExitStack() as stack:
-        if not ray.is_initialized():
-            stack.enter_context(_local() if address is None else _connected(address))
-        _check_all_fit(swarms)
-        yield
-
-
-def _check_all_fit(swarms: Sequence[SwarmConfig]) -> None:
-    for swarm in swarms:
-        try:
-            check_fits(swarm, nodes())
-        except ResourceError:
-            if not may_grow():
-                raise
-
-
-def connected_address() -> str | None:
-    """The Ray cluster that this process is connected to already; `ray://` where it is so by Ray Client."""
-    if ray.util.client.ray.is_connected():
-        return "ray://"
-    return ray.get_runtime_context().gcs_address if ray.is_initialized() else None
-
-
-@contextlib.contextmanager
-def _local() -> Iterator[None]:
-    with contextlib.ExitStack() as stack:
-        for is_last in (False, False, True):
-            try:
-                stack.enter_context(local_ray())
-                break
-            except (OSError, RuntimeError, ValueError) as error:
-                if is_last or _TOO_SLOW not in str(error):
-                    raise UserError(f"cannot start Ray on this machine: {_first_line(error)}") from error
-        yield
-
-
-@contextlib.contextmanager
-def _connected(address: str) -> Iterator[None]:
-    try:
-        _connect(address)
-        yield
-    finally:
-        ray.shutdown()
+# An existing cluster
 
 
 def _connect(address: str) -> None:
     try:
         host, _, port = address.rpartition(":")
-        if host and port.isdecimal():  # Ray itself would try for minutes
-            socket.create_connection((host.strip("[]"), int(port)), timeout=_DIAL_S).close()
-            if not _lacks_token():  # which ray.init says, and would end this process here
-                with _no_stderr():  # ray.init tries a wrong token for 20 s, and a port that is not Ray's for ever
+        if host and port.isdecimal():
+            # Fail fast: ray.init retries a closed port for minutes, a wrong token for 20 s, another service forever.
+            socket.create_connection((host.strip("[]"), int(port)), timeout=_DIAL_TIMEOUT_S).close()
+            if not _lacks_token():  # GcsClient would abort this process, while ray.init raises an error
+                with _silence_stderr():
                     _raylet.GcsClient(address=address)  # type: ignore[attr-defined]
         with own_signal_handlers(hold_ctrl_c=False):
-            ray.init(address=address, logging_level="ERROR", log_to_driver=False, runtime_env=_environment())
+            ray.init(address=address, logging_level="ERROR", log_to_driver=False, runtime_env=_job_runtime_env())
     except ray.exceptions.RayError as error:
         reason = _first_line(error).split(". ")[0].rstrip(".")
-        remedy = (
-            "set RAY_AUTH_TOKEN, or RAY_AUTH_TOKEN_PATH to the file that holds the cluster's token"
-            if "token" in reason.lower()
-            else "name the port that `ray start --head` tells, 6379 by default, not the dashboard's"
-        )
-        raise UserError(f"cannot connect to the Ray cluster at {address}: {reason}; {remedy}") from error
+        if "token" in reason.lower():
+            fix = "set RAY_AUTH_TOKEN, or RAY_AUTH_TOKEN_PATH to the file that holds the cluster's token"
+        else:
+            fix = "use the port that `ray start --head` prints, 6379 by default, not the dashboard's"
+        raise UserError(f"cannot connect to the Ray cluster at {address}: {reason}; {fix}") from error
     except (OSError, RuntimeError, ValueError) as error:
         raise UserError(f"cannot connect to the Ray cluster at {address}: {_first_line(error)}") from error
 
 
 def _lacks_token() -> bool:
-    ray_library: Any = _raylet
-    if not hasattr(ray_library, "AuthenticationTokenLoader"):  # not in older versions
+    raylet: Any = _raylet
+    if not hasattr(raylet, "AuthenticationTokenLoader"):  # missing in older versions
         return False
-    is_wanted = ray_library.get_authentication_mode() == ray_library.AuthenticationMode.TOKEN
-    return is_wanted and not ray_library.AuthenticationTokenLoader.instance().has_token(ignore_auth_mode=True)
+    is_required = raylet.get_authentication_mode() == raylet.AuthenticationMode.TOKEN
+    return is_required and not raylet.AuthenticationTokenLoader.instance().has_token(ignore_auth_mode=True)
 
 
 @contextlib.contextmanager
-def _no_stderr() -> Iterator[None]:
-    """Keep Ray's libraries from printing what an exception says as well."""
-    if sys.stderr is None:  # the process was started without
+def _silence_stderr() -> Iterator[None]:
+    """Keeps Ray's native code from printing an error that it also raises."""
+    if sys.stderr is None:
         yield
         return
-    stderr, nowhere = os.dup(2), os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, 2)
+    stderr, devnull = os.dup(2), os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, 2)
     try:
         yield
     finally:
         os.dup2(stderr, 2)
         os.close(stderr)
-        os.close(nowhere)
+        os.close(devnull)
 
 
-def _environment() -> dict[str, Any]:
-    """Of this job's workers, trials among them. Ray takes a variable from one source only: a job's own word counts,
-    where Ray has left it in (`ray job submit` drops it, unless the job itself reserves resources)."""
-    (niceness,) = NORMAL["env_vars"]
-    return {} if niceness in os.environ.get("RAY_JOB_CONFIG_JSON_ENV_VAR", "") else NORMAL
+def _job_runtime_env() -> dict[str, Any]:
+    """Returns the runtime environment for this job's workers, including trials.
 
-
-def nodes() -> list[Node]:
-    """What each live node of the cluster has."""
-    return [{"CPU": 0.0, "GPU": 0.0, **node["Resources"]} for node in ray.nodes() if node["Alive"]]
+    Ray rejects a variable that both the job and `ray.init` set, so the job's value wins. `ray job submit` drops that
+    value unless the job itself reserves resources.
+    """
+    (niceness,) = _NORMAL_PRIORITY["env_vars"]
+    return {} if niceness in os.environ.get("RAY_JOB_CONFIG_JSON_ENV_VAR", "") else _NORMAL_PRIORITY
 
 
 def _first_line(error: BaseException) -> str:

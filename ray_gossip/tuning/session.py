@@ -24,9 +24,10 @@ from ray.tune.logger import CSVLoggerCallback, JsonLoggerCallback
 from ray_gossip import storage
 from ray_gossip.errors import ConfigError
 from ray_gossip.folders import held
+from ray_gossip.preflight import check_capacity, raise_on_error
 from ray_gossip.resources import num_that_fit
-from ray_gossip.swarm import check_storage, cluster
-from ray_gossip.swarm.cluster import nodes
+from ray_gossip.swarm.cluster import cluster, nodes
+from ray_gossip.swarm.node_checks import check_storage
 from ray_gossip.tuning.earlier import EarlierResults
 from ray_gossip.tuning.hparams import HParamsLogger, write_columns
 from ray_gossip.tuning.progress import LOG, Progress
@@ -65,9 +66,12 @@ def run_sweep(
     with (
         _told_on(stream),
         _local(place) as folder,
-        cluster(sweep.swarms(points), address=address),
-        contextlib.nullcontext() if storage.is_uri(place) else held(folder),
+        cluster(address),
+        contextlib.ExitStack() as stack,
     ):
+        raise_on_error(check_capacity(sweep.swarms(points)))
+        if not storage.is_uri(place):
+            stack.enter_context(held(folder))
         check_storage(place)
         if resume:
             _check_state(place)

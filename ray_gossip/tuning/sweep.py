@@ -103,7 +103,7 @@ BASELINE = "baseline"  # of a point: its name, or NO_BASELINE; no key of the con
 NO_BASELINE = "none"
 
 SWEEP_FILE = "sweep.yaml"  # in a sweep's folder, what was asked for; `--resume` needs nothing else
-SWEEP_FILES = ("report.json", "best.yaml", "bytes.png", "seconds.png", "parallel.png")  # in its end
+REPORT_FILES = ("report.json", "best.yaml", "bytes.png", "seconds.png", "parallel.png")  # in its end
 
 _BASELINES: Mapping[Baseline, Point] = {
     "all": {"gossip.schedule": "all"},
@@ -338,15 +338,6 @@ def is_new(place: str) -> bool:
     except OSError:
         return False
     return False
-
-
-def holds_one(place: str) -> bool:
-    """Whether a sweep was begun here."""
-    try:
-        storage.read(place, SWEEP_FILE)
-    except OSError:
-        return False
-    return True
 
 
 def _told(found: Sequence[Point], left_out: Sequence[str]) -> list[str]:

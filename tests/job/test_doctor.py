@@ -36,7 +36,7 @@ def test_a_healthy_cluster_has_no_findings(ray: str, tmp_path: Path) -> None:
     began = time.monotonic()
     done = finish("doctor", "--run-dir", str(tmp_path / "run"), RAY_ADDRESS=ray)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.splitlines()[-1] == "nothing is wrong"
+    assert done.stdout.splitlines()[-1] == "no problems found"
     assert time.monotonic() - began < 3 * ANSWER_S
     assert not (tmp_path / "run").exists()
 
@@ -123,25 +123,25 @@ def _faults(home: Path) -> Iterator[str]:
 @pytest.mark.parametrize(
     ("machine", "words"),
     [
-        (None, "gossip.min_group_size=450 is reached by no group"),
+        (None, "no group reaches gossip.min_group_size=450"),
         (None, "gossip.group_size=500 makes one group of all 400 peers"),
-        (None, "gossip.seconds=0.01 is shorter than a round takes"),
+        (None, "gossip.seconds=0.01 is shorter than a round"),
         (None, "RAY_GOSSIP_SECRET: a secret has 64"),
         (None, "swarm.port_range=[21000, 21009] has fewer ports"),
-        (None, "no checkpoints could be made"),
+        (None, "cannot save checkpoints"),
         (0, f"port {PORTS[0]} from"),
-        (1, "torch is 1.0, and"),
+        (1, "torch is 1.0, but"),
         (1, "ray_gossip is build"),
         (1, "its clock is 10.0 s ahead"),
-        (1, "of memory are left, where Ray would place 400 peers"),
+        (1, "of memory are free, but Ray would place 400 peers"),
         (1, "a process may open 900 files"),
-        (1, f"torch sees {GPUS} GPUs where Ray has {GPUS + 2}"),
+        (1, f"torch sees {GPUS} GPUs but Ray has {GPUS + 2}"),
         (1, "data.name=cifar10: there is no"),
         (1, "train.loop=own_loop:train: cannot import own_loop"),
         (1, "/dev/shm has 1"),
         (1, "/tmp has"),
         (2, "libp2p's daemon does not start"),
-        (3, "no worker of Ray does there what it is asked"),
+        (3, "cannot run a Ray worker"),
     ],
 )
 def test_each_planted_fault_is_found(sick: Sick, machine: int | None, words: str) -> None:

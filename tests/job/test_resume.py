@@ -52,7 +52,7 @@ def test_one_peer_trains_alone(whole: Run) -> None:
     assert whole.summary["merged_accuracy"] > 0.9
     assert {kind for kind, count in whole.summary["rounds"].items() if count} == {"alone"}
     assert whole.summary["troubles"] == []
-    assert any("nothing of a run is in" in notice["text"] for notice in whole.events("Notice"))
+    assert any("holds no run, so a new one starts there" in notice["text"] for notice in whole.events("Notice"))
     assert not (whole.run_dir / "attempt-1").exists()
 
 

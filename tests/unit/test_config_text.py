@@ -4,10 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from ray_gossip import data, driver
+from ray_gossip import data
 from ray_gossip.config import DataConfig, dump, load, parse, skipped
 from ray_gossip.config.loading import MOST_BYTES, TextError, read_yaml, write_yaml
 from ray_gossip.errors import ConfigError, DataError
+from ray_gossip.preflight import check_configs, raise_on_error
 
 # seventeen lines that stand for 131,072 values
 BOMB = "a: &a [1, 1]\n" + "\n".join(f"{chr(n + 1)}: &{chr(n + 1)} [*{chr(n)}, *{chr(n)}]" for n in range(97, 113))
@@ -145,10 +146,10 @@ def test_a_batch_larger_than_all_samples_is_refused():
 def test_published_data_that_is_not_on_this_machine_is_told_before_anything_starts(tmp_path):
     config = load(None, ["data.name=cifar10", f"data.root={tmp_path}"])
     with pytest.raises(DataError, match=f"there is no {tmp_path}/cifar-10-batches-py"):
-        driver.check_config(config, address=None)
-    driver.check_config(config, address="a-cluster:6379")  # whose nodes may have it
+        raise_on_error(check_configs([config], address=None))
+    raise_on_error(check_configs([config], address="a-cluster:6379"))  # whose nodes may have it
     (tmp_path / "cifar-10-batches-py").mkdir()
-    driver.check_config(config, address=None)
+    raise_on_error(check_configs([config], address=None))
 
 
 def test_a_relative_root_counts_from_here_and_a_home_is_that_of_each_node():

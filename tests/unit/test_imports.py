@@ -22,7 +22,6 @@ resources usage factory starter checkpoints
 mixing data
 training
 user_code_checks models
-doctor
 gossip
 secret_file
 hive
@@ -31,13 +30,14 @@ testing peer
 loop
 integrations
 resume
-lines plan
+lines
 console
 status swarm
+preflight
+doctor plan
 run
 tuning
 driver
-checkup
 ray_train submission
 standalone gossip_trainer
 commands

@@ -1,0 +1,314 @@
+"""Checks a run before it starts. `train`, `tune`, `submit`, `peer` and `doctor` all use these checks.
+
+Each public check lazily yields findings, cheapest first. A run passes them to `raise_on_error`, which stops at the
+first error; `doctor` prints them all. Only `check_capacity` and `check_checkpoint_place` import Ray and need a
+connected cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, ParamSpec
+
+from ray_gossip import storage
+from ray_gossip.config import Config, SwarmConfig
+from ray_gossip.config.gossip import OUTVOTED, SMALLER
+from ray_gossip.errors import ConfigError, DataError, UserError, one_line
+from ray_gossip.factory import NAMED, Factories
+from ray_gossip.folders import check_writable
+from ray_gossip.mixing import schedule
+from ray_gossip.resources import check_fits, this_machine
+from ray_gossip.telemetry import RUN_FILES, is_untrained
+from ray_gossip.user_code_checks import check_in_process, check_in_subprocess, check_optimizer_name, check_source
+
+_P = ParamSpec("_P")
+
+_MAX_ALLREDUCE_PEERS = 16  # up to this many peers, one group of all works well
+_MIN_ROUND_S = 0.05  # two peers on one machine, 100,000 parameters: `benchmarks/token_cost.py` and `wire.py`
+_GOOD_GROUP_SIZE = 8  # enough for a swarm of any size: see `ray-gossip plan`
+_SCHEDULE_ROUNDS = 8  # enough to see each kind of group that a schedule forms
+
+
+@dataclass(frozen=True)
+class Finding:
+    """A problem that a check found.
+
+    Attributes:
+        where: "config", "here" (this machine), "cluster", or the names of nodes.
+        problem: what is wrong.
+        fix: the key to set or the command to run. Empty if `problem` includes it.
+        is_fatal: the run would fail or not do what its config says. Otherwise it would only run worse than it could.
+        error: what a run raises instead of starting. None if it starts anyway.
+    """
+
+    where: str
+    problem: str
+    fix: str = ""
+    is_fatal: bool = True
+    error: UserError | None = field(default=None, compare=False)
+
+    def __str__(self) -> str:
+        return one_line(f"{self.where}: {self.problem}" + (f"; {self.fix}" if self.fix else ""))
+
+    def as_warning(self) -> Finding:
+        """Returns the same finding as one that does not stop a run."""
+        return replace(self, is_fatal=False, error=None)
+
+    def as_json(self) -> dict[str, Any]:
+        """Returns the finding with the released keys of `doctor --json`."""
+        return {"where": self.where, "what": self.problem, "mend": self.fix, "is_fatal": self.is_fatal}
+
+
+def raise_on_error(findings: Iterable[Finding]) -> list[Finding]:
+    """Raises the first error without running the remaining checks. Returns the findings if none has an error."""
+    warnings = []
+    for finding in findings:
+        if finding.error is not None:
+            raise finding.error
+        warnings.append(finding)
+    return warnings
+
+
+def attempt(where: str, check: Callable[_P, object], *args: _P.args, **kwargs: _P.kwargs) -> Iterator[Finding]:
+    """Calls `check` and yields a finding if it raises a UserError."""
+    try:
+        check(*args, **kwargs)
+    except UserError as error:
+        yield Finding(where, str(error), error=error)
+
+
+# Output folders
+
+
+def check_run_dir(run_dir: Path, *, resume: bool = False, must_be_unused: bool = True) -> Iterator[Finding]:
+    """Checks that a run can write to `run_dir` and overwrites nothing there.
+
+    Args:
+        must_be_unused: if False, existing files are only a warning.
+    """
+    if unwritable := list(attempt("here", check_writable, run_dir)):
+        yield from unwritable
+        return
+    for finding in attempt("here", _require_unused_run_dir, run_dir, resume=resume):
+        yield finding if must_be_unused else finding.as_warning()
+
+
+def check_sweep_dir(place: str, *, resume: bool, sweep_file: str, report_files: Sequence[str]) -> Iterator[Finding]:
+    """Checks the same for the folder or URI of a sweep, which writes `sweep_file` first and `report_files` last."""
+    if storage.is_uri(place):
+        yield from attempt("here", storage.check_uri, place)
+    else:
+        yield from attempt("here", check_writable, Path(place))
+    if not resume:
+        yield from attempt("here", _require_unused_sweep_dir, place, sweep_file, report_files)
+
+
+def _require_unused_run_dir(run_dir: Path, *, resume: bool) -> None:
+    if not (run_dir / "events.jsonl").exists():
+        _require_absent(run_dir, RUN_FILES)
+    elif not resume and not is_untrained(run_dir):
+        raise ConfigError(f"--run-dir {run_dir} already holds a run: add --resume, or name a new folder")
+
+
+def _require_unused_sweep_dir(place: str, sweep_file: str, report_files: Sequence[str]) -> None:
+    try:
+        storage.read(place, sweep_file)
+    except OSError:
+        if not storage.is_uri(place):
+            _require_absent(Path(place), report_files)
+    else:
+        raise ConfigError(f"--run-dir {place} already holds a sweep: add --resume, or name a new folder")
+
+
+def _require_absent(folder: Path, names: Sequence[str]) -> None:
+    for name in names:
+        if (folder / name).exists():
+            raise ConfigError(f"--run-dir {folder} would overwrite the {name} that is there: name a new folder")
+
+
+# Configs, before Ray is imported
+
+
+def check_configs(
+    configs: Sequence[Config], *, address: str | None, factories: Factories = NAMED, swarms: Sequence[SwarmConfig] = ()
+) -> Iterator[Finding]:
+    """Runs the checks that this machine can do for a run, or for all runs of a sweep.
+
+    Args:
+        address: the Ray cluster, or None if the peers run on this machine. A cluster's nodes may have resources, files
+            and packages that this machine lacks, so those are checked only for None.
+        swarms: further swarms that have to fit, such as those that a searcher may suggest.
+    """
+    yield from check_address(address)
+    if address is None:
+        machine = this_machine()
+        for swarm in [*(config.swarm for config in configs), *swarms]:
+            yield from attempt("here", check_fits, swarm, [machine])
+        for config in configs:
+            yield from _check_files(config)
+    for config in configs:
+        yield from check_user_source(config, factories)
+    yield from attempt("here", check_in_subprocess, configs, factories=factories, import_modules=address is None)
+
+
+def check_standalone_peer(config: Config, run_dir: Path) -> Iterator[Finding]:
+    """Checks a peer that runs in this process. Its last check imports torch and the user's modules here."""
+    yield from check_run_dir(run_dir)
+    yield from check_user_source(config)
+    yield from attempt("here", check_optimizer_name, config.optimizer.name)
+    yield from attempt("here", check_in_process, config)
+
+
+def check_node(config: Config) -> Iterator[Finding]:
+    """Checks that the machine on which it is called has the files and modules that a peer needs."""
+    yield from _check_files(config)
+    yield from attempt("here", check_in_subprocess, [config], import_modules=True)
+
+
+def check_user_source(config: Config, factories: Factories = NAMED) -> Iterator[Finding]:
+    """Checks the functions that the config names by reading their source."""
+    yield from attempt("here", check_source, config, factories)
+
+
+def check_address(address: str | None) -> Iterator[Finding]:
+    """Checks that `address` can be a Ray cluster. Given a URL, Ray would only report an unknown host."""
+    if address is None or "://" not in address:
+        return
+    if address.startswith("ray://"):
+        problem = f"cannot drive a swarm through Ray Client ({address}): use ray job submit"
+    else:
+        problem = (
+            f"RAY_ADDRESS={address} is where jobs are submitted (ray job submit --address {address} -- ...); to train "
+            "from here, set RAY_ADDRESS=auto on a node of the cluster, or RAY_ADDRESS=HEAD:6379 elsewhere"
+        )
+    yield Finding("here", problem, error=ConfigError(problem))
+
+
+def _check_files(config: Config) -> Iterator[Finding]:
+    if (folder := config.data.missing_here()) is not None:
+        problem = (
+            f"data.name={config.data.name}: there is no {folder}; unpack the published archive in "
+            f"data.root={folder.parent}, or set data.download=true"
+        )
+        yield Finding("here", problem, error=DataError(problem))
+    weights = config.model.weights
+    if weights is not None and not weights.expanduser().is_file():
+        problem = f"model.weights={weights}: there is no such file"
+        yield Finding("here", problem, error=ConfigError(problem))
+
+
+# The connected cluster
+
+
+def check_capacity(swarms: Sequence[SwarmConfig]) -> Iterator[Finding]:
+    """Checks that the cluster can hold each swarm. With an autoscaler, a swarm that does not fit is only a warning."""
+    from ray_gossip.swarm.cluster import may_grow, nodes
+
+    for swarm in swarms:
+        for finding in attempt("cluster", check_fits, swarm, nodes()):
+            yield replace(finding.as_warning(), fix="the autoscaler may add nodes") if may_grow() else finding
+
+
+def check_checkpoint_place(config: Config, place: str) -> Iterator[Finding]:
+    """Checks that all nodes share `place`. Unless `checkpoint.place` is set, a run starts without checkpoints."""
+    from ray_gossip.swarm.node_checks import check_storage
+
+    for finding in attempt("cluster", check_storage, place, key="checkpoint.place="):
+        described = replace(finding, problem=f"cannot save checkpoints: {finding.problem}")
+        yield described.as_warning() if config.checkpoint.place is None else described
+
+
+# Gossip settings
+
+
+def check_gossip_settings(config: Config) -> Iterator[Finding]:
+    """Finds gossip settings that are valid but probably unintended. A run logs these findings and starts anyway."""
+    gossip, num_peers = config.gossip, config.swarm.num_peers
+    if gossip.group_size == 1 or num_peers == 1 or config.engine == "hivemind":
+        return
+    if gossip.seconds is not None and gossip.seconds < _MIN_ROUND_S:
+        problem = f"gossip.seconds={gossip.seconds:g} is shorter than a round, which takes at least {_MIN_ROUND_S:g} s"
+        yield Finding("config", problem, "raise gossip.seconds: 1 or more suits most models", is_fatal=False)
+    largest = _largest_group(config)
+    if largest < gossip.min_group_size:
+        problem = (
+            f"no group reaches gossip.min_group_size={gossip.min_group_size}: with {num_peers} peers and "
+            f"gossip.schedule={gossip.schedule} the largest has {largest}, so no round would average"
+        )
+        yield Finding("config", problem, f"lower gossip.min_group_size to {largest} or less")
+    is_robust = gossip.robust != "none" and gossip.schedule != "hivemind"
+    if is_robust and not gossip.exact_every and (num_parts := _num_robust_components(config)) > 1:
+        problem = (
+            f"gossip.robust={gossip.robust} skips groups of fewer than {OUTVOTED}; without them, "
+            f"gossip.schedule={gossip.schedule} with gossip.group_size={gossip.group_size} leaves {num_peers} peers "
+            f"in {num_parts} parts that never average with each other"
+        )
+        yield Finding("config", problem, "raise gossip.group_size, or set gossip.robust=none")
+    if largest == num_peers > _MAX_ALLREDUCE_PEERS and gossip.schedule != "local":  # `local` mostly stays on a node
+        key = "gossip.schedule=all" if gossip.schedule == "all" else f"gossip.group_size={gossip.group_size}"
+        problem = (
+            f"{key} makes one group of all {num_peers} peers, so each round is an all-reduce that waits for the "
+            "slowest link and fails if any peer does"
+        )
+        group_size = max(_GOOD_GROUP_SIZE, gossip.min_group_size)
+        fix = f"gossip.schedule=grid gossip.group_size={group_size} mixes as well in a few rounds"
+        yield Finding("config", problem, fix, is_fatal=False)
+    if gossip.exact_every and gossip.schedule != "all":
+        yield from _check_exact_rounds(config)
+
+
+def _check_exact_rounds(config: Config) -> Iterator[Finding]:
+    gossip, num_peers = config.gossip, config.swarm.num_peers
+    sides = schedule.radices(num_peers, gossip.group_size)
+    if sides is None and num_peers > _MAX_ALLREDUCE_PEERS:
+        fits = next(fewer for fewer in range(num_peers, 1, -1) if schedule.radices(fewer, gossip.group_size))
+        problem = (
+            f"gossip.exact_every={gossip.exact_every} runs an all-reduce of all {num_peers} peers each time: groups "
+            f"of at most gossip.group_size={gossip.group_size} cannot reach the exact mean of that many"
+        )
+        yield Finding("config", problem, f"set swarm.num_peers={fits}, or gossip.exact_every=0", is_fatal=False)
+    num_stages = len(sides or (num_peers,))
+    cost = num_stages * gossip.fragments * SMALLER[gossip.compression]  # in normal rounds
+    if cost > max(gossip.exact_every, num_stages):
+        problem = (
+            f"an exact round sends {cost} times the bytes of a normal one, so with "
+            f"gossip.exact_every={gossip.exact_every} exact rounds cause most of the traffic"
+        )
+        fix = f"raise gossip.exact_every to {2 * cost}, or lower gossip.fragments"
+        yield Finding("config", problem, fix, is_fatal=False)
+
+
+def _largest_group(config: Config) -> int:
+    if config.gossip.schedule == "hivemind":  # its matchmaking fills each group
+        return min(config.gossip.group_size, config.swarm.num_peers)
+    return max(map(len, _scheduled_groups(config)))
+
+
+def _num_robust_components(config: Config) -> int:
+    """Counts the connected components of the swarm if only groups large enough for a robust mean link peers."""
+    parent = list(range(config.swarm.num_peers))  # union-find
+
+    def root(peer: int) -> int:
+        while parent[peer] != peer:
+            parent[peer] = peer = parent[parent[peer]]
+        return peer
+
+    for first, *others in (group for group in _scheduled_groups(config) if len(group) >= OUTVOTED):
+        for other in others:
+            parent[root(other)] = root(first)
+    return len({root(peer) for peer in parent})
+
+
+def _scheduled_groups(config: Config) -> Iterator[tuple[int, ...]]:
+    gossip, num_peers = config.gossip, config.swarm.num_peers
+    for round in range(_SCHEDULE_ROUNDS):
+        yield from schedule.groups(
+            gossip.schedule,
+            round=round,
+            num_members=num_peers,
+            group_size=gossip.group_size,
+            nodes=[0] * num_peers,
+            cross_every=gossip.cross_every,
+        )
