@@ -175,7 +175,7 @@ def _check_limits(name: str, facts: Facts, *, num_peers: int, has_loop: bool) ->
         yield Finding(name, problem, f"raise the limit to {_MIN_OPEN_FILES} or more before Ray starts (ulimit -Hn)")
     if has_loop and facts.shared_free < _MIN_SHM_BYTES:
         problem = (
-            f"/dev/shm has {_format_bytes(facts.shared_free)} free, and DataLoader workers send batches through it"
+            f"/dev/shm has {_format_bytes(facts.shared_free)} free, and DataLoader workers pass batches there"
         )
         fix = "give the container more (docker run --shm-size=2g), or set num_workers=0"
         yield Finding(name, problem, fix, is_fatal=False)

@@ -173,7 +173,7 @@ def test_what_init_writes_runs_by_the_command_that_it_prints(ray: str, tmp_path:
     again = finish_forked(tmp_path, ["ray-gossip", "init", "mine"], environment={})
     assert (again.returncode, again.stderr) == (
         2,
-        "ray-gossip: mine/config.yaml is there already: move it away, or name another folder\n",
+        "ray-gossip: mine/config.yaml already exists: move it away, or name another folder\n",
     )
 
 

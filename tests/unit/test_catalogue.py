@@ -54,7 +54,7 @@ def test_init_writes_a_config_and_a_loop_and_says_how_to_run_them(tmp_path, monk
 def test_init_overwrites_nothing_and_says_where_it_cannot_write(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text("mine")
-    for words, told in (([], "train.py is there already"), (["train.py"], "train.py"), (["x" * 300], "too long")):
+    for words, told in (([], "train.py already exists"), (["train.py"], "train.py"), (["x" * 300], "too long")):
         assert cli.main(["init", *words]) == 2
         assert told in capsys.readouterr().err
     assert not (tmp_path / "config.yaml").exists()

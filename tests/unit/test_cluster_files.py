@@ -17,7 +17,7 @@ import pytest
 import yaml
 
 from ray_gossip import config, run
-from ray_gossip.commands import parse
+from ray_gossip.cli import parse
 from ray_gossip.submission import ENVIRONMENT
 from ray_gossip.swarm import metrics
 

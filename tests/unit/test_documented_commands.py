@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from ray_gossip import config
-from ray_gossip.commands import parse
-from ray_gossip.commands.parser import split
+from ray_gossip.cli import parse
+from ray_gossip.commands import split_config_arguments
 from ray_gossip.tuning import sweep
 from tests.pages import PAGES, ROOT, shown
 
@@ -47,7 +47,7 @@ def test_it_can_be_given(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def check(typed: list[str]) -> None:
     options = parse(typed)
-    file, overrides = split(options.config)
+    file, overrides = split_config_arguments(options.config)
     file = Path(YOURS.get(str(file), file)) if file is not None else None
     if options.command in OF_CONFIG:
         config.load(file, overrides)

@@ -18,7 +18,7 @@ errors causes
 records storage folders screen stopping tensor_memory environment linux
 addresses board forking
 config
-resources usage factory starter checkpoints
+resources usage factory checkpoints
 mixing data
 training
 user_code_checks models
