@@ -144,9 +144,9 @@ def _check_clock(name: str, offset_s: float) -> Iterator[Finding]:
 def _check_software(name: str, facts: Facts, driver_versions: Mapping[str, str], *, num_gpus: int) -> Iterator[Finding]:
     for package, version in facts.versions.items():
         if version != driver_versions[package]:
-            problem = f"{package} is {version}" + (
-                "" if version == MISSING else f", but {driver_versions[package]} here"
-            )
+            problem = f"{package} is {version}"
+            if version != MISSING:
+                problem += f", but {driver_versions[package]} here"
             is_fatal = version == MISSING or package == "ray_gossip"
             yield Finding(name, problem, "install the same version on every node", is_fatal=is_fatal)
     for problem in facts.mistakes:
@@ -174,9 +174,7 @@ def _check_limits(name: str, facts: Facts, *, num_peers: int, has_loop: bool) ->
         problem = f"a process may open {facts.most_open_files} files, and each connection counts as one"
         yield Finding(name, problem, f"raise the limit to {_MIN_OPEN_FILES} or more before Ray starts (ulimit -Hn)")
     if has_loop and facts.shared_free < _MIN_SHM_BYTES:
-        problem = (
-            f"/dev/shm has {_format_bytes(facts.shared_free)} free, and DataLoader workers pass batches there"
-        )
+        problem = f"/dev/shm has {_format_bytes(facts.shared_free)} free, and DataLoader workers pass batches there"
         fix = "give the container more (docker run --shm-size=2g), or set num_workers=0"
         yield Finding(name, problem, fix, is_fatal=False)
 

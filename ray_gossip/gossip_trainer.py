@@ -1,4 +1,4 @@
-"""A whole run from Python, as Ray's own trainers are used: build it, `fit()`, look at the result."""
+"""Runs training from Python, with the interface of Ray's trainers: build a trainer, call `fit()`, read the result."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """The merged model of a run, as a folder that holds `model.pt`."""
+    """The averaged model of a run, in a folder that holds `model.pt`."""
 
     path: Path
 
     @contextlib.contextmanager
     def as_directory(self) -> Iterator[Path]:
-        """The folder, for as long as the context lasts; here for ever."""
+        """Yields the folder. Unlike in Ray Train, it remains after the context exits."""
         yield self.path
 
     def state_dict(self) -> dict[str, Any]:
-        """What `load_state_dict` of the same model takes: its tensors, by name, on the CPU."""
+        """Loads the model's tensors on the CPU, for `load_state_dict`."""
         import torch
 
         state: dict[str, Any] = torch.load(self.path / "model.pt", map_location="cpu", weights_only=True)
@@ -52,44 +52,46 @@ class Checkpoint:
 
 @dataclass(frozen=True, kw_only=True)
 class Result:
-    """What a run came to."""
+    """The result of a run."""
 
-    metrics: dict[str, Any]  # what summary.json holds: merged_accuracy, peer_accuracy, rounds, samples_per_s, ...
+    metrics: dict[str, Any]  # the content of summary.json: merged_accuracy, peer_accuracy, rounds, samples_per_s, ...
     path: Path  # the run's folder: TensorBoard, events.jsonl, config.yaml, ...
     checkpoint: Checkpoint
     error: None = None  # as in Ray's results; `fit` raises instead
 
 
-def _is_function(own: object) -> bool:
-    """A module can be called, too, but not to be made. Asked without importing torch."""
-    kinds = {f"{kind.__module__}.{kind.__qualname__}" for kind in type(own).__mro__}
-    return callable(own) and "torch.nn.modules.module.Module" not in kinds
+def _is_function(value: object) -> bool:
+    """Returns whether `value` is a callable other than a torch module, without importing torch."""
+    classes = {f"{base.__module__}.{base.__qualname__}" for base in type(value).__mro__}
+    return callable(value) and "torch.nn.modules.module.Module" not in classes
 
 
 class GossipTrainer:
-    """Trains one model by gossip on a Ray cluster: the one that is connected, or that RAY_ADDRESS names, else a local
-    one for this run. Either with a training loop of your own, as Ray Train's TorchTrainer has it, or with a model and
-    data.
+    """Trains one model by gossip averaging on a Ray cluster.
+
+    Give it either a training loop, as for Ray Train's TorchTrainer, or a model and data. It uses the connected cluster,
+    else the one at RAY_ADDRESS, else starts a local one. Functions must be picklable by cloudpickle.
 
     Args:
-        train_loop_per_worker: a function that trains, of one argument or none. It runs in every peer, and calls
-            `ray_gossip.join(model)` there. Any function will do that cloudpickle can send to the peers.
-        train_loop_config: its argument; None: {}.
-        scaling_config: Ray Train's ScalingConfig: how many peers, and what each gets. Goes before the config's `swarm`.
-        run_config: Ray Train's RunConfig: name and storage_path are the folder of the results;
-            FailureConfig(max_failures=...) is how often a peer is replaced, for loops that go on at `peer.local_step`;
-            CheckpointConfig says which checkpoints are kept, of loops that call `peer.checkpoint`: the latest
-            num_to_keep, and the best.
-        model: the user's own, instead of `model.name` in the config: a function, or its name package.module:function,
-            see `ray_gossip.config.ModelConfig.factory`. Any function will do that cloudpickle can send to the peers.
-        data: the same for the data set, see `ray_gossip.config.DataConfig.factory`.
-        config: everything else: a Config, a mapping such as {"gossip": {"group_size": 4}}, or a YAML file.
-        num_peers, cpus_per_peer, gpus_per_peer: go before the config's `swarm` section.
-        run_dir: new folder for the results; default: runs/<run id>.
-        resume: go on with the run in `run_dir` from its latest checkpoint; where there is none, begin it. A script that
-            is started again after a failure is the same script then.
-        verbose: show the run on standard output.
-        of_torch_trainer: none; for other arguments of Ray Train's TorchTrainer, the error says what to do.
+        train_loop_per_worker: a training function with one argument or none. It runs in every peer, and calls
+            `ray_gossip.join(model)`.
+        train_loop_config: the argument of that function. Default: {}.
+        scaling_config: Ray Train's ScalingConfig: the number of peers and their resources. Overrides the config's
+            `swarm` section.
+        run_config: Ray Train's RunConfig. Its name and storage_path give the folder of the results.
+            FailureConfig(max_failures=...) limits how often a peer is replaced, for loops that continue from
+            `peer.local_step`. CheckpointConfig selects the checkpoints to keep, for loops that call `peer.checkpoint`:
+            the latest num_to_keep, and the best.
+        model: a function that builds the model, or its name as package.module:function. Overrides `model.name`; see
+            `ray_gossip.config.ModelConfig.factory`.
+        data: the same for the data set; see `ray_gossip.config.DataConfig.factory`.
+        config: all other settings: a Config, a mapping such as {"gossip": {"group_size": 4}}, or a YAML file.
+        num_peers, cpus_per_peer, gpus_per_peer: override the config's `swarm` section.
+        run_dir: a new folder for the results. Default: runs/<run id>.
+        resume: resume the run in `run_dir` from its latest checkpoint, or start it if there is none, so that the same
+            script can be run again after a failure.
+        verbose: show the progress on standard output.
+        of_torch_trainer: other arguments of Ray Train's TorchTrainer. Each raises an error that says what to use.
 
     Raises:
         ConfigError: one line that names the key and the fix.
@@ -124,20 +126,20 @@ class GossipTrainer:
             raise ConfigError("run_dir and run_config.name both name the folder of the results: keep one of them")
         loop = train_loop_per_worker
         if loop is None and train_loop_config is not None:
-            raise ConfigError("train_loop_config is for a train_loop_per_worker, and there is none")
+            raise ConfigError("train_loop_config is for a train_loop_per_worker, but none was given")
         if loop is not None:
             argument = values["train"]["loop_args"] if train_loop_config is None else train_loop_config
             values["train"] |= _loop_keys(loop, argument, others={"model": model, "data": data})
         swarm = {"num_peers": num_peers, "cpus_per_peer": cpus_per_peer, "gpus_per_peer": gpus_per_peer}
         values["swarm"] |= {key: value for key, value in swarm.items() if value is not None}
-        for section, own in (("model", model), ("data", data)):
-            if own is not None and not isinstance(own, str) and not _is_function(own):
+        for section, given in (("model", model), ("data", data)):
+            if given is not None and not isinstance(given, str) and not _is_function(given):
                 raise ConfigError(
-                    f"{section} is a {type(own).__name__}: give a function that makes it, such as "
-                    f"{section}=lambda: ..., because each peer makes its own"
+                    f"{section} is a {type(given).__name__}: give a function that builds it, such as "
+                    f"{section}=lambda: ..., because each peer builds its own"
                 )
-            if own is not None:
-                values[section] |= {"name": None, "factory": own if isinstance(own, str) else name_of(own)}
+            if given is not None:
+                values[section] |= {"name": None, "factory": given if isinstance(given, str) else name_of(given)}
         self.config = parse(values)
         self._factories = Factories(
             model=None if isinstance(model, str) else model,
@@ -147,37 +149,41 @@ class GossipTrainer:
         )
         self._run_dir = named if run_dir is None else Path(run_dir).expanduser()
         if resume and self._run_dir is None:
-            raise ConfigError("resume=True goes on with the run in run_dir, or begins it there: name the folder")
-        self._resume, self._is_anywhere = resume, run_dir is None and names_no_folder(run_config)
-        self._is_nameless = run_dir is None and named is not None and has_no_name(run_config)
-        self._verbose, self._is_scaled = verbose, scaling_config is not None
+            raise ConfigError("resume=True needs run_dir: name the folder of the run to resume or start")
+        self._resume, self._verbose = resume, verbose
+        self._has_default_folder = run_dir is None and names_no_folder(run_config)
+        self._has_generated_name = run_dir is None and named is not None and has_no_name(run_config)
+        self._has_scaling_config = scaling_config is not None
 
     def fit(self) -> Result:
-        """Train to the end.
+        """Trains until the run ends.
 
         Raises:
-            UserError: there is something to mend, in one line.
-            SwarmError: the run could not go on; what it wrote until then is readable in its folder.
-            KeyboardInterrupt, SystemExit: after an orderly stop, by Ctrl-C and by SIGTERM.
+            UserError: one line that names the problem and the fix.
+            SwarmError: the run could not continue. What it wrote so far is readable in its folder.
+            KeyboardInterrupt, SystemExit: after a graceful stop by Ctrl-C or SIGTERM.
         """
         from ray_gossip import driver
-        from ray_gossip.swarm import connected_address
+        from ray_gossip.swarm.cluster import connected_address
 
-        within = _this_trial(goes_on=self._resume)
+        trial = _current_trial(resume=self._resume)
         address = connected_address() or os.environ.get("RAY_ADDRESS")
         with contextlib.ExitStack() as stack:
             stack.enter_context(exits_on_sigterm(within_s=self.config.swarm.stop_s + 4.0))
-            if self._is_scaled:
-                stack.enter_context(_in_words_of_ray_train())
+            if self._has_scaling_config:
+                stack.enter_context(_with_ray_train_names())
             stream = screen(sys.stdout) if self._verbose else stack.enter_context(Path(os.devnull).open("w"))
-            run_dir = within.run_dir if within is not None and self._is_anywhere else self._folder(driver.new_run_id())
-            if within is None and not outlives_job(run_dir):
-                stream.write("the results are in this job's own folder, which is deleted after it: give run_dir\n")
+            if trial is not None and self._has_default_folder:
+                run_dir: Path | None = trial.run_dir
+            else:
+                run_dir = self._folder(driver.new_run_id())
+            if trial is None and not outlives_job(run_dir):
+                stream.write("the results are in this job's working directory, which Ray deletes: give run_dir\n")
             summary = driver.train(
                 self.config,
                 address=None if address in (None, "", "local") else address,
                 run_dir=run_dir,
-                trial=within,
+                trial=trial,
                 resume=self._resume,
                 stream=stream,
                 factories=self._factories,
@@ -187,18 +193,18 @@ class GossipTrainer:
         return Result(metrics={**summary["reported"], **summary, **places}, path=path, checkpoint=Checkpoint(path))
 
     def _folder(self, run_id: str) -> Path | None:
-        """Where the results go, outside of a trial. A name that Ray Train has made up is another one in each process,
-        and the same for two runs with one RunConfig."""
-        if self._run_dir is None or not self._is_nameless:
+        """Returns the folder of the results. Replaces a name that Ray Train generated by the run id, because such a
+        name differs between processes and is the same for two runs that share a RunConfig."""
+        if self._run_dir is None or not self._has_generated_name:
             return self._run_dir
         if self._resume:
-            raise ConfigError("resume=True goes on with the run that run_config names: give RunConfig(name=...)")
+            raise ConfigError("resume=True needs the name of the run to resume: give RunConfig(name=...)")
         return self._run_dir.with_name(run_id)
 
 
 @contextlib.contextmanager
-def _in_words_of_ray_train() -> Iterator[None]:
-    """What does not fit, by the names under which it was given."""
+def _with_ray_train_names() -> Iterator[None]:
+    """Adds the names of ScalingConfig's arguments to a ResourceError, which names config keys."""
     try:
         yield
     except ResourceError as error:
@@ -206,27 +212,27 @@ def _in_words_of_ray_train() -> Iterator[None]:
         raise ResourceError(f"{error}; here these are {names}") from error
 
 
-def _this_trial(*, goes_on: bool) -> WithinTrial | None:
-    """The trial of a Tuner whose function calls `fit`; in one, Ray Tune is loaded."""
+def _current_trial(*, resume: bool) -> WithinTrial | None:
+    """Returns the Ray Tune trial in which `fit` was called, if any. Outside a trial, it does not import Ray Tune."""
     if "ray.tune" not in sys.modules:
         return None
     from ray_gossip.tuning.trial import this_trial
 
-    return this_trial(goes_on=goes_on)
+    return this_trial(goes_on=resume)
 
 
 def _loop_keys(loop: Factory, argument: Any, *, others: Mapping[str, Any]) -> dict[str, Any]:
-    """The keys of the `train` section for a loop. Its argument stands there where it is plain, for a person to read."""
+    """Checks a loop and returns its keys for the `train` section. They include its argument if that is plain data."""
     if not _is_function(loop):
         raise ConfigError(f"train_loop_per_worker is a {type(loop).__name__}, not a function that trains")
     for name, given in others.items():
         if given is not None:
-            own = given if isinstance(given, str) else name_of(given)
-            raise ConfigError(f"{name}={own} is for runs without a loop of their own: the loop makes its own")
+            value = given if isinstance(given, str) else name_of(given)
+            raise ConfigError(f"{name}={value} is for runs without a loop of their own: the loop builds its own")
     name = name_of(loop)
     if inspect.iscoroutinefunction(loop) or inspect.isgeneratorfunction(loop):
-        raise ConfigError(f"train_loop_per_worker={name} has async or yield in it: calling it would run nothing of it")
-    with contextlib.suppress(TypeError, ValueError):  # some that are written in C have no signature
+        raise ConfigError(f"train_loop_per_worker={name} has async or yield in it: calling it would not run its body")
+    with contextlib.suppress(TypeError, ValueError):  # a function written in C may have no signature
         loop_arguments("train_loop_per_worker", name, inspect.signature(loop), argument)
     keys = {"loop": name, "loop_args": {} if argument is None else argument}
     try:

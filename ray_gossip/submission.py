@@ -1,4 +1,4 @@
-"""`ray-gossip submit`: a run or a sweep as a Ray job, from a machine that may be closed meanwhile."""
+"""`ray-gossip submit`: submits a run or a sweep as a Ray job, which continues if this machine disconnects."""
 
 from __future__ import annotations
 
@@ -25,22 +25,22 @@ from ray.job_submission import JobStatus, JobSubmissionClient
 import ray_gossip
 from ray_gossip.errors import SwarmError, UserError, one_line
 
-_DASHBOARD = "http://127.0.0.1:8265"
-_LEFT = 130  # the exit code of what Ctrl-C has ended, which is the showing
-_SILENT_S = 600.0  # after which a cluster is gone
-_QUIET_S = 60.0  # after which a connection is made anew
-_AGAIN_S = 5.0  # after which a connection that broke is tried again
-_UPLOAD_BYTES = 100 * 1024**2  # of a request to Ray's dashboard; its own messages speak of 512 MiB
-_ZIP_BYTES = 76  # for each file, beside its content and twice its name; Ray does not compress
-_KILLED_S = 60  # after it was told to stop, for a job whose swarm.stop_s is less
-ENVIRONMENT: dict[str, Any] = {  # as in jobs/runtime_env.yaml, which says why
-    "env_vars": {"RAY_JOB_STOP_SIGNAL": "SIGINT", "RAY_JOB_STOP_WAIT_TIME_S": str(_KILLED_S), "RAY_DEDUP_LOGS": "0"},
+_DEFAULT_DASHBOARD = "http://127.0.0.1:8265"
+_MAX_UPLOAD_BYTES = 100 * 1024**2  # the dashboard's limit for a request, although Ray's messages say 512 MiB
+_ZIP_ENTRY_BYTES = 76  # per file, plus its name twice and its content, which Ray does not compress
+_MIN_STOP_WAIT_S = 60  # between the stop signal and the kill of a job
+ENVIRONMENT: dict[str, Any] = {  # jobs/runtime_env.yaml has the same values and explains them
+    "env_vars": {
+        "RAY_JOB_STOP_SIGNAL": "SIGINT",
+        "RAY_JOB_STOP_WAIT_TIME_S": str(_MIN_STOP_WAIT_S),
+        "RAY_DEDUP_LOGS": "0",
+    },
     "excludes": [".git", ".venv", "venv", "__pycache__", "/runs/", "*.pt"],
 }
 
 
 def submit(
-    words: Sequence[str],
+    arguments: Sequence[str],
     *,
     address: str | None,
     job_id: str | None,
@@ -48,93 +48,91 @@ def submit(
     stream: TextIO,
     stop_s: float = 0.0,
 ) -> int:
-    """Upload this folder, and ray_gossip with it, and give the words to `ray-gossip` on the cluster's head.
+    """Uploads the current folder and ray_gossip, and runs `ray-gossip` with these arguments on the head node.
 
     Args:
-        address: of the dashboard; None: the one of this machine.
-        job_id: None: Ray makes one.
-        wait: show on `stream` what the job says until it has ended. Ctrl-C ends the showing alone.
-        stop_s: `swarm.stop_s` of the run: when the job is stopped, Ray waits longer than that before it kills it.
+        address: the cluster's dashboard. Default: the one on this machine.
+        job_id: if None, Ray chooses one.
+        wait: copy the job's output to `stream` until it ends. Ctrl-C stops that, but not the job.
+        stop_s: the run's `swarm.stop_s`. When the job is stopped, Ray waits longer than this before killing it.
 
     Returns:
-        The job's exit code; 0 without `wait`; 130 where Ctrl-C came first.
+        The job's exit code, 0 without `wait`, or 130 after Ctrl-C.
 
     Raises:
-        UserError: there is no such cluster, or it does not take the job, or the folder is too large.
+        UserError: the cluster cannot be reached or rejects the job, or the folder is too large.
     """
-    address = address or _DASHBOARD
-    # else RAY_ADDRESS, which is for runs, counts for Ray, and not this; older versions know no other
+    address = address or _DEFAULT_DASHBOARD
+    # Ray prefers these variables to the address that it is given. Older versions read only RAY_ADDRESS.
     os.environ["RAY_API_SERVER_ADDRESS"] = os.environ["RAY_ADDRESS"] = address
-    entrypoint = shlex.join(["python", "-m", "ray_gossip", *words])
-    package = Path(ray_gossip.__file__).parent
-    killed_s = max(_KILLED_S, math.ceil(stop_s) + 10)  # Ray itself needs some seconds more
-    variables = {**ENVIRONMENT["env_vars"], "RAY_JOB_STOP_WAIT_TIME_S": str(killed_s)}
-    environment = {**ENVIRONMENT, "env_vars": variables, "working_dir": "."}
-    if package.parent != Path.cwd():
-        environment["py_modules"] = [str(package)]
-    for module in (dashboard_sdk, sdk):  # whose lines say no more than ours
+    for module in (dashboard_sdk, sdk):  # their messages repeat ours
         module.logger.setLevel(logging.ERROR)
-    packaging.default_logger.setLevel(logging.WARNING)  # else it tells of each .gitignore
+    packaging.default_logger.setLevel(logging.WARNING)  # it logs every .gitignore
     try:
-        _check_size(Path.cwd())
+        _check_upload_size(Path.cwd())
         client = JobSubmissionClient(address)
         job_id = client.submit_job(
-            entrypoint=entrypoint, submission_id=job_id, runtime_env=environment, metadata={"job": "ray_gossip"}
+            entrypoint=shlex.join(["python", "-m", "ray_gossip", *arguments]),
+            submission_id=job_id,
+            runtime_env=_runtime_env(stop_s),
+            metadata={"job": "ray_gossip"},
         )
     except RayError as error:
         reason = str(error).strip().splitlines()[0].split(". ")[0].rstrip(".")
-        if type(error).__name__ == "AuthenticationError":  # which older versions lack
+        if type(error).__name__ == "AuthenticationError":  # older versions lack the class
             raise UserError(
-                f"the cluster at {address} wants its token: {reason}; set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN"
+                f"the cluster at {address} requires a token: {reason}; set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN"
             ) from None
         raise UserError(
             f"cannot submit to {address}: {reason}; give the address of its dashboard, such as http://HEAD:8265"
         ) from None
     except (OSError, RuntimeError, ValueError) as error:
         raise UserError(f"cannot submit to {address}: {one_line(str(error))}") from error
-    ray = f"RAY_ADDRESS={address} RAY_API_SERVER_ADDRESS={address} ray"  # both go before --address
-    further = f"{ray} job logs --follow {job_id}", f"{ray} job stop {job_id}"
-    stream.write("submitted; to follow it: {}; to end it in order: {}\n".format(*further))
+    ray = f"RAY_ADDRESS={address} RAY_API_SERVER_ADDRESS={address} ray"  # both would override --address
+    hints = f"to follow it: {ray} job logs --follow {job_id}; to stop it: {ray} job stop {job_id}"
+    stream.write(f"submitted; {hints}\n")
     stream.flush()
     if not wait:
         return 0
     try:
-        return _followed(client, job_id, stream)
+        return follow_job(client, job_id, stream)
     except KeyboardInterrupt:
-        stream.write("\nthe job goes on; to follow it: {}; to end it in order: {}\n".format(*further))
-        return _LEFT
+        stream.write(f"\nthe job continues; {hints}\n")
+        return 130
 
 
-def _check_size(folder: Path) -> None:
-    """Raise UserError if Ray would pack more of this folder than its dashboard takes."""
-    sizes = dict[str, int]()
+def follow_job(
+    client: JobSubmissionClient,
+    job_id: str,
+    stream: TextIO,
+    *,
+    retry_s: float = 5.0,
+    idle_s: float = 60.0,
+    give_up_s: float = 600.0,
+) -> int:
+    """Copies a job's output to `stream` until the job ends, reconnecting as needed. Returns the job's exit code.
 
-    def add(path: Path) -> None:
-        if path.is_file():
-            sizes[str(path.relative_to(folder))] = path.stat().st_size
+    Args:
+        retry_s: the pause between connections.
+        idle_s: reconnect after this long without output. A connection that broke while a laptop slept raises no error.
+        give_up_s: raise SwarmError if the cluster is unreachable for this long.
+    """
+    num_shown = 0  # characters
 
-    travel, rules = packaging._dir_travel, dict[str, bool]()
-    if "include_gitignore" in inspect.signature(travel).parameters:  # older versions read the variable themselves
-        rules["include_gitignore"] = os.environ.get("RAY_RUNTIME_ENV_IGNORE_GITIGNORE") != "1"
-    travel(folder, [packaging._get_excludes(folder, ENVIRONMENT["excludes"])], add, **rules)
-    num_bytes = sum(size + _ZIP_BYTES + 2 * len(os.fsencode(name)) for name, size in sizes.items())
-    if num_bytes >= _UPLOAD_BYTES:
-        names = sorted(sizes, key=sizes.__getitem__, reverse=True)[:3]
-        largest = ", ".join(f"{name} ({sizes[name] / 1e6:,.1f} MB)" for name in names if sizes[name] >= 1e6)
-        raise UserError(
-            f"{folder} has {num_bytes / 1e6:,.1f} MB in {len(sizes):,} files to upload, and Ray takes "
-            f"{_UPLOAD_BYTES / 1e6:,.1f} MB: list in .gitignore what the job does not need"
-            f"{'; largest: ' if largest else ''}{largest}"
-        )
+    async def copy_log() -> None:
+        nonlocal num_shown
+        num_received = 0  # each connection replays the log from its start
+        texts = client.tail_job_logs(job_id)
+        while (text := await asyncio.wait_for(anext(texts, None), idle_s)) is not None:
+            stream.write(text[max(0, num_shown - num_received) :])
+            stream.flush()
+            num_received += len(text)
+            num_shown = max(num_shown, num_received)
 
-
-def _followed(client: JobSubmissionClient, job_id: str, stream: TextIO) -> int:
-    """Show what the job says, however often the connection breaks: a laptop may sleep."""
-    log, lost_at = _Log(client, job_id, stream), None
+    lost_at = None
     while True:
-        # whether the cluster is still there is asked next
-        with contextlib.suppress(OSError, RuntimeError, ClientError, asyncio.TimeoutError):
-            asyncio.run(log.show())
+        with contextlib.suppress(OSError, RuntimeError, ClientError, asyncio.TimeoutError):  # the next call decides
+            asyncio.run(copy_log())
         try:
             job = client.get_job_info(job_id)
         except (OSError, RuntimeError) as error:
@@ -142,36 +140,50 @@ def _followed(client: JobSubmissionClient, job_id: str, stream: TextIO) -> int:
             if lost_at is None:
                 lost_at = time.monotonic()
                 print(f"no connection to the cluster, trying again: {reason}", file=sys.stderr)
-            if time.monotonic() - lost_at > _SILENT_S:
-                raise SwarmError(f"the cluster has not answered for {_SILENT_S / 60:g} minutes: {reason}") from error
+            if time.monotonic() - lost_at > give_up_s:
+                raise SwarmError(f"the cluster has not answered for {give_up_s / 60:g} minutes: {reason}") from error
         else:
             lost_at = None
             if job.status.is_terminal():
                 break
-        time.sleep(_AGAIN_S)
+        time.sleep(retry_s)
     if job.status == JobStatus.SUCCEEDED:
         return 0
     code: int | None = job.driver_exit_code
-    if code is None:  # it did not begin, or Ray does not know
+    if code is None:  # the job never started, or Ray does not know its exit code
         stream.write(f"{one_line(job.message or str(job.status))}\n")
         return 1
     return 128 - code if code < 0 else code
 
 
-class _Log:
-    """What a job has said so far. Each connection gives it from the beginning."""
+def _runtime_env(stop_s: float) -> dict[str, Any]:
+    stop_wait_s = max(_MIN_STOP_WAIT_S, math.ceil(stop_s) + 10)  # Ray itself needs a few seconds
+    variables = {**ENVIRONMENT["env_vars"], "RAY_JOB_STOP_WAIT_TIME_S": str(stop_wait_s)}
+    environment = {**ENVIRONMENT, "env_vars": variables, "working_dir": "."}
+    package = Path(ray_gossip.__file__).parent
+    if package.parent != Path.cwd():
+        environment["py_modules"] = [str(package)]
+    return environment
 
-    def __init__(self, client: JobSubmissionClient, job_id: str, stream: TextIO) -> None:
-        self._cluster, self._job_id, self._stream = client, job_id, stream
-        self._num_shown = 0  # characters
 
-    async def show(self) -> None:
-        """Until the job has ended. Raises asyncio.TimeoutError when it says nothing for a while."""
-        num_seen = 0
-        texts = self._cluster.tail_job_logs(self._job_id)
-        # a connection that broke while this machine slept never says so
-        while (text := await asyncio.wait_for(anext(texts, None), _QUIET_S)) is not None:
-            self._stream.write(text[max(0, self._num_shown - num_seen) :])
-            self._stream.flush()
-            num_seen += len(text)
-            self._num_shown = max(self._num_shown, num_seen)
+def _check_upload_size(folder: Path) -> None:
+    """Raises UserError if Ray's archive of this folder would be larger than the dashboard accepts."""
+    sizes = dict[str, int]()
+
+    def add(path: Path) -> None:
+        if path.is_file():
+            sizes[str(path.relative_to(folder))] = path.stat().st_size
+
+    walk, options = packaging._dir_travel, dict[str, bool]()
+    if "include_gitignore" in inspect.signature(walk).parameters:  # older versions read the variable themselves
+        options["include_gitignore"] = os.environ.get("RAY_RUNTIME_ENV_IGNORE_GITIGNORE") != "1"
+    walk(folder, [packaging._get_excludes(folder, ENVIRONMENT["excludes"])], add, **options)
+    num_bytes = sum(size + _ZIP_ENTRY_BYTES + 2 * len(os.fsencode(name)) for name, size in sizes.items())
+    if num_bytes >= _MAX_UPLOAD_BYTES:
+        names = sorted(sizes, key=sizes.__getitem__, reverse=True)[:3]
+        largest = ", ".join(f"{name} ({sizes[name] / 1e6:,.1f} MB)" for name in names if sizes[name] >= 1e6)
+        raise UserError(
+            f"{folder} has {num_bytes / 1e6:,.1f} MB in {len(sizes):,} files to upload, and Ray takes "
+            f"{_MAX_UPLOAD_BYTES / 1e6:,.1f} MB: list in .gitignore what the job does not need"
+            f"{'; largest: ' if largest else ''}{largest}"
+        )

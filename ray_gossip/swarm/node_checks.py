@@ -159,9 +159,8 @@ def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> di
         return replies
 
     try:
-        for name, port in call_all(
-            lambda name: actors[name].listen.remote(hosts[name], config.swarm.port_range)
-        ).items():
+        ports = call_all(lambda name: actors[name].listen.remote(hosts[name], config.swarm.port_range))
+        for name, port in ports.items():
             if isinstance(port, int):
                 results[name].address = (hosts[name], port)
             else:

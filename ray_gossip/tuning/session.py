@@ -1,4 +1,4 @@
-"""One sweep, from its config to its report: what `ray-gossip tune` does."""
+"""Runs a sweep with Ray Tune and writes its report."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ from ray_gossip.tuning.spent import Spent
 from ray_gossip.tuning.sweep import SWEEP_FILE, Point, Sweep
 from ray_gossip.tuning.trial import SwarmTrial, resources
 
-_CHECKPOINTS = 4  # of each trial
-_ENDLESS = 1_000_000_000  # local steps: how many a loop of the user's own will do, it alone knows
+_NUM_CHECKPOINTS = 4  # per trial
+_UNLIMITED_STEPS = 1_000_000_000  # for a user's loop, whose length is unknown
 
 
 def run_sweep(
@@ -51,21 +51,21 @@ def run_sweep(
     resume: bool,
     stream: TextIO,
 ) -> Report:
-    """Run the trials of a sweep, or those that an earlier part of it left over; write everything to `place`.
+    """Runs the trials of a sweep, or the remaining ones if `resume` is set, and writes the results to `place`.
 
     Args:
-        points, notices: what `sweep.points()` gave.
-        address: the Ray cluster to use; None starts a local one.
-        place: a folder, as an absolute path, or a URI.
-        stream: where lines about the progress go.
+        points, notices: the result of `sweep.points()`.
+        address: the Ray cluster. If None, starts a local one.
+        place: an absolute path or a URI.
+        stream: receives the progress messages.
 
     Raises:
-        UserError: before any trial was started.
-        KeyboardInterrupt: after an orderly stop of all trials, with the report written; the sweep can be resumed.
+        UserError: before any trial starts.
+        KeyboardInterrupt: after all trials have stopped gracefully and the report is written. The sweep can be resumed.
     """
     with (
-        _told_on(stream),
-        _local(place) as folder,
+        _log_to(stream),
+        _local_folder(place) as folder,
         cluster(address),
         contextlib.ExitStack() as stack,
     ):
@@ -74,40 +74,40 @@ def run_sweep(
             stack.enter_context(held(folder))
         check_storage(place)
         if resume:
-            _check_state(place)
+            check_saved_state(place)
             tuner = tune.Tuner.restore(place, _trainable(sweep, place), resume_errored=True)
         else:
             storage.write(place, SWEEP_FILE, sweep.dump().encode())
             write_columns(folder, sweep, points)
-            tuner = _tuner(sweep, points, place)
+            tuner = _build_tuner(sweep, points, place)
         for notice in notices:
             LOG.info(notice)
-        LOG.info("%s; tensorboard --logdir %s", _room(sweep, points), shlex.quote(place))
-        interrupt = _Interrupt()
+        LOG.info("%s; tensorboard --logdir %s", _describe_capacity(sweep, points), shlex.quote(place))
+        interrupt = _GracefulInterrupt()
         with interrupt, warnings.catch_warnings():
-            # advice for scheduler=pbt: what takes time is to start a swarm, not the process that drives it
+            # advice for scheduler=pbt: it does not apply, because starting the swarm dominates
             warnings.filterwarnings("ignore", message="Consider boosting PBT performance")
             tuner.fit()
         report = write_report(sweep, place=place, folder=folder)
     print_report(report, stream=stream)
-    interrupt.pass_on()
+    interrupt.reraise()
     return report
 
 
-def _check_state(place: str) -> None:
-    """Raise ConfigError where Tune would find its file cut off, as by a full disk, and begin the whole sweep again."""
+def check_saved_state(place: str) -> None:
+    """Raises ConfigError if Tune's latest state file is damaged, because Tune would restart the whole sweep."""
     files = sorted(name for name in storage.names(place) if fnmatch(name, TuneController.CKPT_FILE_TMPL.format("*")))
     try:
         if files:
             json.loads(storage.read(place, files[-1]))
     except ValueError:
-        earlier = f"remove it, and the sweep goes on from {files[-2]}" if files[1:] else "begin anew in another folder"
-        raise ConfigError(f"{storage.inside(place, files[-1])} is cut off or damaged: {earlier}") from None
+        fix = f"remove it to resume from {files[-2]}" if files[1:] else "start a new sweep in another folder"
+        raise ConfigError(f"{storage.inside(place, files[-1])} is truncated or damaged: {fix}") from None
 
 
 @contextlib.contextmanager
-def _local(place: str) -> Iterator[Path]:
-    """The folder that the driver writes to: the place itself, or one that is copied to the URI in the end."""
+def _local_folder(place: str) -> Iterator[Path]:
+    """Yields the folder that the driver writes to. For a URI, it is a temporary folder that is uploaded on exit."""
     if not storage.is_uri(place):
         yield Path(place)
         return
@@ -119,9 +119,9 @@ def _local(place: str) -> Iterator[Path]:
                 storage.upload(Path(folder), place)
 
 
-def _tuner(sweep: Sweep, points: list[Point], place: str) -> tune.Tuner:
+def _build_tuner(sweep: Sweep, points: list[Point], place: str) -> tune.Tuner:
     settings = sweep.settings.tune
-    num_learned = settings.num_samples if settings.searcher == "optuna" else 0
+    num_suggested = settings.num_samples if settings.searcher == "optuna" else 0
     return tune.Tuner(
         _trainable(sweep, place),
         tune_config=tune.TuneConfig(
@@ -132,7 +132,7 @@ def _tuner(sweep: Sweep, points: list[Point], place: str) -> tune.Tuner:
                 num_at_once=min(_num_at_once(sweep, points)),
                 place=place,
             ),
-            num_samples=len(points) + num_learned,
+            num_samples=len(points) + num_suggested,
             max_concurrent_trials=settings.max_concurrent,
             time_budget_s=settings.time_budget_s,
             trial_name_creator=_name,
@@ -142,8 +142,8 @@ def _tuner(sweep: Sweep, points: list[Point], place: str) -> tune.Tuner:
             name=storage.name_of(place),
             storage_path=storage.parent_of(place),
             sync_config=tune.SyncConfig(sync_artifacts=storage.is_uri(place), sync_period=60),
-            # scheduler=pbt alone saves trials; the last ones are kept, since another may be about to go on from them
-            checkpoint_config=tune.CheckpointConfig(num_to_keep=_CHECKPOINTS, checkpoint_at_end=False),
+            # Only scheduler=pbt saves trials. Several are kept, because another trial may be about to load one.
+            checkpoint_config=tune.CheckpointConfig(num_to_keep=_NUM_CHECKPOINTS, checkpoint_at_end=False),
             failure_config=tune.FailureConfig(max_failures=settings.max_failures),
             callbacks=[
                 Progress(sweep.settings.tune.objectives),
@@ -159,14 +159,15 @@ def _tuner(sweep: Sweep, points: list[Point], place: str) -> tune.Tuner:
 
 
 def _trainable(sweep: Sweep, place: str) -> Any:
-    modules = [str(Path(folder).absolute()) for folder in sys.path]  # "" is the folder of the command
+    modules = [str(Path(folder).absolute()) for folder in sys.path]  # "" is the current folder
     return tune.with_resources(
         tune.with_parameters(SwarmTrial, sweep=sweep, place=place, modules=modules),
         lambda point: resources(sweep.config(point)),
     )
 
 
-def _room(sweep: Sweep, points: list[Point]) -> str:
+def _describe_capacity(sweep: Sweep, points: list[Point]) -> str:
+    """Returns a message that says how many trials run at the same time."""
     fit = _num_at_once(sweep, points)
     limit = sweep.settings.tune.max_concurrent
     span = f"{min(fit)}" if len(fit) == 1 else f"{min(fit)} to {max(fit)}"
@@ -179,54 +180,56 @@ def _room(sweep: Sweep, points: list[Point]) -> str:
 
 
 def _num_at_once(sweep: Sweep, points: list[Point]) -> set[int]:
-    """How many trials the cluster holds at once, for each size of their swarms; one at least, if it is yet to grow."""
+    """Returns how many trials fit at once for each swarm size: at least one, because the cluster may still grow."""
     return {max(1, num_that_fit(swarm, nodes())) for swarm in sweep.swarms(points)}
 
 
 def _name(trial: Trial) -> str:
-    """trial-007: short, because TensorBoard shows it with each curve; HParams and params.json have the values."""
+    """Returns a name such as trial-007, which is short because TensorBoard shows it with each curve.
+
+    Stored sweeps pickle this function by its name and module, so do not rename or move it.
+    """
     return f"trial-{int(trial.experiment_tag.partition('_')[0]):03d}"
 
 
 def _max_steps(sweep: Sweep, points: list[Point]) -> int:
     if sweep.base.train.loop is not None:
-        return _ENDLESS
+        return _UNLIMITED_STEPS
     varied = sweep.space.get("train.local_steps")
     longest = max(varied.checked()) if varied else 0
     return max(int(longest), sweep.base.train.local_steps)
 
 
-class _Interrupt:
-    """Within this context, the first Ctrl-C, SIGTERM or SIGHUP lets Tune save the sweep and stop its trials in order;
-    the next does what it did before.
+class _GracefulInterrupt:
+    """Makes the first SIGINT, SIGTERM or SIGHUP save the sweep and stop its trials. The next goes to the old handler.
 
-    Tune listens to SIGINT and SIGUSR1; its way with SIGINT is switched off (TUNE_DISABLE_SIGINT_HANDLER), because it
-    would forget the other two.
+    It forwards the signal to Tune as SIGUSR1. Tune's own SIGINT handler is disabled (TUNE_DISABLE_SIGINT_HANDLER),
+    because it would not cover the other two signals.
     """
 
     def __init__(self) -> None:
         self._number: int | None = None
-        self._before: dict[int, Any] = {}
+        self._old_handlers: dict[int, Any] = {}
 
     def __enter__(self) -> None:
-        signal.signal(signal.SIGUSR1, signal.SIG_DFL)  # until Tune listens
+        signal.signal(signal.SIGUSR1, signal.SIG_DFL)  # until Tune installs its handler
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if signal.getsignal(number) is not signal.SIG_IGN:
-                self._before[number] = signal.signal(number, self._interrupt)
+                self._old_handlers[number] = signal.signal(number, self._interrupt)
 
     def __exit__(self, *_: object) -> None:
-        for number, handler in self._before.items():
+        for number, handler in self._old_handlers.items():
             signal.signal(number, handler)
 
-    def pass_on(self) -> None:
-        """Now that all is written, do what the signal asked for."""
+    def reraise(self) -> None:
+        """Raises the signal again, if there was one. Call it after the report is written."""
         if self._number is not None:
             signal.raise_signal(self._number)
 
     def _interrupt(self, number: int, frame: Any) -> None:
         if self._number is None and callable(signal.getsignal(signal.SIGUSR1)):
             self._number = number
-            LOG.info("interrupted: stopping the trials; once more to stop at once")
+            LOG.info("interrupted: stopping the trials; interrupt again to stop immediately")
             signal.raise_signal(signal.SIGUSR1)
         else:
             self.__exit__()
@@ -234,8 +237,8 @@ class _Interrupt:
 
 
 @contextlib.contextmanager
-def _told_on(stream: TextIO) -> Iterator[None]:
-    """Send the sweep's lines to this stream, and keep those of Ray to what went wrong."""
+def _log_to(stream: TextIO) -> Iterator[None]:
+    """Sends the sweep's log to `stream`, and limits Ray's log to critical messages."""
     started = time.monotonic()
     handler = logging.StreamHandler(stream)
     handler.format = lambda record: f"{time.monotonic() - started:6.1f} s  {record.getMessage()}"  # type: ignore[method-assign]

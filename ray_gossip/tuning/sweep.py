@@ -1,4 +1,4 @@
-"""What no sweep can do, whatever its points are. Imports nothing heavy."""
+"""Loads and validates a sweep, and draws its points. Imports nothing heavy."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from ray_gossip.tuning.settings import UNDECIDED, Baseline, SweepConfig
 from ray_gossip.tuning.space import MOST_POINTS, Choice, Range, Space
 
 
-def check(sweep: Sweep) -> None:
-    """Raise ConfigError for what cannot be done, whatever the points are."""
+def _check(sweep: Sweep) -> None:
+    """Raises ConfigError if the space and the `tune` settings do not work together."""
     tune = sweep.settings.tune
     if not sweep.space and not tune.baselines:
         raise ConfigError("space: nothing is swept; add keys such as gossip.group_size: {choice: [2, 4]}")
@@ -33,11 +33,11 @@ def check(sweep: Sweep) -> None:
     for key, distribution in sweep.space.items():
         if tune.searcher == "grid" and isinstance(distribution, Range):
             raise ConfigError(
-                f"space.{key}: tune.searcher=grid cannot go through a {distribution.kind} range; write "
+                f"space.{key}: tune.searcher=grid cannot enumerate a {distribution.kind} range; write "
                 "{choice: [...]}, or use searcher=random"
             )
         if tune.searcher == "optuna" and isinstance(distribution, Choice) and distribution.each:
-            raise ConfigError(f"space.{key}: tune.searcher=optuna goes through no grid; write choice instead")
+            raise ConfigError(f"space.{key}: tune.searcher=optuna does not support grid; write choice instead")
     if tune.scheduler == "pbt":
         _check_changeable(sweep)
     if tune.scheduler not in UNDECIDED and sweep.base.train.loop is None:
@@ -48,24 +48,24 @@ def check(sweep: Sweep) -> None:
 
 
 def _check_changeable(sweep: Sweep) -> None:
-    """Raise ConfigError unless a trial can go on from the state of any other."""
+    """Raises ConfigError unless every trial can continue from the state of any other."""
     known = meanings(Config)
     for key in sweep.space:
-        holder = key if key in known else key.rpartition(".")[0]  # of arguments of the user's
+        holder = key if key in known else key.rpartition(".")[0]  # a key below `args` counts as `args`
         if not known[holder].changeable:
             raise ConfigError(
-                f"space.{key} cannot change while a run goes on, as tune.scheduler=pbt has it do; give {key} one "
+                f"space.{key} cannot change during a run, which tune.scheduler=pbt requires; give {key} one "
                 "value, or use scheduler=asha"
             )
     if sweep.base.engine == "hivemind":
         raise ConfigError(
-            "engine=hivemind cannot go on from another trial's state, as tune.scheduler=pbt needs; use engine=gossip, "
-            "or tune.baselines=[hivemind]"
+            "engine=hivemind cannot continue from another trial's state, which tune.scheduler=pbt requires; use "
+            "engine=gossip, or tune.baselines=[hivemind]"
         )
 
 
 def _check_rungs(sweep: Sweep) -> None:
-    """Raise ConfigError unless all trials are evaluated at the same local steps, and come to the first comparison."""
+    """Raises ConfigError unless all trials evaluate at the same local steps and reach the first comparison."""
     scheduler, settings = f"tune.scheduler={sweep.settings.tune.scheduler}", sweep.settings
     if "train.eval_every" in sweep.space:
         raise ConfigError(
@@ -83,9 +83,9 @@ def _check_rungs(sweep: Sweep) -> None:
 
 
 def _check_size(sweep: Sweep) -> None:
-    """Raise ConfigError if there are more points than could ever be tried."""
-    turns = [len(each.values) for each in sweep.space.values() if isinstance(each, Choice) and sweep.goes_through(each)]
-    num = math.prod(turns) * (sweep.settings.tune.num_samples if len(turns) < len(sweep.space) else 1)
+    """Raises ConfigError if the sweep has too many points."""
+    grid_sizes = [len(each.values) for each in sweep.space.values() if isinstance(each, Choice) and sweep.is_grid(each)]
+    num = math.prod(grid_sizes) * (sweep.settings.tune.num_samples if len(grid_sizes) < len(sweep.space) else 1)
     if num > MOST_POINTS:
         raise ConfigError(
             f"space: its grids have {num:,} points, above {MOST_POINTS:,}; lower tune.num_samples, or write "
@@ -97,13 +97,13 @@ def _check_size(sweep: Sweep) -> None:
             raise ConfigError(f"space: its swarm keys have {math.prod(sizes):,} combinations; sweep fewer of them")
 
 
-Point = dict[str, Any]  # a value for each key of the space, and perhaps BASELINE
+Point = dict[str, Any]  # a value for each key of the space, and optionally for BASELINE
 
-BASELINE = "baseline"  # of a point: its name, or NO_BASELINE; no key of the config
+BASELINE = "baseline"  # not a config key: it holds the name of a point's baseline, or NO_BASELINE
 NO_BASELINE = "none"
 
-SWEEP_FILE = "sweep.yaml"  # in a sweep's folder, what was asked for; `--resume` needs nothing else
-REPORT_FILES = ("report.json", "best.yaml", "bytes.png", "seconds.png", "parallel.png")  # in its end
+SWEEP_FILE = "sweep.yaml"  # the sweep's config, in its folder; `--resume` reads it
+REPORT_FILES = ("report.json", "best.yaml", "bytes.png", "seconds.png", "parallel.png")  # written at the end
 
 _BASELINES: Mapping[Baseline, Point] = {
     "all": {"gossip.schedule": "all"},
@@ -111,19 +111,19 @@ _BASELINES: Mapping[Baseline, Point] = {
     "hivemind": {"engine": "hivemind"},
     "one_peer": {"swarm.num_peers": 1},
 }
-_NOTHING = object()
-_FEW = 3  # times `tune.reduction`, below which there are too few trials to stop some early
-_TRIES = 200  # in a row that give nothing new; then the space has no more points
-_SAMPLES = 50  # of what Optuna may suggest; what is wrong with most of them is seen before anything starts
+_UNSET = object()
+_MIN_TRIALS_FACTOR = 3  # scheduler=auto stops trials early only if there are this many times `tune.reduction`
+_MAX_FAILED_DRAWS = 200  # the space counts as exhausted after this many draws in a row without a new point
+_NUM_OPTUNA_PROBES = 50  # random points that are checked in place of Optuna's suggestions
 
 
 @dataclass(frozen=True)
 class Sweep:
-    """What is varied, and how.
+    """A search space and how to search it. Stored sweeps pickle this class, so do not rename or move it or its fields.
 
     Attributes:
-        settings: the whole config, its `tune` section included.
-        base: the same without `tune`: what `train` would run.
+        settings: the whole config, including its `tune` section.
+        base: the config without `tune`, as `train` would run it.
     """
 
     settings: SweepConfig
@@ -131,55 +131,57 @@ class Sweep:
     space: Space
 
     def config(self, point: Mapping[str, Any]) -> Config:
-        """The run at a point of the space. Raises ConfigError when its values do not go together."""
+        """Returns the config at a point. Raises ConfigError if its values are invalid together."""
         return configs.replace(self.base, {key: value for key, value in point.items() if key != BASELINE})
 
     def baselines(self) -> list[Point]:
-        """The points of the baselines: the base config's values of all swept keys, but for what makes them so."""
+        """Returns a point for each baseline: the base config's values of the swept keys, plus the baseline's own."""
         tree = self.base.model_dump(mode="json")
-        tree["optimizer"] |= self.base.optimizer.lr_argument  # which is what an unset one stands for
-        point = {key: value for key in self.space if (value := _value(tree, key)) is not _NOTHING}
+        tree["optimizer"] |= self.base.optimizer.lr_argument  # the effective value, if optimizer.lr is unset
+        point = {key: value for key in self.space if (value := _look_up(tree, key)) is not _UNSET}
         return [point | _BASELINES[name] | {BASELINE: name} for name in self.settings.tune.baselines]
 
     def points(self) -> tuple[list[Point], list[str]]:
-        """What is tried, baselines first, and a sentence about what is left out. With searcher=optuna: the baselines,
-        since the other points depend on how trials end.
+        """Returns the points to try, baselines first, and notices about skipped points and keys that do not vary.
+
+        With searcher=optuna it returns only the baselines, because the other points depend on earlier results.
 
         Raises:
-            ConfigError: no point of the space is a config.
+            ConfigError: no point of the space is a valid config.
         """
         tune = self.settings.tune
         if tune.searcher == "optuna":
             return self.baselines(), []
-        found, left_out = self._drawn(tune.num_samples)
-        points = [*self.baselines(), *map(self._labelled, found)]
+        found, notices = self._sample(tune.num_samples)
+        points = [*self.baselines(), *map(self._with_baseline_key, found)]
         if tune.scheduler == "pbt":
             self._check_population(len(found), num_trials=len(points))
-        return points, left_out
+        return points, notices
 
     def configs(self, points: Sequence[Point]) -> list[Config]:
-        """Those of these points. With searcher=optuna also some that it may suggest: random ones, and each value of
-        each key by itself.
+        """Returns the configs to check before the sweep starts.
+
+        With searcher=optuna they include some that it may suggest: random points, and each value of each key alone.
 
         Raises:
-            ConfigError: no point of the space is a config.
+            ConfigError: no point of the space is a valid config.
         """
         found = list(points)
         if self.settings.tune.searcher == "optuna":
-            found += self._drawn(_SAMPLES)[0]
+            found += self._sample(_NUM_OPTUNA_PROBES)[0]
             found += [{key: value} for key, distribution in self.space.items() for value in distribution.checked()]
         configs = []
         for point in found:
-            with contextlib.suppress(ConfigError):  # a value by itself may need others
+            with contextlib.suppress(ConfigError):  # a value may be valid only together with others
                 configs.append(self.config(point))
         return configs
 
-    def _drawn(self, num: int) -> tuple[list[Point], list[str]]:
-        """So many draws of points that are configs, none of them twice, and a sentence about those that are none."""
+    def _sample(self, num: int) -> tuple[list[Point], list[str]]:
+        """Returns the valid points of up to `num` distinct draws, and the notices described in `points`."""
         found: list[Point] = []
-        left_out: list[str] = []
+        errors: list[str] = []
         seen: set[str] = set()
-        num_fruitful = num_in_vain = 0
+        num_useful = num_failed = 0
         for draw, combinations in self._draws():
             num_before, identity = len(found), json.dumps(draw, default=str)
             for combination in combinations if identity not in seen else ():
@@ -188,16 +190,19 @@ class Sweep:
                     self.config(point)
                     found.append(point)
                 except ConfigError as error:
-                    left_out.append(str(error))
+                    errors.append(str(error))
             seen.add(identity)
-            is_fruitful = len(found) > num_before
-            num_fruitful, num_in_vain = num_fruitful + is_fruitful, 0 if is_fruitful else num_in_vain + 1
-            if num_fruitful == num or num_in_vain == _TRIES or len(left_out) > spaces.MOST_POINTS:
+            is_useful = len(found) > num_before
+            num_useful, num_failed = num_useful + is_useful, 0 if is_useful else num_failed + 1
+            if num_useful == num or num_failed == _MAX_FAILED_DRAWS or len(errors) > spaces.MOST_POINTS:
                 break
-        return found, [*_told(found, left_out), *self._not_varied(found)]
+        if errors and not found:
+            raise ConfigError(f"space: none of its points is a valid config: {errors[0]}")
+        skipped = [f"space: skipping {len(errors)} invalid points: {errors[0]}"] if errors else []
+        return found, [*skipped, *self._constant_key_notices(found)]
 
-    def _not_varied(self, found: Sequence[Point]) -> list[str]:
-        """A sentence about each key that has the same value everywhere, though it has others."""
+    def _constant_key_notices(self, found: Sequence[Point]) -> list[str]:
+        """Returns a notice for each key that has several values in the space but only one in these points."""
         same = {
             key: found[0][key]
             for key, each in self.space.items()
@@ -208,56 +213,57 @@ class Sweep:
         ]
 
     def _draws(self) -> Iterator[tuple[Point, list[Point]]]:
-        """Draws without end of what is left to chance, and all combinations of what is not; one draw, if nothing is."""
-        in_turn = {
-            key: each.values for key, each in self.space.items() if isinstance(each, Choice) and self.goes_through(each)
-        }
-        combinations = [dict(zip(in_turn, values, strict=True)) for values in itertools.product(*in_turn.values())]
-        by_chance = {key: distribution for key, distribution in self.space.items() if key not in in_turn}
-        chance, num = random.Random(self.base.seed), self.settings.tune.num_samples
-        while by_chance:
-            spread = {key: distribution.spread(num, chance) for key, distribution in by_chance.items()}
+        """Yields draws of the random keys forever, each with all combinations of the grid keys.
+
+        Without random keys, yields one empty draw.
+        """
+        grid = {key: each.values for key, each in self.space.items() if isinstance(each, Choice) and self.is_grid(each)}
+        combinations = [dict(zip(grid, values, strict=True)) for values in itertools.product(*grid.values())]
+        sampled = {key: distribution for key, distribution in self.space.items() if key not in grid}
+        rng, num = random.Random(self.base.seed), self.settings.tune.num_samples
+        while sampled:
+            spread = {key: distribution.spread(num, rng) for key, distribution in sampled.items()}
             yield from (({key: values[draw] for key, values in spread.items()}, combinations) for draw in range(num))
         yield {}, combinations
 
-    def goes_through(self, choice: Choice) -> bool:
-        """Whether each of its values is tried in turn, instead of one by chance."""
+    def is_grid(self, choice: Choice) -> bool:
+        """Returns whether every value of `choice` is tried, instead of a random one."""
         return choice.each or self.settings.tune.searcher == "grid"
 
     def _check_population(self, num: int, *, num_trials: int) -> None:
-        """Raise ConfigError unless its members can all take part from the start."""
+        """Raises ConfigError unless the population has at least two trials and all may run from the start."""
         limit = self.settings.tune.max_concurrent
         if num < 2:
             raise ConfigError(
-                f"tune.scheduler=pbt has a population of {num}, and nobody to learn from; raise tune.num_samples"
+                f"tune.scheduler=pbt has a population of {num}, but needs at least 2; raise tune.num_samples"
             )
         if limit is not None and limit < num_trials:
             raise ConfigError(
                 f"tune.max_concurrent={limit} is below the {num_trials} trials of tune.scheduler=pbt, which compares "
-                "all of them on the way: leave it out, they take turns where the cluster does not hold all at once"
+                "all of them while they train: omit it; trials take turns if the cluster cannot hold all at once"
             )
 
     def swarms(self, points: Sequence[Point]) -> list[SwarmConfig]:
-        """Every swarm that may have to fit on the cluster."""
+        """Returns every distinct swarm that a trial may need."""
         possible = [self.config(point).swarm for point in points]
         if self.settings.tune.searcher == "optuna":
             sizes = {key: d.checked() for key, d in self.space.items() if key.startswith("swarm.")}
             for values in itertools.product(*sizes.values()):
-                with contextlib.suppress(ConfigError):  # Optuna's suggestions of these values are left out too
+                with contextlib.suppress(ConfigError):  # such a suggestion of Optuna is skipped too
                     possible.append(configs.replace(self.base, dict(zip(sizes, values, strict=True))).swarm)
         return list({swarm.model_dump_json(): swarm for swarm in possible}.values())
 
     def dump(self) -> str:
-        """The sweep as YAML; `load` of it gives the same sweep."""
+        """Returns the sweep as YAML, from which `load` restores it."""
         space = {key: distribution.tree() for key, distribution in self.space.items()}
         return configs.write_yaml({**self.settings.model_dump(mode="json"), "space": space})
 
-    def _labelled(self, point: Point) -> Point:
+    def _with_baseline_key(self, point: Point) -> Point:
         return point | ({BASELINE: NO_BASELINE} if self.settings.tune.baselines else {})
 
 
 def load(path: Path | None, overrides: Sequence[str]) -> Sweep:
-    """Read a sweep's YAML file and apply dotted overrides; a key that is overridden is not swept.
+    """Reads a sweep's YAML file and applies dotted overrides. An overridden key is not swept.
 
     Raises:
         ConfigError: one line that names the key and the fix.
@@ -265,11 +271,11 @@ def load(path: Path | None, overrides: Sequence[str]) -> Sweep:
     sweep = _parse(configs.load_tree(path, overrides))
     pinned = {override.partition("=")[0] for override in overrides}
     pinned |= {f"{section}.{other}" for section, one, other in ONE_OF_TWO if f"{section}.{one}" in pinned} - {
-        key for key in sweep.space if any(_sweeps(override, key) for override in overrides)
+        key for key in sweep.space if any(_adds_to_space(override, key) for override in overrides)
     }
     sweep = replace(sweep, space={key: sweep.space[key] for key in sweep.space if key not in pinned})
-    check(sweep)
-    sweep = _decided(sweep)
+    _check(sweep)
+    sweep = _resolve_scheduler(sweep)
     for point in sweep.baselines():
         try:
             sweep.config(point)
@@ -278,32 +284,32 @@ def load(path: Path | None, overrides: Sequence[str]) -> Sweep:
     return sweep
 
 
-def _sweeps(override: str, key: str) -> bool:
-    """Whether it is by this override that the key is swept: `space.gossip.steps.choice=[5, 10]`."""
+def _adds_to_space(override: str, key: str) -> bool:
+    """Returns whether the override adds `key` to the space, as `space.gossip.steps.choice=[5, 10]` does."""
     name = override.partition("=")[0]
     return (name.startswith("space") and f"space.{key}.".startswith(f"{name}.")) or name.startswith(f"space.{key}.")
 
 
-def _decided(sweep: Sweep) -> Sweep:
-    """With tune.scheduler=auto, the one that it stands for."""
+def _resolve_scheduler(sweep: Sweep) -> Sweep:
+    """Replaces tune.scheduler=auto by asha or none."""
     tune = sweep.settings.tune
     if tune.scheduler != "auto":
         return sweep
 
-    def scheduled(name: str) -> Sweep:
+    def with_scheduler(name: str) -> Sweep:
         tree = sweep.settings.model_dump(mode="json")
         own = {"scheduler": name} | ({} if name == "asha" else dict.fromkeys(("grace_steps", "reduction")))
         tune_tree = {key: value for key, value in (tree["tune"] | own).items() if value is not None}
         return replace(sweep, settings=configs.parse_as(SweepConfig, tree | {"tune": tune_tree}))
 
-    if "seed" in sweep.space:  # who compares over seeds wants all of them, not those that were lucky early
-        return scheduled("none")
+    if "seed" in sweep.space:  # a comparison across seeds needs all of them, not only those that started well
+        return with_scheduler("none")
     num = tune.num_samples if tune.searcher == "optuna" else len(sweep.points()[0]) - len(tune.baselines)
-    with contextlib.suppress(ConfigError):  # too short, or a loop of which nothing is known
-        if num >= _FEW * tune.reduction:
-            check(asha := scheduled("asha"))
+    with contextlib.suppress(ConfigError):  # the run is too short, or is a user's loop
+        if num >= _MIN_TRIALS_FACTOR * tune.reduction:
+            _check(asha := with_scheduler("asha"))
             return asha
-    return scheduled("none")
+    return with_scheduler("none")
 
 
 def _parse(tree: Any) -> Sweep:
@@ -315,20 +321,20 @@ def _parse(tree: Any) -> Sweep:
 
 
 def load_earlier(place: str | None) -> Sweep:
-    """The sweep that was begun in this folder, or at this URI. Raises ConfigError when there is none."""
+    """Loads the sweep that was started in this folder or at this URI. Raises ConfigError if there is none."""
     if place is None:
-        raise ConfigError("--resume needs --run-dir: name the folder of the sweep to go on with")
+        raise ConfigError("--resume needs --run-dir: name the folder of the sweep to resume")
     try:
         if storage.is_uri(place):
             storage.check_uri(place)
         content = storage.read(place, SWEEP_FILE)
     except OSError:
-        raise ConfigError(f"--resume: --run-dir {place} holds no sweep ({SWEEP_FILE}); leave --resume out") from None
+        raise ConfigError(f"--resume: --run-dir {place} holds no sweep ({SWEEP_FILE}); omit --resume") from None
     return _parse(configs.parse_text(content, called=f"{place}/{SWEEP_FILE}"))
 
 
 def is_new(place: str) -> bool:
-    """Whether no sweep was begun here, for certain: a store that does not answer may hold one. Raises ConfigError."""
+    """Returns whether `place` certainly holds no sweep; an unreachable store may hold one. Raises ConfigError."""
     if storage.is_uri(place):
         storage.check_uri(place)
     try:
@@ -340,19 +346,10 @@ def is_new(place: str) -> bool:
     return False
 
 
-def _told(found: Sequence[Point], left_out: Sequence[str]) -> list[str]:
-    if not left_out:
-        return []
-    reason = left_out[0]
-    if not found:
-        raise ConfigError(f"space: none of its points is a config: {reason}")
-    return [f"space: {len(left_out)} of its points left out: {reason}"]
-
-
-def _value(tree: Mapping[str, Any], key: str) -> Any:
+def _look_up(tree: Mapping[str, Any], key: str) -> Any:
     value: Any = tree
     for part in key.split("."):
-        value = value.get(part, _NOTHING)
-        if value is _NOTHING:
-            break  # an argument of the user's own model or data, which has its own default
+        value = value.get(part, _UNSET)
+        if value is _UNSET:
+            break  # an argument of the user's model or data, which has its own default
     return value

@@ -242,7 +242,7 @@ def test_a_wrong_token_is_one_line(head: Head) -> None:
     done = head.our_submit("--run-dir=/x", RAY_AUTH_TOKEN="0" * 64)
     assert (done.returncode, done.stdout) == (2, ""), done
     (line,) = done.stderr.splitlines()
-    assert line.startswith(f"ray-gossip: the cluster at {head.dashboard} wants its token: ")
+    assert line.startswith(f"ray-gossip: the cluster at {head.dashboard} requires a token: ")
 
 
 def test_a_folder_that_the_job_would_lose_is_refused(head: Head) -> None:

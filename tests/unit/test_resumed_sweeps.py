@@ -8,7 +8,7 @@ import pytest
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning.metrics import HOPELESS
 from ray_gossip.tuning.search import scheduler, searcher
-from ray_gossip.tuning.session import _check_state
+from ray_gossip.tuning.session import check_saved_state
 from tests.unit.test_tuning import ATrial, a_sweep, result
 
 
@@ -78,10 +78,10 @@ def test_optuna_avoids_what_fails_by_its_values(is_hopeless):
 
 
 def test_a_state_that_is_cut_off_is_told_before_all_begins_again(tmp_path):
-    _check_state(str(tmp_path))
+    check_saved_state(str(tmp_path))
     for name, text in (("2026-01-01", "{}"), ("2026-01-02", '{"trial_data": [')):
         (tmp_path / f"experiment_state-{name}.json").write_text(text)
     with pytest.raises(ConfigError, match=r"2026-01-02\.json .*2026-01-01"):
-        _check_state(str(tmp_path))
+        check_saved_state(str(tmp_path))
     (tmp_path / "experiment_state-2026-01-02.json").unlink()
-    _check_state(str(tmp_path))
+    check_saved_state(str(tmp_path))

@@ -41,14 +41,9 @@ class Cluster:
         return JobDetails(type=JobType.SUBMISSION, entrypoint="", status=JobStatus.SUCCEEDED)
 
 
-@pytest.fixture(autouse=True)
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(submission, "_AGAIN_S", 0.001)
-
-
-def followed(cluster: Any) -> tuple[int, str]:
+def followed(cluster: Any, **timeouts: float) -> tuple[int, str]:
     stream = io.StringIO()
-    return submission._followed(cluster, "a-job", stream), stream.getvalue()
+    return submission.follow_job(cluster, "a-job", stream, retry_s=0.001, **timeouts), stream.getvalue()
 
 
 def test_a_log_goes_on_where_its_connection_broke(capsys: pytest.CaptureFixture[str]) -> None:
@@ -57,15 +52,13 @@ def test_a_log_goes_on_where_its_connection_broke(capsys: pytest.CaptureFixture[
     assert line == "no connection to the cluster, trying again: the network is down"
 
 
-def test_a_connection_that_says_nothing_any_more_is_made_anew(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(submission, "_QUIET_S", 0.01)
-    assert followed(Cluster(1, SLEPT, None)) == (0, "".join(SAID))
+def test_a_connection_that_says_nothing_any_more_is_made_anew() -> None:
+    assert followed(Cluster(1, SLEPT, None), idle_s=0.01) == (0, "".join(SAID))
 
 
-def test_a_cluster_that_does_not_come_back_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(submission, "_SILENT_S", 0.05)
+def test_a_cluster_that_does_not_come_back_is_given_up() -> None:
     with pytest.raises(SwarmError, match=r"has not answered for .* minutes: the network is down"):
-        followed(Cluster(2))
+        followed(Cluster(2), give_up_s=0.05)
 
 
 def test_the_address_that_is_given_goes_before_that_of_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
