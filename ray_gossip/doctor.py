@@ -27,8 +27,6 @@ from ray_gossip.storage import is_uri
 from ray_gossip.swarm.cluster import cluster
 from ray_gossip.swarm.node_checks import MISSING, Examined, Facts, examine_nodes, package_versions
 
-unwise = preflight.check_gossip_settings  # the name that run.py imports
-
 _PEER_BYTES = 300_000_000  # without model and data: `benchmarks/start_up.py`
 _MIN_OPEN_FILES = 1024
 _MIN_SHM_BYTES = 256_000_000

@@ -13,10 +13,10 @@ from ray.util.placement_group import PlacementGroup
 from ray_gossip.checkpoints.keeper import Keeper
 from ray_gossip.checkpoints.manifest import latest_sound
 from ray_gossip.config import Config, skipped
-from ray_gossip.doctor import unwise
 from ray_gossip.errors import SwarmError, one_line
 from ray_gossip.factory import NAMED, Factories
 from ray_gossip.gossip.admission import OPEN, Secret
+from ray_gossip.preflight import check_gossip_settings
 from ray_gossip.records import Fault, Notice, Record
 from ray_gossip.resume import Resumption
 from ray_gossip.secret_file import OPTION, forget, keep
@@ -106,7 +106,7 @@ class Run:
         Yields each record after it is logged, and None when nothing has happened for a moment.
         """
         yield from self._logged(self._resumption.begins(self.config.swarm.num_peers))
-        remarks = [*skipped(self.config), *map(str, unwise(self.config))]
+        remarks = [*skipped(self.config), *map(str, check_gossip_settings(self.config))]
         yield from self._logged([*self._resumption.told(), *map(Notice.now, remarks)])
         while True:
             yield from self._logged(self._supervisor.start())
