@@ -16,11 +16,11 @@ import torch
 from harness import all_at_once
 
 from ray_gossip.config import Config
-from ray_gossip.gossip.admission import Secret
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.identity import Listen, Place, SwarmSettings
 from ray_gossip.gossip.network import Network
 from ray_gossip.gossip.protocols import StateShape
+from ray_gossip.gossip.tokens import Secret
 from ray_gossip.testing import RemotePeer, VectorState
 
 RUN_ID = "beside"

@@ -29,8 +29,8 @@ from torch import nn
 from ray_gossip import data
 from ray_gossip.checkpoints.writer import Saving
 from ray_gossip.config import Config, parse
+from ray_gossip.training.saved_state import whole_state
 from ray_gossip.training.trainer import Trainer
-from ray_gossip.training.whole import whole_state
 
 AT_MOST = 0.02  # of the time of local steps
 COPIES = 3  # of each parameter in a checkpoint: itself, and Adam's two

@@ -13,7 +13,7 @@ from hivemind.p2p import P2P, PeerID
 from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils import MSGPackSerializer, get_dht_time
 
-from ray_gossip.gossip.guests import pack
+from ray_gossip.gossip.external_peers import pack
 from ray_gossip.hive.averager import GossipAverager
 from ray_gossip.records import Notice
 

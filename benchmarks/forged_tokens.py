@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Sequence
 
-from ray_gossip.gossip.admission import TOKEN_BYTES, Secret, Tokens
+from ray_gossip.gossip.tokens import TOKEN_BYTES, Secret, Tokens
 
 
 class Guesses(Tokens):

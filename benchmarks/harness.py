@@ -24,7 +24,7 @@ from ray_gossip.gossip.identity import Listen, Place, SwarmSettings
 from ray_gossip.gossip.network import Network
 from ray_gossip.gossip.protocols import Engine, StateShape, TrainingState
 from ray_gossip.hive import guard_forks, quiet_hivemind, start_dht
-from ray_gossip.hive.shipped import HivemindEngine
+from ray_gossip.hive.optimizer_engine import HivemindEngine
 from ray_gossip.records import RoundReport
 from ray_gossip.testing import Peers, RemotePeer
 

@@ -34,9 +34,9 @@ from harness import all_at_once, conclude, print_table
 from hivemind.p2p import P2P, PeerID
 
 from ray_gossip.config import parse
-from ray_gossip.gossip.admission import Secret, Tokens
+from ray_gossip.gossip.tokens import Secret, Tokens
 from ray_gossip.hive import quiet_hivemind
-from ray_gossip.hive.doors import ClosedClient
+from ray_gossip.hive.auth import ClosedClient
 from ray_gossip.testing import RemotePeer
 
 NUM_PEERS, SIZE, STEP_S, H = 4, 100_000, 0.05, 20

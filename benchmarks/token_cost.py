@@ -24,9 +24,9 @@ from harness import all_at_once, conclude, print_table
 from hivemind.p2p import P2P, PeerID
 
 from ray_gossip.config import parse
-from ray_gossip.gossip.admission import Secret, Tokens
+from ray_gossip.gossip.tokens import Secret, Tokens
 from ray_gossip.hive import quiet_hivemind
-from ray_gossip.hive.doors import ClosedClient, OpenClient
+from ray_gossip.hive.auth import ClosedClient, OpenClient
 from ray_gossip.testing import RemotePeer
 
 CONTENT = bytes(300)  # as long as what peers ask each other before a round

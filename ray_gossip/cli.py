@@ -19,8 +19,8 @@ from typing import Any, NoReturn
 
 from ray_gossip import __version__, commands
 from ray_gossip.errors import SwarmError, UserError, one_line
+from ray_gossip.interrupts import OrderlyStop
 from ray_gossip.screen import flush_or_drop, screen
-from ray_gossip.stopping import OrderlyStop
 from ray_gossip.storage import is_uri
 
 _Subparsers = Any  # what `add_subparsers` returns; argparse has no public name for it

@@ -21,8 +21,8 @@ from ray_gossip import config as configs
 from ray_gossip.config import Config
 from ray_gossip.environment import RAY, TUNE, set_environment
 from ray_gossip.errors import ConfigError
+from ray_gossip.interrupts import OrderlyStop
 from ray_gossip.screen import screen
-from ray_gossip.stopping import OrderlyStop
 from ray_gossip.storage import is_uri, outlives_job, write_atomically
 
 FAULTS_PER_HOUR = 125.0  # the default of `chaos`, and the rate at which fault injection was benchmarked
@@ -57,7 +57,7 @@ def _run_training(config: Config, options: Namespace, stop: OrderlyStop, *, dura
     stop.limit_s = config.swarm.stop_s + 4.0  # Ray itself takes 1 to 2 s
     set_environment(RAY)
     from ray_gossip import driver
-    from ray_gossip.board import board
+    from ray_gossip.tensorboard_server import board
 
     stream = _progress_stream(options)
     summary = driver.train(
@@ -235,7 +235,7 @@ def init(options: Namespace, _: OrderlyStop) -> int:
 
 
 def keys(options: Namespace, _: OrderlyStop) -> int:
-    from ray_gossip.config.catalogue import catalogue
+    from ray_gossip.config.reference import catalogue
     from ray_gossip.tuning.settings import SweepConfig
 
     print(catalogue(SweepConfig, options.prefix), file=screen(sys.stdout))

@@ -21,7 +21,8 @@ from rich.progress import (
 from rich.table import Table
 from rich.text import Text
 
-from ray_gossip.lines import (
+from ray_gossip.records import PeerLost, PeerStarted
+from ray_gossip.status_text import (
     Measure,
     distance_line,
     headline,
@@ -33,7 +34,6 @@ from ray_gossip.lines import (
     status_line,
     time_left,
 )
-from ray_gossip.records import PeerLost, PeerStarted
 from ray_gossip.telemetry import PeerState, SwarmState
 
 _REFRESH_PER_S = 4

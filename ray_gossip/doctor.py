@@ -18,7 +18,7 @@ from typing import Any, TextIO
 
 from ray_gossip import preflight
 from ray_gossip.config import Config
-from ray_gossip.gossip.admission import Secret
+from ray_gossip.gossip.tokens import Secret
 from ray_gossip.preflight import Finding
 from ray_gossip.resources import bundle, num_bundles
 from ray_gossip.resume import place_of

@@ -15,10 +15,10 @@ from ray_gossip.config import Config
 from ray_gossip.console import View, open_view
 from ray_gossip.factory import NAMED, Factories
 from ray_gossip.folders import held
-from ray_gossip.lines import print_summary
+from ray_gossip.interrupts import raise_missed_interrupt
 from ray_gossip.preflight import raise_on_error
 from ray_gossip.resume import Resumption, can_go_on, check_is_free, ended, place_of, resumption
-from ray_gossip.stopping import raise_missed_interrupt
+from ray_gossip.status_text import print_summary
 from ray_gossip.storage import is_uri
 from ray_gossip.telemetry import Summary, clear_untrained
 from ray_gossip.tuning.sweep import REPORT_FILES, SWEEP_FILE, Sweep

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from ray_gossip.config import Config, parse, read
 from ray_gossip.errors import ConfigError, ResourceError
 from ray_gossip.factory import Factories, Factory, loop_arguments, name_of
+from ray_gossip.interrupts import exits_on_sigterm
 from ray_gossip.ray_train import (
     checkpoints_of,
     failures_of,
@@ -24,7 +25,6 @@ from ray_gossip.ray_train import (
     swarm_of,
 )
 from ray_gossip.screen import screen
-from ray_gossip.stopping import exits_on_sigterm
 from ray_gossip.storage import is_uri, outlives_job
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from ray_gossip.checkpoints.manifest import latest_sound
 from ray_gossip.config import Config, skipped
 from ray_gossip.errors import SwarmError, one_line
 from ray_gossip.factory import NAMED, Factories
-from ray_gossip.gossip.admission import OPEN, Secret
+from ray_gossip.gossip.tokens import OPEN, Secret
 from ray_gossip.preflight import check_gossip_settings
 from ray_gossip.records import Fault, Notice, Record
 from ray_gossip.resume import Resumption

@@ -1,4 +1,4 @@
-"""Where the secret of a run is kept, and from where it is read. It appears nowhere else: see `gossip.admission`."""
+"""Where the secret of a run is kept, and from where it is read. It appears nowhere else: see `gossip.tokens`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import UserError
-from ray_gossip.gossip.admission import PEER_FOLDERS, Secret
+from ray_gossip.gossip.tokens import PEER_FOLDERS, Secret
 
 OPTION, TEXT, FILE = "--secret_file", "RAY_GOSSIP_SECRET", "RAY_GOSSIP_SECRET_FILE"
 _LONGEST = 1000

@@ -18,12 +18,12 @@ from ray_gossip.config.faults import FaultsConfig
 from ray_gossip.console import open_view
 from ray_gossip.driver import new_run_id
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError
-from ray_gossip.gossip.admission import OPEN, Secret
-from ray_gossip.lines import print_summary
+from ray_gossip.gossip.tokens import OPEN, Secret
 from ray_gossip.preflight import check_standalone_peer, raise_on_error
 from ray_gossip.records import PeerLeft, PeerStarted, Record
 from ray_gossip.resources import machine_id
 from ray_gossip.secret_file import OPTION, given_for, keep
+from ray_gossip.status_text import print_summary
 from ray_gossip.telemetry import Observer, RunLog
 
 if TYPE_CHECKING:

@@ -22,9 +22,9 @@ from ray_gossip.causes import is_expected
 from ray_gossip.checkpoints.manifest import all_in, latest_finished, marks_in, wrong_with
 from ray_gossip.console import table
 from ray_gossip.errors import ConfigError, UserError, one_line
-from ray_gossip.lines import distance_line, headline, rounds_line
 from ray_gossip.records import PeerLost, RoundReport, RunResumed
 from ray_gossip.resume import place_of
+from ray_gossip.status_text import distance_line, headline, rounds_line
 from ray_gossip.storage import is_uri
 from ray_gossip.telemetry import Replay, Replayer, SwarmState, config_of, dump_json, replay
 from ray_gossip.telemetry.diagnostics import advice_on

@@ -24,7 +24,7 @@ from itertools import accumulate
 from typing import Any
 
 from ray_gossip.config import Config, dump, parse, read_yaml
-from ray_gossip.config.mistakes import hint
+from ray_gossip.config.error_text import hint
 from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.factory import (
     CALLED_WITH,

@@ -6,12 +6,12 @@ and when to change it.
 
     swarm.py  gossip.py  data.py  model.py  optimizer.py  train.py  checkpoint.py  faults.py      a section each
     section.py              the base class of sections, and which keys the peers of a swarm share
-    own.py                  keys that name the user's own code
+    user_code.py                  keys that name the user's own code
     schema.py               all sections, and what must hold between them
     loading.py              YAML files and overrides to a config, and back
-    mistakes.py             a mistake as one line
+    error_text.py             a mistake as one line
     skipped.py              settings that a run leaves out
-    catalogue.py            all keys, for a person to read
+    reference.py            all keys, for a person to read
 """
 
 from __future__ import annotations

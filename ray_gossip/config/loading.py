@@ -14,7 +14,7 @@ from pydantic import ValidationError
 from yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 from yaml.reader import Reader
 
-from ray_gossip.config.mistakes import explain, keys, mistake_in, shown
+from ray_gossip.config.error_text import explain, keys, mistake_in, shown
 from ray_gossip.config.schema import Config, parse
 from ray_gossip.errors import ConfigError
 

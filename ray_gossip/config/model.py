@@ -7,8 +7,8 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
-from ray_gossip.config.own import Args, check_factory, name_or_factory, no_args_without
 from ray_gossip.config.section import Meaning, Section
+from ray_gossip.config.user_code import Args, check_factory, name_or_factory, no_args_without
 
 
 class ModelConfig(Section):

@@ -6,8 +6,8 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
-from ray_gossip.config.own import Args, check_factory, name_or_factory
 from ray_gossip.config.section import Count, Meaning, Section
+from ray_gossip.config.user_code import Args, check_factory, name_or_factory
 
 _LR_OF_SGD = 0.05
 

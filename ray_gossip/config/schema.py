@@ -8,9 +8,9 @@ from pydantic import Field, ValidationError, model_validator
 
 from ray_gossip.config.checkpoint import CheckpointConfig
 from ray_gossip.config.data import DataConfig
+from ray_gossip.config.error_text import explain
 from ray_gossip.config.faults import NETWORK, FaultsConfig
 from ray_gossip.config.gossip import OUTVOTED, GossipConfig
-from ray_gossip.config.mistakes import explain
 from ray_gossip.config.model import ModelConfig
 from ray_gossip.config.optimizer import OptimizerConfig
 from ray_gossip.config.section import Meaning, Section

@@ -6,9 +6,9 @@ from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field, field_validator
 
-from ray_gossip.config.mistakes import hint, shown
-from ray_gossip.config.own import Args, check_function
+from ray_gossip.config.error_text import hint, shown
 from ray_gossip.config.section import Count, Meaning, Positive, Seconds, Section
+from ray_gossip.config.user_code import Args, check_function
 
 _LOSSES = ("cross_entropy", "mse")
 _SELDOM_S = 10.0

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.guests import pack
+from ray_gossip.gossip.external_peers import pack
 from ray_gossip.gossip.identity import PeerIdentity
 from ray_gossip.gossip.joining import Guard, Joining
 from ray_gossip.gossip.leaving import Leaving
@@ -21,7 +21,7 @@ from ray_gossip.gossip.members import Roster, View
 from ray_gossip.gossip.network import TIMEOUTS, Interrupted, Network
 from ray_gossip.gossip.pace import Pace, Stopwatch, Waiting, clock, resumed
 from ray_gossip.gossip.protocols import FinalResult, TrainingState
-from ray_gossip.gossip.round import RoundResult
+from ray_gossip.gossip.round_types import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
 from ray_gossip.records import Notice, Record, RoundReport
 

@@ -24,7 +24,7 @@ from typing import Any
 
 from ray_gossip.forking.launcher import changed_at, other_end
 from ray_gossip.forking.server import Child, ForkServer, prepared
-from ray_gossip.gossip.admission import PEER_FOLDERS
+from ray_gossip.gossip.tokens import PEER_FOLDERS
 from ray_gossip.gossip.wire import Wire
 from ray_gossip.linux import end_of
 from ray_gossip.resources import pid_namespace

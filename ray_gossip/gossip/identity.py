@@ -12,7 +12,7 @@ from typing import Any, ClassVar, NamedTuple
 from ray_gossip.addresses import Ports, address_towards, free_port_of
 from ray_gossip.config import Config, meanings
 from ray_gossip.errors import ConfigError
-from ray_gossip.gossip.admission import Secret
+from ray_gossip.gossip.tokens import Secret
 
 
 @dataclass(frozen=True, kw_only=True)

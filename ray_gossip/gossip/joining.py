@@ -15,7 +15,7 @@ from ray_gossip.gossip.members import REFRESH_S, Member, View
 from ray_gossip.gossip.network import Interrupted, Network
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
 from ray_gossip.records import Notice, NoticeCode
-from ray_gossip.training.memory import forget
+from ray_gossip.training.optimizer_state import forget
 
 _POLL_S = 0.2  # how often a founder looks whether all the others are there
 _NAMED = 5  # parameters in a notice

@@ -13,7 +13,7 @@ from ray_gossip.gossip.identity import Place
 from ray_gossip.gossip.members import View
 from ray_gossip.gossip.network import TIMEOUTS, Interrupted, Network
 from ray_gossip.gossip.protocols import FinalResult
-from ray_gossip.gossip.round import RoundResult
+from ray_gossip.gossip.round_types import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
 
 _FINAL_ATTEMPTS = 10

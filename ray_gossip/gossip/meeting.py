@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 
 from ray_gossip.causes import Cause, Code, of_peers
-from ray_gossip.gossip.round import Behind, NoRound, Stage
+from ray_gossip.gossip.round_types import Behind, NoRound, Stage
 
 PROBE_S = 0.25  # a meeting asks after missing members this often: the price of a dead groupmate
 _LONGEST_PAUSE_S = 5.0

@@ -34,7 +34,7 @@ from ray_gossip.gossip.fork_server import Leftovers, address
 from ray_gossip.gossip.identity import Listen, PeerIdentity, Place
 from ray_gossip.gossip.members import Member, Neighbours, View
 from ray_gossip.gossip.protocols import StateShape
-from ray_gossip.gossip.round import RoundResult
+from ray_gossip.gossip.round_types import RoundResult
 from ray_gossip.gossip.shared_memory import Heartbeat, Memory, Signals, num_kept
 from ray_gossip.gossip.snapshot import StateTransfer
 from ray_gossip.gossip.wire import Exit, ModelAnswer, ModelPromise, ModelRequest, Reply, Request, Wire, opened, packed

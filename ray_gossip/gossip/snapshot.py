@@ -17,7 +17,7 @@ from ray_gossip import usage
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.protocols import TrainingState
 from ray_gossip.tensor_memory import bytes_of, copy_of, is_finite
-from ray_gossip.training.memory import forget_divergence, memory_of, num_bytes_of, take_memory
+from ray_gossip.training.optimizer_state import forget_divergence, memory_of, num_bytes_of, take_memory
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,7 +29,7 @@ class StateTransfer:
     # of the model, which no round touches; None: the joining peer has the same, or the donor no memory for a copy
     rest: Mapping[str, Tensor] | None = field(default_factory=dict)
     rest_id: str = ""  # see `digest_of`
-    memory: Mapping[str, Tensor] = field(default_factory=dict)  # of the optimizer, see `training.memory`
+    memory: Mapping[str, Tensor] = field(default_factory=dict)  # of the optimizer, see `training.optimizer_state`
     kept: Tensor = field(
         default_factory=lambda: torch.empty(0, device="cpu")
     )  # float32, by averaging: anchors and outer momentum

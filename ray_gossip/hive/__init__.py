@@ -20,7 +20,7 @@ with warnings.catch_warnings():
 
 from ray_gossip.hive.dht import guard_forks, quiet_hivemind, start_dht, stop_dht
 from ray_gossip.hive.indices import claim_index
-from ray_gossip.hive.repairs import (
+from ray_gossip.hive.patches import (
     bound_answers,
     bound_messages,
     keep_one_id_of_a_peer,

@@ -10,12 +10,12 @@ from hivemind.averaging.matchmaking import Matchmaking
 from hivemind.p2p import P2PContext, ServicerBase
 from hivemind.proto.averaging_pb2 import NO_CODE, DownloadData, DownloadRequest, JoinRequest, MessageFromLeader
 
-from ray_gossip.gossip.guests import GuestBook, unpack_all
+from ray_gossip.gossip.external_peers import GuestBook, unpack_all
 from ray_gossip.gossip.snapshot import StateTransfer
 from ray_gossip.hive.connections import Connections
-from ray_gossip.hive.download import send
 from ray_gossip.hive.membership import Membership
 from ray_gossip.hive.rendezvous import Rendezvous
+from ray_gossip.hive.state_transfer import send
 
 
 class GossipAverager(ServicerBase):

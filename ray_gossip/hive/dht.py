@@ -37,8 +37,8 @@ from hivemind.utils.mpfuture import UpdateType
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import Listen
+from ray_gossip.hive.auth import close_doors, refusals
 from ray_gossip.hive.dht_records import BoundedRecords, ReadableRecords, SignedRecords
-from ray_gossip.hive.doors import close_doors, refusals
 from ray_gossip.linux import end_of
 
 _Command = tuple[str, list[Any], dict[str, Any]]  # method, arguments, named arguments; one may be a future

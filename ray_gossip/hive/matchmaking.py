@@ -11,7 +11,7 @@ from hivemind.utils import MPFuture, get_dht_time
 from ray_gossip.causes import Cause, Code
 from ray_gossip.gossip.meeting import Gathering
 from ray_gossip.gossip.messages import Malformed, plain, to_wire
-from ray_gossip.gossip.round import NoRound, Stage
+from ray_gossip.gossip.round_types import NoRound, Stage
 from ray_gossip.hive.mixer import NO_ANCHOR, Mixer
 from ray_gossip.hive.rendezvous import Rendezvous
 

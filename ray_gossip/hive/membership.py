@@ -22,7 +22,7 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.consensus import ConsensusControl
 from ray_gossip.gossip.identity import SwarmSettings
 from ray_gossip.gossip.members import MOST_AHEAD, REFRESH_S, Member, View, believable, median_round
-from ray_gossip.hive.reunion import Reunion
+from ray_gossip.hive.reconnect import Reunion
 from ray_gossip.hive.swarm_settings import declare_swarm_settings, renew_swarm_settings
 
 MEMBER_TTL_S = 15.0  # a dead peer counts as a member for this long; for twice that where declaring took 5 s

@@ -35,29 +35,29 @@ from ray_gossip.causes import Cause, Code
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, one_line
 from ray_gossip.gossip.consensus import ConsensusControl
-from ray_gossip.gossip.guests import GuestBook, pack_all
+from ray_gossip.gossip.external_peers import GuestBook, pack_all
 from ray_gossip.gossip.identity import Listen, PeerIdentity, Place
 from ray_gossip.gossip.members import Member, Neighbours, View, donors
 from ray_gossip.gossip.network import TIMEOUTS
 from ray_gossip.gossip.protocols import StateShape
-from ray_gossip.gossip.round import RoundResult, Stage
+from ray_gossip.gossip.round_types import RoundResult, Stage
 from ray_gossip.gossip.shared_memory import Memory, Signals, num_kept
 from ray_gossip.gossip.snapshot import StateTransfer
 from ray_gossip.gossip.wire import Exit, ModelAnswer, ModelPromise, ModelRequest, Reply, Request, Wire, opened, packed
 from ray_gossip.hive import claim_index, guard_forks, quiet_hivemind, read_swarm_settings, start_dht, stop_dht
+from ray_gossip.hive.auth import refusals
 from ray_gossip.hive.averager import GossipAverager
 from ray_gossip.hive.connections import Connections
 from ray_gossip.hive.dht import NetworkProcesses, go_to_background, keep_files_in, renew_locks
 from ray_gossip.hive.dht_records import make_identity
-from ray_gossip.hive.doors import refusals
-from ray_gossip.hive.download import fetch
 from ray_gossip.hive.health import first_silent
 from ray_gossip.hive.matchmaking import WINDOW_S, match
 from ray_gossip.hive.membership import Membership
 from ray_gossip.hive.mixer import Mixer
+from ray_gossip.hive.reconnect import dial, where_listen
 from ray_gossip.hive.rendezvous import ANSWER_S, GONE, Rendezvous
-from ray_gossip.hive.reunion import dial, where_listen
 from ray_gossip.hive.rounds import GroupMean, Rounds
+from ray_gossip.hive.state_transfer import fetch
 from ray_gossip.linux import end_of
 from ray_gossip.records import Record
 from ray_gossip.secret_file import keep_for_neighbours

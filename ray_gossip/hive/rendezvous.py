@@ -15,7 +15,7 @@ from hivemind.proto.averaging_pb2 import BEGIN_ALLREDUCE, NO_CODE, JoinRequest, 
 from ray_gossip.causes import Cause, Code
 from ray_gossip.gossip.meeting import Answer, Arrival, Gathering, Meeting
 from ray_gossip.gossip.messages import Answering, Arriving, Asking, Gathered, Malformed, Ready, from_wire, to_wire
-from ray_gossip.gossip.round import Stage
+from ray_gossip.gossip.round_types import Stage
 
 
 class ReadyCheck:

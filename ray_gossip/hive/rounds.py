@@ -18,7 +18,7 @@ from ray_gossip.gossip.absence import Absence
 from ray_gossip.gossip.consensus import summary
 from ray_gossip.gossip.meeting import Arrival, Gathering, check_quorum
 from ray_gossip.gossip.members import Member, Roster, View
-from ray_gossip.gossip.round import Behind, NoRound, RoundResult, RoundSoFar, Stage
+from ray_gossip.gossip.round_types import Behind, NoRound, RoundResult, RoundSoFar, Stage
 from ray_gossip.gossip.shared_memory import Signals
 from ray_gossip.hive.allreduce import AllReduce
 from ray_gossip.hive.connections import Connections

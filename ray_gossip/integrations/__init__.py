@@ -2,5 +2,5 @@
 
 lightning.py      for a Lightning Trainer
 transformers.py   for a Hugging Face Trainer
-membership.py     what both do
+callback.py     what both do
 """

@@ -11,7 +11,7 @@ from lightning.pytorch.loggers import CSVLogger, Logger, TensorBoardLogger
 from lightning.pytorch.loggers.logger import DummyLogger
 
 from ray_gossip.errors import UserError
-from ray_gossip.integrations.membership import Membership, check_one_device, own_folder, size_of
+from ray_gossip.integrations.callback import Membership, check_one_device, own_folder, size_of
 from ray_gossip.loop import shard_of
 
 __all__ = ["GossipCallback", "shard_of"]

@@ -10,7 +10,7 @@ from typing import Any
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from ray_gossip.errors import UserError
-from ray_gossip.integrations.membership import Membership, check_one_device, own_folder
+from ray_gossip.integrations.callback import Membership, check_one_device, own_folder
 from ray_gossip.loop import shard_of
 from ray_gossip.loop.session import current
 

@@ -11,9 +11,9 @@ from torch.optim import Optimizer
 from ray_gossip.checkpoints.writer import Resumed, load
 from ray_gossip.errors import UserError
 from ray_gossip.tensor_memory import copied
-from ray_gossip.training.memory import follow_parameters, kind_of, lie_as_parameters
 from ray_gossip.training.named_tensors import without_prefix
-from ray_gossip.training.whole import random_states, set_random_states
+from ray_gossip.training.optimizer_state import follow_parameters, kind_of, lie_as_parameters
+from ray_gossip.training.saved_state import random_states, set_random_states
 
 if TYPE_CHECKING:
     from ray_gossip.loop.sampler import PeerSampler

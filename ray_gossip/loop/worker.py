@@ -28,7 +28,7 @@ from ray_gossip.records import PeerFinished, PeerLeft, PeerStarted, Record
 from ray_gossip.resources import pid_namespace
 from ray_gossip.tensor_memory import copied
 from ray_gossip.training.device import reserved_device
-from ray_gossip.training.whole import in_pieces
+from ray_gossip.training.saved_state import in_pieces
 from ray_gossip.usage import Meter
 
 _POLL_S = 0.05

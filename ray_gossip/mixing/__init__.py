@@ -15,6 +15,7 @@ from ray_gossip.mixing.closed_form import (
 )
 from ray_gossip.mixing.forecast import MOST_SIMULATED, Forecast, forecast
 from ray_gossip.mixing.outer import OuterMomentum
+from ray_gossip.mixing.simulation import Failures, Simulation, average_round, lossless, simulate
 from ray_gossip.mixing.spread import (
     SKETCH_SIZE,
     Sketch,
@@ -23,7 +24,6 @@ from ray_gossip.mixing.spread import (
     spread_of_sketches,
     squared_spread,
 )
-from ray_gossip.mixing.twin import Failures, Simulation, average_round, lossless, simulate
 
 __all__ = [
     "MOST_SIMULATED",

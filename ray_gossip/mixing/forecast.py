@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from ray_gossip.mixing.outer import OuterMomentum
 from ray_gossip.mixing.schedule import groups
-from ray_gossip.mixing.twin import Simulation, simulate
+from ray_gossip.mixing.simulation import Simulation, simulate
 
 MOST_SIMULATED = 512  # peers that train: what each of so many goes through, each of a million does, but on a ring
 _MOST_WITH_OUTER = 128  # each peer has an outer momentum of its own, which takes time

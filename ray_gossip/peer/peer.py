@@ -29,8 +29,8 @@ from ray_gossip.records import Notice, PeerLeft, PeerStarted, Progress, Record, 
 from ray_gossip.training.device import reserved_device
 from ray_gossip.training.modes import has_modes
 from ray_gossip.training.optimizer import build_optimizer
+from ray_gossip.training.saved_state import in_pieces, seed_random_numbers, whole_state
 from ray_gossip.training.trainer import Trainer, averaged_state
-from ray_gossip.training.whole import in_pieces, seed_random_numbers, whole_state
 
 
 class Dealing:
@@ -83,7 +83,7 @@ def build_engine(config: Config, network: Network, *, data: str) -> Engine:
     engine = GossipEngine(config, network, network.identity, data=data)
     if config.engine == "gossip":
         return engine
-    from ray_gossip.hive.shipped import HivemindEngine
+    from ray_gossip.hive.optimizer_engine import HivemindEngine
 
     return HivemindEngine(config, engine, network.identity)
 

@@ -18,8 +18,8 @@ from ray_gossip.gossip.absence import caught_up
 from ray_gossip.gossip.network import Network
 from ray_gossip.gossip.protocols import Engine
 from ray_gossip.records import Progress, RoundReport
+from ray_gossip.training.saved_state import go_on_from
 from ray_gossip.training.trainer import Trainer
-from ray_gossip.training.whole import go_on_from
 
 _USUAL, _ENOUGH = 50, 10  # losses of which the median is the usual one; fewer say too little
 _IN_A_ROW = 3  # losses that are too high; one or two may come of a few hard samples

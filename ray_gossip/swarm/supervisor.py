@@ -24,7 +24,7 @@ import ray
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, UserError
 from ray_gossip.factory import NAMED, Factories
-from ray_gossip.gossip.admission import Secret
+from ray_gossip.gossip.tokens import Secret
 from ray_gossip.records import (
     Notice,
     PeerDone,

@@ -11,13 +11,13 @@
 `recovery` follows injected faults. `curves` and `summary` read the state. Only `log` writes to the disk.
 """
 
+from ray_gossip.telemetry.earlier_runs import clear_untrained, is_untrained, set_earlier_attempt_aside
 from ray_gossip.telemetry.log import RUN_FILES, RunLog, dump_json
 from ray_gossip.telemetry.observer import Observer, Silence
 from ray_gossip.telemetry.replay import Recorded, Replay, Replayer, config_of, recorded, replay
 from ray_gossip.telemetry.state import News, PeerState, Status, SwarmRound, SwarmState, Trouble
 from ray_gossip.telemetry.summary import Summary, means, summarise
 from ray_gossip.telemetry.tally import peers_named
-from ray_gossip.telemetry.untrained import clear_untrained, is_untrained, set_earlier_attempt_aside
 
 __all__ = [
     "RUN_FILES",

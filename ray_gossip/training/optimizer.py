@@ -15,7 +15,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from ray_gossip.config import Config, OptimizerConfig
-from ray_gossip.config.mistakes import hint, shown
+from ray_gossip.config.error_text import hint, shown
 from ray_gossip.errors import ConfigError
 from ray_gossip.factory import make
 

@@ -23,10 +23,10 @@ from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.criterion import Criterion, Measured
 from ray_gossip.training.device import layout_of, synchronize
 from ray_gossip.training.evaluation import EvaluationSplit, measure_afresh, measured_layers
-from ray_gossip.training.memory import counts_of, follow_parameters, groups_with, lie_as_parameters
 from ray_gossip.training.modes import evaluated_parameters, evaluating, set_training
 from ray_gossip.training.named_tensors import unwrapped, without_prefix
 from ray_gossip.training.optimizer import build_optimizer, lr_schedule
+from ray_gossip.training.optimizer_state import counts_of, follow_parameters, groups_with, lie_as_parameters
 from ray_gossip.training.update import Update
 
 _TRIED = 8  # samples with NaN or infinities, to see what the model makes of them

@@ -27,7 +27,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
-from ray_gossip.config.mistakes import hint
+from ray_gossip.config.error_text import hint
 from ray_gossip.errors import ConfigError
 from ray_gossip.telemetry import PeerState, Summary, SwarmState, means
 from ray_gossip.tuning.settings import (

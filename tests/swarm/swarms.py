@@ -16,8 +16,8 @@ from hivemind.p2p import P2P
 
 from ray_gossip import config
 from ray_gossip.config import Config
-from ray_gossip.gossip.admission import Secret, Tokens
-from ray_gossip.hive.doors import ClosedClient
+from ray_gossip.gossip.tokens import Secret, Tokens
+from ray_gossip.hive.auth import ClosedClient
 from ray_gossip.records import RoundReport
 from ray_gossip.testing import GossipPeer, Peers, RemotePeer
 

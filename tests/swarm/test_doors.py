@@ -16,7 +16,7 @@ from hivemind.dht.routing import DHTID
 from hivemind.p2p import P2P, PeerID
 from hivemind.proto import averaging_pb2, dht_pb2
 
-from ray_gossip.gossip.guests import pack
+from ray_gossip.gossip.external_peers import pack
 from ray_gossip.hive import quiet_hivemind
 from ray_gossip.hive.averager import GossipAverager
 from ray_gossip.records import Notice

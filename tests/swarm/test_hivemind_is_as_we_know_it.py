@@ -26,8 +26,8 @@ from hivemind.utils import MPFuture
 
 from ray_gossip.hive.averager import GossipAverager
 from ray_gossip.hive.dht import AlwaysForked
-from ray_gossip.hive.reunion import _whole, where_listen
-from ray_gossip.hive.shipped import _ObservedAverager
+from ray_gossip.hive.optimizer_engine import _ObservedAverager
+from ray_gossip.hive.reconnect import _whole, where_listen
 
 PEER = PeerID.from_base58("12D3KooWHjDpymx2Sj3YqEZyjYRofk28uMUHUY5TZAvUr1a26Vhz")
 RELAY = "/libp2p/circuit/relay/0.2.0/hop"

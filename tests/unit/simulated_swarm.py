@@ -18,7 +18,7 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.gossip.meeting import Arrival, check_quorum
 from ray_gossip.gossip.members import MOST_AHEAD
 from ray_gossip.gossip.pace import Pace
-from ray_gossip.gossip.round import Behind, NoRound, RoundSoFar, Stage
+from ray_gossip.gossip.round_types import Behind, NoRound, RoundSoFar, Stage
 from ray_gossip.hive.rendezvous import NoMeeting, Rendezvous
 from ray_gossip.mixing.schedule import group_of
 

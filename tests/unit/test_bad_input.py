@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from ray_gossip import cli
 from ray_gossip.config import dump, load, parse, parse_text
-from ray_gossip.config.mistakes import keys
+from ray_gossip.config.error_text import keys
 from ray_gossip.errors import ConfigError, one_line
 from ray_gossip.tuning.settings import SweepConfig
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from ray_gossip.causes import Cause, Code, codes_of, describe, from_text, main_code, of_peers
-from ray_gossip.gossip.guests import pack, unpack
+from ray_gossip.gossip.external_peers import pack, unpack
 from ray_gossip.records import to_json
 from ray_gossip.telemetry import recorded
 from tests.unit.telemetry_records import finished, report

@@ -7,8 +7,8 @@ import pytest
 from rich.console import Console
 
 from ray_gossip.console import LiveView, PlainView, open_view, table
-from ray_gossip.lines import duration, print_summary, status_line, time_left
 from ray_gossip.records import Evaluating, Notice, PeerDone
+from ray_gossip.status_text import duration, print_summary, status_line, time_left
 from ray_gossip.telemetry import SwarmState
 from tests.unit.telemetry_records import (
     TOTAL_STEPS,

@@ -14,7 +14,7 @@ from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.identity import PeerIdentity, Place, SwarmSettings
 from ray_gossip.gossip.members import Roster, View
 from ray_gossip.gossip.network import Interrupted
-from ray_gossip.gossip.round import RoundResult
+from ray_gossip.gossip.round_types import RoundResult
 from ray_gossip.testing import VectorState
 from tests.unit.dictionary_dht import member
 from tests.unit.fake_network import FakeNetwork

@@ -14,7 +14,7 @@ from ray_gossip.checkpoints.writer import Writer
 from ray_gossip.config import Config
 from ray_gossip.config.loading import dump
 from ray_gossip.training.averaged import ModelState
-from ray_gossip.training.whole import in_pieces
+from ray_gossip.training.saved_state import in_pieces
 
 
 @pytest.fixture
@@ -105,7 +105,7 @@ def test_a_tied_tensor_is_the_mean_by_each_of_its_names(kind, tmp_path):
 
 
 def test_a_model_is_packed_as_its_pieces_are_asked_for_and_never_as_a_whole(monkeypatch):
-    monkeypatch.setattr("ray_gossip.training.whole._PIECE_BYTES", 100_000)
+    monkeypatch.setattr("ray_gossip.training.saved_state._PIECE_BYTES", 100_000)
     state = {"first": torch.randn(1_000_000), "last": torch.zeros(10)}
     pieces = in_pieces(state)
     begin = next(pieces)

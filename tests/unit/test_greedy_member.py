@@ -10,12 +10,12 @@ from hivemind.proto.averaging_pb2 import JoinRequest
 
 from ray_gossip.causes import Cause, Code
 from ray_gossip.errors import ConfigError
-from ray_gossip.gossip.admission import Rates, Refused, Secret, Tokens
 from ray_gossip.gossip.members import View
 from ray_gossip.gossip.messages import Arriving, to_wire
-from ray_gossip.gossip.round import Stage
-from ray_gossip.hive import repairs
-from ray_gossip.hive.doors import ClosedClient
+from ray_gossip.gossip.round_types import Stage
+from ray_gossip.gossip.tokens import Rates, Refused, Secret, Tokens
+from ray_gossip.hive import patches
+from ray_gossip.hive.auth import ClosedClient
 from tests.unit.dictionary_dht import member
 from tests.unit.simulated_swarm import asynchronous
 from tests.unit.test_joining import ScriptedNetwork, entry
@@ -72,11 +72,11 @@ def test_more_records_at_once_than_a_peer_stores_are_refused():
 
 @asynchronous
 async def test_a_message_that_does_not_end_is_not_waited_for(monkeypatch):
-    monkeypatch.setattr(repairs, "_MESSAGE_S", 0.1)
+    monkeypatch.setattr(patches, "_MESSAGE_S", 0.1)
     reader = asyncio.StreamReader()
     reader.feed_data((1000).to_bytes(8, "big") + b"not all of it")
     with pytest.raises(asyncio.TimeoutError):
-        await repairs._receive(reader)
+        await patches._receive(reader)
 
 
 def test_long_requests_and_long_answers_count_as_several():

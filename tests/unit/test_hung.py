@@ -3,9 +3,9 @@
 import pytest
 
 from ray_gossip.config import parse
-from ray_gossip.lines import status_line, time_left
 from ray_gossip.records import Notice, PeerDone
 from ray_gossip.status import WELL, WRONG, code_of
+from ray_gossip.status_text import status_line, time_left
 from ray_gossip.telemetry import Observer, RunLog, Silence, replay
 from tests.unit.telemetry_records import lost, progress, started
 

@@ -15,8 +15,8 @@ PACKAGE = Path(__file__).parents[2] / "ray_gossip"
 # A module may import those on lines above its own, and those of its own folder.
 ORDER = """
 errors causes
-records storage folders screen stopping tensor_memory environment linux
-addresses board forking
+records storage folders screen interrupts tensor_memory environment linux
+addresses tensorboard_server forking
 config
 resources usage factory checkpoints
 mixing data
@@ -30,7 +30,7 @@ testing peer
 loop
 integrations
 resume
-lines
+status_text
 console
 status swarm
 preflight

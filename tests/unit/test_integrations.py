@@ -17,8 +17,8 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 import ray_gossip
 from ray_gossip.config import parse
 from ray_gossip.errors import UserError
-from ray_gossip.integrations import membership
-from ray_gossip.integrations.membership import Membership, check_one_device, own_folder, size_of
+from ray_gossip.integrations import callback as callback_module
+from ray_gossip.integrations.callback import Membership, check_one_device, own_folder, size_of
 from ray_gossip.loop.session import Session, curve_points, within
 from ray_gossip.records import Notice
 
@@ -167,7 +167,7 @@ def joined(monkeypatch: pytest.MonkeyPatch) -> list[Peer]:
         peers.append(Peer())
         return peers[-1]
 
-    monkeypatch.setattr(membership, "join", join)
+    monkeypatch.setattr(callback_module, "join", join)
     return peers
 
 

@@ -12,8 +12,8 @@ from ray_gossip.gossip.joining import Joining
 from ray_gossip.gossip.members import View
 from ray_gossip.gossip.network import Interrupted
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
-from ray_gossip.loop.joining import _found
-from ray_gossip.training.memory import memory_of
+from ray_gossip.loop.join_swarm import _found
+from ray_gossip.training.optimizer_state import memory_of
 from tests.unit.dictionary_dht import member
 from tests.unit.fake_network import FakeNetwork, answered
 from tests.unit.trainers import make_trainer, state_of

@@ -20,7 +20,7 @@ from ray_gossip import usage
 from ray_gossip.checkpoints.writer import Saving
 from ray_gossip.config import Config
 from ray_gossip.errors import UserError
-from ray_gossip.loop.peer import LoopPeer
+from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.saved import Saved
 from ray_gossip.loop.session import Session, Stopped
 from ray_gossip.training.averaged import ModelState

@@ -12,9 +12,9 @@ from torch import nn
 
 from ray_gossip.config import Config
 from ray_gossip.gossip.members import Roster
-from ray_gossip.loop.joining import TRAINS_INSTEAD, look_for_others
+from ray_gossip.loop.join_swarm import TRAINS_INSTEAD, look_for_others
+from ray_gossip.loop.output import Screen
 from ray_gossip.loop.session import curve_points
-from ray_gossip.loop.voice import Screen
 
 
 def test_who_comes_and_who_goes_is_told_once(capsys: pytest.CaptureFixture[str]) -> None:

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from ray_gossip.causes import Cause, Code
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.guests import GuestBook, pack, pack_all, unpack_all
+from ray_gossip.gossip.external_peers import GuestBook, pack, pack_all, unpack_all
 from ray_gossip.gossip.members import Member
 from ray_gossip.gossip.messages import (
     Answering,
@@ -31,8 +31,8 @@ from ray_gossip.gossip.messages import (
 )
 from ray_gossip.gossip.snapshot import Damaged
 from ray_gossip.hive import indices, swarm_settings
-from ray_gossip.hive.download import receive
 from ray_gossip.hive.membership import declarations
+from ray_gossip.hive.state_transfer import receive
 from ray_gossip.records import KINDS, Notice, RoundReport
 
 STAGE = (False, 7, 0)

@@ -158,7 +158,7 @@ def test_a_loop_that_is_none_is_refused() -> None:
 
 ENDS = """
 import os, signal, time
-from ray_gossip.stopping import exits_on_sigterm
+from ray_gossip.interrupts import exits_on_sigterm
 try:
     with exits_on_sigterm(within_s=30.0):
         os.kill(os.getpid(), signal.SIGTERM)

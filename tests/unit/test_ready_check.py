@@ -8,7 +8,7 @@ import random
 import pytest
 
 from ray_gossip.causes import Cause, Code
-from ray_gossip.gossip.round import Stage
+from ray_gossip.gossip.round_types import Stage
 from ray_gossip.hive.rendezvous import ReadyCheck
 from tests.unit.simulated_swarm import simulated
 

@@ -10,7 +10,7 @@ from hivemind.proto.averaging_pb2 import JoinRequest
 
 from ray_gossip.causes import Cause, Code
 from ray_gossip.gossip.meeting import PROBE_S, Arrival
-from ray_gossip.gossip.round import Stage
+from ray_gossip.gossip.round_types import Stage
 from ray_gossip.hive.rendezvous import Rendezvous
 from tests.unit.simulated_swarm import asynchronous
 

@@ -16,7 +16,7 @@ from ray_gossip.swarm.actor import Failure
 from ray_gossip.swarm.supervisor import STABLE_S
 from tests.unit.fake_cluster import training_cluster
 from tests.unit.telemetry_records import progress, started
-from tests.unit.test_watch import Watched, rounds_of
+from tests.unit.test_diagnostics import Watched, rounds_of
 
 
 def lose(cluster, index):

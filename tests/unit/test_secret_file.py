@@ -13,7 +13,7 @@ import pytest
 
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import UserError
-from ray_gossip.gossip.admission import PEER_FOLDERS, Secret
+from ray_gossip.gossip.tokens import PEER_FOLDERS, Secret
 from ray_gossip.secret_file import TEXT, forget, given_for, keep, keep_for_neighbours
 
 

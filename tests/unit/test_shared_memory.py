@@ -10,7 +10,7 @@ from ray_gossip.config import parse
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip import network
 from ray_gossip.gossip.identity import Listen
-from ray_gossip.gossip.round import RoundResult
+from ray_gossip.gossip.round_types import RoundResult
 from tests.unit.fake_network import FakeNetwork
 
 

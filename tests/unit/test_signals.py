@@ -15,7 +15,7 @@ import pytest
 
 from ray_gossip.causes import Cause, Code
 from ray_gossip.config import Config
-from ray_gossip.gossip.round import Stage
+from ray_gossip.gossip.round_types import Stage
 from ray_gossip.gossip.shared_memory import Heartbeat, Signals
 from ray_gossip.hive import health
 from ray_gossip.hive.process import NetworkServer

@@ -9,8 +9,8 @@ import time
 import pytest
 import ray
 
-from ray_gossip import stopping
-from ray_gossip.stopping import OrderlyStop, raise_missed_interrupt
+from ray_gossip import interrupts
+from ray_gossip.interrupts import OrderlyStop, raise_missed_interrupt
 from ray_gossip.swarm.cluster import local_ray, own_signal_handlers
 
 
@@ -81,12 +81,12 @@ def test_a_stop_that_has_gone_astray_is_raised_again_once():
         with contextlib.suppress(KeyboardInterrupt):  # as in a finalizer
             signal.raise_signal(signal.SIGINT)
         raise_missed_interrupt()  # it may be on its way still
-        time.sleep(stopping._ASTRAY_S)
+        time.sleep(interrupts._ASTRAY_S)
         with pytest.raises(KeyboardInterrupt):
             raise_missed_interrupt()
         raise_missed_interrupt()
     with contextlib.suppress(KeyboardInterrupt), OrderlyStop():
         signal.raise_signal(signal.SIGINT)
-    time.sleep(stopping._ASTRAY_S)
+    time.sleep(interrupts._ASTRAY_S)
     with OrderlyStop():
         raise_missed_interrupt()  # another command in the same process

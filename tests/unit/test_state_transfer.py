@@ -17,8 +17,8 @@ from hivemind.proto import averaging_pb2
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.messages import Described, Offered, to_wire
 from ray_gossip.gossip.snapshot import Damaged, Sharing, StateTransfer, digest_of
-from ray_gossip.hive import download
-from ray_gossip.hive.download import fetch, receive, send
+from ray_gossip.hive import state_transfer as transfer
+from ray_gossip.hive.state_transfer import fetch, receive, send
 
 
 def sent(state_transfer: StateTransfer) -> AsyncIterator[averaging_pb2.DownloadData]:
@@ -48,7 +48,7 @@ def a_model(size: int) -> StateTransfer:
 
 
 def test_what_arrives_is_bit_for_bit_what_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(download, "_CHUNK_BYTES", 1000)
+    monkeypatch.setattr(transfer, "_CHUNK_BYTES", 1000)
     given = a_model(12_345)
     arrived = asyncio.run(receive(sent(given), size=12_345, layout="abc"))
     assert arrived is not None
@@ -126,7 +126,7 @@ def test_a_peer_that_shares_nothing_is_no_donor() -> None:
 
 
 def test_a_donor_that_ends_in_the_middle_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(download, "_CHUNK_BYTES", 1000)
+    monkeypatch.setattr(transfer, "_CHUNK_BYTES", 1000)
 
     async def cut() -> AsyncIterator[averaging_pb2.DownloadData]:
         messages = sent(a_model(12_345))
@@ -138,9 +138,9 @@ def test_a_donor_that_ends_in_the_middle_is_none(monkeypatch: pytest.MonkeyPatch
 
 
 def test_progress_counts_and_silence_ends_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(download, "_PROGRESS_S", 0.3)
-    monkeypatch.setattr(download, "_LEAST_PER_S", 1000.0)
-    monkeypatch.setattr(download, "_CHUNK_BYTES", 1000)
+    monkeypatch.setattr(transfer, "_PROGRESS_S", 0.3)
+    monkeypatch.setattr(transfer, "_LEAST_PER_S", 1000.0)
+    monkeypatch.setattr(transfer, "_CHUNK_BYTES", 1000)
 
     async def paused(pause_s: float) -> AsyncIterator[averaging_pb2.DownloadData]:
         async for message in sent(a_model(2_000)):
@@ -160,7 +160,7 @@ def asked_for() -> Future[StateTransfer]:
 
 
 def test_a_donor_may_take_its_time_to_copy_its_model(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(download, "_PROGRESS_S", 0.3)
+    monkeypatch.setattr(transfer, "_PROGRESS_S", 0.3)
     model = asked_for()
     threading.Timer(1.0, model.set_result, [a_model(100)]).start()
     assert asyncio.run(receive(send(model, layout="abc"), size=100, layout="abc")) is not None
@@ -168,7 +168,7 @@ def test_a_donor_may_take_its_time_to_copy_its_model(monkeypatch: pytest.MonkeyP
 
 def test_a_donor_that_copies_for_ever_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """However close to the end of its time it has said something: joining peers have waited for ever."""
-    monkeypatch.setattr(download, "_LONGEST_S", 0.05)
+    monkeypatch.setattr(transfer, "_LONGEST_S", 0.05)
 
     async def copying() -> AsyncIterator[averaging_pb2.DownloadData]:
         began = time.monotonic()
@@ -183,7 +183,7 @@ def test_a_donor_that_copies_for_ever_is_given_up(monkeypatch: pytest.MonkeyPatc
 
 def test_a_donor_whose_training_process_is_stopped_is_given_up_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its sidecar lives, and has asked for the model."""
-    monkeypatch.setattr(download, "_PROGRESS_S", 0.3)
+    monkeypatch.setattr(transfer, "_PROGRESS_S", 0.3)
     coming = receive(send(Future(), layout="abc"), size=100, layout="abc")
     started = time.monotonic()
     with pytest.raises(asyncio.TimeoutError):
@@ -221,7 +221,7 @@ def test_a_joining_peer_is_answered_between_two_local_steps_or_not_at_all() -> N
 
 def test_a_donor_that_sends_a_little_now_and_then_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
-    monkeypatch.setattr(download, "monotonic", lambda: now)
+    monkeypatch.setattr(transfer, "monotonic", lambda: now)
 
     async def trickles() -> AsyncIterator[averaging_pb2.DownloadData]:
         nonlocal now

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from ray_gossip.tensor_memory import copied
-from ray_gossip.training.memory import lie_as_parameters
+from ray_gossip.training.optimizer_state import lie_as_parameters
 from ray_gossip.training.trainer import Trainer
 from ray_gossip.usage import check_copy
 

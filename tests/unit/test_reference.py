@@ -7,7 +7,7 @@ import pytest
 
 from ray_gossip import cli
 from ray_gossip.config import dump, load, meanings
-from ray_gossip.config.catalogue import catalogue
+from ray_gossip.config.reference import catalogue
 from ray_gossip.standalone import alone
 from ray_gossip.tuning.settings import SweepConfig
 

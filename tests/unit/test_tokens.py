@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ray_gossip.errors import UserError
-from ray_gossip.gossip.admission import TOKEN_BYTES, WINDOW_S, Rates, Refused, Secret, Tokens
-from ray_gossip.hive.doors import ClosedClient, close_doors, refusals
+from ray_gossip.gossip.tokens import TOKEN_BYTES, WINDOW_S, Rates, Refused, Secret, Tokens
+from ray_gossip.hive.auth import ClosedClient, close_doors, refusals
 
 SECRET, OTHER = Secret(bytes(32)), Secret(bytes(31) + b"\x01")
 DOOR = "DHTProtocol.rpc_store"

@@ -36,7 +36,7 @@ from ray_gossip.gossip.identity import Listen, PeerIdentity
 from ray_gossip.gossip.protocols import FinalResult, TrainingState
 from ray_gossip.hive.dht import AlwaysForked, NetworkProcesses, guard_forks, quiet_hivemind, start_dht, stop_dht
 from ray_gossip.hive.indices import exchange_names
-from ray_gossip.hive.repairs import EndsItsRounds
+from ray_gossip.hive.patches import EndsItsRounds
 from ray_gossip.records import Outcome, Record, RoundReport
 
 _MATCHMAKING_S = 3.0  # as in hivemind's quickstart

@@ -16,8 +16,8 @@ from hivemind.p2p.p2p_daemon_bindings.utils import write_unsigned_varint
 from hivemind.proto import averaging_pb2, dht_pb2, p2pd_pb2
 from hivemind.utils import get_dht_time, timed_storage
 
-from ray_gossip.hive import repairs
-from ray_gossip.hive.repairs import EndsItsRounds
+from ray_gossip.hive import patches
+from ray_gossip.hive.patches import EndsItsRounds
 from tests.unit.simulated_swarm import asynchronous
 
 
@@ -162,7 +162,7 @@ def test_a_record_that_comes_again_and_again_leaves_one_line():
 def clock(monkeypatch):
     now = [1000.0]
     monkeypatch.setattr(timed_storage, "get_dht_time", lambda: now[0])
-    monkeypatch.setattr(repairs, "monotonic", lambda: now[0])
+    monkeypatch.setattr(patches, "monotonic", lambda: now[0])
     return now
 
 
@@ -195,7 +195,7 @@ async def test_an_answer_that_names_too_many_nodes_is_cut():
         return dht_pb2.FindResponse(results=[many])
 
     asking = SimpleNamespace(rpc_semaphore=asyncio.Semaphore(), wait_timeout=3.0, node_info=dht_pb2.NodeInfo())
-    asking.get_stub = lambda peer: repairs._Asks(SimpleNamespace(rpc_find=rpc_find), 20)
+    asking.get_stub = lambda peer: patches._Asks(SimpleNamespace(rpc_find=rpc_find), 20)
     assert await DHTProtocol.call_find(asking, PeerID(b"other"), [key]) == {key: (None, dict(names[:20]))}
 
 

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 from pydantic import BeforeValidator
 
-from ray_gossip.config.mistakes import shown
+from ray_gossip.config.error_text import shown
 
 _DEEPEST = 32
 

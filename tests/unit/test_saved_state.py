@@ -9,7 +9,7 @@ from torch import nn
 
 from ray_gossip.checkpoints.writer import Resumed, Writer
 from ray_gossip.peer.restoring import go_on
-from ray_gossip.training.whole import go_on_from, seed_random_numbers, whole_state
+from ray_gossip.training.saved_state import go_on_from, seed_random_numbers, whole_state
 from tests.unit.fake_network import FakeNetwork
 from tests.unit.trainers import EVERYTHING, make_trainer
 

@@ -14,8 +14,8 @@ from ray_gossip import causes
 from ray_gossip.causes import Cause, Code
 from ray_gossip.config import Config, parse
 from ray_gossip.console import LiveView, PlainView
-from ray_gossip.lines import print_summary
 from ray_gossip.records import Notice, PeerLeft
+from ray_gossip.status_text import print_summary
 from ray_gossip.telemetry import Observer, RunLog, SwarmState, diagnostics
 from ray_gossip.telemetry.diagnostics import advice_on, advice_on_end
 from tests.unit.telemetry_records import (
@@ -30,7 +30,7 @@ from tests.unit.telemetry_records import (
     report,
     started,
 )
-from tests.unit.test_watch import BUSY, Watched, rounds_of
+from tests.unit.test_diagnostics import BUSY, Watched, rounds_of
 
 
 class TestTheEnd:

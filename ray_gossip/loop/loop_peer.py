@@ -20,11 +20,11 @@ from ray_gossip.gossip.absence import caught_up
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.identity import PeerIdentity
 from ray_gossip.gossip.protocols import FinalResult
+from ray_gossip.loop.output import Voice, farewell
 from ray_gossip.loop.sampler import Item, PeerSampler, PeerStream, deck_of
 from ray_gossip.loop.saved import Saved
 from ray_gossip.loop.session import Session
 from ray_gossip.loop.shares import Shares
-from ray_gossip.loop.voice import Voice, farewell
 from ray_gossip.records import Outcome, Progress, Record, RoundReport
 from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.device import free_device, synchronize

@@ -6,7 +6,7 @@ bytes as its key; HMAC takes twice as long. A token is of one caller, one peer c
 and one content: recorded and sent again, by whomever and to whomever, it is refused. The answer carries proof of the
 secret, too.
 
-Knows nothing of hivemind: see `hive.doors`.
+Knows nothing of hivemind: see `hive.auth`.
 """
 
 from __future__ import annotations

@@ -9,9 +9,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ray_gossip.training.memory import follow_parameters, forget, forget_divergence, memory_of, take_memory
 from ray_gossip.training.modes import set_training
 from ray_gossip.training.optimizer import keep_compiler_out
+from ray_gossip.training.optimizer_state import follow_parameters, forget, forget_divergence, memory_of, take_memory
 from tests.unit.trainers import ScheduleFree
 
 keep_compiler_out()

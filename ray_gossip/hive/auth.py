@@ -13,7 +13,7 @@ from typing import Any
 
 from hivemind.p2p import P2P, P2PHandlerError, PeerID
 
-from ray_gossip.gossip.admission import TOKEN_BYTES, VERSION, Refused, Secret, Tokens
+from ray_gossip.gossip.tokens import TOKEN_BYTES, VERSION, Refused, Secret, Tokens
 
 _TOKEN_S = 10.0  # for the token of a stream to come
 

@@ -1,4 +1,4 @@
-"""An optimizer that trains the model of a loop's peer, while the one whose steps are counted does not."""
+"""`join()`: makes a user's training loop a peer of a new swarm, of a running one, or of a driver's."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from ray_gossip import models
 from ray_gossip.addresses import check_identity, check_multiaddr
 from ray_gossip.config import Config, read
 from ray_gossip.errors import UserError
-from ray_gossip.gossip.admission import OPEN, Secret
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.identity import Listen, Place, SwarmSettings
 from ray_gossip.gossip.network import Network
 from ray_gossip.gossip.protocols import StateShape
-from ray_gossip.loop.peer import LoopPeer
+from ray_gossip.gossip.tokens import OPEN, Secret
+from ray_gossip.loop.loop_peer import LoopPeer
+from ray_gossip.loop.output import Driver, Screen, say
 from ray_gossip.loop.saved import Saved
 from ray_gossip.loop.session import Session, current
-from ray_gossip.loop.voice import Driver, Screen, say
 from ray_gossip.records import Notice
 from ray_gossip.resources import machine_id
 from ray_gossip.secret_file import given_for, keep

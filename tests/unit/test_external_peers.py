@@ -2,7 +2,7 @@
 
 import pytest
 
-from ray_gossip.gossip.guests import GuestBook, pack, unpack
+from ray_gossip.gossip.external_peers import GuestBook, pack, unpack
 from ray_gossip.gossip.members import Member, View
 from ray_gossip.records import Notice, PeerLeft, PeerLost, Progress, RoundReport
 

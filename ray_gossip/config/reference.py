@@ -13,7 +13,7 @@ from annotated_types import Ge, Gt, Le, Lt
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from ray_gossip.config.mistakes import hint
+from ray_gossip.config.error_text import hint
 from ray_gossip.errors import ConfigError
 
 _WIDEST = 100  # characters of a line
