@@ -11,10 +11,10 @@ from ray_gossip.gossip.tokens import TOKEN_BYTES, Secret, Tokens
 class Guesses(Tokens):
     """Tokens that prove nothing. Whatever answer comes counts."""
 
-    def ask(self, callee: bytes, door: str, content: bytes = b"") -> bytes:
+    def ask(self, callee: bytes, endpoint: str, content: bytes = b"") -> bytes:
         return b"\x01" + secrets.token_bytes(TOKEN_BYTES - 1)
 
-    def check(self, callee: bytes, door: str, token: bytes, answer: bytes) -> bytes:
+    def check(self, callee: bytes, endpoint: str, token: bytes, answer: bytes) -> bytes:
         return answer
 
 
@@ -35,13 +35,13 @@ class Recorded(Tokens):
         self._of_others = [Tokens(secret, own=member) for member in members]
         self._turns = 0
 
-    def ask(self, callee: bytes, door: str, content: bytes = b"") -> bytes:
+    def ask(self, callee: bytes, endpoint: str, content: bytes = b"") -> bytes:
         if self.is_recording:
-            self._kept[callee, door, content] = super().ask(callee, door, content)
-            return self._kept[callee, door, content]
+            self._kept[callee, endpoint, content] = super().ask(callee, endpoint, content)
+            return self._kept[callee, endpoint, content]
         self._turns += 1
         if self._turns % 2:
-            return self._of_others[self._turns // 2 % len(self._of_others)].ask(callee, door, content)
-        return self._kept[callee, door, content]
+            return self._of_others[self._turns // 2 % len(self._of_others)].ask(callee, endpoint, content)
+        return self._kept[callee, endpoint, content]
 
     check = Guesses.check

@@ -1,7 +1,7 @@
 """The error tree.
 
     RayGossipError
-    ├── UserError          the user can mend it: one line, exit code 2, nothing was trained
+    ├── UserError          the user can fix it: one line, exit code 2, nothing was trained
     │   ├── ConfigError        a key of the config
     │   ├── DataError          a data set is missing or damaged
     │   ├── ResourceError      the cluster cannot hold what was asked for
@@ -18,7 +18,7 @@ class RayGossipError(Exception):
 
 
 class UserError(RayGossipError):
-    """The user can mend it. The message is one line that names the key and the fix, whatever was typed."""
+    """The user can fix it. The message is one line that names the key and the fix, whatever was typed."""
 
     def __str__(self) -> str:
         return one_line(super().__str__())

@@ -190,7 +190,7 @@ class Usage(Record):
 
     local_step: int
     trainer_bytes: int  # of the process that trains
-    network_bytes: int  # of its network side, all processes
+    network_bytes: int  # of its network process, all processes
     helper_bytes: int  # of others that the trainer has started, such as a DataLoader's
     device_bytes: int | None = None  # of GPU memory, that torch has reserved; None: no GPU
     open_files: int  # of the process that trains

@@ -191,7 +191,7 @@ def _serve(connection: Connection, build: Callable[..., Any], arguments: tuple[A
 
 
 class GossipPeer:
-    """One real peer: DHT, libp2p daemon, averager; its whole model is one vector. Its doors are closed where the
+    """One real peer: DHT, libp2p daemon, averager; its whole model is one vector. It requires tokens where the
     environment has a secret."""
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:

@@ -33,7 +33,7 @@ class Meter:
     """Measures now and then; the first time at once. A few milliseconds, in the thread that asks.
 
     Args:
-        network_pid: of this peer's network side.
+        network_pid: of this peer's network process.
         place: a folder or URI into which this peer writes; None: none.
         device_bytes: of GPU memory that this process has reserved; None: it uses no GPU.
     """

@@ -91,7 +91,7 @@ class Keeper:
                     self._ask(self._asked_for)
                 return
             case Saved() if record.peer_index >= self._num_peers or record.mark <= self.latest:
-                return  # a guest's, or of a peer that came into a checkpoint which is whole without it
+                return  # an external peer's, or of a peer that came into a checkpoint which is whole without it
             case Saved(mark=mark) if mark in self._given_up:
                 self._remove(mark)
                 return
@@ -152,8 +152,8 @@ class Keeper:
         self._saved.clear()
 
     def _awaited(self, mark: int) -> list[int]:
-        """Peers that belong to a checkpoint: those that are there and began before it. Guests have their own folders,
-        and who came after it has nothing to do with it."""
+        """Peers that belong to a checkpoint: those that are there and began before it. External peers have their own
+        folders, and who came after it has nothing to do with it."""
         return [index for index, began in self._began_at.items() if began < mark and index < self._num_peers]
 
     def _complete(self) -> Iterator[Notice]:

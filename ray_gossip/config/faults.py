@@ -10,7 +10,7 @@ from ray_gossip.config.section import Count, Seconds, Section
 
 FaultKind = Literal["kill", "stop", "slow", "sidecar", "p2pd", "drop"]
 LASTING: tuple[FaultKind, ...] = ("slow", "drop")  # what passes by itself
-NETWORK: tuple[FaultKind, ...] = ("sidecar", "p2pd", "drop")  # what hits a peer's network side alone
+NETWORK: tuple[FaultKind, ...] = ("sidecar", "p2pd", "drop")  # what hits a peer's network process alone
 
 
 class PlannedFault(Section):

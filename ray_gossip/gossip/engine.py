@@ -27,7 +27,7 @@ from ray_gossip.records import Notice, Record, RoundReport
 
 _TIMES = 2.0  # as long as one usually takes
 _FIRST_S = 5.0  # before the first one has ended
-LOOK_S = 0.5  # how often a peer that waits looks whether it is to stop, or its network side has died
+LOOK_S = 0.5  # how often a peer that waits looks whether it is to stop, or its network process has died
 
 
 class Patience:
@@ -89,8 +89,8 @@ class GossipEngine:
         self.roster: Roster | None = None  # as two views in a row have it; None: not known
         self.notices = network.notices
         self._swarm_settings, self._latest = identity.swarm_settings, Roster()
-        self._is_guest = self._has_looked = False
-        self._guest_records: Future[list[Record]] | None = None
+        self._is_external = self._has_looked = False
+        self._external_records: Future[list[Record]] | None = None
         self._pending: _Pending | None = None
         self._began_at: int | None = None  # local step of the latest round
         self._between_steps, self._patience, self._waiting = Stopwatch(), Patience(network), Waiting()
@@ -135,7 +135,7 @@ class GossipEngine:
             SwarmError: nobody answers, or nobody shares its state, within `swarm.start_s`.
         """
         entered = self._joining.join_running(own_step=own_step)
-        self._is_guest = True
+        self._is_external = True
         pace = Pace(self.gossip, position=self._position(entered.local_step), round=entered.from_round)
         self._start(pace, entered.view)
         return entered.local_step
@@ -200,25 +200,25 @@ class GossipEngine:
         self._leaving.say_goodbye()
 
     def tell_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
-        """Pass on this peer's records, when it is a guest; wait at most so long until they have arrived."""
-        if self._is_guest and self._swarm_settings.has_driver and records:
+        """Pass on this peer's records, when it is an external peer; wait at most so long until they have arrived."""
+        if self._is_external and self._swarm_settings.has_driver and records:
             *_, last = [self.network.call("tell_driver", record=pack(record)) for record in records]
             with contextlib.suppress(*TIMEOUTS, SwarmError):
                 last.result(timeout=wait_s)
 
-    def guest_records(self) -> list[Record]:
-        """What guests have told this peer up to the last time that this was asked; waits for nothing."""
+    def external_records(self) -> list[Record]:
+        """What external peers have told this peer up to the last time that this was asked; waits for nothing."""
         records: list[Record] = []
-        if self._guest_records is not None and self._guest_records.done():
-            done, self._guest_records = self._guest_records, None
+        if self._external_records is not None and self._external_records.done():
+            done, self._external_records = self._external_records, None
             with contextlib.suppress(Interrupted):
                 records = done.result()
-        if self._guest_records is None:
-            self._guest_records = self.network.call("take_guest_records")
+        if self._external_records is None:
+            self._external_records = self.network.call("take_external_records")
         return records
 
     def shutdown(self) -> None:
-        """Announce the departure and end the network side."""
+        """Announce the departure and end the network process."""
         self._leaving.shutdown()
 
     def _start(self, pace: Pace, view: View) -> None:
@@ -302,7 +302,7 @@ class GossipEngine:
             self._look_for_drift()
         position = self._position(local_step)
         self.pace.end(result.round, stretch=result.stretch, position=position, is_early=result.is_early)
-        if result.roster.present:  # else the network side has died, and has seen nobody
+        if result.roster.present:  # else the network process has died, and has seen nobody
             self._note_members(result)
         blocked_s = pending.blocked_s + clock() - started
         self.pace.cost.took(

@@ -1,8 +1,8 @@
-"""Guests: peers that joined a running swarm by themselves. The driver does not know them; a peer of its own passes on
+"""External peers joined a running swarm by themselves. The driver does not know them; a peer of its own passes on
 what they tell.
 
-A guest sends its records to any peer that the driver has started, from one network process to the other; that peer
-keeps them until its own training process takes them along with the next report.
+An external peer sends its records to any peer that the driver has started, from one network process to the other; that
+peer keeps them until its own training process takes them along with the next report.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ray_gossip.records import PeerFinished, PeerLeft, PeerLost, Record, from_js
 
 _MAX_KEPT = 4096  # records; a driver that takes none must not cost memory
 _MOST_BYTES = 64 * 1024  # of a record; a report has 12,000
-_MOST_LETTERS = 2000  # of a text in it: what a guest has to say goes to the driver's terminal
+_MOST_LETTERS = 2000  # of a text in it: what an external peer has to say goes to the driver's terminal
 
 
 def pack(record: Record) -> bytes:
@@ -68,8 +68,8 @@ def unpack(wire: bytes) -> Record:
     return record
 
 
-class GuestBook:
-    """What guests have told this peer and the driver has not yet taken.
+class ExternalRecords:
+    """What external peers have told this peer and the driver has not yet taken.
 
     Args:
         num_peers: the driver's own peers have the indices below this.
@@ -82,10 +82,10 @@ class GuestBook:
         self._records: list[Record] = []
 
     def write(self, peer_id: str, records: Sequence[Record]) -> None:
-        """Take what this guest tells.
+        """Take what this external peer tells.
 
         Raises:
-            Malformed: these are not the records of one guest.
+            Malformed: these are not the records of one external peer.
         """
         indices = {record.peer_index for record in records}
         if len(indices) != 1 or min(indices) < self._num_peers or self._present.get(peer_id, *indices) not in indices:
@@ -96,7 +96,7 @@ class GuestBook:
         self._records = [*self._records, *records][-_MAX_KEPT:]
 
     def take(self, view: View) -> list[Record]:
-        """What was told since the last time, and which guests are gone without a goodbye."""
+        """What was told since the last time, and which external peers are gone without a goodbye."""
         here = {member.peer_id for member in view.present}
         for member in view.members:
             if member.left:  # it may have said goodbye to another peer

@@ -36,7 +36,7 @@ class Leaving:
         self._network, self._snapshot, self._final_s = network, snapshot, final_s
         self.has_rested = False
         swarm = place.swarm_settings
-        self._is_driven = swarm.has_driver and place.peer_index < swarm.num_peers  # no guest
+        self._is_driven = swarm.has_driver and place.peer_index < swarm.num_peers  # no external peer
 
     def rest(self, local_step: int, over: threading.Event) -> Iterator[None]:
         """See `Engine.rest`. Peers of one driver hold their GPUs until the last of them is done: to wait costs nothing,
@@ -108,7 +108,7 @@ class Leaving:
                 time.sleep(_POLL_S)
 
     def shutdown(self) -> None:
-        """Announce the departure and end the network side."""
+        """Announce the departure and end the network process."""
         with contextlib.suppress(*TIMEOUTS, SwarmError):  # it may have died: then others see the declaration expire
             self._network.call("leave").result(timeout=_LEAVE_S)
         self._network.end()

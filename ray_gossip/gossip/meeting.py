@@ -1,9 +1,9 @@
 """Where a scheduled group meets: a meeting collects its members and closes as soon as nobody is missing.
 
 hivemind's matchmaking searches for *anyone* with the same key, through the DHT, and a short group waits its whole
-window. A scheduled group knows its members, so one of them hosts the meeting and the others call it: one round trip
-and no DHT traffic. The host is only the place: its own local steps may be late, and a host that is gone is replaced by
-the next member in the group's order.
+window. A scheduled group knows its members, so one of them leads the meeting and the others call it: one round trip
+and no DHT traffic. The leader is only the place: its own local steps may be late, and a leader that is gone is replaced
+by the next member in the group's order.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Answer:
 
     cause: Cause | None = None  # why not; None: it is
     round: int = -1  # where it is instead, if that is why
-    hosts: bool = False  # it has a meeting of this group open itself
+    leads: bool = False  # it has a meeting of this group open itself
 
 
 Probe = Callable[[str, bool], Coroutine[None, None, Answer]]
@@ -61,18 +61,18 @@ class Gathering:
 
 @dataclass
 class Meeting:
-    """One group's meeting, in the host's network process.
+    """One group's meeting, in the leader's network process.
 
     It ends when everybody is there or excused; or when the first of those that have come and called can wait no longer.
 
     Args:
         expected: peer ids of the group.
         wait_s: the longest that anybody waits from when the first caller is due.
-        earlier: members that come before this one as hosts; this one hosts because they could not be reached. Where one
-            of them turns out to host the same meeting, the two would wait for each other: this one moves there. So
+        earlier: members that come before this one as leaders; this one leads because they could not be reached. Where
+            one of them turns out to lead the same meeting, the two would wait for each other: this one moves there. So
             they are asked again, for as long as the meeting lasts.
-        back_s: how long it waits for one that cannot be reached, or is silent: its network side may be back by then.
-        opened_by: who came first; empty: the host.
+        back_s: how long it waits for one that cannot be reached, or is silent: its network process may be back by then.
+        opened_by: who came first; empty: the leader.
     """
 
     expected: frozenset[str]
@@ -206,7 +206,7 @@ class Meeting:
                 continue
             self._answered.add(peer_id)
             answer = task.result()
-            if answer.hosts and peer_id in self.earlier:
+            if answer.leads and peer_id in self.earlier:
                 self._end(Gathering(b"", (), {}, moved_to=peer_id))
             now = self._now()
             if answer.cause not in _MAY_BE_BACK:
@@ -233,7 +233,7 @@ class Meeting:
             return
         since = self._calls_at if self._has_called else self.opened
         self._ask_at = now + min(_LONGEST_PAUSE_S, max(PROBE_S, _SELDOM * (now - since)))
-        gone = {peer_id for peer_id in self.earlier if self.absent.get(peer_id) in _MAY_BE_BACK}  # it may host by now
+        gone = {peer_id for peer_id in self.earlier if self.absent.get(peer_id) in _MAY_BE_BACK}  # it may lead by now
         for peer_id in (self._missing() | gone) - asked.keys():
             asked[peer_id] = asyncio.create_task(self.probe(peer_id, calls))
             asked[peer_id].add_done_callback(lambda _: self._news.set())

@@ -118,7 +118,7 @@ class Neighbours:
 
     addresses: tuple[str, ...]  # multiaddrs at which some of those listen that are connected
     members: tuple[Member, ...]
-    refused: tuple[str, ...] = ()  # what was refused at closed doors lately, as sentences
+    refused: tuple[str, ...] = ()  # requests that were refused lately, as sentences
 
 
 def median_round(members: Iterable[Member]) -> int:

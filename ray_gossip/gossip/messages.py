@@ -27,7 +27,7 @@ class Malformed(ValueError):
 
 
 class Arriving(NamedTuple):
-    """I come to the meeting of this group, which you host."""
+    """I come to the meeting of this group, which you lead."""
 
     stage: _Stage
     group: _Group
@@ -55,11 +55,11 @@ class Asking(NamedTuple):
 
 
 class Answering(NamedTuple):
-    """Why I am not coming, where I am instead, and whether I host your group myself."""
+    """Why I am not coming, where I am instead, and whether I lead your group myself."""
 
     cause: Cause | None
     round: _Round
-    hosts: bool
+    leads: bool
 
 
 class Ready(NamedTuple):

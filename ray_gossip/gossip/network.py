@@ -63,7 +63,7 @@ class Interrupted(SwarmError):
 
 
 class Network:
-    """The network side of a peer, seen from its training process. Creating it joins the DHT.
+    """The network process of a peer, seen from its training process. Creating it joins the DHT.
 
     Args:
         initial_peers: multiaddrs to dial; empty: start a swarm.

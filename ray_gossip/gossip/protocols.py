@@ -122,7 +122,7 @@ class Engine(Protocol):
     def tell_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
         """Pass on the records of a peer that has joined by itself, as far as a driver listens."""
 
-    def guest_records(self) -> list[Record]:
+    def external_records(self) -> list[Record]:
         """What such peers have told this one for the driver."""
 
     def shutdown(self) -> None:

@@ -52,7 +52,7 @@ class RoundResult:
 
     @classmethod
     def interrupted(cls, round: int, why: str) -> RoundResult:
-        """Of a round whose end nobody can tell, because the network side has died: as if it had failed."""
+        """Of a round whose end nobody can tell, because the network process has died: as if it had failed."""
         return cls(
             round=round,
             outcome="failed",

@@ -61,7 +61,7 @@ class Signals:
         self._values = values  # read and written at every local step: as a tensor it would take longer
 
     def begin(self) -> None:
-        """By the training process, before the network side has this."""
+        """By the training process, before the network process has this."""
         self._values[_At.CALLED] = self._values[_At.BEGUN] = -1
         self._values[_At.STEPPED_NS] = self._values[_At.TICKED_NS] = time.monotonic_ns()
 

@@ -100,7 +100,7 @@ class Snapshot:
     """The averaged part as it was when a round began.
 
     Args:
-        values: float32 [size], in memory that the network side shares.
+        values: float32 [size], in memory that the network process shares.
         kept: what averaging keeps from round to round, as it belongs to the model now.
         usual_step_s: how long a local step usually takes.
     """

@@ -103,7 +103,8 @@ class Rates:
 
 
 class Tokens:
-    """Makes one peer's tokens, and checks those of others. In one process; each process of a peer has its own doors.
+    """Makes one peer's tokens, and checks those of others. In one process; each process of a peer has its own
+    endpoints.
 
     Args:
         own: this peer's id.
@@ -116,17 +117,17 @@ class Tokens:
         self._rates = Rates()
         self._seen: OrderedDict[bytes, float] = OrderedDict()  # nonces that were let in, and until when they count
 
-    def ask(self, callee: bytes, door: str, content: bytes = b"") -> bytes:
+    def ask(self, callee: bytes, endpoint: str, content: bytes = b"") -> bytes:
         """What goes before the content of a request."""
         head = _HEAD.pack(VERSION, self._clock(), secrets.token_bytes(16))
-        return head + self._proof(b"ask", self._own, callee, door.encode(), head, content)
+        return head + self._proof(b"ask", self._own, callee, endpoint.encode(), head, content)
 
-    def admit(self, caller: bytes, door: str, token: bytes, content: bytes = b"") -> None:
+    def admit(self, caller: bytes, endpoint: str, token: bytes, content: bytes = b"") -> None:
         """Raises Refused, unless this caller knows the secret, asks for the first time, and not too often."""
         if len(token) != TOKEN_BYTES or not token.startswith(VERSION):
             raise Refused("it shows no proof that it belongs to this run")
         head, proof = token[: _HEAD.size], token[_HEAD.size :]
-        if not hmac.compare_digest(proof, self._proof(b"ask", caller, self._own, door.encode(), head, content)):
+        if not hmac.compare_digest(proof, self._proof(b"ask", caller, self._own, endpoint.encode(), head, content)):
             raise Refused("its secret is not that of this run")
         now = self._clock()
         _, asked_at, nonce = _HEAD.unpack(head)
@@ -141,15 +142,15 @@ class Tokens:
         self._rates.admit(caller, len(content))
         self._seen[nonce] = now + 2 * WINDOW_S
 
-    def answer(self, caller: bytes, door: str, token: bytes, content: bytes) -> bytes:
+    def answer(self, caller: bytes, endpoint: str, token: bytes, content: bytes) -> bytes:
         """What goes before the content of the answer to a request that had this token."""
         self._rates.count(caller, len(content))
-        return self._proof(b"answer", self._own, caller, door.encode(), token, content)
+        return self._proof(b"answer", self._own, caller, endpoint.encode(), token, content)
 
-    def check(self, callee: bytes, door: str, token: bytes, answer: bytes) -> bytes:
+    def check(self, callee: bytes, endpoint: str, token: bytes, answer: bytes) -> bytes:
         """The content of an answer to a request that had this token. Raises Refused."""
         proof, content = answer[:_BYTES], answer[_BYTES:]
-        if not hmac.compare_digest(proof, self._proof(b"answer", callee, self._own, door.encode(), token, content)):
+        if not hmac.compare_digest(proof, self._proof(b"answer", callee, self._own, endpoint.encode(), token, content)):
             raise Refused("its answer shows no proof that it belongs to this run")
         return content
 

@@ -25,18 +25,18 @@ from ray_gossip.hive.patches import (
     bound_messages,
     keep_one_id_of_a_peer,
     keep_records_until_they_expire,
-    mend_daemons,
-    mend_late_answers,
+    patch_daemons,
+    patch_late_answers,
 )
 from ray_gossip.hive.streams import end_streams_with_their_answers
 from ray_gossip.hive.swarm_settings import read_swarm_settings
 
 __all__ = ["claim_index", "guard_forks", "quiet_hivemind", "read_swarm_settings", "start_dht", "stop_dht"]
 
-mend_late_answers()
+patch_late_answers()
 bound_messages()
 end_streams_with_their_answers()
 bound_answers()
-mend_daemons()
+patch_daemons()
 keep_one_id_of_a_peer()
 keep_records_until_they_expire()

@@ -30,7 +30,7 @@ _open_to_all = P2P._ping_daemon  # hivemind calls it once, when it has reached t
 _heard, _told = -1, -1  # the ends of a pipe, of one network process and of what it forks
 
 
-def close_doors(secret: Secret | None) -> None:
+def require_tokens(secret: Secret | None) -> None:
     """From now on every connection of this process, and of those that it forks, to its libp2p daemon asks others for
     the secret, and shows it. None: it asks for none, and has none to show."""
 
@@ -46,7 +46,7 @@ def close_doors(secret: Secret | None) -> None:
 
 
 def refusals() -> tuple[str, ...]:
-    """What was refused at the doors of this peer, or to it at those of others, since this was last asked; the first
+    """Returns the requests that this peer has refused, or others have refused it, since this was last asked; the first
     hundred, and each as a sentence."""
     content = b""
     with contextlib.suppress(BlockingIOError):

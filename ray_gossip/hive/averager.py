@@ -10,7 +10,7 @@ from hivemind.averaging.matchmaking import Matchmaking
 from hivemind.p2p import P2PContext, ServicerBase
 from hivemind.proto.averaging_pb2 import NO_CODE, DownloadData, DownloadRequest, JoinRequest, MessageFromLeader
 
-from ray_gossip.gossip.external_peers import GuestBook, unpack_all
+from ray_gossip.gossip.external_peers import ExternalRecords, unpack_all
 from ray_gossip.gossip.snapshot import StateTransfer
 from ray_gossip.hive.connections import Connections
 from ray_gossip.hive.membership import Membership
@@ -33,12 +33,13 @@ class GossipAverager(ServicerBase):
         rendezvous: Rendezvous,
         connections: Connections,
         matchmaking: Matchmaking,
-        guests: GuestBook,
+        external: ExternalRecords,
         layout: str,
         request_model: Callable[[], Future[StateTransfer]],
     ) -> None:
         self._membership, self._rendezvous, self._connections = membership, rendezvous, connections
-        self._matchmaking, self._guests, self._layout, self._request_model = matchmaking, guests, layout, request_model
+        self._matchmaking, self._external = matchmaking, external
+        self._layout, self._request_model = layout, request_model
         self.shares_state = False  # not before this peer holds the swarm's model
 
     async def rpc_meet(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
@@ -68,5 +69,5 @@ class GossipAverager(ServicerBase):
     async def rpc_tell(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
         """An external peer has records for the driver."""
         if self._membership.swarm_settings.has_driver:
-            self._guests.write(context.remote_id.to_base58(), unpack_all(request.gather))
+            self._external.write(context.remote_id.to_base58(), unpack_all(request.gather))
         return MessageFromLeader(code=NO_CODE)

@@ -37,7 +37,7 @@ from hivemind.utils.mpfuture import UpdateType
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import Listen
-from ray_gossip.hive.auth import close_doors, refusals
+from ray_gossip.hive.auth import refusals, require_tokens
 from ray_gossip.hive.dht_records import BoundedRecords, ReadableRecords, SignedRecords
 from ray_gossip.linux import end_of
 
@@ -268,7 +268,7 @@ def quiet_hivemind() -> None:
     """Keep hivemind's and its event loops' log lines from users: what matters is in our reports."""
     logging.getLogger("hivemind").setLevel(logging.CRITICAL)
     logging.getLogger("asyncio").setLevel(logging.CRITICAL)
-    warnings.filterwarnings("ignore", module="hivemind")  # deprecations that only its authors can mend
+    warnings.filterwarnings("ignore", module="hivemind")  # deprecations that only its authors can fix
 
 
 def start_dht(
@@ -284,7 +284,7 @@ def start_dht(
     Raises:
         SwarmError: it cannot listen there, or nobody answers at the initial peers.
     """
-    close_doors(listen.secret)
+    require_tokens(listen.secret)
     refusals()  # of an earlier try
     dht = OwnDHT(
         initial_peers=list(initial_peers),

@@ -243,10 +243,10 @@ class HivemindEngine:
         raise UserError("engine=hivemind takes over nobody's model here; use engine=gossip")
 
     def tell_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
-        """There are no guests."""
+        """There are no external peers."""
 
-    def guest_records(self) -> list[Record]:
-        """There are no guests."""
+    def external_records(self) -> list[Record]:
+        """There are no external peers."""
         return []
 
     def after_step(self, local_step: int) -> list[RoundReport]:

@@ -1,9 +1,9 @@
-"""Defects of hivemind 1.1, mended.
+"""Defects of hivemind 1.1, fixed.
 
 `ControlClient` reads all answers of the libp2p daemon in one task. An answer that comes in the moment in which its call
 is given up (a time-out on a busy machine) finds a cancelled future: the task dies of `InvalidStateError`, unseen, and
 from then on the process neither gets an answer nor hears a request, for ever. No subclass of ours can reach it: it is
-mended where hivemind is imported. It also keeps the task of each request that was given up while it was answered, or
+fixed where hivemind is imported. It also keeps the task of each request that was given up while it was answered, or
 that nobody answers, for as long as the process lives.
 
 `use_relay=False` is not heard by libp2p's daemon: `-relay=0` changes none of its defaults, by which each peer relays
@@ -80,14 +80,14 @@ class _HandlerTasks(dict[UUID, "asyncio.Task[None]"]):
         task.add_done_callback(lambda _: self.pop(call_id, None))
 
 
-def mend_late_answers() -> None:
+def patch_late_answers() -> None:
     """From now on an answer that nobody waits for is passed over, as hivemind meant it to be, and a request that was
     given up is forgotten."""
     if ControlClient.__init__ is not _init:
         ControlClient.__init__ = _init
 
 
-def mend_daemons() -> None:
+def patch_daemons() -> None:
     """From now on a daemon that is told to be no relay is none, and each dials from any free port."""
     if P2P._make_process_args is not _arguments:
         P2P._make_process_args = staticmethod(_arguments)

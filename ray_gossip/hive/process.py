@@ -35,7 +35,7 @@ from ray_gossip.causes import Cause, Code
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, one_line
 from ray_gossip.gossip.consensus import ConsensusControl
-from ray_gossip.gossip.external_peers import GuestBook, pack_all
+from ray_gossip.gossip.external_peers import ExternalRecords, pack_all
 from ray_gossip.gossip.identity import Listen, PeerIdentity, Place
 from ray_gossip.gossip.members import Member, Neighbours, View, donors
 from ray_gossip.gossip.network import TIMEOUTS
@@ -193,7 +193,7 @@ class NetworkServer:
         self._signals = Signals(self._memory.signals)
         control = None if gossip.consensus_target is None else ConsensusControl(gossip.consensus_target)
         self._membership = Membership(self._dht, swarm_settings=self._settings, own=own, control=control)
-        self._guests = GuestBook(self._settings.num_peers)
+        self._external = ExternalRecords(self._settings.num_peers)
         started = Future[None]()
         threading.Thread(target=self._run_loop, args=[started], name="event loop", daemon=True).start()
         started.result(self._config.swarm.start_s)
@@ -281,9 +281,9 @@ class NetworkServer:
                         await self._stub(member.peer_id).rpc_tell(JoinRequest(gather=pack_all(told)), timeout=ANSWER_S)
                         return
 
-    async def take_guest_records(self) -> list[Record]:
+    async def take_external_records(self) -> list[Record]:
         """Returns what external peers have sent this one for the driver since the last call."""
-        return self._guests.take(self._membership.view)
+        return self._external.take(self._membership.view)
 
     # ---- the event loop -------------------------------------------------------------------------------------------
 
@@ -362,7 +362,7 @@ class NetworkServer:
             rendezvous=rendezvous,
             connections=connections,
             matchmaking=matchmaking,
-            guests=self._guests,
+            external=self._external,
             layout=self._shape.layout,
             request_model=self._request_model,
         )

@@ -1,4 +1,4 @@
-"""How a group meets for a round: over the connections of its members, or in a meeting that one of them hosts."""
+"""How a group meets for a round: over the connections of its members, or in a meeting that one of them leads."""
 
 from __future__ import annotations
 
@@ -107,11 +107,11 @@ class ReadyCheck:
 ANSWER_S = 5.0  # a living peer answers a call that needs no waiting within this time, on busy cores too
 _PROBE_ANSWER_S = 1.0  # a missing member that does not answer so soon is asked again: it may be busy
 _SILENT_ANSWER_S = 0.5  # of one that was silent the last time: it need not be waited for again
-_HOST_ANSWER_S = 2.0  # a host that does not answer so soon is replaced
+_LEADER_ANSWER_S = 2.0  # a leader that does not answer so soon is replaced
 _READY_S = 1.0  # connected groupmates wait so long for each other before they look who is missing
 _TOLD = 2  # others, picked at random, that a peer tells of a round when it first hears of it
-_BACK_S = 8.0  # for which a final round waits for a member whose network side has died: another takes its place
-_MOST_HOSTED, _MOST_OF_ONE = 100, 8  # open meetings that guests have opened, and one guest, who is at one of them
+_BACK_S = 8.0  # for which a final round waits for a member whose network process has died: another takes its place
+_MOST_LED, _MOST_OF_ONE = 100, 8  # open meetings that callers have opened, and one caller, who is at one of them
 _MOST_KEPT = 4000  # with those that have ended
 _MORE = 64  # of a group may be twice as many as this peer knows of, and so many more: views differ
 _ID_BYTES = 64  # of a group
@@ -141,7 +141,7 @@ class NoMeeting(Exception):
 
 
 class Rendezvous:
-    """The meetings that one peer attends and hosts.
+    """The meetings that one peer attends and leads.
 
     Args:
         peer_id: this peer's, base58.
@@ -175,7 +175,7 @@ class Rendezvous:
         self.hear = self._ready_check.hear
         self._key = ""
         self._has_met = False  # the meeting at this stage is over for this peer
-        self._open: dict[str, Meeting] = {}  # hosted here, by key; some of them may have ended
+        self._open: dict[str, Meeting] = {}  # led here, by key; some of them may have ended
         self._ended: dict[str, Meeting] = {}  # the first at the front
         self._heard_of = -1  # the latest round that is known to have begun
         self._spreading: set[asyncio.Task[None]] = set()
@@ -196,13 +196,13 @@ class Rendezvous:
             self.go_to(Stage(is_final=True, round=_NEVER) if is_last else self._stage._replace(position=_NEVER), ())
 
     async def attend(self, stage: Stage, group: Sequence[str], arrival: Arrival) -> Gathering:
-        """Meet at the first host in the group's order that answers; waits as long as the meeting does.
+        """Meet at the first leader in the group's order that answers; waits as long as the meeting does.
 
         Args:
-            group: peer ids, in the order in which they serve as host.
+            group: peer ids, in the order in which they serve as leader.
 
         Raises:
-            NoMeeting: nobody could be reached, or the host does not answer.
+            NoMeeting: nobody could be reached, or the leader does not answer.
         """
         others = {*group} - {self._peer_id}
         is_quick = not (stage.is_final or arrival.excuse or arrival.due_in_s or others & self._silent)
@@ -225,12 +225,12 @@ class Rendezvous:
         )
         request = JoinRequest(schema_hash=self._schema_hash, group_key=stage.key_of(group), gather=to_wire(told))
         last = self._peer_id
-        for host in group:
-            is_there = host == self._peer_id or self._is_connected(host)
-            if not is_there and not await self._can_host(host, stage, request.group_key):
+        for leader in group:
+            is_there = leader == self._peer_id or self._is_connected(leader)
+            if not is_there and not await self._can_lead(leader, stage, request.group_key):
                 continue
             try:
-                gathering = await self._attend_at(host, stage, group, arrival, request)
+                gathering = await self._attend_at(leader, stage, group, arrival, request)
                 for _ in group:
                     if not gathering.moved_to:
                         return gathering
@@ -241,57 +241,57 @@ class Rendezvous:
         raise NoMeeting({last: Cause(Code.SILENT)})
 
     async def _attend_at(
-        self, host: str, stage: Stage, group: Sequence[str], arrival: Arrival, request: JoinRequest
+        self, leader: str, stage: Stage, group: Sequence[str], arrival: Arrival, request: JoinRequest
     ) -> Gathering:
-        if host == self._peer_id:
-            return await self._meeting(stage, group).attend(host, arrival)
+        if leader == self._peer_id:
+            return await self._meeting(stage, group).attend(leader, arrival)
         limit_s = arrival.due_in_s + min(self._cap_s(stage), arrival.wait_s) + ANSWER_S
-        answering = asyncio.ensure_future(self._stub(host).rpc_meet(request, timeout=limit_s))
+        answering = asyncio.ensure_future(self._stub(leader).rpc_meet(request, timeout=limit_s))
         try:
-            ended, _ = await asyncio.wait({answering}, timeout=_HOST_ANSWER_S)
-            if not ended and self._is_connected(host) and not await self._can_host(host, stage, request.group_key):
-                raise ConnectionError("the host is connected, and stands still")
+            ended, _ = await asyncio.wait({answering}, timeout=_LEADER_ANSWER_S)
+            if not ended and self._is_connected(leader) and not await self._can_lead(leader, stage, request.group_key):
+                raise ConnectionError("the leader is connected, and stands still")
             return _gathering(await answering, group)
         except Malformed:
-            raise NoMeeting({host: Cause(Code.BAD_ANSWER)}) from None
+            raise NoMeeting({leader: Cause(Code.BAD_ANSWER)}) from None
         except asyncio.TimeoutError:
-            self._silent.add(host)
-            raise NoMeeting({host: Cause(Code.NO_ANSWER)}) from None
+            self._silent.add(leader)
+            raise NoMeeting({leader: Cause(Code.NO_ANSWER)}) from None
         finally:
             answering.cancel()
 
-    async def answer_meet(self, request: JoinRequest, guest: str) -> MessageFromLeader:
-        """A groupmate comes to a meeting that this peer hosts; the answer names those that average together.
+    async def answer_meet(self, request: JoinRequest, caller: str) -> MessageFromLeader:
+        """A groupmate comes to a meeting that this peer leads; the answer names those that average together.
 
         Raises:
             ValueError: it averages another model, is not expected here, or says nothing that can be understood.
         """
         if request.schema_hash != self._schema_hash:
-            raise ValueError(f"{guest} {Code.OTHER_MODEL}")
+            raise ValueError(f"{caller} {Code.OTHER_MODEL}")
         said = from_wire(Arriving, request.gather)
-        if not {guest, self._peer_id} <= {*said.group}:
-            raise ValueError(f"{guest} is not in this group")
-        self._silent.discard(guest)
+        if not {caller, self._peer_id} <= {*said.group}:
+            raise ValueError(f"{caller} is not in this group")
+        self._silent.discard(caller)
         arrival = Arrival(excuse=said.excuse, anchor=said.anchor, due_in_s=said.due_in_s, wait_s=said.wait_s)
         if len(said.group) > 2 * len(self._others()) + _MORE:
             raise ValueError(f"a group of {len(said.group)} is larger than this swarm")
-        found = await self._meeting(Stage(*said.stage), said.group, guest=guest).attend(guest, arrival)
+        found = await self._meeting(Stage(*said.stage), said.group, caller=caller).attend(caller, arrival)
         told = Gathered(found.present, found.absent, tuple(found.anchors), found.ahead, found.moved_to)
         return MessageFromLeader(code=BEGIN_ALLREDUCE, group_id=found.group_id, gathered=[to_wire(told)])
 
-    def answer_coming(self, request: JoinRequest, guest: str, *, has_left: bool) -> MessageFromLeader:
+    def answer_coming(self, request: JoinRequest, caller: str, *, has_left: bool) -> MessageFromLeader:
         """Whether this peer is still coming to the meeting `group_key`; it may be called to it."""
-        self._silent.discard(guest)
+        self._silent.discard(caller)
         said = from_wire(Asking, request.gather)
-        hosts = False  # for this guest
+        leads = False  # for this caller
         if has_left:
             answer = Answer(Cause(Code.HAS_LEFT))
         elif request.schema_hash != self._schema_hash:
             answer = Answer(Cause(Code.OTHER_MODEL))
         else:
             answer = self._own_answer(Stage(*said.stage), request.group_key, said.calls)
-            hosts = self._hosts(request.group_key)
-        return MessageFromLeader(code=NO_CODE, gathered=[to_wire(Answering(answer.cause, answer.round, hosts))])
+            leads = self._leads(request.group_key)
+        return MessageFromLeader(code=NO_CODE, gathered=[to_wire(Answering(answer.cause, answer.round, leads))])
 
     def _own_answer(self, stage: Stage, key: str, calls: bool) -> Answer:
         if self._stage > stage:
@@ -332,11 +332,11 @@ class Rendezvous:
         with contextlib.suppress(asyncio.TimeoutError):  # an epidemic needs no single one of its messages
             await self._ask(peer_id, stage, "", within_s=_PROBE_ANSWER_S, calls=True)
 
-    def _hosts(self, key: str) -> bool:
+    def _leads(self, key: str) -> bool:
         return key in self._open and not self._open[key].has_ended
 
-    def _make_room(self, guest: str) -> None:
-        """For a meeting that a guest opens, or this peer itself, for which there is always room. Raises ValueError."""
+    def _make_room(self, caller: str) -> None:
+        """For a meeting that a caller opens, or this peer itself, for which there is always room. Raises ValueError."""
         for key in [key for key, meeting in self._open.items() if meeting.has_ended]:
             self._ended[key] = self._open.pop(key)
         while self._ended:
@@ -345,15 +345,15 @@ class Rendezvous:
                 break
             del self._ended[key]
         openers = [meeting.opened_by for meeting in self._open.values()]
-        if guest and (len(openers) >= _MOST_HOSTED or openers.count(guest) >= _MOST_OF_ONE):
+        if caller and (len(openers) >= _MOST_LED or openers.count(caller) >= _MOST_OF_ONE):
             raise ValueError("too many meetings are open here")
 
-    def _meeting(self, stage: Stage, group: Sequence[str], *, guest: str = "") -> Meeting:
+    def _meeting(self, stage: Stage, group: Sequence[str], *, caller: str = "") -> Meeting:
         """The meeting of this group, opened by the first to come; ended ones stay a while for latecomers."""
         key = stage.key_of(group)
         meeting = self._open.get(key) or self._ended.get(key)
         if meeting is None or meeting.is_deserted:
-            self._make_room(guest)
+            self._make_room(caller)
             self._ended.pop(key, None)
 
             async def probe(peer_id: str, calls: bool) -> Answer:
@@ -368,11 +368,11 @@ class Rendezvous:
 
             earlier = frozenset(group[: group.index(self._peer_id)])
             back_s = _BACK_S if stage.is_final else 0.0
-            meeting = self._open[key] = Meeting(frozenset(group), probe, self._cap_s(stage), earlier, back_s, guest)
+            meeting = self._open[key] = Meeting(frozenset(group), probe, self._cap_s(stage), earlier, back_s, caller)
         return meeting
 
-    async def _can_host(self, peer_id: str, stage: Stage, key: str) -> bool:
-        within_s = _SILENT_ANSWER_S if peer_id in self._silent else _HOST_ANSWER_S
+    async def _can_lead(self, peer_id: str, stage: Stage, key: str) -> bool:
+        within_s = _SILENT_ANSWER_S if peer_id in self._silent else _LEADER_ANSWER_S
         try:
             answer = await self._ask(peer_id, stage, key, within_s=within_s)
         except asyncio.TimeoutError:
@@ -398,7 +398,7 @@ class Rendezvous:
             said = from_wire(Answering, _only(answer))
         except Malformed:
             return Answer(Cause(Code.BAD_ANSWER))
-        return Answer(said.cause, said.round, said.hosts)
+        return Answer(said.cause, said.round, said.leads)
 
 
 def _only(answer: MessageFromLeader) -> bytes:
@@ -406,7 +406,7 @@ def _only(answer: MessageFromLeader) -> bytes:
 
 
 def _gathering(answer: MessageFromLeader, group: Sequence[str]) -> Gathering:
-    """What the host of a meeting of this group answers. Raises Malformed."""
+    """What the leader of a meeting of this group answers. Raises Malformed."""
     said = from_wire(Gathered, _only(answer))
     named = {*said.present, *said.absent} | ({said.moved_to} if said.moved_to else set())
     if not named <= {*group} or len({*said.present}) < len(said.present) or len(answer.group_id) > _ID_BYTES:

@@ -106,7 +106,8 @@ def join(
     started (`GossipTrainer(train_loop)`, `train.loop`), take the place in its swarm: then all but model and optimizer
     is given already.
 
-    In any thread, at any time, with the model on any device: the network side is a program of its own. A model has one
+    In any thread, at any time, with the model on any device: the network process is a program of its own. A model has
+    one
     peer: where it has joined before, as in a cell of a notebook that is run again, the earlier peer leaves.
 
     Args:

@@ -187,7 +187,7 @@ class LoopPeer:
             The rounds that have ended. Parameters have changed where `outcome` is "averaged".
 
         Raises:
-            SwarmError: the network side of this peer died again and again.
+            SwarmError: the network process of this peer died again and again.
             UserError: another process has joined, from which this one was forked; or the optimizer counts its steps.
         """
         if self._counting is not None:
@@ -315,7 +315,7 @@ class LoopPeer:
             self._engine.shutdown()
         if agree and self._session is not None:  # the script may load another into it later
             with evaluated_parameters(self._optimizer):
-                self._session.keep(self.model, self._present)  # after the network side has given back its memory
+                self._session.keep(self.model, self._present)  # after the network process has given back its memory
         return self.final.outcome if self.final is not None else None
 
     def progress(self) -> Sequence[Record]:

@@ -61,13 +61,13 @@ class Shares:
         """Now and then; waits for nothing."""
         if self._asked is not None and self._asked.done():
             done, self._asked = self._asked, None
-            with contextlib.suppress(SwarmError):  # the network side is being started again: another time
+            with contextlib.suppress(SwarmError):  # the network process is being started again: another time
                 self._learn(done.result())
         if self._dealings and self._asked is None and time.monotonic() - self._asked_at > self._every_s:
             self._ask()
 
     def exchange_now(self) -> View | None:
-        """Wait until the others can hear what has been begun, and have been heard; None: the network side does not
+        """Wait until the others can hear what has been begun, and have been heard; None: the network process does not
         answer just now."""
         try:
             view = self._ask().result(timeout=_ANSWER_S)

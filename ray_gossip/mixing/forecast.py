@@ -1,4 +1,4 @@
-"""What a schedule will make of a swarm, told by the twin before there is one."""
+"""What a schedule will make of a swarm, told by a simulation before there is one."""
 
 from __future__ import annotations
 

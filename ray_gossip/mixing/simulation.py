@@ -1,4 +1,4 @@
-"""The network-free twin: the arithmetic of rounds on arrays, for swarms of thousands of peers.
+"""A simulation without a network: the arithmetic of rounds on arrays, for swarms of thousands of peers.
 
 Real rounds are compared with `average_round`; `simulate` answers what a schedule, failures, overlap, momentum
 or a codec do to the spread before any GPU is asked.

@@ -92,7 +92,7 @@ _LEAVE_S = 2.0  # longest that a peer which leaves waits for its round
 
 
 class Peer:
-    """A member of the swarm: a trainer and its network side, ready to run.
+    """A member of the swarm: a trainer and its network process, ready to run.
 
     With engine=hivemind, build it on the main thread, and before CUDA is used: hivemind forks this process.
 
@@ -232,7 +232,7 @@ class Peer:
                     ended = self._restoring.look_at(progress)
                 bytes_sent += sum(report.bytes_sent for report in ended)
                 usage = self._meter.take(peer_index=self.peer_index, local_step=trainer.local_step)
-                records += [progress, *ended, *usage, *self._saving.told(), *self.engine.guest_records()]
+                records += [progress, *ended, *usage, *self._saving.told(), *self.engine.external_records()]
                 yield records
                 records = []
         train_s = time.monotonic() - started
@@ -248,7 +248,7 @@ class Peer:
                 self._saving.after_step(trainer.local_step, self._whole_state)
                 told = [*self._told(), *self._saving.told()]
                 usage = self._meter.take(peer_index=self.peer_index, local_step=trainer.local_step)
-                if said := [*told, *usage, *self.engine.guest_records()]:
+                if said := [*told, *usage, *self.engine.external_records()]:
                     yield said
         if self._leaves:
             yield [*records, *self._leave(), *self._told()]
@@ -271,7 +271,7 @@ class Peer:
             self.engine.notices.append(Notice.now(final.lacking))
         self._finished = True
         self._saving.finish()
-        yield [*self._told(), *self._saving.told(), finished, *self.engine.guest_records()]
+        yield [*self._told(), *self._saving.told(), finished, *self.engine.external_records()]
 
     @property
     def is_finished(self) -> bool:

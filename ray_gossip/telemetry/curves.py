@@ -218,7 +218,7 @@ class Curves:
         return [latest[index] if index in news else _at_rest(latest[index]) for index in live]
 
     def _founders(self) -> list[PeerState]:
-        """The last word of a guest may come after the driver's own are done, or never."""
+        """The last word of an external peer may come after the driver's own are done, or never."""
         return [self._state.peers[index] for index in self._state.founders]
 
     def _end(self) -> dict[str, float]:

@@ -26,7 +26,7 @@ from ray_gossip.records import (
 )
 
 _FELLING = ("kill", "stop")
-_UNNOTICED_S = 5.0  # a network side that is killed is missed within 2 s
+_UNNOTICED_S = 5.0  # a network process that is killed is missed within 2 s
 
 
 @dataclass(kw_only=True)
@@ -35,7 +35,7 @@ class Recovered:
 
     fault: Fault
     noticed_at: float | None = None  # seconds since 1970, as all moments here
-    back_at: float | None = None  # when the peer took part again, or had its network side back
+    back_at: float | None = None  # when the peer took part again, or had its network process back
     samples_lost: float = 0.0  # that the peer would have seen meanwhile
     disturbed: Counter[int] = field(default_factory=Counter)  # rounds of other peers that did not average because of it
 
@@ -82,7 +82,7 @@ class Recovery:
                     _look_at(each, record)
             case PeerFinished():
                 self._done.add(record.peer_index)
-            case PeerLeft() if not record.is_replaced:  # a guest: it owes nothing
+            case PeerLeft() if not record.is_replaced:  # an external peer: it owes nothing
                 self._done.add(record.peer_index)
             case PeerLost():
                 for each in self._open(record.peer_index, is_felled=True):

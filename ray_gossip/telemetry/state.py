@@ -215,7 +215,7 @@ class SwarmState:
         if isinstance(record, RunResumed):
             self._resume(record.num_peers)
             return []
-        if record.peer_index in self.founders:  # clocks of guests may be wrong
+        if record.peer_index in self.founders:  # clocks of external peers may be wrong
             self._began_at = min(self._began_at, record.wall_time)
             self._heard_at = max(self._heard_at, record.wall_time)
         if isinstance(record, News):
@@ -281,10 +281,10 @@ class SwarmState:
         self.first_step_time = self.last_round = None
         self._open_rounds.clear()
 
-    def said_goodbye(self, guest: int) -> bool:
+    def said_goodbye(self, peer_index: int) -> bool:
         """To one of the driver's peers, while another still waits for it. False for the driver's own."""
-        peer = self.peers.get(guest)
-        return peer is not None and guest not in self.founders and bool(peer.left or peer.finished)
+        peer = self.peers.get(peer_index)
+        return peer is not None and peer_index not in self.founders and bool(peer.left or peer.finished)
 
     def present_troubles(self) -> list[Trouble]:
         return [trouble for trouble in self.troubles.values() if not trouble.is_over]
@@ -310,7 +310,8 @@ class SwarmState:
         return distance_of_sketches(sketches) if sketches and is_whole else None
 
     def _ends(self) -> list[PeerFinished | None]:
-        """Of the peers that count at the end: the last word of a guest may come after the driver's own are done."""
+        """Of the peers that count at the end: the last word of an external peer may come after the driver's own are
+        done."""
         return [peer.finished for peer in self.live_peers() if peer.finished or peer.peer_index in self.founders]
 
     def _new_peer(self, index: int, *, started: PeerStarted | None = None) -> PeerState:

@@ -241,8 +241,8 @@ class ModelState:
                     f"{name} no longer shares memory with {self._tied[name]}: tie them by assigning the parameter "
                     "itself, which survives .to(), not its .data"
                 )
-            mend = "unfreeze it" if kind == "parameter" else "call model.train()"
-            raise UserError(f"{name} is not averaged, because it did not train when this peer joined: {mend} before")
+            fix = "unfreeze it" if kind == "parameter" else "call model.train()"
+            raise UserError(f"{name} is not averaged, because it did not train when this peer joined: {fix} before")
 
     def _rest(self) -> Iterator[NamedTensor]:
         """All that is not averaged, each memory once."""
@@ -309,8 +309,8 @@ def _averaged(model: nn.Module) -> Iterator[tuple[Kind, str, Tensor]]:
             if tensor.requires_grad and tensor.layout is not torch.strided:
                 raise UserError(f"{name} is sparse, but dense parameters are what is averaged: make it dense")
             if tensor.requires_grad and tensor.dtype not in (torch.float32, torch.bfloat16):
-                mend = "load the model with dtype=torch.float32, and use autocast (by config: train.precision=bf16)"
-                raise UserError(f"{name} is {tensor.dtype}, but float32 and bfloat16 are what is averaged: {mend}")
+                fix = "load the model with dtype=torch.float32, and use autocast (by config: train.precision=bf16)"
+                raise UserError(f"{name} is {tensor.dtype}, but float32 and bfloat16 are what is averaged: {fix}")
             if tensor.requires_grad:
                 yield "parameter", name, tensor
         elif found.is_statistic:

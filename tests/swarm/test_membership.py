@@ -351,7 +351,7 @@ def tell_of_many_classes(peer: GossipPeer) -> None:
 
 
 def heard_of_classes(peer: GossipPeer) -> int:
-    return sum(len(record.class_counts) for record in peer.engine.guest_records() if isinstance(record, PeerStarted))
+    return sum(len(record.class_counts) for record in peer.engine.external_records() if isinstance(record, PeerStarted))
 
 
 class OddReader(GossipPeer):

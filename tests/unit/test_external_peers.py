@@ -2,7 +2,7 @@
 
 import pytest
 
-from ray_gossip.gossip.external_peers import GuestBook, pack, unpack
+from ray_gossip.gossip.external_peers import ExternalRecords, pack, unpack
 from ray_gossip.gossip.members import Member, View
 from ray_gossip.records import Notice, PeerLeft, PeerLost, Progress, RoundReport
 
@@ -50,7 +50,7 @@ def test_long_texts_of_guests_are_cut_or_refused():
 
 
 def test_the_book_gives_what_was_written_once():
-    book = GuestBook(num_peers=4)
+    book = ExternalRecords(num_peers=4)
     book.write("A", [progress(4), notice()])
     assert book.take(view("A")) == [progress(4), notice()]
     assert book.take(view("A")) == []
@@ -58,14 +58,14 @@ def test_the_book_gives_what_was_written_once():
 
 @pytest.mark.parametrize("indices", [(3,), (4, 5), (), (5,)])
 def test_a_guest_writes_records_of_itself_alone(indices):
-    book = GuestBook(num_peers=4)
+    book = ExternalRecords(num_peers=4)
     book.write("A", [progress(4)])
     with pytest.raises(ValueError, match="sends records"):
         book.write("A", [progress(index) for index in indices])
 
 
 def test_a_guest_that_was_seen_and_is_gone_without_a_word_is_lost():
-    book = GuestBook(num_peers=4)
+    book = ExternalRecords(num_peers=4)
     book.write("A", [progress(4)])
     assert book.take(view()) == [progress(4)]  # its declaration may not have spread yet
     book.take(view("A"))
@@ -76,7 +76,7 @@ def test_a_guest_that_was_seen_and_is_gone_without_a_word_is_lost():
 
 
 def test_a_guest_that_said_goodbye_is_not_lost():
-    book = GuestBook(num_peers=4)
+    book = ExternalRecords(num_peers=4)
     goodbye = PeerLeft(peer_index=4, wall_time=0.0, local_step=9)
     for name in "AB":
         book.write(name, [progress(4)])

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from ray_gossip.causes import Cause, Code
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.external_peers import GuestBook, pack, pack_all, unpack_all
+from ray_gossip.gossip.external_peers import ExternalRecords, pack, pack_all, unpack_all
 from ray_gossip.gossip.members import Member
 from ray_gossip.gossip.messages import (
     Answering,
@@ -126,7 +126,7 @@ RECORDS = st.builds(
     )
 )
 def test_what_a_guest_tells_is_records_or_malformed(wire):
-    book = GuestBook(num_peers=4)
+    book = ExternalRecords(num_peers=4)
     with contextlib.suppress(Malformed):
         book.write("A", unpack_all(wire))
 

@@ -160,6 +160,6 @@ def test_a_local_ray_has_no_custom_resources_and_its_gpus_are_seen_when_it_runs(
     ("override", "mend"),
     [("swarm.resources_per_peer={GPU: 1}", "swarm.gpus_per_peer"), ("swarm.resources_per_peer={link: 0}", "0.001")],
 )
-def test_a_resource_that_cannot_be_asked_for_is_refused(override, mend):
-    with pytest.raises(ConfigError, match=mend):
+def test_a_resource_that_cannot_be_asked_for_is_refused(override, fix):
+    with pytest.raises(ConfigError, match=fix):
         load(None, [override])

@@ -127,11 +127,11 @@ def test_slow_links_and_long_rounds_are_told_with_the_keys_to_set(capsys):
         (["--run", "runs", "gossip.steps=3"], "gossip.steps=3"),
     ],
 )
-def test_a_mistake_is_one_line_that_says_what_to_do(words, mend, capsys):
+def test_a_mistake_is_one_line_that_says_what_to_do(words, fix, capsys):
     assert cli.main(["plan", *words]) == 2
     out, err = capsys.readouterr()
     assert (out, err.count("\n")) == ("", 1)
-    assert mend in err
+    assert fix in err
 
 
 def test_a_plot_is_drawn(tmp_path, capsys):

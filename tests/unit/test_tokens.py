@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from ray_gossip.errors import UserError
 from ray_gossip.gossip.tokens import TOKEN_BYTES, WINDOW_S, Rates, Refused, Secret, Tokens
-from ray_gossip.hive.auth import ClosedClient, close_doors, refusals
+from ray_gossip.hive.auth import ClosedClient, refusals, require_tokens
 
 SECRET, OTHER = Secret(bytes(32)), Secret(bytes(31) + b"\x01")
 DOOR = "DHTProtocol.rpc_store"
@@ -148,7 +148,7 @@ class Wires:
 
 def test_requests_of_members_are_answered_and_those_of_strangers_are_not(monkeypatch):
     monkeypatch.setattr(P2P, "_ping_daemon", P2P._ping_daemon)
-    close_doors(SECRET)
+    require_tokens(SECRET)
     wires = Wires()
 
     def client(name, secret):
