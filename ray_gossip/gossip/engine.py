@@ -14,9 +14,9 @@ from dataclasses import dataclass, field, replace
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.external_peers import pack
+from ray_gossip.gossip.final_round import Leaving
 from ray_gossip.gossip.identity import PeerIdentity
 from ray_gossip.gossip.joining import Guard, Joining
-from ray_gossip.gossip.leaving import Leaving
 from ray_gossip.gossip.members import Roster, View
 from ray_gossip.gossip.network import TIMEOUTS, Interrupted, Network
 from ray_gossip.gossip.pace import Pace, Stopwatch, Waiting, clock, resumed

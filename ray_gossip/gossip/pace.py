@@ -167,7 +167,7 @@ class Pace:
         return round
 
     def end(self, round: int, *, stretch: int, position: float, is_early: bool = False) -> None:
-        """This round has ended: the one that was begun, or, if that was over, a later one, which began meanwhile.
+        """Notes that a round has ended. It is later than the one that was begun if this peer had to catch up.
 
         Args:
             is_early: the others have not begun it yet; they will, within an interval.

@@ -15,7 +15,7 @@ from ray_gossip.mixing.outer import OuterMomentum
 from ray_gossip.mixing.schedule import groups
 from ray_gossip.mixing.simulation import Simulation, simulate
 
-MOST_SIMULATED = 512  # peers that train: what each of so many goes through, each of a million does, but on a ring
+MOST_SIMULATED = 512  # peers; in a larger swarm each peer fares the same, except on a ring
 _MOST_WITH_OUTER = 128  # each peer has an outer momentum of its own, which takes time
 _MOST_TO_AGREE = 1 << 14  # peers without local steps: more of them agree at most a round later
 _MOST_ROUNDS = 100  # until they agree

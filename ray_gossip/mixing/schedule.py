@@ -1,7 +1,7 @@
 """Who meets whom in a round: pure functions that every peer computes by itself, without a message.
 
-A schedule splits the positions 0..num_members-1 of the sorted member list into disjoint groups. How well a
-swarm mixes in one round depends on the number of groups alone, not on their sizes (`mixing.contraction`). So
+A schedule splits the positions 0..num_members-1 of the sorted member list into disjoint groups. How well
+random groups mix in one round depends on their number alone, not on their sizes (`mixing.contraction`). So
 groups are as few as `group_size` allows and then as equal as possible: 5 members with group_size 4 meet as
 3+2, not as 4+1, and no peer is left alone that need not be.
 

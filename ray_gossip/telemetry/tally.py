@@ -1,10 +1,11 @@
-"""How often a symptom was seen in the latest rounds, and whether that is more than bad luck. Pure.
+"""Decides whether a symptom of rounds is a problem or bad luck.
 
-A swarm is sick when the symptom is in more than 0.8 of what its peers reported of their last 5 rounds, or in more than
-0.5 of their last 20. With one unlucky round in five, the first happens to two peers, whose luck is one, once in 3,900
-rounds, the second once in some thousand, and to larger swarms next to never. One peer of many is sick when the symptom
-was in all of its last 8 rounds (5, where the cause is none that passes by itself): luck brings that once in 400,000.
-A swarm is well again when the symptom is in at most 0.2 of the last 5, and no peer is sick.
+The swarm has a problem when more than 80 % of its peers' last 5 rounds show the symptom, or more than half of their
+last 20. It is over when at most 20 % of the last 5 do. A single peer has a problem when all of its last 8 rounds show
+the symptom, or 5 if the cause does not go away by itself.
+
+If one round in five is unlucky, a pair of peers gets a false warning once in some thousand rounds, a single peer once
+in 400,000, and larger swarms almost never.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ import pytest
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.gossip.engine import GossipEngine, Patience, _Pending
+from ray_gossip.gossip.final_round import Leaving
 from ray_gossip.gossip.identity import Place, SwarmSettings
-from ray_gossip.gossip.leaving import Leaving
 from ray_gossip.gossip.network import interrupted
 from tests.unit.fake_network import FakeNetwork
 
