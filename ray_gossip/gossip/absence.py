@@ -38,7 +38,7 @@ class Absence:
     def ends(self, round: int, own: Member) -> None:
         """This peer has averaged, or comes in."""
         self._round, self._from_round, self._step = round, own.from_round, own.local_step
-        self._at, self._back_at = self._clock(), math.inf
+        self._at, self._back_at, self._num_missed = self._clock(), math.inf, 0
 
     def is_over(self, round: int, own: Member, *, step_s: float) -> bool:
         """Whether it comes back, to this round, with parameters that are old: the others have gone on, for it has been
@@ -52,9 +52,10 @@ class Absence:
         now = self._clock()
         if own.from_round > self._from_round or now - self._back_at > _TRIES_S:
             self.ends(round, own)
-        missed, self._round = round - self._round, max(round, self._round)
+        self._num_missed += max(0, round - self._round - 1)  # a peer that wakes may catch up in several jumps
+        self._round = max(round, self._round)
         away_s, trained_s = now - self._at, (own.local_step - self._step) * step_s
-        if missed > _MISSED and away_s >= LONG_S and trained_s < _LITTLE * away_s:
+        if self._num_missed >= _MISSED and away_s >= LONG_S and trained_s < _LITTLE * away_s:
             self._back_at = min(self._back_at, now)
         return self._back_at <= now
 

@@ -59,6 +59,14 @@ def test_one_that_has_its_network_a_minute_after_it_woke_was_away():
     assert peer.comes_to(14_430)
 
 
+def test_one_that_catches_up_in_several_jumps_was_away():
+    """It hears old calls and old declarations first."""
+    peer = Peer()
+    peer.now += HOUR
+    assert not peer.comes_to(8)
+    assert peer.comes_to(17)
+
+
 def test_one_that_was_cut_off_and_trained_on_was_not():
     peer = Peer()
     peer.trains_alone(HOUR, slowness=5.0)
