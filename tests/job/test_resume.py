@@ -140,7 +140,7 @@ def test_a_swarm_goes_on_with_another_number_of_peers_and_counts_each_sample_onc
     )
     assert refused.returncode == 2
     assert "no checkpoint in" in refused.stderr
-    assert "is of another model" in refused.stderr
+    assert "saved from a different model" in refused.stderr
     last = (*words, "swarm.num_peers=1", f"train.local_steps={steps[0] + 300}")
     run = train(tmp_path / "run", *last, "--resume", address=ray)
     assert samples(run) == {0: seen + 300 * BATCH}

@@ -87,7 +87,12 @@ class TestAManifest:
         assert latest_sound(str(tmp_path), model=MODEL, notices=notices) == before
         for notice, words in zip(
             notices,
-            ["500: it was saved from a different model", "400 .*bytes instead of", "300 .*other bytes", "200 .*read"],
+            [
+                "500: it was saved from a different model",
+                "400: .*bytes instead of",
+                "300: .*other bytes",
+                "200: .*read",
+            ],
             strict=True,
         ):
             assert re.search(words, notice), notice

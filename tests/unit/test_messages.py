@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from ray_gossip.causes import Cause, Code
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.external_peers import ExternalRecords, pack, pack_all, unpack_all
+from ray_gossip.gossip.identity import SwarmSettings
 from ray_gossip.gossip.members import Member
 from ray_gossip.gossip.messages import (
     Answering,
@@ -35,6 +36,7 @@ from ray_gossip.hive.membership import declarations
 from ray_gossip.hive.state_transfer import receive
 from ray_gossip.records import KINDS, Notice, RoundReport
 
+PROTOCOL = SwarmSettings.protocol
 STAGE = (False, 7, 0)
 MESSAGES = [
     Arriving(STAGE, ("A", "B"), Cause(Code.NOT_FINITE), 2**55, 0.0, 1.5),
@@ -176,14 +178,18 @@ def test_what_is_no_swarm_settings_is_none(wire):
 
 
 def test_a_swarm_settings_that_costs_much_or_names_another_folder_is_none():
-    assert swarm_settings._read(json.dumps(["20261128-1", 4, True, {}, 2]))
-    for wire in ("[" * 100_000, json.dumps(["../../etc", 4, True, {}, 2]), json.dumps(["a/b", 4, True, {}, 2])):
+    assert swarm_settings._read(json.dumps(["20261128-1", 4, True, {}, PROTOCOL]))
+    for wire in (
+        "[" * 100_000,
+        json.dumps(["../../etc", 4, True, {}, PROTOCOL]),
+        json.dumps(["a/b", 4, True, {}, PROTOCOL]),
+    ):
         assert swarm_settings._read(wire) is None
 
 
 def test_the_swarm_settings_of_a_swarm_that_speaks_another_protocol_is_none():
     assert swarm_settings._read(json.dumps(["20261128-1", 4, True, {}])) is None
-    assert swarm_settings._read(json.dumps(["20261128-1", 4, True, {}, 3])) is None
+    assert swarm_settings._read(json.dumps(["20261128-1", 4, True, {}, PROTOCOL + 1])) is None
 
 
 async def messages_of(*sent):

@@ -157,7 +157,7 @@ def test_a_local_ray_has_no_custom_resources_and_its_gpus_are_seen_when_it_runs(
 
 
 @pytest.mark.parametrize(
-    ("override", "mend"),
+    ("override", "fix"),
     [("swarm.resources_per_peer={GPU: 1}", "swarm.gpus_per_peer"), ("swarm.resources_per_peer={link: 0}", "0.001")],
 )
 def test_a_resource_that_cannot_be_asked_for_is_refused(override, fix):

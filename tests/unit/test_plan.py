@@ -116,7 +116,7 @@ def test_slow_links_and_long_rounds_are_told_with_the_keys_to_set(capsys):
 
 
 @pytest.mark.parametrize(
-    ("words", "mend"),
+    ("words", "fix"),
     [
         (["gossip.schedule=hivemind"], "gossip.schedule=grid"),
         (["--peers", "1"], "--peers"),

@@ -118,9 +118,9 @@ def test_a_peer_whose_updates_all_overflow_goes_on_with_a_neighbours_model_if_it
         if len(causes) == num_models:
             raise DivergedError("it was restored too often")
         causes.append(why)
-        return [SimpleNamespace(cause="restored")]
+        return [SimpleNamespace(cause="restored", causes=())]
 
-    engine = SimpleNamespace(restore=restore, after_step=lambda _: [SimpleNamespace(cause="stepped")])
+    engine = SimpleNamespace(restore=restore, after_step=lambda _: [SimpleNamespace(cause="stepped", causes=())])
     trainer = make_trainer(model=Overflowing(*range(1, 81)), train=fp16())
     scale = trainer.state()["scaler"]["scale"]
     restoring = Restoring(parse({}), trainer, engine)
