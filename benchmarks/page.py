@@ -37,7 +37,10 @@ itself what the peers of a machine have in common, on the same two cores. That c
 
 *cifar10-jpeg-copy* is a JPEG copy of CIFAR-10, and local steps that keep both cores busy all the time. The second and
 the third seed ran beside other load: compare their accuracy, not their speed. *ours* has default settings, by which
-peers average at nearly every step there; *every 20 steps* is `gossip.steps=20`.
+peers average at nearly every step there; *every 20 steps* is `gossip.steps=20`. In *cifar10-jpeg-copy-faults* every
+method trains for 180 s, over which its learning rate falls to zero; a slow process takes three times the processor time
+for a step, and a killed one dies after 60 s, which ends DDP. In *cifar10-jpeg-copy-three-epochs* DDP ran beside other
+load: compare the accuracy only.
 
 On the digits a round of ours comes every 1.2 s, and the final rounds take 0.4 s: together 1 to 2 % of what the
 processes do without communication. That is on a machine that does nothing else. Beside other load its speed changes by

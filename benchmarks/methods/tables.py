@@ -42,8 +42,8 @@ def table_of(condition: str, rows: Sequence[Row]) -> Table:
     header, lines = _rates(done) if CONDITIONS[condition].counts_samples else _trainings(done)
     if any("lr" in row for row in done):
         header.insert(1, "learning rate")
-        for line in lines:
-            line.insert(1, f"{lrs[line[0]]:g}" if lrs[line[0]] is not None else "-")
+        for line, (_, own) in zip(lines, by_method(done), strict=True):
+            line.insert(1, f"{own[0]['lr']:g}" if "lr" in own[0] else "-")
     return Table(header, lines, {row["method"]: said for row in mine if (said := row["why_not"] or row["ended"])})
 
 
