@@ -89,3 +89,11 @@ def exits_on_sigterm(*, within_s: float) -> Iterator[None]:
     finally:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         last_resort.cancel()
+
+
+def terminate_after_grace_period() -> None:
+    """Delays the effect of a SIGTERM that a peer is handling, so that the driver can fetch its snapshot."""
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    timer = threading.Timer(10.0, os.kill, [os.getpid(), signal.SIGTERM])  # most senders wait longer before they kill
+    timer.daemon = True
+    timer.start()

@@ -1,4 +1,4 @@
-"""The whole config of a run: its sections, and what must hold between them."""
+"""The config of a run: its sections, and the checks that span several of them."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from ray_gossip.config.swarm import SwarmConfig
 from ray_gossip.config.train import TrainConfig
 from ray_gossip.errors import ConfigError
 
-_REPLACEMENTS = 3  # of one peer in a row, where nothing else is asked for
-_REPORTS_PER_S = 200.0  # of all peers, that one driver hears and writes down
+_REPLACEMENTS = 3  # of one peer in a row, by default
+_REPORTS_PER_S = 200.0  # the most that a driver receives from all peers together
 
 
 class Config(Section):
@@ -42,14 +42,20 @@ class Config(Section):
 
     @property
     def max_replacements(self) -> int:
-        """Of one peer in a row: what `swarm.max_replacements` is where it is unset."""
+        """`swarm.max_replacements`, or its default."""
         asked = self.swarm.max_replacements
         if asked is None:
             return 0 if self.engine == "hivemind" or self.train.loop is not None else _REPLACEMENTS
         return asked
 
+    @property
+    def processes_per_peer(self) -> int:
+        """`swarm.processes_per_peer`, or its default."""
+        default = 1 if self.engine == "hivemind" else max(1, int(self.swarm.gpus_per_peer))
+        return self.swarm.processes_per_peer or default
+
     def report_every_s(self, age_s: float) -> float:
-        """Between two reports of a peer, in a run that has trained for so long."""
+        """Returns the time between two reports of a peer, in a run that has trained for this long."""
         return max(self.train.report_every_s(age_s), self.swarm.num_peers / _REPORTS_PER_S)
 
     @model_validator(mode="after")
@@ -75,6 +81,8 @@ class Config(Section):
             raise ValueError(f"swarm.min_peers needs {who}: peers come in while the swarm runs")
         if self.engine == "hivemind" and self.swarm.max_replacements:
             raise ValueError("swarm.max_replacements needs engine=gossip: nobody joins engine=hivemind while it runs")
+        if self.engine == "hivemind" and self.processes_per_peer > 1:
+            raise ValueError("swarm.processes_per_peer needs engine=gossip; set that, or swarm.processes_per_peer=1")
         if self.engine == "hivemind" and gossip.seconds is not None:
             raise ValueError("gossip.seconds is unknown to engine=hivemind, which counts samples; set gossip.steps")
         if self.train.loop is not None and (self.engine == "hivemind" or gossip.average_momentum):
@@ -102,12 +110,12 @@ AnyConfig = TypeVar("AnyConfig", bound=Config)
 
 
 def parse(values: Any) -> Config:
-    """Build a Config from plain nested dicts. Raises ConfigError."""
+    """Builds a Config from plain nested dicts. Raises ConfigError."""
     return parse_as(Config, values)
 
 
 def parse_as(schema: type[AnyConfig], values: Any) -> AnyConfig:
-    """The same for a schema that adds sections to it."""
+    """Does the same for a schema that adds sections to it."""
     try:
         return schema.model_validate(values)
     except ValidationError as error:

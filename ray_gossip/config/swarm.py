@@ -12,7 +12,7 @@ Port = Annotated[int, Field(ge=1, le=65535)]
 
 
 class SwarmConfig(Section):
-    """Who takes part, and what each peer gets."""
+    """The number of peers and their resources."""
 
     num_peers: Peers = 4
     """Number of peers that the driver starts. Each is one Ray actor."""
@@ -23,8 +23,11 @@ class SwarmConfig(Section):
     """Ray CPUs reserved for a peer. A fraction lets more peers than cores share a machine, which suits experiments. Use
     2 or more on a GPU cluster, because averaging needs CPU."""
     gpus_per_peer: float = Field(0.0, ge=0, le=1000)
-    """Ray GPUs reserved for a peer. 0 trains on the CPU; 1 is the normal choice on a cluster; 0.25 lets four peers
-    share a GPU."""
+    """Ray GPUs reserved for a peer. 0 trains on the CPU; 0.25 lets four peers share a GPU; 8 makes a machine with
+    eight GPUs one peer."""
+    processes_per_peer: int | None = Field(None, ge=1, le=64)
+    """Processes that train a peer's model together, with DistributedDataParallel. Each takes `data.batch_size` samples
+    for a step. Unset: one for each whole GPU. Set 1 for a loop that spreads its model over the GPUs by itself."""
     accelerator_type: str | None = Field(None, min_length=1, max_length=100)
     """The type of GPU that peers are placed on, as Ray names it: A100, H100, ... Unset: any."""
     resources_per_peer: dict[str, Annotated[float, Field(ge=0.001, le=1e15)]] = Field(default_factory=dict)
@@ -60,7 +63,7 @@ class SwarmConfig(Section):
 
     @property
     def least(self) -> int:
-        """Peers with which a run begins."""
+        """The number of peers that a run needs to start."""
         return self.num_peers if self.min_peers is None else self.min_peers
 
     @model_validator(mode="after")
@@ -68,7 +71,7 @@ class SwarmConfig(Section):
         if self.least > self.num_peers:
             raise ValueError(f"min_peers={self.least} is above num_peers={self.num_peers}, which is the most; lower it")
         if self.least < self.num_peers and self.placement != "PACK":
-            raise ValueError(f"min_peers needs placement=PACK, not {self.placement}: who comes later is placed alone")
+            raise ValueError(f"min_peers needs placement=PACK, not {self.placement}: later peers are placed one by one")
         return self
 
     @field_validator("port_range", mode="before")
@@ -92,7 +95,7 @@ class SwarmConfig(Section):
     @field_validator("gpus_per_peer")
     @classmethod
     def _whole_or_a_share(cls, gpus: float) -> float:
-        """What Ray can reserve: ten-thousandths of one GPU, or whole ones."""
+        """Ray reserves fractions of one GPU, or whole ones."""
         if 0 < gpus < 0.001 or (gpus > 1 and gpus != int(gpus)):
             raise ValueError(
                 f"{gpus:g} is no share that Ray can reserve; give 0, a share from 0.001 to 1, or whole GPUs"

@@ -13,6 +13,7 @@ from ray_gossip.data.augment import Augmentation, Augmenter, Lookup, Normaliser,
 from ray_gossip.data.dataset import Dataset, Scale
 
 Batch = tuple[Tensor, Tensor]  # inputs [batch_size, *in_shape], labels [batch_size, *label_shape]
+_WHOLE = slice(None)
 
 
 def batches_of(
@@ -23,17 +24,20 @@ def batches_of(
     seed: int,
     device: torch.device,
     layout: torch.memory_format = torch.contiguous_format,
+    rank: int = 0,
+    num_ranks: int = 1,
 ) -> Batches:
     """Of these samples of the training split, [num_samples] int64, as the config asks for."""
     return Batches(
         dataset.train_inputs[shard],
         dataset.train_labels[shard],
-        batch_size=config.batch_size,
+        batch_size=config.batch_size * num_ranks,
         seed=seed,
         device=device,
         augmentation=augmentation(config, in_shape=dataset.in_shape),
         scale=dataset.scale,
         layout=layout,
+        part=slice(rank, None, num_ranks),
     )
 
 
@@ -49,6 +53,7 @@ class Batches(Iterator[Batch]):
         augmentation: what is done to images; default: nothing.
         scale: how to normalise images; None: nothing is normalised.
         layout: in which they are normalised.
+        part: the samples of each batch that this process gets, where several train one model.
     """
 
     def __init__(
@@ -62,11 +67,12 @@ class Batches(Iterator[Batch]):
         augmentation: Augmentation | None = None,
         scale: Scale | None = None,
         layout: torch.memory_format = torch.contiguous_format,
+        part: slice = _WHOLE,
     ) -> None:
         if not len(labels):
             raise ValueError("a shard without samples has no batches")
         self.samples, self.seed = 0, seed  # handed out so far; of their order
-        self.batch_size = batch_size
+        self.batch_size, self._part = batch_size, part
         self._labels = labels.to(device)
         normalise = Normaliser(scale, device=device, layout=layout)
         self._inputs: Augmenter | Lookup
@@ -92,6 +98,7 @@ class Batches(Iterator[Batch]):
             self._upcoming = torch.cat((self._upcoming, drawn), dim=1)
         upcoming, self._upcoming = self._upcoming[:, : self.batch_size], self._upcoming[:, self.batch_size :]
         self.samples += self.batch_size
+        upcoming = upcoming[:, self._part]
         chosen = upcoming[0]
         return self._inputs(chosen, upcoming[1:]), self._labels[chosen]
 

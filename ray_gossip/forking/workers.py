@@ -31,7 +31,7 @@ _WITHOUT_THREADS = {
     "JE_ARROW_MALLOC_CONF": "background_thread:false",
 }
 # Not Ray: it reads in its environment for which job a worker is, when it is loaded.
-_MODULES = ("torch", "torch.utils.data", "ray_gossip.peer", "ray_gossip.loop.worker", "ray_gossip.data.digits")
+_MODULES = ("torch", "torch.utils.data", "ray_gossip.loop.worker", "ray_gossip.data.digits")
 
 
 class _Server(ForkServer):

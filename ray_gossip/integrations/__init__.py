@@ -1,6 +1,1 @@
-"""Trainers of other libraries as peers, by one callback. Each file needs its library: the extra of the same name.
-
-lightning.py      for a Lightning Trainer
-transformers.py   for a Hugging Face Trainer
-callback.py     what both do
-"""
+"""Callbacks that make a Lightning or Hugging Face Trainer a peer. Each needs the extra of the same name."""

@@ -1,38 +1,46 @@
-"""The part of a trainer's callback that knows a swarm: join, report, leave."""
+"""What the callbacks for Lightning and Hugging Face share: joining, reporting and leaving."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
 
-from torch import Tensor, nn
+from torch import Tensor, distributed, nn
 from torch.optim import Optimizer
 
 from ray_gossip.errors import UserError
 from ray_gossip.loop import LoopPeer, join
 from ray_gossip.loop.session import current
 
-PREFIX = "gossip/"  # of what a trainer's own loggers are given
+PREFIX = "gossip/"  # of the metrics for a trainer's own loggers
 
 
-def check_one_device(num: int, how: str) -> None:
-    """Raise UserError where a trainer itself divides the work: a peer is one process with one device."""
-    if num != 1:
-        how = how if current() is None else f"{how}, by swarm.gpus_per_peer=1"
-        raise UserError(f"this trainer uses {num} devices or processes, and a peer has one: {how}")
+def check_processes(num_processes: int, *, is_ddp: bool, fix: str) -> None:
+    """Raises UserError unless a trainer runs in one process, or in the processes of a peer with DDP.
+
+    Args:
+        fix: how to make this trainer use DistributedDataParallel.
+    """
+    if num_processes > 1 and not is_ddp:
+        raise UserError(f"this trainer uses {num_processes} devices without DistributedDataParallel: {fix}")
+    session = current()
+    if session is not None and num_processes not in (1, session.ranks.size):
+        raise UserError(
+            f"this trainer uses {num_processes} processes, but a peer of this run has {session.ranks.size}: set "
+            f"swarm.gpus_per_peer={num_processes}, or swarm.processes_per_peer={num_processes} on CPUs"
+        )
 
 
 def own_folder() -> str | None:
-    """A name, unlike that of any other peer or run, for what a trainer writes; None: it is alone with its files."""
+    """Returns a folder name that no other peer or run uses, or None if no other peer writes files."""
     session = current()
     if session is None or session.num_peers == 1:
         return None
-    return f"{session.network.identity.swarm_settings.run_id}-peer-{session.peer_index:02d}"
+    return f"{session.identity.swarm_settings.run_id}-peer-{session.peer_index:02d}"
 
 
 def size_of(batch: Any) -> int | None:
-    """Of its first tensor that has samples; None: not known. Lightning's own way iterates whatever can be iterated, and
-    an iterator would be empty after that."""
+    """Returns the length of the first tensor in a batch, or None. Lightning's own function would exhaust iterators."""
     if isinstance(batch, Tensor):
         return len(batch) if batch.dim() else None
     parts = batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, (list, tuple)) else ()
@@ -40,50 +48,50 @@ def size_of(batch: Any) -> int | None:
 
 
 class Membership:
-    """From the beginning of a training to its end; a second training is a new one.
+    """A trainer's peer, from the beginning of a training to its end.
 
     Args:
-        options: of `ray_gossip.join`, for a script that no driver has started.
-        how_to_deal: what gives each peer its part of the data, as one would write it there.
+        options: arguments of `ray_gossip.join`, for a script that no driver has started.
+        how_to_shard: the code that gives each peer its part of the data, for a warning.
     """
 
-    def __init__(self, options: Mapping[str, Any], *, how_to_deal: str) -> None:
-        self._options, self._how_to_deal = dict(options), how_to_deal
+    def __init__(self, options: Mapping[str, Any], *, how_to_shard: str) -> None:
+        self._options, self._how_to_shard = dict(options), how_to_shard
         self.peer: LoopPeer | None = None
-        self._ended: LoopPeer | None = None  # of a driver's run: what is measured now is of the merged model
+        self._ended: LoopPeer | None = None  # under a driver, it reports evaluations of the averaged model
 
-    def begin(self, model: nn.Module, optimizer: Optimizer | None) -> None:
-        """Join; from now on the optimizer's steps are the peer's. None: `step` counts them.
+    def begin(self, model: nn.Module, optimizer: Optimizer | None, *, num_processes: int = 1) -> None:
+        """Joins the swarm. All processes of the trainer form one peer.
+
+        Args:
+            optimizer: its steps are counted. None: `step` counts them.
 
         Raises:
             UserError, SwarmError: as `join` does.
         """
-        if self.peer is not None:  # of a training that has failed
+        if self.peer is not None:  # an earlier training has failed
             self.end(agree=False)
-        self.peer = join(model, optimizer=optimizer, **self._options)
+        group = distributed.group.WORLD if num_processes > 1 else None
+        self.peer = join(model, optimizer=optimizer, **{"process_group": group, **self._options})
         session = current()
-        if session is not None and session.num_peers > 1 and not session.is_dealt:
+        if session is not None and session.num_peers > 1 and not session.is_sharded:
             session.say(
                 "it trains on the whole data set, as all peers do, and with one seed for all on the same batches: "
-                f"{self._how_to_deal} gives each its part"
+                f"{self._how_to_shard} gives each its part"
             )
 
     def step(self) -> None:
-        """One of several optimizers has stepped, and all are done with this batch."""
+        """Counts a local step, for a trainer with several optimizers."""
         if self.peer is not None:
             self.peer.step()
 
     def saw(self, samples: int) -> None:
-        """Samples in the gradient of the step to come."""
+        """Counts samples of this process toward the next step."""
         if self.peer is not None:
             self.peer.saw(samples)
 
     def report(self, metrics: Mapping[str, Any]) -> dict[str, float]:
-        """Show what the trainer logs.
-
-        Returns:
-            What there is to log of this peer's rounds; nothing while it does not train.
-        """
+        """Reports what the trainer logs. Returns metrics of the peer's rounds for it to log, while it trains."""
         peer = self.peer or self._ended
         if peer is None:
             return {}
@@ -97,7 +105,7 @@ class Membership:
         }
 
     def end(self, *, agree: bool) -> None:
-        """Leave, after the final average if `agree`."""
+        """Leaves the swarm, after the final round if `agree`."""
         if self.peer is not None:
             peer, self.peer = self.peer, None
             peer.leave(agree=agree)

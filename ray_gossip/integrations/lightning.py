@@ -9,38 +9,41 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import BaseFinetuning, ModelCheckpoint
 from lightning.pytorch.loggers import CSVLogger, Logger, TensorBoardLogger
 from lightning.pytorch.loggers.logger import DummyLogger
+from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy
 
 from ray_gossip.errors import UserError
-from ray_gossip.integrations.callback import Membership, check_one_device, own_folder, size_of
+from ray_gossip.integrations.callback import Membership, check_processes, own_folder, size_of
 from ray_gossip.loop import shard_of
 
 __all__ = ["GossipCallback", "shard_of"]
 
 
 class GossipCallback(Callback):
-    """Joins the swarm when training begins, with the model on its device and the optimizer made; counts the optimizer's
-    steps, so that accumulated batches are one, and steps that a gradient scaler skips are none; takes the final average
-    when training ends. What the module logs is reported, at the steps at which Lightning logs it; its own loggers get
-    `gossip/peers`, `gossip/megabytes_sent` and `gossip/rounds_…` at the same steps.
+    """Joins the swarm when training begins, and runs the final round when it ends.
 
-    Of several optimizers, as with manual optimization, the first one's steps are counted, and rounds end with a batch.
+    It counts optimizer steps, so accumulated batches are one step, and a step that a gradient scaler skips is none.
+    With several optimizers it counts those of the first. With a `ddp` strategy, all processes form one peer.
+
+    It reports what the module logs, and adds `gossip/peers`, `gossip/megabytes_sent` and `gossip/rounds_…` to the
+    trainer's own loggers.
 
     Args:
-        options: of `ray_gossip.join`, such as `initial_peers`, for a script that no driver has started.
+        options: arguments of `ray_gossip.join`, such as `initial_peers`, for a script that no driver has started.
     """
 
     def __init__(self, **options: Any) -> None:
-        self._membership = Membership(options, how_to_deal="DataLoader(shard_of(dataset), ...)")
+        self._membership = Membership(options, how_to_shard="DataLoader(shard_of(dataset), ...)")
         self._reporter = _Reporter(self._membership)
-        self._num_steps, self._counting = 0, cast(Any, None)  # of several optimizers, the first one's in this batch
-        self._has_begun = False  # the present training
+        self._num_steps, self._counting = 0, cast(Any, None)  # with several optimizers: in this batch
+        self._has_begun = False  # the current training
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
-        """Before anything is made: refuse what a peer cannot do, and keep apart what the peers' trainers write."""
-        if stage != "fit":  # after a training, what is measured is of the merged model
+        """Refuses what a peer cannot do, and gives the trainer folders of its own."""
+        if stage != "fit":  # it evaluates the averaged model
             self._listen(trainer)
             return
-        check_one_device(trainer.world_size, "Trainer(devices=1, num_nodes=1)")
+        is_ddp = isinstance(trainer.strategy, DDPStrategy) and not isinstance(trainer.strategy, DeepSpeedStrategy)
+        check_processes(trainer.world_size, is_ddp=is_ddp, fix='use Trainer(strategy="ddp")')
         for callback in trainer.callbacks:
             if isinstance(callback, BaseFinetuning):
                 raise UserError(
@@ -61,8 +64,9 @@ class GossipCallback(Callback):
                 "configure_optimizers gives no optimizer, and a peer counts an optimizer's steps: return one"
             )
         first, *others = trainer.optimizers
-        # of several, a loss may have gone forward before one steps and backward after it: a round ends with the batch
-        self._membership.begin(pl_module, None if others else first)
+        # With several optimizers, a forward pass may precede a step and its backward pass follow it. So a round may
+        # change the parameters only at the end of a batch.
+        self._membership.begin(pl_module, None if others else first, num_processes=trainer.world_size)
         self._num_steps, self._counting = 0, first.register_step_post_hook(self._stepped) if others else None
         self._listen(trainer)
 
@@ -84,7 +88,7 @@ class GossipCallback(Callback):
         self._end(trainer, agree=True)
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """A training that goes on from its own end has no `on_train_start`, and the others wait for this peer."""
+        """Joins for the final round if training resumed at its end, where `on_train_start` is not called."""
         if not self._has_begun:
             self.on_train_start(trainer, pl_module)
             self.on_train_end(trainer, pl_module)
@@ -100,7 +104,7 @@ class GossipCallback(Callback):
         self._membership.end(agree=agree)
 
     def _stepped(self, optimizer: Any, *_: Any) -> None:
-        if not getattr(optimizer, "found_inf", None):  # a fused one leaves out what a gradient scaler found infinite
+        if not getattr(optimizer, "found_inf", None):  # a fused optimizer skips the step by itself after an overflow
             self._num_steps += 1
 
     def _listen(self, trainer: Trainer) -> None:
@@ -112,9 +116,10 @@ class GossipCallback(Callback):
 
 
 def _keep_apart(trainer: Trainer, folder: str) -> None:
-    """Have loggers and checkpoints write to folders of this peer's own: the next free number is the same for all peers
-    of a machine, and each would delete the checkpoints of the others. A version that is a text stays: the script has
-    chosen it."""
+    """Makes loggers and checkpoints write to this folder, unless the script has named a logger's version.
+
+    All peers of a machine would pick the same next version number, and delete each other's checkpoints.
+    """
     for logger in trainer.loggers:
         if isinstance(logger, (TensorBoardLogger, CSVLogger)) and not isinstance(logger.version, str):
             logger._version, logger._experiment = folder, None
@@ -124,8 +129,7 @@ def _keep_apart(trainer: Trainer, folder: str) -> None:
 
 
 class _Reporter(DummyLogger):
-    """Hears what the module logs, when Lightning logs it; a script that goes through its loggers may ask it for
-    anything."""
+    """Receives what the module logs. As a DummyLogger, it accepts any call that a script makes to all its loggers."""
 
     name = "ray_gossip"
     version = ""
@@ -133,7 +137,7 @@ class _Reporter(DummyLogger):
 
     @property
     def save_dir(self) -> str:
-        """Where a Trainer without loggers writes."""
+        """The folder to which a Trainer without loggers writes."""
         return self.folder
 
     def __init__(self, membership: Membership) -> None:
@@ -147,4 +151,4 @@ class _Reporter(DummyLogger):
             logger.log_metrics(ours, step)
 
     def log_hyperparams(self, *_: Any, **__: Any) -> None:
-        """They are in the script."""
+        """Ignores them."""

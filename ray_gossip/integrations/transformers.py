@@ -10,29 +10,30 @@ from typing import Any
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from ray_gossip.errors import UserError
-from ray_gossip.integrations.callback import Membership, check_one_device, own_folder
+from ray_gossip.integrations.callback import Membership, check_processes, own_folder
 from ray_gossip.loop import shard_of
 from ray_gossip.loop.session import current
 
-# what a trainer logs of its own speed, which is no curve of a peer
-_OF_MACHINE = ("_runtime", "_per_second", "total_flos")
+# Suffixes of the metrics about speed, which get no curves.
+_SPEED_METRICS = ("_runtime", "_per_second", "total_flos")
 
 
 def prepare_trainer(trainer: Trainer, **options: Any) -> Trainer:
-    """The same trainer, as a peer: with this peer's part of `train_dataset`, a folder of its own in `output_dir`, and
-    the callback ahead of those that log, so that what the callback adds is logged by them. A training that fails or is
-    interrupted ends the peer.
+    """Makes a trainer a peer, and returns it. Under torchrun, all processes form one peer.
 
-    In a run of a driver, `train(resume_from_checkpoint=True)` goes on from the checkpoint of the most steps that any
-    peer has saved in `output_dir`, in this run or an earlier one, and begins where there is none.
+    The trainer gets this peer's part of `train_dataset`, a folder of its own in `output_dir`, and a `GossipCallback`
+    ahead of the callbacks that log. If training fails or is interrupted, the peer leaves.
+
+    Under a driver, `train(resume_from_checkpoint=True)` resumes from the latest checkpoint that any peer has saved in
+    `output_dir`, or starts anew if there is none.
 
     Args:
-        options: of `ray_gossip.join`, such as `initial_peers`, for a script that no driver has started.
+        options: arguments of `ray_gossip.join`, such as `initial_peers`, for a script that no driver has started.
 
     Raises:
-        UserError: it uses several devices, or is prepared already, or there are fewer samples than peers.
+        UserError: it uses several devices without DDP, or is prepared already, or has fewer samples than peers.
     """
-    check_one_device(max(trainer.args.world_size, trainer.args.n_gpu), "start it in one process with one GPU")
+    _check_processes(trainer.args)
     if any(isinstance(callback, GossipCallback) for callback in trainer.callback_handler.callbacks):
         raise UserError("this trainer has a GossipCallback already: prepare it once, and leave the callback out")
     if trainer.train_dataset is not None:
@@ -46,12 +47,19 @@ def prepare_trainer(trainer: Trainer, **options: Any) -> Trainer:
     return trainer
 
 
+def _check_processes(args: TrainingArguments) -> None:
+    is_ddp = args.n_gpu <= 1 and not args.fsdp and not args.deepspeed  # several GPUs in one process are DataParallel
+    fix = "start it with torchrun, without fsdp and deepspeed"
+    check_processes(max(args.world_size, args.n_gpu), is_ddp=is_ddp, fix=fix)
+
+
 def _as_peer(train: Callable[..., Any], callback: GossipCallback, output_dir: Path) -> Callable[..., Any]:
-    """`Trainer.train`, which tells no callback of an error, so that the others would go on waiting for this peer, and
-    looks for checkpoints in this peer's own folder, which is new in each run.
+    """Wraps `Trainer.train` to leave the swarm after an error, and to find the checkpoints of all peers.
+
+    The trainer tells no callback of an error, and would look only in this peer's folder, which is new in each run.
 
     Args:
-        output_dir: that of all peers.
+        output_dir: the folder that holds those of all peers.
     """
 
     @functools.wraps(train)
@@ -75,8 +83,7 @@ def _as_peer(train: Callable[..., Any], callback: GossipCallback, output_dir: Pa
 
 
 def _furthest(output_dir: Path) -> str | None:
-    """The checkpoint of the most steps that any peer has saved there; None: there is none. All peers find the same one:
-    with one model from the beginning, none has to fetch another's."""
+    """Returns the latest checkpoint of any peer, or None. All peers load the same one, so none downloads a model."""
     whole = "checkpoint-*/trainer_state.json"  # written last; a lone peer has no folder of its own
     folders = [state.parent for state in (*output_dir.glob(whole), *output_dir.glob(f"*/{whole}"))]
     steps = {str(folder): folder.name.removeprefix("checkpoint-") for folder in folders}
@@ -85,28 +92,29 @@ def _furthest(output_dir: Path) -> str | None:
 
 
 class GossipCallback(TrainerCallback):
-    """Joins the swarm when training begins, with the model on its device and the optimizer made; counts the optimizer's
-    steps, so that accumulated batches are one, and steps that a gradient scaler skips are none; takes the final average
-    when training ends. What the trainer logs is reported; callbacks behind this one log `gossip/peers`,
-    `gossip/megabytes_sent` and `gossip/rounds_…`, too.
+    """Joins the swarm when training begins, and runs the final round when it ends.
+
+    It counts optimizer steps, so accumulated batches are one step, and a step that a gradient scaler skips is none.
+    It reports what the trainer logs, and adds `gossip/peers`, `gossip/megabytes_sent` and `gossip/rounds_…` to the logs
+    of the callbacks after it.
 
     Args:
-        options: of `ray_gossip.join`.
+        options: arguments of `ray_gossip.join`.
     """
 
     def __init__(self, **options: Any) -> None:
-        self.membership = Membership(options, how_to_deal="prepare_trainer(trainer)")
+        self.membership = Membership(options, how_to_shard="prepare_trainer(trainer)")
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        check_one_device(max(args.world_size, args.n_gpu), "start it in one process with one GPU")
+        _check_processes(args)
         if args.auto_find_batch_size and current() is not None:
             raise UserError("auto_find_batch_size trains again and again, and a peer joins once: switch it off")
         optimizer = kwargs["optimizer"]
         kwargs["model"].train()  # as the Trainer does next: running statistics are averaged of layers that train
-        # of accelerate's: it wraps the one whose steps they are
-        self.membership.begin(kwargs["model"], getattr(optimizer, "optimizer", optimizer))
+        optimizer = getattr(optimizer, "optimizer", optimizer)  # accelerate wraps it
+        self.membership.begin(kwargs["model"], optimizer, num_processes=args.world_size)
 
     def on_pre_optimizer_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -128,8 +136,8 @@ class GossipCallback(TrainerCallback):
     ) -> None:
         if logs is None:
             return
-        ours = self.membership.report({name: logs[name] for name in logs if not name.endswith(_OF_MACHINE)})
-        if "loss" in logs:  # of training; what `evaluate` logs, it also returns, for a search to minimise
+        ours = self.membership.report({name: logs[name] for name in logs if not name.endswith(_SPEED_METRICS)})
+        if "loss" in logs:  # not an evaluation, whose logs a hyperparameter search would add up
             logs.update(ours)
 
     def on_train_end(

@@ -1,4 +1,4 @@
-"""A user's own training loop as a peer, by itself or under a driver."""
+"""A peer and its training loop, which is the user's or the built-in one."""
 
 from ray_gossip.loop.join_swarm import join
 from ray_gossip.loop.loop_peer import LoopPeer

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import gc
 import os
 import secrets
@@ -10,11 +9,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet, ref
+from weakref import WeakKeyDictionary, WeakSet
 
-from torch import nn
+from torch import distributed, nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ray_gossip import models
 from ray_gossip.addresses import check_identity, check_multiaddr
@@ -23,70 +22,24 @@ from ray_gossip.errors import UserError
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.identity import Listen, Place, SwarmSettings
 from ray_gossip.gossip.network import Network
-from ray_gossip.gossip.protocols import StateShape
 from ray_gossip.gossip.tokens import OPEN, Secret
 from ray_gossip.loop.loop_peer import LoopPeer
-from ray_gossip.loop.output import Driver, Screen, say
+from ray_gossip.loop.other_optimizers import warn_of_other_optimizers
+from ray_gossip.loop.output import say
 from ray_gossip.loop.saved import Saved
-from ray_gossip.loop.session import Session, current
+from ray_gossip.loop.session import Session, Stopped, current
+from ray_gossip.loop.speaker import Speaker
 from ray_gossip.records import Notice
 from ray_gossip.resources import machine_id
 from ray_gossip.secret_file import given_for, keep
 from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.named_tensors import unwrapped
+from ray_gossip.training.ranks import Ranks
+from ray_gossip.training.state import LoopState
 from ray_gossip.usage import check_copy
 
-_MANY = 200  # steps in a row
-TRAINS_INSTEAD = (
-    f"for {_MANY} steps another optimizer has trained its model than the one that was given to join, whose steps alone "
-    "are counted: no round begins; join without one, and call peer.step() after each step"
-)
-
-
-class _Watch:
-    """What other optimizers do to one peer's model. Keeps neither alive."""
-
-    def __init__(self, peer: LoopPeer, optimizer: Optimizer, tell: Callable[[str], None]) -> None:
-        self._given, self._tell = ref(optimizer), tell
-        self._trained = {id(parameter) for parameter in peer.model.parameters() if parameter.requires_grad}
-        self._local_step = self._num_steps = 0
-        self._is_told = False
-
-    def see(self, peer: LoopPeer, optimizer: Optimizer) -> None:
-        """This optimizer has taken a step."""
-        if peer.local_step != self._local_step or optimizer is self._given():
-            self._local_step, self._num_steps = peer.local_step, 0
-        elif any(id(parameter) in self._trained for group in optimizer.param_groups for parameter in group["params"]):
-            self._num_steps += 1
-            if self._num_steps == _MANY and not self._is_told:
-                self._is_told = True
-                self._tell(TRAINS_INSTEAD)
-
-
-_watches: WeakKeyDictionary[LoopPeer, _Watch] = WeakKeyDictionary()
-
-
-def look_for_others(peer: LoopPeer, optimizer: Optimizer, tell: Callable[[str], None]) -> None:
-    """Say so once, as with a new optimizer for a second stage, or one that is wrapped by that which was given."""
-    _follow_all()
-    _watches[peer] = _Watch(peer, optimizer, tell)
-
-
-@functools.cache
-def _follow_all() -> None:
-    """Once, for as long as the process lives: torch fails when a hook is taken away while it goes through them."""
-    register_optimizer_step_post_hook(_stepped)
-
-
-def _stepped(optimizer: Optimizer, *_: Any) -> None:
-    for peer, watch in list(_watches.items()):
-        if peer.has_left:
-            _watches.pop(peer, None)
-        else:
-            watch.see(peer, optimizer)
-
-
-_joined: WeakKeyDictionary[LoopPeer, int] = WeakKeyDictionary()  # without a driver: in which process each is
+_SHARED_KEYS = ("engine", "seed", "gossip.")  # the data, the model and the number of steps are each loop's own
+_joined: WeakKeyDictionary[LoopPeer, int] = WeakKeyDictionary()  # the peers without a driver, and their process ids
 
 
 def join(
@@ -101,43 +54,47 @@ def join(
     identity_path: Path | str | None = None,
     secret_file: Path | str | None = None,
     resumed: Mapping[str, Any] | None = None,
+    process_group: distributed.ProcessGroup | None = None,
 ) -> LoopPeer:
-    """Found a swarm or join one, and say on standard error how others join this peer. In a loop that a driver has
-    started (`GossipTrainer(train_loop)`, `train.loop`), take the place in its swarm: then all but model and optimizer
-    is given already.
+    """Starts a swarm or joins one, and prints to standard error how other peers can join.
 
-    In any thread, at any time, with the model on any device: the network process is a program of its own. A model has
-    one
-    peer: where it has joined before, as in a cell of a notebook that is run again, the earlier peer leaves.
+    In a loop that a driver has started (`GossipTrainer(train_loop)`, `train.loop`), it joins the driver's swarm and
+    takes only `model`, `optimizer` and `process_group`.
+
+    It works in any thread and with the model on any device. If the same model has joined before, as in a notebook
+    cell that runs again, the earlier peer leaves.
 
     Args:
-        model: its parameters that train (float32 or bfloat16) and the running statistics of its layers in training
-            mode are averaged, see `ray_gossip/training/averaged.py`: freeze what is to be frozen before. A joining peer
-            starts from the swarm's.
-        optimizer: whose steps are counted, each as one `step()` of one sample; None: the loop calls `peer.step()`.
-        initial_peers: multiaddrs of peers that are there already, under Ray or not, one is enough; none: found a swarm.
-        founders: peers that begin together, this one included: waits for them, at most `swarm.start_s`. A peer that
-            comes when the swarm runs waits for nobody. 1: begin at once.
-        config: its sections `gossip`, `swarm` (only start_s, final_s, open and port_range) and `seed` count, and peers
-            must have the same. A Config, a mapping such as {"gossip": {"steps": 10}}, or a YAML file.
-        host_maddrs: where to listen, such as /ip4/0.0.0.0/tcp/4011 for peers on other machines. Default: a free port
-            of 127.0.0.1, or of the address by which this machine reaches `initial_peers`.
-        announce_maddrs: what others are told instead, behind a NAT or in a container.
-        identity_path: file with the key of its peer id, made if missing. With a port in `host_maddrs` its address stays
-            the same.
-        secret_file: holds the secret of the swarm; the peer that founds it names the file. Only needed to join peers of
-            another machine or another user. None: it is in the environment (RAY_GOSSIP_SECRET_FILE, or
-            RAY_GOSSIP_SECRET itself), or it is found by the address, or who founds a swarm makes one.
-        resumed: what `peer.state_dict()` gave before the loop was interrupted: go on from there. Who comes to a swarm
-            that runs goes on from that one's model. A driver that resumes a run gives it by itself.
+        model: its trainable parameters (float32 or bfloat16) and the running statistics of its layers in training mode
+            are averaged, so freeze parameters before joining. A peer that joins a running swarm takes over the swarm's
+            model. With a `DistributedDataParallel` model, every rank calls `join`, and the ranks form one peer.
+        optimizer: each of its steps counts as a local step. None: the loop calls `peer.step()`.
+        initial_peers: multiaddrs of peers of the swarm; one is enough. Empty: start a new swarm.
+        founders: the number of peers that begin together, including this one. `join` waits for them for at most
+            `swarm.start_s`. A peer that joins a running swarm does not wait.
+        config: a Config, a mapping such as {"gossip": {"steps": 10}}, or a YAML file. Only `seed`, `gossip`, and
+            start_s, final_s, open and port_range of `swarm` apply. All peers need the same `seed` and `gossip`.
+        host_maddrs: where to listen, such as /ip4/0.0.0.0/tcp/4011 for peers on other machines. The default is a free
+            port of 127.0.0.1, or of the address by which this machine reaches `initial_peers`.
+        announce_maddrs: the addresses to give to other peers instead, behind a NAT or in a container.
+        identity_path: a file with the key of the peer id, which is created if it is missing. Together with a port in
+            `host_maddrs`, it keeps the peer's address the same.
+        secret_file: a file with the swarm's secret, needed to join peers of another machine or user. The first peer
+            prints its path. None: use RAY_GOSSIP_SECRET_FILE or RAY_GOSSIP_SECRET, look the secret up by the address,
+            or create one for a new swarm.
+        resumed: the result of `peer.state_dict()` to resume from. A peer that joins a running swarm still takes over
+            the swarm's model.
+        process_group: the ranks that form this peer, which must average their gradients among themselves. None: the
+            group of a `DistributedDataParallel` model, or else this process alone. Only rank 0 uses the addresses.
 
     Raises:
-        UserError: the model, the config or an address is none that will do.
-        SwarmError: it cannot listen, or finds no swarm, or one that trains another model.
+        UserError: the model, the config or an address is invalid.
+        SwarmError: the peer cannot listen, finds no swarm, or finds one that trains another model.
     """
-    model, optimizer = unwrapped(model), _own(optimizer)
+    group = process_group if process_group is not None else _process_group_of(model)
+    model, optimizer = unwrapped(model), _unwrapped_optimizer(optimizer)
     if (session := current()) is not None:
-        own = {
+        is_given = {
             "initial_peers": bool(initial_peers),
             "founders": founders != 1,
             "config": config is not None,
@@ -147,77 +104,203 @@ def join(
             "secret_file": secret_file is not None,
             "resumed": resumed is not None,
         }
-        return _take_place(session, model, optimizer, given=[name for name, is_given in own.items() if is_given])
+        if name := next(filter(is_given.get, is_given), None):
+            raise UserError(
+                f"join({name}=...): this loop was started by a driver, which has a swarm for it: leave it out"
+            )
+        return _join_driver(session, model, optimizer, group)
+
     settings = read(config)
     _check(model, optimizer, settings)
     if not isinstance(founders, int) or founders < 1:
         raise UserError(f"founders={founders!r}: it counts this peer, so give 1 or more")
-    averaged = ModelState(model)
-    saved = Saved(model, optimizer) if resumed is None else Saved.given(model, optimizer, resumed)
-    for option, addresses in (
-        ("host_maddrs", host_maddrs),
-        ("announce_maddrs", announce_maddrs),
-        ("initial_peers", initial_peers),
-    ):
+    state = LoopState(model, ModelState(model), optimizer, Ranks(group))
+    saved = (
+        Saved(model, optimizer) if resumed is None else Saved.given(model, optimizer, resumed, rank=state.ranks.rank)
+    )
+    speaker, greeting = None, ""
+    if state.ranks.rank == 0:
+        with state.ranks.sharing_errors():
+            place = None if initial_peers else Place(_new_swarm_settings(settings), 0)
+            listen = _listen(initial_peers, host_maddrs, announce_maddrs, identity_path)
+            secret, secret_hint = _secret(settings, secret_file, initial_peers, place)
+            earlier = _replace_earlier_peer(model)  # only now that the arguments are known to be valid
+            speaker = _start_speaker(settings, state, replace(listen, secret=secret), initial_peers, place)
+            greeting = _greeting(speaker, settings, num_awaited=0 if initial_peers else founders - 1) + secret_hint
+    else:
+        earlier = _replace_earlier_peer(model)
+    try:
+        peer = LoopPeer(state, speaker, saved, optimizer=optimizer, seed=settings.seed)
+    except BaseException:
+        if speaker is not None:
+            speaker.network.end()
+        raise
+    peer.earlier, _joined[peer] = earlier, os.getpid()
+
+    def enter(speaker: Speaker) -> int:
+        speaker.output.say(greeting)
+        if initial_peers:
+            return speaker.gossip.enter(founders=founders)
+        return start_swarm(speaker.gossip, saved, num_initial_peers=founders)
+
+    try:
+        _begin(peer, optimizer, enter)
+    except BaseException:
+        peer.leave(agree=False)
+        raise
+    return peer
+
+
+def start_swarm(engine: GossipEngine, saved: Saved, *, num_initial_peers: int) -> int:
+    """Starts a swarm with the other initial peers, or resumes one from their saved models. Returns the local step."""
+    if saved.own is None and engine.is_late():  # its untrained model would undo some of what the others have learned
+        local_step = engine.join_running()
+        text = f"the others have begun without it: it goes on from theirs, at local step {local_step}"
+        engine.notices.append(Notice.now(text))
+        return local_step
+    if saved.kept is not None:
+        engine.network.keep(saved.kept)
+        engine.network.first_round = saved.round + 1
+    engine.join(founders=num_initial_peers, local_step=saved.local_step, has_taken_over=saved.own is not None)
+    return saved.local_step
+
+
+def _begin(peer: LoopPeer, optimizer: Optimizer | None, enter: Callable[[Speaker], int]) -> None:
+    peer.begin_at(peer.on_speaker(enter))
+    if optimizer is not None and peer.speaker is not None:
+        warn_of_other_optimizers(peer, optimizer, peer.speaker.output.say)
+
+
+# Under a driver
+
+
+def _join_driver(
+    session: Session, model: nn.Module, optimizer: Optimizer | None, group: distributed.ProcessGroup | None
+) -> LoopPeer:
+    if session.peer is not None:
+        raise UserError(
+            "this loop has joined already: in a run of a driver there is one training, so one join, or one Trainer.fit "
+            "or Trainer.train; several networks join as one, join(nn.ModuleList([first, second]))"
+        )
+    _check(model, optimizer, session.config)
+    state = LoopState(model, ModelState(model), optimizer, _ranks_of(session, group))
+    resumed, rank = session.resumed, session.ranks.rank
+    saved = Saved(model, optimizer) if resumed is None else Saved.of(model, optimizer, resumed, rank=rank)
+    saved.check = check_copy  # skips a checkpoint for which there is no memory
+    speaker = None
+    if session.network is not None:
+        speaker = Speaker(session.config, session.network, state.averaged, session=session, node=session.node)
+    session.peer = peer = LoopPeer(
+        state, speaker, saved, optimizer=optimizer, session=session, seed=session.config.seed
+    )
+    session.progress = peer.progress
+    if (own := peer.resumed) is not None:  # it may have no steps left, and so never call `checkpoint`
+        session.state, session.state_step = (lambda: peer.state_dict(**own)), saved.local_step
+
+    def enter(speaker: Speaker) -> int:
+        if session.identity.place.incarnation:
+            peer.local_step = speaker.gossip.join_running()
+        else:
+            peer.local_step = start_swarm(speaker.gossip, saved, num_initial_peers=session.num_initial_peers)
+        session.put(session.started())  # only now is there a model to describe
+        return peer.local_step
+
+    _begin(peer, optimizer, enter)
+    return peer
+
+
+def _ranks_of(session: Session, group: distributed.ProcessGroup | None) -> Ranks:
+    """Returns the ranks that the driver has started, or rank 0 alone if the loop does not use the others.
+
+    Raises:
+        Stopped: in the other ranks of such a loop.
+    """
+    size, wanted = session.ranks.size, 1 if group is None else distributed.get_world_size(group)
+    if wanted == size:
+        return session.ranks
+    if wanted > 1:
+        raise UserError(
+            f"the process group has {wanted} ranks, but a peer of this run has {size}: use the default group, and set "
+            "the number with swarm.gpus_per_peer or swarm.processes_per_peer"
+        )
+    if session.ranks.rank > 0:
+        raise Stopped("the loop trains in rank 0 only")
+    session.say(
+        f"it trains in one of its {size} processes: pass DistributedDataParallel(model) to join, or set "
+        "swarm.processes_per_peer=1"
+    )
+    return Ranks()
+
+
+# Without a driver
+
+
+def _listen(
+    initial_peers: Sequence[str],
+    host_maddrs: Sequence[str],
+    announce_maddrs: Sequence[str],
+    identity_path: Path | str | None,
+) -> Listen:
+    options = {"host_maddrs": host_maddrs, "announce_maddrs": announce_maddrs, "initial_peers": initial_peers}
+    for option, addresses in options.items():
         if isinstance(addresses, str) or not isinstance(addresses, Sequence):
             raise UserError(f"{option}={addresses}: give a list of addresses, {option}=[...]")
         for address in addresses:
             check_multiaddr(option, address, names_peer=option == "initial_peers")
-    place = None if initial_peers else Place(_founded(settings), 0)
-    secret = given_for(settings.swarm, secret_file, option="secret_file", initial_peers=initial_peers)
-    kept = f"; {OPEN}" if secret is None else ""
-    if secret is None and place is not None and not settings.swarm.open:
-        secret = Secret.new()
-        path = keep(secret, run_id=place.swarm_settings.run_id)
-        kept = f"; other users and machines also need a copy of {path}, as secret_file"
-    is_told = tuple(host_maddrs) != Listen.host_maddrs
-    hosts = tuple(host_maddrs) if is_told else Listen.towards(initial_peers, announced=announce_maddrs)
     if identity_path is not None:
         check_identity("identity_path", identity_path := Path(identity_path))
-    earlier = _make_way(model)
-    network = Network(
-        settings,
-        listen=Listen(hosts, tuple(announce_maddrs), identity_path, secret),
-        initial_peers=initial_peers,
-        place=place,
-        shared=("engine", "seed", "gossip."),  # data, model and steps are each loop's own
-    )
+    if tuple(host_maddrs) == Listen.host_maddrs:
+        host_maddrs = Listen.towards(initial_peers, announced=announce_maddrs)
+    return Listen(tuple(host_maddrs), tuple(announce_maddrs), identity_path)
+
+
+def _secret(
+    config: Config, secret_file: Path | str | None, initial_peers: Sequence[str], place: Place | None
+) -> tuple[Secret | None, str]:
+    """Returns the swarm's secret, and what the greeting adds about it. Creates one for a new swarm."""
+    secret = given_for(config.swarm, secret_file, option="secret_file", initial_peers=initial_peers)
+    if secret is not None:
+        return secret, ""
+    if place is None or config.swarm.open:
+        return None, f"; {OPEN}"
+    secret = Secret.new()
+    path = keep(secret, run_id=place.swarm_settings.run_id)
+    return secret, f"; other users and machines also need a copy of {path}, as secret_file"
+
+
+def _new_swarm_settings(config: Config) -> SwarmSettings:
+    return replace(SwarmSettings.of(config, run_id=f"loop-{secrets.token_hex(4)}", has_driver=False), num_peers=1)
+
+
+def _start_speaker(
+    config: Config, state: LoopState, listen: Listen, initial_peers: Sequence[str], place: Place | None
+) -> Speaker:
+    network = Network(config, listen=listen, initial_peers=initial_peers, place=place, shared=_SHARED_KEYS)
     try:
-        network.open(StateShape.of(averaged), node=machine_id())
-        engine = GossipEngine(settings, network, network.identity)
-        voice = Screen(settings, network.identity.peer_index)
-        peer = LoopPeer(
-            model, averaged, engine, network.identity, voice, saved, optimizer=optimizer, seed=settings.seed
-        )
-        peer.earlier, _joined[peer] = earlier, os.getpid()
+        return Speaker(config, network, state.averaged, session=None, node=machine_id())
     except BaseException:
         network.end()
         raise
-    try:
-        waits = founders > 1 and not initial_peers
-        awaited = f"waits for {founders - 1} more, at most swarm.start_s={settings.swarm.start_s:g} s; "
-        how = f"others join with its address as initial_peers: {' '.join(peer.multiaddrs)}{kept}"
-        voice.tell(f"this is peer {peer.peer_index}; {awaited if waits else ''}{how}")
-        if initial_peers:
-            peer.begin_at(engine.enter(founders=founders))
-        else:
-            peer.begin_at(_found(engine, saved, founders=founders))
-    except BaseException:
-        peer.leave(agree=False)
-        raise
-    if optimizer is not None:
-        look_for_others(peer, optimizer, voice.tell)
-    return peer
 
 
-def _make_way(model: nn.Module) -> WeakSet[LoopPeer]:
-    """End an earlier peer that trains the same parameters: else both would add to them what their rounds bring. The
-    others stay members, which is told. Returns them."""
+def _greeting(speaker: Speaker, config: Config, *, num_awaited: int) -> str:
+    identity = speaker.network.identity
+    waits = f"waits for {num_awaited} more, at most swarm.start_s={config.swarm.start_s:g} s; " if num_awaited else ""
+    how = f"others join with its address as initial_peers: {' '.join(identity.multiaddrs)}"
+    return f"this is peer {identity.peer_index}; {waits}{how}"
+
+
+def _replace_earlier_peer(model: nn.Module) -> WeakSet[LoopPeer]:
+    """Ends an earlier peer that trains the same parameters, because both would add their rounds' results to them.
+
+    Returns:
+        The other peers of this process that are still members.
+    """
     trained, others = _trained(model), WeakSet[LoopPeer]()
     if any(peer.has_left for peer in _joined):
-        gc.collect()  # models and shared memory of earlier ones, which a steady loop may keep for long
-    for peer, process in list(_joined.items()):
-        is_member = process == os.getpid() and not peer.has_left
+        gc.collect()  # frees the models and shared memory of earlier peers, which a steady loop may keep for long
+    for peer, pid in list(_joined.items()):
+        is_member = pid == os.getpid() and not peer.has_left and peer.speaker is not None
         if trained & _trained(peer.model):
             peer.leave(agree=False)
             if is_member:
@@ -232,73 +315,21 @@ def _make_way(model: nn.Module) -> WeakSet[LoopPeer]:
 
 
 def _trained(model: nn.Module) -> set[int]:
-    """Its parameters that train, each by its id."""
+    """Returns the ids of the trainable parameters."""
     return {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
 
 
-def _take_place(session: Session, model: nn.Module, optimizer: Optimizer | None, *, given: Sequence[str]) -> LoopPeer:
-    """The place of a loop that a driver has started."""
-    if given:
-        raise UserError(
-            f"join({given[0]}=...): this loop was started by a driver, which has a swarm for it: leave it out"
-        )
-    if session.peer is not None:
-        raise UserError(
-            "this loop has joined already: in a run of a driver there is one training, so one join, or one Trainer.fit "
-            "or Trainer.train; several networks join as one, join(nn.ModuleList([first, second]))"
-        )
-    _check(model, optimizer, session.config)
-    averaged, network, resumed = ModelState(model), session.network, session.resumed
-    saved = Saved(model, optimizer) if resumed is None else Saved.of(model, optimizer, resumed)
-    saved.check = check_copy  # a checkpoint for which there is no memory is left out
-    network.open(StateShape.of(averaged), node=session.node)
-    engine = GossipEngine(session.config, network, network.identity)
-    peer = LoopPeer(
-        model,
-        averaged,
-        engine,
-        network.identity,
-        Driver(session),
-        saved,
-        optimizer=optimizer,
-        session=session,
-        device=session.device,
-        seed=session.config.seed,
-    )
-    session.peer = peer
-    if (own := peer.resumed) is not None:  # it may have nothing left to do
-        session.state, session.state_step = (lambda: peer.state_dict(**own)), saved.local_step
-    if network.identity.place.incarnation:
-        peer.begin_at(engine.join_running())
-    else:
-        peer.begin_at(_found(engine, saved, founders=session.founders))
-    if optimizer is not None:
-        look_for_others(peer, optimizer, session.say)
-    return peer
+# The arguments
 
 
-def _found(engine: GossipEngine, saved: Saved, *, founders: int) -> int:
-    """Begin a swarm, or begin it again where it was interrupted: then each has its own model. Returns the step."""
-    if saved.own is None and engine.is_late():
-        # it read its data for longer than they waited: a new model would undo some of what they have learned
-        local_step = engine.join_running()
-        text = f"the others have begun without it: it goes on from theirs, at local step {local_step}"
-        engine.notices.append(Notice.now(text))
-        return local_step
-    if saved.kept is not None:
-        engine.network.keep(saved.kept)
-        engine.network.first_round = saved.round + 1
-    engine.join(founders=founders, local_step=saved.local_step, has_taken_over=saved.own is not None)
-    return saved.local_step
+def _process_group_of(model: nn.Module) -> distributed.ProcessGroup | None:
+    """Returns the group of the first DistributedDataParallel in a model, which may be compiled or hold several."""
+    modules = model.modules() if isinstance(model, nn.Module) else ()
+    return next((module.process_group for module in modules if isinstance(module, DistributedDataParallel)), None)
 
 
-def _founded(config: Config) -> SwarmSettings:
-    """What a swarm of loops agrees on that begins with this one."""
-    return replace(SwarmSettings.of(config, run_id=f"loop-{secrets.token_hex(4)}", has_driver=False), num_peers=1)
-
-
-def _own(optimizer: Any) -> Any:
-    """Of accelerate's, which wraps another and has no hooks: the one whose steps they are."""
+def _unwrapped_optimizer(optimizer: Any) -> Any:
+    """Returns the optimizer inside of accelerate's wrapper, which has no hooks."""
     is_wrapped = type(optimizer).__module__.startswith("accelerate.")
     return getattr(optimizer, "optimizer", optimizer) if is_wrapped else optimizer
 
@@ -311,4 +342,12 @@ def _check(model: nn.Module, optimizer: Optimizer | None, config: Config) -> Non
         raise UserError(f"the model is {type(model).__name__}, not a torch.nn.Module: give the model itself")
     if optimizer is not None and not isinstance(optimizer, Optimizer):
         raise UserError(f"the optimizer is {type(optimizer).__name__}, not a torch.optim.Optimizer")
+    if _is_sharded(model):
+        raise UserError("the model is sharded (FSDP, DTensor), but a peer needs all of it: use DistributedDataParallel")
     models.check(model, called="the model")
+
+
+def _is_sharded(model: nn.Module) -> bool:
+    """Compares class names, because importing these classes takes a second."""
+    names = {type(each).__name__ for each in (*model.modules(), *model.parameters())}
+    return not names.isdisjoint({"DTensor", "FullyShardedDataParallel"})

@@ -1,4 +1,4 @@
-"""A loop's peer: `step()` after every optimizer step, `report()` what is to be seen, `leave()`."""
+"""The peer that a training loop holds: `step()` after each optimizer step, `report()` for metrics, and `leave()`."""
 
 from __future__ import annotations
 
@@ -6,327 +6,265 @@ import atexit
 import math
 import os
 import time
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence, Sized
-from dataclasses import replace
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from typing import Any, TypeVar
 
-import torch
-from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from ray_gossip.errors import UserError
-from ray_gossip.gossip.absence import caught_up
-from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.gossip.identity import PeerIdentity
 from ray_gossip.gossip.protocols import FinalResult
-from ray_gossip.loop.output import Voice, farewell
+from ray_gossip.loop.output import farewell
+from ray_gossip.loop.rank_shards import RankSampler, RankStream
 from ray_gossip.loop.sampler import Item, PeerSampler, PeerStream, deck_of
 from ray_gossip.loop.saved import Saved
 from ray_gossip.loop.session import Session
 from ray_gossip.loop.shares import Shares
+from ray_gossip.loop.speaker import Speaker
 from ray_gossip.records import Outcome, Progress, Record, RoundReport
-from ray_gossip.training.averaged import ModelState
-from ray_gossip.training.device import free_device, synchronize
-from ray_gossip.training.modes import evaluated_parameters
+from ray_gossip.training.device import free_device
+from ray_gossip.training.state import LoopState
 
-
-class Rate:
-    """Begin it anew when the loop begins."""
-
-    def __init__(self, *, local_step: int = 0) -> None:
-        self._taken_at, self._samples, self._local_step = time.monotonic(), 0, local_step
-
-    def take(
-        self, *, peer_index: int, local_step: int, samples: int, samples_before: int, optimizer: Optimizer | None
-    ) -> list[Progress]:
-        """Since this was last called; nothing, where the loop has not gone on.
-
-        Args:
-            samples: since the loop began.
-            samples_before: that earlier processes of this peer have seen.
-            optimizer: whose learning rate is told.
-        """
-        if local_step == self._local_step:
-            return []
-        now = time.monotonic()
-        rate = (samples - self._samples) / max(now - self._taken_at, 1e-9)
-        self._taken_at, self._samples, self._local_step = now, samples, local_step
-        groups = [] if optimizer is None else optimizer.param_groups
-        return [
-            Progress(
-                peer_index=peer_index,
-                wall_time=time.time(),
-                local_step=local_step,
-                samples=samples + samples_before,
-                data_epoch=math.nan,
-                lr=float(groups[0]["lr"]) if groups else None,
-                samples_per_s=rate,
-            )
-        ]
-
-
-class LoopState:
-    """What the engine averages."""
-
-    def __init__(self, model: nn.Module, state: ModelState, optimizer: Optimizer | None = None) -> None:
-        self._model, self._state, self.optimizer = model, state, optimizer
-        self.samples = 0
-
-    def synchronize(self) -> None:
-        synchronize(self._model)
-
-    def read_state(self, out: Tensor) -> None:
-        with evaluated_parameters(self.optimizer):
-            self._state.read(out)
-
-    def add_to_state(self, delta: Tensor) -> None:
-        with evaluated_parameters(self.optimizer):
-            self._state.add(delta)
-
-    def write_state(self, flat: Tensor) -> None:
-        with evaluated_parameters(self.optimizer):
-            self._state.write(flat)
-
-    def rest(self) -> dict[str, Tensor]:
-        return self._state.rest()
-
-    def take_rest(self, rest: Mapping[str, Tensor]) -> list[str]:
-        return self._state.take_rest(rest)
-
-    def drifting(self) -> list[str]:
-        return self._state.drifting()
-
-    def digest(self) -> str:
-        return self._state.digest()
+_Result = TypeVar("_Result")
 
 
 class LoopPeer:
-    """This process as a member of a swarm. Made by `join`; as a context manager, it leaves in the end.
+    """A member of a swarm, as `join` returns it. As a context manager, it leaves the swarm at the end.
+
+    In a peer of several processes each rank has its own LoopPeer, and all ranks call `step`, `sampler` and `leave`.
 
     Args:
-        averaged: what of the model is averaged.
-        saved: from what it goes on after an interruption, if there was any.
-        optimizer: whose steps are counted; None: the loop calls `step`.
-        session: of the driver that has started this loop, if one has.
-        device: on which the driver expects the model.
-        seed: the swarm's.
+        speaker: None in the other ranks than 0.
+        saved: the state from which the loop resumes, if any.
+        optimizer: the optimizer whose steps are counted. None: the loop calls `step`.
+        session: None for a script that has called `join` by itself.
+        seed: the seed of the swarm.
+
+    Attributes:
+        peer_index: the number of this peer in the swarm: 0, 1, 2, ...
+        multiaddrs: the addresses at which other peers can dial this one.
+        device: the device that the loop should use.
+        local_step: optimizer steps so far. A peer that joins a running swarm begins at the step of the others.
+        rounds: the number of rounds that have ended, by outcome.
+        final: the result of the final round, once there was one.
+        earlier: peers of this process that had not left when this one joined.
     """
 
     def __init__(
         self,
-        model: nn.Module,
-        averaged: ModelState,
-        engine: GossipEngine,
-        identity: PeerIdentity,
-        voice: Voice,
+        state: LoopState,
+        speaker: Speaker | None,
         saved: Saved,
         *,
         optimizer: Optimizer | None = None,
         session: Session | None = None,
-        device: torch.device | None = None,
         seed: int = 0,
     ) -> None:
-        self.model, self.averaged, self._seed, self._founders = model, averaged, seed, identity.swarm_settings.num_peers
-        self._engine, self.peer_index, self.multiaddrs = engine, engine.peer_index, identity.multiaddrs  # to dial it
-        self._voice, self._session, self._saved = voice, session, saved
-        self._samples_before = session.samples if session is not None else 0  # seen by its earlier processes
-        self.device = device or free_device()  # for the loop to use
-        self._process = os.getpid()  # a child that is forked from it inherits this object, and is no peer
-        self.has_left = self._is_told_left = self.has_begun = self._is_told = False
-        self.local_step = 0  # optimizer steps so far; a peer that joins a running swarm begins where the others are
-        self.rounds: Counter[Outcome] = Counter()  # that have ended, by outcome
-        self._told = self._told_before = self.bytes_sent = 0  # samples, by `step` or `saw`; and until the last step
-        self.final: FinalResult | None = None  # how the final rounds ended, if there were any
-        self._began_at = self._ended_at = time.monotonic()
-        self._rate, self._state, self._optimizer = Rate(), LoopState(model, averaged, optimizer), optimizer
-        self._shares: Shares | None = None  # once there is a sampler
-        self.earlier: Iterable[LoopPeer] = ()  # of this process, that had not left when this one joined
-        engine.attach(self._state)
-        self._counting = None if optimizer is None else optimizer.register_step_post_hook(self._stepped)
-        atexit.register(self.leave, agree=False)  # a loop that fails: else others wait for this peer now and then
+        self.model, self.averaged, self.speaker = state.model, state.averaged, speaker
+        self._state, self._ranks, self._saved = state, state.ranks, saved
+        self._optimizer, self._session, self._seed = optimizer, session, seed
+        self.device = session.device if session is not None else free_device()
+        self.local_step = 0
+        self.final: FinalResult | None = None
+        self.earlier: Iterable[LoopPeer] = ()
+        self.has_begun = self.has_left = self._has_warned_after_leaving = False
+        self._pid = os.getpid()  # a forked child inherits this object, but is no peer
+        self._counts_samples = False  # the loop has called `saw` or `step(samples=...)`
+        self._samples_seen = self._samples_at_last_step = 0
+        self._began_at = self._stepped_at = self._reported_at = time.monotonic()
+        self._reported_step = self._reported_samples = 0
+        self.peer_index, self.multiaddrs = self.on_speaker(self._attach)
+        self._step_hook = None if optimizer is None else optimizer.register_step_post_hook(self._stepped)
+        atexit.register(self.leave, agree=False)  # else the others would wait for a loop that has failed
 
     @property
     def rank(self) -> int:
-        """Its number in the swarm, 0, 1, 2, ...: the peer index."""
+        """The peer index. It is the same in all processes of a peer."""
         return self.peer_index
 
     @property
     def world_size(self) -> int:
-        """Peers that are in the swarm as of late, this one included."""
-        return max(1, len(self._present))
+        """The number of peers that are in the swarm, including this one."""
+        return max(1, len(self.status.present))
 
     @property
     def samples(self) -> int:
-        """Of its steps so far: as many as `step` was told, else as many as its samplers gave; 0: neither."""
-        return self._told or (self._shares.num_given if self._shares is not None else 0)
+        """Samples so far: those passed to `step` and `saw`, or else those that its samplers have yielded."""
+        if self._ranks.size == 1 and self.speaker is not None:
+            return self._samples_seen or self.speaker.status().num_sampled
+        return self._samples_seen or self.status.num_sampled  # the same in all ranks
 
     @property
     def train_s(self) -> float:
-        """Seconds from the beginning to the last step."""
-        return self._ended_at - self._began_at
+        """Seconds from joining to the latest step."""
+        return self._stepped_at - self._began_at
+
+    @property
+    def resumed(self) -> dict[str, Any] | None:
+        """What the loop passed to `checkpoint` or `state_dict` before it was interrupted. None for a new run."""
+        return self._saved.own
 
     def begin_at(self, local_step: int) -> None:
-        """It is in the swarm, at this local step. Called by `join`."""
-        self.local_step = self.began_at_step = local_step
-        self._began_at = self._ended_at = time.monotonic()
-        self.has_begun, self._rate = True, Rate(local_step=local_step)
-        self._heard([])
+        """Starts counting at this local step. `join` calls it when the peer has entered the swarm."""
+        self.has_begun, self.local_step, self._reported_step = True, local_step, local_step
+        self._began_at = self._stepped_at = self._reported_at = time.monotonic()
+        if self.speaker is not None:
+            self.speaker.pass_on()
         self._saved.begin()
 
     def step(self, *, samples: int | None = None) -> list[RoundReport]:
-        """Tell the swarm that a local step is done; call it after each batch, once also where several optimizers step.
+        """Counts a local step. Call it once after each batch, even if several optimizers step.
 
-        Mostly it returns at once. When a round is due, it copies the parameters out; when one has ended, it adds what
-        came of it; when one is due while the one before is still in flight, it waits for that.
+        It usually returns at once. When a round is due, it copies the parameters; when a round has ended, it applies
+        the result. It may wait for a round that is in flight.
 
         Args:
-            samples: in its batch, for `gossip.weight_by_samples` and a driver's figures; None: each step weighs as one.
+            samples: the size of this process's batch, for `gossip.weight_by_samples` and the driver's figures. None:
+                each step has the weight 1.
 
         Returns:
-            The rounds that have ended. Parameters have changed where `outcome` is "averaged".
+            The rounds that have ended. The parameters have changed if an `outcome` is "averaged".
 
         Raises:
-            SwarmError: the network process of this peer died again and again.
-            UserError: another process has joined, from which this one was forked; or the optimizer counts its steps.
+            SwarmError: the network process of this peer keeps dying.
+            UserError: this process was forked from the one that joined, or the optimizer counts the steps.
         """
-        if self._counting is not None:
+        if self._step_hook is not None:
             raise UserError("join(optimizer=...) counts the optimizer's steps: leave peer.step() out, or the optimizer")
         if samples is not None:
             self.saw(samples)
         return self._count()
 
     def saw(self, samples: int) -> None:
-        """Tell of samples in the gradient of the step to come, where it is the optimizer whose steps are counted."""
+        """Counts samples of this process toward the next step, for a loop whose optimizer counts the steps."""
         if samples < 0:
             raise UserError(f"{samples} samples: a batch has 0 or more")
-        self._is_told, self._told = True, self._told + samples
+        self._counts_samples = True
+        self._samples_seen += samples * self._ranks.size
 
-    def sampler(self, dataset: Sized, *, shuffle: bool = True) -> PeerSampler:
-        """This peer's share of a map-style data set, the same in every peer: `DataLoader(dataset, sampler=...)`. Dealt
-        anew when peers come or go. A loop that has several makes them in the same order in every peer.
+    def sampler(self, dataset: Sized, *, shuffle: bool = True) -> PeerSampler | RankSampler:
+        """Returns a sampler for this process's share of a map-style data set: `DataLoader(dataset, sampler=...)`.
+
+        All peers pass the same data set. The shares change when peers join or leave. A loop with several samplers
+        creates them in the same order in every peer.
 
         Args:
-            shuffle: another order in each epoch, by the swarm's `seed`; False: as they come.
+            shuffle: use a new order in each epoch, determined by the swarm's `seed`.
 
         Raises:
-            UserError: it is empty.
+            UserError: the data set is empty.
         """
-        deck = deck_of(dataset, founders=self._founders, seed=self._seed, shuffle=shuffle)
-        if self._shares is None:
-            self._shares = Shares(
-                lambda note: self._engine.network.tell_members(note=note),
-                own=self.peer_index,
-                present=self._present,
-                goes_on=self.resumed is not None,
-                num_told=lambda: self._told,
-            )
-        sampler = PeerSampler(deck, self._shares)
-        self._saved.add(sampler)
-        return sampler
+        if self.speaker is None:
+            return RankSampler(None, self._ranks)
+        with self._ranks.sharing_errors():
+            sampler = self._new_sampler(self.speaker, dataset, shuffle=shuffle)
+        return sampler if self._ranks.size == 1 else RankSampler(sampler, self._ranks)
 
     def shard_of(self, stream: Iterable[Item]) -> PeerStream[Item]:
-        """This peer's share of an iterable data set, the same in every peer: every n-th item of it for one of n peers,
-        also in the workers of a DataLoader."""
-        return PeerStream(stream, own=self.peer_index, members=lambda: self._present)
+        """Returns this process's share of an iterable data set that is the same in every peer: every n-th item.
 
-    @property
-    def _present(self) -> tuple[int, ...]:
-        """Peer indices of those that are there as of late."""
-        roster = self._engine.roster
-        return roster.present if roster is not None else (self.peer_index,)
-
-    @property
-    def resumed(self) -> dict[str, Any] | None:
-        """What this loop gave to `checkpoint` or `state_dict` before it was interrupted; None: it begins."""
-        return self._saved.own
+        It also splits the share among the workers of a DataLoader.
+        """
+        if self._ranks.size > 1:
+            stream = RankStream(stream, rank=self._ranks.rank, num_ranks=self._ranks.size)
+        return PeerStream(stream, own=self.peer_index, members=lambda: self.status.present)
 
     def checkpoint(self, **own: Any) -> None:
-        """Save this peer, if a checkpoint of the run is due: call it after each step, or as often as the loop can go on
-        from there. In a loop that no driver has started, it does nothing: save `state_dict` yourself.
+        """Saves this peer if a checkpoint of the run is due. Call it wherever the loop could resume.
 
-        When the run is resumed, `join` gives back model, optimizer, random numbers and `local_step`, and each `sampler`
-        goes on at its position (`saw` says how many samples were trained on). The rest is in `resumed`.
+        When the run resumes, `join` restores the model, the optimizer, the random number generators and `local_step`,
+        and each `sampler` goes on at its position. Without a driver it does nothing: save `state_dict()` instead.
 
         Args:
-            own: more that the loop goes on from: a scheduler or another object with a `state_dict()`; tensors, numbers,
-                texts, lists and mappings.
+            own: further state, which `resumed` returns: objects with a `state_dict()`, tensors, numbers, strings,
+                lists and mappings.
 
         Raises:
-            UserError: something in it is neither.
+            UserError: a value is of another type.
         """
         if self._session is not None and not self.has_left:
             self._session.checkpoint(self.local_step, lambda: self.state_dict(**own))
 
     def state_dict(self, **own: Any) -> dict[str, Any]:
-        """A copy in host memory of all that `join(resumed=...)` goes on from. Arguments, errors: see `checkpoint`."""
+        """Returns a copy, in host memory, of all that `join(resumed=...)` needs. See `checkpoint` for `own`."""
+        if self.speaker is None:
+            raise UserError("peer.state_dict() holds the state of the whole peer: call it in rank 0 only")
+        network = self.speaker.network
         return self._saved.state(
             own,
             local_step=self.local_step,
-            samples=self.samples + self._samples_before,
-            is_told=self._is_told,
-            kept=self._engine.network.kept,
+            samples=self._total_samples,
+            counts_samples=self._counts_samples,
+            kept=network.kept,
             averaged=self.averaged.names(),
-        ) | {"round": self._engine.network.round}
+        ) | {"round": network.round}
 
     def report(self, metrics: Mapping[str, Any]) -> None:
-        """Show numbers of this peer: curves, columns of the table. In a loop that no driver has started, nobody sees.
+        """Shows metrics as curves and in the live table. Does nothing without a driver, or in other ranks than 0.
 
         Args:
-            metrics: name -> number, or a tensor, an array, a list or a mapping of at most 200 numbers, each of which
-                gets a curve of its own: `f1/0`, `f1/1`, ... What cannot be shown is skipped, with one line.
+            metrics: by name, a number, or a tensor, array, list or mapping of at most 200 numbers, each of which gets
+                a curve: `f1/0`, `f1/1`, ... Other values are skipped with a warning.
         """
         if self._session is not None:
             self._session.report(metrics, local_step=self.local_step)
 
     def leave(self, *, agree: bool = True) -> Outcome | None:
-        """End this peer's part; the model stays as it is then. Once it has left, it does nothing.
+        """Leaves the swarm. Later calls do nothing.
 
         Args:
-            agree: first average with all peers that come to the same end, so that all hold the same model; waits for
-                them at most `swarm.final_s`, under a driver for all. False: leave at once, while others go on.
+            agree: first average with all peers that finish too, so that all hold the same model. It waits for them
+                for at most `swarm.final_s`, and under a driver until all are done. False: leave at once.
 
         Returns:
-            "averaged": all that came within `swarm.final_s` agree; "alone": nobody else came; None: it was not asked.
+            The outcome of the final round: "averaged", or "alone" if no other peer came. None without `agree`.
         """
         if self.has_left:
             return None
         self.has_left = True
         atexit.unregister(self.leave)
-        if self._counting is not None:
-            self._counting.remove()
-        if os.getpid() != self._process:
+        if self._step_hook is not None:
+            self._step_hook.remove()
+        if os.getpid() != self._pid:
             return None
         try:
-            if self._shares is not None:
-                self._shares.tell_last()
+            if self.speaker is not None and self.speaker.shares is not None:
+                self.speaker.shares.tell_last()
             if agree:
-                if self._session is not None:
-                    self._heard(self._engine.finish_round(self.local_step))
-                    self._session.rest(self._engine, self.local_step)
-                self.final = final = self._engine.finish(self.local_step)
-                self._heard(final.reports)
-                self.bytes_sent += final.bytes_sent
-                for text in farewell(final, self.rounds, has_met=self._voice.has_met) if self._session is None else ():
-                    self._voice.tell(text)
-                if final.outcome == "averaged":
-                    self._engine.say_goodbye()
+                self.final = self.on_speaker(self._agree)
         finally:
-            self._engine.shutdown()
-        if agree and self._session is not None:  # the script may load another into it later
-            with evaluated_parameters(self._optimizer):
-                self._session.keep(self.model, self._present)  # after the network process has given back its memory
+            self._ranks.disconnect()
+            if self.speaker is not None:
+                self.speaker.engine.shutdown()
+        if agree and self._session is not None and self.speaker is not None:
+            with self._state.evaluated():  # only now, because the network process has released its memory
+                self._session.keep(self.model, self.status.present)
         return self.final.outcome if self.final is not None else None
 
     def progress(self) -> Sequence[Record]:
-        """What a driver is told now and then: how far the loop is, if it has gone on."""
-        return self._rate.take(
-            peer_index=self.peer_index,
-            local_step=self.local_step,
-            samples=self.samples,
-            samples_before=self._samples_before,
-            optimizer=self._optimizer,
-        )
+        """Returns a record of the steps since the last call, or none if there were no steps."""
+        if self.local_step == self._reported_step:
+            return []
+        now, samples = time.monotonic(), self.samples
+        samples_per_s = (samples - self._reported_samples) / max(now - self._reported_at, 1e-9)
+        self._reported_at, self._reported_samples, self._reported_step = now, samples, self.local_step
+        groups = [] if self._optimizer is None else self._optimizer.param_groups
+        return [
+            Progress(
+                peer_index=self.peer_index,
+                wall_time=time.time(),
+                local_step=self.local_step,
+                samples=self._total_samples,
+                data_epoch=math.nan,
+                lr=float(groups[0]["lr"]) if groups else None,
+                samples_per_s=samples_per_s,
+            )
+        ]
+
+    def on_speaker(self, action: Callable[[Speaker], _Result]) -> _Result:
+        """Runs an action in rank 0, and gives all ranks its result and its changes to the model. Internal."""
+        result, self.status = self._ranks.call(self.speaker, lambda speaker: (action(speaker), speaker.status()))
+        self.rounds, self.bytes_sent = self.status.rounds, self.status.bytes_sent
+        return result
 
     def __enter__(self) -> LoopPeer:
         return self
@@ -334,38 +272,61 @@ class LoopPeer:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.leave(agree=error is None)
 
+    @property
+    def _total_samples(self) -> int:
+        """Includes the samples of this peer's earlier incarnations."""
+        return self.samples + (self._session.samples if self._session is not None else 0)
+
+    def _attach(self, speaker: Speaker) -> tuple[int, tuple[str, ...]]:
+        speaker.engine.attach(self._state)
+        return speaker.network.identity.peer_index, speaker.network.identity.multiaddrs
+
+    def _new_sampler(self, speaker: Speaker, dataset: Sized, *, shuffle: bool) -> PeerSampler:
+        num_initial_peers = speaker.network.identity.swarm_settings.num_peers
+        deck = deck_of(dataset, founders=num_initial_peers, seed=self._seed, shuffle=shuffle)
+        if speaker.shares is None:
+            speaker.shares = Shares(
+                lambda note: speaker.network.tell_members(note=note),
+                own=self.peer_index,
+                present=self.status.present,
+                goes_on=self.resumed is not None,
+                num_told=lambda: self._samples_seen,
+            )
+        sampler = PeerSampler(deck, speaker.shares)
+        self._saved.add(sampler)
+        return sampler
+
     def _stepped(self, optimizer: Optimizer, *_: Any) -> None:
-        if not getattr(optimizer, "found_inf", None):  # a fused one leaves out what a gradient scaler found infinite
+        if not getattr(optimizer, "found_inf", None):  # a fused optimizer skips the step by itself after an overflow
             self._count()
 
     def _count(self) -> list[RoundReport]:
-        if os.getpid() != self._process:
-            raise UserError(f"process {self._process} has joined, not this one, which was forked from it: join here")
-        if self._session is not None:
-            self._session.check()
+        if os.getpid() != self._pid:
+            raise UserError(f"process {self._pid} has joined, not this one, which was forked from it: join here")
         if self.has_left:
-            if not self._is_told_left:
-                self._is_told_left = True
-                self._voice.tell("it trains on after leave(): nobody averages with it any more")
+            self._warn_after_leaving()
             return []
         self.local_step += 1
-        self._state.samples += self._told - self._told_before if self._is_told else 1
-        self._told_before = self._told
-        if self._shares is not None:
-            self._shares.exchange()
-        reports = self._engine.after_step(self.local_step)
-        self.local_step = caught_up(self._engine, self.local_step, reports)
-        self._ended_at = time.monotonic()
-        return self._heard(reports)
+        self._state.count(self._samples_seen - self._samples_at_last_step if self._counts_samples else 1)
+        self._samples_at_last_step = self._samples_seen
+        self.local_step, reports = self.on_speaker(lambda speaker: speaker.after_step(self.local_step))
+        self._stepped_at = time.monotonic()
+        return reports
 
-    def _heard(self, reports: Sequence[RoundReport]) -> list[RoundReport]:
-        """Without the sketches, which are for a driver: a list of reports would keep 16 KB of each."""
-        self.rounds.update(report.outcome for report in reports)
-        self.bytes_sent += sum(report.bytes_sent for report in reports)
-        self._voice.rounds(reports, self._engine.roster)
+    def _warn_after_leaving(self) -> None:
         if self._session is not None:
-            self._session.pass_on(self._engine.notices)
-        else:
-            while self._engine.notices:
-                self._voice.tell(self._engine.notices.pop(0).text)
-        return [replace(report, sketch_before=(), sketch_after=()) for report in reports]
+            self._session.check()
+        if self.speaker is not None and not self._has_warned_after_leaving:
+            self._has_warned_after_leaving = True
+            self.speaker.output.say("it trains on after leave(): nobody averages with it any more")
+
+    def _agree(self, speaker: Speaker) -> FinalResult:
+        speaker.finish_round(self.local_step)
+        speaker.wait_for_others(self.local_step)
+        final = speaker.finish(self.local_step)
+        if not isinstance(speaker.output, Session):  # a driver prints a summary
+            for text in farewell(final, speaker.status().rounds, has_met=speaker.output.has_met):
+                speaker.output.say(text)
+        if final.outcome == "averaged":
+            speaker.gossip.say_goodbye()
+        return final

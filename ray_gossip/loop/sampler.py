@@ -100,6 +100,10 @@ class PeerSampler(Sampler[int]):
         """Samples of an epoch that belong to this peer, as things are."""
         return self._dealing.num_own(self.epoch)
 
+    def rest_of_block(self) -> list[int]:
+        """Returns the indices that the running iteration yields next, up to the end of their block."""
+        return self._rest[::-1]
+
     @property
     def num_seen(self) -> int | None:
         """Samples that the loop has trained on, if it tells of those of this sampler alone. What an earlier iteration

@@ -1,4 +1,4 @@
-"""All that a loop's peer goes on from after an interruption: what it is made of, and how it is taken up again."""
+"""Saves and restores the state of a user's loop: model, optimizer, random number generators and samplers."""
 
 from __future__ import annotations
 
@@ -19,14 +19,22 @@ if TYPE_CHECKING:
     from ray_gossip.loop.sampler import PeerSampler
 
 _PLAIN = (bool, int, float, str, bytes, type(None))
+_MISFITS = (RuntimeError, ValueError, KeyError, TypeError, AttributeError)  # raised by loading another model's state
 
 
 class Saved:
-    """What the loop's peer has to do with it.
+    """The saved state of a loop. Creating it loads the model and the optimizer.
 
     Args:
-        state: what an earlier process has saved, as `state` has made it; None: nothing.
-        samplers: the same of samplers, each by its number, of all earlier peers whose data this one goes on with.
+        state: a result of the method `state`, or None for a new run.
+        samplers: the states of the samplers of each earlier peer whose data this one goes on with.
+
+    Attributes:
+        local_step: the step at which the state was saved.
+        own: what the loop added to the state. None for a new run.
+        kept: the reference parameters and the outer momentum.
+        round: the latest round that had begun.
+        check: called with a number of bytes before they are copied. It may raise if memory is short.
     """
 
     def __init__(
@@ -38,58 +46,57 @@ class Saved:
         samplers: Sequence[Sequence[Mapping[str, Any]]] = (),
     ) -> None:
         self._model, self._optimizer = model, optimizer
-        self._earlier, self._samplers = samplers, list["PeerSampler"]()
-        self.local_step = 0  # at which the state was saved
-        self.own: dict[str, Any] | None = None  # what the loop itself has added to it
-        self.kept: Tensor | None = None  # what averaging had kept
-        self.round = -1  # the latest that had begun
-        self.check: Callable[[int], None] = lambda _: None  # of memory, before so many bytes are copied; may raise
+        self._sampler_states, self._samplers = samplers, list["PeerSampler"]()
+        self.local_step, self.round = 0, -1
+        self.own: dict[str, Any] | None = None
+        self.kept: Tensor | None = None
+        self.check: Callable[[int], None] = lambda _: None
         self._random: Mapping[str, Any] | None = None
         if state is not None:
-            self._take_up(state)
+            self._load(state)
 
     @classmethod
-    def given(cls, model: nn.Module, optimizer: Optimizer | None, state: Mapping[str, Any]) -> Saved:
-        """From what `state` has made.
+    def given(cls, model: nn.Module, optimizer: Optimizer | None, state: Mapping[str, Any], *, rank: int = 0) -> Saved:
+        """Loads the argument of `join(resumed=...)`. Its random number generators are those of rank 0.
 
         Raises:
-            UserError: it is none, or of another model or optimizer.
+            UserError: it is no such state, or belongs to another model or optimizer.
         """
         try:
+            state = state if rank == 0 else {**state, "random": None}
             return cls(model, optimizer, state=state, samplers=[state["samplers"]])
-        except (RuntimeError, ValueError, KeyError, TypeError, AttributeError) as error:
+        except _MISFITS as error:
             raise UserError(f"join(resumed=...) is of another model or optimizer: {_line(error)}") from error
 
     @classmethod
-    def of(cls, model: nn.Module, optimizer: Optimizer | None, resumed: Resumed) -> Saved:
-        """From a checkpoint.
+    def of(cls, model: nn.Module, optimizer: Optimizer | None, resumed: Resumed, *, rank: int = 0) -> Saved:
+        """Loads a checkpoint.
 
         Raises:
-            UserError: that is of another model or optimizer.
+            UserError: it belongs to another model or optimizer.
             SwarmError: it cannot be read.
         """
         state = load(resumed.place, resumed.mark, resumed.name)
         samplers = [load(resumed.place, resumed.mark, name, only="samplers")["samplers"] for name in resumed.same_data]
         try:
-            if not resumed.is_same_shard:  # others may go on from the same one: not with the same random numbers
+            if rank > 0 or not resumed.is_same_shard:  # processes that load one file need different random numbers
                 state["random"] = None
             return cls(model, optimizer, state=state, samplers=samplers)
-        except (RuntimeError, ValueError, KeyError, TypeError, AttributeError) as error:
+        except _MISFITS as error:
             raise UserError(f"checkpoint {resumed.mark} is of another model or optimizer: {_line(error)}") from error
 
     def begin(self) -> None:
-        """From here on random numbers are those that the loop would have had; and before its first step, what the
-        optimizer remembers is where the model is by then."""
+        """Restores the random number generators. The optimizer's state moves to the model's device at its next step."""
         if self._random is not None:
             set_random_states(self._random)
         if self._optimizer is not None:
-            self._optimizer.register_step_pre_hook(_before_first_step())
+            self._optimizer.register_step_pre_hook(_move_state_once())
 
     def add(self, sampler: PeerSampler) -> None:
-        """One more sampler of this peer's: it goes on where those of its number have been saved."""
+        """Registers the loop's next sampler, and restores its position. Samplers are matched by their order."""
         number = len(self._samplers)
         self._samplers.append(sampler)
-        for states in self._earlier:
+        for states in self._sampler_states:
             if number < len(states):
                 sampler.load_state_dict(states[number])
 
@@ -99,23 +106,21 @@ class Saved:
         *,
         local_step: int,
         samples: int,
-        is_told: bool,
+        counts_samples: bool,
         kept: Tensor,
         averaged: Sequence[str],
     ) -> dict[str, Any]:
-        """A copy in host memory of all that it goes on from.
+        """Returns a copy of the whole state in host memory.
 
         Args:
-            own: what the loop adds: objects with a `state_dict()`, and what is plain.
-            samples: that count as seen by this peer.
-            is_told: the loop tells of the samples on which it trains; else all count that its samplers have given.
-            kept: what averaging keeps from round to round.
-            averaged: names of the model's tensors that are averaged.
+            own: what the loop adds: objects with a `state_dict()`, and plain values.
+            counts_samples: the loop says how many samples it has trained on. Otherwise all count that were sampled.
+            averaged: the names of the model's averaged tensors.
 
         Raises:
-            UserError: something in it is neither.
+            UserError: a value cannot be loaded again with `weights_only=True`.
         """
-        is_told &= len(self._samplers) == 1  # of which one, nobody knows
+        is_exact = counts_samples and len(self._samplers) == 1  # the count does not say which sampler it is for
         return {
             "local_step": local_step,
             "samples": samples,
@@ -125,21 +130,21 @@ class Saved:
             "random": random_states(),
             "kept": copied(kept, check=self.check),
             "averaged": [*averaged],
-            "samplers": [each.state_dict(seen=each.num_seen if is_told else None) for each in self._samplers],
+            "samplers": [each.state_dict(seen=each.num_seen if is_exact else None) for each in self._samplers],
             "own": {name: self._plain(value, f"checkpoint({name}=...)") for name, value in own.items()},
         }
 
     def _plain(self, value: Any, called: str) -> Any:
-        """What can be read again without running anybody's code. Raises UserError."""
+        """Returns a copy that loads without running code. Raises UserError if there is none."""
         has_state = hasattr(value, "state_dict") and not isinstance(value, type)
         try:
             found = copied(value.state_dict() if has_state else value, check=self.check)
         except RecursionError:
             raise UserError(f"{called} holds itself") from None
-        _check(found, called)
+        _check_plain(found, called)
         return found
 
-    def _take_up(self, state: Mapping[str, Any]) -> None:
+    def _load(self, state: Mapping[str, Any]) -> None:
         kept, random, local_step = state["kept"], state["random"], state["local_step"]
         if not isinstance(kept, Tensor) or type(local_step) is not int or local_step < 0:
             raise ValueError(f"local step {local_step}, and kept a {type(kept).__name__}")
@@ -156,27 +161,28 @@ class Saved:
         self.round = int(state.get("round", -1))
 
 
-def _before_first_step() -> Callable[..., None]:
-    """A hook. It stays, and does nothing more: torch is going through the hooks when it is called."""
-    is_first = [True]
+def _move_state_once() -> Callable[..., None]:
+    """Returns a hook that acts once. It cannot remove itself, because torch iterates over the hooks."""
+    is_first = True
 
     def hook(optimizer: Optimizer, *_: Any) -> None:
+        nonlocal is_first
         if is_first:
-            is_first.clear()
+            is_first = False
             follow_parameters(optimizer)
             lie_as_parameters(optimizer)
 
     return hook
 
 
-def _check(value: Any, called: str) -> None:
+def _check_plain(value: Any, called: str) -> None:
     if isinstance(value, (Mapping, list)):
         for each in [*value, *value.values()] if isinstance(value, Mapping) else value:
-            _check(each, called)
+            _check_plain(each, called)
     elif type(value) not in (*_PLAIN, Tensor):
         raise UserError(
-            f"{called} holds a {type(value).__name__}, which nothing can be read from again: give something with a "
-            "state_dict(), or tensors, numbers, texts, lists and mappings"
+            f"{called} holds a {type(value).__name__}, which a checkpoint cannot store: pass objects with a "
+            "state_dict(), tensors, numbers, strings, lists or mappings"
         )
 
 

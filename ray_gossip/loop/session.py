@@ -1,12 +1,11 @@
-"""A loop of the user's own under a driver: the swarm that `join` finds there, and where its records go.
-
-One for a process, because a process hosts one peer.
-"""
+"""Connects a training loop to the `Worker` that runs it. A process hosts one peer, so it has at most one session."""
 
 from __future__ import annotations
 
 import contextlib
 import math
+import os
+import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -15,72 +14,149 @@ from itertools import islice
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
+import torch
+from torch import nn
+
 from ray_gossip.checkpoints.writer import Resumed, Saving
 from ray_gossip.config import Config
 from ray_gossip.errors import one_line
+from ray_gossip.gossip.identity import PeerIdentity
+from ray_gossip.gossip.members import Roster
 from ray_gossip.gossip.network import Network
-from ray_gossip.gossip.protocols import Engine
-from ray_gossip.records import Notice, PeerDone, Record, Reported
+from ray_gossip.records import Notice, PeerStarted, Record, Reported, RoundReport
+from ray_gossip.resources import pid_namespace
 from ray_gossip.tensor_memory import copied
+from ray_gossip.training.ranks import Ranks
 
 if TYPE_CHECKING:
-    import torch
-    from torch import nn
+    from ray_gossip.loop.loop_peer import LoopPeer
 
 LONGEST_NAME = 100  # of a metric
-MOST_ELEMENTS = 200  # of one metric: each is a curve of every peer
+MOST_ELEMENTS = 200  # of one metric: each becomes a curve for every peer
 _TOO_MANY = f"it has more than {MOST_ELEMENTS} elements"
+_CAN_WAIT = (RoundReport, Reported, Notice)  # these may come with every step, so they travel with the next record
 _current: Session | None = None
 
 
 class Stopped(BaseException):
-    """The driver has asked this loop to end. No `Exception`, so that a loop that catches those ends all the same."""
+    """The driver has asked this loop to end. It is no `Exception`, so that `except Exception` does not catch it."""
 
 
 @dataclass
 class Session:
-    """What a loop's peer is given, and what it gives."""
+    """The swarm that `join` finds under a driver, the driver's requests, and the queue of records for the driver."""
 
     config: Config
-    network: Network  # which has joined the DHT
-    founders: int  # that begin together
+    identity: PeerIdentity
     device: torch.device
-    node: str
+    network: Network | None = None  # None in the other ranks than 0
+    ranks: Ranks = field(default_factory=Ranks)
+    node: str = ""  # peers with the same node share a machine
+    num_initial_peers: int = 1  # the first step waits for them
+    samples: int = 0  # that this peer's earlier incarnations have seen
+    saving: Saving | None = None  # None: the run saves no checkpoints
+    resumed: Resumed | None = None  # the checkpoint to resume from
+
+    # Set by the loop.
+    peer: LoopPeer | None = None  # once it has joined
+    progress: Callable[[], Sequence[Record]] = list  # returns the records of the steps since the last call
+    shard_size: int = 0  # known for the built-in loop
+    class_counts: tuple[int, ...] = ()  # the same
+    is_sharded: bool = False  # the loop has called `shard_of`
+    state: Callable[[], dict[str, Any]] | None = None  # returns a copy for a checkpoint; None: the loop saves none
+    state_step: int = -1  # the local step for which `state` is valid
+    last_step: int | None = None  # once the loop waits for the other peers
+    final_model: dict[str, Any] | None = None  # see `keep`
+
+    # Between the threads of the loop and the worker.
     records: SimpleQueue[Record] = field(default_factory=SimpleQueue)
+    has_news: threading.Event = field(default_factory=threading.Event)  # `records` should be sent now
     stopping: threading.Event = field(default_factory=threading.Event)
-    may_end: threading.Event = field(default_factory=threading.Event)  # all others are done, or this one is to stop
-    _saves_until: float = -math.inf  # once it is to end: so long it may go on until it has saved itself
-    peer: Any = None  # the LoopPeer, once it has joined
-    samples: int = 0  # that this peer's processes before this one have seen
-    saving: Saving | None = None  # its part in the run's checkpoints; None: the run makes none
-    resumed: Resumed | None = None  # from what it goes on; None: it begins
-    _ended_at: int | None = None  # its last local step, once it waits for the others
-    _has_told: bool = False  # that it cannot be saved while it does
-    merged: dict[str, Any] | None = None  # a copy of its model's state_dict after the final rounds, see `keep`
-    state: Callable[[], dict[str, Any]] | None = None  # a copy of all that it goes on from; None: it never says
-    state_step: int = -1  # the local step at which the loop said so: later, its own part of it may be old
-    _skipped: set[str] = field(default_factory=set)  # metrics that have no curve, once that has been said
-    is_dealt: bool = False  # each peer has its part of the data, as far as this process knows
+    is_moving: bool = False  # the loop is to end because the peer moves to another node
+    may_finish: threading.Event = field(default_factory=threading.Event)  # all peers are done, or this one is to stop
+
+    _save_deadline: float = -math.inf  # after a request to stop, the loop may go on until then to save itself
+    _began_at: float = field(default_factory=time.monotonic)
+    _reported_at: float = -math.inf
+    _skipped_metrics: set[str] = field(default_factory=set)
+    _has_warned_of_old_state: bool = False
 
     @property
     def num_peers(self) -> int:
-        """That the driver starts."""
+        """The number of peers that the driver starts."""
         return self.config.swarm.num_peers
 
     @property
     def peer_index(self) -> int:
-        return self.network.identity.peer_index
+        return self.identity.peer_index
+
+    @property
+    def is_supervised(self) -> bool:
+        """Whether a driver has started this peer. `ray-gossip peer` has a session too, but no driver."""
+        swarm = self.identity.swarm_settings
+        return swarm.has_driver and self.peer_index < swarm.num_peers
+
+    # Records for the driver
+
+    def put(self, *records: Record) -> None:
+        """Queues records. Drops them in the other ranks than 0, because the driver sees a peer as one."""
+        for record in records if self.ranks.rank == 0 else ():
+            self.records.put(record)
+            if not isinstance(record, _CAN_WAIT):
+                self.has_news.set()
 
     def say(self, text: str) -> None:
-        self.records.put(Notice.now(text, peer_index=self.peer_index))
+        self.notice(Notice.now(text))
 
-    def pass_on(self, notices: list[Notice]) -> None:
-        """Moves the engine's notices to the driver."""
-        while notices:
-            self.records.put(replace(notices.pop(0), peer_index=self.peer_index))
+    def notice(self, notice: Notice) -> None:
+        self.put(replace(notice, peer_index=self.peer_index))
+
+    def rounds(self, reports: Sequence[RoundReport], roster: Roster | None) -> None:
+        self.put(*reports)
+
+    def started(self) -> PeerStarted:
+        """Describes this peer. A user's loop has no model until it joins."""
+        identity = self.network.identity if self.network is not None else self.identity  # a restart may change it
+        is_cuda = self.device.type == "cuda"
+        started = PeerStarted(
+            peer_index=self.peer_index,
+            wall_time=time.time(),
+            peer_id=identity.peer_id,
+            multiaddrs=identity.multiaddrs,
+            pid=os.getpid(),
+            node=socket.gethostname(),
+            device=f"{self.device} ({torch.cuda.get_device_name(self.device)})" if is_cuda else "cpu",
+            num_parameters=0,
+            num_samples=self.shard_size,
+            class_counts=self.class_counts,
+            incarnation=identity.place.incarnation,
+            samples=self.samples,
+            pid_namespace=pid_namespace(),
+        )
+        if (peer := self.peer) is None:
+            return started
+        return replace(
+            started,
+            local_step=peer.local_step,
+            num_parameters=sum(parameter.numel() for parameter in peer.model.parameters()),
+            averaged_bytes=4 * peer.averaged.size,
+            averaged=peer.averaged.tensors() if self.peer_index == 0 or not self.is_supervised else (),
+        )
+
+    @property
+    def report_every_s(self) -> float:
+        return self.config.report_every_s(time.monotonic() - self._began_at)
+
+    def is_report_due(self) -> bool:
+        return time.monotonic() - self._reported_at >= self.report_every_s
+
+    def report_progress(self) -> None:
+        """Queues the progress since the last call. For the thread of the loop."""
+        self._reported_at = time.monotonic()
+        self.put(*self.progress())
 
     def report(self, metrics: Any, *, local_step: int) -> None:
-        """Show what can be drawn as curves; of a metric that cannot, the first peer says so once for all.
+        """Queues the metrics that can be drawn as curves. The first peer warns once about each of the others.
 
         Raises:
             Stopped: the loop is to end.
@@ -88,94 +164,88 @@ class Session:
         self.check()
         points, skipped = curve_points(metrics)
         for name, why in skipped.items():
-            if self.peer_index == 0 and name not in self._skipped:
-                self._skipped.add(name)
+            if self.peer_index == 0 and name not in self._skipped_metrics:
+                self._skipped_metrics.add(name)
                 self.say(f"peer.report skips {name}: {why}")
-        self.records.put(
-            Reported(peer_index=self.peer_index, wall_time=time.time(), local_step=local_step, metrics=points)
-        )
+        self.put(Reported(peer_index=self.peer_index, wall_time=time.time(), local_step=local_step, metrics=points))
 
-    def save(self, mark: int) -> None:
-        """Ask for this peer's part of a checkpoint, where its loop makes any. From any thread."""
+    # Requests of the driver, from any thread
+
+    def save(self, step: int) -> None:
+        """Asks for this peer's part of a checkpoint, if its loop saves any."""
         if self.saving is None or self.state is None:
             return
-        if self._ended_at in (None, self.state_step):
-            self.saving.ask(mark)
-        elif not self._has_told:
-            self._has_told = True
+        if self.last_step in (None, self.state_step):
+            self.saving.ask(step)
+        elif not self._has_warned_of_old_state:
+            self._has_warned_of_old_state = True
             self.say(
                 "no checkpoint is whole until the end: its loop has not called peer.checkpoint after its last step"
             )
 
     def stop(self, *, saves_within_s: float = 0.0) -> None:
-        """Ask the loop to end. From any thread.
+        """Asks the loop to end.
 
         Args:
-            saves_within_s: if it saves itself now and then, it does so once more, and has this long to come to it.
+            saves_within_s: a loop that saves checkpoints has this long to reach its next one.
         """
         if self.saving is not None and self.state is not None:
-            self._saves_until = time.monotonic() + saves_within_s
-        self.network.is_leaving = True
+            self._save_deadline = time.monotonic() + saves_within_s
+        if self.network is not None:
+            self.network.is_leaving = True
         self.stopping.set()
-        self.may_end.set()
+        self.may_finish.set()
 
-    def check(self, *, has_saved: bool = False) -> None:
-        """Raise Stopped if the loop is to end."""
-        if self.stopping.is_set() and (has_saved or time.monotonic() > self._saves_until):
+    # For the thread of the loop
+
+    def check(self, *, may_save: bool = True) -> None:
+        """Raises Stopped if the loop is to end.
+
+        Args:
+            may_save: let the loop go on for as long as it may still reach its last checkpoint.
+        """
+        if self.stopping.is_set() and (not may_save or time.monotonic() > self._save_deadline):
             raise Stopped("the run is being stopped")
 
     def checkpoint(self, local_step: int, state: Callable[[], dict[str, Any]]) -> None:
-        """Save this peer, if it is time. In the loop's thread, between two local steps.
+        """Saves this peer if a checkpoint is due. Call it between two local steps.
 
         Raises:
             Stopped: the loop is to end.
         """
         self.state, self.state_step = state, local_step
-        is_last = self.stopping.is_set()  # asked once: it may change meanwhile
-        if self.saving is not None and is_last:
-            self.saving.last(state, within_s=self._saves_until - time.monotonic())
+        if self.stopping.is_set():
+            deadline, self._save_deadline = self._save_deadline, -math.inf
+            if self.saving is not None:
+                self.saving.last(state, within_s=deadline - time.monotonic())
+            self.check(may_save=False)
         elif self.saving is not None:
             self.saving.after_step(local_step, state)
-        self.check(has_saved=is_last)
 
-    def rest(self, engine: Engine, local_step: int) -> None:
-        """After the loop's last step: wait until all others are done, and save this peer when they are saved.
-
-        Raises:
-            Stopped: the loop is to end.
-        """
-        self.records.put(PeerDone(peer_index=self.peer_index, wall_time=time.time(), local_step=local_step))
-        self._ended_at = local_step
-        for _ in engine.rest(local_step, self.may_end):
-            self._stay(engine, local_step)
-        self._stay(engine, local_step)
+    def checkpoint_again(self) -> None:
+        """Does the same while the loop waits for the other peers, if it has called `checkpoint` after its last step."""
+        if self.state is not None and self.state_step == self.last_step:
+            self.checkpoint(self.state_step, self.state)
+        self.check(may_save=self.state_step == self.last_step)
 
     def keep(self, model: nn.Module, present: Sequence[int]) -> None:
-        """Copy the model after the final rounds, if this is one of the first two peers: the driver asks the first for
-        it, and the next where that one has died. Copies of all peers may not fit into a machine's memory.
+        """Copies the model after the final round, because the script may change it later.
 
-        Args:
-            present: indices of the peers that are there.
+        Only the first two of the `present` peers do, since the copies of all may not fit into a machine's memory. The
+        driver asks the second if the first has died.
         """
         if self.peer_index in sorted(present)[:2]:
-            self.merged = copied(model.state_dict())
-
-    def _stay(self, engine: Engine, local_step: int) -> None:
-        self.pass_on(engine.notices)
-        if self.state is not None and self.state_step == local_step:
-            self.checkpoint(local_step, self.state)
-        else:
-            self.check(has_saved=True)
+            self.final_model = copied(model.state_dict())
 
 
 def current() -> Session | None:
-    """That of this process; None: no driver has started it."""
+    """Returns the session of this process, or None if no driver has started it."""
     return _current
 
 
 @contextlib.contextmanager
 def within(session: Session) -> Iterator[None]:
-    """Code that runs meanwhile, in any thread, finds this session."""
+    """Makes this the current session for all threads."""
     global _current
     _current = session
     try:
@@ -185,7 +255,7 @@ def within(session: Session) -> Iterator[None]:
 
 
 def curve_points(metrics: Any) -> tuple[dict[str, float], dict[str, str]]:
-    """The values that metrics add to curves, and by name why the rest of them cannot be drawn.
+    """Returns the values that metrics add to curves, and by name why the other metrics cannot be drawn.
 
     A tensor, an array, a list or a mapping has a curve for each of its elements: `f1/0`, `f1/1`, ...
     """
@@ -198,13 +268,13 @@ def curve_points(metrics: Any) -> tuple[dict[str, float], dict[str, str]]:
             if len(of_value) > MOST_ELEMENTS:
                 raise ValueError(_TOO_MANY)
             points |= of_value
-        except Exception as error:  # whatever the user's object raises: no training depends on what is shown
+        except Exception as error:  # the user's object may raise anything, and a curve is not worth a failed run
             skipped[one_line(repr(name))] = one_line(str(error) or type(error).__name__)
     return points, skipped
 
 
 def _elements(name: str, value: Any) -> Iterator[tuple[str, float]]:
-    if hasattr(value, "tolist"):  # of torch, numpy and pandas
+    if hasattr(value, "tolist"):  # torch, numpy and pandas
         if (size := math.prod(value.shape)) > MOST_ELEMENTS:
             raise ValueError(_TOO_MANY)
         value = value.item() if size == 1 else value.tolist()
@@ -214,4 +284,4 @@ def _elements(name: str, value: Any) -> Iterator[tuple[str, float]]:
     elif not name or not name.isprintable():
         raise ValueError("a name must be one line of text")
     else:
-        yield name[-LONGEST_NAME:], float(value)  # the end of a long name tells it from others
+        yield name[-LONGEST_NAME:], float(value)  # long names usually differ at the end

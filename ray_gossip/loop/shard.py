@@ -1,4 +1,4 @@
-"""This peer's part of a data set, for a script that hands its data over to a trainer before the trainer joins."""
+"""`shard_of()`: this peer's part of a data set, for a script that passes its data to a trainer before it joins."""
 
 from __future__ import annotations
 
@@ -14,16 +14,15 @@ from ray_gossip.loop.session import current
 
 
 def shard_of(dataset: Any) -> Any:
-    """Every n-th sample of a data set, for one of n peers that a driver has started: the same part from the beginning
-    to the end, so that the lengths are right that schedules of the learning rate are made from. In a script that no
-    driver has started, and for one peer, the data set as it is.
+    """Returns every n-th sample of a data set, for one of the n peers that a driver has started.
 
-    A loop of one's own has `peer.sampler(dataset)`, which deals anew when peers come or go: here, the part of a peer
-    that is lost is not seen any more.
+    The part never changes, so learning-rate schedules can rely on its length, but nobody sees the part of a peer that
+    is lost. A plain loop can use `peer.sampler(dataset)` instead. Without a driver, it returns the data set as it is.
+
+    All processes of a peer get the same part: Lightning and Hugging Face split it among them by themselves.
 
     Returns:
-        A `torch.utils.data.Subset`; of an iterable one, an `IterableDataset`; of one of
-        Hugging Face's `datasets`, what that library makes of it.
+        A `torch.utils.data.Subset`, an `IterableDataset`, or a data set of Hugging Face's `datasets`, like the input.
 
     Raises:
         UserError: it is no data set, or has fewer samples than there are peers.
@@ -31,10 +30,10 @@ def shard_of(dataset: Any) -> Any:
     session = current()
     if session is None:
         return dataset
-    session.is_dealt, num_peers = True, session.num_peers
+    session.is_sharded, num_peers = True, session.num_peers
     if num_peers == 1:
         return dataset
-    own = session.peer_index % num_peers  # of one that has joined later
+    own = session.peer_index % num_peers
     is_hugging_face = type(dataset).__module__.partition(".")[0] == "datasets" and hasattr(dataset, "features")
     if is_hugging_face and not isinstance(dataset, Sized):
         from datasets.distributed import split_dataset_by_node

@@ -1,264 +1,290 @@
-"""A peer whose training is a loop of the user's own, under a driver. Knows nothing of Ray.
-
-The loop runs in a thread; what it reports, and what its rounds come to, goes to the driver as of any other peer.
-"""
+"""Hosts one peer for a Ray actor or for `ray-gossip peer`: runs its loop, and streams its records. Knows no Ray."""
 
 from __future__ import annotations
 
-import inspect
-import os
-import socket
+import contextlib
+import pickle
 import threading
 import time
-import traceback
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import torch
 
 from ray_gossip.causes import Cause, Code, describe
 from ray_gossip.checkpoints.writer import Resumed, Saving
 from ray_gossip.config import Config
-from ray_gossip.errors import UserError, one_line
-from ray_gossip.factory import Factories, find, loop_arguments
+from ray_gossip.factory import NAMED
 from ray_gossip.gossip.identity import Founder, Listen
 from ray_gossip.gossip.network import Network
+from ray_gossip.loop.builtin_loop import BuiltinLoop
+from ray_gossip.loop.followers import Followers, following
+from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import Session, Stopped, within
+from ray_gossip.loop.user_loop import UserLoop
 from ray_gossip.records import PeerFinished, PeerLeft, PeerStarted, Record
-from ray_gossip.resources import pid_namespace
-from ray_gossip.tensor_memory import copied
 from ray_gossip.training.device import reserved_device
 from ray_gossip.training.saved_state import in_pieces
 from ray_gossip.usage import Meter
 
-_POLL_S = 0.05
-INSTEAD_OF_RAY_TRAIN = (
-    "in a loop that has joined, call peer.report for ray.train.report, peer.rank and peer.world_size for get_context, "
-    "peer.resumed for get_checkpoint, peer.shard_of for get_dataset_shard, peer.device for get_device, "
-    "peer.sampler for prepare_data_loader, and join for prepare_model"
-)
+_POLL_S = 0.2
+_FOLLOWER_EXIT_S = 1.0  # a collective fails a moment before the exit of the process that caused it can be seen
 
 
-class LoopWorker:
-    """A peer's place in a swarm, and the loop that takes it.
+@dataclass(frozen=True)
+class Assignment:
+    """What every process of a peer needs to build its loop.
+
+    Attributes:
+        founder: the peer's place in a swarm that begins, or that of its predecessor. None: it joins a running swarm.
+        pickled_factories: the user's functions, if they were passed from Python instead of named in the config.
+        snapshot: the state to start from, for the built-in loop.
+        resumed: the checkpoint to resume from.
+    """
+
+    config: Config
+    founder: Founder | None
+    pickled_factories: bytes | None = None
+    snapshot: bytes | None = None
+    resumed: Resumed | None = None
+
+    def build_loop(self) -> BuiltinLoop | UserLoop:
+        pickled = self.pickled_factories
+        factories = NAMED if pickled is None else pickle.loads(pickled)  # noqa: S301 - from the driver
+        if self.config.train.loop is not None:
+            return UserLoop(self.config, factories)
+        return BuiltinLoop(self.config, factories, founder=self.founder, snapshot=self.snapshot, resumed=self.resumed)
+
+
+class Worker:
+    """Rank 0 of a peer, ready to `run`. Create it on the main thread; call its other methods from any thread.
 
     Args:
-        initial_peers: asked for the multiaddrs to dial when this process is ready; empty founds a swarm.
-        founder: its place in the swarm.
+        listen: where other peers can dial this one.
+        initial_peers: returns the multiaddrs to dial, or none to start a swarm. Called when the model is built.
         node: peers with the same node share a machine.
-        factories: the loop, where it was handed over instead of named in the config.
-        checkpoints: where this peer saves itself, when its loop does; None: nowhere.
-        resumed: from what of them it goes on; None: it begins.
+        checkpoint_dir: the folder or URI to save checkpoints to, if any.
+
+    Raises:
+        UserError: the loop cannot be built, or the config does not fit the swarm.
+        SwarmError: the peer cannot listen, or finds no swarm.
     """
 
     def __init__(
         self,
-        config: Config,
+        assignment: Assignment,
         *,
         listen: Listen,
         initial_peers: Callable[[], Sequence[str]],
-        founder: Founder,
-        node: str,
-        factories: Factories,
-        checkpoints: str | None = None,
-        resumed: Resumed | None = None,
+        node: str = "",
+        checkpoint_dir: str | None = None,
     ) -> None:
-        self._config = config
-        self._name = config.train.loop or ""
-        self._loop = factories.loop or find("train.loop", self._name)
-        self._argument = dict(config.train.loop_args) if factories.loop_config is None else factories.loop_config
-        network = Network(config, listen=listen, initial_peers=initial_peers(), place=founder.place(config))
-        device = reserved_device(config.swarm.gpus_per_peer)
-        self._saving = Saving(checkpoints, every_steps=config.checkpoint.every_steps, peer_index=founder.peer_index)
-        self._session = Session(
-            config,
-            network=network,
-            founders=config.swarm.num_peers,
-            device=device,
-            node=node,
-            samples=founder.samples,
-            saving=self._saving,
-            resumed=resumed,
-        )
-        reserved = torch.cuda.max_memory_reserved if device.type == "cuda" else None
-        self._meter = Meter(network_pid=lambda: network.pid, place=checkpoints, device_bytes=reserved)
+        self.config = config = assignment.config
+        founder = assignment.founder
+        with contextlib.ExitStack() as on_failure:
+            self._followers = Followers(config, assignment, main=follow)
+            on_failure.callback(self._followers.kill)
+            self._loop = assignment.build_loop()
+            place = founder.place(config) if founder is not None else None
+            self._network = network = Network(config, listen=listen, initial_peers=initial_peers(), place=place)
+            on_failure.callback(network.end)
+            device = reserved_device(config)
+            ranks = self._followers.connect(device)
+            ranks.call(network, lambda network: replace(network.identity, secret=None))
+            index = network.identity.peer_index
+            self._saving = Saving(checkpoint_dir, every_steps=config.checkpoint.every_steps, peer_index=index)
+            self.session = Session(
+                config,
+                network.identity,
+                device,
+                network=network,
+                ranks=ranks,
+                node=node,
+                samples=founder.samples if founder is not None else 0,
+                saving=self._saving,
+                resumed=assignment.resumed,
+            )
+            self._loop.prepare(self.session)
+            on_failure.pop_all()
+        gpu_bytes = (lambda: int(torch.cuda.max_memory_reserved(device))) if device.type == "cuda" else None
+        self._meter = Meter(network_pid=lambda: network.pid, place=checkpoint_dir, device_bytes=gpu_bytes)
+        self._thread = threading.Thread(target=self._run_loop, name="train loop", daemon=True)
         self._error: BaseException | None = None
-        self._is_introduced = self._leaves = False
+        self._ending: list[Record] = []
+        self._is_over = False
+
+    @property
+    def local_step(self) -> int:
+        return self.session.peer.local_step if self.session.peer is not None else 0
 
     def started(self) -> PeerStarted:
-        """That this process is ready; the loop has not begun, and there is no model yet."""
-        device = self._session.device
-        name = f"{device} ({torch.cuda.get_device_name(device)})" if device.type == "cuda" else "cpu"
-        return PeerStarted(
-            peer_index=self._session.peer_index,
-            wall_time=time.time(),
-            peer_id=self._session.network.identity.peer_id,
-            multiaddrs=self.multiaddrs(),
-            pid=os.getpid(),
-            node=socket.gethostname(),
-            device=name,
-            num_parameters=0,
-            num_samples=0,
-            incarnation=self._session.network.identity.place.incarnation,
-            samples=self._session.samples,
-            pid_namespace=pid_namespace(),
-        )
+        return self.session.started()
 
     def multiaddrs(self) -> tuple[str, ...]:
-        return self._session.network.identity.multiaddrs
+        return self._network.identity.multiaddrs
 
-    def run(self, *, founders: int) -> Iterator[list[Record]]:
-        """Run the loop to its end; yields what happened every `train.report_s` seconds.
+    def run(self, *, num_initial_peers: int) -> Iterator[list[Record]]:
+        """Runs the loop in a thread, and yields its records about every `train.report_s` seconds.
+
+        Args:
+            num_initial_peers: the first step waits for this many peers. A peer that joins a running swarm ignores it.
 
         Raises:
-            UserError: the loop never joined.
-            BaseException: what the loop raises.
+            BaseException: whatever the loop raises in any rank.
+            SwarmError: the process of another rank has died or is stopped.
         """
-        session = self._session
-        session.founders = founders  # those that came up
-        thread = threading.Thread(target=self._run_loop, name="train loop", daemon=True)
-        thread.start()
-        reported = started = time.monotonic()
-        while thread.is_alive():
-            thread.join(_POLL_S)
-            if time.monotonic() - reported >= self._config.report_every_s(reported - started):
-                reported = time.monotonic()
-                yield self._taken()
-        self._saving.finish()
-        yield self._taken()
-        if self._leaves:
-            self.shutdown()
-            step = session.peer.local_step if session.peer is not None else 0
-            yield [PeerLeft(peer_index=session.peer_index, wall_time=time.time(), local_step=step)]
-            return
+        self.session.num_initial_peers = num_initial_peers
+        self._thread.start()
+        yield from self.records()
+        if self._ending:
+            yield self._ending
         if self._error is not None and not isinstance(self._error, Stopped):
             raise self._error
 
-    def agree(self, mark: int | None = None) -> None:
-        """See `Peer.agree`. A loop can be saved that has called `checkpoint` after its last step."""
-        session = self._session
-        if mark is not None and session.peer is not None and session.state_step == session.peer.local_step:
-            session.save(mark)
-        session.may_end.set()
+    def records(self, *, within_s: float = float("inf")) -> Iterator[list[Record]]:
+        """Yields the records of the running loop until it ends, or for at most this long."""
+        session, began_at = self.session, time.monotonic()
+        yielded_at = began_at
+        while not self._is_over and time.monotonic() - began_at < within_s:
+            has_news = session.has_news.wait(_POLL_S)
+            saved = self._saving.told()
+            # The loop reports its progress more often than this, unless a step takes long.
+            if has_news or saved or time.monotonic() - yielded_at > 2 * session.report_every_s:
+                yielded_at = time.monotonic()
+                if records := [*self._take_records(), *saved]:
+                    yield records
+            if not self._has_final_round and (failure := self._followers.failure()) is not None:
+                self._followers.kill()  # with NCCL, the loop would wait for the failed rank forever
+                raise failure
+        if records := [*self._take_records(), *self._saving.told()]:
+            yield records
 
-    def begin_without(self, peer_index: int) -> None:
-        """See `Peer.begin_without`."""
-        self._session.network.lost_founders |= {peer_index}
-
-    def save(self, mark: int, *, is_last: bool = False) -> None:
-        """Ask for this peer's part of a checkpoint at the loop's next `checkpoint`. The rest is as of a `Peer`."""
-        (self._saving.ask_last if is_last else self._session.save)(mark)
-
-    def stop(self, *, saves: bool = False) -> int:
-        """Ask the loop to end at its next `step` or `report`; returns the local step past which this peer saves itself
-        no more by itself. From any thread.
+    def save(self, step: int, *, is_last: bool = False) -> None:
+        """Asks for this peer's part of the checkpoint with this step.
 
         Args:
-            saves: where it saves itself, it ends at its next `checkpoint` instead, if that comes within a quarter of
-                `swarm.stop_s`, and waits there for a last `save`.
+            is_last: this is the checkpoint for which the loop waits after `stop(saves=True)`.
         """
-        self._session.stop(saves_within_s=self._config.swarm.stop_s / 4 if saves else 0.0)
-        return self._session.peer.local_step if self._session.peer is not None else 0
+        (self._saving.ask_last if is_last else self.session.save)(step)
+
+    def agree(self, checkpoint_step: int | None = None) -> None:
+        """Begins the final round, after saving this checkpoint if the loop's state is that of its last step."""
+        if checkpoint_step is not None and self.session.state_step == self.local_step:
+            self.session.save(checkpoint_step)
+        self.session.may_finish.set()
+
+    def begin_without(self, peer_index: int) -> None:
+        """Stops waiting for an initial peer that is lost."""
+        self._network.lost_founders |= {peer_index}
+
+    def stop(self, *, saves: bool = False) -> int:
+        """Asks the loop to end at its next step, and returns the local step that it has reached.
+
+        Args:
+            saves: the loop ends at its next checkpoint instead, if that comes within a quarter of `swarm.stop_s`, and
+                waits there for a last `save`.
+        """
+        self.session.stop(saves_within_s=self.config.swarm.stop_s / 4 if saves else 0.0)
+        return self.local_step
 
     def leave(self) -> None:
-        """Ask the loop to end at its next `step` or `report`, and to leave its swarm. From any thread."""
-        self._leaves = True
+        """Asks the loop to end at its next step and to leave the swarm, which goes on."""
+        self.session.is_moving = True
         self.stop()
 
     def model(self) -> Iterator[bytes]:
-        """The model's state_dict as `torch.save` writes it, piece by piece: as it was after the final rounds, if this
-        peer has kept that; else as the loop has left it."""
-        session = self._session
-        return in_pieces(session.merged or copied(session.peer.model.state_dict()))
+        """Yields the model's state_dict in the format of `torch.save`, piece by piece."""
+        return in_pieces(self._loop.model())
 
-    def snapshot(self) -> bytes:
-        raise UserError("a loop of one's own has no snapshot")
+    def snapshot(self) -> bytes | None:
+        """Returns the state from which other peers can start, or None for a user's loop."""
+        return self._loop.snapshot()
 
     def shutdown(self) -> None:
-        """Leave the swarm and end every process of this peer."""
+        """Leaves the swarm, and ends the network process and the other ranks."""
         self.stop()
-        if self._session.peer is not None:
-            self._session.peer.leave(agree=False)  # which ends the network, unless it has left already
-        else:
-            self._session.network.end()
+        try:
+            if self.session.peer is not None:
+                self.session.peer.leave(agree=False)
+            else:
+                self._network.end()
+        finally:
+            self._followers.kill()
+
+    @property
+    def _has_final_round(self) -> bool:
+        return self.session.peer is not None and self.session.peer.final is not None
 
     def _run_loop(self) -> None:
-        session = self._session
         try:
-            with within(session):
-                self._call_loop()
-                if session.peer is None:
-                    raise UserError("train.loop ended without ray_gossip.join(model): nothing was averaged")
-                self._finish()
-        except BaseException as error:  # of another thread: `run` raises it
-            self._error = error
-            if session.peer is not None and session.peer.final is not None and not isinstance(error, Stopped):
-                session.say(f"its training is done and its model is kept; after that its script raised {_told(error)}")
-                self._finish()
-                self._error = None
+            self._ending = self._run_to_the_end()
+        except BaseException as error:  # `run` raises it
+            is_collective = isinstance(error, RuntimeError)
+            self._error = (self._followers.failure(within_s=_FOLLOWER_EXIT_S) if is_collective else None) or error
+        finally:
+            self._saving.finish()
+            self._is_over = True
+            self.session.has_news.set()
 
-    def _call_loop(self) -> None:
+    def _run_to_the_end(self) -> list[Record]:
+        """Returns the record that ends this peer's stream, if there is one."""
+        session = self.session
         try:
-            self._loop(*loop_arguments("train.loop", self._name, inspect.signature(self._loop), self._argument))
-        except SystemExit as end:  # else Ray takes it for the end of the process
-            if end.code not in (None, 0):
-                raise UserError(f"the loop called sys.exit({end.code!r})") from end
-        except Exception as error:
-            if is_of_ray_train(error):
-                raise UserError(f"{one_line(str(error)).partition('. ')[0]}; {INSTEAD_OF_RAY_TRAIN}") from error
-            raise
+            _run(self._loop, session)
+        except Stopped:
+            if not session.is_moving:
+                return []
+            self.shutdown()
+            return [PeerLeft(peer_index=session.peer_index, wall_time=time.time(), local_step=self.local_step)]
+        self._followers.wait(self.config.swarm.final_s)  # a user's script may have more to do in every rank
+        assert session.peer is not None
+        return [_finished(session.peer, samples_before=session.samples)]
 
-    def _finish(self) -> None:
-        """The final rounds, unless the loop has left by itself, and what it ends with."""
-        session, peer = self._session, self._session.peer
-        peer.leave()
-        final = peer.final
-        if final is not None and final.silent:
-            session.say(final.lacking)
-        causes = final.causes if final is not None else (Cause(Code.LEFT_BY_ITSELF),)
-        session.records.put(
-            PeerFinished(
-                peer_index=session.peer_index,
-                wall_time=time.time(),
-                local_step=peer.local_step,
-                samples=session.samples + peer.samples,
-                train_s=peer.train_s,
-                bytes_sent=peer.bytes_sent,
-                final_outcome=final.outcome if final is not None else "alone",
-                final_cause=describe(causes),
-                final_causes=causes,
-                sketch=final.sketch if final is not None else (),
-            )
-        )
-
-    def _taken(self) -> list[Record]:
-        session, records = self._session, list[Record]()
-        if session.peer is not None and session.peer.has_begun and not self._is_introduced:
-            self._is_introduced = True
-            averaged = session.peer.averaged
-            records.append(
-                replace(
-                    self.started(),
-                    local_step=session.peer.began_at_step,
-                    num_parameters=sum(parameter.numel() for parameter in session.peer.model.parameters()),
-                    averaged_bytes=4 * averaged.size,
-                    averaged=averaged.tensors() if session.peer_index == 0 else (),
-                )
-            )
-        num_waiting = session.records.qsize()
-        progress = session.peer.progress() if session.peer is not None else []
-        records += progress  # before the end, which may be among those that wait
-        records += [session.records.get_nowait() for _ in range(num_waiting)]
-        if session.peer is not None and session.peer.has_begun:
-            records += self._meter.take(peer_index=session.peer_index, local_step=session.peer.local_step)
-        return [*records, *self._saving.told()]
+    def _take_records(self) -> list[Record]:
+        session = self.session
+        session.has_news.clear()
+        records = [session.records.get_nowait() for _ in range(session.records.qsize())]
+        if session.peer is not None and session.peer.has_begun and not session.peer.has_left:
+            records += self._meter.take(peer_index=session.peer_index, local_step=self.local_step)
+        return records
 
 
-def is_of_ray_train(error: Exception) -> bool:
-    """Whether a function of Ray Train has raised this: outside of Ray Train's own workers, they do."""
-    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    return bool(frames) and str(frames[-1].f_globals.get("__name__")).startswith("ray.train.")
+def follow() -> None:
+    """Runs the same loop as rank 0. This is the main function of a peer's other ranks."""
+    with following() as follower:
+        assignment: Assignment = follower.assignment
+        loop = assignment.build_loop()
+        device = reserved_device(assignment.config, rank=follower.rank)
+        ranks = follower.connect(assignment.config, device)
+        identity = ranks.call(None, lambda network: network.identity)
+        session = Session(assignment.config, identity, device, ranks=ranks, resumed=assignment.resumed)
+        loop.prepare(session)
+        with contextlib.suppress(Stopped):
+            _run(loop, session)
 
 
-def _told(error: BaseException) -> str:
-    return one_line(f"{type(error).__name__}: {error}".rstrip(": "))
+def _run(loop: BuiltinLoop | UserLoop, session: Session) -> None:
+    if session.device.type == "cuda" and session.ranks.size > 1:
+        torch.cuda.set_device(session.device)  # each thread has its own current device
+    try:
+        with within(session):
+            loop.run()
+    finally:
+        session.ranks.disconnect()
+
+
+def _finished(peer: LoopPeer, *, samples_before: int) -> PeerFinished:
+    final = peer.final
+    causes = final.causes if final is not None else (Cause(Code.LEFT_BY_ITSELF),)
+    return PeerFinished(
+        peer_index=peer.peer_index,
+        wall_time=time.time(),
+        local_step=peer.local_step,
+        samples=samples_before + peer.samples,
+        train_s=peer.train_s,
+        bytes_sent=peer.bytes_sent,
+        final_outcome=final.outcome if final is not None else "alone",
+        final_cause=describe(causes),
+        final_causes=causes,
+        sketch=final.sketch if final is not None else (),
+    )

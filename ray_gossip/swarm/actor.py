@@ -9,7 +9,6 @@ import re
 import signal
 import sys
 import sysconfig
-import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping
@@ -25,12 +24,12 @@ from ray_gossip.config import Config
 from ray_gossip.errors import DivergedError, RayGossipError, SwarmError, UserError, one_line
 from ray_gossip.factory import Factories
 from ray_gossip.forking.workers import use_threads
+from ray_gossip.interrupts import terminate_after_grace_period
 from ray_gossip.records import PeerStarted, Record
 from ray_gossip.resources import machine_id
 from ray_gossip.swarm.fault_injection import apply_fault
 
 _RAY_SHOWS_ALL_GPUS = "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES"  # all peers of a node would use its first GPU
-_SIGTERM_GRACE_S = 10.0  # for the driver to fetch this peer's snapshot
 _FETCH_POLL_S = 1.0
 
 
@@ -88,7 +87,6 @@ class PeerActor:
         secret: Any,
     ) -> None:
         self._index = identity["peer_index"]
-        self._has_snapshot = config.train.loop is None
         self._failure: Failure | None = None
         self._pieces: Iterator[bytes] = iter(())
         del sys.argv[1:]  # a user's script would parse Ray's arguments as its own
@@ -98,26 +96,20 @@ class PeerActor:
             os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, ray.get_gpu_ids()))
         try:
             use_threads()
-            factories = _unpack_user_code(pickled_user_code)
+            pickled_factories = _unpack_user_code(pickled_user_code)
             from ray_gossip.checkpoints.writer import Resumed
             from ray_gossip.gossip.identity import Founder, Listen
-            from ray_gossip.loop.worker import LoopWorker
-            from ray_gossip.peer import Peer
+            from ray_gossip.loop.worker import Assignment, Worker
 
-            arguments: dict[str, Any] = {
-                "listen": Listen.at("127.0.0.1" if loopback else get_node_ip_address(), secret=secret),
-                "founder": Founder(**identity, has_driver=True),
-                "initial_peers": lambda: _resolve_multiaddrs(initial_peers),
-                "node": machine_id(),
-                "factories": factories,
-                "checkpoints": checkpoint_dir,
-                "resumed": None if resumed is None else Resumed(**resumed),
-            }
-            self._peer: Peer | LoopWorker
-            if config.train.loop is None:
-                self._peer = Peer(config, **arguments, start=snapshot)
-            else:
-                self._peer = LoopWorker(config, **arguments)
+            founder = Founder(**identity, has_driver=True)
+            checkpoint = None if resumed is None else Resumed(**resumed)
+            self._peer = Worker(
+                Assignment(config, founder, pickled_factories, snapshot, checkpoint),
+                listen=Listen.at("127.0.0.1" if loopback else get_node_ip_address(), secret=secret),
+                initial_peers=lambda: _resolve_multiaddrs(initial_peers),
+                node=machine_id(),
+                checkpoint_dir=checkpoint_dir,
+            )
             signal.signal(signal.SIGTERM, self._on_sigterm)
         except Exception as error:
             self._failure = Failure.of(error)
@@ -143,9 +135,9 @@ class PeerActor:
         apply_fault(kind, for_s=for_s)
 
     @ray.method(num_returns="streaming")
-    def run(self, *, founders: int) -> Iterator[list[Record] | Failure]:
+    def run(self, *, num_initial_peers: int) -> Iterator[list[Record] | Failure]:
         try:
-            yield from self._peer.run(founders=founders)
+            yield from self._peer.run(num_initial_peers=num_initial_peers)
         except Exception as error:
             yield Failure.of(error)
 
@@ -179,25 +171,16 @@ class PeerActor:
         return next(self._pieces, b"")
 
     @ray.method(concurrency_group="control")
-    def snapshot(self) -> bytes:
+    def snapshot(self) -> bytes | None:
         return self._peer.snapshot()
-
-    @ray.method(concurrency_group="control")
-    def snapshot_for_move(self) -> bytes | None:
-        """Returns the state for this peer's next process, or None for a user's loop, which has no snapshot."""
-        return self._peer.snapshot() if self._has_snapshot else None
 
     @ray.method(concurrency_group="control")
     def shutdown(self) -> None:
         self._peer.shutdown()
 
     def _on_sigterm(self, *_: object) -> None:
-        """Leaves the swarm, and terminates after a grace period. Most senders wait some seconds before they kill."""
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        terminate_after_grace_period()
         self._peer.leave()
-        timer = threading.Timer(_SIGTERM_GRACE_S, os.kill, [os.getpid(), signal.SIGTERM])
-        timer.daemon = True
-        timer.start()
 
 
 def pack_user_code(factories: Factories) -> bytes:
@@ -219,8 +202,8 @@ def pack_user_code(factories: Factories) -> bytes:
         ) from error
 
 
-def _unpack_user_code(pickled_user_code: bytes) -> Factories:
-    """Appends the driver's `sys.path`, changes to its working directory, and unpickles the user's functions.
+def _unpack_user_code(pickled_user_code: bytes) -> bytes:
+    """Appends the driver's `sys.path`, changes to its working directory, and returns the pickled functions.
 
     That serves peers on the driver's machine or on a shared file system. Elsewhere, Ray's `working_dir` brings the
     user's modules.
@@ -229,8 +212,7 @@ def _unpack_user_code(pickled_user_code: bytes) -> Factories:
     sys.path += [folder for folder in import_path if folder not in sys.path]
     if os.access(working_dir, os.X_OK):
         os.chdir(working_dir)
-    factories: Factories = cloudpickle.loads(pickled_factories)
-    return factories
+    return bytes(pickled_factories)
 
 
 def _resolve_multiaddrs(initial_peers: list[Any]) -> tuple[str, ...]:

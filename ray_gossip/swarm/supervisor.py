@@ -235,7 +235,7 @@ class Supervisor:
         initial_peers = self._in(State.JOINING)
         for peer in initial_peers:
             peer.begin_training()
-            peer.stream = peer.actor.run.remote(founders=len(initial_peers))
+            peer.stream = peer.actor.run.remote(num_initial_peers=len(initial_peers))
         yield from self._supervise(deadline=math.inf)
 
     def save(self, step: int) -> None:
@@ -440,7 +440,7 @@ class Supervisor:
         if isinstance(result := self._finish_start(peer), PeerLost):
             yield result
         else:  # it reports PeerStarted again when it has the swarm's model
-            peer.stream = peer.actor.run.remote(founders=0)
+            peer.stream = peer.actor.run.remote(num_initial_peers=0)
 
     # JOINING -> TRAINING -> FINISHED
 
@@ -507,7 +507,7 @@ class Supervisor:
         if not self._config.max_replacements or self._stop_deadline is not None:
             peer.state = State.FINISHED
             return left
-        peer.state, peer.pending = State.MOVING, peer.actor.snapshot_for_move.remote()
+        peer.state, peer.pending = State.MOVING, peer.actor.snapshot.remote()
         peer.deadline = time.monotonic() + _SNAPSHOT_TIMEOUT_S
         return replace(left, is_replaced=True)
 

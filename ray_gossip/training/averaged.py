@@ -82,7 +82,7 @@ class ModelState:
         self._checked: list[Any] = []  # the model's tensors when they were last looked at
         self._tensors: list[Tensor] = []  # those of the vector, then
         self._marks: dict[str, bytes] | None = None  # of what is not averaged, when the state was first read
-        self._live()  # says what is wrong with it
+        self.live()  # says what is wrong with it
 
     @property
     def layout(self) -> str:
@@ -105,7 +105,7 @@ class ModelState:
     def read(self, out: Tensor) -> None:
         """Copy the state into `out`, [size] float32 on the CPU. Waits for the steps queued so far."""
         self._marks = self._fingerprints() if self._marks is None else self._marks
-        tensors = self._live()
+        tensors = self.live()
         for which, where in self._loads:
             download(tensors[which], out[where])
 
@@ -114,7 +114,7 @@ class ModelState:
         """x <- x + delta, with delta [size] float32 on the CPU. A running variance that would fall below zero stays as
         it is: in the local steps of a round it may have fallen by more than it was then, and the layer would give NaN.
         """
-        tensors = self._live()
+        tensors = self.live()
         variances = [tensor for part, tensor in zip(self._parts, tensors, strict=True) if part.is_variance]
         before = [tensor.clone() for tensor in variances]
         for own, pieces in self._arriving(delta, tensors):
@@ -125,7 +125,7 @@ class ModelState:
     @torch.no_grad()
     def write(self, flat: Tensor) -> None:
         """x <- flat, with flat [size] float32 on the CPU."""
-        tensors = self._live()
+        tensors = self.live()
         for own, pieces in self._arriving(flat, tensors):
             torch._foreach_copy_(own, pieces)
 
@@ -191,7 +191,7 @@ class ModelState:
                 digest.update(bytes_of(found.tensor))
         return digest.hexdigest()
 
-    def _live(self) -> list[Tensor]:
+    def live(self) -> list[Tensor]:
         """The tensors of the vector as the model has them now. Raises UserError if they are not those of the start."""
         present = list(_identities(self._model))
         if present != self._checked or self._optimizer is not None:  # to look at all takes longer than a small round
@@ -246,7 +246,7 @@ class ModelState:
 
     def _rest(self) -> Iterator[NamedTensor]:
         """All that is not averaged, each memory once."""
-        seen = set(map(Memory.of, self._live()))
+        seen = set(map(Memory.of, self.live()))
         for found in walk(self._model):
             memory = Memory.of(found.tensor)
             if memory not in seen:

@@ -1,7 +1,8 @@
-"""On what a peer trains, and the way there from host memory."""
+"""Picks the device of a peer, and copies flat vectors between it and host memory."""
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Iterator, Sequence
 
@@ -10,42 +11,45 @@ from torch import Tensor, nn
 
 from ray_gossip.config import Config
 from ray_gossip.data import Dataset
-from ray_gossip.errors import SwarmError
+from ray_gossip.errors import ResourceError, SwarmError
 
 
-def reserved_device(gpus: float) -> torch.device:
-    """Of a peer for which so many GPUs are reserved. Where there are none, as on a cluster that only says so, the CPU.
+def reserved_device(config: Config, *, rank: int = 0) -> torch.device:
+    """Returns the device of a rank of a peer. It is the CPU if the machine has no GPU, whatever Ray has reserved.
 
     Raises:
-        SwarmError: the GPU is there and cannot be used: on the CPU, this peer would be waited for by all others.
+        ResourceError: the peer has more processes with a GPU each than the machine has GPUs.
+        SwarmError: the GPU cannot be used. On the CPU, this peer would hold up all others.
     """
-    if gpus > 0 and torch.cuda.is_available():
-        return torch.device("cuda:0")
-    if gpus > 0 and torch.cuda.device_count():  # which asks the driver, and not the GPU
+    gpus, num_ranks = math.ceil(config.swarm.gpus_per_peer), config.processes_per_peer
+    if not gpus or not torch.cuda.device_count():  # which asks the driver, and not the GPU
+        return torch.device("cpu")
+    if not torch.cuda.is_available():
         raise SwarmError("the GPU of this peer cannot be used: see nvidia-smi on its machine, and the driver's version")
-    return torch.device("cpu")
+    if num_ranks > 1 and gpus > torch.cuda.device_count():
+        raise ResourceError(f"swarm.gpus_per_peer={gpus} but torch sees {torch.cuda.device_count()}: lower it")
+    return torch.device("cuda", rank * gpus // num_ranks)
 
 
 def synchronize(model: nn.Module) -> None:
-    """Wait for what its GPU has yet to do, if it is on one."""
+    """Waits for the queued work of the model's GPU, if it is on one."""
     device = next(model.parameters()).device
     if device.type == "cuda":
         torch.cuda.synchronize(device)
 
 
 def free_device() -> torch.device:
-    """Of a process for which nobody has reserved any: the present GPU, or that of its rank under torchrun or srun."""
+    """Returns the device of a process without a driver: the current GPU, or its rank's under torchrun or srun."""
     if not torch.cuda.is_available():
         return torch.device("cpu")
     rank = os.environ.get("LOCAL_RANK") or os.environ.get("SLURM_LOCALID") or "0"
-    if not rank.isdecimal() or not int(rank):  # also in every batch script, which may have chosen another by itself
+    if not rank.isdecimal() or not int(rank):  # rank 0 may be a plain batch script that has set its own device
         return torch.device("cuda")
     return torch.device("cuda", int(rank) % torch.cuda.device_count())
 
 
 def layout_of(config: Config, dataset: Dataset, device: torch.device) -> torch.memory_format:
-    """Of images and of what convolves them: on a GPU that in which convolutions are fastest, for models that come by
-    name. One of the user's own may flatten images by `view`, which knows the usual layout only."""
+    """Returns channels_last for built-in image models on a GPU. A user's model may call `view`, which fails on it."""
     is_fast = device.type == "cuda" and dataset.has_images and config.model.factory is None
     return torch.channels_last if is_fast else torch.contiguous_format
 
@@ -55,8 +59,10 @@ _MOST_PINNED = 2**28  # elements, 1 GB
 
 
 def loads(sizes: Sequence[int]) -> Iterator[tuple[slice, slice]]:
-    """Which tensors of these sizes go at once, and where they lie in the vector. Many small ones are one transfer; all
-    of a large model at once would need as much memory on the device again."""
+    """Yields the tensors that are copied together, and their range in the flat vector.
+
+    Many small tensors take one transfer. A large model takes several, so that the device needs no second copy of it.
+    """
     first = begin = end = 0
     for index, size in enumerate(sizes):
         if end > begin and end + size - begin > _LOAD:
@@ -67,7 +73,7 @@ def loads(sizes: Sequence[int]) -> Iterator[tuple[slice, slice]]:
 
 
 def download(tensors: Sequence[Tensor], out: Tensor) -> None:
-    """Copy them into `out`, [size] float32 in host memory, one after the other. Waits for what the device is doing."""
+    """Concatenates the tensors into `out`, [size] float32 in host memory. Waits for the device."""
     device = tensors[0].device
     pieces = [tensor.reshape(-1).to(device, torch.float32) for tensor in tensors]
     if device == out.device:
@@ -77,8 +83,7 @@ def download(tensors: Sequence[Tensor], out: Tensor) -> None:
 
 
 class Upload:
-    """Brings flat vectors to the device. To a GPU by way of pinned memory: from the averager's buffer itself, the
-    transfer would wait for all local steps that are queued."""
+    """Copies flat vectors to a device. Stages them in pinned memory, so that it need not wait for queued steps."""
 
     def __init__(self, device: torch.device) -> None:
         self.device = device
@@ -86,17 +91,17 @@ class Upload:
         self._done = torch.cuda.Event() if device.type == "cuda" else None  # type: ignore[no-untyped-call]
 
     def __call__(self, flat: Tensor, loads: Sequence[slice]) -> Iterator[Tensor]:
-        """These parts of it, one after the other: the memory of one can be used for the next."""
+        """Yields these ranges of the vector on the device, one at a time, so that they can share memory."""
         if self._done is None:
             yield from (flat[where].to(self.device) for where in loads)
             return
-        # all at once, since the second load would wait for the first; but memory that is pinned serves nothing else
+        # Staging all at once spares the second load a wait for the first, but pinned memory is scarce.
         stages = [slice(0, len(flat))] if len(flat) <= _MOST_PINNED else loads
         most = max(stage.stop - stage.start for stage in stages)
         if self._pinned is None or len(self._pinned) < most:
             self._pinned = torch.empty_like(flat[:most], pin_memory=True)
         for stage in stages:
-            self._done.synchronize()  # the transfers before have left the pinned memory
+            self._done.synchronize()  # earlier transfers are done with the pinned memory
             staged = self._pinned[: stage.stop - stage.start].copy_(flat[stage])
             for where in loads if stages is not loads else [stage]:
                 part = staged[where.start - stage.start : where.stop - stage.start].to(self.device, non_blocking=True)

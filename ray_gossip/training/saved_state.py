@@ -1,17 +1,20 @@
-"""All that local training goes on from, bit for bit, and a model on its way to a file."""
+"""Saves and loads a trainer: checkpoints, which resume bit for bit, snapshots, and the final model."""
 
 from __future__ import annotations
 
+import io
 import os
 import random
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from ray_gossip.checkpoints.writer import Resumed
+from ray_gossip.errors import ConfigError
 from ray_gossip.tensor_memory import copied
 from ray_gossip.training.optimizer_state import lie_as_parameters
 from ray_gossip.training.trainer import Trainer
@@ -21,10 +24,10 @@ _PIECE_BYTES = 2**26
 
 
 def in_pieces(state: Mapping[str, Any]) -> Iterator[bytes]:
-    """What `torch.save` writes of it, as it is asked for: a large model may not fit into memory twice.
+    """Yields the output of `torch.save` piece by piece, because a large model may not fit into memory twice.
 
     Raises:
-        Exception: as `torch.save`; what has come so far is of no use then.
+        Exception: whatever `torch.save` raises. The pieces so far are useless then.
     """
     reading, writing = os.pipe()
     errors = list[Exception]()
@@ -47,10 +50,10 @@ def in_pieces(state: Mapping[str, Any]) -> Iterator[bytes]:
 
 
 def whole_state(trainer: Trainer, *, kept: Tensor) -> dict[str, Any]:
-    """A copy in host memory; call it between two local steps. Waits for the steps queued so far.
+    """Returns a copy of the trainer's state in host memory. Call it between two local steps.
 
     Args:
-        kept: what averaging keeps from round to round.
+        kept: the reference parameters and the outer momentum.
 
     Raises:
         ResourceError: this machine has too little memory for it.
@@ -66,30 +69,53 @@ def whole_state(trainer: Trainer, *, kept: Tensor) -> dict[str, Any]:
     }
 
 
-def go_on_from(trainer: Trainer, state: Mapping[str, Any], *, samples: int, is_same_shard: bool) -> None:
-    """Before the first local step. Learning rate and other hyperparameters are those of the present config.
+def load_checkpoint(
+    trainer: Trainer, state: Mapping[str, Any], resumed: Resumed, *, sharded_among: Sequence[int]
+) -> None:
+    """Loads a result of `whole_state` before the first local step. Keeps the hyperparameters of the current config.
 
     Args:
-        samples: that count as seen.
-        is_same_shard: the data are dealt as they were: go on in the middle of the epoch.
+        sharded_among: the peers that shard the data now. If they are the same, the epoch goes on where it was.
+
+    Raises:
+        ConfigError: the state belongs to another model or optimizer.
     """
-    position = state["position"] if is_same_shard else 0
-    trainer.load_state({**state, "samples": samples, "position": position})
-    lie_as_parameters(trainer.optimizer)
-    if is_same_shard:  # else others may go on from the same one, and each draws its own
-        set_random_states(state["random"])
+    try:
+        is_same_shard = resumed.is_same_shard and state["dealt_to"] == list(sharded_among)
+        trainer.load_state({**state, "samples": resumed.samples, "position": state["position"] if is_same_shard else 0})
+        lie_as_parameters(trainer.optimizer)
+        if is_same_shard and trainer.ranks.rank == 0:  # processes that load one file need different random numbers
+            set_random_states(state["random"])
+    except (RuntimeError, ValueError, KeyError, TypeError) as error:
+        why = "; ".join(map(str.strip, str(error).splitlines()))
+        raise ConfigError(f"checkpoint {resumed.mark} is of another model or optimizer: {why}") from error
 
 
-def seed_random_numbers(*of: int) -> None:
-    """Have all that `random_states` tells of follow from these numbers."""
-    of_torch, of_numpy, of_python = np.random.SeedSequence(of).generate_state(3)
+def snapshot_of(trainer: Trainer, **more: Any) -> bytes:
+    """Serializes the trainer's state and further values. Call it between two local steps."""
+    buffer = io.BytesIO()
+    with trainer.evaluated():
+        torch.save(trainer.state() | more, buffer)
+    return buffer.getvalue()
+
+
+def load_snapshot(trainer: Trainer, snapshot: bytes) -> dict[str, Any]:
+    """Loads a result of `snapshot_of` before the first local step, and returns its contents."""
+    found: dict[str, Any] = torch.load(io.BytesIO(snapshot), map_location="cpu", weights_only=True)
+    trainer.load_state(found)
+    return found
+
+
+def seed_random_numbers(*entropy: int, rank: int = 0) -> None:
+    """Seeds the generators of torch, numpy and Python from these numbers, differently for each rank."""
+    of_torch, of_numpy, of_python = np.random.SeedSequence(entropy).generate_state(3 * (rank + 1))[-3:]
     torch.manual_seed(int(of_torch))
     np.random.seed(of_numpy)
     random.seed(int(of_python))
 
 
 def random_states() -> dict[str, Any]:
-    """Of this process: torch's (and CUDA's, where it is used), numpy's and Python's."""
+    """Returns the states of the generators of torch, CUDA (if it is in use), numpy and Python."""
     legacy: Any = np.random.get_state(legacy=True)
     kind, keys, position, has_gauss, gauss = legacy
     version, numbers, next_gauss = random.getstate()

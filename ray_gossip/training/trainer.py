@@ -1,4 +1,4 @@
-"""Local SGD on one device. It knows no network and no Ray."""
+"""Local SGD for the built-in loop. Knows no network and no Ray."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
@@ -21,20 +22,22 @@ from ray_gossip.records import Statistics
 from ray_gossip.tensor_memory import copied
 from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.criterion import Criterion, Measured
-from ray_gossip.training.device import layout_of, synchronize
+from ray_gossip.training.device import layout_of
 from ray_gossip.training.evaluation import EvaluationSplit, measure_afresh, measured_layers
-from ray_gossip.training.modes import evaluated_parameters, evaluating, set_training
+from ray_gossip.training.modes import evaluating, set_training
 from ray_gossip.training.named_tensors import unwrapped, without_prefix
 from ray_gossip.training.optimizer import build_optimizer, lr_schedule
 from ray_gossip.training.optimizer_state import counts_of, follow_parameters, groups_with, lie_as_parameters
+from ray_gossip.training.ranks import Ranks
+from ray_gossip.training.state import LoopState
 from ray_gossip.training.update import Update
 
-_TRIED = 8  # samples with NaN or infinities, to see what the model makes of them
+_TRIED = 8  # samples with NaN or infinities on which the model is tried
 _AUTOCAST = {"bf16": torch.bfloat16, "fp16": torch.float16}
 
 
 class LocalProgress(NamedTuple):
-    """How far a peer's own training has come."""
+    """The progress of a peer's training."""
 
     local_step: int  # optimizer updates so far
     samples: int  # samples seen so far
@@ -44,11 +47,22 @@ class LocalProgress(NamedTuple):
     samples_per_s: float  # since progress was last taken
 
 
-class Trainer:
-    """A model, a shard of the data, and the optimizer between them.
+class Trainer(LoopState):
+    """Trains a model on a shard of the data.
 
-    `optimizer` may be replaced by a wrapper of the one that is there: the learning-rate schedule goes on
-    acting on the wrapped one. `notices` are sentences for the user, about settings that were skipped, for example.
+    Args:
+        model: is moved to `device`, which is the first use of CUDA.
+        shard: indices into the training split, [num_samples] int64.
+        optimizer: the result of `build_optimizer` for this model. None: the trainer calls it.
+        ranks: the processes that train this model together. Each takes `data.batch_size` samples of a common batch.
+
+    Attributes:
+        optimizer: may be replaced by a wrapper. The learning-rate schedule goes on acting on the wrapped one.
+        notices: sentences for the user, such as about settings that were skipped.
+
+    Raises:
+        ConfigError: the model, the loss and the data set do not fit together.
+        DataError: some inputs are NaN or infinite, and the model has no finite loss for them.
     """
 
     def __init__(
@@ -60,38 +74,29 @@ class Trainer:
         shard: Tensor,
         device: torch.device,
         optimizer: tuple[Optimizer, list[str]] | None = None,
+        ranks: Ranks | None = None,
     ) -> None:
-        """
-        Args:
-            model: moved to `device`, which is the first that CUDA hears of it all.
-            shard: indices into the training split, [num_samples] int64.
-            optimizer: what `build_optimizer` returned for this model; None: it is called here.
-
-        Raises:
-            ConfigError: model, loss and data set do not fit together.
-            DataError: inputs are NaN or infinite, and the model has no finite loss for them.
-        """
         self.device = device
-        self.optimizer, self.notices = optimizer or build_optimizer(config.optimizer, model)
-        self.averaged = averaged_state(config, model, self.optimizer)  # before the move, which may untie tensors
+        own_optimizer, self.notices = optimizer or build_optimizer(config.optimizer, model)
+        averaged = averaged_state(config, model, own_optimizer)  # before the move, which may untie tensors
+        super().__init__(unwrapped(model).to(device), averaged, own_optimizer, ranks)
         if not model.training:
             self.notices.append(
                 "the model is in evaluation mode and stays there: dropout is off, statistics stand still; "
                 "call .train() in model.factory if that is not meant"
             )
-        self.model = unwrapped(model).to(device)
         self._layout = layout_of(config, dataset, device)
         if self._layout == torch.channels_last:
             self.model = self.model.to(memory_format=self._layout)
-        follow_parameters(self.optimizer)  # some, such as Adagrad, remember something before the first step
+        follow_parameters(self.optimizer)  # some, such as Adagrad, have state before the first step
         lie_as_parameters(self.optimizer)
         set_training(self.optimizer)
-        self._own_optimizer = self.optimizer  # which a wrapper may hide
         torch.backends.cudnn.benchmark = True  # batches have one size: the fastest algorithm is worth a search
         self._config, self._dataset, self._criterion = config, dataset, Criterion(config.train, dataset)
         self.batches = self._batches_of(shard, seed=config.seed)
-        self._samples_before, self._epochs_before = 0, 0.0  # on shards that it had earlier
+        self._samples_before, self._epochs_before = 0, 0.0  # on earlier shards
         self._network: Callable[[Tensor], Tensor] = torch.compile(self.model) if config.train.compile else model
+        self._no_sync: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self._autocast = _AUTOCAST.get(config.train.precision)
         self._update = Update(config.train, device_type=device.type)
         self.local_step = 0
@@ -104,7 +109,7 @@ class Trainer:
         self._check_finite("train")
         self._check_finite("test")
         self._calibration = self._calibration_inputs(config, dataset)
-        self._loss_sum = torch.zeros((), device=device)  # of the batches of local steps since progress was last taken
+        self._loss_sum = torch.zeros((), device=device)  # since the last `take_progress`
         self._taken_step, self._taken_samples, self._taken_time = 0, 0, time.monotonic()
 
     @property
@@ -127,40 +132,48 @@ class Trainer:
         """Learning rate of the next local step."""
         return float(self._lr_schedule.get_last_lr()[0])
 
-    def take_shard(self, shard: Tensor) -> None:
-        """Go on with other samples: the swarm has grown or shrunk.
+    def distribute(self) -> None:
+        """Makes the ranks average their gradients from now on, if there are several. A collective call."""
+        if self.ranks.size > 1:
+            may_skip_parameters = self._config.model.factory is not None
+            parallel = DistributedDataParallel(
+                self.model, process_group=self.ranks.group, find_unused_parameters=may_skip_parameters
+            )
+            self._network = torch.compile(parallel) if self._config.train.compile else parallel
+            self._no_sync = parallel.no_sync
 
-        Args:
-            shard: as in the constructor.
-        """
+    def take_shard(self, shard: Tensor) -> None:
+        """Goes on with other samples, because the swarm has grown or shrunk."""
         self._samples_before, self._epochs_before = self.samples, self.data_epoch
-        # in an order of their own: a shard that it had before would begin with what it saw first then
+        # With the old seed, a shard that it had before would repeat its first batches.
         self.batches = self._batches_of(shard, seed=self._config.seed + self.samples)
 
     def skip_to(self, local_step: int) -> None:
-        """Count from here, as a peer does that joins a running swarm; the learning rate follows."""
+        """Sets the local step, and with it the learning rate, as a peer does that joins a running swarm."""
         self.local_step = self._taken_step = local_step
         self._lr_schedule = LambdaLR(self.optimizer, lr_schedule(self._config, first_step=local_step))
 
     def step(self) -> None:
-        """One local step: one optimizer update. On a GPU it only queues work, and nothing here waits for the device,
-        but with precision=fp16. What fp16 skips is no local step: then it goes on to the next batches.
+        """Takes one optimizer step. It does not wait for the GPU, except with `train.precision=fp16`.
+
+        If fp16 skips the update, it tries again with the next batches.
 
         Raises:
-            OverflowsError: fp16 skips all.
+            OverflowsError: fp16 skips every update.
         """
         is_applied = False
         while not is_applied:
             self.optimizer.zero_grad(set_to_none=True)
-            losses = [self._backward() for _ in range(self._update.num_batches)]
+            with self._no_sync():
+                losses = [self._backward() for _ in range(self._update.num_batches - 1)]
+            losses.append(self._backward())
             is_applied = self._update.apply(self.optimizer)
         self._lr_schedule.step()
-        for loss in losses:
-            self._loss_sum += loss
+        self._loss_sum += self.ranks.mean(sum(losses[1:], losses[0]))
         self.local_step += 1
 
     def _backward(self) -> Tensor:
-        """Add the gradients of the next batch; returns its loss."""
+        """Accumulates the gradients of the next batch, and returns its loss."""
         inputs, labels = next(self.batches)
         with self._precision():
             outputs = self._network(inputs)
@@ -170,11 +183,11 @@ class Trainer:
 
     @property
     def has_progress(self) -> bool:
-        """A local step since progress was last taken."""
+        """Whether there was a local step since the last `take_progress`."""
         return self.local_step > self._taken_step
 
     def take_progress(self) -> LocalProgress:
-        """Progress so far; its mean loss and its rate start afresh. Waits for the steps queued so far."""
+        """Returns the progress, and resets its mean loss and its rate. Waits for the queued steps."""
         num_steps = self.local_step - self._taken_step
         loss = self._loss_sum.item() / (num_steps * self._update.num_batches) if num_steps else math.nan
         now = time.monotonic()
@@ -190,12 +203,8 @@ class Trainer:
         self._taken_step, self._taken_samples, self._taken_time = self.local_step, self.samples, now
         return progress
 
-    def evaluated(self) -> contextlib.AbstractContextManager[None]:
-        """The parameters to evaluate, average and save, for as long as this context lasts."""
-        return evaluated_parameters(self._own_optimizer)
-
     def evaluate(self) -> Measured:
-        """The model as it is on the test split. Training goes on as if it had not happened."""
+        """Evaluates the model on the test split, without any effect on training."""
         evaluation = self.evaluation()
         while True:
             try:
@@ -205,7 +214,7 @@ class Trainer:
                 return measured
 
     def evaluation(self) -> Generator[float, None, Measured]:
-        """The same, batch by batch. Yields which share of the test split is done."""
+        """Does the same batch by batch, and yields the share of the test split that is done."""
         with self.evaluated():
             return (
                 yield from self._test_split.evaluate(
@@ -214,12 +223,9 @@ class Trainer:
             )
 
     def finish_statistics(self) -> Statistics:
-        """To be called on the merged model, before it is evaluated: measures its BatchNorm statistics afresh if the
-        config asks for it, of layers that are in training mode. The samples are drawn from all shards by the seed, so
-        that all peers get the same.
+        """Recalibrates the BatchNorm layers of the averaged model if the config asks for it, and returns what it did.
 
-        Returns:
-            Where the statistics come from.
+        The seed draws the samples from all shards, so that all peers get the same statistics.
         """
         layers = measured_layers(self.model)
         if not layers:
@@ -230,40 +236,14 @@ class Trainer:
             measure_afresh(layers, self.model, self._test_split.in_pieces(self._calibration))
         return "recalibrated"
 
-    def synchronize(self) -> None:
-        synchronize(self.model)
-
-    def read_state(self, out: Tensor) -> None:
-        """Copy the state into `out`, [state_size] float32 on the CPU. Waits for the steps queued so far."""
-        with self.evaluated():
-            self.averaged.read(out)
-
-    def add_to_state(self, delta: Tensor) -> None:
-        with self.evaluated():
-            self.averaged.add(delta)
-
     def write_state(self, flat: Tensor) -> None:
-        """x <- flat, with flat [state_size] float32 on the CPU: another model, to which no loss so far belongs."""
-        with self.evaluated():
-            self.averaged.write(flat)
+        """Replaces the model, and drops the losses of the old one."""
+        super().write_state(flat)
         self._loss_sum.zero_()
         self._taken_step = self.local_step
 
-    def rest(self) -> dict[str, Tensor]:
-        return self.averaged.rest()
-
-    def take_rest(self, rest: Mapping[str, Tensor]) -> list[str]:
-        return self.averaged.take_rest(rest)
-
-    def drifting(self) -> list[str]:
-        return self.averaged.drifting()
-
-    def digest(self) -> str:
-        return self.averaged.digest()
-
     def state(self) -> dict[str, Any]:
-        """All that local training goes on from: model, optimizer, the local step. Later steps change some of it: copy
-        it at once, in the context of `evaluated`."""
+        """Returns the model, the optimizer and the local step, not copied. Copy them at once, within `evaluated`."""
         return {
             "local_step": self.local_step,
             "samples": self.samples,
@@ -274,14 +254,12 @@ class Trainer:
         }
 
     def load_state(self, found: Mapping[str, Any]) -> None:
-        """Go on from what `state` has returned, under this config's own hyperparameters; call it before the first local
-        step.
+        """Loads a result of `state`, but keeps this config's hyperparameters. Call it before the first local step.
 
-        The batches are those that follow for this shard, so that the same config gives the same steps, bit for bit, as
-        if there had been no break. A GPU's own random numbers, such as for dropout, are not among what is kept.
+        The batches go on where they were, so that the same config takes the same steps bit for bit.
 
         Args:
-            found: may hold `position` too: samples of the present shard, if not all were; and `seed`: of their order.
+            found: may also hold `position`, the samples taken from the current shard, and `seed`, for their order.
         """
         self.model.load_state_dict(without_prefix(found["model"], self.model))
         counts = found.get("groups", [{}] * len(self.optimizer.param_groups))  # older states have none
@@ -299,20 +277,21 @@ class Trainer:
         self._taken_samples = self.samples
 
     def model_state(self) -> dict[str, Any]:
-        """A copy of the model's state_dict on the CPU, for torch.save; it loads with weights_only=True."""
+        """Returns a copy of the model's state_dict on the CPU, which loads with weights_only=True."""
         with self.evaluated():
-            return dict(copied(self.model.state_dict()))  # modules may have added what is no tensor
+            return dict(copied(self.model.state_dict()))
 
     def _batches_of(self, shard: Tensor, *, seed: int) -> Batches:
         self._shard = shard
-        return batches_of(self._dataset, shard, self._config.data, seed=seed, device=self.device, layout=self._layout)
+        options: dict[str, Any] = {"layout": self._layout, "rank": self.ranks.rank, "num_ranks": self.ranks.size}
+        return batches_of(self._dataset, shard, self._config.data, seed=seed, device=self.device, **options)
 
     def _precision(self) -> contextlib.AbstractContextManager[None]:
-        """Of a forward pass. The loss, the parameters and what is averaged stay float32."""
+        """Returns the context for a forward pass. The loss and the parameters stay float32."""
         return torch.autocast(self.device.type, dtype=self._autocast) if self._autocast else contextlib.nullcontext()
 
     def _check_output(self) -> None:
-        """Raise ConfigError unless the loss, its gradients and the metrics can be had of what the model gives."""
+        """Raises ConfigError unless the loss, its gradients and the metrics can be computed from the model's output."""
         inputs, labels = self._test_split.first(2)
         key, name = self._model_key
         outputs = self._outputs(inputs)
@@ -320,8 +299,10 @@ class Trainer:
         self.notices += self._test_split.check_metrics(self._criterion, outputs, size=len(inputs))
 
     def _check_finite(self, split: Literal["train", "test"]) -> None:
-        """Raise DataError if inputs are NaN or infinite: all of them, also those of other peers' shards, so that every
-        peer refuses them. A model that handles missing values by itself may have them: its loss is finite."""
+        """Raises DataError for inputs that are NaN or infinite, unless the model has a finite loss for them.
+
+        It looks at all shards, so that every peer refuses the same data.
+        """
         name = f"{split}_inputs"
         inputs, labels = getattr(self._dataset, name), getattr(self._dataset, f"{split}_labels")
         counts = count_not_finite(inputs)
@@ -340,12 +321,12 @@ class Trainer:
         return ("model.factory", model.factory) if model.factory is not None else ("model.name", str(model.name))
 
     def _outputs(self, inputs: Tensor) -> Any:
-        """What the model gives in evaluation mode for a few inputs of the data set. Raises ConfigError if it raises."""
+        """Returns the model's output for a few inputs, in evaluation mode. Raises ConfigError if the model raises."""
         with evaluating(self.model), self._precision():
             return run(*self._model_key, self.model, next(self._test_split.in_pieces(inputs)))
 
     def _calibration_inputs(self, config: Config, dataset: Dataset) -> Tensor | None:
-        """[num_samples, *in_shape] on the device; None when statistics are not measured afresh."""
+        """Returns [num_samples, *in_shape] on the device, or None if BatchNorm is not recalibrated."""
         num_samples = config.train.recalibrate_samples
         is_default = num_samples == TrainConfig.model_fields["recalibrate_samples"].default
         has_measured = bool(measured_layers(self.model))
@@ -361,5 +342,5 @@ class Trainer:
 
 
 def averaged_state(config: Config, model: nn.Module, optimizer: Optimizer) -> ModelState:
-    """What this config averages of a model, and of the optimizer that trains it."""
+    """Returns the tensors of a model and its optimizer that this config averages."""
     return ModelState(model, momentum_of=optimizer if config.gossip.average_momentum else None)

@@ -91,7 +91,7 @@ class Actor:
             case "stop":
                 self.stream.is_closed = True
                 return Reference(10 + self.index)
-            case "snapshot" | "snapshot_for_move":
+            case "snapshot":
                 return Reference(f"snapshot of {self.index}.{self.incarnation}")
             case "model_piece":
                 self._position = 0 if kwargs["is_first"] else self._position + PIECE_BYTES

@@ -6,7 +6,7 @@ import pytest
 
 from ray_gossip.errors import DivergedError
 from ray_gossip.gossip.joining import Guard
-from ray_gossip.peer.restoring import SpikeGuard
+from ray_gossip.training.loss_spikes import SpikeGuard
 
 HOUR_S = 3600.0
 USUAL = [2.0] * 20
@@ -40,7 +40,7 @@ def test_the_third_spike_in_a_row_is_told_once(factor, losses, num_told):
 def test_with_other_samples_another_loss_is_usual():
     guard = SpikeGuard(3.0)
     assert not any(guard.see(loss) for loss in USUAL)
-    guard.begin_anew()
+    guard.reset()
     assert not any(guard.see(9.1) for _ in range(200))
 
 

@@ -26,7 +26,7 @@ gossip
 secret_file
 hive
 telemetry
-testing peer
+testing
 loop
 integrations
 resume

@@ -18,16 +18,16 @@ import ray_gossip
 from ray_gossip.config import parse
 from ray_gossip.errors import UserError
 from ray_gossip.integrations import callback as callback_module
-from ray_gossip.integrations.callback import Membership, check_one_device, own_folder, size_of
+from ray_gossip.integrations.callback import Membership, check_processes, own_folder, size_of
 from ray_gossip.loop.session import Session, curve_points, within
 from ray_gossip.records import Notice
 
 
 def session_of(peer_index: int, num_peers: int, *, run_id: str = "a-run") -> Session:
     swarm_settings = SimpleNamespace(run_id=run_id)
-    network: Any = SimpleNamespace(identity=SimpleNamespace(peer_index=peer_index, swarm_settings=swarm_settings))
+    identity: Any = SimpleNamespace(peer_index=peer_index, swarm_settings=swarm_settings)
     config = parse({"swarm": {"num_peers": num_peers}})
-    return Session(config, network=network, founders=num_peers, device=torch.device("cpu"), node="here")
+    return Session(config, identity, torch.device("cpu"))
 
 
 @pytest.mark.parametrize("num_peers", [1, 2, 3, 7])
@@ -123,10 +123,13 @@ def test_peers_of_one_run_write_to_folders_of_their_own() -> None:
         assert own_folder() == "a-run-peer-03"
 
 
-def test_a_trainer_of_several_devices_is_refused() -> None:
-    check_one_device(1, "how")
-    with pytest.raises(UserError, match=r"this trainer uses 2 devices or processes, and a peer has one: how"):
-        check_one_device(2, "how")
+def test_a_trainer_with_several_devices_needs_ddp_and_as_many_processes_as_a_peer() -> None:
+    check_processes(1, is_ddp=False, fix="how")
+    check_processes(2, is_ddp=True, fix="how")
+    with pytest.raises(UserError, match="uses 2 devices without DistributedDataParallel: how"):
+        check_processes(2, is_ddp=False, fix="how")
+    with within(session_of(0, 2)), pytest.raises(UserError, match=r"has 1: set swarm\.gpus_per_peer=2"):
+        check_processes(2, is_ddp=True, fix="how")
 
 
 def test_the_size_of_a_batch_is_that_of_its_first_tensor_with_samples_and_nothing_is_used_up() -> None:
@@ -171,9 +174,9 @@ def joined(monkeypatch: pytest.MonkeyPatch) -> list[Peer]:
     return peers
 
 
-def begun(how_to_deal: str = "dealing it") -> Membership:
+def begun(how_to_shard: str = "dealing it") -> Membership:
     model = nn.Linear(1, 1)
-    member = Membership({}, how_to_deal=how_to_deal)
+    member = Membership({}, how_to_shard=how_to_shard)
     member.begin(model, torch.optim.SGD(model.parameters(), lr=0.1))
     return member
 
@@ -197,7 +200,7 @@ def test_a_metric_whose_name_is_too_long_is_reported_by_the_end_of_it(joined: li
 def test_before_training_nothing_is_reported_and_after_it_what_a_driver_is_to_know_of_the_merged_model(
     joined: list[Peer],
 ) -> None:
-    assert Membership({}, how_to_deal="").report({"loss": 1.0}) == {}
+    assert Membership({}, how_to_shard="").report({"loss": 1.0}) == {}
     for session, reported in ((None, []), (session_of(0, 1), [{"eval_loss": 1.0}])):
         with nullcontext() if session is None else within(session):
             member = begun()

@@ -12,7 +12,7 @@ from ray_gossip.gossip.joining import Joining
 from ray_gossip.gossip.members import View
 from ray_gossip.gossip.network import Interrupted
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
-from ray_gossip.loop.join_swarm import _found
+from ray_gossip.loop.join_swarm import start_swarm
 from ray_gossip.training.optimizer_state import memory_of
 from tests.unit.dictionary_dht import member
 from tests.unit.fake_network import FakeNetwork, answered
@@ -162,5 +162,5 @@ def test_a_founder_that_comes_too_late_brings_no_new_model(round, begins_at):
         is_late=late, join=lambda **_: None, join_running=lambda: 70, notices=[], network=ScriptedNetwork()
     )
     new = SimpleNamespace(own=None, kept=None, local_step=0)
-    assert _found(engine, new, founders=2) == begins_at
+    assert start_swarm(engine, new, num_initial_peers=2) == begins_at
     assert len(engine.notices) == (begins_at > 0)

@@ -33,7 +33,7 @@ ROUND_TRIP: dict[str, Any] = {
     "mask": torch.tensor([True, False]),
     "nothing": None,
 }
-OF_STATE: Any = {"local_step": 7, "samples": 56, "is_told": False, "kept": torch.ones(2), "averaged": []}
+OF_STATE: Any = {"local_step": 7, "samples": 56, "counts_samples": False, "kept": torch.ones(2), "averaged": []}
 
 
 def stepped(seed: int) -> tuple[nn.Module, torch.optim.Optimizer]:
@@ -149,7 +149,7 @@ def test_what_holds_itself_is_refused_by_name() -> None:
 def test_what_an_optimizer_could_not_be_read_from_again_is_refused_by_name() -> None:
     model, optimizer = stepped(0)
     optimizer.param_groups[0]["schedule"] = lambda step: step
-    with pytest.raises(UserError, match="the optimizer holds a function, which nothing can be read from again"):
+    with pytest.raises(UserError, match="the optimizer holds a function, which a checkpoint cannot store"):
         state_of(Saved(model, optimizer))
 
 
@@ -199,8 +199,7 @@ def test_a_copy_for_which_there_is_no_memory_is_told_and_the_next_one_is_made(
 
 def test_a_stop_that_comes_while_the_loop_saves_itself_lets_it_save_itself_once_more(tmp_path: Path) -> None:
     saving = Saving(str(tmp_path), every_steps=None, peer_index=0)
-    network: Any = SimpleNamespace()
-    session = Session(Config(), network=network, founders=1, device=torch.device("cpu"), node="here", saving=saving)
+    session = Session(Config(), SimpleNamespace(peer_index=0), torch.device("cpu"), saving=saving)
     state = {"local_step": 2, "samples": 2}
 
     def stopped_meanwhile() -> dict[str, Any]:
@@ -251,10 +250,9 @@ def test_only_the_first_two_peers_keep_a_copy_of_the_merged_model_for_the_driver
     model, _ = stepped(0)
     kept = dict[int, Any]()
     for index in (0, 2, 3, 5):  # others were lost
-        network: Any = SimpleNamespace(identity=SimpleNamespace(peer_index=index))
-        session = Session(Config(), network=network, founders=4, device=torch.device("cpu"), node="here")
+        session = Session(Config(), SimpleNamespace(peer_index=index), torch.device("cpu"))
         session.keep(model, (5, 3, 2, 0))
-        kept[index] = session.merged
+        kept[index] = session.final_model
     weight = model.get_parameter("0.weight").clone()
     model.load_state_dict(stepped(1)[0].state_dict())  # as a script may do later
     assert [index for index, merged in kept.items() if merged is not None] == [0, 2]

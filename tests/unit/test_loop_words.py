@@ -12,7 +12,7 @@ from torch import nn
 
 from ray_gossip.config import Config
 from ray_gossip.gossip.members import Roster
-from ray_gossip.loop.join_swarm import TRAINS_INSTEAD, look_for_others
+from ray_gossip.loop.other_optimizers import TRAINS_INSTEAD, warn_of_other_optimizers
 from ray_gossip.loop.output import Screen
 from ray_gossip.loop.session import curve_points
 
@@ -59,7 +59,7 @@ def test_an_optimizer_that_steps_instead_of_the_one_that_was_given_is_told_once(
     given, other, elsewhere = (
         torch.optim.SGD(parameters, lr=0.1) for parameters in (model.parameters(), [model.bias], [nn.Parameter()])
     )
-    look_for_others(peer, given, told.append)
+    warn_of_other_optimizers(peer, given, told.append)
     for _ in range(250):  # in turn, as for a GAN
         given.step()
         peer.local_step += 1
@@ -72,7 +72,7 @@ def test_an_optimizer_that_steps_instead_of_the_one_that_was_given_is_told_once(
     assert told == [TRAINS_INSTEAD]
     peer.has_left = True
     second: Any = type(peer)()
-    look_for_others(second, given, told.append)
+    warn_of_other_optimizers(second, given, told.append)
     for _ in range(3):
         given.step()  # as torch goes through all hooks, that of the first is gone
     assert told == [TRAINS_INSTEAD]

@@ -17,7 +17,7 @@ from ray.train import CheckpointConfig, FailureConfig, RunConfig, ScalingConfig
 
 from ray_gossip import GossipTrainer
 from ray_gossip.errors import ConfigError, ResourceError
-from ray_gossip.loop.worker import is_of_ray_train
+from ray_gossip.loop.user_loop import is_of_ray_train
 from ray_gossip.ray_train import names_no_folder, run_dir_of, swarm_of
 
 

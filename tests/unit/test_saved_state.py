@@ -7,10 +7,8 @@ import pytest
 import torch
 from torch import nn
 
-from ray_gossip.checkpoints.writer import Resumed, Writer
-from ray_gossip.peer.restoring import go_on
-from ray_gossip.training.saved_state import go_on_from, seed_random_numbers, whole_state
-from tests.unit.fake_network import FakeNetwork
+from ray_gossip.checkpoints.writer import Resumed
+from ray_gossip.training.saved_state import load_checkpoint, seed_random_numbers, whole_state
 from tests.unit.trainers import EVERYTHING, make_trainer
 
 KEPT = torch.arange(3.0)
@@ -31,6 +29,11 @@ def trainer(**sections):
     torch.manual_seed(3)
     sections = {"optimizer": {"name": "AdamW", "lr": 0.01, "schedule": "cosine"}, **sections}
     return make_trainer(model=Restless(), train={"local_steps": 100}, **sections)
+
+
+def resume(trainer, state, *, samples, is_same_shard):
+    resumed = Resumed(place="", mark=1, name="", num_bytes=0, samples=samples, is_same_shard=is_same_shard)
+    load_checkpoint(trainer, state | {"dealt_to": [0]}, resumed, sharded_among=[0])
 
 
 def saved_at(local_step, *, then):
@@ -63,7 +66,7 @@ def test_it_goes_on_bit_for_bit(local_step):
     state, expected = saved_at(local_step, then=30)
     torch.manual_seed(99), random.seed(99), np.random.seed(99)
     replacement = trainer()
-    go_on_from(replacement, state, samples=state["samples"], is_same_shard=True)
+    resume(replacement, state, samples=state["samples"], is_same_shard=True)
     assert (replacement.local_step, replacement.samples) == (local_step, 32 * local_step)
     for _ in range(30):
         replacement.step()
@@ -83,32 +86,16 @@ def test_it_goes_on_bit_for_bit_in_a_shard_that_it_was_dealt_on_the_way():
     state = whole_state(origin, kept=KEPT)
     origin.step()
     replacement.take_shard(shard)
-    go_on_from(replacement, state, samples=state["samples"] + 1000, is_same_shard=True)  # with what others had seen
+    resume(replacement, state, samples=state["samples"] + 1000, is_same_shard=True)  # with what others had seen
     replacement.step()
     assert all(map(torch.equal, replacement.model_state().values(), origin.model_state().values()))
-
-
-def test_rounds_are_counted_on_after_two_interruptions(tmp_path):
-    network, writer = FakeNetwork(), Writer(str(tmp_path), peer_index=0)
-    network.signals.begins(7)
-    for mark in (1, 2):
-        state = whole_state(trainer(), kept=network.kept) | {"dealt_to": [0], "round": network.round}
-        writer.write(mark, state)
-        writer.wait()
-        saved = writer.told.get()
-        resumed = Resumed(
-            place=str(tmp_path), mark=mark, name=saved.name, num_bytes=saved.num_bytes, samples=0, is_same_shard=True
-        )
-        network = FakeNetwork()
-        go_on(trainer(), network, resumed, dealt_to=[0])
-        assert network.first_round == 8
 
 
 def test_with_other_samples_it_begins_them_and_counts_what_it_is_told():
     state, _ = saved_at(7, then=0)
     replacement = trainer()
     replacement.take_shard(EVERYTHING[::3])
-    go_on_from(replacement, state, samples=1000, is_same_shard=False)
+    resume(replacement, state, samples=1000, is_same_shard=False)
     assert (replacement.samples, replacement.batches.samples, replacement.local_step) == (1000, 0, 7)
     replacement.step()
     assert replacement.samples == 1032

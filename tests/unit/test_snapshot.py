@@ -11,9 +11,9 @@ from ray_gossip import usage
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.snapshot import Damaged, Snapshot
 from ray_gossip.hive.state_transfer import receive
-from ray_gossip.loop.loop_peer import LoopState
 from ray_gossip.tensor_memory import is_finite
 from ray_gossip.training.averaged import ModelState
+from ray_gossip.training.state import LoopState
 from tests.unit.test_state_transfer import sent
 
 BASE, ADAPTER = 400_000, 440  # bytes

@@ -15,10 +15,10 @@ from torch.nn import functional as F
 
 from ray_gossip import data, models
 from ray_gossip.config import parse
-from ray_gossip.peer.restoring import snapshot_of, take_up
 from ray_gossip.training import evaluation
 from ray_gossip.training.device import layout_of
 from ray_gossip.training.optimizer import lr_factor
+from ray_gossip.training.saved_state import load_snapshot, snapshot_of
 from ray_gossip.training.trainer import Trainer
 from tests.unit.trainers import (
     CPU,
@@ -256,7 +256,7 @@ def test_a_trainer_that_goes_on_from_a_snapshot_takes_the_same_steps_as_without_
     snapshot = snapshot_of(first)
 
     second = make_trainer(shard=shard, model=with_batch_norm(), **sections)
-    take_up(second, snapshot)
+    load_snapshot(second, snapshot)
     assert (second.local_step, second.samples, second.lr) == (11, first.samples, first.lr)
     for _ in range(9):
         first.step()
@@ -274,7 +274,7 @@ def test_a_trainer_that_goes_on_from_a_snapshot_does_so_under_its_own_hyperparam
     for _ in range(5):
         first.step()
     second = make_trainer(optimizer={"lr": 0.02, "schedule": "linear"}, train={"local_steps": 20})
-    take_up(second, snapshot_of(first))
+    load_snapshot(second, snapshot_of(first))
     assert second.lr == pytest.approx(0.02 * 15 / 20)
     second.step()
     assert second.optimizer.param_groups[0]["momentum"] == 0.9
@@ -431,7 +431,7 @@ def test_a_schedule_free_optimizer_evaluates_averages_and_saves_the_mean_of_its_
     torch.testing.assert_close(state_of(trainer), mean + delta)
 
     resumed = made()
-    take_up(resumed, snapshot_of(trainer))
+    load_snapshot(resumed, snapshot_of(trainer))
     for each in (trainer, resumed):
         each.step()
     assert state_of(resumed).equal(state_of(trainer))

@@ -1,7 +1,5 @@
 """Accumulation, clipping and loss scaling are PyTorch's own, bit for bit."""
 
-from types import SimpleNamespace
-
 import pytest
 import torch
 from torch import nn
@@ -9,8 +7,8 @@ from torch.amp.grad_scaler import GradScaler
 from torch.nn import functional as F
 
 from ray_gossip.config import parse
-from ray_gossip.errors import ConfigError, DivergedError, UserError
-from ray_gossip.peer.restoring import Restoring, snapshot_of, take_up
+from ray_gossip.errors import ConfigError, UserError
+from ray_gossip.training.saved_state import load_snapshot, snapshot_of
 from tests.unit.trainers import build_model, make_trainer, state_of
 
 STEPS = 8
@@ -109,29 +107,6 @@ def test_updates_that_overflow_for_ever_end_the_run():
     assert torch.equal(state_of(trainer), before)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("num_models", [2, 1])
-def test_a_peer_whose_updates_all_overflow_goes_on_with_a_neighbours_model_if_it_may(num_models):
-    causes = []
-
-    def restore(local_step, why):
-        if len(causes) == num_models:
-            raise DivergedError("it was restored too often")
-        causes.append(why)
-        return [SimpleNamespace(cause="restored", causes=())]
-
-    engine = SimpleNamespace(restore=restore, after_step=lambda _: [SimpleNamespace(cause="stepped", causes=())])
-    trainer = make_trainer(model=Overflowing(*range(1, 81)), train=fp16())
-    scale = trainer.state()["scaler"]["scale"]
-    restoring = Restoring(parse({}), trainer, engine)
-    if num_models == 2:
-        assert [said.cause for said in restoring.step()] == ["restored", "restored", "stepped"]
-        assert trainer.state()["scaler"]["scale"] == scale
-    else:
-        with pytest.raises(UserError, match=r"lower optimizer\.lr"):
-            restoring.step()
-
-
 def test_a_snapshot_keeps_the_scale_and_the_place_in_the_data():
     train = {"precision": "fp16", "accumulate": 3, "clip_norm": 0.5}
     whole, first, second = (make_trainer(optimizer=RATE, train=train) for _ in range(3))
@@ -139,14 +114,14 @@ def test_a_snapshot_keeps_the_scale_and_the_place_in_the_data():
         whole.step()
     for _ in range(5):
         first.step()
-    take_up(second, snapshot_of(first))
+    load_snapshot(second, snapshot_of(first))
     second.take_progress()
     for _ in range(5):
         second.step()
     assert torch.equal(state_of(second), state_of(whole))
     assert second.samples == whole.samples
     other = make_trainer(optimizer=RATE, train={"accumulate": 1})  # as in a population
-    take_up(other, snapshot_of(first))
+    load_snapshot(other, snapshot_of(first))
     assert other.samples == first.samples
 
 

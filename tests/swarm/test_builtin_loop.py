@@ -1,25 +1,28 @@
-"""Swarms that go on from the state of one peer, on real peers that train digits."""
+"""The built-in loop on real peers: snapshots, resuming, and recovering from overflows."""
 
 from __future__ import annotations
 
+import contextlib
 import io
 import threading
-from collections.abc import Sequence
+import time
+from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from torch import nn
 
 from ray_gossip import config, data, models
 from ray_gossip.causes import Code
+from ray_gossip.checkpoints.writer import Resumed
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError
-from ray_gossip.gossip.identity import Founder, Listen
-from ray_gossip.peer import Peer
-from ray_gossip.peer.restoring import snapshot_of
-from ray_gossip.records import Evaluation, PeerFinished, Record, RoundReport
-from ray_gossip.testing import START_S, Peers, RemotePeer
+from ray_gossip.loop.worker import Assignment, Worker
+from ray_gossip.records import Evaluation, Notice, PeerFinished, RoundReport, Saved
+from ray_gossip.training.saved_state import snapshot_of
 from ray_gossip.training.trainer import Trainer
+from tests.swarm.workers import only, run, start_workers
 
 Snapshot = dict[str, Any]
 
@@ -32,27 +35,7 @@ def settings(num_peers: int, *overrides: str) -> Config:
     return config.load(overrides=[f"swarm.num_peers={num_peers}", *fixed, *overrides])
 
 
-def start_peer(options: Config, index: int, initial_peers: Sequence[str], start: bytes | None) -> Peer:
-    torch.set_num_threads(1)
-    founder = Founder(run_id="test", peer_index=index, has_driver=False)
-    return Peer(options, listen=Listen(), initial_peers=lambda: initial_peers, founder=founder, start=start)
-
-
-def start_peers(options: Config, *, start: bytes | None = None) -> Peers:
-    first = RemotePeer(start_peer, options, 0, [], start)
-    first.receive(START_S)
-    addresses = first.call(Peer.multiaddrs)
-    others = [RemotePeer(start_peer, options, index, addresses, start) for index in range(1, options.swarm.num_peers)]
-    for other in others:
-        other.receive(START_S)
-    return Peers([first, *others])
-
-
-def run(peer: Peer) -> list[Record]:
-    return [record for records in peer.run(founders=peer.config.swarm.num_peers) for record in records]
-
-
-def run_and_take_snapshots(peer: Peer) -> list[bytes]:
+def run_and_take_snapshots(peer: Worker) -> list[bytes]:
     """Snapshots that another thread takes while the peer trains, as fast as it can, and one more at the end."""
     training = threading.Thread(target=run, args=(peer,))
     training.start()
@@ -89,8 +72,8 @@ def assert_equal(one: Snapshot, other: Snapshot) -> None:
 @pytest.mark.slow
 def test_a_snapshot_is_the_state_between_two_local_steps_at_whatever_moment_it_is_taken() -> None:
     options = settings(1, *SLOW, "train.local_steps=100")  # slow: that a busy machine lets a thread wait, too
-    with start_peers(options) as (peer,):
-        assert_equal(opened(peer.call(Peer.snapshot)), alone_up_to(options, 0))
+    with start_workers(options) as (peer,):
+        assert_equal(opened(peer.call(Worker.snapshot)), alone_up_to(options, 0))
         taken = {found["local_step"]: found for found in map(opened, peer.call(run_and_take_snapshots))}
     torch.set_num_threads(1)
     assert len(taken) > 50, "the loop of local steps lets others wait"
@@ -101,13 +84,13 @@ def test_a_snapshot_is_the_state_between_two_local_steps_at_whatever_moment_it_i
 
 def test_peers_that_start_from_a_snapshot_have_exactly_its_parameters_and_go_on_at_its_local_step() -> None:
     options = settings(2, *SLOW, "train.local_steps=100", "gossip.steps=7")
-    with start_peers(settings(1, *SLOW, "train.local_steps=60")) as (source,):
+    with start_workers(settings(1, *SLOW, "train.local_steps=60")) as (source,):
         source.call(run)
-        snapshot = source.call(Peer.snapshot)
-    with start_peers(options, start=snapshot) as peers:
-        for found in peers.all(Peer.snapshot):
+        snapshot = source.call(Worker.snapshot)
+    with start_workers(options, snapshot=snapshot) as peers:
+        for found in peers.all(Worker.snapshot):
             assert_equal(opened(found), opened(snapshot))
-        assert [started.local_step for started in peers.all(Peer.started)] == [60, 60]
+        assert [started.local_step for started in peers.all(Worker.started)] == [60, 60]
         for records in peers.all(run):
             reports = [record for record in records if isinstance(record, RoundReport)]
             assert [each.round for each in reports[:2]] == [8, 9]
@@ -119,7 +102,55 @@ def test_peers_that_start_from_a_snapshot_have_exactly_its_parameters_and_go_on_
             assert all((record.accuracy or 0) > 0.5 for record in records if isinstance(record, Evaluation))
 
 
-@pytest.mark.slow
 def test_the_engine_of_hivemind_is_refused_a_snapshot() -> None:
     with pytest.raises(ConfigError, match="engine=hivemind cannot go on from a snapshot"):
-        start_peer(settings(1, "engine=hivemind"), 0, [], b"")
+        Assignment(settings(1, "engine=hivemind"), None, snapshot=b"").build_loop()
+
+
+@pytest.mark.slow
+def test_round_numbers_go_on_through_two_resumptions(tmp_path):
+    resumed, first_rounds = None, []
+    for local_steps in (30, 60, 90):
+        options = settings(1, *SLOW, f"train.local_steps={local_steps}", "checkpoint.every_steps=30", "gossip.steps=5")
+        with start_workers(options, checkpoint_dir=str(tmp_path), resumed=resumed) as (peer,):
+            records = peer.call(run)
+        (saved,) = only(Saved, records)
+        file = {"mark": saved.mark, "name": saved.name, "num_bytes": saved.num_bytes}
+        resumed = Resumed(place=str(tmp_path), **file, samples=saved.samples, is_same_shard=True)
+        first_rounds.append(only(RoundReport, records)[0].round)
+    assert first_rounds == [0, 6, 12]
+
+
+class Overflowing(nn.Sequential):
+    """In the first process that creates the file `order`, its outputs are infinite in the steps from 20 to `until`."""
+
+    def __init__(self, *, order: str, until: int) -> None:
+        super().__init__(nn.Flatten(), nn.Linear(64, 10))
+        self._num_calls, self._until = 0, 0
+        with contextlib.suppress(FileExistsError), Path(order).open("x"):
+            self._until = until
+
+    def forward(self, inputs):
+        self._num_calls += self.training
+        if self.training and 20 <= self._num_calls < self._until:
+            return super().forward(inputs) * torch.inf
+        time.sleep(0.03 * self.training)
+        return super().forward(inputs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recovers", [True, False])
+def test_a_peer_whose_updates_all_overflow_takes_over_the_model_of_another(tmp_path, recovers):
+    arguments = f"model.args={{order: {tmp_path / 'order'}, until: {60 if recovers else 10**6}}}"
+    options = settings(
+        2, f"model.factory={__name__}:Overflowing", arguments, "train.precision=fp16", "train.local_steps=200"
+    )
+    with start_workers(options) as (overflowing, other):
+        other.send(run)
+        if recovers:
+            records = overflowing.call(run)
+            assert any("gradients were not finite" in notice.text for notice in only(Notice, records))
+            assert only(PeerFinished, records)[0].final_outcome == "averaged"
+        else:
+            with pytest.raises(AssertionError, match=r"OverflowsError: .* lower optimizer\.lr"):
+                overflowing.call(run)

@@ -1,0 +1,335 @@
+"""The built-in training loop. It drives a `LoopPeer` as a user's loop does, with the config's model and data."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Iterator
+from typing import Any, Literal
+
+import torch
+from torch import Tensor
+
+from ray_gossip import data, models
+from ray_gossip.checkpoints.writer import Resumed, load
+from ray_gossip.config import Config
+from ray_gossip.errors import ConfigError, DivergedError, OverflowsError, UserError
+from ray_gossip.factory import Factories
+from ray_gossip.gossip.identity import Founder
+from ray_gossip.loop.loop_peer import LoopPeer
+from ray_gossip.loop.saved import Saved
+from ray_gossip.loop.session import Session, Stopped
+from ray_gossip.loop.speaker import Speaker
+from ray_gossip.records import Evaluating, Evaluation, Progress, Statistics
+from ray_gossip.training.criterion import Measured
+from ray_gossip.training.loss_spikes import SpikeGuard
+from ray_gossip.training.modes import has_modes
+from ray_gossip.training.optimizer import build_optimizer
+from ray_gossip.training.saved_state import (
+    load_checkpoint,
+    load_snapshot,
+    seed_random_numbers,
+    snapshot_of,
+    whole_state,
+)
+from ray_gossip.training.trainer import Trainer, averaged_state
+
+_LAST_ROUND_S = 2.0  # a peer that moves to another node waits this long for its round
+_EVALUATING_S = 1.0  # between two reports of how far an evaluation is
+
+
+class BuiltinLoop:
+    """Trains the config's model on this peer's shard. Creating it loads the data and builds the model on the CPU.
+
+    Args:
+        founder: this peer's place in a swarm that begins. None: it joins a running swarm.
+        snapshot: the state to start from: the same for all initial peers, or this peer's own after a move.
+        resumed: the checkpoint to resume from.
+
+    Raises:
+        UserError: the model, the data or the optimizer cannot be built.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        factories: Factories,
+        *,
+        founder: Founder | None,
+        snapshot: bytes | None,
+        resumed: Resumed | None,
+    ) -> None:
+        if snapshot is not None and config.engine == "hivemind":
+            raise ConfigError("engine=hivemind cannot go on from a snapshot; use engine=gossip")
+        self._config, self._founder, self._snapshot = config, founder, snapshot
+        self._has_swarm_model = snapshot is not None
+        self._dataset = dataset = data.load(config.data, factory=factories.data)
+        self._model = models.build(config.model, **dataset.shapes, seed=config.seed, factory=factories.model)
+        is_new = founder is not None and not founder.incarnation and snapshot is None and resumed is None
+        if is_new and config.model.weights is not None:
+            models.load_weights(self._model, config.model.weights)
+        self._optimizer = build_optimizer(config.optimizer, self._model)
+        self._averaged = averaged_state(config, self._model, self._optimizer[0])
+        if config.engine == "hivemind" and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            raise ConfigError(
+                "data.factory or model.factory has used CUDA before engine=hivemind forks: leave all on the CPU"
+            )
+        self._between_steps, self._spikes = _FairLock(), SpikeGuard(config.train.loss_spike)
+
+    def prepare(self, session: Session) -> None:
+        """Moves the model to its device, restores its state and creates the peer. engine=hivemind forks here."""
+        config, dataset, self._session = self._config, self._dataset, session
+        speaker = None
+        if session.network is not None:
+            speaker = Speaker(
+                config, session.network, self._averaged, session=session, node=session.node, data=dataset.digest()
+            )
+        self._sharded_among = tuple(sorted({*range(session.identity.swarm_settings.num_peers), session.peer_index}))
+        shard = self._shard()
+        session.shard_size = len(shard)
+        session.class_counts = data.class_counts(dataset.train_labels[shard], num_classes=dataset.num_classes)
+        self.trainer = trainer = Trainer(
+            config,
+            model=self._model,
+            dataset=dataset,
+            shard=shard,
+            device=session.device,
+            optimizer=self._optimizer,
+            ranks=session.ranks,
+        )
+        self._restore_state()
+        session.peer = self._peer = LoopPeer(trainer, speaker, Saved(trainer.model, None), session=session)
+        self._peer.local_step, session.samples = trainer.local_step, trainer.samples
+        session.progress, session.state = self._progress, self._checkpoint
+
+    def run(self) -> None:
+        """Trains for `train.local_steps`, waits for the other peers, and averages with them.
+
+        Raises:
+            Stopped: the driver has asked the loop to end.
+        """
+        self._enter()
+        try:
+            self._train()
+            self._finish()
+        except Stopped:
+            self._stop()
+            raise
+
+    def model(self) -> dict[str, Any]:
+        """Returns a copy of the model's state_dict."""
+        return self.trainer.model_state()
+
+    def snapshot(self) -> bytes:
+        """Returns the state from which other peers can start. Waits for the current step, or for the final round."""
+        assert self._session.network is not None
+        with self._between_steps.held():
+            network = self._session.network
+            return snapshot_of(self.trainer, kept=network.kept.clone(), round=network.round)
+
+    def _enter(self) -> None:
+        config, session, trainer, founder = self._config, self._session, self.trainer, self._founder
+        trainer.distribute()
+        restarts_swarm = founder is not None and founder.begins_again
+        if founder is None or (founder.incarnation and not restarts_swarm):
+            own_step = trainer.local_step if self._has_swarm_model else None
+            trainer.skip_to(self._peer.on_speaker(lambda speaker: speaker.engine.join_running(own_step=own_step)))
+        else:
+            self._peer.on_speaker(lambda speaker: self._start_swarm(speaker, restarts=restarts_swarm))
+        self._peer.local_step = session.state_step = trainer.local_step
+        if session.identity.place.incarnation or not session.is_supervised:  # the driver knows its initial peers
+            session.put(session.started())
+        self._peer.begin_at(trainer.local_step)
+        trainer.take_progress()  # keeps the wait for the others out of the first rate
+        if config.swarm.gpus_per_peer > 0 and trainer.device.type == "cpu":
+            reserved = f"swarm.gpus_per_peer={config.swarm.gpus_per_peer:g} is reserved"
+            session.say(f"{reserved}, but torch finds no CUDA here: it trains on the CPU")
+        elif config.swarm.gpus_per_peer > session.ranks.size:
+            session.say(
+                f"it trains on {session.ranks.size} of its {config.swarm.gpus_per_peer:g} GPUs, one per process"
+            )
+
+    def _start_swarm(self, speaker: Speaker, *, restarts: bool) -> None:
+        speaker.engine.join(
+            founders=self._session.num_initial_peers,
+            local_step=self.trainer.local_step,
+            has_taken_over=restarts or self._session.resumed is not None,
+        )
+
+    def _train(self) -> None:
+        session, trainer, train = self._session, self.trainer, self._config.train
+        while trainer.local_step < train.local_steps:
+            session.check(may_save=False)
+            self._reshard()
+            with self._between_steps.held():
+                self._step()
+                if session.stopping.is_set():  # the driver counts the samples up to the last checkpoint
+                    session.report_progress()
+                session.checkpoint(trainer.local_step, self._checkpoint)
+            self._pass_on_notices()
+            if trainer.local_step % train.eval_every == 0 and trainer.local_step < train.local_steps:
+                self._evaluate("peer")
+
+    def _step(self) -> None:
+        """Takes a local step. If fp16 overflows at every scale, takes over the model of another peer and tries again.
+
+        Raises:
+            OverflowsError: that does not help, or no peer has a model to give.
+            DivergedError: the parameters are not finite, and this peer was restored too often.
+        """
+        trainer, peer, samples_before = self.trainer, self._peer, self.trainer.samples
+        while True:
+            try:
+                trainer.step()
+                break
+            except OverflowsError as overflows:
+                self._restore_after(overflows)
+        peer.step(samples=(trainer.samples - samples_before) // trainer.ranks.size)
+        if peer.local_step != trainer.local_step:  # it has caught up after a long absence
+            trainer.skip_to(peer.local_step)
+
+    def _restore_after(self, overflows: OverflowsError) -> None:
+        try:
+            self._peer.on_speaker(lambda speaker: speaker.restore(self.trainer.local_step, str(overflows)))
+        except (DivergedError, UserError):  # engine=hivemind raises UserError, because it cannot take over a model
+            raise overflows from None  # its message names more fixes
+
+    def _finish(self) -> None:
+        session, peer, local_step = self._session, self._peer, self.trainer.local_step
+        with self._between_steps.held():
+            peer.on_speaker(lambda speaker: speaker.finish_round(local_step))
+        self._evaluate("peer")
+        peer.on_speaker(lambda speaker: speaker.wait_for_others(local_step))
+        with self._between_steps.held():
+            peer.final = final = peer.on_speaker(lambda speaker: speaker.finish(local_step))
+            if peer.speaker is None:
+                return
+            batch_norm = self.trainer.finish_statistics() if final.agreed else "none"
+        if final.agreed:
+            self._evaluate("merged", batch_norm=batch_norm)
+        if final.silent and not session.identity.swarm_settings.has_driver:  # a driver reports lost peers itself
+            session.say(final.lacking)
+        self._pass_on_notices()
+        session.put(*peer.speaker.engine.external_records())
+
+    def _stop(self) -> None:
+        """Saves the last checkpoint if the driver wants one, even if the step took longer than it allows a loop."""
+        session, speaker = self._session, self._peer.speaker
+        session.ranks.disconnect()
+        with self._between_steps.held():
+            if session.is_moving and speaker is not None:  # the snapshot for its next process includes the result
+                speaker.finish_round(self.trainer.local_step, within_s=_LAST_ROUND_S)
+            session.report_progress()
+            session.checkpoint(self.trainer.local_step, self._checkpoint)
+
+    def _progress(self) -> list[Progress]:
+        """Returns the progress since the last call. If the loss has spiked, takes over the model of another peer."""
+        trainer, session, speaker = self.trainer, self._session, self._peer.speaker
+        if not trainer.has_progress:
+            return []
+        progress = Progress(peer_index=session.peer_index, wall_time=time.time(), **trainer.take_progress()._asdict())
+        why = self._spikes.see(progress.loss) if progress.loss is not None else ""
+        if why and speaker is not None and self._config.engine == "gossip" and not session.stopping.is_set():
+            speaker.restore(trainer.local_step, f"at local step {trainer.local_step} {why}")
+        return [progress]
+
+    def _evaluate(self, model: Literal["peer", "merged"], *, batch_norm: Statistics = "none") -> None:
+        """Evaluates the model in rank 0. A long evaluation reports how far it is, and ends early at a stop."""
+        session, trainer = self._session, self.trainer
+        if self._peer.speaker is None:
+            return
+        # A schedule-free optimizer moves the parameters for an evaluation, so no other thread may read them.
+        lock = self._between_steps.held() if has_modes(trainer.optimizer) else contextlib.nullcontext()
+        with lock, contextlib.closing(trainer.evaluation()) as evaluation:
+            reported_at = time.monotonic()
+            while True:
+                try:
+                    share_done = next(evaluation)
+                except StopIteration as end:
+                    measured: Measured = end.value
+                    break
+                if time.monotonic() - reported_at >= _EVALUATING_S:
+                    if session.stopping.is_set():
+                        return
+                    reported_at = time.monotonic()
+                    session.put(
+                        Evaluating(
+                            peer_index=session.peer_index, wall_time=time.time(), model=model, share_done=share_done
+                        )
+                    )
+        session.put(
+            Evaluation(
+                peer_index=session.peer_index,
+                wall_time=time.time(),
+                local_step=trainer.local_step,
+                model=model,
+                accuracy=measured.accuracy,
+                loss=measured.loss,
+                metrics=measured.metrics,
+                batch_norm=batch_norm,
+            )
+        )
+
+    def _shard(self) -> Tensor:
+        """Returns this peer's sample indices, [num_samples] int64: a function of the members, config and seed."""
+        config, peers = self._config, self._sharded_among
+        shards = data.deal(self._dataset.train_labels, len(peers), config=config.data, seed=config.seed)
+        return shards[peers.index(self._session.peer_index)]
+
+    def _reshard(self) -> None:
+        """Takes another shard if the swarm has grown or shrunk, so that every sample is still seen."""
+        peers, own = self._peer.status.sharing_data, self._session.peer_index
+        if peers is None or peers == self._sharded_among or own not in peers:
+            return
+        self._sharded_among = peers
+        with self._between_steps.held():
+            self.trainer.take_shard(self._shard())
+        self._spikes.reset()
+        if own == peers[0]:  # one peer says it for all
+            self._session.say(f"the samples are dealt anew, to {len(peers)} peers: {self.trainer.num_samples:,} here")
+
+    def _pass_on_notices(self) -> None:
+        while self.trainer.notices:
+            self._session.say(self.trainer.notices.pop(0))
+
+    def _checkpoint(self) -> dict[str, Any]:
+        network = self._session.network
+        assert network is not None
+        own = {"dealt_to": list(self._sharded_among), "round": network.round}
+        return whole_state(self.trainer, kept=network.kept) | own
+
+    def _restore_state(self) -> None:
+        """Loads the snapshot or the checkpoint, if there is one, and seeds the random number generators."""
+        session, trainer, founder, resumed = self._session, self.trainer, self._founder, self._session.resumed
+        incarnation, rank = session.identity.place.incarnation, session.ranks.rank
+        own_state: dict[str, Any] | None = None
+        if self._snapshot is not None:
+            found, self._snapshot = load_snapshot(trainer, self._snapshot), None
+            own_state = found if incarnation else None  # else it is the snapshot of another swarm
+        elif founder is not None and resumed is None:
+            trainer.batches.skip(founder.samples)
+        checkpoint_step = resumed.mark if resumed is not None else 0
+        seed_random_numbers(self._config.seed, session.peer_index, incarnation, checkpoint_step, rank=rank)
+        if resumed is not None:
+            own_state = load(resumed.place, resumed.mark, resumed.name)
+            load_checkpoint(trainer, own_state, resumed, sharded_among=self._sharded_among)
+        if own_state is not None and session.network is not None:
+            session.network.keep(own_state["kept"])
+            session.network.first_round = own_state.get("round", -1) + 1
+
+
+class _FairLock:
+    """A lock that alternates between threads. A plain lock would mostly go back to the loop that has just freed it."""
+
+    def __init__(self) -> None:
+        self._lock, self._next_in_line = threading.Lock(), threading.Lock()
+
+    @contextlib.contextmanager
+    def held(self) -> Iterator[None]:
+        with self._next_in_line:
+            self._lock.acquire()
+        try:
+            yield
+        finally:
+            self._lock.release()

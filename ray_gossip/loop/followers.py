@@ -1,0 +1,239 @@
+"""Starts and watches the other ranks of a peer: child processes of rank 0, with the environment that torchrun sets."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import datetime
+import os
+import pickle
+import signal
+import socket
+import subprocess
+import sys
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any, BinaryIO
+
+import psutil
+import torch
+from torch import distributed
+from torch.distributed import TCPStore  # type: ignore[attr-defined]
+
+from ray_gossip.config import Config
+from ray_gossip.errors import RayGossipError, SwarmError, UserError, one_line
+from ray_gossip.interrupts import terminate_after_grace_period
+from ray_gossip.linux import memory_file
+from ray_gossip.training.ranks import COLLECTIVE_TIMEOUT, Ranks
+
+_HOST = "127.0.0.1"
+_POLL_S = 0.05
+_STOPPED_TIMEOUT_S = 5.0  # whoever stopped a process may be about to resume it
+_PR_SET_PDEATHSIG = 1
+# Standard input holds the import path of rank 0, then the main function, then the arguments of `following`.
+_BOOTSTRAP = """# a rank of a ray_gossip peer
+import pickle, sys
+sys.path[:] = pickle.load(sys.stdin.buffer)
+pickle.load(sys.stdin.buffer)()
+"""
+
+
+@dataclass
+class _Process:
+    rank: int
+    popen: subprocess.Popen[bytes]
+    error_file: BinaryIO  # the process pickles its error into it
+    stopped_at: float | None = None
+
+
+class Followers:
+    """The ranks 1 to k - 1 of a peer with k processes, seen from rank 0. Does nothing if k is 1.
+
+    Create it on the main thread: Linux kills the processes when the thread that started them ends.
+
+    Args:
+        assignment: is pickled for each process.
+        main: a function at the top level of a module, which each process runs. It enters `following`.
+    """
+
+    def __init__(self, config: Config, assignment: Any, *, main: Callable[[], None]) -> None:
+        self._config, self._size = config, config.processes_per_peer
+        self._processes: list[_Process] = []
+        if self._size == 1:
+            return
+        # TCPStore would listen on all interfaces by itself, and it has no authentication.
+        listener = socket.create_server((_HOST, 0))
+        port = listener.getsockname()[1]
+        self._store = _open_store(config, port, master_listen_fd=listener.detach())
+        torch.set_num_threads(max(1, torch.get_num_threads() // self._size))
+        os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
+        os.environ.setdefault("NCCL_SOCKET_IFNAME", "lo")
+        os.environ.update(_environment(rank=0, size=self._size, port=port))
+        for rank in range(1, self._size):
+            self._processes.append(_start(rank, main, assignment, _environment(rank=rank, size=self._size, port=port)))
+
+    def connect(self, device: torch.device) -> Ranks:
+        """Waits until all ranks are ready, and creates the default process group.
+
+        Raises:
+            RayGossipError: a rank has failed, or is not ready within `swarm.start_s`.
+        """
+        if self._size == 1:
+            return Ranks()
+        start_s = self._config.swarm.start_s
+        deadline = time.monotonic() + start_s
+        while not self._store.check([_ready_key(process.rank) for process in self._processes]):
+            if (failure := self.failure(within_s=_POLL_S)) is not None:
+                raise failure
+            if time.monotonic() > deadline:
+                raise SwarmError(f"the other processes of this peer did not come up within swarm.start_s={start_s:g}")
+        return _init_process_group(self._config, self._store, device, rank=0)
+
+    def failure(self, *, within_s: float = 0.0) -> RayGossipError | None:
+        """Returns the error of a rank that has raised, died or been stopped, now or within this time."""
+        deadline = time.monotonic() + within_s
+        while processes := self._processes:
+            failure = next(filter(None, map(_failure_of, processes)), None)
+            if failure is not None or time.monotonic() >= deadline:
+                return failure
+            time.sleep(_POLL_S)
+        return None
+
+    def wait(self, timeout_s: float) -> None:
+        """Waits for all processes to exit, for at most this long."""
+        deadline = time.monotonic() + timeout_s
+        for process in self._processes:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.popen.wait(max(0.0, deadline - time.monotonic()))
+
+    def kill(self) -> None:
+        processes, self._processes = self._processes, []
+        for process in processes:
+            process.popen.kill()
+            process.popen.wait()
+
+
+class Follower:
+    """One of the ranks 1 to k - 1, seen from its own process."""
+
+    def __init__(self, assignment: Any) -> None:
+        self.assignment, self.rank = assignment, int(os.environ["RANK"])
+        self.ranks: Ranks | None = None
+
+    def connect(self, config: Config, device: torch.device) -> Ranks:
+        """Tells rank 0 that this rank is ready, and creates the default process group."""
+        store = _open_store(config, int(os.environ["MASTER_PORT"]))
+        store.set(_ready_key(self.rank), "")
+        self.ranks = _init_process_group(config, store, device, rank=self.rank)
+        return self.ranks
+
+
+@contextlib.contextmanager
+def following() -> Iterator[Follower]:
+    """Ties this process to rank 0, and passes an error of the block to it. For the main function of a follower."""
+    parent_pid, error_fd, assignment = pickle.load(sys.stdin.buffer)  # noqa: S301 - from rank 0
+    os.dup2(os.open(os.devnull, os.O_RDONLY), sys.stdin.fileno())  # releases the memory of the assignment
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if os.getppid() != parent_pid:  # rank 0 has died before that
+        os._exit(1)
+    # A node that shuts down signals all processes, and rank 0 needs this one for its last step.
+    signal.signal(signal.SIGTERM, lambda *_: terminate_after_grace_period())
+    follower = Follower(assignment)
+    try:
+        yield follower
+    except Exception as error:
+        if follower.ranks is not None and follower.ranks.has_received_error:  # rank 0 reports it
+            os._exit(0)
+        os.write(error_fd, pickle.dumps(_portable(error, follower.rank)))
+        sys.stdout.flush()
+        os._exit(1)  # an orderly exit may wait for a collective that never completes
+    if distributed.is_initialized():
+        distributed.destroy_process_group()
+
+
+def _environment(*, rank: int, size: int, port: int) -> dict[str, str]:
+    """Returns the variables by which Lightning, accelerate and users' scripts recognize a process of torchrun."""
+    return {
+        "RANK": str(rank),
+        "LOCAL_RANK": str(rank),
+        "GROUP_RANK": "0",
+        "WORLD_SIZE": str(size),
+        "LOCAL_WORLD_SIZE": str(size),
+        "MASTER_ADDR": _HOST,
+        "MASTER_PORT": str(port),
+        "TORCHELASTIC_RUN_ID": "ray_gossip",
+        "OMP_NUM_THREADS": str(torch.get_num_threads()),
+    }
+
+
+def _start(rank: int, main: Callable[[], None], assignment: Any, environment: dict[str, str]) -> _Process:
+    error_file = os.fdopen(memory_file("ray_gossip error"), "rb")
+    with os.fdopen(memory_file("ray_gossip assignment"), "w+b") as arguments:
+        for value in (sys.path, main, (os.getpid(), error_file.fileno(), assignment)):
+            pickle.dump(value, arguments)
+        arguments.seek(0)
+        popen = subprocess.Popen(
+            [sys.executable, "-u", "-c", _BOOTSTRAP],
+            stdin=arguments,
+            env=os.environ | environment,
+            pass_fds=[error_file.fileno()],
+            start_new_session=True,  # Ctrl-C is for rank 0
+        )
+    return _Process(rank, popen, error_file)
+
+
+def _open_store(config: Config, port: int, *, master_listen_fd: int | None = None) -> TCPStore:
+    return TCPStore(
+        _HOST,
+        port,
+        is_master=master_listen_fd is not None,
+        timeout=datetime.timedelta(seconds=config.swarm.start_s),
+        wait_for_workers=False,
+        master_listen_fd=master_listen_fd,
+        use_libuv=False,  # torch 2.4 ignores master_listen_fd with libuv
+    )
+
+
+def _ready_key(rank: int) -> str:
+    return f"ready/{rank}"
+
+
+def _init_process_group(config: Config, store: TCPStore, device: torch.device, *, rank: int) -> Ranks:
+    size = config.processes_per_peer
+    has_own_gpu = device.type == "cuda" and config.swarm.gpus_per_peer >= size  # NCCL refuses ranks that share one
+    backend = "nccl" if has_own_gpu else "gloo"
+    distributed.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=COLLECTIVE_TIMEOUT)
+    return Ranks(distributed.group.WORLD)
+
+
+def _failure_of(process: _Process) -> RayGossipError | None:
+    name, exit_code = f"rank {process.rank} of this peer", process.popen.poll()
+    if exit_code is None:
+        return SwarmError(f"the process of {name} is stopped") if _stopped_s(process) > _STOPPED_TIMEOUT_S else None
+    if exit_code == 0:
+        return None
+    descriptor = process.error_file.fileno()
+    if pickled := os.pread(descriptor, os.fstat(descriptor).st_size, 0):
+        error: RayGossipError = pickle.loads(pickled)  # noqa: S301 - from a child of this process
+        return error
+    cause = f"was killed by signal {-exit_code}" if exit_code < 0 else f"exited with code {exit_code}"
+    return SwarmError(f"the process of {name} {cause}")
+
+
+def _stopped_s(process: _Process) -> float:
+    """Returns for how long this process has been seen stopped, as by SIGSTOP."""
+    is_stopped = False
+    with contextlib.suppress(psutil.NoSuchProcess):
+        is_stopped = psutil.Process(process.popen.pid).status() == psutil.STATUS_STOPPED
+    process.stopped_at = (process.stopped_at or time.monotonic()) if is_stopped else None
+    return time.monotonic() - process.stopped_at if process.stopped_at is not None else 0.0
+
+
+def _portable(error: Exception, rank: int) -> RayGossipError:
+    """Returns an error that rank 0 can unpickle and raise. Prints the traceback of an unexpected one."""
+    if isinstance(error, UserError):
+        return error
+    traceback.print_exception(error)
+    return SwarmError(one_line(f"rank {rank} of this peer raised {type(error).__name__}: {error}"))

@@ -1,0 +1,61 @@
+"""Warns when another optimizer than the one given to `join` trains the model: the peer would count no steps."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+from weakref import WeakKeyDictionary, ref
+
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from ray_gossip.loop.loop_peer import LoopPeer
+
+_MANY = 200  # steps in a row
+TRAINS_INSTEAD = (
+    f"for {_MANY} steps another optimizer has trained its model than the one that was given to join, whose steps alone "
+    "are counted: no round begins; join without one, and call peer.step() after each step"
+)
+
+
+class _Watch:
+    """Counts the steps of other optimizers on one peer's model. Keeps neither the peer nor its optimizer alive."""
+
+    def __init__(self, peer: LoopPeer, optimizer: Optimizer, warn: Callable[[str], None]) -> None:
+        self._given, self._warn = ref(optimizer), warn
+        self._trained = {id(parameter) for parameter in peer.model.parameters() if parameter.requires_grad}
+        self._local_step = self._num_steps = 0
+        self._has_warned = False
+
+    def stepped(self, peer: LoopPeer, optimizer: Optimizer) -> None:
+        if peer.local_step != self._local_step or optimizer is self._given():
+            self._local_step, self._num_steps = peer.local_step, 0
+        elif any(id(parameter) in self._trained for group in optimizer.param_groups for parameter in group["params"]):
+            self._num_steps += 1
+            if self._num_steps == _MANY and not self._has_warned:
+                self._has_warned = True
+                self._warn(TRAINS_INSTEAD)
+
+
+_watches: WeakKeyDictionary[LoopPeer, _Watch] = WeakKeyDictionary()
+
+
+def warn_of_other_optimizers(peer: LoopPeer, optimizer: Optimizer, warn: Callable[[str], None]) -> None:
+    """Calls `warn` once if that happens, as with a new optimizer for a second stage, or one that `optimizer` wraps."""
+    _register_hook()
+    _watches[peer] = _Watch(peer, optimizer, warn)
+
+
+@functools.cache
+def _register_hook() -> None:
+    """The hook stays for the life of the process: torch fails if one is removed while it calls them."""
+    register_optimizer_step_post_hook(_stepped)
+
+
+def _stepped(optimizer: Optimizer, *_: Any) -> None:
+    for peer, watch in list(_watches.items()):
+        if peer.has_left:
+            _watches.pop(peer, None)
+        else:
+            watch.stepped(peer, optimizer)

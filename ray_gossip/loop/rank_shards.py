@@ -1,0 +1,93 @@
+"""Splits a peer's share of the data among its ranks, in equal parts: DistributedDataParallel hangs otherwise."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Any, TypeVar
+
+from torch.utils.data import Sampler
+
+from ray_gossip.errors import UserError
+from ray_gossip.loop.sampler import PeerSampler
+from ray_gossip.training.ranks import Ranks
+
+_Item = TypeVar("_Item")
+
+
+class RankSampler(Sampler[int]):
+    """Yields every k-th index of a `PeerSampler` in each of k ranks. Repeats a few at the end of an epoch to fill up.
+
+    Creating it, `set_epoch`, `epochs` and iterating are collective calls.
+
+    Args:
+        sampler: the peer's sampler in rank 0, and None in the other ranks.
+
+    Attributes:
+        epoch: the epoch of the next iteration, 0 for the first.
+    """
+
+    def __init__(self, sampler: PeerSampler | None, ranks: Ranks) -> None:
+        self._sampler, self._ranks = sampler, ranks
+        self._call(lambda _: None)
+
+    def set_epoch(self, epoch: int) -> None:
+        """See `PeerSampler.set_epoch`."""
+        self._call(lambda sampler: sampler.set_epoch(epoch))
+
+    def epochs(self, num_epochs: int) -> Iterator[int]:
+        """See `PeerSampler.epochs`."""
+        epochs = iter(()) if self._sampler is None else self._sampler.epochs(num_epochs)
+        while (epoch := self._call(lambda _: next(epochs, None))) is not None:
+            yield epoch
+
+    def state_dict(self, *, seen: int | None = None) -> dict[str, Any]:
+        """See `PeerSampler.state_dict`. Call it in rank 0, with the number of samples that this rank has seen."""
+        if self._sampler is None:
+            raise UserError("sampler.state_dict() holds the position of the whole peer: call it in rank 0 only")
+        return self._sampler.state_dict(seen=None if seen is None else seen * self._ranks.size)
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """See `PeerSampler.load_state_dict`. Does nothing in the other ranks than 0."""
+        if self._sampler is not None:
+            self._sampler.load_state_dict(state)
+
+    def __iter__(self) -> Iterator[int]:
+        indices = self._indices_of_peer()
+        while group := list(islice(indices, self._ranks.size)):
+            yield group[self._ranks.rank % len(group)]
+
+    def __len__(self) -> int:
+        return -(-self._num_of_peer // self._ranks.size)
+
+    def _indices_of_peer(self) -> Iterator[int]:
+        """Sends a block of indices at a time. Rank 0 still takes them one by one, so that its position stays exact."""
+        indices = iter(self._sampler if self._sampler is not None else ())
+        while block := self._call(lambda sampler: [*islice(indices, 1), *sampler.rest_of_block()]):
+            yield block[0]
+            for index in block[1:]:
+                yield next(indices, index)
+
+    def _call(self, action: Callable[[PeerSampler], _Item]) -> _Item:
+        """Also refreshes `epoch` and the length, which a single rank may then read, as a progress bar does."""
+        result, self.epoch, self._num_of_peer = self._ranks.call(
+            self._sampler, lambda sampler: (action(sampler), sampler.epoch, len(sampler))
+        )
+        return result
+
+
+class RankStream(Iterable[_Item]):
+    """Yields every k-th item of a stream in each of k ranks. Drops the last items if they are fewer than k."""
+
+    def __init__(self, stream: Iterable[_Item], *, rank: int, num_ranks: int) -> None:
+        self._stream, self._rank, self._num_ranks = stream, rank, num_ranks
+
+    def __iter__(self) -> Iterator[_Item]:
+        items = iter(self._stream)
+        while len(group := list(islice(items, self._num_ranks))) == self._num_ranks:
+            yield group[self._rank]
+
+    def set_epoch(self, epoch: int) -> None:
+        """Passes the epoch to a stream that shuffles by it."""
+        if hasattr(self._stream, "set_epoch"):
+            self._stream.set_epoch(epoch)

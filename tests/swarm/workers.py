@@ -1,0 +1,40 @@
+"""Real `Worker`s, each in a process of its own, without Ray and without a driver."""
+
+import torch
+
+from ray_gossip.gossip.identity import Founder, Listen
+from ray_gossip.loop.worker import Assignment, Worker
+from ray_gossip.testing import Peers, RemotePeer
+
+RUN_S = 180.0  # several processes import torch on a busy machine
+
+
+def start_workers(config, *, checkpoint_dir=None, **assignment):
+    """Starts the initial peers of a swarm."""
+    peers = []
+    for index in range(config.swarm.num_peers):
+        founder = Founder(run_id="test", peer_index=index, has_driver=False)
+        addresses = peers[0].call(Worker.multiaddrs) if peers else []
+        peers.append(RemotePeer(_build, Assignment(config, founder, **assignment), addresses, checkpoint_dir))
+        peers[-1].receive(RUN_S)
+    return Peers(peers)
+
+
+def start_worker(config, initial_peers):
+    """Starts a peer that joins a running swarm."""
+    peer = RemotePeer(_build, Assignment(config, None), initial_peers, None)
+    peer.receive(RUN_S)
+    return Peers([peer])
+
+
+def run(worker):
+    return [record for records in worker.run(num_initial_peers=worker.config.swarm.num_peers) for record in records]
+
+
+def only(kind, records):
+    return [record for record in records if isinstance(record, kind)]
+
+
+def _build(assignment, initial_peers, checkpoint_dir):
+    torch.set_num_threads(1)
+    return Worker(assignment, listen=Listen(), initial_peers=lambda: initial_peers, checkpoint_dir=checkpoint_dir)
