@@ -1,4 +1,4 @@
-"""Ray Train's own configs, as they are meant here. Read by their fields, so that this loads no Ray."""
+"""Translates Ray Train's config classes into config keys. Reads only their fields, so that it need not import Ray."""
 
 from __future__ import annotations
 
@@ -10,37 +10,37 @@ from typing import Any
 from ray_gossip.errors import ConfigError
 from ray_gossip.storage import is_uri
 
-_WITHOUT_END = 1_000_000_000
+_UNLIMITED = 1_000_000_000
 
 
-_OF_TORCH_TRAINER = {  # arguments that there are not here -> what to do
+_TORCH_TRAINER_ONLY = {  # argument -> what to do instead
     "datasets": "give them in train_loop_config, and have each peer read its share: "
     "peer.shard_of(config['train'].iter_torch_batches(batch_size=32))",
     "dataset_config": "leave it out",
     "metadata": "leave it out, or give it in train_loop_config",
     "resume_from_checkpoint": "give run_dir and resume=True, or load a model in the loop, before join",
-    "torch_config": "leave it out: peers need no process group",
+    "torch_config": "leave it out: a peer with several GPUs creates its own process group",
 }
 
 
 def refuse_arguments(given: Iterable[str]) -> None:
-    """Say what there is in place of an argument of TorchTrainer.
+    """Refuses further arguments of GossipTrainer.
 
     Raises:
-        ConfigError: it is one.
-        TypeError: that has no such argument either.
+        ConfigError: it is an argument of TorchTrainer. The message says what to use instead.
+        TypeError: TorchTrainer has no such argument either.
     """
     for name in given:
-        if name not in _OF_TORCH_TRAINER:
+        if name not in _TORCH_TRAINER_ONLY:
             raise TypeError(f"GossipTrainer got an unexpected keyword argument {name!r}")
-        raise ConfigError(f"GossipTrainer has no {name}: {_OF_TORCH_TRAINER[name]}")
+        raise ConfigError(f"GossipTrainer has no {name}: {_TORCH_TRAINER_ONLY[name]}")
 
 
 def swarm_of(scaling: Any) -> dict[str, Any]:
-    """The keys of the `swarm` section that a ScalingConfig stands for.
+    """Returns the keys of the `swarm` section for a ScalingConfig.
 
     Raises:
-        ConfigError: it asks for something that there is not here.
+        ConfigError: it sets a field that has no meaning for a swarm.
     """
     if scaling is None:
         return {}
@@ -62,27 +62,26 @@ def swarm_of(scaling: Any) -> dict[str, Any]:
 
 
 def failures_of(run: Any) -> dict[str, Any]:
-    """The keys of the `swarm` section that a RunConfig's FailureConfig stands for: a failure ends one peer, and what is
-    started again is that peer.
+    """Returns the keys of the `swarm` section for a RunConfig's FailureConfig. A failure restarts only one peer.
 
     Raises:
-        ConfigError: it asks for something that there is not here.
+        ConfigError: it sets a field that has no meaning for a swarm.
     """
     failure = None if run is None else getattr(run, "failure_config", None)
     if failure is None:
         return {}
     _refuse_others("failure_config", failure, ("max_failures",))
     most = failure.max_failures
-    if most == 0:  # as it is where nobody has said anything
+    if most == 0:  # the default
         return {}
-    return {"max_replacements": _WITHOUT_END if most == -1 else most}
+    return {"max_replacements": _UNLIMITED if most == -1 else most}
 
 
 def checkpoints_of(run: Any) -> dict[str, Any]:
-    """The keys of the `checkpoint` section that a RunConfig's CheckpointConfig stands for.
+    """Returns the keys of the `checkpoint` section for a RunConfig's CheckpointConfig.
 
     Raises:
-        ConfigError: it asks for something that there is not here.
+        ConfigError: it sets a field that has no meaning for a swarm.
     """
     given = None if run is None else getattr(run, "checkpoint_config", None)
     if given is None:
@@ -96,10 +95,10 @@ def checkpoints_of(run: Any) -> dict[str, Any]:
 
 
 def run_dir_of(run: Any) -> Path | None:
-    """The folder that a RunConfig names; None: any new one.
+    """Returns the folder that a RunConfig names, or None without a RunConfig.
 
     Raises:
-        ConfigError: it asks for something that there is not here.
+        ConfigError: it sets a field that has no meaning for a swarm.
     """
     if run is None:
         return None
@@ -107,42 +106,44 @@ def run_dir_of(run: Any) -> Path | None:
     place = run.storage_path
     for key, value in (("name", run.name), ("storage_path", place)):
         if not isinstance(value, (str, Path)):
-            raise ConfigError(f"run_config.{key}={value!r} is no text")
+            raise ConfigError(f"run_config.{key}={value!r} is not a string")
     if len(Path(run.name).parts) != 1 or run.name == "..":
-        raise ConfigError(f"run_config.name={run.name} is no name of one folder; what is above it is storage_path")
+        raise ConfigError(
+            f"run_config.name={run.name} is not the name of a single folder: put its parent into storage_path"
+        )
     if place is not None and is_uri(place):
         raise ConfigError(f"run_config.storage_path={place} is a URI, which only a sweep writes to; name a folder")
-    return Path(place).expanduser() / str(run.name)  # both have values of Ray Train's own where none were given
+    return Path(place).expanduser() / str(run.name)  # Ray Train fills in both
 
 
 def has_no_name(run: Any) -> bool:
-    """Whether the name of this RunConfig, which always has one, is one that Ray Train makes up."""
-    made_up = str(_usual(type(run))["name"]).partition("-")[0]  # the rest is the time
+    """Returns whether Ray Train has generated the name of this RunConfig."""
+    made_up = str(_defaults(type(run))["name"]).partition("-")[0]  # the rest is the time
     return str(run.name).partition("-")[0] == made_up
 
 
 def names_no_folder(run: Any) -> bool:
-    """Whether neither name nor place of the results were given."""
-    return run is None or (has_no_name(run) and _is_same(run.storage_path, _usual(type(run))["storage_path"]))
+    """Returns whether the user gave neither a name nor a storage path."""
+    return run is None or (has_no_name(run) and _is_same(run.storage_path, _defaults(type(run))["storage_path"]))
 
 
 def _refuse_others(called: str, config: Any, known: tuple[str, ...]) -> None:
-    """Raise ConfigError for a field that was set and means nothing here."""
+    """Raises ConfigError for a field that the user has set and that is not in `known`."""
     wanted = called.title().replace("_", "")
     if wanted not in {kind.__name__ for kind in type(config).__mro__}:
         raise ConfigError(f"{called} is a {type(config).__name__}, not Ray Train's {wanted}(...)")
-    usual = _usual(type(config))
+    default = _defaults(type(config))
     for field in dataclasses.fields(config):
         value = getattr(config, field.name)
-        if field.name not in known and not _is_same(value, usual.get(field.name)):
+        if field.name not in known and not _is_same(value, default.get(field.name)):
             raise ConfigError(f"{called}.{field.name}={value}: it has no meaning for a swarm; leave it out")
 
 
-def _usual(kind: type) -> Mapping[str, Any]:
-    """What the fields are when nothing was said: some are filled in by the class itself."""
+def _defaults(kind: type) -> Mapping[str, Any]:
+    """Returns the default values of the fields, including those that the class fills in."""
     made = kind()
     return {field.name: getattr(made, field.name) for field in dataclasses.fields(made)}
 
 
-def _is_same(value: Any, usual: Any) -> bool:
-    return value is usual or (type(value) is type(usual) and repr(value) == repr(usual))
+def _is_same(value: Any, default: Any) -> bool:
+    return value is default or (type(value) is type(default) and repr(value) == repr(default))

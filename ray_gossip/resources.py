@@ -67,6 +67,12 @@ def check_fits(config: SwarmConfig, nodes: Sequence[Node]) -> None:
     key = "swarm.num_peers" if config.min_peers is None else "swarm.min_peers"
     if config.accelerator_type is not None:
         _check_accelerator(config.accelerator_type, nodes)
+    most_gpus = max((_amount(node, "GPU") for node in nodes), default=0.0)
+    if 0 < most_gpus < config.gpus_per_peer:
+        raise ResourceError(
+            f"swarm.gpus_per_peer={config.gpus_per_peer:g} but the largest node has {most_gpus:g}, and a peer cannot "
+            "span nodes: lower it"
+        )
     _check_totals(per_peer, nodes, key=key, num_peers=num_peers)
     if config.port_range is not None:
         first, last = config.port_range

@@ -112,19 +112,19 @@ def apply_fault(kind: str, *, for_s: float) -> None:
     elif kind == "slow":
         _suspend([own_pid], for_s=for_s, share=_SLOW_SHARE)
     else:
-        sidecar = _find_sidecar(own_pid)
-        children = [] if sidecar is None else sidecar.children(recursive=True)
+        network = _find_network_process(own_pid)
+        children = [] if network is None else network.children(recursive=True)
         daemons = [process.pid for process in children if process.name() == "p2pd"]
         if kind == "drop":
             _suspend(daemons, for_s=for_s, share=1.0)
             return
-        for pid in daemons if kind == "p2pd" or sidecar is None else [sidecar.pid]:
+        for pid in daemons if kind == "p2pd" or network is None else [network.pid]:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 
 
-def _find_sidecar(pid: int) -> psutil.Process | None:
-    """Returns the sidecar of this training process. The sidecar's own children have the same name."""
+def _find_network_process(pid: int) -> psutil.Process | None:
+    """Returns the network process of this training process. Its own children have the same name."""
     named = {process.pid: process for process in psutil.process_iter(["name"]) if process.info["name"] == title(pid)}
     with contextlib.suppress(psutil.NoSuchProcess):
         return next((process for process in named.values() if process.ppid() not in named), None)

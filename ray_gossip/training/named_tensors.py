@@ -1,4 +1,4 @@
-"""The parameters and buffers of a model, by every name that leads to them."""
+"""Lists the parameters and buffers of a model under all their names, and looks through wrappers such as DDP."""
 
 from __future__ import annotations
 
@@ -11,38 +11,38 @@ from torch.nn.modules.batchnorm import _NormBase
 
 _STATISTICS = ("running_mean", "running_var")
 _MOVED_BY_A_FORWARD_PASS = (*_STATISTICS, "num_batches_tracked")
-# By class, because some of these come from libraries that are not loaded: the attribute that holds the model.
+# The attribute that holds the model, by class name: some of these libraries may not be imported.
 _WRAPPERS = {
     "OptimizedModule": "_orig_mod",  # of torch.compile
     "DataParallel": "module",
     "DistributedDataParallel": "module",
     "_FabricModule": "module",  # of Lightning Fabric
 }
-_PREFIXES = ("_orig_mod.", "module.")  # that these give to the names of a state_dict
+_PREFIXES = ("_orig_mod.", "module.")  # that the wrappers add to the keys of a state_dict
 
 
 class NamedTensor(NamedTuple):
-    """A tensor of a model, by one of its names."""
+    """A tensor of a model under one of its names."""
 
     name: str
     tensor: Tensor
     module: nn.Module  # that holds it
-    is_persistent: bool  # parameters are, and the buffers of the state_dict
+    is_persistent: bool  # it is in the state_dict
 
     @property
     def is_statistic(self) -> bool:
-        """Whether it is a running statistic that a forward pass moves now."""
+        """Whether it is a running statistic that a forward pass updates in the current mode."""
         is_running = self.is_persistent and self.tensor.is_floating_point() and self._attribute in _STATISTICS
         return is_running and self._is_tracked
 
     @property
     def is_moving(self) -> bool:
-        """Whether it is a running statistic, or its count, that a forward pass moves now."""
+        """Whether it is a running statistic, or its count, that a forward pass updates in the current mode."""
         return self._is_tracked and self._attribute in _MOVED_BY_A_FORWARD_PASS
 
     @property
     def sample(self) -> Tensor:
-        """What shows whether it changes, and is read in no time: of a large parameter its first row."""
+        """A part that is cheap to read and shows whether the tensor changes: the first row of a matrix."""
         tensor = self.tensor
         is_large = isinstance(tensor, nn.Parameter) and tensor.dim() > 1 and tensor.layout is torch.strided
         return tensor[(0,) * (tensor.dim() - 1)] if is_large and tensor.numel() else tensor
@@ -59,7 +59,7 @@ class NamedTensor(NamedTuple):
 
 
 def walk(model: nn.Module) -> Iterator[NamedTensor]:
-    """Every parameter and buffer by every name, in the order of the model."""
+    """Yields every parameter and buffer under each of its names, in the order of the model."""
     for path, module in model.named_modules(remove_duplicate=False):
         prefix = f"{path}." if path else ""
         for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
@@ -69,15 +69,14 @@ def walk(model: nn.Module) -> Iterator[NamedTensor]:
 
 
 def unwrapped(model: nn.Module) -> nn.Module:
-    """The model inside of torch.compile, DistributedDataParallel and the like: the names of its tensors are those that
-    it has without them."""
+    """Returns the model inside of torch.compile, DistributedDataParallel and similar wrappers."""
     while attribute := _WRAPPERS.get(type(model).__name__):
         model = getattr(model, attribute)
     return model
 
 
 def without_prefix(state: Mapping[str, Any], model: nn.Module) -> Mapping[str, Any]:
-    """A state_dict with the names of this model, where it was saved from a model that was wrapped."""
+    """Returns a state_dict with the keys of this model, even if it was saved from a wrapped one."""
     names = model.state_dict().keys()
     while state and names.isdisjoint(state):
         prefix = next((each for each in _PREFIXES if all(name.startswith(each) for name in state)), None)

@@ -1,4 +1,4 @@
-"""From the losses of one or more batches to one update of the parameters: accumulation, loss scaling, clipping."""
+"""Turns the losses of one or more batches into an optimizer step: accumulation, loss scaling and clipping."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ _MOST_SKIPPED = 40  # in a row: torch's scale begins at 2**16 and is halved each
 
 
 class Update:
-    """The updates of one model, one after the other.
+    """Applies the updates of one model.
 
     Args:
         device_type: of the gradients, "cpu" or "cuda".
     """
 
     def __init__(self, train: TrainConfig, *, device_type: str) -> None:
-        self.num_batches = train.accumulate  # of which the gradients are averaged
+        self.num_batches = train.accumulate  # whose gradients are averaged for one step
         self._clip_norm = train.clip_norm
         self._scaler = GradScaler(device_type) if train.precision == "fp16" else None
         self._first_scale = self.state()
         self._num_skipped = 0  # in a row
 
     def backward(self, loss: Tensor) -> None:
-        """Add the gradients of a batch. On a GPU it only queues work."""
+        """Accumulates the gradients of a batch. On a GPU it only queues work."""
         if self.num_batches > 1:
             loss = loss / self.num_batches
         if self._scaler is not None:
@@ -35,11 +35,12 @@ class Update:
         loss.backward()  # type: ignore[no-untyped-call]
 
     def apply(self, optimizer: Optimizer) -> bool:
-        """Let the optimizer take its step; False: gradients were not finite in 16 bits, and nothing has changed. Waits
-        for the gradients only where they are scaled.
+        """Steps the optimizer. Returns False if it skipped the step because fp16 gradients overflowed.
+
+        It waits for the GPU only with fp16.
 
         Raises:
-            OverflowsError: this has happened again and again. The scale is as at the beginning then, for another model.
+            OverflowsError: too many steps in a row were skipped. The scale is reset, for another model.
         """
         if self._scaler is None:
             self._clip(optimizer)
@@ -51,7 +52,7 @@ class Update:
         before = self._scaler.get_scale()
         self._scaler.step(optimizer)
         self._scaler.update()
-        is_applied = self._scaler.get_scale() >= before  # it falls when a step was skipped, and then only
+        is_applied = self._scaler.get_scale() >= before  # the scale falls only when a step was skipped
         self._num_skipped = 0 if is_applied else self._num_skipped + 1
         if self._num_skipped == _MOST_SKIPPED:
             self._num_skipped = 0
@@ -63,11 +64,11 @@ class Update:
         return is_applied
 
     def state(self) -> dict[str, float]:
-        """What a snapshot keeps."""
+        """Returns the state of the gradient scaler."""
         return {} if self._scaler is None else self._scaler.state_dict()
 
     def load(self, state: dict[str, float]) -> None:
-        """Go on from `state`, where this run scales as the other did."""
+        """Loads a result of `state`, if both runs use a gradient scaler."""
         if self._scaler is not None and state:
             self._scaler.load_state_dict(state)
 

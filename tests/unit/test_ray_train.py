@@ -137,8 +137,8 @@ def generator(config: dict[str, Any]) -> Iterator[int]:
         (None, {"train_loop_config": {"lr": 1}}, "train_loop_config is for a train_loop_per_worker"),
         (loop, {"scaling_config": RunConfig()}, "scaling_config is a RunConfig, not Ray Train's ScalingConfig"),
         (loop, {"scaling_config": ScalingConfig}, "scaling_config is a type, not Ray Train's ScalingConfig"),
-        (loop, {"run_config": RunConfig(name=3)}, r"run_config\.name=3 is no text"),
-        (loop, {"run_config": RunConfig(name="../x", storage_path="/data")}, "is no name of one folder"),
+        (loop, {"run_config": RunConfig(name=3)}, r"run_config\.name=3 is not a string"),
+        (loop, {"run_config": RunConfig(name="../x", storage_path="/data")}, "is not the name of a single folder"),
     ],
 )
 def test_what_cannot_run_is_refused_before_anything_starts(function: Any, arguments: dict[str, Any], line: str) -> None:

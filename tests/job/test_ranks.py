@@ -1,0 +1,160 @@
+"""Peers of several processes under a driver, and the examples of docs/multi-gpu.md."""
+
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.job.clusters import start_cluster
+from tests.job.networks import PACED
+from tests.job.processes import family, wait_until_gone
+from tests.job.runs import ROOT, Run, finish, finish_forked, finish_in
+from tests.job.scripts import changed
+from tests.job.waiting import allowed, wait_for
+
+pytestmark = pytest.mark.slow
+
+TWO_BY_TWO = ("swarm.num_peers=2", "swarm.processes_per_peer=2")
+TORCHRUN = [
+    sys.executable,
+    "-m",
+    "torch.distributed.run",
+    "--nproc-per-node=2",
+    "--standalone",
+    "--local-addr=127.0.0.1",
+]
+LOOPBACK = {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
+WITH_GPUS = """
+from ray.train import ScalingConfig
+from ray_gossip import GossipTrainer
+from loops import ddp_script
+
+scaling = ScalingConfig(num_workers=1, use_gpu=True, resources_per_worker={"GPU": 2})
+GossipTrainer(lambda: ddp_script.train(), scaling_config=scaling, run_dir="run").fit()
+"""
+
+
+@pytest.fixture
+def folder(tmp_path):
+    shutil.copytree(ROOT / "tests" / "yours" / "loops", tmp_path / "loops")
+    return tmp_path
+
+
+def ranks_of(run, peer_index):
+    """Returns the latest processes of a peer: rank 0, then rank 1."""
+    pid = [each["pid"] for each in run.events("PeerStarted") if each["peer_index"] == peer_index][-1]
+    (follower,) = (each for each in family(pid) if "a rank of a ray_gossip peer" in each.command)
+    return pid, follower.pid
+
+
+def finished(run_dir):
+    events = map(json.loads, (run_dir / "events.jsonl").read_text().splitlines())
+    return [event for event in events if event["event"] == "PeerFinished"]
+
+
+def test_a_peer_is_replaced_as_a_whole_whichever_rank_dies_and_resumes_from_a_checkpoint(ray, tmp_path):
+    words = (*PACED, *TWO_BY_TWO, "gossip.steps=10")
+    with Run(tmp_path / "run", *words, "train.local_steps=1000000", address=ray) as run:
+        run.wait_until_training()
+        for count, rank in enumerate((1, 0), start=1):
+            pids = ranks_of(run, 1)
+            processes = family(pids[0])
+            os.kill(pids[rank], signal.SIGKILL)
+            run.wait_for("PeerLost", count=count, within_s=15.0)
+            wait_until_gone(processes, within_s=15.0)
+            back = run.wait_for("PeerStarted", count=2 + count)[-1]
+
+            def has_averaged(back=back):
+                reports = [each for each in run.events("RoundReport") if each["wall_time"] > back["wall_time"]]
+                return any((each["peer_index"], each["outcome"]) == (1, "averaged") for each in reports)
+
+            wait_for(has_averaged, within_s=60.0, what="a round of the replacement")
+        processes = family(ranks_of(run, 0)[0]) | family(ranks_of(run, 1)[0])
+        run.press_ctrl_c()
+        assert run.finish().code == 130, run
+        wait_until_gone(processes, within_s=15.0)
+    first, second = (each["cause"].splitlines()[0] for each in run.events("PeerLost"))
+    assert "the process of rank 1 of this peer was killed by signal 9" in first
+    assert second == "its process died"
+
+    last_step = max(each["local_step"] for each in run.events("Saved")) + 50
+    with Run(tmp_path / "run", *words, f"train.local_steps={last_step}", "--resume", address=ray) as run:
+        assert run.finish().code == 0, run
+    assert run.summary["final_outcome"] == ["averaged"] * 2
+    assert run.summary["merged_accuracy"] > 0.85
+
+
+def test_more_gpus_than_a_node_has_are_refused_in_one_line(tmp_path):
+    with start_cluster({"num_cpus": 1, "num_gpus": 1}, {"num_cpus": 1, "num_gpus": 1}) as cluster:
+        words = ("swarm.num_peers=1", "swarm.gpus_per_peer=2", "--run-dir", str(tmp_path / "run"))
+        done = finish("train", *words, RAY_ADDRESS=cluster.address)
+    assert done.returncode == 2, done
+    (line,) = done.stderr.splitlines()
+    assert "swarm.gpus_per_peer=2 but the largest node has 1" in line
+
+
+def test_a_worker_with_two_gpus_is_a_peer_of_two_processes(folder):
+    (folder / "with_gpus.py").write_text(WITH_GPUS)
+    with start_cluster({"num_cpus": 2, "num_gpus": 2}) as cluster:
+        done = finish_forked(folder, ["with_gpus.py"], environment={"RAY_ADDRESS": cluster.address})
+    assert done.returncode == 0, done
+    (end,) = finished(folder / "run")
+    assert (end["local_step"], end["samples"]) == (10 * 57, 10 * 1798)  # 1,797 samples in batches of 2 times 16
+
+
+def test_the_ddp_script_is_one_peer_for_each_torchrun(folder):
+    command, environment = [*TORCHRUN, "loops/ddp_script.py"], os.environ | LOOPBACK
+    with (
+        (folder / "stderr").open("w") as errors,
+        subprocess.Popen(
+            command, cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=errors, text=True
+        ) as first,
+    ):
+        try:
+            (address,) = wait_for(
+                lambda: re.findall(r"initial_peers: (/[^\s;]+)", (folder / "stderr").read_text()),
+                within_s=120.0,
+                what="the address of the first peer",
+            )
+            second = finish_in(folder, [*command, address], environment=LOOPBACK)
+            output, _ = first.communicate(timeout=allowed(60.0))
+        finally:
+            first.terminate()
+    assert (first.returncode, second.returncode) == (0, 0), (folder / "stderr").read_text() + second.stderr
+    ends = re.findall(r"rank (\d) of peer (\d): averaged, accuracy (\d\.\d{6})", output + second.stdout)
+    assert sorted((rank, peer) for rank, peer, _ in ends) == [("0", "0"), ("0", "1"), ("1", "0"), ("1", "1")]
+    (accuracy,) = {accuracy for *_, accuracy in ends}
+    assert float(accuracy) > 0.95
+
+
+def with_two_processes(folder, name):
+    """Returns the example for this library, changed as docs/multi-gpu.md says."""
+    script = changed(folder / "loops" / f"{name}_script.py", to=f"our_{name}.py")
+    old, new = {
+        "lightning": ("L.Trainer(", 'L.Trainer(devices=2, strategy="ddp", '),
+        "transformers": ("TrainingArguments(\n", 'TrainingArguments(use_cpu=True, ddp_backend="gloo",\n'),
+    }[name]
+    script.write_text(script.read_text().replace(old, new))
+    return script
+
+
+@pytest.mark.parametrize(("name", "local_steps", "samples"), [("lightning", 120, 3750), ("transformers", 47, 752)])
+def test_a_trainer_with_two_processes_is_one_peer_of_a_driver(ray, folder, name, local_steps, samples):
+    script = with_two_processes(folder, name)
+    words = ["train", f"train.loop=loops.{script.stem}:main", *TWO_BY_TWO, "gossip.steps=10", "--run-dir", "run"]
+    done = finish_forked(folder, ["ray-gossip", *words], within_s=300.0, environment={"RAY_ADDRESS": ray})
+    assert done.returncode == 0, done
+    ends = [(end["local_step"], end["samples"], end["final_outcome"]) for end in finished(folder / "run")]
+    assert ends == [(local_steps, samples, "averaged")] * 2
+
+
+@pytest.mark.parametrize(("name", "launcher"), [("lightning", [sys.executable]), ("transformers", TORCHRUN)])
+def test_a_trainer_with_two_processes_is_one_peer_without_a_driver(folder, name, launcher):
+    done = finish_in(folder, [*launcher, str(with_two_processes(folder, name))], environment=LOOPBACK)
+    assert done.returncode == 0, done
+    assert done.stderr.count("ray_gossip: this is peer 0") == 1
