@@ -1,4 +1,4 @@
-"""What TensorBoard shows: which curves, which of them together, and the text. Pure: records in, points out."""
+"""Defines the TensorBoard curves, their layout and the text panels. Turns records into points and writes nothing."""
 
 from __future__ import annotations
 
@@ -28,20 +28,22 @@ from ray_gossip.records import (
 )
 from ray_gossip.telemetry.state import PeerState, SwarmRound, SwarmState
 
-BANDS = "bands"  # the group of the lowest and highest values, away from the curves that a person reads
+BANDS = "bands"  # a separate tag group for minima and maxima, to keep them out of the main curves
 
 
 def band(tag: str) -> tuple[str, str, str]:
-    """The tags of the mean, the lowest and the highest of the peers' values. The mean has a tag of its own here: of one
-    that peers have, too, Custom Scalars complains that they lack the others."""
+    """Returns the tags of the mean, the minimum and the maximum over the peers.
+
+    The mean needs its own tag: if the peers had the same one, Custom Scalars would complain that they lack the others.
+    """
     return f"{BANDS}/{tag}", f"{BANDS}/{tag}_min", f"{BANDS}/{tag}_max"
 
 
 def custom_scalars(config: Config) -> Any:
-    """The `Summary.Value` that holds the layout."""
+    """Returns the layout of the Custom Scalars tab as a `Summary.Value`."""
     from tensorboard.plugins.custom_scalar.layout_pb2 import Category, Layout
 
-    measures: dict[str, str] = {}  # of a loop of the user's own, nobody knows what it will report
+    measures: dict[str, str] = {}  # empty for a user's loop, whose metrics are not known in advance
     if config.train.loop is None:
         measures |= {} if config.train.loss == "mse" else {"eval/accuracy": "accuracy on the test split"}
         measures |= {"eval/loss": "loss on the test split", "train/loss": "training loss"}
@@ -50,13 +52,13 @@ def custom_scalars(config: Config) -> Any:
     mixing = [
         _lines("consensus distance, before and after a round", "swarm/consensus_distance.*"),
         _lines("rounds so far, counted for each peer", *(f"swarm/rounds_{outcome}" for outcome in OUTCOMES)),
-        _lines("kinds of trouble", "swarm/trouble"),
+        _lines("active warnings", "swarm/trouble"),
     ]
     speed = [
         _lines("samples per second", "swarm/samples_per_s"),
         _lines("live peers", "swarm/peers"),
         _lines("MB sent so far", "swarm/sent_mb"),
-        *([_lines("faults on purpose so far", "swarm/faults")] if config.faults.are_asked_for else []),
+        *([_lines("injected faults so far", "swarm/faults")] if config.faults.are_asked_for else []),
     ]
     peers = [_lines(f"{title}, by peer", f"^{tag}$") for tag, title in measures.items()]
     machines = [
@@ -64,11 +66,11 @@ def custom_scalars(config: Config) -> Any:
         _lines("memory left on its machine, by peer, in MB", "usage/memory_free_mb"),
     ]
     categories = {
-        "how well it learns": learning,
-        "how it mixes": mixing,
-        "how fast it is": speed,
+        "learning": learning,
+        "mixing": mixing,
+        "speed": speed,
         "peers": peers,
-        "what it takes": machines,
+        "resources": machines,
     }
     shown = {title: charts for title, charts in categories.items() if charts}
     layout = Layout(category=[Category(title=title, chart=charts) for title, charts in shown.items()])
@@ -76,12 +78,12 @@ def custom_scalars(config: Config) -> Any:
 
 
 def config_text(config: Config) -> Any:
-    """The config as a `Summary.Value`."""
+    """Returns the config as a `Summary.Value`."""
     return _value("config", "text", f"```yaml\n{dump(config)}```".encode())
 
 
 def summary_text(summary: Mapping[str, Any]) -> Any:
-    """The end of a run as a `Summary.Value`: what is one number, one text, or a few of them by name."""
+    """Returns a table of the summary as a `Summary.Value`. Lists of objects are left out."""
     values = {key: value for key, value in summary.items() if key != "recovery"}
     values |= {f"recovery: {key}": value for key, value in (summary["recovery"] or {}).items()}
     rows = [
@@ -89,8 +91,8 @@ def summary_text(summary: Mapping[str, Any]) -> Any:
         for key, value in values.items()
         if not isinstance(value, list) or not value or not isinstance(value[0], dict)
     ]
-    troubles = [f"\n**trouble**: {trouble['text']}{' (over)' * trouble['is_over']}" for trouble in summary["troubles"]]
-    return _value("summary", "text", "\n".join(["| | |", "|---|---|", *rows, *troubles]).encode(errors="replace"))
+    warnings = [f"\n**warning**: {each['text']}{' (resolved)' * each['is_over']}" for each in summary["troubles"]]
+    return _value("summary", "text", "\n".join(["| | |", "|---|---|", *rows, *warnings]).encode(errors="replace"))
 
 
 def _cell(value: Any) -> str:
@@ -131,55 +133,61 @@ def _value(tag: str, plugin: str, content: bytes) -> Any:
 
 _Measure = Progress | Evaluation | Reported
 _OUTCOME: dict[Outcome, int] = {"averaged": 1, "alone": 0, "partial": -1, "failed": -2}
-_SELDOM_S = 10.0  # between two rounds that are drawn, in a run of days
+_MAX_GAP_S = 10.0  # the longest gap between two plotted rounds, reached in long runs
 
 
 class Point(NamedTuple):
-    run: str  # directory below the run's
+    run: str  # a subfolder of the run's folder
     tag: str
     value: float
     step: int
-    wall_time: float  # seconds since 1970
+    wall_time: float  # Unix time
 
 
 class Curves:
-    """Turns records into points. Give it each record after `state` has folded it."""
+    """Turns records into points. Pass each record after `state` has folded it."""
 
     def __init__(self, state: SwarmState) -> None:
         self._state = state
         self._latest: dict[str, dict[int, _Measure]] = defaultdict(dict)  # by kind and peer
-        self._news: dict[str, set[int]] = defaultdict(set)  # peers that have sent one since the swarm's last point
-        self._drawn_at: dict[int, float] = {}  # by peer: its last round that was, in seconds since 1970
+        self._updated: dict[str, set[int]] = defaultdict(
+            set
+        )  # by kind: peers that reported since the swarm's last point
+        self._plotted_at: dict[int, float] = {}  # by peer: the Unix time of its last plotted round
         self._last_step: dict[str, int] = defaultdict(int)
-        self._num_troubles = 0
+        self._num_warnings = 0
 
     def points(self, record: Record) -> Iterator[Point]:
-        if isinstance(record, (Progress, Evaluation, Reported, RoundReport, Usage)) and self._is_drawn(record):
-            for tag, value in _of_peer(record).items():
+        if isinstance(record, (Progress, Evaluation, Reported, RoundReport, Usage)) and self._should_plot(record):
+            for tag, value in _peer_values(record).items():
                 yield Point(f"peer-{record.peer_index:02d}", tag, value, record.local_step, record.wall_time)
-        values, step = self._of_swarm(record)
+        values, step = self._swarm_values(record)
         for tag, value in values.items():
             yield Point("swarm", tag, value, step, record.wall_time)
 
-    def _of_swarm(self, record: Record) -> tuple[dict[str, float], int]:
+    def _swarm_values(self, record: Record) -> tuple[dict[str, float], int]:
         match record:
             case PeerStarted() | PeerLost() | PeerLeft():
                 live = self._state.live_peers()
                 return {"swarm/peers": len(live)}, self._step("train", [peer.local_step for peer in live])
             case Fault():
                 live = self._state.live_peers()
-                count = sum(isinstance(news, Fault) for news in self._state.news)
+                count = sum(isinstance(each, Fault) for each in self._state.news)
                 return {"swarm/faults": count}, self._step("train", [peer.local_step for peer in live])
-            case RoundReport() | Notice() if len(self._state.present_troubles()) != self._num_troubles:
-                return self._troubles(), self._step("train", [])  # not with the next sweep, which may never come
+            case RoundReport() | Notice() if len(self._state.present_troubles()) != self._num_warnings:
+                return self._warning_count(), self._step(
+                    "train", []
+                )  # immediately, because there may be no further report
             case Progress() | Evaluation() | Reported():
                 kind = _kind(record)
-                sweep = self._sweep(kind, record)
-                values = _of_sweep(sweep) | (self._totals() if sweep and kind == "train" else {})
-                return values, self._step(kind, [each.local_step for each in sweep])
-            case PeerFinished() if not any(peer.owes_reports for peer in self._founders()):
-                return self._end(), self._step("train", [max(peer.local_step for peer in self._state.peers.values())])
-            case SwarmRound() if self._is_drawn(record):
+                latest = self._collect(kind, record)
+                values = _aggregate(latest) | (self._totals() if latest and kind == "train" else {})
+                return values, self._step(kind, [each.local_step for each in latest])
+            case PeerFinished() if not any(peer.is_unfinished for peer in self._initial_peers()):
+                return self._final_values(), self._step(
+                    "train", [max(peer.local_step for peer in self._state.peers.values())]
+                )
+            case SwarmRound() if self._should_plot(record):
                 values = {
                     "swarm/consensus_distance_before": record.consensus_distance_before,
                     "swarm/consensus_distance": record.consensus_distance,
@@ -189,41 +197,40 @@ class Curves:
                 return values, self._step("rounds", [record.local_step])
         return {}, 0
 
-    def _is_drawn(self, record: Record) -> bool:
-        """All, but for most of the rounds that went as they were to go in a long run."""
+    def _should_plot(self, record: Record) -> bool:
+        """Returns whether to plot a record. Only successful rounds of a long run are thinned out."""
         went_well = isinstance(record, RoundReport) and (
             record.outcome == "averaged" or Code.SCHEDULED_ALONE in codes_of(record.causes)
         )
         if not (went_well or isinstance(record, SwarmRound)):
             return True
-        now, last = record.wall_time, self._drawn_at.get(record.peer_index, -math.inf)
+        now, last = record.wall_time, self._plotted_at.get(record.peer_index, -math.inf)
         trained_s = now - (self._state.first_step_time or now)
-        if now - last < min(_SELDOM_S, trained_s / 1000):
+        if now - last < min(_MAX_GAP_S, trained_s / 1000):
             return False
-        self._drawn_at[record.peer_index] = now
+        self._plotted_at[record.peer_index] = now
         return True
 
-    def _sweep(self, kind: str, record: _Measure) -> Sequence[_Measure]:
-        """The latest record of every peer, once each that trains has sent a new one; until then none."""
-        latest, news = self._latest[kind], self._news[kind]
+    def _collect(self, kind: str, record: _Measure) -> Sequence[_Measure]:
+        """Returns the latest record of every peer once each training peer has sent a new one, and nothing before."""
+        latest, updated = self._latest[kind], self._updated[kind]
         latest[record.peer_index] = record
-        news.add(record.peer_index)
+        updated.add(record.peer_index)
         peers = self._state.peers.values()
-        of_end = [peer for peer in self._founders() if peer.owes_reports]
-        awaited = of_end if kind == "merged" else [peer for peer in peers if peer.trains]
-        if any(peer.peer_index not in news for peer in awaited):
+        unfinished = [peer for peer in self._initial_peers() if peer.is_unfinished]
+        awaited = unfinished if kind == "merged" else [peer for peer in peers if peer.trains]
+        if any(peer.peer_index not in updated for peer in awaited):
             return ()
-        del self._news[kind]
+        del self._updated[kind]
         live = [peer.peer_index for peer in peers if peer.is_live and peer.peer_index in latest]
-        return [latest[index] if index in news else _at_rest(latest[index]) for index in live]
+        return [latest[index] if index in updated else _with_zero_speed(latest[index]) for index in live]
 
-    def _founders(self) -> list[PeerState]:
-        """The last word of an external peer may come after the driver's own are done, or never."""
-        return [self._state.peers[index] for index in self._state.founders]
+    def _initial_peers(self) -> list[PeerState]:
+        """Returns the initial peers. External peers may send their last record late, or never."""
+        return [self._state.peers[index] for index in self._state.initial_peers]
 
-    def _end(self) -> dict[str, float]:
-        """The last points, whichever peer was done first: totals and the consensus distance after the final
-        rounds, as in the summary, and what each peer ended with."""
+    def _final_values(self) -> dict[str, float]:
+        """Returns the last points: the totals, the final consensus distance, and the peers' final metrics."""
         finished = [(peer, peer.finished) for peer in self._state.peers.values() if peer.finished]
         ended: list[_Measure] = [peer.evaluation for peer, _ in finished if peer.evaluation]
         ended += [
@@ -238,18 +245,18 @@ class Curves:
         ]
         distance = self._state.final_consensus_distance
         last = {} if distance is None else {"swarm/consensus_distance": distance}
-        return _of_sweep(ended) | self._totals() | last
+        return _aggregate(ended) | self._totals() | last
 
-    def _troubles(self) -> dict[str, float]:
-        self._num_troubles = len(self._state.present_troubles())
-        return {"swarm/trouble": self._num_troubles}
+    def _warning_count(self) -> dict[str, float]:
+        self._num_warnings = len(self._state.present_troubles())
+        return {"swarm/trouble": self._num_warnings}
 
     def _totals(self) -> dict[str, float]:
         state = self._state
         return {
             "swarm/peers": len(state.live_peers()),
             "swarm/sent_mb": state.bytes_sent / 1e6,
-            **self._troubles(),
+            **self._warning_count(),
             **{f"swarm/rounds_{outcome}": count for outcome, count in state.rounds.items()},
         }
 
@@ -263,23 +270,23 @@ def _kind(record: _Measure) -> str:
     if isinstance(record, Progress):
         return "train"
     if isinstance(record, Reported):
-        return " ".join(["reported", *sorted(record.metrics)])  # those of an epoch do not wait for those of a step
+        return " ".join(["reported", *sorted(record.metrics)])  # metrics per epoch do not delay those per step
     return "eval" if record.model == "peer" else "merged"
 
 
-def _at_rest(record: _Measure) -> _Measure:
-    """Of a peer that is done."""
+def _with_zero_speed(record: _Measure) -> _Measure:
+    """Returns the record of a peer that has stopped training, with a speed of 0."""
     return replace(record, samples_per_s=0.0) if isinstance(record, Progress) else record
 
 
-def _of_peer(record: _Measure | RoundReport | Usage) -> dict[str, float]:
+def _peer_values(record: _Measure | RoundReport | Usage) -> dict[str, float]:
     if isinstance(record, Progress):
         known = {"train/loss": record.loss, "train/lr": record.lr, "train/samples_per_s": record.samples_per_s}
         return {tag: value for tag, value in known.items() if value is not None}
     if isinstance(record, Reported):
         return dict(record.metrics)
     if isinstance(record, Usage):
-        return _of_usage(record)
+        return _usage_values(record)
     if isinstance(record, Evaluation):
         kind = _kind(record)
         accuracy = {} if record.accuracy is None else {"accuracy": record.accuracy}
@@ -298,7 +305,7 @@ def _of_peer(record: _Measure | RoundReport | Usage) -> dict[str, float]:
     }
 
 
-def _of_usage(usage: Usage) -> dict[str, float]:
+def _usage_values(usage: Usage) -> dict[str, float]:
     num_bytes = {
         "trainer": usage.trainer_bytes,
         "network": usage.network_bytes,
@@ -316,17 +323,17 @@ def _hidden_share(record: RoundReport) -> float:
     return max(0.0, 1.0 - record.blocked_s / took_s) if took_s > 0 else 1.0
 
 
-def _of_sweep(records: Iterable[_Measure]) -> dict[str, float]:
-    of_tag: dict[str, list[float]] = defaultdict(list)
+def _aggregate(records: Iterable[_Measure]) -> dict[str, float]:
+    by_tag: dict[str, list[float]] = defaultdict(list)
     for record in records:
-        for tag, value in _of_peer(record).items():
+        for tag, value in _peer_values(record).items():
             if math.isfinite(value):
-                of_tag[tag].append(value)
-    of_tag.pop("train/lr", None)
-    speeds = of_tag.pop("train/samples_per_s", None)
+                by_tag[tag].append(value)
+    by_tag.pop("train/lr", None)
+    speeds = by_tag.pop("train/samples_per_s", None)
     points = {"swarm/samples_per_s": sum(speeds)} if speeds else {}
-    for tag, values in of_tag.items():
+    for tag, values in by_tag.items():
         points[tag] = sum(values) / len(values)
-        if not tag.startswith("merged/"):  # there all peers agree
+        if not tag.startswith("merged/"):  # these are the same for all peers
             points |= dict(zip(band(tag), (points[tag], min(values), max(values)), strict=True))
     return points

@@ -27,16 +27,16 @@ from ray_gossip.records import (
     RunResumed,
     Usage,
 )
-from ray_gossip.telemetry.state import PeerState, SwarmRound, SwarmState, Trouble, distance_of_sketches
-from ray_gossip.telemetry.tally import IN_A_ROW, SOON, Tally, Total, peers_named
+from ray_gossip.telemetry.state import PeerState, RunWarning, SwarmRound, SwarmState, distance_of_sketches
+from ray_gossip.telemetry.tally import IN_A_ROW, SHORT_WINDOW, Tally, Total, peers_named
 
-_FEW = 3  # rounds
-_QUOTED = 100  # characters of a cause in a warning
+_MIN_ROUNDS = 3  # rounds
+_MAX_QUOTE = 100  # characters of a cause in a warning
 _COMPRESS = "set gossip.compression=fp16"
 
 
 class Diagnostics:
-    """Runs all detectors, and keeps their warnings in `state.troubles`."""
+    """Runs all detectors, and keeps their warnings in `state.warnings`."""
 
     def __init__(self, state: SwarmState, gossip: GossipConfig) -> None:
         self._notices: list[Notice] = []
@@ -77,24 +77,24 @@ class Detector:
         self.setup()
 
     def setup(self) -> None:
-        """Creates what the detector remembers."""
+        """Initializes the detector's own state."""
 
     def see(self, record: Record) -> None:
-        """Looks at the next record."""
+        """Inspects the next record."""
 
     def forget(self, peer_index: int) -> None:
-        """Drops what is known of a peer, which is gone or new."""
+        """Drops the state of a peer that is gone or has restarted."""
 
     def forget_all(self) -> None:
-        """Drops what is known of all peers, because the run is resumed."""
+        """Drops the state of all peers, because the run is resumed."""
 
     def end(self, *, is_saved: bool) -> None:
-        """Looks at the end of the run. May be called more than once."""
+        """Inspects the end of the run. May be called more than once."""
 
     @property
-    def warning(self) -> Trouble | None:
+    def warning(self) -> RunWarning | None:
         """The warning, if it was ever given."""
-        return self.state.troubles.get(self.kind)
+        return self.state.warnings.get(self.kind)
 
     def warn(self, text: str, *, first_round: int | None = None, count: int = 1, is_over: bool = False) -> None:
         """Gives the warning. The user is notified only the first time; the table shows the latest text."""
@@ -102,13 +102,13 @@ class Detector:
             known.count += count if known.is_over else 0
             known.text, known.is_over = text, is_over
             return
-        self.state.troubles[self.kind] = Trouble(
+        self.state.warnings[self.kind] = RunWarning(
             kind=self.kind, text=text, first_round=first_round, count=count, is_over=is_over
         )
-        self._notices.append(Notice.now(f"trouble: {text}", code="warning"))
+        self._notices.append(Notice.now(f"warning: {text}", code="warning"))
 
     def update(self, text: str) -> None:
-        """Gives the warning while there is a text, and ends it with an empty one."""
+        """Gives the warning if `text` is not empty, and resolves it otherwise."""
         if text:
             self.warn(text)
         elif self.warning is not None:
@@ -143,13 +143,13 @@ class RoundDetector(Detector):
             self.previous[record.peer_index] = record
 
     def count(self, report: RoundReport, *, is_bad: bool) -> None:
-        tally, was_sick = self.tally, self.tally.is_sick
+        tally, had_problem = self.tally, self.tally.has_problem
         tally.add(report, is_bad=is_bad, in_a_row=self.in_a_row(report))
-        if tally.is_sick and not was_sick:
+        if tally.has_problem and not had_problem:
             self.warn(self.text(), first_round=tally.bad[0].round, count=len(tally.bad))
         elif self.warning is not None:
-            self.warning.count += is_bad and tally.is_sick
-            self.warning.is_over = not tally.is_sick
+            self.warning.count += is_bad and tally.has_problem
+            self.warning.is_over = not tally.has_problem
 
     def forget(self, peer_index: int) -> None:
         self.previous.pop(peer_index, None)
@@ -165,10 +165,10 @@ class RoundDetector(Detector):
 
 
 class IsolatedPeer(RoundDetector):
-    """A peer sees no other, although others train."""
+    """A peer sees no other peer, although others are training."""
 
     kind = "isolated"
-    JOINING_S = 5.0  # a replacement may count only from a round that is still ahead
+    JOINING_S = 5.0  # a replacement may become a member only in a later round
 
     def has_symptom(self, report: RoundReport) -> bool | None:
         codes = codes_of(report.causes)
@@ -177,15 +177,15 @@ class IsolatedPeer(RoundDetector):
         return Code.CUT_OFF in codes or Code.EXPIRED in codes
 
     def in_a_row(self, report: RoundReport) -> int:
-        return _FEW
+        return _MIN_ROUNDS
 
     def text(self) -> str:
-        last, cut_off = self.tally.bad[-1], "its node of the DHT was cut off, stands still or is overloaded"
+        last, cut_off = self.tally.bad[-1], "its DHT node is disconnected, suspended or overloaded"
         if Code.CUT_OFF in codes_of(last.causes) and not self._others_train(last):
-            seen = f"where several were: either they are gone, or {cut_off}; in that case"
+            cause = f"although there were several: either they are gone, or {cut_off}; in that case"
         else:
-            seen = f"though others train: {cut_off};"
-        return f"{self.tally.subject} met nobody, {seen} start fewer peers on its machine, or restart that one"
+            cause = f"although others are training: {cut_off};"
+        return f"{self.tally.subject} found no other peer, {cause} start fewer peers on its machine, or restart it"
 
     def _others_train(self, report: RoundReport) -> bool:
         starts = [peer.started for peer in self.others(report) if peer.status == "training" and peer.started]
@@ -196,7 +196,7 @@ class FailedRounds(RoundDetector):
     """Rounds do not average, and no lost peer explains it."""
 
     kind = "rounds"
-    LATELY_S = 30.0  # a dead peer counts as a member for so long, and may spoil rounds without being named
+    MEMBERSHIP_S = 30.0  # a dead peer stays a member this long, and may fail rounds without being named
 
     def setup(self) -> None:
         super().setup()
@@ -213,12 +213,12 @@ class FailedRounds(RoundDetector):
         if named := peers_of(report.causes):
             is_explained = any(peer.lost or peer.left for peer in self.state.peers.values() if peer.peer_index in named)
         else:
-            is_explained = report.wall_time - self._lost_at < self.LATELY_S
-        is_last = len(self.state.founders) > 1 and not self.others(report)
+            is_explained = report.wall_time - self._lost_at < self.MEMBERSHIP_S
+        is_last = len(self.state.initial_peers) > 1 and not self.others(report)
         return None if is_explained or is_last or is_expected(report.causes) else True
 
     def in_a_row(self, report: RoundReport) -> int:
-        return SOON if report.causes and main_code(report.causes).row.is_lasting else IN_A_ROW
+        return SHORT_WINDOW if report.causes and main_code(report.causes).row.is_lasting else IN_A_ROW
 
     def text(self) -> str:
         return f"{self.tally.subject} did not average: {advice_on(self.tally.bad, self.gossip)}"
@@ -234,12 +234,12 @@ class FailedRounds(RoundDetector):
     def end(self, *, is_saved: bool) -> None:
         """Counts all rounds: a short run may end before the tally has seen enough."""
         total, bad = self._total, [*self._total.latest_bad]
-        if self.warning is None and not (total.num_bad >= _FEW and total.is_mostly_bad):
+        if self.warning is None and not (total.num_bad >= _MIN_ROUNDS and total.is_mostly_bad):
             return
         text = f"{total.text}: {advice_on(bad, self.gossip)}"
         if self.warning is None:
             self.warn(text, first_round=total.first_bad, is_over=not total.ends_badly)
-        warning, code = self.state.troubles[self.kind], _commonest([report.causes for report in bad])
+        warning, code = self.state.warnings[self.kind], _most_common_code([report.causes for report in bad])
         warning.text, warning.count = text, total.num_bad
         failed_ends = [end for _, end in _finished(self.state) if end.final_outcome != "averaged"]
         if code is not Code.OTHER and any(main_code(end.final_causes) is code for end in failed_ends):
@@ -263,7 +263,8 @@ class LateRounds(RoundDetector):
     def text(self) -> str:
         gossip = self.gossip
         every = f"{_interval_key(gossip)}={gossip.seconds or gossip.fixed_steps:g}"
-        return f"{self.tally.subject} began later than every {every}: {_takes(self.tally.bad[-1])}; {_cheaper(gossip)}"
+        duration = _describe_duration(self.tally.bad[-1])
+        return f"{self.tally.subject} began later than every {every}: {duration}; {_cheaper(gossip)}"
 
 
 class StalledSteps(RoundDetector):
@@ -280,11 +281,11 @@ class StalledSteps(RoundDetector):
     def text(self) -> str:
         fix = ("" if self.gossip.overlap else "set gossip.overlap=true, or ") + _cheaper(self.gossip)
         problem = "held up local steps for more than a quarter of the time"
-        return f"{self.tally.subject} {problem}: {_takes(self.tally.bad[-1])}; {fix}"
+        return f"{self.tally.subject} {problem}: {_describe_duration(self.tally.bad[-1])}; {fix}"
 
 
 class Outliers(Detector):
-    """`gossip.robust` holds a peer back in half of its rounds."""
+    """`gossip.robust` limits a peer's contribution in half of its rounds."""
 
     kind = "far"
     WINDOW = 10  # rounds
@@ -303,8 +304,8 @@ class Outliers(Detector):
                 del rounds[min(rounds)]
         far = [index for index, rounds in self._is_far.items() if 2 * sum(rounds.values()) >= self.WINDOW]
         text = (
-            f"{peers_named(far)} sent what is far from what the others sent, and counted for less: look at the GPU, "
-            "the packages and the data there; where data differ that much on purpose, set gossip.robust=none"
+            f"{peers_named(far)} sent parameters far from the others' and got less weight: check the GPU, the "
+            "packages and the data there; if the data are meant to differ that much, set gossip.robust=none"
         )
         self.update(text if far else "")
 
@@ -316,10 +317,10 @@ class Outliers(Detector):
 
 
 class Drift(Detector):
-    """The consensus distance grows over twenty rounds, to more than it ever was."""
+    """The consensus distance grows for twenty rounds, to a new maximum."""
 
     kind = "distance"
-    START_UP, BLOCK, NUM_BLOCKS = 10, 5, 4  # rounds that are skipped; rounds of a block; blocks that must rise
+    START_UP, BLOCK, NUM_BLOCKS = 10, 5, 4  # rounds that are skipped; rounds per block; blocks that must rise
 
     def setup(self) -> None:
         self._distances: deque[float] = deque()  # before each of the latest rounds
@@ -368,16 +369,16 @@ class HungTraining(Detector):
         peers = self.state.peers
         if isinstance(record, Progress):
             self._hung.add(record.peer_index)
-        self._hung = {index for index in self._hung if index in peers and peers[index].stands_s > self.LONG_S}
+        self._hung = {index for index in self._hung if index in peers and peers[index].idle_s > self.LONG_S}
         if not self._hung:
             self.update("")
             return
-        longest = max((peers[index] for index in self._hung), key=lambda peer: peer.stands_s)
+        longest = max((peers[index] for index in self._hung), key=lambda peer: peer.idle_s)
         where = f"process {longest.started.pid} on {longest.started.node}" if longest.started else "its process"
         self.update(
-            f"no local step of {peers_named(self._hung)} for {longest.stands_s / 60:.0f} min: an evaluation takes "
-            f"long, or a DataLoader, a file server or a GPU hangs; look at {where}; if you end it, it is replaced "
-            "only where swarm.max_replacements allows one (of a train.loop: none, unless it is set)"
+            f"no local step of {peers_named(self._hung)} for {longest.idle_s / 60:.0f} min: an evaluation is slow, "
+            f"or a DataLoader, a file server or a GPU hangs; inspect {where}; if you kill it, it is replaced only if "
+            "swarm.max_replacements allows it (default with train.loop: 0)"
         )
 
 
@@ -389,18 +390,18 @@ class DifferentStart(Detector):
     def see(self, record: Record) -> None:
         if isinstance(record, Notice) and record.code == "began_apart":
             fix = record.text.partition(": ")[2]
-            text = f"peers began with different models; those that differed took over the first one's: {fix}"
+            text = f"peers began with different models; they loaded the first peer's model: {fix}"
             self.warn(text, is_over=True)
 
 
 class Divergence(Detector):
-    """A peer diverged, and took over a neighbour's model."""
+    """A peer diverged, and loaded a neighbour's model."""
 
     kind = "restored"
 
     def see(self, record: Record) -> None:
         if isinstance(record, Notice) and record.code == "restored":
-            self.warn("peers diverged, and went on with a neighbour's model: lower optimizer.lr", is_over=True)
+            self.warn("peers diverged and continued from a neighbour's model: lower optimizer.lr", is_over=True)
 
 
 # ---- machines --------------------------------------------------------------------------------------------------------
@@ -434,11 +435,12 @@ class LowMemory(ResourceDetector):
     def shortage(self, usage: Usage, peer: str) -> str:
         if usage.memory_free_bytes >= SCARCE * usage.memory_bytes:
             return ""
+        free, total = format_bytes(usage.memory_free_bytes), format_bytes(usage.memory_bytes)
+        training, network = format_bytes(usage.trainer_bytes + usage.helper_bytes), format_bytes(usage.network_bytes)
         return (
-            f"the machine of {peer} has {_size(usage.memory_free_bytes)} of {_size(usage.memory_bytes)} of memory "
-            "left, and Ray ends processes when it is full; the peer takes "
-            f"{_size(usage.trainer_bytes + usage.helper_bytes)} for training and {_size(usage.network_bytes)} for "
-            "averaging: lower swarm.num_peers, or the workers of a DataLoader"
+            f"the machine of {peer} has {free} of {total} of memory left, and Ray kills processes when it runs out; "
+            f"the peer uses {training} for training and {network} for averaging: "
+            "lower swarm.num_peers, or the number of DataLoader workers"
         )
 
 
@@ -449,8 +451,8 @@ class LowDisk(ResourceDetector):
         if usage.disk_free_bytes is None or usage.disk_free_bytes >= 100e6:
             return ""
         return (
-            f"the machine of {peer} has {_size(usage.disk_free_bytes)} left on the disk where its checkpoints go: "
-            "make room there; training goes on, and the last whole checkpoint stays"
+            f"the machine of {peer} has {format_bytes(usage.disk_free_bytes)} left on the disk for checkpoints: "
+            "free up space; training continues, and the last complete checkpoint is kept"
         )
 
 
@@ -461,8 +463,8 @@ class LowSharedMemory(ResourceDetector):
         if not usage.helper_bytes or usage.shared_free_bytes is None or usage.shared_free_bytes >= 32e6:
             return ""
         return (
-            f"the machine of {peer} has {_size(usage.shared_free_bytes)} left in /dev/shm, through which the workers "
-            "of a DataLoader send batches: give its container more (docker run --shm-size), or set num_workers=0"
+            f"the machine of {peer} has {format_bytes(usage.shared_free_bytes)} left in /dev/shm, where DataLoader "
+            "workers pass batches: give its container more (docker run --shm-size), or set num_workers=0"
         )
 
 
@@ -473,8 +475,8 @@ class ManyOpenFiles(ResourceDetector):
         if usage.open_files <= 0.8 * usage.most_open_files:
             return ""
         return (
-            f"{peer} has {usage.open_files} of {usage.most_open_files} files open that it may have: raise the limit "
-            "of its node (ulimit -n)"
+            f"{peer} has {usage.open_files} files open, and its limit is {usage.most_open_files}: raise the limit "
+            "on its node (ulimit -n)"
         )
 
 
@@ -505,7 +507,7 @@ class Disagreement(Detector):
     """The peers end with different models."""
 
     kind = "agreement"
-    ROUNDING = 1e-5  # of the norm: peers that end with the same mean differ by 2e-8 at most
+    ROUNDING = 1e-5  # relative to the norm; peers with the same mean differ by 2e-8 at most
 
     def end(self, *, is_saved: bool) -> None:
         finished = _finished(self.state)
@@ -515,16 +517,16 @@ class Disagreement(Detector):
             what = f"the final round was {first.final_outcome} for {peers}{cause}"
             fix = advice_on_end([end.final_causes for end in failed])
         elif self._are_apart([end.sketch for _, end in finished if end.sketch]):
-            what, fix = "the peers averaged in parts that had lost sight of each other", CHECK_NETWORK
+            what, fix = "the swarm split into parts that averaged separately", CHECK_NETWORK
         else:
             return
-        text = f"no agreement in the end: {what}; what is saved may be one peer's own model; {fix}"
+        text = f"no agreement in the end: {what}; the saved model may be that of a single peer; {fix}"
         self.warn(text, count=len(failed) or 1)
 
     def _has_agreed(self, peer: PeerState, end: PeerFinished) -> bool:
         """A peer that ends alone has agreed with nobody, unless it was the only one."""
         state = self.state
-        is_only_one = sum(each.peer_index in state.founders for each in state.live_peers()) <= 1
+        is_only_one = sum(each.peer_index in state.initial_peers for each in state.live_peers()) <= 1
         is_lone_loop = state.total_steps is None and Code.NO_OTHERS in codes_of(end.final_causes)
         is_measured = peer.merged is not None or is_lone_loop
         return end.final_outcome == "averaged" or (end.final_outcome == "alone" and is_only_one and is_measured)
@@ -540,7 +542,7 @@ class WorseAverage(Detector):
     """The averaged model is less accurate than the peers' own."""
 
     kind = "merged"
-    WORSE = 0.03  # of accuracy
+    MAX_DROP = 0.03  # the drop in accuracy that triggers the warning
 
     def end(self, *, is_saved: bool) -> None:
         peers = [peer for peer, _ in _finished(self.state)]
@@ -549,11 +551,11 @@ class WorseAverage(Detector):
         if merged is None or merged.accuracy is None or len(accuracies) < 2:
             return
         mean = math.fsum(accuracies) / len(accuracies)
-        if merged.accuracy < mean - self.WORSE:
+        if merged.accuracy < mean - self.MAX_DROP:
             key = "optimizer.lr" if self.gossip.is_auto else _interval_key(self.gossip)
             also = ", or raise train.recalibrate_samples" if merged.batch_norm != "none" else ""
             self.warn(
-                f"the merged model is worse than the peers: accuracy {merged.accuracy:.3f}, their mean {mean:.3f}; "
+                f"the averaged model is worse than the peers: accuracy {merged.accuracy:.3f}, their mean {mean:.3f}; "
                 f"they are too far apart: lower {key}{also}"
             )
 
@@ -582,10 +584,10 @@ DETECTORS: tuple[type[Detector], ...] = (
 
 
 def advice_on(reports: Sequence[RoundReport], gossip: GossipConfig) -> str:
-    """Returns the most common cause of these rounds, in the words of the latest such round, and its fix."""
-    code = _commonest([report.causes for report in reports])
+    """Returns the most common cause of these rounds, quoted from the latest round that has it, and its fix."""
+    code = _most_common_code([report.causes for report in reports])
     latest = next(report for report in reversed(reports) if main_code(report.causes) is code)
-    quoted = latest.cause if len(latest.cause) <= _QUOTED else f"{latest.cause[:_QUOTED]}..."
+    quoted = latest.cause if len(latest.cause) <= _MAX_QUOTE else f"{latest.cause[:_MAX_QUOTE]}..."
     advice = code.row.advice or "peers are out of step, or the network is slow: {interval}"
     if Code.NO_GROUP in codes_of(latest.causes) and gossip.min_group_size > 2 and not code.row.is_lasting:
         advice = f"lower gossip.min_group_size={gossip.min_group_size}"
@@ -599,14 +601,14 @@ def advice_on(reports: Sequence[RoundReport], gossip: GossipConfig) -> str:
 
 
 def advice_on_end(final_causes: Sequence[Causes]) -> str:
-    """Returns the fix for final rounds that did not average. More time helps only against what goes away by itself."""
-    code = _commonest(final_causes)
+    """Returns the fix for final rounds that did not average. More time helps only against temporary causes."""
+    code = _most_common_code(final_causes)
     latest = next(causes for causes in reversed(final_causes) if main_code(causes) is code)
     usual = code.row.advice if code.row.is_lasting else "raise swarm.final_s"
     return next((cause.code.row.final_advice for cause in latest if cause.code.row.final_advice), usual)
 
 
-def _commonest(rounds: Sequence[Causes]) -> Code:
+def _most_common_code(rounds: Sequence[Causes]) -> Code:
     return Counter(map(main_code, rounds)).most_common(1)[0][0]
 
 
@@ -624,15 +626,15 @@ def _cheaper(gossip: GossipConfig) -> str:
     return f"{_rarer(gossip)}, or {_COMPRESS}" if gossip.compression == "none" else _rarer(gossip)
 
 
-def _takes(report: RoundReport) -> str:
+def _describe_duration(report: RoundReport) -> str:
     return f"a round takes {report.matchmaking_s:.2g} s to meet and {report.allreduce_s:.2g} s to average"
 
 
 def _finished(state: SwarmState) -> list[tuple[PeerState, PeerFinished]]:
-    """Returns the driver's finished peers. External peers may finish long before them, and end alone then."""
-    own = [peer for peer in state.peers.values() if peer.peer_index in state.founders]
+    """Returns the driver's finished peers. External peers are left out: they may finish early, and therefore alone."""
+    own = [peer for peer in state.peers.values() if peer.peer_index in state.initial_peers]
     return [(peer, peer.finished) for peer in own if peer.finished and not peer.lost]
 
 
-def _size(num_bytes: int) -> str:
+def format_bytes(num_bytes: int) -> str:
     return f"{num_bytes / 1e9:.1f} GB" if num_bytes >= 1e9 else f"{num_bytes / 1e6:.0f} MB"

@@ -1,4 +1,4 @@
-"""The files of a run: written by the driver alone, readable at any moment, however the run ends."""
+"""Writes the files of a run. Only the driver writes them, and they are readable at any time."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ from ray_gossip.records import Notice, PeerLost, PeerStarted, Record, to_json
 from ray_gossip.storage import Journal, writing
 from ray_gossip.telemetry.curves import Curves, Point, config_text, custom_scalars, summary_text
 from ray_gossip.telemetry.observer import Observer
-from ray_gossip.telemetry.summary import Summary, summarise
+from ray_gossip.telemetry.summary import Summary, summarize
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-_NUMBERS = itertools.count()  # of the files that this process has begun: TensorBoard reads them in the order of names
+_NUMBERS = itertools.count()  # numbers the event files, because TensorBoard reads them in the order of their names
 
 
 class EventFile:
-    """TensorBoard's own writer has a thread for each file, which dies for good when the disk is full.
+    """A TensorBoard event file. TensorBoard's own writer uses a thread that dies for good when the disk is full.
 
     Args:
-        folder: made if missing; TensorBoard shows it as a run. Raises OSError, as `add` does.
-        kept_until: what earlier files of the folder hold of later steps was lost.
+        folder: created if missing; TensorBoard shows it as a run. Raises OSError if that fails.
+        kept_until: makes TensorBoard discard the points after this step in the folder's earlier files.
     """
 
     def __init__(self, folder: Path, *, kept_until: int | None = None) -> None:
@@ -47,21 +47,21 @@ class EventFile:
         name = f"events.out.tfevents.{now:010.0f}.{socket.gethostname()}.{os.getpid()}.{next(_NUMBERS):06}"
         self._journal = Journal(folder / name)
         self._records = RecordWriter(self._journal)
-        self._is_begun = False
+        self._has_header = False
         self._header = [Event(wall_time=now, file_version="brain.Event:2")]
         if kept_until is not None:
             session = SessionLog(status=SessionLog.START)
             self._header.append(Event(wall_time=now, step=kept_until + 1, session_log=session))
 
     def add(self, value: Any, *, step: int, wall_time: float) -> None:
-        """Add a `Summary.Value`; it is in the file then, or (OSError) nothing of it."""
+        """Appends a `Summary.Value`. If it raises OSError, nothing of the value was written."""
         from tensorboard.compat.proto.event_pb2 import Event
         from tensorboard.compat.proto.summary_pb2 import Summary
 
-        if not self._is_begun:
+        if not self._has_header:
             for header in self._header:
                 self._records.write(header.SerializeToString())
-            self._is_begun = True
+            self._has_header = True
         event = Event(wall_time=wall_time, step=step, summary=Summary(value=[value]))
         self._records.write(event.SerializeToString())
 
@@ -69,11 +69,11 @@ class EventFile:
         self._journal.close()
 
 
-logging.getLogger("matplotlib").setLevel(logging.ERROR)  # which else tells of a home that it cannot write to
+logging.getLogger("matplotlib").setLevel(logging.ERROR)  # it would warn about a read-only home folder
 
 
-def who_met_whom(meetings: Mapping[tuple[int, int], int], peers: Sequence[int]) -> bytes:
-    """A PNG: how often each pair of peers averaged together.
+def who_met_whom(pair_counts: Mapping[tuple[int, int], int], peers: Sequence[int]) -> bytes:
+    """Returns a PNG that shows how often each pair of peers averaged together.
 
     Args:
         meetings: (peer_index, groupmate's peer_index) -> rounds averaged together.
@@ -81,7 +81,7 @@ def who_met_whom(meetings: Mapping[tuple[int, int], int], peers: Sequence[int]) 
     """
     from matplotlib.figure import Figure
 
-    counts = [[meetings.get((row, column), 0) for column in peers] for row in peers]
+    counts = [[pair_counts.get((row, column), 0) for column in peers] for row in peers]
     figure = Figure(figsize=(5.0, 4.2), dpi=100, layout="constrained")
     axes = figure.subplots()
     image = axes.imshow(counts, cmap="viridis", vmin=0)
@@ -98,11 +98,11 @@ def who_met_whom(meetings: Mapping[tuple[int, int], int], peers: Sequence[int]) 
             for column, count in enumerate(values):
                 if row != column:
                     axes.text(column, row, str(count), ha="center", va="center", color="wk"[count > middle], size=8)
-    return _as_png(figure)
+    return as_png(figure)
 
 
 def classes_of_peers(counts: Mapping[int, Sequence[int]]) -> bytes:
-    """A PNG: how many samples of each class are in each peer's shard.
+    """Returns a PNG that shows how many samples of each class are in each peer's shard.
 
     Args:
         counts: peer_index -> samples of each class, [num_classes].
@@ -122,36 +122,36 @@ def classes_of_peers(counts: Mapping[int, Sequence[int]]) -> bytes:
         axes.set_yticks(range(len(peers)), [str(peer) for peer in peers])
     if len(rows[0]) <= 20:
         axes.set_xticks(range(len(rows[0])))
-    return _as_png(figure)
+    return as_png(figure)
 
 
-def _as_png(figure: Figure) -> bytes:
+def as_png(figure: Figure) -> bytes:
+    """Renders a figure as a PNG."""
     buffer = io.BytesIO()
     figure.savefig(buffer, format="png")
     return buffer.getvalue()
 
 
-# What a run overwrites in its folder.
+# The files that a run overwrites in its folder.
 RUN_FILES = ("events.jsonl", "config.yaml", "summary.json", "model.pt", "secret")
 
-_ALL: Mapping[str, int] = {}
+_KEEP_ALL: Mapping[str, int] = {}
 _BEAT_S = 5.0
-_PICTURE_S = 30.0  # between two pictures of who met whom, at least; each takes a tenth of a second, and 15 KB
-_PICTURE_SHARE = 0.05  # of the time so far
+_PICTURE_S = 30.0  # the minimum time between two images of who met whom; each takes 0.1 s and 15 KB
+_PICTURE_SHARE = 0.05  # the same, as a fraction of the run's duration so far
 
 
 class RunLog:
-    """Writes what an observer sees of a run.
+    """Passes records to an observer, and writes the results to a run's folder.
 
-    Use as a context manager: entering makes the directory, leaving closes every file. A record is in
-    `events.jsonl` when `write` returns, even if the driver is killed then. What a full disk does not take is left out,
-    which a notice says once; the run goes on, and is written again when there is room.
+    Use it as a context manager: entering creates the folder, and exiting closes all files. A record is in
+    `events.jsonl` when `write` returns, even if the driver is killed afterwards. While the disk is full, records are
+    dropped with a single notice, and the run continues.
 
     Args:
-        run_dir: made if missing; files of an earlier part of the run are added to.
-        started_at: when the run began, in seconds since 1970; the summary's durations count from there.
-            Default: now.
-        kept_until: of an interrupted run that goes on: later points in these folders of TensorBoard are void.
+        run_dir: created if missing. A resumed run appends to its files.
+        started_at: the Unix time from which the summary's durations count. Default: now.
+        kept_until: for a resumed run, the last valid step of each TensorBoard folder. Later points are discarded.
     """
 
     def __init__(
@@ -161,7 +161,7 @@ class RunLog:
         *,
         run_id: str,
         started_at: float | None = None,
-        kept_until: Mapping[str, int] = _ALL,
+        kept_until: Mapping[str, int] = _KEEP_ALL,
     ) -> None:
         self.run_dir, self.run_id = run_dir, run_id
         self._observer, self._state, self._config = observer, observer.state, observer.config
@@ -173,17 +173,17 @@ class RunLog:
         self._classes_are_pictured = self._is_drawing = False
         self._files = ExitStack()
         self._events: Journal
-        self._told_of_disk = self._is_closed = False
+        self._has_warned_of_disk = self._is_closed = False
 
     def __enter__(self) -> RunLog:
         with _or_swarm_error(self.run_dir):
             self.run_dir.mkdir(parents=True, exist_ok=True)
-            (self.run_dir / "summary.json").unlink(missing_ok=True)  # of an earlier part: it has not ended any more
+            (self.run_dir / "summary.json").unlink(missing_ok=True)  # a resumed run no longer counts as ended
         self.save("config.yaml", dump(self._config).encode())
         with _or_swarm_error(self.run_dir / "events.jsonl"):
             self._events = Journal(self.run_dir / "events.jsonl")
         self._files.callback(self._events.close)
-        self._say(custom_scalars(self._config), config_text(self._config))
+        self._add_panels(custom_scalars(self._config), config_text(self._config))
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -192,7 +192,7 @@ class RunLog:
         self._is_closed = True
 
     def write(self, record: Record) -> None:
-        """Show a record to the observer; write what it makes of it to the event log and to TensorBoard."""
+        """Passes a record to the observer, and writes the result to `events.jsonl` and TensorBoard."""
         self._append(self._observer.see(record))
         now = time.monotonic()
         if now - self._pictured_at > max(_PICTURE_S, _PICTURE_SHARE * (now - self._opened_at)):
@@ -201,14 +201,14 @@ class RunLog:
             self._add_classes()
 
     def beat(self) -> None:
-        """Nothing is to be written for a while, and the run goes on: `status` tells that from a driver that is dead."""
+        """Touches `events.jsonl`, so that `ray-gossip status` can tell an idle driver from a dead one."""
         if time.monotonic() - self._beat_at > _BEAT_S:
             self._beat_at = time.monotonic()
-            with self._as_far_as_there_is_room():
+            with self._tolerate_full_disk():
                 os.utime(self.run_dir / "events.jsonl")
 
     def go_back(self, kept_until: Mapping[str, int]) -> None:
-        """All peers begin again from a checkpoint: later points in these folders of TensorBoard are void."""
+        """Discards the points after these steps from TensorBoard, because all peers restart from a checkpoint."""
         for file in self._event_files.values():
             file.close()
         self._event_files.clear()
@@ -217,22 +217,22 @@ class RunLog:
     def _append(self, records: Iterable[Record]) -> None:
         for each in records:
             points = list(self._curves.points(each))
-            with self._as_far_as_there_is_room():
+            with self._tolerate_full_disk():
                 self._events.write(f"{dump_json(to_json(each))}\n".encode(errors=_ESCAPED))
                 for point in points:
-                    self._add(point)
+                    self._add_point(point)
 
     def write_summary(self, *, model: Path | None = None) -> Summary:
-        """Say what is wrong with the end, and write `summary.json` as things stand now; returns what stands in it.
+        """Logs the warnings about the end of the run, writes `summary.json`, and returns its content.
 
         Args:
-            model: where the merged model was saved, if it was.
+            model: where the averaged model was saved, if it was.
 
         Raises:
-            SwarmError: as `save`.
+            SwarmError: the file cannot be written.
         """
         self._append(self._observer.end(is_saved=model is not None))
-        summary = summarise(
+        summary = summarize(
             self._state,
             run_id=self.run_id,
             engine=self._config.engine,
@@ -246,14 +246,14 @@ class RunLog:
         self.save("summary.json", f"{text}\n".encode(errors=_ESCAPED))
         written: Summary = json.loads(text)
         if not self._is_closed:
-            self._say(summary_text(written))
+            self._add_panels(summary_text(written))
         return written
 
     def save(self, name: str, content: bytes | Iterable[bytes]) -> Path:
-        """Write a file of the run, whole, though it may come in pieces; returns where it is.
+        """Writes a file into the run's folder atomically, and returns its path.
 
         Raises:
-            SwarmError: the disk does not take it.
+            SwarmError: the file cannot be written.
         """
         with self.writing(name) as file:
             file.writelines([content] if isinstance(content, bytes) else content)
@@ -261,48 +261,51 @@ class RunLog:
 
     @contextmanager
     def writing(self, name: str) -> Iterator[IO[bytes]]:
-        """A file of the run that is there, whole, once the context is left without an error. Raises as `save`."""
+        """Opens a file in the run's folder, which appears only if the context exits without error. Raises like
+        `save`."""
         with _or_swarm_error(self.run_dir / name), writing(str(self.run_dir), name) as file:
             yield file
 
     @contextmanager
-    def _as_far_as_there_is_room(self) -> Iterator[None]:
-        """What curves and events lose to a full disk is not worth the run."""
+    def _tolerate_full_disk(self) -> Iterator[None]:
+        """Turns write errors into a single notice, because lost curves and events should not end the run."""
         try:
             yield
         except OSError as error:
-            if not self._told_of_disk:
-                self._told_of_disk = True
+            if not self._has_warned_of_disk:
+                self._has_warned_of_disk = True
                 text = (
                     f"cannot write to {self.run_dir}: {error.strerror}; the run goes on, and what does not fit is lost"
                 )
                 self._state.fold(Notice.now(text))
 
-    def _say(self, *values: Any) -> None:
-        """What is no curve."""
+    def _add_panels(self, *values: Any) -> None:
+        """Adds text or layout values to the swarm's TensorBoard run."""
         step = self._state.last_round.local_step if self._state.last_round else 0
-        with self._as_far_as_there_is_room():
+        with self._tolerate_full_disk():
             for value in values:
                 self._add_value("swarm", value, step=step, wall_time=time.time())
 
-    def _add(self, point: Point) -> None:
+    def _add_point(self, point: Point) -> None:
         from tensorboard.compat.proto.summary_pb2 import Summary
 
         value = Summary.Value(tag=point.tag, simple_value=point.value)
         self._add_value(point.run, value, step=point.step, wall_time=point.wall_time)
 
     def _add_picture(self) -> None:
-        """Who averaged with whom so far."""
+        """Adds an image of who has averaged with whom so far."""
         self._pictured_at = time.monotonic()
-        if self._state.meetings and not self._is_drawing:
-            self._is_drawing = True  # who is interrupted here may have imported half of matplotlib
-            png = who_met_whom(self._state.meetings, sorted({peer for pair in self._state.meetings for peer in pair}))
+        if self._state.pair_counts and not self._is_drawing:
+            self._is_drawing = True  # stays set after an interrupt, which may leave matplotlib half imported
+            png = who_met_whom(
+                self._state.pair_counts, sorted({peer for pair in self._state.pair_counts for peer in pair})
+            )
             self._is_drawing = False
             last_round = self._state.last_round
             self._add_image("swarm/who_met_whom", png, step=last_round.local_step if last_round else 0)
 
     def _add_classes(self) -> None:
-        """Classes per peer, once every peer has started or is lost."""
+        """Adds an image of the classes in each shard, once every peer has started or is lost."""
         peers = self._state.peers.values()
         if all(peer.started or peer.lost for peer in peers):
             self._classes_are_pictured = True
@@ -314,9 +317,9 @@ class RunLog:
     def _add_image(self, tag: str, png: bytes, *, step: int) -> None:
         from tensorboard.compat.proto.summary_pb2 import Summary
 
-        width, height = struct.unpack(">II", png[16:24])  # of PNG's first chunk
+        width, height = struct.unpack(">II", png[16:24])  # from the PNG header
         image = Summary.Image(height=height, width=width, colorspace=4, encoded_image_string=png)
-        with self._as_far_as_there_is_room():
+        with self._tolerate_full_disk():
             self._add_value("swarm", Summary.Value(tag=tag, image=image), step=step, wall_time=time.time())
 
     def _add_value(self, run: str, value: Any, *, step: int, wall_time: float) -> None:
@@ -326,7 +329,7 @@ class RunLog:
         self._event_files[run].add(value, step=step, wall_time=wall_time)
 
 
-_ESCAPED = "backslashreplace"  # bytes of a path that are no text become \\udc80 and the like, as JSON writes them
+_ESCAPED = "backslashreplace"  # writes undecodable bytes of a path as JSON escapes, such as \\udc80
 
 
 @contextmanager
@@ -338,7 +341,7 @@ def _or_swarm_error(path: Path) -> Iterator[None]:
 
 
 def dump_json(value: Any, *, indent: int | None = None) -> str:
-    """JSON that every parser accepts: a number that is not finite becomes null."""
+    """Returns strictly valid JSON, in which nan and infinity become null."""
     return json.dumps(_finite(value), indent=indent, allow_nan=False, ensure_ascii=False)
 
 

@@ -1,4 +1,4 @@
-"""What is known of a run, and what is said because of it."""
+"""Keeps the state of a run up to date, and derives warnings and other records from it."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from ray_gossip.telemetry.state import SwarmState
 
 
 class Observer:
-    """Owns the picture of a run, `state`. Pure: no files.
+    """Owns the `state` of a run. Writes no files.
 
     Args:
-        peers: indices of the peers that report here; default: all that a driver starts.
+        peers: the indices of the peers that report here. Default: all that a driver starts.
     """
 
     def __init__(self, config: Config, *, peers: Iterable[int] | None = None) -> None:
@@ -30,82 +30,82 @@ class Observer:
         self._diagnostics = Diagnostics(self.state, config.gossip)
 
     def see(self, record: Record) -> list[Record]:
-        """What is to be written because of a record, in order: it, what it completes, what is wrong because of it."""
-        if isinstance(record, PeerLost) and self.state.said_goodbye(record.peer_index):
+        """Folds a record into the state. Returns the records to write: itself, completed rounds and new warnings."""
+        if isinstance(record, PeerLost) and self.state.has_left_gracefully(record.peer_index):
             return []
         rounds = self.state.fold(record)
         if self._recovery is not None:
             self._recovery.see(record)
-        # a peer that ends completes rounds of before, and curves end with the end
+        # a peer that finishes completes earlier rounds, whose points must come before its final ones
         records = [*rounds, record] if isinstance(record, PeerFinished) else [record, *rounds]
-        return [*records, *self._folded(notice for each in records for notice in self._diagnostics.see(each))]
+        return [*records, *self._fold_notices(notice for each in records for notice in self._diagnostics.see(each))]
 
     @property
     def is_whole(self) -> bool:
-        """The run has got over all that happened to it on purpose."""
-        return self._recovery is None or self._recovery.is_whole
+        """Whether the run has recovered from all injected faults."""
+        return self._recovery is None or self._recovery.has_recovered
 
     def recovery(self) -> dict[str, Any] | None:
-        """How it got over that; None: nothing was to happen."""
+        """Returns the report on injected faults, or None if fault injection is off."""
         return None if self._recovery is None else self._recovery.report()
 
     def end(self, *, is_saved: bool) -> list[Record]:
-        """What is to be said of the end; the same however often it is asked.
+        """Returns the new warnings about the end of the run. It may be called more than once.
 
         Args:
-            is_saved: a model is.
+            is_saved: whether the run saved a model.
         """
-        return self._folded(self._diagnostics.end(is_saved=is_saved))
+        return self._fold_notices(self._diagnostics.end(is_saved=is_saved))
 
-    def _folded(self, notices: Iterable[Notice]) -> list[Record]:
-        found: list[Record] = list(notices)
-        for notice in found:
+    def _fold_notices(self, notices: Iterable[Notice]) -> list[Record]:
+        records: list[Record] = list(notices)
+        for notice in records:
             self.state.fold(notice)
-        return found
+        return records
 
 
 _QUIET_S = 90.0  # most reports come every 10 s, and a process that does not answer is lost after 60
-_EVERY_S = 1.0  # that peers are looked at
-_LISTENS_S = 5.0  # longest between two looks of a driver that does not stand still itself
+_CHECK_EVERY_S = 1.0  # between two checks
+_MAX_GAP_S = 5.0  # a longer gap between two checks means that the driver itself was suspended
 
 
-class _Heard(NamedTuple):
+class _LastStep(NamedTuple):
     local_step: int
-    at_s: float  # when the driver first heard of it
-    longest_s: float  # between two steps of which it has heard
+    at_s: float  # when the driver first saw this step
+    longest_s: float  # the longest time so far between two reported steps
 
 
 class Silence:
-    """What a driver says for peers that tell of no local step.
+    """Generates Progress records for peers that report no local step, so that a hung peer is noticed.
 
     Args:
-        report_s: `train.report_s`: peers may be silent for so long.
-        clock: in seconds.
+        report_s: `train.report_s`, the regular time between two reports.
+        clock: returns the time in seconds.
     """
 
     def __init__(self, *, report_s: float = 0.0, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock, self._looked_at, self._quiet_s = clock, clock(), _QUIET_S + 2 * report_s
-        self._now_s = 0.0  # time in which the driver stood still does not count
-        self._heard: dict[int, _Heard] = {}
+        self._clock, self._checked_at, self._quiet_s = clock, clock(), _QUIET_S + 2 * report_s
+        self._now_s = 0.0  # excludes the time in which the driver was suspended
+        self._last_steps: dict[int, _LastStep] = {}
 
     def look(self, state: SwarmState) -> list[Progress]:
-        """Mostly nothing. Call it again and again, while the peers train."""
-        passed_s = self._clock() - self._looked_at
-        if passed_s < _EVERY_S:
+        """Returns a Progress with speed 0 for each peer that has been silent for too long. Call it regularly."""
+        passed_s = self._clock() - self._checked_at
+        if passed_s < _CHECK_EVERY_S:
             return []
-        self._looked_at += passed_s
-        self._now_s += min(passed_s, _LISTENS_S)
-        found = []
+        self._checked_at += passed_s
+        self._now_s += min(passed_s, _MAX_GAP_S)
+        silent = []
         for index, peer in state.peers.items():
-            heard = self._heard.get(index)
+            last = self._last_steps.get(index)
             if peer.progress is None or peer.status != "training":
-                self._heard.pop(index, None)
-            elif heard is None or heard.local_step != peer.local_step:
-                longest_s = max(heard.longest_s, self._now_s - heard.at_s) if heard else 0.0
-                self._heard[index] = _Heard(peer.local_step, self._now_s, longest_s)
+                self._last_steps.pop(index, None)
+            elif last is None or last.local_step != peer.local_step:
+                longest_s = max(last.longest_s, self._now_s - last.at_s) if last else 0.0
+                self._last_steps[index] = _LastStep(peer.local_step, self._now_s, longest_s)
             else:
-                silent_s = self._now_s - heard.at_s
-                if silent_s > max(peer.stands_s + self._quiet_s, 2 * heard.longest_s):
+                silent_s = self._now_s - last.at_s
+                if silent_s > max(peer.idle_s + self._quiet_s, 2 * last.longest_s):
                     now = peer.stepped_at + silent_s  # by the peer's own clock
-                    found.append(replace(peer.progress, wall_time=now, loss=None, samples_per_s=0.0))
-        return found
+                    silent.append(replace(peer.progress, wall_time=now, loss=None, samples_per_s=0.0))
+        return silent

@@ -1,4 +1,4 @@
-"""A run as its files tell it: the picture that the driver has, or had. Needs neither Ray nor torch, and no driver."""
+"""Rebuilds the state of a run from its folder. Needs no Ray, no torch and no running driver."""
 
 from __future__ import annotations
 
@@ -18,30 +18,30 @@ from ray_gossip.config import Config, load
 from ray_gossip.errors import ConfigError
 from ray_gossip.records import KINDS, Notice, PeerStarted, Record, RoundReport, RunResumed, checked
 from ray_gossip.telemetry.observer import Observer
-from ray_gossip.telemetry.state import SwarmRound, SwarmState, Trouble
+from ray_gossip.telemetry.state import RunWarning, SwarmRound, SwarmState
 
 
 @dataclass(frozen=True, kw_only=True)
 class Replay:
-    """What is known of a run from its folder."""
+    """The state of a run, as read from its folder."""
 
     run_dir: Path
     config: Config
     state: SwarmState
     rounds: list[RoundReport]  # all of them, without sketches, in the order of arrival
-    resumptions: list[RunResumed]  # after which rounds may have numbers that there were before
+    resumptions: list[RunResumed]  # round numbers may repeat after each of these
     summary: dict[str, Any] | None  # once it has ended
     silent_s: float  # since its driver last wrote
-    num_unread: int = 0  # lines of its events that say nothing here: damaged, or of another version
+    num_unread: int = 0  # lines of events.jsonl that are damaged or come from another version
 
     @property
     def is_abandoned(self) -> bool:
-        """It has not ended, and its driver has not written for longer than any peer may be silent."""
+        """Whether the run has not ended, and its driver has been silent for longer than a peer may be."""
         return self.summary is None and self.silent_s > self.config.swarm.silent_s + self.config.train.report_s
 
 
 class Replayer:
-    """Reads a run's folder, whether the run goes on or has ended; each time only the events that are new.
+    """Reads the folder of a running or finished run. Each `read` parses only the new events.
 
     Raises:
         ConfigError: there is no run, or its config or summary cannot be read.
@@ -55,7 +55,7 @@ class Replayer:
 
     def _begin(self) -> None:
         self._config = config = config_of(self._run_dir)
-        self._file, self._position = self._events.stat().st_ino, 0
+        self._inode, self._position = self._events.stat().st_ino, 0
         first = next((each.peer_index for each in _records(self._events) if isinstance(each, PeerStarted)), None)
         self._has_peer = first is not None
         alone = [first or 0] if config.swarm.num_peers == 1 else None  # a peer that has joined a swarm has any index
@@ -63,8 +63,10 @@ class Replayer:
         self._rounds, self._resumptions = list[RoundReport](), list[RunResumed]()
 
     def read(self) -> Replay:
-        """The run as it is now. The state and the lists of an earlier answer change with it."""
-        if not self._has_peer or self._events.stat().st_ino != self._file:  # the latter: the run has begun again
+        """Returns the current state. It shares its mutable state and lists with earlier results."""
+        if (
+            not self._has_peer or self._events.stat().st_ino != self._inode
+        ):  # a new inode means that the run has restarted
             self._begin()
         with self._events.open("rb") as file:
             file.seek(self._position)
@@ -73,7 +75,7 @@ class Replayer:
             self._position = file.tell()
         state, ended = self._observer.state, _summary(self._run_dir / "summary.json")
         if ended is not None:
-            state.troubles = {each["kind"]: Trouble(**each) for each in ended["troubles"]}
+            state.warnings = {each["kind"]: RunWarning(**each) for each in ended["troubles"]}
             for peer in state.peers.values():
                 peer.run_has_ended = True
         return Replay(
@@ -99,13 +101,13 @@ class Replayer:
 
 
 def replay(run_dir: Path) -> Replay:
-    """Read a run's folder once. Raises as `Replayer`."""
+    """Reads a run's folder once. Raises ConfigError like `Replayer`."""
     return Replayer(run_dir).read()
 
 
 @dataclass(frozen=True)
 class Recorded:
-    """The same as `recorded`, read anew each time: of a run of days, it would take gigabytes."""
+    """The records of a run, read from disk on each iteration, because a run of days would need gigabytes."""
 
     run_dir: Path
 
@@ -117,15 +119,15 @@ class Recorded:
 
 
 def recorded(run_dir: Path) -> list[Record]:
-    """What the peers and the driver of a run have told so far, without sketches."""
-    return [record for record in _records(run_dir / "events.jsonl") if record is not None]
+    """Returns all records that a run has written so far, without sketches."""
+    return list(Recorded(run_dir))
 
 
 def config_of(run_dir: Path) -> Config:
-    """Raises ConfigError: it cannot be read."""
+    """Returns the config of a run. Raises ConfigError if it cannot be read."""
     file = run_dir / "config.yaml"
     if not file.is_file():
-        raise ConfigError(f"{file.parent} holds no run that can be read: there is no config.yaml in it")
+        raise ConfigError(f"{file.parent} holds no readable run: there is no config.yaml in it")
     try:
         return load(file)
     except ConfigError as error:
@@ -136,12 +138,13 @@ def _summary(file: Path) -> dict[str, Any] | None:
     if not file.is_file():
         return None
     try:
-        found: dict[str, Any] = json.loads(file.read_bytes())
-        [checked(Trouble, each) for each in found["troubles"]]
-        found["model"], found["consensus_distance"]
+        summary: dict[str, Any] = json.loads(file.read_bytes())
+        for warning in summary["troubles"]:
+            checked(RunWarning, warning)
+        summary["model"], summary["consensus_distance"]  # raises KeyError if one is missing
     except (ValueError, TypeError, KeyError):
-        raise ConfigError(f"{file} is damaged: remove it, and the run counts as one that has not ended") from None
-    return found
+        raise ConfigError(f"{file} is damaged: remove it to read the run as unfinished") from None
+    return summary
 
 
 def _records(events: Path) -> Iterator[Record | None]:
@@ -150,8 +153,10 @@ def _records(events: Path) -> Iterator[Record | None]:
 
 
 def _records_in(file: IO[bytes]) -> Iterator[Record | None]:
-    """All but what follows from the others; None: a line that says nothing here. Stops before a line that is being
-    written."""
+    """Yields the record of each line, or None if it is unreadable. Stops before a line that is still being written.
+
+    Skips warnings, because the observer derives them again.
+    """
     for line in file:
         if not line.endswith(b"\n"):
             file.seek(-len(line), os.SEEK_CUR)
@@ -162,7 +167,7 @@ def _records_in(file: IO[bytes]) -> Iterator[Record | None]:
 
 
 def _record(line: bytes) -> Record | None:
-    """As the driver wrote it: numbers that are not finite are null there. What another version adds is left out."""
+    """Parses a line, or returns None. Reads null as nan, and ignores fields that another version added."""
     try:
         values = _with_codes(json.loads(line))
         kind = _KINDS[values["event"]]
@@ -182,21 +187,23 @@ def _with_codes(values: dict[str, Any]) -> dict[str, Any]:
     elif values["event"] == "Saved" and "has_diverged" not in values:
         values["has_diverged"] = "not finite" in values.get("cause", "")
     elif values["event"] == "Notice" and "code" not in values:
-        for code, pattern in _NOTICES.items():
+        for code, pattern in _OLD_NOTICES.items():
             if found := re.match(pattern, values["text"], re.DOTALL):
                 return {**values, "code": code, **found.groupdict()}
     return values
 
 
 def _value(value: Any, field: dataclasses.Field[Any]) -> Any:
-    if value is None and (field.type == "float" or field.default is None):  # not known would have been left out
+    if value is None and (
+        field.type == "float" or field.default is None
+    ):  # an unknown value would be absent, so null is nan
         return math.nan
     if field.name == "metrics":
         return {name: math.nan if each is None else each for name, each in value.items()}
     return value
 
 
-_NOTICES = {
+_OLD_NOTICES = {  # the sentences that earlier versions stored: do not change them
     "warning": "trouble: ",
     "began_apart": "this peer began with another model than",
     "restored": "the training has diverged",

@@ -1,4 +1,4 @@
-"""The current picture of a swarm, folded from its records. Pure: no files, no clock."""
+"""The current state of a swarm, folded from its records. Reads no files and no clock."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Literal
 
 import numpy as np
 
@@ -34,25 +34,25 @@ from ray_gossip.records import (
 
 @dataclass(frozen=True, kw_only=True)
 class SwarmRound(Record):
-    """The driver's own record: one round as the swarm went through it. `peer_index` is -1."""
+    """One round, summarized over all peers. Written by the driver, with `peer_index` -1."""
 
     round: int
     local_step: int  # at the snapshots, mean over these peers
     num_peers: int  # live peers that reported the round with a sketch
     consensus_distance_before: float  # over those peers' snapshots
-    consensus_distance: float  # over what the round made of the snapshots
+    consensus_distance: float  # over those peers' parameters after the round
     contraction: float | None  # (after / before)^2, the factor of the squared spread; None when there was no spread
 
 
 def distance_of_sketches(sketches: Sequence[Sequence[float]]) -> float:
-    """The consensus distance of the peers whose sketches these are [num_peers, sketch_size]."""
-    with np.errstate(invalid="ignore", over="ignore"):  # a peer that diverged makes it nan, which is the truth
+    """Returns the consensus distance of peers from their sketches, [num_peers, sketch_size]."""
+    with np.errstate(invalid="ignore", over="ignore"):  # a diverged peer correctly makes it nan
         return math.sqrt(spread_of_sketches(sketches))
 
 
 def swarm_round(reports: Sequence[RoundReport], *, wall_time: float) -> SwarmRound:
     before = distance_of_sketches([report.sketch_before for report in reports])
-    # a round that was not averaged arrives where it began, and need not take a second sketch
+    # a round that did not average leaves the parameters unchanged, and has no second sketch
     after = distance_of_sketches([report.sketch_after or report.sketch_before for report in reports])
     return SwarmRound(
         peer_index=-1,
@@ -69,18 +69,18 @@ def swarm_round(reports: Sequence[RoundReport], *, wall_time: float) -> SwarmRou
 News = PeerStarted | PeerLost | PeerLeft | Fault | Notice
 Status = Literal["starting", "training", "final", "finished", "stopped", "left", "lost"]
 
-# A peer that stops reporting rounds must not keep the sketches of all later ones in memory, 16 KB a report.
+# Limits the memory for sketches, 16 KB per report, if a peer stops reporting rounds.
 _MAX_OPEN_ROUNDS = 64
 
 
 @dataclass(kw_only=True)
-class Trouble:
-    """A way in which a run is not what it looks like."""
+class RunWarning:
+    """A problem that `diagnostics` found. `summary.json` stores these fields under `troubles`."""
 
     kind: str  # `diagnostics` lists them
-    text: str  # one line: what, the likely cause, the key to turn
-    first_round: int | None  # None: not of rounds
-    count: int  # in how many rounds, counted for each peer, it was seen
+    text: str  # one line: the problem, its likely cause and the fix
+    first_round: int | None  # None if it does not concern rounds
+    count: int  # the number of affected rounds, counted once per peer
     is_over: bool
 
 
@@ -89,14 +89,14 @@ class PeerState:
     """The latest record of each kind from one peer, and what follows from them."""
 
     peer_index: int
-    total_steps: int | None  # local steps that it is asked to do; None: a loop of the user's own knows
+    total_steps: int | None  # None for a user's loop, whose length is unknown
     started: PeerStarted | None = None
     progress: Progress | None = None
     first_progress: Progress | None = None
-    stepped_at: float = 0.0  # when it first told of its present local step, in seconds since 1970
+    stepped_at: float = 0.0  # the Unix time at which it first reported its current local step
     evaluation: Evaluation | None = None  # of its own parameters
-    merged: Evaluation | None = None  # of the merged model
-    evaluating: Evaluating | None = None  # an evaluation that goes on now
+    merged: Evaluation | None = None  # of the averaged model
+    evaluating: Evaluating | None = None  # the evaluation in progress
     round: RoundReport | None = None
     finished: PeerFinished | None = None
     is_done: bool = False  # with its local steps
@@ -104,16 +104,20 @@ class PeerState:
     left: PeerLeft | None = None
     run_has_ended: bool = False
     bytes_sent: int = 0  # since it started
-    num_measured: int = 0  # times that its loop has reported, or its own parameters were evaluated
-    measured_step: int = 0  # the local step of the latest of these
-    reported: dict[str, float] = field(default_factory=dict)  # by its loop, the latest of each name
+    num_measured: int = 0  # how often its loop has reported or its own parameters were evaluated
+    measured_step: int = 0  # the local step of the latest such measurement
+    reported: dict[str, float] = field(default_factory=dict)  # the latest value of each metric of its loop
 
     @property
     def status(self) -> Status:
-        ends: dict[Status, Any] = {"lost": self.lost, "left": self.left, "finished": self.finished}
-        for end, has_come in {**ends, "stopped": self.run_has_ended}.items():
-            if has_come:
-                return end
+        if self.lost:
+            return "lost"
+        if self.left:
+            return "left"
+        if self.finished:
+            return "finished"
+        if self.run_has_ended:
+            return "stopped"
         if self.total_steps is not None and self.local_step >= self.total_steps:
             return "final"
         return "training" if self.progress else "starting"
@@ -124,18 +128,18 @@ class PeerState:
 
     @property
     def is_live(self) -> bool:
-        """It is up, though it may have finished."""
+        """Whether the peer is up. It may have finished."""
         return self.started is not None and self.lost is None and self.left is None
 
     @property
-    def owes_reports(self) -> bool:
-        """More is to come from it."""
+    def is_unfinished(self) -> bool:
+        """Whether the peer is up and has not finished."""
         return self.is_live and self.finished is None
 
     @property
     def trains(self) -> bool:
-        """Progress and rounds are to come from it."""
-        return self.owes_reports and not self.is_done
+        """Whether the peer still has local steps and rounds to do."""
+        return self.is_unfinished and not self.is_done
 
     @property
     def device(self) -> str:
@@ -148,7 +152,7 @@ class PeerState:
 
     @property
     def loss(self) -> float | None:
-        """In training, as of late."""
+        """The latest training loss."""
         return self.progress.loss if self.progress else None
 
     @property
@@ -157,17 +161,17 @@ class PeerState:
 
     @property
     def samples_per_s(self) -> float:
-        """Its speed now; 0 when it does not train."""
+        """The current speed, or 0 if the peer is not training."""
         return self.progress.samples_per_s if self.progress and self.status == "training" else 0.0
 
     @property
-    def stands_s(self) -> float:
-        """How long it has trained without a local step, as of its last report."""
+    def idle_s(self) -> float:
+        """The time since its last local step as of its last report, or 0 if it is not training."""
         return self.progress.wall_time - self.stepped_at if self.progress and self.status == "training" else 0.0
 
     @property
     def measures(self) -> dict[str, float]:
-        """What it was evaluated at, or its loop has reported, the latest of each name."""
+        """The latest value of each metric, from its evaluations and from its loop's reports."""
         if self.evaluation is None:
             return self.reported
         accuracy = {} if self.evaluation.accuracy is None else {"accuracy": self.evaluation.accuracy}
@@ -180,44 +184,47 @@ class PeerState:
 
 
 class SwarmState:
-    """A swarm as its records tell it.
+    """The state of all peers, and the totals of a run.
 
-    What a lost peer did still counts in `rounds`, `bytes_sent` and `samples`; its replacement starts afresh.
+    A lost peer's work still counts in `rounds`, `bytes_sent` and `samples`. Its replacement gets a new `PeerState`.
 
     Args:
-        peers: indices of those that are started; more may join later.
-        total_steps: local steps of every peer; None: its own loop knows.
+        peers: the indices of the initial peers. More may join later.
+        total_steps: the local steps of each peer, or None for a user's loop.
     """
 
     def __init__(self, *, peers: Iterable[int], total_steps: int | None) -> None:
         self.total_steps = total_steps
         self.peers = {index: self._new_peer(index) for index in peers}
-        self.founders = frozenset(self.peers)
+        self.initial_peers = frozenset(self.peers)
         self.rounds: dict[Outcome, int] = dict.fromkeys(OUTCOMES, 0)  # peer-rounds: a group of M counts M times
         self.causes: Counter[str] = Counter()  # by the name of the code, counted as `rounds` are
         self.bytes_sent = 0
-        self.samples = 0  # seen since each peer's first report, in this part of a run that was interrupted
-        self.earlier_s = 0.0  # that the parts before it took
-        self.meetings: Counter[tuple[int, int]] = Counter()  # (peer, groupmate) -> rounds averaged together
+        self.samples = 0  # since each peer's first report, or since the run was resumed
+        self.earlier_s = 0.0  # the duration of the run before it was last resumed
+        self.pair_counts: Counter[tuple[int, int]] = Counter()  # (peer, groupmate) -> rounds averaged together
         self.last_round: SwarmRound | None = None
-        self.troubles: dict[str, Trouble] = {}  # by kind, in the order in which they began; `diagnostics` writes them
-        self.news: list[News] = []  # what a person should read, in order
-        self.num_old_news = 0  # of which a person was told when the run was interrupted
-        self.first_step_time: float | None = None  # of the founders, in seconds since 1970
-        self._began_at, self._heard_at = math.inf, -math.inf  # first and last record of the founders in this part
+        self.warnings: dict[str, RunWarning] = {}  # by kind, oldest first; `diagnostics` writes them
+        self.news: list[News] = []  # the events to show to the user, in order
+        self.num_old_news = 0  # how many of them were shown before the run was resumed
+        self.first_step_time: float | None = None  # the Unix time of the first local step of an initial peer
+        self._first_record_at, self._last_record_at = (
+            math.inf,
+            -math.inf,
+        )  # first and last record of initial peers since the resume
         self._open_rounds: dict[int, dict[int, RoundReport]] = {}  # round -> peer_index -> report
 
     def fold(self, record: Record) -> list[SwarmRound]:
-        """Take one record in; returns the rounds of the swarm that are complete because of it."""
-        if isinstance(record, SwarmRound):  # one that was completed before, and written
+        """Updates the state with a record, and returns the rounds that it completes."""
+        if isinstance(record, SwarmRound):  # read back from events.jsonl
             self.last_round = record
             return []
         if isinstance(record, RunResumed):
             self._resume(record.num_peers)
             return []
-        if record.peer_index in self.founders:  # clocks of external peers may be wrong
-            self._began_at = min(self._began_at, record.wall_time)
-            self._heard_at = max(self._heard_at, record.wall_time)
+        if record.peer_index in self.initial_peers:  # clocks of external peers may be wrong
+            self._first_record_at = min(self._first_record_at, record.wall_time)
+            self._last_record_at = max(self._last_record_at, record.wall_time)
         if isinstance(record, News):
             self.news.append(record)
         if not isinstance(record, (Notice, Fault)):
@@ -229,7 +236,9 @@ class SwarmState:
             peer.evaluating = record if isinstance(record, Evaluating) else None
         match record:
             case PeerStarted():
-                self.last_round = self.last_round if self.live_peers() else None  # all begin again, at an earlier one
+                self.last_round = (
+                    self.last_round if self.live_peers() else None
+                )  # all peers restart from an earlier round
                 self.peers[peer.peer_index] = self._new_peer(peer.peer_index, started=record)
             case Progress():
                 self.samples += record.samples - peer.progress.samples if peer.progress else 0
@@ -237,7 +246,7 @@ class SwarmState:
                     peer.stepped_at = record.wall_time
                 peer.progress = record
                 peer.first_progress = peer.first_progress or record
-                if record.local_step > 0 and record.peer_index in self.founders:
+                if record.local_step > 0 and record.peer_index in self.initial_peers:
                     self.first_step_time = min(record.wall_time, self.first_step_time or record.wall_time)
             case Evaluation(model="peer"):
                 peer.evaluation = record
@@ -252,7 +261,7 @@ class SwarmState:
                 self.rounds[record.outcome] += 1
                 self.causes.update(sorted(code.value for code in codes_of(record.causes) if code.row.is_counted))
                 if record.outcome == "averaged":
-                    self.meetings.update((record.peer_index, mate) for mate in peer.groupmates)
+                    self.pair_counts.update((record.peer_index, mate) for mate in peer.groupmates)
                 self._count_bytes(peer, peer.bytes_sent + record.bytes_sent)
                 if self.last_round is None or record.round > self.last_round.round:
                     self._open_rounds.setdefault(record.round, {})[record.peer_index] = record
@@ -270,49 +279,50 @@ class SwarmState:
                     reports.pop(record.peer_index, None)
 
     def _resume(self, num_peers: int) -> None:
-        """Peers start again; nothing is in progress. What they were evaluated at counts until they are again."""
-        before, self.founders = self.peers, frozenset(range(num_peers))
+        """Resets the peers for a resumed run. Their last evaluations stay until there are new ones."""
+        before, self.initial_peers = self.peers, frozenset(range(num_peers))
         self.peers = {index: self._new_peer(index) for index in range(num_peers)}
         for index in before.keys() & self.peers.keys():
             self.peers[index].evaluation, self.peers[index].reported = before[index].evaluation, before[index].reported
         self.num_old_news = len(self.news)
-        self.earlier_s += max(0.0, self._heard_at - self._began_at)
-        self._began_at, self._heard_at, self.samples = math.inf, -math.inf, 0
+        self.earlier_s += max(0.0, self._last_record_at - self._first_record_at)
+        self._first_record_at, self._last_record_at, self.samples = math.inf, -math.inf, 0
         self.first_step_time = self.last_round = None
         self._open_rounds.clear()
 
-    def said_goodbye(self, peer_index: int) -> bool:
-        """To one of the driver's peers, while another still waits for it. False for the driver's own."""
+    def has_left_gracefully(self, peer_index: int) -> bool:
+        """Returns whether this is an external peer that has left or finished. Some peers may not have noticed yet."""
         peer = self.peers.get(peer_index)
-        return peer is not None and peer_index not in self.founders and bool(peer.left or peer.finished)
+        return peer is not None and peer_index not in self.initial_peers and bool(peer.left or peer.finished)
 
-    def present_troubles(self) -> list[Trouble]:
-        return [trouble for trouble in self.troubles.values() if not trouble.is_over]
+    def present_troubles(self) -> list[RunWarning]:
+        return [warning for warning in self.warnings.values() if not warning.is_over]
 
     def live_peers(self) -> list[PeerState]:
         return [peer for _, peer in sorted(self.peers.items()) if peer.is_live]
 
     @property
     def consensus_distance(self) -> float | None:
-        """Over the parameters that the peers ended with, once all have; else after the last complete round."""
+        """The distance of the final parameters once all peers have finished, else that after the last complete
+        round."""
         if (final := self.final_consensus_distance) is not None:
             return final
-        if len(self.peers) == 1 and any(end.final_outcome == "averaged" for end in self._ends() if end):
+        if len(self.peers) == 1 and any(end.final_outcome == "averaged" for end in self._final_records() if end):
             return None  # the others report elsewhere
         return self.last_round.consensus_distance if self.last_round else None
 
     @property
     def final_consensus_distance(self) -> float | None:
-        """Over the parameters that the peers ended with; None before all have, or when the others report elsewhere."""
-        ends = self._ends()
+        """The distance of the final parameters. None until all peers have finished, or if others report elsewhere."""
+        ends = self._final_records()
         sketches = [end.sketch for end in ends if end and end.sketch]
-        is_whole = len(sketches) == len(ends) and (len(sketches) > 1 or len(self.peers) > 1)
-        return distance_of_sketches(sketches) if sketches and is_whole else None
+        is_complete = len(sketches) == len(ends) and (len(sketches) > 1 or len(self.peers) > 1)
+        return distance_of_sketches(sketches) if sketches and is_complete else None
 
-    def _ends(self) -> list[PeerFinished | None]:
-        """Of the peers that count at the end: the last word of an external peer may come after the driver's own are
-        done."""
-        return [peer.finished for peer in self.live_peers() if peer.finished or peer.peer_index in self.founders]
+    def _final_records(self) -> list[PeerFinished | None]:
+        """Returns the final record of each live peer, or None. Skips unfinished external peers, which may report
+        late."""
+        return [peer.finished for peer in self.live_peers() if peer.finished or peer.peer_index in self.initial_peers]
 
     def _new_peer(self, index: int, *, started: PeerStarted | None = None) -> PeerState:
         return PeerState(peer_index=index, total_steps=self.total_steps, started=started)
@@ -322,14 +332,14 @@ class SwarmState:
         peer.bytes_sent = total
 
     def _complete_rounds(self, *, wall_time: float) -> list[SwarmRound]:
-        """Rounds that all peers that still train have passed: they reported it, or skipped to a later one."""
+        """Returns the rounds that every training peer has reported or skipped."""
         complete = []
         for number in sorted(self._open_rounds):
             awaited = any(p.round is None or p.round.round < number for p in self.peers.values() if p.trains)
             if awaited and len(self._open_rounds) <= _MAX_OPEN_ROUNDS:
                 break
             reports = [report for report in self._open_rounds.pop(number).values() if report.sketch_before]
-            # one sketch is a distance only where there is one peer, and none that reports elsewhere
+            # a single sketch gives a distance only if the swarm has no other peer, not even one that reports elsewhere
             is_lone = len(self.live_peers()) <= 1 and all(report.outcome == "alone" for report in reports)
             if len(reports) >= (1 if is_lone else 2):
                 self.last_round = swarm_round(reports, wall_time=wall_time)

@@ -1,4 +1,4 @@
-"""`summary.json`: the end of a run as one flat JSON object, for a person and for a script."""
+"""Builds `summary.json`: the results of a run as one flat JSON object."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ray_gossip.telemetry.state import News, PeerState, SwarmState
 Summary = dict[str, Any]
 
 
-def summarise(
+def summarize(
     state: SwarmState,
     *,
     run_id: str,
@@ -25,21 +25,22 @@ def summarise(
     model: Path | None,
     recovery: Mapping[str, Any] | None = None,
 ) -> Summary:
-    """The summary of a run that may have ended in any way; what never happened is None.
+    """Returns the summary of a run, however it ended. Values that were never measured are None.
 
     Args:
-        started_at, ended_at: seconds since 1970; of the last part, where a run was interrupted and went on.
-        model: where the merged model was saved, if it was.
-        recovery: how it got over what happened to it on purpose.
+        started_at, ended_at: Unix times. For a resumed run, those of its last part.
+        model: where the averaged model was saved, if it was.
+        recovery: the report on injected faults.
     """
     peers = [peer for _, peer in sorted(state.peers.items())]
-    merged, is_over = _merged(peers), not state.live_peers()  # then who has left counts: it may have been the only one
+    merged = _merged(peers)
+    is_over = not state.live_peers()  # then a peer that left still counts, because it may have been the only one
     gone = {peer.peer_index for peer in peers if peer.lost or (peer.left and not is_over)}
     averaged = [part for peer in peers if peer.started for part in peer.started.averaged]
     return {
         "run_id": run_id,
         "engine": engine,
-        "num_peers": len(state.founders),
+        "num_peers": len(state.initial_peers),
         "merged_accuracy": merged.accuracy if merged else None,
         "merged_loss": merged.loss if merged else None,
         "reported": means(peer.reported for peer in peers if peer.peer_index not in gone),
@@ -53,7 +54,7 @@ def summarise(
         "rounds": dict(state.rounds),
         "causes": dict(state.causes.most_common()),
         "final_outcome": [peer.finished.final_outcome if peer.finished else None for peer in peers],
-        "troubles": [dataclasses.asdict(trouble) for trouble in state.troubles.values()],
+        "troubles": [dataclasses.asdict(warning) for warning in state.warnings.values()],
         "consensus_distance": state.consensus_distance,
         "samples_per_s": _samples_per_s(state),
         "bytes_sent": state.bytes_sent,
@@ -63,11 +64,15 @@ def summarise(
         "wall_s": state.earlier_s + ended_at - started_at,
         "time_to_first_step_s": None if state.first_step_time is None else state.first_step_time - started_at,
         "peers_lost": [
-            {"peer_index": lost.peer_index, "cause": lost.cause, "is_replaced": _is_back(lost, state.news[number:])}
+            {
+                "peer_index": lost.peer_index,
+                "cause": lost.cause,
+                "is_replaced": _was_replaced(lost, state.news[number:]),
+            }
             for number, lost in enumerate(state.news)
             if isinstance(lost, PeerLost)
         ],
-        "peers_joined": sum(peer.peer_index not in state.founders for peer in peers),
+        "peers_joined": sum(peer.peer_index not in state.initial_peers for peer in peers),
         "recovery": recovery,
         "run_dir": str(run_dir),
         "model": str(model) if model else None,
@@ -75,28 +80,28 @@ def summarise(
 
 
 def means(measures: Iterable[Mapping[str, float]]) -> dict[str, float]:
-    """Of each name, over those that have it."""
-    found: dict[str, list[float]] = {}
+    """Returns the mean of each metric over the mappings that contain it."""
+    by_name: dict[str, list[float]] = {}
     for measure in measures:
         for name, value in measure.items():
-            found.setdefault(name, []).append(value)
-    return {name: sum(values) / len(values) for name, values in found.items()}
+            by_name.setdefault(name, []).append(value)
+    return {name: sum(values) / len(values) for name, values in by_name.items()}
 
 
-def _is_back(lost: PeerLost, later: Iterable[News]) -> bool:
+def _was_replaced(lost: PeerLost, later: Iterable[News]) -> bool:
     return any(isinstance(news, PeerStarted) and news.peer_index == lost.peer_index for news in later)
 
 
 def _merged(peers: Sequence[PeerState]) -> Evaluation | None:
-    """From a peer that took part in the final rounds, if one did: others have only their own parameters."""
+    """Returns the evaluation of the averaged model, preferably from a peer whose final round averaged."""
     ends = [(peer.finished.final_outcome != "averaged", peer) for peer in peers if peer.finished]
     return min(ends, key=lambda end: end[0])[1].merged if ends else None
 
 
 def _samples_per_s(state: SwarmState) -> float:
-    """Of all peers together, until the last founder was done; their own speeds, where none has reported twice."""
+    """Returns the swarm's throughput until its last initial peer finished, or else the sum of the reported speeds."""
     latest = [peer.progress for peer in state.peers.values() if peer.progress]
-    last = max((each.wall_time for each in latest if each.peer_index in state.founders), default=-math.inf)
+    last = max((each.wall_time for each in latest if each.peer_index in state.initial_peers), default=-math.inf)
     if state.samples and state.first_step_time is not None and last > state.first_step_time:
         return state.samples / (last - state.first_step_time)
     return sum(each.samples_per_s for each in latest)
