@@ -1,6 +1,7 @@
-"""The only home of Ray Tune: sweeps over the keys of the config, a run of a swarm per trial.
+"""Hyperparameter sweeps with Ray Tune, in which each trial trains one swarm. No other package imports Tune.
 
-`settings`, `space` and `sweep` say what is asked for and load nothing heavy: a mistake is answered at once.
-`trial` is the run that Tune drives, `search` says which comes next, `session` puts both together, and `report`
-tells what came of it.
+`settings`, `space` and `sweep` describe a sweep. They import nothing heavy, so mistakes are reported immediately.
+`trial` runs one trial, `search` chooses and stops trials, `session` runs the sweep, and `report` presents the results.
+
+Stored sweeps pickle the callbacks, searchers and schedulers: do not rename or move these classes or their attributes.
 """

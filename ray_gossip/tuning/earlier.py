@@ -1,6 +1,6 @@
-"""What Tune's loggers wrote of a trial before its sweep was interrupted.
+"""Reads and restores the results that Tune logged for a trial before its sweep was interrupted.
 
-Stored sweeps name this file and `EarlierResults`: both keep their names.
+Stored sweeps pickle `EarlierResults`, so do not rename or move it.
 """
 
 from __future__ import annotations
@@ -22,20 +22,22 @@ _FILES = (EXPR_RESULT_FILE, EXPR_PROGRESS_FILE, FILE)
 
 
 def results(place: str, trial: str) -> Iterator[dict[str, Any]]:
-    """What Tune was told by a trial of this sweep, of all its attempts; nothing for one that has not begun."""
+    """Yields the results of all attempts of a trial, or nothing if it has not started."""
     try:
         lines = storage.read(storage.inside(place, trial), EXPR_RESULT_FILE).splitlines()
     except OSError:
         return
     for line in lines:
-        with contextlib.suppress(ValueError):  # one that was cut off
+        with contextlib.suppress(ValueError):  # a truncated line
             if isinstance(result := json.loads(line), dict):
                 yield result
 
 
 class EarlierResults(Callback):
-    """Puts it where the loggers, which come after this callback, go on with it. Else what they write anew would take
-    its place: Tune itself sees to that only for trials that it has saved.
+    """Copies a trial's earlier logs to Tune's staging folder, so that the loggers append to them.
+
+    Otherwise new logs would overwrite them, because Tune restores logs only for trials that it has checkpointed. This
+    callback must come before the loggers.
 
     Args:
         place: the sweep's folder, or a URI.

@@ -1,6 +1,6 @@
-"""TensorBoard's HParams table of a sweep, and one run per trial beside those of its peers.
+"""Writes TensorBoard's HParams table of a sweep, with one run per trial next to those of its peers.
 
-Written when a trial starts and at each result, so that trials that are stopped early, or killed, stand in it too.
+It writes when a trial starts and at each result, so the table includes trials that are stopped early or killed.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from ray_gossip.tuning.metrics import shown
 from ray_gossip.tuning.space import Distribution, Range
 from ray_gossip.tuning.sweep import BASELINE, NO_BASELINE, Point, Sweep
 
-FILE = "events.out.tfevents.trial"  # the name by which TensorBoard knows its files
-_RESULT = "trial/"  # what the tags of results begin with
+FILE = "events.out.tfevents.trial"  # TensorBoard reads only files with tfevents in their name
+_RESULT = "trial/"  # the prefix of the tags of results
 
 
 def write_columns(folder: Path, sweep: Sweep, points: Sequence[Point]) -> None:
-    """Write which hyperparameters and which metrics the table of this folder's trials has."""
+    """Writes the columns of the HParams table: its hyperparameters and metrics."""
     values: dict[str, list[Any]] = {key: [] for key in sweep.space}
     if sweep.settings.tune.baselines:
-        values[BASELINE] = [NO_BASELINE]  # with searcher=optuna, the points that are no baselines come later
+        values[BASELINE] = [NO_BASELINE]  # with searcher=optuna, `points` holds only the baselines
     for point in points:
         for key, value in point.items():
             values.setdefault(key, []).append(value)
@@ -48,8 +48,8 @@ def write_columns(folder: Path, sweep: Sweep, points: Sequence[Point]) -> None:
 class HParamsLogger(LoggerCallback):
     """Writes each trial's values and metrics into the trial's folder.
 
-    TensorBoard believes the first values that it reads of a trial. Since they may have changed when a trial is started
-    again, its file is then written anew.
+    TensorBoard uses the first hyperparameters that it reads for a trial. They may change when a trial restarts, so its
+    file is then rewritten.
     """
 
     def __init__(self, sweep: Sweep) -> None:
@@ -82,17 +82,17 @@ class HParamsLogger(LoggerCallback):
 
 
 class _EventFile:
-    """What TensorBoard reads: a first event, which can be exchanged, and others; on disk when `begin` or `add` returns.
+    """An event file whose first event can be replaced. Events are on disk when `begin` or `add` returns.
 
-    The results of a sweep that is resumed come after those that are there. No event stays in memory, since a long sweep
-    has a million of them, and no file open, because Tune pickles the sweep.
+    A resumed sweep appends to the existing results. It keeps no events in memory, because a long sweep has a million,
+    and no open file, because Tune pickles it.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def begin(self, first: Event) -> None:
-        """Write all anew, with the results that are there."""
+        """Rewrites the file with this first event, followed by the existing results."""
         others = [*_results(self._path)] if self._path.exists() else []
         self._write("wb", Event(wall_time=first.wall_time, file_version="brain.Event:2"), first, *others)
 
@@ -107,19 +107,19 @@ class _EventFile:
 
 
 def _results(path: Path) -> Iterator[Event]:
-    """Without the trial's values and its end, of which TensorBoard believes the first that it reads."""
+    """Yields only the results. The hyperparameters and the end are dropped, because TensorBoard uses the first ones."""
     for event in LegacyEventFileLoader(str(path)).Load():
         if any(value.tag.startswith(_RESULT) for value in event.summary.value):
             yield event
 
 
 def _name(key: str) -> str:
-    """TensorBoard sorts the columns by name and shows the first five: those of gossip shall be among them."""
+    """Returns a column's name. TensorBoard shows the first five in sorted order, which should include gossip keys."""
     return "trial.baseline" if key == BASELINE else key
 
 
 def _session_end(status: Any) -> Summary:
-    """What TensorBoard itself writes only where TensorFlow is installed."""
+    """Returns the end of a session, which TensorBoard's own API writes only if TensorFlow is installed."""
     end = plugin_data_pb2.SessionEndInfo(status=status, end_time_secs=time.time())
     data = metadata.create_summary_metadata(plugin_data_pb2.HParamsPluginData(session_end_info=end))
     value = Summary.Value(tag=metadata.SESSION_END_INFO_TAG, metadata=data, tensor=metadata.NULL_TENSOR)
@@ -135,13 +135,13 @@ def _domain(distribution: Distribution | None, values: Sequence[Any]) -> Any:
     if distribution is not None:
         values = [*distribution.values, *values]
     seen = sorted({_value(value) for value in values}, key=lambda value: (str(type(value)), value))
-    if len({type(value) for value in seen}) > 1:  # the table knows one type a column
+    if len({type(value) for value in seen}) > 1:  # a column must have a single type
         return None
     return hparams.Discrete(seen)
 
 
 def _value(value: Any) -> bool | float | str:
-    """What TensorBoard can show: whole numbers become floats, and what is none of these its text."""
+    """Converts a value to a type that TensorBoard can show."""
     if isinstance(value, (bool, str)):
         return value
     return float(value) if isinstance(value, numbers.Real) else str(value)

@@ -1,25 +1,25 @@
-"""What a trial reports to Tune: the same numbers every time, nan where there is none yet. Pure.
+"""The metrics that a trial reports to Tune. Every result has the same keys, with nan for values not yet known.
 
-| metric | what it is |
+| metric | meaning |
 | --- | --- |
-| `local_step` | of the latest evaluation that all live peers have done; schedulers compare trials at it |
-| `peer_accuracy`, `peer_loss` | of the peers' own models in it, mean over the live peers |
+| `local_step` | the step of the latest evaluation that all live peers have done; schedulers compare trials at it |
+| `peer_accuracy`, `peer_loss` | of the peers' own models in that evaluation, mean over the live peers |
 | `train_loss` | mean over the live peers |
-| `merged_accuracy`, `merged_loss` | of the merged model, at the end |
+| `merged_accuracy`, `merged_loss` | of the averaged model, at the end |
 | `bytes_sent` | by all peers so far |
 | `train_s` | seconds since the first local step of any peer |
-| `seconds_to_target`, `bytes_to_target` | when the accuracy was seen to have reached `tune.target_accuracy` |
-| `consensus_distance` | after the latest complete round of the training; the final ones bring all together |
-| `rounds_averaged`, `_partial`, `_alone`, `_failed` | peer-rounds so far |
-| `samples_per_s`, `live_peers` | now |
-| `lost_peers` | that have no replacement now |
-| `share_done` | of all local steps, mean over the live peers; nan: only its loop knows |
-| `finished` | 1 when the trial did all its local steps, else 0 |
+| `seconds_to_target`, `bytes_to_target` | the cost until the accuracy reached `tune.target_accuracy` |
+| `consensus_distance` | after the latest complete round before the final rounds |
+| `rounds_averaged`, `_partial`, `_alone`, `_failed` | rounds so far, counted once per peer |
+| `samples_per_s`, `live_peers` | current values |
+| `lost_peers` | peers that currently have no replacement |
+| `share_done` | the fraction of all local steps, mean over the live peers; nan for a user's loop |
+| `finished` | 1 if the trial did all its local steps, else 0 |
 
-What a loop of the user's own reports stands at its own name, as the mean over the live peers, unless ours has a value
-there; below `reported/` where the name steers Tune, such as `done`.
+Metrics that a user's loop reports keep their names and are averaged over the live peers. A built-in metric with the
+same name wins unless it is nan. Names that Tune reserves, such as `done`, get the prefix `reported/`.
 
-A trial that goes on from a checkpoint counts on from there: what it cost to get to that state, in whatever trial.
+A trial that continues from a checkpoint includes the cost of reaching it, even if another trial saved it.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from ray_gossip.config.error_text import hint
 from ray_gossip.errors import ConfigError
 from ray_gossip.telemetry import PeerState, Summary, SwarmState, means
 from ray_gossip.tuning.settings import (
-    OF_ACCURACY,
-    OF_COST,
-    OF_TUNE,
+    ACCURACY_OBJECTIVES,
+    COST_OBJECTIVES,
+    RESERVED_BY_TUNE,
     Objective,
     is_reported,
     larger_is_better,
@@ -42,9 +42,9 @@ from ray_gossip.tuning.settings import (
 
 Metrics = dict[str, float]
 
-HOPELESS = "hopeless"  # in a last result before the trial fails: it diverges, or does not fit, and would do so again
+HOPELESS = "hopeless"  # a key in the last result of a trial that diverged or ran out of memory, and would again
 
-# of any trial
+# the metrics that every trial reports
 METRICS = (
     "merged_accuracy",
     "merged_loss",
@@ -66,16 +66,16 @@ METRICS = (
 
 
 def shown(objectives: Iterable[Objective]) -> tuple[str, ...]:
-    """What HParams and the report show of a trial of a sweep with these objectives."""
+    """Returns the metrics that HParams and the report show for a sweep with these objectives."""
     return tuple(dict.fromkeys([*METRICS, *(metric_of(each) for each in objectives if is_reported(each))]))
 
 
 class Scores:
-    """The metrics of one trial, read off the state of its swarm.
+    """Computes the metrics of one trial from the state of its swarm.
 
     Args:
-        before: the metrics of the checkpoint from which it goes on, if any.
-        objectives: of the sweep.
+        before: the metrics of the checkpoint that the trial continues from, if any.
+        objectives: the objectives of the sweep.
     """
 
     def __init__(
@@ -87,31 +87,31 @@ class Scores:
         objectives: Sequence[Objective] = (),
     ) -> None:
         self._state, self._target, self._before = state, target_accuracy, before or {}
-        self._wanting = [objective for objective in objectives if objective in OF_ACCURACY]
+        self._accuracy_objectives = [objective for objective in objectives if objective in ACCURACY_OBJECTIVES]
         self._reported = [objective for objective in objectives if is_reported(objective)]
         # train_s and bytes_sent at the target
         self._reached = tuple(self._before.get(key, math.nan) for key in ("seconds_to_target", "bytes_to_target"))
 
     def evaluated_step(self) -> int:
-        """The local step up to which every live peer has been evaluated, or has reported; 0: none."""
+        """Returns the local step up to which every live peer has been evaluated or has reported, or 0."""
         return min((peer.measured_step for peer in self._state.live_peers()), default=0)
 
     def metrics(self, *, local_step: int, summary: Summary | None = None) -> Metrics:
-        """What there is to say now.
+        """Returns the current metrics.
 
         Args:
-            local_step: what to report as such.
-            summary: of the run, once it has finished.
+            local_step: the step to report.
+            summary: the run's summary, if it has finished.
 
         Raises:
-            ConfigError: an objective needs an accuracy, and there is none; or, at the end, something that was never
-                reported.
+            ConfigError: an objective needs an accuracy but the task has none, or the run finished without reporting
+                an objective.
         """
         state, before, peers = self._state, self._before, self._state.live_peers()
         evaluated = [peer.evaluation for peer in peers if peer.evaluation]
-        if self._wanting and any(each.accuracy is None for each in evaluated):
+        if self._accuracy_objectives and any(each.accuracy is None for each in evaluated):
             raise ConfigError(
-                f"tune.objectives={self._wanting[0]} needs an accuracy, and what this sweep learns has none; set "
+                f"tune.objectives={self._accuracy_objectives[0]} needs an accuracy, but this task has none; set "
                 "tune.objectives=merged_loss"
             )
         accuracy = _mean(each.accuracy for each in evaluated) if evaluated else before.get("peer_accuracy", math.nan)
@@ -127,7 +127,7 @@ class Scores:
         if summary is not None:
             self._check_reported(reported)
         rounds = {f"rounds_{outcome}": count for outcome, count in state.rounds.items()}
-        ours = {
+        built_in = {
             "local_step": local_step,
             "peer_accuracy": accuracy,
             "peer_loss": loss,
@@ -147,26 +147,29 @@ class Scores:
             "finished": int(summary is not None),
         }
         known = {
-            f"reported/{name}" if name.partition("/")[0] in OF_TUNE else name: value for name, value in reported.items()
+            f"reported/{name}" if name.partition("/")[0] in RESERVED_BY_TUNE else name: value
+            for name, value in reported.items()
         }
-        return ours | {name: value for name, value in known.items() if math.isnan(ours.get(name, math.nan))}
+        return built_in | {name: value for name, value in known.items() if math.isnan(built_in.get(name, math.nan))}
 
     def _check_reported(self, reported: Metrics) -> None:
         for objective in self._reported:
             if metric_of(objective) not in reported:
-                known = hint(metric_of(objective), reported) if reported else "nothing was"
+                known = hint(metric_of(objective), reported) if reported else "the loop reported nothing"
                 raise ConfigError(f"tune.objectives={objective} was never reported; {known}")
 
 
 def comparable(objective: Objective, metrics: Metrics) -> float:
-    """An objective as a number that can be compared. A trial that was stopped early has no merged model: its peers'
-    own stand for it; not for one whose swarm did not agree in the end. Nor is it a merit to have cost little until
-    then: what counts is the cost of all its local steps at that rate. A target that was not reached is infinitely
-    far."""
+    """Returns an objective's value in a form that compares fairly across finished and unfinished trials.
+
+    An unfinished trial has no averaged model, so the mean of its peers stands in, and its cost is extrapolated to all
+    local steps. A missing value counts as the worst possible, such as a target that was never reached, or the averaged
+    model of a finished trial whose peers did not agree.
+    """
     is_over = metrics.get("finished") == 1
     stand_ins = {} if is_over else {"merged_accuracy": "peer_accuracy", "merged_loss": "peer_loss"}
     worst = -math.inf if larger_is_better(objective) else math.inf
-    share = 1.0 if is_over or objective not in OF_COST else metrics.get("share_done") or 0.0  # nan: nobody knows
+    share = 1.0 if is_over or objective not in COST_OBJECTIVES else metrics.get("share_done") or 0.0  # nan if unknown
     for key in (metric_of(objective), stand_ins.get(objective, objective)):
         value = metrics.get(key)
         if value is not None and math.isfinite(value) and share > 0:

@@ -1,4 +1,4 @@
-"""The trials of a sweep as they ended, read from what Tune left in the sweep's folder."""
+"""Reads the outcome of each trial from Tune's files, and ranks the trials."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ ENDS: tuple[End, ...] = ("finished", "stopped_early", "failed", "unfinished")
 
 @dataclass(frozen=True)
 class Outcome:
-    """One trial."""
+    """The outcome of one trial."""
 
     name: str
     point: Point
     end: End
-    metrics: Metrics  # the last; empty when it never reported
-    history: list[Metrics]  # what led to them, in its order: two after each evaluation at most
+    metrics: Metrics  # the last result; empty if it never reported
+    history: list[Metrics]  # the results in order, at most two per evaluation
     cause: str  # why it failed; else empty
     num_failures: int
 
@@ -39,12 +39,12 @@ class Outcome:
 
     @property
     def has_trained(self) -> bool:
-        """It has come to something, and nothing speaks against doing it again."""
+        """Whether the trial has a result and did not fail."""
         return self.end != "failed" and bool(self.metrics.get("local_step"))
 
 
 def read_outcomes(place: str, objectives: Sequence[Objective]) -> list[Outcome]:
-    """All trials that were ever started, in the order of their names; none, if Tune has not written anything yet."""
+    """Returns all trials that were started, sorted by name, or none if Tune has not written anything yet."""
     try:
         analysis = ExperimentAnalysis(place)
     except ValueError:
@@ -56,29 +56,30 @@ def read_outcomes(place: str, objectives: Sequence[Objective]) -> list[Outcome]:
 
 
 def rank(outcomes: Sequence[Outcome], objective: Objective) -> list[Outcome]:
-    """Best first. A trial that finished comes before one that was stopped early, whose numbers are of an earlier step;
-    of those that finished, one that did not agree comes last: it has no merged model, and its peers' own do not stand
-    for it."""
+    """Returns the trials, best first.
+
+    Finished trials come before those that were stopped early, whose metrics are from an earlier step. A finished trial
+    without the objective, for example because its peers did not agree on a model, comes last among the finished ones.
+    """
     order: dict[End, int] = {"finished": 0, "stopped_early": 1, "unfinished": 1, "failed": 2}
 
     def key(each: Outcome) -> tuple[int, bool, float]:
         value = each.metrics.get(metric_of(objective))
-        is_without = each.end == "finished" and (value is None or not math.isfinite(value))
-        return order[each.end], is_without, _loss(each, objective)
+        is_missing = each.end == "finished" and (value is None or not math.isfinite(value))
+        return order[each.end], is_missing, _loss(each, objective)
 
     return sorted(outcomes, key=key)
 
 
 def pareto(outcomes: Sequence[Outcome], objectives: Sequence[Objective]) -> list[Outcome]:
-    """The finished trials that no other beats in one objective without losing in another. One that lacks an objective,
-    such as a merged model, is not among them, however little it has cost."""
+    """Returns the finished trials on the Pareto front. Trials that lack an objective are left out."""
     losses = [(outcome, [_loss(outcome, each) for each in objectives]) for outcome in outcomes]
-    whole = [(outcome, at) for outcome, at in losses if outcome.end == "finished" and all(map(math.isfinite, at))]
+    complete = [(outcome, at) for outcome, at in losses if outcome.end == "finished" and all(map(math.isfinite, at))]
 
-    def is_beaten(mine: list[float]) -> bool:
-        return any(other != mine and all(o <= m for o, m in zip(other, mine, strict=True)) for _, other in whole)
+    def is_dominated(mine: list[float]) -> bool:
+        return any(other != mine and all(o <= m for o, m in zip(other, mine, strict=True)) for _, other in complete)
 
-    return [outcome for outcome, mine in whole if not is_beaten(mine)]
+    return [outcome for outcome, mine in complete if not is_dominated(mine)]
 
 
 def _loss(outcome: Outcome, objective: Objective) -> float:
@@ -89,10 +90,10 @@ def _loss(outcome: Outcome, objective: Objective) -> float:
 def _outcome(trial: Trial, results: Any, names: Sequence[str]) -> Outcome:
     history: list[Metrics] = []
     for row in results.to_dict("records") if results is not None else []:
-        if row.get("iterations_since_restore") == 1:  # it was started again, from a checkpoint or from the beginning
+        if row.get("iterations_since_restore") == 1:  # it restarted, from a checkpoint or from the beginning
             history = [each for each in history if each["local_step"] < row["local_step"]]
         if [each["local_step"] for each in history[-2:]] == [row["local_step"]] * 2:
-            history.pop()  # the first and the last result after an evaluation say all; a long trial has thousands
+            history.pop()  # keep only the first and last result per evaluation, of possibly thousands
         history.append({name: row[name] for name in names if name in row})
     return Outcome(
         name=str(trial),
@@ -108,7 +109,7 @@ def _outcome(trial: Trial, results: Any, names: Sequence[str]) -> Outcome:
 def _end(trial: Trial) -> End:
     if trial.status == Trial.ERROR:
         return "failed"
-    # when the time is over, a trial that waits is "terminated" too
+    # Tune also marks a pending trial as terminated when the time budget runs out
     if trial.status != Trial.TERMINATED or "finished" not in trial.last_result:
         return "unfinished"
     return "finished" if trial.last_result["finished"] else "stopped_early"

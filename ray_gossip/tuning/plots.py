@@ -1,8 +1,7 @@
-"""The pictures of a sweep, and how much each key matters."""
+"""Plots the trials of a sweep, and estimates the importance of each key."""
 
 from __future__ import annotations
 
-import io
 import math
 import warnings
 from collections.abc import Sequence
@@ -10,35 +9,38 @@ from importlib.util import find_spec
 from itertools import count
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from ray_gossip.telemetry.log import as_png
 from ray_gossip.tuning.metrics import comparable
 from ray_gossip.tuning.outcome import Outcome
-from ray_gossip.tuning.settings import OF_COST, is_reported, larger_is_better, metric_of
+from ray_gossip.tuning.settings import COST_OBJECTIVES, is_reported, larger_is_better, metric_of
 from ray_gossip.tuning.space import Choice, Distribution, Range
-from ray_gossip.tuning.sweep import Sweep
+from ray_gossip.tuning.sweep import PLOT_FILES, Sweep
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
-_FEWEST = 6  # trials, below which shares are noise
+_MIN_TRIALS = 6  # with fewer trials, importances are noise
 
 
 def importance(sweep: Sweep, outcomes: Sequence[Outcome]) -> dict[str, float]:
-    """Each key's share in the differences between the trials of the space (fANOVA), largest first; empty when there are
-    too few trials, or no differences, or no Optuna."""
+    """Returns each key's share of the variance between trials (fANOVA), largest first.
+
+    Returns nothing if there are too few trials, if they do not differ, or if Optuna is not installed.
+    """
     objective = sweep.settings.tune.objectives[0]
-    ends = ("finished",) if objective in OF_COST else ("finished", "stopped_early")
+    ends = ("finished",) if objective in COST_OBJECTIVES else ("finished", "stopped_early")
     varied = [outcome for outcome in outcomes if outcome.end in ends and not outcome.baseline]
-    told = [(outcome.point, comparable(objective, outcome.metrics)) for outcome in varied]
-    told = [(point, value) for point, value in told if math.isfinite(value)]
-    if len(told) < _FEWEST or len({value for _, value in told}) < 2 or find_spec("optuna") is None:
+    scored = [(outcome.point, comparable(objective, outcome.metrics)) for outcome in varied]
+    scored = [(point, value) for point, value in scored if math.isfinite(value)]
+    if len(scored) < _MIN_TRIALS or len({value for _, value in scored}) < 2 or find_spec("optuna") is None:
         return {}
     import optuna
 
     optuna.logging.set_verbosity(optuna.logging.ERROR)
     distributions = {key: _optuna(distribution) for key, distribution in sweep.space.items()}
     study = optuna.create_study(direction="maximize" if larger_is_better(objective) else "minimize")
-    for point, value in told:
+    for point, value in scored:
         params = {key: _plain(point[key]) for key in distributions}
         study.add_trial(optuna.trial.create_trial(params=params, distributions=distributions, value=value))
     evaluator = optuna.importance.FanovaImportanceEvaluator(seed=0)
@@ -62,35 +64,33 @@ def _plain(value: Any) -> Any:
     return value if value is None or isinstance(value, (bool, int, float, str)) else str(value)
 
 
-NAMES = ("bytes.png", "seconds.png", "parallel.png")
-
 _AXES = {"bytes_sent": ("megabytes sent by all peers", 1e6), "train_s": ("seconds of training", 1.0)}
 
 
 def draw(
     sweep: Sweep, outcomes: Sequence[Outcome], *, best: Outcome | None, front: Sequence[Outcome]
 ) -> dict[str, bytes]:
-    """The pictures as PNGs by their names, as far as there is something to show."""
+    """Returns the plots that have data, as PNGs by file name."""
     shown = [outcome for outcome in outcomes if outcome.metrics]
     if not shown:
         return {}
     measure = _measure_of(sweep)
     pictures = {
-        NAMES[0]: _quality_over("bytes_sent", measure, shown, best=best, front=front),
-        NAMES[1]: _quality_over("train_s", measure, shown, best=best, front=front),
+        PLOT_FILES[0]: _quality_over("bytes_sent", measure, shown, best=best, front=front),
+        PLOT_FILES[1]: _quality_over("train_s", measure, shown, best=best, front=front),
     }
     varied = [outcome for outcome in shown if outcome.baseline is None]
     if varied and sweep.space:
-        pictures[NAMES[2]] = _parallel(sweep, varied)
-    return {name: _as_png(figure) for name, figure in pictures.items()}
+        pictures[PLOT_FILES[2]] = _parallel(sweep, varied)
+    return {name: as_png(figure) for name, figure in pictures.items()}
 
 
 class _Measure(NamedTuple):
-    """What says how good a trial is, on its way and in the end."""
+    """The metric of a trial's quality, during training and at the end."""
 
     label: str
     peers: str  # metric: mean over the peers
-    merged: str | None  # metric of the merged model, if it is evaluated
+    merged: str | None  # metric of the averaged model, if it is evaluated
 
 
 def _measure_of(sweep: Sweep) -> _Measure:
@@ -105,7 +105,7 @@ def _measure_of(sweep: Sweep) -> _Measure:
 def _quality_over(
     metric: str, measure: _Measure, outcomes: Sequence[Outcome], *, best: Outcome | None, front: Sequence[Outcome]
 ) -> Figure:
-    """The measure of every trial on its way, mean of its peers, and that of the merged model where it ended."""
+    """Plots each trial's quality over a cost: a line for the mean of its peers, and a dot for the averaged model."""
     from matplotlib import colormaps
     from matplotlib.figure import Figure
 
@@ -113,7 +113,6 @@ def _quality_over(
     axes = figure.subplots()
     label, unit = _AXES[metric]
     colours = (colormaps["tab10"](index % 10) for index in count())
-    lows = []
     for outcome in sorted(outcomes, key=lambda each: each is best):  # the best one on top
         points = [(each[metric] / unit, each.get(measure.peers, math.nan)) for each in outcome.history]
         points = [point for point in points if all(map(math.isfinite, point))]
@@ -124,7 +123,6 @@ def _quality_over(
         style |= {"linestyle": "--"} if outcome.baseline else {}
         style |= {"color": "black", "linewidth": 2.2} if outcome is best else {}
         axes.plot(*zip(*points, strict=True), label=_label(outcome, best=best, front=front), **style)
-        lows.append(points[-1][1])
         merged = outcome.metrics[measure.merged] if measure.merged is not None else math.nan
         if math.isfinite(merged):
             axes.plot(points[-1][0], merged, marker="*" if outcome in front else "o", color=style["color"])
@@ -133,7 +131,7 @@ def _quality_over(
             axes.plot(*points[-1], marker="x", color="0.5")
     axes.set_xlabel(label)
     axes.set_ylabel(measure.label)
-    dots = "Dots: the merged model. " if measure.merged is not None else ""
+    dots = "Dots: the averaged model. " if measure.merged is not None else ""
     axes.set_title(f"Lines: mean of the peers' own models. {dots}Crosses: stopped early", fontsize=10)
     if measure.label.endswith("accuracy"):
         axes.set_ylim(top=1.01)
@@ -153,7 +151,7 @@ def _label(outcome: Outcome, *, best: Outcome | None, front: Sequence[Outcome]) 
 
 
 def _parallel(sweep: Sweep, outcomes: Sequence[Outcome]) -> Figure:
-    """A line for each trial through its values, coloured by the first objective."""
+    """Plots parallel coordinates: a line through each trial's values, coloured by the first objective."""
     from matplotlib import colormaps
     from matplotlib.cm import ScalarMappable
     from matplotlib.colors import Normalize
@@ -173,10 +171,10 @@ def _parallel(sweep: Sweep, outcomes: Sequence[Outcome]) -> Figure:
         finished = outcome.end == "finished"
         colour = colormaps["viridis"](scale(value)) if math.isfinite(value) else "0.8"
         axes.plot(heights, color=colour, linewidth=2.0 if finished else 1.0, linestyle="-" if finished else ":")
-    for place, key in enumerate(sweep.space):
-        axes.axvline(place, color="0.3", linewidth=1.0)
+    for position, key in enumerate(sweep.space):
+        axes.axvline(position, color="0.3", linewidth=1.0)
         for height, text in _ticks(sweep, key):
-            _write(axes, place, height, text)
+            _annotate(axes, position, height, text)
     axes.axvline(len(sweep.space), color="0.3", linewidth=1.0)
     axes.set_xticks(range(len(sweep.space) + 1), [*sweep.space, objective], fontsize=9)
     axes.set_yticks([])
@@ -209,23 +207,17 @@ def _ticks(sweep: Sweep, key: str) -> list[tuple[float, str]]:
 def _distinct(choice: Choice) -> list[Any]:
     try:
         return sorted(choice.values)
-    except TypeError:  # of several types, or of one that has no order
+    except TypeError:  # the values have no order
         return list(choice.values)
 
 
-def _write(axes: Axes, place: float, height: float, text: str) -> None:
+def _annotate(axes: Axes, position: float, height: float, text: str) -> None:
     axes.annotate(
         text,
-        (place, height),
+        (position, height),
         xytext=(4, 0),
         textcoords="offset points",
         fontsize=8,
         va="center",
         bbox={"boxstyle": "round,pad=0.1", "facecolor": "white", "edgecolor": "none", "alpha": 0.8},
     )
-
-
-def _as_png(figure: Figure) -> bytes:
-    buffer = io.BytesIO()
-    figure.savefig(buffer, format="png")
-    return buffer.getvalue()

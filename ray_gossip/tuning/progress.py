@@ -1,4 +1,4 @@
-"""What a person sees of a sweep while it runs: a line for each trial that starts or ends, and one now and then."""
+"""Logs the progress of a sweep: a line for each trial that starts or ends, and a periodic status line."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from ray.tune.experiment import Trial
 
 from ray_gossip.tuning.settings import Objective, is_reported, metric_of
 
-LOG = logging.getLogger("ray_gossip.sweep")  # a logger, because Tune pickles its callbacks: a stream cannot go along
+LOG = logging.getLogger("ray_gossip.sweep")  # Tune pickles its callbacks, so they cannot hold a stream
 
 _STATUS_S = 15.0  # between two status lines
 
 
 class Progress(Callback):
-    """Tells what becomes of the trials."""
+    """Logs the events of each trial."""
 
     def __init__(self, objectives: Sequence[Objective]) -> None:
         self._told_at = time.monotonic()
@@ -35,10 +35,10 @@ class Progress(Callback):
         origin = Path(checkpoint.checkpoint.path).parent.name  # the folder of the trial that was saved
         source = f" from {origin}" if origin != str(trial) else ""
         step, values = checkpoint.metrics["local_step"], describe(trial.config)
-        LOG.info("%s goes on%s at step %d with %s", trial, source, step, values)
+        LOG.info("%s continues%s at step %d with %s", trial, source, step, values)
 
     def on_trial_recover(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
-        LOG.info("%s failed and is started again: %s", trial, cause_of(trial))
+        LOG.info("%s failed and restarts: %s", trial, cause_of(trial))
 
     def on_trial_error(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
         LOG.info("%s failed: %s", trial, cause_of(trial))
@@ -46,10 +46,10 @@ class Progress(Callback):
     def on_trial_complete(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
         result = trial.last_result
         if result.get("finished"):
-            LOG.info("%s finished: %s", trial, self._measured(result, "merged"))
+            LOG.info("%s finished: %s", trial, self._describe_quality(result, "merged"))
         else:
             step = result.get("local_step", 0)
-            LOG.info("%s is stopped early at step %d: %s", trial, step, self._measured(result, "peer"))
+            LOG.info("%s was stopped early at step %d: %s", trial, step, self._describe_quality(result, "peer"))
 
     def on_step_end(self, iteration: int, trials: list[Trial], **info: Any) -> None:
         if time.monotonic() - self._told_at < _STATUS_S:
@@ -60,16 +60,16 @@ class Progress(Callback):
         parts = [f"{trial} {self._where(trial.last_result or {})}" for trial in running]
         LOG.info("; ".join([f"{len(ended)} trial{'s' * (len(ended) != 1)} ended, {len(running)} running", *parts]))
 
-    def _where(self, result: Mapping[str, Any]) -> str:
+    def _describe_progress(self, result: Mapping[str, Any]) -> str:
         if not result.get("local_step"):
             return f"has not {'reported' if self._reported else 'been evaluated'} yet"
-        return f"at step {result['local_step']}, {self._measured(result, 'peer')}"
+        return f"at step {result['local_step']}, {self._describe_quality(result, 'peer')}"
 
-    def _measured(self, result: Mapping[str, Any], whose: str) -> str:
-        """What is reported and compared; else accuracy, or the loss where there is none."""
-        said = "merged " if whose == "merged" else ""
+    def _describe_quality(self, result: Mapping[str, Any], whose: str) -> str:
+        """Formats the reported objective, or else the accuracy, or else the loss."""
+        prefix = "averaged model's " if whose == "merged" else ""
         names = {name: name for name in self._reported} | {
-            f"{said}{name}": f"{whose}_{name}" for name in ("accuracy", "loss")
+            f"{prefix}{name}": f"{whose}_{name}" for name in ("accuracy", "loss")
         }
         for name, key in names.items():
             value = result.get(key, math.nan)
@@ -79,12 +79,12 @@ class Progress(Callback):
 
 
 def describe(point: Mapping[str, Any]) -> str:
-    """A point of the space in one line."""
-    return ", ".join(f"{key}={_short(value)}" for key, value in point.items()) or "the config as it is"
+    """Returns a point of the space as one line."""
+    return ", ".join(f"{key}={_short(value)}" for key, value in point.items()) or "the base config"
 
 
 def cause_of(trial: Trial) -> str:
-    """Why a trial failed, in one line: the exception at the end of the traceback that Tune wrote down."""
+    """Returns why a trial failed: the last exception in the traceback that Tune stored."""
     files = [Path(trial.local_path) / "error.txt"] if trial.local_path else []
     texts = [file.read_text() for file in files if file.is_file()] or [trial.get_error() or ""]
     lines = [line.strip() for line in texts[-1].splitlines() if re.match(r"[\w.]+(Error|Exception|Exit)\b", line)]

@@ -1,4 +1,4 @@
-"""What came of a sweep: a table, pictures, `best.yaml`, `report.json`."""
+"""Writes and prints the results of a sweep: a table, plots, `best.yaml` and `report.json`."""
 
 from __future__ import annotations
 
@@ -14,12 +14,11 @@ from ray_gossip import config as configs
 from ray_gossip import storage
 from ray_gossip.storage import write_atomically
 from ray_gossip.telemetry import dump_json
-from ray_gossip.tuning import plots
 from ray_gossip.tuning.outcome import ENDS, Outcome, pareto, rank, read_outcomes
-from ray_gossip.tuning.plots import importance
+from ray_gossip.tuning.plots import draw, importance
 from ray_gossip.tuning.progress import describe
 from ray_gossip.tuning.settings import is_reported, metric_of
-from ray_gossip.tuning.sweep import Sweep
+from ray_gossip.tuning.sweep import PLOT_FILES, Sweep
 
 Report = dict[str, Any]
 
@@ -27,7 +26,7 @@ _HEADINGS = {"bytes_sent": "MB sent", "bytes_to_target": "MB to target", "train_
 
 
 def write_report(sweep: Sweep, *, place: str, folder: Path) -> Report:
-    """Read what Tune and the trials have left at the sweep's place, and write the report into the folder."""
+    """Reads the trials' results from `place`, writes the report into `folder`, and returns it."""
     objectives = sweep.settings.tune.objectives
     outcomes = read_outcomes(place, objectives)
     ranked = rank(outcomes, objectives[0])
@@ -47,34 +46,34 @@ def write_report(sweep: Sweep, *, place: str, folder: Path) -> Report:
     )
     write_atomically(folder / "report.json", f"{text}\n".encode())
     if best is not None:
-        heading = f"# ray-gossip train best.yaml, in {Path.cwd()} if a module of yours is named here\n#\n"
+        heading = f"# ray-gossip train best.yaml (from {Path.cwd()} if this config names your own modules)\n#\n"
         heading += f"# {best.name} of the sweep: {describe(best.point)}\n"
         write_atomically(folder / "best.yaml", f"{heading}{configs.dump(sweep.config(best.point))}".encode())
-    for name, png in plots.draw(sweep, outcomes, best=best, front=front).items():
+    for name, png in draw(sweep, outcomes, best=best, front=front).items():
         write_atomically(folder / name, png)
     report: Report = json.loads(text)
     return report
 
 
 def print_report(report: Report, *, stream: TextIO) -> None:
-    """The end of a sweep, and where to look next."""
+    """Prints the results of a sweep, and where to find its files."""
     console = Console(file=stream, width=None if stream.isatty() else 160)
     console.print()
     console.print(_table(report))
     counts = ", ".join(f"{count} {end.replace('_', ' ')}" for end, count in report["trials"].items() if count)
-    marks = "; * best" * (report["best"] is not None) + "; + on the Pareto front" * bool(report["pareto"])
-    lines = [("trials", f"{counts or 'none'}{marks}")]
+    legend = "; * best" * (report["best"] is not None) + "; + on the Pareto front" * bool(report["pareto"])
+    lines = [("trials", f"{counts or 'none'}{legend}")]
     if report["importance"]:
         shares = ", ".join(f"{key} {share:.0%}" for key, share in report["importance"].items())
-        lines.append(("matters", f"{shares} of the differences in {report['objectives'][0]}"))
+        lines.append(("impact", f"{shares} of the variance of {report['objectives'][0]}"))
     lines += [("failed", f"{each['trial']}: {each['cause']}") for each in report["ranking"] if each["cause"]]
     folder = report["run_dir"]
     if report["best"] is not None:
         best = storage.inside(folder, "best.yaml")
-        is_here = not storage.is_uri(folder)
-        lines.append(("best", shlex.join(["ray-gossip", "train", best]) if is_here else f"{best}, to be copied first"))
+        is_local = not storage.is_uri(folder)
+        lines.append(("best", shlex.join(["ray-gossip", "train", best]) if is_local else f"{best} (download it first)"))
     lines += [
-        ("files", f"{folder}: report.json, {', '.join(plots.NAMES)}"),
+        ("files", f"{folder}: report.json, {', '.join(PLOT_FILES)}"),
         ("curves", shlex.join(["tensorboard", "--logdir", folder])),
     ]
     stream.write("\n" + "".join(f"{name:<9} {text}\n" for name, text in lines))
@@ -104,7 +103,7 @@ def _table(report: Report) -> Table:
 
 
 def _end(each: dict[str, Any]) -> str:
-    """A trial that lost peers stands among the others: fewer peers send less, and learn from fewer samples."""
+    """Returns how a trial ended. Lost peers are noted, because they lower both the cost and the samples seen."""
     lost = each["metrics"].get("lost_peers")
     return each["end"].replace("_", " ") + (f", lost peers: {lost:.0f}" if lost else "")
 

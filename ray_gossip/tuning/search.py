@@ -1,4 +1,4 @@
-"""Which trial comes next, and which are stopped early: Tune's own searchers and schedulers, joined to a sweep."""
+"""Adapts Tune's searchers and schedulers to a sweep. They choose the next trial, and stop bad trials early."""
 
 from __future__ import annotations
 
@@ -26,31 +26,31 @@ from ray_gossip.tuning.settings import Objective, is_reported, larger_is_better,
 from ray_gossip.tuning.space import Choice, Distribution
 from ray_gossip.tuning.sweep import BASELINE, NO_BASELINE, Point, Sweep
 
-_TRIES = 100  # suggestions in a row whose values do not go together; then the search is over
+_MAX_ATTEMPTS = 100  # the search ends after this many invalid suggestions in a row
 
 
 class Points(Searcher):
-    """Known points in their order, then what a searcher that learns suggests, if there is one."""
+    """Suggests a list of points in order, and then those of an adaptive searcher, if there is one."""
 
     def __init__(self, sweep: Sweep, points: list[Point], *, learning: Searcher | None = None) -> None:
         super().__init__()
         self._sweep, self._left, self._learning = sweep, list(points), learning
-        self._suggested: dict[str, str] = {}  # trial -> its name to the searcher that learns
-        self._hopeless = set[str]()  # trials whose values make them fail, whatever the cluster does
+        self._suggested: dict[str, str] = {}  # trial id -> the id under which the adaptive searcher knows it
+        self._hopeless = set[str]()  # trials that fail because of their values, not because of the cluster
 
     def suggest(self, trial_id: str) -> Any:
         if self._left:
             return self._left.pop(0)
         if self._learning is None:
             return Searcher.FINISHED
-        for attempt in range(_TRIES):
+        for attempt in range(_MAX_ATTEMPTS):
             name = f"{trial_id}-{attempt}"
             point = self._learning.suggest(name)
             try:
                 self._sweep.config(point)
             except ConfigError:
-                # a failure would teach it nothing: it would suggest the same again
-                self._learning.on_trial_complete(name, self._told({}))
+                # report the worst value: the searcher ignores failures, and would suggest the same point again
+                self._learning.on_trial_complete(name, self._objectives_of({}))
             else:
                 self._suggested[trial_id] = name
                 return {**point, **({BASELINE: NO_BASELINE} if self._sweep.settings.tune.baselines else {})}
@@ -58,17 +58,17 @@ class Points(Searcher):
 
     def on_trial_complete(self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False) -> None:
         if self._learning is not None and trial_id in self._suggested:
-            if error and trial_id in self._hopeless:  # else it would suggest the same again
+            if error and trial_id in self._hopeless:  # report the worst value, as above
                 result, error = {}, False
-            told = None if result is None else self._told(result)
-            self._learning.on_trial_complete(self._suggested[trial_id], told, error)
+            objectives = None if result is None else self._objectives_of(result)
+            self._learning.on_trial_complete(self._suggested[trial_id], objectives, error)
 
     def on_trial_result(self, trial_id: str, result: dict[str, Any]) -> None:
-        """The searcher learns from ends only; which trial is stopped early is the scheduler's business."""
+        """Notes trials that cannot succeed. The searcher learns only from final results."""
         if result.get(HOPELESS):
             self._hopeless.add(trial_id)
 
-    def _told(self, result: dict[str, Any]) -> dict[str, float]:
+    def _objectives_of(self, result: dict[str, Any]) -> dict[str, float]:
         return {objective: comparable(objective, result) for objective in self._sweep.settings.tune.objectives}
 
     def set_search_properties(self, metric: str | None, mode: str | None, config: Any, **spec: Any) -> bool:
@@ -78,12 +78,12 @@ class Points(Searcher):
         Path(checkpoint_path).write_bytes(pickle.dumps((self._left, self._suggested, self._learning)))
 
     def restore(self, checkpoint_path: str) -> None:
-        saved = Path(checkpoint_path).read_bytes()  # in the folder of this sweep, by its own driver
+        saved = Path(checkpoint_path).read_bytes()  # written by this sweep's own driver
         self._left, self._suggested, self._learning = pickle.loads(saved)  # noqa: S301
 
 
 def searcher(sweep: Sweep, points: list[Point]) -> Searcher:
-    """These points, and with searcher=optuna what Optuna makes of them."""
+    """Returns a searcher that suggests these points, followed by Optuna's with searcher=optuna."""
     settings = sweep.settings.tune
     if settings.searcher != "optuna":
         return Points(sweep, points)
@@ -101,16 +101,16 @@ def searcher(sweep: Sweep, points: list[Point]) -> Searcher:
 
 
 def scheduler(sweep: Sweep, *, max_steps: int, num_at_once: int, place: str) -> TrialScheduler:
-    """Compares the trials by the evaluations of their peers.
+    """Returns the scheduler, which compares trials by the evaluations of their peers.
 
     Args:
         place: the sweep's folder, or a URI.
-        max_steps: local steps of the longest trial.
-        num_at_once: trials that the cluster holds at once.
+        max_steps: the local steps of the longest trial.
+        num_at_once: how many trials fit into the cluster at once.
     """
     settings = sweep.settings.tune
     metric = sweep.settings.compared
-    seen: dict[str, Any] = {
+    options: dict[str, Any] = {
         "metric": metric,
         "mode": "max" if larger_is_better(metric) else "min",
         "time_attr": "local_step",
@@ -119,50 +119,52 @@ def scheduler(sweep: Sweep, *, max_steps: int, num_at_once: int, place: str) -> 
     match settings.scheduler:
         case "asha":
             rungs: dict[str, Any] = {"max_t": max_steps, "reduction_factor": settings.reduction}
-            return _SparingASHA(place, **seen, **rungs, grace_period=grace_steps, stop_last_trials=False)
+            return _SparingASHA(place, **options, **rungs, grace_period=grace_steps, stop_last_trials=False)
         case "median":
-            # which keeps it from pausing trials
-            return _SparingMedian(place, **seen, grace_period=grace_steps, min_time_slice=math.inf)
+            # an infinite time slice keeps it from pausing trials
+            return _SparingMedian(place, **options, grace_period=grace_steps, min_time_slice=math.inf)
         case "pbt":
-            return _Population(sweep, num_at_once=num_at_once, **seen)
+            return _Population(sweep, num_at_once=num_at_once, **options)
     return FIFOScheduler()
 
 
 class _Sparing:
-    """Tells a scheduler only what can be compared, and nothing of the baselines: these are never stopped, and would
-    crowd all others out of ASHA's last rung.
+    """A scheduler mixin that passes on only comparable results, and none of the baselines.
 
-    It sees what the merged model's metric would be: that of the peers' own models, until there is one.
+    Baselines are never stopped, so they would crowd all other trials out of ASHA's last rung. Until there is an
+    averaged model, the mean of the peers stands in for its metric.
     """
 
-    metric = None  # by which Tune checks each result before; those of a loop have it from its first report on
+    metric = None  # disables Tune's check that every result has the metric, which a loop may report only later
 
     def on_trial_result(self, controller: Any, trial: Trial, result: dict[str, Any]) -> str:
         metric: Objective = self._metric  # type: ignore[attr-defined]
-        is_to_come = is_reported(metric) and metric_of(metric) not in result  # which makes a loop no worse
-        if _is_baseline(trial) or not result["local_step"] or is_to_come:
+        is_pending = is_reported(metric) and metric_of(metric) not in result  # that is no reason to stop a loop
+        if _is_baseline(trial) or not result["local_step"] or is_pending:
             return TrialScheduler.CONTINUE
-        return super().on_trial_result(controller, trial, self._seen(result))  # type: ignore[misc]
+        return super().on_trial_result(controller, trial, self._comparable_result(result))  # type: ignore[misc]
 
     def on_trial_complete(self, controller: Any, trial: Trial, result: dict[str, Any]) -> None:
         if _is_baseline(trial):
             super().on_trial_remove(controller, trial)  # type: ignore[misc]
         else:
-            super().on_trial_complete(controller, trial, self._seen(result))  # type: ignore[misc]
+            super().on_trial_complete(controller, trial, self._comparable_result(result))  # type: ignore[misc]
 
-    def _seen(self, result: dict[str, Any]) -> dict[str, Any]:
+    def _comparable_result(self, result: dict[str, Any]) -> dict[str, Any]:
         metric: Objective = self._metric  # type: ignore[attr-defined]
         return {**result, metric: _bounded(comparable(metric, result))}
 
 
 def _bounded(value: float) -> float:
-    """In the same order, between -1 and 1: a percentile or a mean that takes in infinity tells nobody apart."""
+    """Maps a value monotonically to [-1, 1], because infinity would make percentiles and means useless."""
     return value / (1.0 + abs(value)) if math.isfinite(value) else math.copysign(1.0, value)
 
 
 class _Remembering(_Sparing):
-    """Tune brings back all of a sweep but what its scheduler knew. Without that, trials that had been found good enough
-    would be compared once more, one that is at step 6,000 with one that is at 14,000."""
+    """A scheduler mixin that replays earlier results, because Tune does not restore a scheduler's state.
+
+    Otherwise a resumed sweep would compare trials again, such as one at step 6,000 with one at step 14,000.
+    """
 
     def __init__(self, place: str, **options: Any) -> None:
         super().__init__(**options)
@@ -171,7 +173,7 @@ class _Remembering(_Sparing):
     def on_trial_add(self, controller: Any, trial: Trial) -> None:
         super().on_trial_add(controller, trial)  # type: ignore[misc]
         for result in earlier.results(self._place, str(trial)):
-            self.on_trial_result(controller, trial, result)  # what it decides was decided then
+            self.on_trial_result(controller, trial, result)  # its decisions were already applied
 
 
 class _SparingASHA(_Remembering, ASHAScheduler):
@@ -179,7 +181,7 @@ class _SparingASHA(_Remembering, ASHAScheduler):
 
 
 class _SparingMedian(_Remembering, MedianStoppingRule):
-    """It keeps all results, and goes through them at each: one for each evaluation is enough."""
+    """The median rule with one result per evaluation, because it stores all results and scans them each time."""
 
     def __init__(self, place: str, **options: Any) -> None:
         super().__init__(place, **options)
@@ -189,20 +191,20 @@ class _SparingMedian(_Remembering, MedianStoppingRule):
         if self._seen_at.get(trial) == result["local_step"]:
             return TrialScheduler.CONTINUE
         self._seen_at[trial] = result["local_step"]
-        self._stopped_trials.discard(trial)  # as one that was told of earlier results, or is tried again
+        self._stopped_trials.discard(trial)  # a replayed or retried trial may have been stopped before
         return super().on_trial_result(controller, trial, result)
 
 
 class _Population(_Sparing, PopulationBasedTraining):
-    """Trials that are behind go on from the state of one that is ahead, with its values a little changed.
+    """Population based training: bad trials continue from the state of good ones, with perturbed values.
 
-    Where the cluster does not hold all trials at once they take turns: a trial that has come to the end of its turn is
-    saved and its swarm ended, and the one farthest behind is next.
+    If the cluster cannot hold all trials at once, they take turns. At the end of its turn a trial is saved and its
+    swarm is stopped, and the trial with the fewest steps runs next.
     """
 
-    def __init__(self, sweep: Sweep, *, num_at_once: int, **seen: Any) -> None:
+    def __init__(self, sweep: Sweep, *, num_at_once: int, **options: Any) -> None:
         super().__init__(
-            **seen,
+            **options,
             perturbation_interval=sweep.settings.perturb_steps,
             burn_in_period=sweep.settings.grace_steps,
             hyperparam_mutations={key: _mutations(distribution) for key, distribution in sweep.space.items()},
@@ -210,23 +212,23 @@ class _Population(_Sparing, PopulationBasedTraining):
         self._sweep, self._num_at_once = sweep, num_at_once
 
     def on_trial_add(self, controller: Any, trial: Trial) -> None:
-        # It looks for one thing: a searcher, to refuse it, because one that learns would be told of values that have
-        # changed since. Ours is a list of points.
+        # Tune uses the controller only to reject searchers, because an adaptive one would learn from outdated values.
+        # Ours is a fixed list of points.
         super().on_trial_add(SimpleNamespace(search_alg=None), trial)
         checkpoint = trial.latest_checkpoint_result
-        if checkpoint is not None:  # it failed, or the sweep was interrupted: its turn begins where it goes on
+        if checkpoint is not None:  # after a failure or an interruption, its turn starts at the checkpoint
             turn = self._trial_state[trial]
             turn.last_perturbation_time = turn.last_train_time = checkpoint.metrics["local_step"]
 
     def on_trial_result(self, controller: Any, trial: Trial, result: dict[str, Any]) -> str:
         decision = super().on_trial_result(controller, trial, result)
         if decision == TrialScheduler.PAUSE and len(controller.get_live_trials()) <= self._num_at_once:
-            return TrialScheduler.CONTINUE  # a trial that waits is only being started anew
+            return TrialScheduler.CONTINUE  # all trials fit, so a pending one is only restarting
         return decision
 
     def _get_new_config(self, trial: Trial, trial_to_clone: Trial) -> tuple[Point, dict[str, str]]:
-        """Tune multiplies beyond the ends of ranges, and to values that do not go together: not here."""
-        for _ in range(_TRIES):
+        """Perturbs values like Tune, but keeps them within their ranges and valid together."""
+        for _ in range(_MAX_ATTEMPTS):
             point, operations = super()._get_new_config(trial, trial_to_clone)
             point |= {key: distribution.nearest(point[key]) for key, distribution in self._sweep.space.items()}
             try:

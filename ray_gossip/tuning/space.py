@@ -1,4 +1,4 @@
-"""The `space:` section: which values each key may take. Pure; imports nothing heavy.
+"""The `space:` section: the values that each key may take. Imports nothing heavy.
 
 space:
   gossip.group_size: {choice: [2, 4, 8]}        # one of these
@@ -30,71 +30,74 @@ class Choice:
     """A finite set of values."""
 
     values: tuple[Any, ...]
-    each: bool = False  # `grid`: all of them in turn, instead of one by chance
+    each: bool = False  # True for `grid`, which tries all values instead of a random one
 
-    def spread(self, num: int, chance: random.Random) -> list[Any]:
-        """So many draws: each value once before one comes again."""
+    def spread(self, num: int, rng: random.Random) -> list[Any]:
+        """Returns `num` draws, in which every value appears once before any repeats."""
         drawn: list[Any] = []
         while len(drawn) < num:
-            drawn += chance.sample(self.values, len(self.values))
+            drawn += rng.sample(self.values, len(self.values))
         return drawn[:num]
 
     def nearest(self, value: Any) -> Any:
         return value
 
     def checked(self) -> Sequence[Any]:
+        """Returns the values to validate before the sweep starts."""
         return self.values
 
     def tree(self) -> dict[str, Any]:
-        """As it is written in YAML."""
+        """Returns the distribution as it is written in YAML."""
         return {"grid" if self.each else "choice": [list(v) if isinstance(v, tuple) else v for v in self.values]}
 
 
 @dataclass(frozen=True)
 class Range:
-    """Numbers from low to high; of integers, both."""
+    """The numbers from low to high. For integers, both ends are included."""
 
     kind: Literal["uniform", "loguniform", "randint"]
     low: float
     high: float
 
-    def spread(self, num: int, chance: random.Random) -> list[float]:
-        """So many draws, one from each of so many equal parts of the range, in any order: a Latin hypercube."""
-        return [self._at((part + chance.random()) / num) for part in chance.sample(range(num), num)]
+    def spread(self, num: int, rng: random.Random) -> list[float]:
+        """Returns one draw from each of `num` equal parts of the range, in random order (Latin hypercube)."""
+        return [self._quantile((part + rng.random()) / num) for part in rng.sample(range(num), num)]
 
-    def _at(self, share: float) -> float:
-        """The value below which this share of all draws is, in [0, 1)."""
+    def _quantile(self, fraction: float) -> float:
+        """Returns the quantile for a fraction in [0, 1)."""
         match self.kind:
             case "uniform":
-                value = self.low + share * (self.high - self.low)
+                value = self.low + fraction * (self.high - self.low)
             case "loguniform":
-                value = math.exp(math.log(self.low) + share * (math.log(self.high) - math.log(self.low)))
+                value = math.exp(math.log(self.low) + fraction * (math.log(self.high) - math.log(self.low)))
             case "randint":
-                return int(self.low) + int(share * (int(self.high) - int(self.low) + 1))
+                return int(self.low) + int(fraction * (int(self.high) - int(self.low) + 1))
         return min(max(value, self.low), self.high)
 
     def nearest(self, value: float) -> float:
-        """To a value that may lie outside."""
+        """Clamps a value to the range."""
         return min(max(value, self.low), self.high)
 
     def checked(self) -> Sequence[float]:
+        """Returns the values to validate before the sweep starts."""
         return (self.low, self.high)
 
     def tree(self) -> dict[str, Any]:
-        """As it is written in YAML."""
+        """Returns the distribution as it is written in YAML."""
         return {self.kind: [self.low, self.high]}
 
 
-MOST_POINTS = 2000  # of a sweep: each is a swarm, which takes seconds to start
-_FARTHEST = 1e15  # up to which whole numbers are exact for all that compute with them
+MAX_POINTS = 2000  # per sweep: each point is a swarm, which takes seconds to start
+_MAX_BOUND = 1e15  # floats represent integers exactly up to here
 
 Distribution = Choice | Range
 _KINDS = ("choice", "grid", "uniform", "loguniform", "randint")
 
 
 def parse(tree: Any, base: Config) -> dict[str, Distribution]:
-    """The distribution of each dotted key; every value of a finite one and both ends of a range are values that the
-    schema allows beside those of `base`.
+    """Returns the distribution of each dotted key.
+
+    Checks that every choice and both ends of every range are valid in the config `base`.
 
     Raises:
         ConfigError: one line that names the key and the fix.
@@ -110,7 +113,7 @@ def parse(tree: Any, base: Config) -> dict[str, Distribution]:
 
 
 def _flatten(tree: Mapping[str, Any], prefix: str = "") -> list[tuple[str, Any]]:
-    """Keys may be dotted, nested, or both."""
+    """Returns the dotted key and the value of each leaf. Keys may be dotted, nested, or both."""
     leaves: list[tuple[str, Any]] = []
     for name, value in tree.items():
         key = f"{prefix}{name}"
@@ -123,26 +126,26 @@ def _flatten(tree: Mapping[str, Any], prefix: str = "") -> list[tuple[str, Any]]
 
 def _distribution(key: str, leaf: Any) -> Distribution:
     if not isinstance(leaf, Mapping):
-        meant = leaf if isinstance(leaf, list) else [leaf]
+        choices = leaf if isinstance(leaf, list) else [leaf]
         kind = key.rpartition(".")[2]
-        hint = _meant_kind(kind) if kind not in _KINDS else None
-        fix = f"did you mean {hint}?" if hint else f"write {{choice: {meant}}}, or {', '.join(_KINDS[1:])}"
-        raise ConfigError(f"space.{key}={leaf!r} says not how to choose; {fix}")
+        hint = _closest_kind(kind) if kind not in _KINDS else None
+        fix = f"did you mean {hint}?" if hint else f"write {{choice: {choices}}}, or {', '.join(_KINDS[1:])}"
+        raise ConfigError(f"space.{key}={leaf!r} is not a distribution; {fix}")
     if len(leaf) != 1:
         raise ConfigError(f"space.{key} has {len(leaf)} distributions ({', '.join(map(str, leaf))}); keep one of them")
     ((kind, values),) = leaf.items()
     if kind not in _KINDS:
-        raise ConfigError(f"space.{key}: {kind} is no distribution; known here: {', '.join(_KINDS)}")
+        raise ConfigError(f"space.{key}: {kind} is not a distribution; use one of {', '.join(_KINDS)}")
     if not isinstance(values, list):
         raise ConfigError(f"space.{key}: {kind} needs a list, not {values!r}; write {{{kind}: [...]}}")
     if kind in ("choice", "grid"):
         if not values:
             raise ConfigError(f"space.{key}: {kind} is empty; give it at least one value")
-        if len(values) > MOST_POINTS:
-            raise ConfigError(f"space.{key}: {kind} has {len(values)} values, above {MOST_POINTS}; use a range")
+        if len(values) > MAX_POINTS:
+            raise ConfigError(f"space.{key}: {kind} has {len(values)} values, above {MAX_POINTS}; use a range")
         twice = next((value for value in values if values.count(value) > 1), None)
         if twice is not None:
-            raise ConfigError(f"space.{key}: {kind} has {twice!r} twice; leave one out")
+            raise ConfigError(f"space.{key}: {kind} lists {twice!r} twice; remove one")
         return Choice(tuple(frozen(value) for value in values), each=kind == "grid")
     return _range(key, kind, values)
 
@@ -153,8 +156,8 @@ def _range(key: str, kind: Literal["uniform", "loguniform", "randint"], values: 
         what = "whole numbers" if kind == "randint" else "numbers"
         raise ConfigError(f"space.{key}: {kind} needs two {what}, not {values}; write {{{kind}: [low, high]}}")
     low, high = values
-    if not (abs(low) <= _FARTHEST and abs(high) <= _FARTHEST):
-        raise ConfigError(f"space.{key}: {kind}={values} goes beyond {_FARTHEST:g}; lower it")
+    if not (abs(low) <= _MAX_BOUND and abs(high) <= _MAX_BOUND):
+        raise ConfigError(f"space.{key}: {kind}={values} exceeds {_MAX_BOUND:g}; lower it")
     if not low < high:
         raise ConfigError(f"space.{key}: {kind}={values} is empty; the first number must be below the second")
     if kind == "loguniform" and low <= 0:
@@ -165,14 +168,14 @@ def _range(key: str, kind: Literal["uniform", "loguniform", "randint"], values: 
 def _check_keys(keys: Sequence[str]) -> None:
     for key in keys:
         if keys.count(key) > 1:
-            raise ConfigError(f"space.{key} is there twice, once dotted and once in a section; keep one of them")
+            raise ConfigError(f"space.{key} appears twice, once dotted and once in a section; keep one of them")
         try:
             configs.check_key(key)
         except ConfigError as error:
             raise ConfigError(f"space: {error}") from None
     for section, one, other in ONE_OF_TWO:
         if {f"{section}.{one}", f"{section}.{other}"} <= set(keys):
-            raise ConfigError(f"space.{section}.{one} and {other} are both swept, but a run has one of them; keep one")
+            raise ConfigError(f"space.{section}.{one} and {other} are both swept, but a run uses only one; keep one")
 
 
 def _check_values(key: str, distribution: Distribution, base: Config) -> None:
@@ -191,10 +194,10 @@ def _check_values(key: str, distribution: Distribution, base: Config) -> None:
             ) from None
 
 
-def _meant_kind(word: str) -> str | None:
+def _closest_kind(word: str) -> str | None:
     return next(iter(difflib.get_close_matches(word, _KINDS, n=1)), None)
 
 
 def frozen(value: Any) -> Any:
-    """As a space holds what is a list in YAML, and in what Tune writes down."""
+    """Converts a list from YAML or from Tune's files to a tuple, as a space stores it."""
     return tuple(value) if isinstance(value, list) else value

@@ -1,6 +1,6 @@
-"""What nobody needs any more once a trial is done.
+"""Removes the checkpoints of completed trials.
 
-Stored sweeps name this file and `Spent`: both keep their names.
+Stored sweeps pickle `Spent`, so do not rename or move it.
 """
 
 from __future__ import annotations
@@ -16,17 +16,16 @@ from ray_gossip.resume import CHECKPOINTS
 
 
 class Spent(Callback):
-    """Removes the checkpoints of trials that have finished or are stopped early: nothing goes on from there. Those of
-    trials that failed or were interrupted stay.
+    """Removes the checkpoints of finished and early-stopped trials. Failed and interrupted trials keep theirs.
 
-    A trial that is stopped has its peers save themselves once more, after Tune has told of its end: what they leave is
-    removed when the next one ends, or all have.
+    The peers of a stopped trial save once more after Tune has reported its end. Those files are removed when the next
+    trial or the sweep ends.
 
     Args:
         place: the sweep's folder.
     """
 
-    _done: tuple[str, ...] = ()  # of the class, too: Tune brings back what an earlier version had written
+    _done: tuple[str, ...] = ()  # a class attribute, because instances that an earlier version pickled lack it
 
     def __init__(self, place: str) -> None:
         self._place = place
@@ -40,5 +39,5 @@ class Spent(Callback):
 
     def _remove(self) -> None:
         for trial in self._done:
-            with contextlib.suppress(OSError):  # there is none, or a peer is just writing it
+            with contextlib.suppress(OSError):  # it does not exist, or a peer is still writing to it
                 storage.remove_folder(storage.inside(storage.inside(self._place, trial), CHECKPOINTS))

@@ -20,7 +20,7 @@ from ray_gossip.config.loading import ONE_OF_TWO
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import space as spaces
 from ray_gossip.tuning.settings import UNDECIDED, Baseline, SweepConfig
-from ray_gossip.tuning.space import MOST_POINTS, Choice, Range, Space
+from ray_gossip.tuning.space import MAX_POINTS, Choice, Range, Space
 
 
 def _check(sweep: Sweep) -> None:
@@ -86,14 +86,14 @@ def _check_size(sweep: Sweep) -> None:
     """Raises ConfigError if the sweep has too many points."""
     grid_sizes = [len(each.values) for each in sweep.space.values() if isinstance(each, Choice) and sweep.is_grid(each)]
     num = math.prod(grid_sizes) * (sweep.settings.tune.num_samples if len(grid_sizes) < len(sweep.space) else 1)
-    if num > MOST_POINTS:
+    if num > MAX_POINTS:
         raise ConfigError(
-            f"space: its grids have {num:,} points, above {MOST_POINTS:,}; lower tune.num_samples, or write "
+            f"space: its grids have {num:,} points, above {MAX_POINTS:,}; lower tune.num_samples, or write "
             "choice instead of grid, with tune.searcher=random"
         )
     if sweep.settings.tune.searcher == "optuna":
         sizes = [len(each.checked()) for key, each in sweep.space.items() if key.startswith("swarm.")]
-        if math.prod(sizes) > MOST_POINTS:
+        if math.prod(sizes) > MAX_POINTS:
             raise ConfigError(f"space: its swarm keys have {math.prod(sizes):,} combinations; sweep fewer of them")
 
 
@@ -103,7 +103,8 @@ BASELINE = "baseline"  # not a config key: it holds the name of a point's baseli
 NO_BASELINE = "none"
 
 SWEEP_FILE = "sweep.yaml"  # the sweep's config, in its folder; `--resume` reads it
-REPORT_FILES = ("report.json", "best.yaml", "bytes.png", "seconds.png", "parallel.png")  # written at the end
+PLOT_FILES = ("bytes.png", "seconds.png", "parallel.png")
+REPORT_FILES = ("report.json", "best.yaml", *PLOT_FILES)  # written at the end
 
 _BASELINES: Mapping[Baseline, Point] = {
     "all": {"gossip.schedule": "all"},
@@ -194,7 +195,7 @@ class Sweep:
             seen.add(identity)
             is_useful = len(found) > num_before
             num_useful, num_failed = num_useful + is_useful, 0 if is_useful else num_failed + 1
-            if num_useful == num or num_failed == _MAX_FAILED_DRAWS or len(errors) > spaces.MOST_POINTS:
+            if num_useful == num or num_failed == _MAX_FAILED_DRAWS or len(errors) > spaces.MAX_POINTS:
                 break
         if errors and not found:
             raise ConfigError(f"space: none of its points is a valid config: {errors[0]}")
