@@ -19,7 +19,7 @@ from typing import Any, NoReturn
 
 from ray_gossip import __version__, commands
 from ray_gossip.errors import SwarmError, UserError, one_line
-from ray_gossip.interrupts import OrderlyStop
+from ray_gossip.interrupts import GracefulStop
 from ray_gossip.screen import flush_or_drop, screen
 from ray_gossip.storage import is_uri
 
@@ -63,7 +63,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
 
 
 def _run_command(options: argparse.Namespace) -> int:
-    stop = OrderlyStop(heeds=os.environ.get("RAY_JOB_STOP_SIGNAL"))
+    stop = GracefulStop(always_handle=os.environ.get("RAY_JOB_STOP_SIGNAL"))
     try:
         with stop:
             code: int = options.handler(options, stop)
@@ -99,7 +99,7 @@ class _Parser(argparse.ArgumentParser):
 def _add_command(
     subparsers: _Subparsers,
     name: str,
-    handler: Callable[[argparse.Namespace, OrderlyStop], int],
+    handler: Callable[[argparse.Namespace, GracefulStop], int],
     *,
     config_help: str | None = _CONFIG_HELP,
     **texts: str,

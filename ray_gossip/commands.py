@@ -21,7 +21,7 @@ from ray_gossip import config as configs
 from ray_gossip.config import Config
 from ray_gossip.environment import RAY, TUNE, set_environment
 from ray_gossip.errors import ConfigError
-from ray_gossip.interrupts import OrderlyStop
+from ray_gossip.interrupts import GracefulStop
 from ray_gossip.screen import screen
 from ray_gossip.storage import is_uri, outlives_job, write_atomically
 
@@ -34,11 +34,11 @@ _MAX_FAULTS_PER_PEER_HOUR = 3600
 _TEMPLATES = ("config.yaml", "train.py")
 
 
-def train(options: Namespace, stop: OrderlyStop) -> int:
+def train(options: Namespace, stop: GracefulStop) -> int:
     return _run_training(_load_config(options.config), options, stop)
 
 
-def chaos(options: Namespace, stop: OrderlyStop) -> int:
+def chaos(options: Namespace, stop: GracefulStop) -> int:
     config = _load_config(options.config)
     overrides = [] if config.train.loop else [f"train.local_steps={_UNLIMITED_STEPS}"]
     if options.rate is not None or not config.faults.are_asked_for:
@@ -50,7 +50,7 @@ def chaos(options: Namespace, stop: OrderlyStop) -> int:
     return _run_training(_load_config([*options.config, *overrides]), options, stop, duration_s=60 * options.minutes)
 
 
-def _run_training(config: Config, options: Namespace, stop: OrderlyStop, *, duration_s: float | None = None) -> int:
+def _run_training(config: Config, options: Namespace, stop: GracefulStop, *, duration_s: float | None = None) -> int:
     if options.resume and options.run_dir is None:
         raise ConfigError("--resume needs --run-dir: name the folder of the run to resume or start")
     _check_outlives_job(options.run_dir)
@@ -73,7 +73,7 @@ def _run_training(config: Config, options: Namespace, stop: OrderlyStop, *, dura
     return 0
 
 
-def tune(options: Namespace, stop: OrderlyStop) -> int:
+def tune(options: Namespace, stop: GracefulStop) -> int:
     from ray_gossip.tuning import sweep as sweeps
 
     file, overrides = split_config_arguments(options.config)
@@ -97,7 +97,7 @@ def tune(options: Namespace, stop: OrderlyStop) -> int:
     return 0 if report["best"] is not None else 1
 
 
-def doctor(options: Namespace, stop: OrderlyStop) -> int:
+def doctor(options: Namespace, stop: GracefulStop) -> int:
     config = _load_config(options.config)
     stop.limit_s = 10.0
     set_environment(RAY)
@@ -108,7 +108,7 @@ def doctor(options: Namespace, stop: OrderlyStop) -> int:
     return int(result["exit_code"])
 
 
-def plan(options: Namespace, _: OrderlyStop) -> int:
+def plan(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip import plan as plans
     from ray_gossip.status import latest_run
     from ray_gossip.telemetry import dump_json
@@ -143,7 +143,7 @@ def plan(options: Namespace, _: OrderlyStop) -> int:
     return 0
 
 
-def submit(options: Namespace, _: OrderlyStop) -> int:
+def submit(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip.tuning import sweep as sweeps
 
     if not (is_uri(options.run_dir) or Path(options.run_dir).is_absolute()):
@@ -172,7 +172,7 @@ def submit(options: Namespace, _: OrderlyStop) -> int:
     )
 
 
-def peer(options: Namespace, stop: OrderlyStop) -> int:
+def peer(options: Namespace, stop: GracefulStop) -> int:
     values = {key: getattr(options, key.replace(".", "_")) for key in PEER_OPTION_KEYS}
     arguments = [*options.config, *(f"{key}={value}" for key, value in values.items() if value is not None)]
     config = _load_config(arguments)
@@ -194,7 +194,7 @@ def peer(options: Namespace, stop: OrderlyStop) -> int:
     return 0
 
 
-def prepare_data(options: Namespace, _: OrderlyStop) -> int:
+def prepare_data(options: Namespace, _: GracefulStop) -> int:
     config = _load_config(options.config)
     from rich.console import Console
     from rich.progress import Progress
@@ -217,7 +217,7 @@ def prepare_data(options: Namespace, _: OrderlyStop) -> int:
     return 0
 
 
-def init(options: Namespace, _: OrderlyStop) -> int:
+def init(options: Namespace, _: GracefulStop) -> int:
     folder: Path = options.folder
     paths = [folder / name for name in _TEMPLATES]
     templates = importlib.resources.files("ray_gossip") / "templates"
@@ -234,7 +234,7 @@ def init(options: Namespace, _: OrderlyStop) -> int:
     return 0
 
 
-def keys(options: Namespace, _: OrderlyStop) -> int:
+def keys(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip.config.reference import catalogue
     from ray_gossip.tuning.settings import SweepConfig
 
@@ -242,25 +242,26 @@ def keys(options: Namespace, _: OrderlyStop) -> int:
     return 0
 
 
-def status(options: Namespace, _: OrderlyStop) -> int:
+def status(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip import status
+    from ray_gossip.telemetry import dump_json, replay
 
     run_dir = status.latest_run(options.run_dir)
     if options.json:
-        replay = status.replay(run_dir)
-        print(status.dump_json(status.as_json(replay)), file=screen(sys.stdout))
-        return status.code_of(replay)
+        run = replay(run_dir)
+        print(dump_json(status.as_json(run)), file=screen(sys.stdout))
+        return status.code_of(run)
     return status.show(run_dir, screen(sys.stdout), watch=options.watch)
 
 
-def why(options: Namespace, _: OrderlyStop) -> int:
+def why(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip import status
 
     run_dir = status.latest_run(options.run_dir)
     return status.explain(run_dir, screen(sys.stdout), peer=options.peer, round=options.round)
 
 
-def checkpoints(options: Namespace, _: OrderlyStop) -> int:
+def checkpoints(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip import status
 
     run_dir = status.latest_run(options.run_dir)

@@ -1,7 +1,4 @@
-"""What a person sees of a run: a live table on a terminal, plain lines anywhere else.
-
-Nothing here knows where its stream leads or reads anything but the swarm's state.
-"""
+"""Shows a run's progress: as a live table on a terminal, and as plain lines otherwise."""
 
 from __future__ import annotations
 
@@ -38,8 +35,8 @@ from ray_gossip.telemetry import PeerState, SwarmState
 
 _REFRESH_PER_S = 4
 _MAX_ROWS = 16
-_MAX_GROUPMATES = 3  # named in a row; more are counted
-_STATUS_LINE_S = 5.0  # between two status lines where there is no terminal
+_MAX_GROUPMATES = 3  # listed in a row; the rest are counted
+_STATUS_LINE_S = 5.0  # between two status lines without a terminal
 
 
 class View(Protocol):
@@ -50,11 +47,11 @@ class View(Protocol):
     def __exit__(self, *_: object) -> None: ...
 
     def update(self, state: SwarmState) -> None:
-        """Show the state, now or soon. Cheap: call it after every record, and when there is none as well."""
+        """Shows the state, now or soon. It is cheap: call it after every record, and also when none arrives."""
 
 
 def open_view(stream: TextIO) -> View:
-    """The view that suits the stream: live on a terminal that can move its cursor, else plain lines."""
+    """Returns a live view for a terminal that can move its cursor, and a plain view otherwise."""
     if stream.isatty():
         console = Console(file=stream)
         if not console.is_dumb_terminal:
@@ -63,13 +60,13 @@ def open_view(stream: TextIO) -> View:
 
 
 class PlainView:
-    """A status line every few seconds, and a line for each event that matters."""
+    """Prints a status line every few seconds, and a line for each event."""
 
     def __init__(self, stream: TextIO, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._stream, self._clock = stream, clock
         self._started = clock()
         self._last_status = self._started
-        self._num_told = 0
+        self._num_shown = 0
         self._state: SwarmState | None = None
 
     def __enter__(self) -> View:
@@ -81,9 +78,9 @@ class PlainView:
 
     def update(self, state: SwarmState) -> None:
         self._state = state
-        for news in state.news[max(self._num_told, state.num_old_news) :]:
+        for news in state.news[max(self._num_shown, state.num_old_news) :]:
             self._line(headline(news))
-        self._num_told = len(state.news)
+        self._num_shown = len(state.news)
         if self._clock() - self._last_status >= _STATUS_LINE_S:
             self._last_status = self._clock()
             self._line(status_line(state))
@@ -94,7 +91,7 @@ class PlainView:
 
 
 class LiveView:
-    """A table of the peers and a progress bar, repainted in place; losses and notices scroll by above it."""
+    """Repaints a table of the peers and a progress bar in place. Lost peers and notices are printed above it."""
 
     def __init__(self, console: Console, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -110,8 +107,8 @@ class LiveView:
         )
         self._task = self._bar.add_task("starting", total=None, left="")
         self._live = Live(self._bar, console=console, refresh_per_second=_REFRESH_PER_S)
-        self._drawn = float("-inf")
-        self._num_told = 0
+        self._drawn_at = float("-inf")
+        self._num_shown = 0
         self._state: SwarmState | None = None
 
     def __enter__(self) -> View:
@@ -123,23 +120,25 @@ class LiveView:
             if self._state is not None:
                 self._draw(self._state)
             else:
-                self._live.transient = True  # nothing has begun: leave no bar behind
+                self._live.transient = True  # the run never started, so remove the bar
         finally:
-            self._live.stop()  # gives the cursor back
+            self._live.stop()  # restores the cursor
 
     def update(self, state: SwarmState) -> None:
         self._state = state
-        for news in state.news[max(self._num_told, state.num_old_news) :]:
+        for news in state.news[max(self._num_shown, state.num_old_news) :]:
             if not isinstance(news, PeerStarted):  # the table shows which peers are up
                 style = "red" if isinstance(news, PeerLost) else "yellow"
-                self._console.print(Text(headline(news), style=style), soft_wrap=True)  # a command is one line to copy
-        self._num_told = len(state.news)
-        if self._clock() - self._drawn >= 1 / _REFRESH_PER_S:
-            self._drawn = self._clock()
+                self._console.print(
+                    Text(headline(news), style=style), soft_wrap=True
+                )  # so that a command can be copied
+        self._num_shown = len(state.news)
+        if self._clock() - self._drawn_at >= 1 / _REFRESH_PER_S:
+            self._drawn_at = self._clock()
             self._draw(state)
 
     def _draw(self, state: SwarmState) -> None:
-        # rich repaints from its own thread: give it finished tables, never the state, which goes on changing
+        # rich repaints from its own thread, so it gets finished tables and never the mutable state
         peers = [peer for peer in state.peers.values() if not (peer.lost or peer.left)]
         phase = _phase(peers)
         self._bar.update(
@@ -150,12 +149,12 @@ class LiveView:
             left="".join(time_left(state)),
         )
         lines = Text(f"{rounds_line(state)}\n{distance_line(state)}")
-        trouble = Text("\n".join(f"trouble: {each.text}" for each in state.present_troubles()), style="bold red")
-        self._live.update(Group(table(state), lines, *([trouble] if trouble else []), self._bar))
+        warnings = Text("\n".join(f"warning: {each.text}" for each in state.present_troubles()), style="bold red")
+        self._live.update(Group(table(state), lines, *([warnings] if warnings else []), self._bar))
 
 
 def table(state: SwarmState) -> Table:
-    """The swarm, a row per peer; fits 80 columns."""
+    """Returns a table with one row per peer, which fits 80 columns."""
     peers = [peer for _, peer in sorted(state.peers.items())]
     shown = peers if len(peers) <= _MAX_ROWS else peers[: _MAX_ROWS - 1]
     grid = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), expand=False)
@@ -169,7 +168,7 @@ def table(state: SwarmState) -> Table:
     for peer in shown:
         grid.add_row(*_cells(peer, shown_measures), style=styles.get(peer.status))
     if len(shown) < len(peers):
-        grid.add_row(*_cells_of_many(peers[len(shown) :], shown_measures), style="dim")
+        grid.add_row(*_summary_cells(peers[len(shown) :], shown_measures), style="dim")
     return grid
 
 
@@ -183,7 +182,7 @@ def _cells(peer: PeerState, shown: Sequence[Measure]) -> list[str | Text]:
     return [
         str(peer.peer_index),
         peer.status,
-        peer.device.split(" ")[0],  # the name of the GPU behind it would take the room of two columns
+        peer.device.split(" ")[0],  # without the GPU's name, which is too wide
         str(peer.local_step),
         *(number(measure.of(peer), ".3f") for measure in shown),
         number(peer.samples_per_s or None, ",.0f"),
@@ -192,7 +191,7 @@ def _cells(peer: PeerState, shown: Sequence[Measure]) -> list[str | Text]:
     ]
 
 
-def _cells_of_many(peers: Sequence[PeerState], shown: Sequence[Measure]) -> list[str]:
+def _summary_cells(peers: Sequence[PeerState], shown: Sequence[Measure]) -> list[str]:
     num_lost = sum(peer.lost is not None for peer in peers)
     return [
         f"+{len(peers)}",

@@ -26,6 +26,7 @@ from ray_gossip.secret_file import forget, given_for, keep
 from ray_gossip.storage import is_uri
 from ray_gossip.swarm.cluster import cluster
 from ray_gossip.swarm.node_checks import MISSING, Examined, Facts, examine_nodes, package_versions
+from ray_gossip.telemetry.diagnostics import format_bytes
 
 _PEER_BYTES = 300_000_000  # without model and data: `benchmarks/start_up.py`
 _MIN_OPEN_FILES = 1024
@@ -161,24 +162,20 @@ def _check_software(name: str, facts: Facts, driver_versions: Mapping[str, str],
 def _check_limits(name: str, facts: Facts, *, num_peers: int, has_loop: bool) -> Iterator[Finding]:
     if num_peers * _PEER_BYTES > facts.memory_free:
         problem = (
-            f"{_format_bytes(facts.memory_free)} of memory are free, but Ray would place {num_peers} peers there, and "
-            f"each needs {_format_bytes(_PEER_BYTES)} plus its model and data"
+            f"{format_bytes(facts.memory_free)} of memory are free, but Ray would place {num_peers} peers there, and "
+            f"each needs {format_bytes(_PEER_BYTES)} plus its model and data"
         )
         yield Finding(name, problem, "lower swarm.num_peers, raise swarm.cpus_per_peer, or set swarm.placement=SPREAD")
     if facts.temporary_free < _MIN_TMP_BYTES:
-        problem = f"/tmp has {_format_bytes(facts.temporary_free)} free, and peers keep their sockets there"
+        problem = f"/tmp has {format_bytes(facts.temporary_free)} free, and peers keep their sockets there"
         yield Finding(name, problem, "free up space")
     if facts.most_open_files < _MIN_OPEN_FILES:
         problem = f"a process may open {facts.most_open_files} files, and each connection counts as one"
         yield Finding(name, problem, f"raise the limit to {_MIN_OPEN_FILES} or more before Ray starts (ulimit -Hn)")
     if has_loop and facts.shared_free < _MIN_SHM_BYTES:
-        problem = f"/dev/shm has {_format_bytes(facts.shared_free)} free, and DataLoader workers pass batches there"
+        problem = f"/dev/shm has {format_bytes(facts.shared_free)} free, and DataLoader workers pass batches there"
         fix = "give the container more (docker run --shm-size=2g), or set num_workers=0"
         yield Finding(name, problem, fix, is_fatal=False)
-
-
-def _format_bytes(num_bytes: int) -> str:
-    return f"{num_bytes / 1e9:.1f} GB" if num_bytes >= 1e9 else f"{num_bytes / 1e6:.0f} MB"
 
 
 def _merge(findings: Iterable[Finding], *, num_nodes: int) -> list[Finding]:

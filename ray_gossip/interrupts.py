@@ -1,4 +1,4 @@
-"""How a command is stopped from outside: once in order, and not for ever."""
+"""Handles Ctrl-C, SIGTERM and SIGHUP: a command stops gracefully, or exits when a deadline has passed."""
 
 from __future__ import annotations
 
@@ -12,75 +12,82 @@ import time
 from collections.abc import Iterator
 from typing import Any, NoReturn
 
-_ASTRAY_S = 0.5  # after which a stop has begun, where it was heard
+_MISSED_AFTER_S = 0.5  # an interrupt counts as missed if no stop has begun after this long
 
 
-class OrderlyStop:
-    """Within this context, Ctrl-C, SIGTERM (`kill`, `ray job stop`, `timeout`) and SIGHUP (a closed terminal) raise
-    KeyboardInterrupt in the main thread. A signal that is ignored, as under nohup, stays so.
+class GracefulStop:
+    """A context in which stop signals raise KeyboardInterrupt in the main thread.
 
-    If the stop itself hangs, because Ray's processes got the signal too, the process ends `limit_s` after it.
+    The signals are SIGINT (Ctrl-C), SIGTERM (`kill`, `ray job stop`, `timeout`) and SIGHUP (a closed terminal). An
+    ignored signal, as under nohup, stays ignored. The stop may hang if Ray's processes got the signal too, so the
+    process exits `limit_s` after the signal in any case.
 
     Args:
-        heeds: name of a signal that counts though it is ignored. A Ray job has to heed the one that ends it: where the
-            cluster was started in the background of a shell, every process of it ignores SIGINT.
+        always_handle: the name of a signal to handle even if it is ignored. A Ray job needs this for its stop signal:
+            if the cluster was started in the background of a shell, all its processes ignore SIGINT.
     """
 
     limit_s = 14.0
-    signal = signal.SIGINT  # the latest that asked for a stop
-    asked_at = math.inf  # when it did, by the monotonic clock
+    signal = signal.SIGINT  # the latest stop signal
+    asked_at = math.inf  # when it arrived, by the monotonic clock
 
-    def __init__(self, *, heeds: str | None = None) -> None:
-        self._heeds = heeds
+    def __init__(self, *, always_handle: str | None = None) -> None:
+        self._always_handle = always_handle
 
-    def __enter__(self) -> OrderlyStop:
-        self._before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
-        self._last_resorts: list[threading.Timer] = []
-        OrderlyStop.asked_at = math.inf
-        for number, handler in self._before.items():
-            if handler is not signal.SIG_IGN or signal.Signals(number).name == self._heeds:
+    def __enter__(self) -> GracefulStop:
+        self._old_handlers = {
+            number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+        }
+        self._exit_timers: list[threading.Timer] = []
+        GracefulStop.asked_at = math.inf
+        for number, handler in self._old_handlers.items():
+            if handler is not signal.SIG_IGN or signal.Signals(number).name == self._always_handle:
                 signal.signal(number, self._stop)
         return self
 
     def __exit__(self, *_: object) -> None:
-        for number, handler in self._before.items():
+        for number, handler in self._old_handlers.items():
             signal.signal(number, handler)
-        for timer in self._last_resorts:
+        for timer in self._exit_timers:
             timer.cancel()
 
     def _stop(self, number: int, frame: Any) -> NoReturn:
         timer = threading.Timer(self.limit_s, os._exit, [128 + number])
         timer.daemon = True
         timer.start()
-        self._last_resorts.append(timer)
+        self._exit_timers.append(timer)
         self.signal = signal.Signals(number)
-        OrderlyStop.asked_at = time.monotonic()
-        raise KeyboardInterrupt  # no class of our own: Ray's C++ would raise a plain one in its stead
+        GracefulStop.asked_at = time.monotonic()
+        raise KeyboardInterrupt  # not a subclass, because Ray's C++ code would replace it with a plain one
 
 
 def raise_missed_interrupt() -> None:
-    """Where no stop has begun: raise KeyboardInterrupt again if one has gone astray. Python passes over what is raised
-    in a finalizer, and pydantic over what is raised while it looks at a value: a run then went on to its end."""
-    if time.monotonic() > OrderlyStop.asked_at + _ASTRAY_S:
-        OrderlyStop.asked_at = math.inf
+    """Raises KeyboardInterrupt again if an earlier one was swallowed. Call it only where no stop has begun.
+
+    Python ignores exceptions in finalizers, and pydantic ignores those that are raised while it inspects a value.
+    """
+    if time.monotonic() > GracefulStop.asked_at + _MISSED_AFTER_S:
+        GracefulStop.asked_at = math.inf
         raise KeyboardInterrupt
 
 
 @contextlib.contextmanager
 def exits_on_sigterm(*, within_s: float) -> Iterator[None]:
-    """Within this context SIGTERM raises SystemExit, as Ray has it, in a script that has no handler of its own: else it
-    would end the process at once, and nothing would be saved. If the stop itself hangs, the process ends all the same.
+    """Makes SIGTERM raise SystemExit, as under Ray, unless the script has its own handler.
+
+    By default SIGTERM would kill the process before anything is saved. If the stop hangs, the process exits after
+    `within_s`.
     """
-    is_free = signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
-    if not is_free or threading.current_thread() is not threading.main_thread():
+    has_no_handler = signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+    if not has_no_handler or threading.current_thread() is not threading.main_thread():
         yield
         return
-    last_resort = threading.Timer(within_s, os._exit, [128 + signal.SIGTERM])
-    last_resort.daemon = True
+    exit_timer = threading.Timer(within_s, os._exit, [128 + signal.SIGTERM])
+    exit_timer.daemon = True
 
     def stop(*_: object) -> NoReturn:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # once more ends it at once
-        last_resort.start()
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a second SIGTERM kills the process
+        exit_timer.start()
         sys.exit(128 + signal.SIGTERM)
 
     signal.signal(signal.SIGTERM, stop)
@@ -88,4 +95,4 @@ def exits_on_sigterm(*, within_s: float) -> Iterator[None]:
         yield
     finally:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        last_resort.cancel()
+        exit_timer.cancel()

@@ -1,7 +1,7 @@
-"""Frozen values that cross process borders: what peers tell the driver.
+"""The immutable records that peers report to the driver.
 
-Every record carries `peer_index` and `wall_time` (seconds since 1970, by the peer's clock), so that anybody that
-writes it to disk needs to know nothing else. Only these and the config travel between processes.
+Every record carries `peer_index` and `wall_time`, so it can be written to disk without further context. Only records
+and the config travel between processes. Run folders store the names of the classes and fields: do not rename them.
 """
 
 from __future__ import annotations
@@ -17,32 +17,32 @@ from pydantic import TypeAdapter
 
 from ray_gossip.causes import Causes
 
-Form = TypeVar("Form")
+T = TypeVar("T")
 Outcome = Literal["averaged", "partial", "alone", "failed"]
 OUTCOMES: tuple[Outcome, ...] = ("averaged", "partial", "alone", "failed")
 NoticeCode = Literal[
-    "warning",  # of the driver, which follows from other records
+    "warning",  # the driver derives it from other records
     "restarted",  # a peer's network process is back
-    "began_apart",  # a peer started with another model than the first, and took over that one
-    "restored",  # a peer diverged, and took over a neighbour's model
+    "began_apart",  # a peer built a different model than the first peer, and loaded that peer's model
+    "restored",  # a peer diverged, and loaded a neighbour's model
 ]
-Kind = Literal["parameter", "statistic", "momentum"]  # of what is averaged
-Statistics = Literal["none", "averaged", "recalibrated"]  # BatchNorm's, in the merged model; none: it has none
+Kind = Literal["parameter", "statistic", "momentum"]  # of an averaged tensor
+Statistics = Literal["none", "averaged", "recalibrated"]  # the averaged model's BatchNorm statistics, if any
 
 
 @dataclass(frozen=True, kw_only=True)
 class Record:
-    """What every record has."""
+    """The fields that all records share."""
 
     peer_index: int
-    wall_time: float  # seconds since 1970
+    wall_time: float  # Unix time, by the peer's clock
 
 
 @dataclass(frozen=True, kw_only=True)
 class AveragedTensor:
-    """A tensor of the model, or an optimizer's momentum of one, of which peers take the mean."""
+    """A tensor that peers average: one of the model, or the optimizer's momentum of a parameter."""
 
-    name: str  # in the model; a momentum has that of its parameter
+    name: str  # in the model; a momentum has the name of its parameter
     shape: tuple[int, ...]
     kind: Kind
     num_bytes: int  # of one copy, in float32
@@ -57,27 +57,29 @@ class PeerStarted(Record):
     pid: int
     node: str
     device: str  # "cpu" or "cuda:0 (NVIDIA H200)"
-    num_parameters: int  # of the model, frozen ones too
+    num_parameters: int  # including frozen ones
     num_samples: int  # size of this peer's shard
-    averaged_bytes: int = 0  # of what peers average, one copy
-    averaged: tuple[AveragedTensor, ...] = ()  # in peer 0 alone: it is the same in all
+    averaged_bytes: int = 0  # size of one copy of the averaged tensors
+    averaged: tuple[AveragedTensor, ...] = ()  # only peer 0 lists them, because they are the same for all
     class_counts: tuple[int, ...] = ()  # of its shard, by class
-    local_step: int = 0  # at which it begins
-    incarnation: int = 0  # processes of this index that were lost before
-    samples: int = 0  # that those have seen
-    pid_namespace: int = 0  # in which its process has that number; of the kernel
+    local_step: int = 0  # the step at which it starts
+    incarnation: int = 0  # how many processes with this index were lost before
+    samples: int = 0  # seen by those processes
+    pid_namespace: int = 0  # the kernel's id of the namespace in which `pid` is valid
 
 
 @dataclass(frozen=True, kw_only=True)
 class Progress(Record):
-    """Local training since the previous Progress of this peer. For one that tells of no local step for long, the driver
-    repeats the last one, without a speed."""
+    """Local training since this peer's previous Progress.
+
+    If a peer reports no local step for a long time, the driver repeats its last Progress with a speed of 0.
+    """
 
     local_step: int  # optimizer updates so far
     samples: int  # samples seen so far
     data_epoch: float  # passes over the shard so far
-    loss: float | None = None  # mean training loss since the last report; None: of a loop of the user's own
-    lr: float | None = None  # None: not known
+    loss: float | None = None  # mean training loss since the last report; None for a user's loop
+    lr: float | None = None  # None if unknown
     samples_per_s: float
 
 
@@ -87,15 +89,15 @@ class Evaluation(Record):
 
     local_step: int
     model: Literal["peer", "merged"]  # this peer's own parameters, or the mean of the swarm after the final rounds
-    accuracy: float | None  # 0..1; None: the labels are no classes
+    accuracy: float | None  # 0..1; None if the labels are not classes
     loss: float
-    metrics: Mapping[str, float] = field(default_factory=dict)  # of the user's own
-    batch_norm: Statistics = "none"  # where the merged model's statistics come from
+    metrics: Mapping[str, float] = field(default_factory=dict)  # the user's own metrics
+    batch_norm: Statistics = "none"  # where the averaged model's statistics come from
 
 
 @dataclass(frozen=True, kw_only=True)
 class Evaluating(Record):
-    """An evaluation that takes more than a moment goes on."""
+    """The progress of a long evaluation."""
 
     model: Literal["peer", "merged"]  # as in Evaluation
     share_done: float  # of the test split, 0..1
@@ -103,7 +105,7 @@ class Evaluating(Record):
 
 @dataclass(frozen=True, kw_only=True)
 class Reported(Record):
-    """What a loop of the user's own wants to be seen, at its names."""
+    """The metrics that a user's loop reported."""
 
     local_step: int
     metrics: Mapping[str, float]
@@ -116,18 +118,18 @@ class RoundReport(Record):
     round: int
     outcome: Outcome
     cause: str  # `causes` in words
-    causes: Causes = ()  # why it did not average, or lacked a peer
-    group: tuple[int, ...]  # peer_index of all who averaged together, this peer included, sorted
+    causes: Causes = ()  # why the round did not average, or why a peer was missing
+    group: tuple[int, ...]  # the sorted indices of the peers that averaged together, including this one
     local_step: int  # local step at which the snapshot was taken
     staleness_steps: int  # local steps taken between snapshot and delta
     matchmaking_s: float  # from the round's start until the group was complete
     allreduce_s: float  # from the complete group until the last part
-    blocked_s: float  # how long local steps stood still for this round
+    blocked_s: float  # how long local steps waited for this round
     bytes_sent: int
-    interval_steps: int | None = None  # local steps since this peer began the round before; None: not known
-    moved: float | None = None  # L2 norm of what averaging changed in this peer's parameters; None: not measured
+    interval_steps: int | None = None  # local steps since this peer's previous round began; None if unknown
+    moved: float | None = None  # L2 norm of the change to this peer's parameters; None if not measured
     sketch_before: tuple[float, ...] = ()  # projection of the snapshot (mixing.Sketch); empty when not taken
-    sketch_after: tuple[float, ...] = ()  # the same of the parameters that the round arrived at
+    sketch_after: tuple[float, ...] = ()  # projection of the parameters after the round
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -139,21 +141,21 @@ class PeerDone(Record):
 
 @dataclass(frozen=True, kw_only=True)
 class PeerFinished(Record):
-    """The peer did all its local steps and the final rounds, and is still there to be asked for its model."""
+    """The peer has finished its local steps and the final rounds, and can still be asked for its model."""
 
     local_step: int
     samples: int
     train_s: float  # from its first to its last local step
     bytes_sent: int
-    final_outcome: Outcome  # of the final round, in which the swarm mixes to agreement
+    final_outcome: Outcome  # of the final round, in which all peers average
     final_cause: str  # `final_causes` in words
     final_causes: Causes = ()
-    sketch: tuple[float, ...]  # of the parameters it ends with
+    sketch: tuple[float, ...]  # projection of its final parameters
 
 
 @dataclass(frozen=True, kw_only=True)
 class PeerLost(Record):
-    """The driver's own record: a peer is gone."""
+    """A peer is gone. Written by the driver."""
 
     cause: str
     is_replaced: bool = False  # it gets a replacement
@@ -161,49 +163,49 @@ class PeerLost(Record):
 
 @dataclass(frozen=True, kw_only=True)
 class Fault(Record):
-    """The driver's own record: it has hit a peer on purpose."""
+    """A fault was injected into a peer. Written by the driver."""
 
     kind: str  # as in `faults.kinds`
-    for_s: float  # how long it lasts; 0: until something is done about it
+    for_s: float  # how long it lasts; 0 if it lasts until it is repaired
 
 
 @dataclass(frozen=True, kw_only=True)
 class Saved(Record):
     """The peer has written its state for a checkpoint, or could not."""
 
-    mark: int  # of the checkpoint
-    local_step: int  # these two are 0 where no copy was made
+    mark: int  # the step that names the checkpoint
+    local_step: int  # this and `samples` are 0 if the state could not be copied
     samples: int
     name: str = ""  # of its file
     num_bytes: int = 0
     digest: str = ""
-    cause: str = ""  # not empty: why there is no file
+    cause: str = ""  # why there is no file; empty on success
     has_diverged: bool = False  # the cause is that its parameters are not finite
 
 
-SCARCE = 0.06  # of a machine's memory, that is left; at 0.05 Ray ends processes
+SCARCE = 0.06  # memory is low if less than this fraction is free; at 0.05 Ray kills processes
 
 
 @dataclass(frozen=True, kw_only=True)
 class Usage(Record):
-    """What a peer takes of its machine, and what is left there. Bytes of memory that processes share count in parts."""
+    """The resources that a peer uses, and those left on its machine. Shared memory counts proportionally."""
 
     local_step: int
-    trainer_bytes: int  # of the process that trains
-    network_bytes: int  # of its network process, all processes
-    helper_bytes: int  # of others that the trainer has started, such as a DataLoader's
-    device_bytes: int | None = None  # of GPU memory, that torch has reserved; None: no GPU
-    open_files: int  # of the process that trains
-    most_open_files: int  # that it may have
+    trainer_bytes: int  # memory of the training process
+    network_bytes: int  # memory of the network process and its children
+    helper_bytes: int  # memory of other children, such as DataLoader workers
+    device_bytes: int | None = None  # GPU memory that torch has reserved; None without a GPU
+    open_files: int  # of the training process
+    most_open_files: int  # its limit
     memory_free_bytes: int  # of the machine, or its container
-    memory_bytes: int  # in all
+    memory_bytes: int  # total
     shared_free_bytes: int | None = None  # in /dev/shm
-    disk_free_bytes: int | None = None  # where this peer's checkpoints go; None: nowhere, or a URI
+    disk_free_bytes: int | None = None  # where checkpoints are saved; None without checkpoints, or for a URI
 
 
 @dataclass(frozen=True, kw_only=True)
 class RunResumed(Record):
-    """The driver's own record: an interrupted run goes on. `peer_index` is -1."""
+    """An interrupted run was resumed. Written by the driver, with `peer_index` -1."""
 
     local_step: int
     num_peers: int  # from now on
@@ -211,19 +213,19 @@ class RunResumed(Record):
 
 @dataclass(frozen=True, kw_only=True)
 class PeerLeft(Record):
-    """A peer has left its swarm in order, before it was done."""
+    """A peer has left its swarm gracefully before it finished."""
 
     local_step: int
-    is_replaced: bool = False  # it goes on elsewhere
+    is_replaced: bool = False  # it continues on another node
 
 
 @dataclass(frozen=True, kw_only=True)
 class Notice(Record):
-    """Something that a person should read, e.g. a setting that was skipped. `peer_index` -1: the swarm's."""
+    """A message for the user, such as a setting that was skipped. `peer_index` is -1 if it concerns the swarm."""
 
     text: str
-    code: NoticeCode | None = None  # of notices that the driver acts on
-    took_s: float | None = None  # of a restart
+    code: NoticeCode | None = None  # set on notices that the driver acts on
+    took_s: float | None = None  # how long a restart took
 
     @classmethod
     def now(
@@ -242,8 +244,11 @@ KINDS: dict[str, type[Record]] = {
 
 
 def to_json(record: Record, *, with_sketches: bool = False) -> dict[str, Any]:
-    """A record as a JSON object; `event` names its type. Sketches are for the driver only, not for its files. What is
-    not known is left out where it need not be there: a null may be a number that is none, too."""
+    """Returns a record as a JSON object, in which `event` names its type.
+
+    Sketches are left out by default, because only the driver's memory needs them. Optional fields that are None are
+    left out too, because null stands for a number that is not finite.
+    """
     unknown = {
         field.name for field in dataclasses.fields(record) if field.default is getattr(record, field.name) is None
     }
@@ -257,24 +262,24 @@ def to_json(record: Record, *, with_sketches: bool = False) -> dict[str, Any]:
 
 
 def from_json(fields: Mapping[str, Any]) -> Record:
-    """The record that `to_json` was given, from anybody on the network.
+    """Parses and validates the output of `to_json`, which may come from an untrusted peer.
 
     Raises:
-        ValueError: it is none; the message names what is wrong.
+        ValueError: the fields are not a valid record.
     """
     kind = KINDS.get(str(fields.get("event")))
     if kind is None:
-        raise ValueError(f"no record is called {fields.get('event')}")
+        raise ValueError(f"there is no record type {fields.get('event')}")
     values = {key: value for key, value in fields.items() if key != "event"}
     return checked(kind, values)
 
 
-def checked(kind: type[Form], values: Mapping[str, Any]) -> Form:
-    """A dataclass made of these fields. Raises ValueError: one of them is not what it has to be."""
-    made: Form = _form(kind).validate_python(values)  # type: ignore[arg-type]  # a class has a hash, whatever is of it
-    return made
+def checked(kind: type[T], values: Mapping[str, Any]) -> T:
+    """Builds a dataclass from these fields. Raises ValueError if one of them is invalid."""
+    instance: T = _adapter(kind).validate_python(values)  # type: ignore[arg-type]  # every class is hashable
+    return instance
 
 
 @functools.cache
-def _form(kind: Any) -> TypeAdapter[Any]:
+def _adapter(kind: Any) -> TypeAdapter[Any]:
     return TypeAdapter(kind)

@@ -1,4 +1,4 @@
-"""Where a person looks: any stream, made so that what is wrong with it is no matter of the run's."""
+"""Wraps output streams, so that a broken terminal or pipe never ends a run."""
 
 from __future__ import annotations
 
@@ -7,26 +7,30 @@ from typing import TextIO, cast
 
 
 def screen(stream: TextIO | None) -> TextIO:
-    """The stream, for text alone. What it has no letter for is written as an escape. When nobody reads it any more (a
-    pipe that closed, a terminal that is gone, a full disk), the rest is dropped.
+    """Returns a text stream whose writes never fail.
+
+    Characters that the stream cannot encode are escaped. After an error, such as a closed pipe, a closed terminal or a
+    full disk, all further output is dropped.
 
     Args:
-        stream: None where the process was started without.
+        stream: None if the process was started without this stream.
     """
     return cast(TextIO, _Screen(stream))
 
 
 def flush_or_drop(stream: TextIO | None) -> None:
-    """Flush a standard stream before the process ends. What cannot be written any more goes to /dev/null, as Python's
-    documentation of SIGPIPE has it, because Python would complain of it, and end with exit code 120."""
+    """Flushes a standard stream before the process exits, or redirects it to /dev/null if that fails.
+
+    Otherwise Python would print an error and exit with code 120; see the note on SIGPIPE in its documentation.
+    """
     if stream is None:
         return
     try:
         stream.flush()
     except OSError:
-        nowhere = os.open(os.devnull, os.O_WRONLY)
-        os.dup2(nowhere, stream.fileno())
-        os.close(nowhere)
+        devnull = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(devnull, stream.fileno())
+        os.close(devnull)
 
 
 class _Screen:
@@ -54,5 +58,5 @@ class _Screen:
 
     def fileno(self) -> int:
         if self._stream is None:
-            raise OSError("nobody reads this stream")
+            raise OSError("the stream is closed")
         return self._stream.fileno()

@@ -1,4 +1,4 @@
-"""TensorBoard beside a run, for as long as the command lasts."""
+"""Runs a TensorBoard server for as long as a command lasts."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from typing import TextIO
 
 from ray_gossip.errors import UserError
 
-_START_S = 60.0  # a busy machine
+_START_S = 60.0  # enough for a busy machine
 _END_S = 5.0
 _LINK = re.compile(r"http://\S+")
 _PR_SET_PDEATHSIG = 1  # linux/prctl.h
@@ -23,11 +23,12 @@ _PR_SET_PDEATHSIG = 1  # linux/prctl.h
 
 @contextlib.contextmanager
 def board(logdir: Path, stream: TextIO) -> Iterator[None]:
-    """Start TensorBoard on a free port of this machine, say where, and end it with the context. Where somebody looks at
-    the stream, a run that has ended leaves it there until Ctrl-C.
+    """Starts TensorBoard on a free local port, prints its address, and stops it when the context exits.
+
+    If `stream` is a terminal, TensorBoard keeps running after the run until the user presses Ctrl-C.
 
     Raises:
-        UserError: it does not start; what it says is in the line.
+        UserError: TensorBoard did not start.
     """
     command = [sys.executable, "-m", "tensorboard.main", "--logdir", str(logdir), "--host", "localhost", "--port", "0"]
     with subprocess.Popen(
@@ -36,16 +37,16 @@ def board(logdir: Path, stream: TextIO) -> Iterator[None]:
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        start_new_session=True,  # Ctrl-C is for the run: while that stops in order, the curves can be looked at
+        start_new_session=True,  # Ctrl-C stops only the run, so the curves stay available meanwhile
         preexec_fn=_end_with_parent,
     ) as process:
         try:
-            said = _Said(process)
-            stream.write(f"curves: {said.link()}\n")
+            output = _OutputReader(process)
+            stream.write(f"curves: {output.link()}\n")
             stream.flush()
             yield
             if stream.isatty():
-                stream.write("TensorBoard goes on until Ctrl-C\n")
+                stream.write("TensorBoard keeps running until you press Ctrl-C\n")
                 stream.flush()
                 with contextlib.suppress(KeyboardInterrupt):
                     process.wait()
@@ -57,19 +58,19 @@ def board(logdir: Path, stream: TextIO) -> Iterator[None]:
                 process.kill()
 
 
-class _Said:
-    """What TensorBoard prints; read to the end, or it would wait for a reader."""
+class _OutputReader:
+    """Reads all of TensorBoard's output, so that it never blocks on a full pipe."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process, self._link, self._last = process, "", ""
-        self._is_known = threading.Event()  # where it is, or that it has ended
+        self._is_known = threading.Event()  # set when it has printed its address or has exited
         threading.Thread(target=self._read, name="tensorboard", daemon=True).start()
 
     def link(self) -> str:
-        has_spoken = self._is_known.wait(_START_S)
+        has_ended = self._is_known.wait(_START_S)
         if not self._link:
-            silence = "it ended without a word" if has_spoken else f"it did not say where it is within {_START_S:g} s"
-            raise UserError(f"TensorBoard did not start: {self._last or silence}")
+            reason = "it exited without output" if has_ended else f"it printed no address within {_START_S:g} s"
+            raise UserError(f"TensorBoard did not start: {self._last or reason}")
         return self._link
 
     def _read(self) -> None:
@@ -83,5 +84,5 @@ class _Said:
 
 
 def _end_with_parent() -> None:
-    """Also where that is killed."""
+    """Makes the kernel stop this process when its parent dies, even by SIGKILL."""
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)

@@ -1,9 +1,8 @@
-"""`ray-gossip plan`: what a swarm will make of its settings, before a GPU is asked. Starts nothing.
+"""`ray-gossip plan`: predicts the effect of the gossip settings without starting anything.
 
-expected.py     what will come of a group size
-state_size.py   how much the peers of a config average
-measured.py     what came of a run
-report.py       the table, the advice, the plot
+expected.py     the prediction for one group size
+measured.py     the same quantities, measured in a run
+report.py       the table, the advice and the plot
 """
 
 from ray_gossip.plan.expected import Conditions, Expected, expected, state_bytes

@@ -1,4 +1,4 @@
-"""How much the peers of a config average."""
+"""Predicts how well a swarm mixes and what its rounds cost."""
 
 from __future__ import annotations
 
@@ -12,18 +12,23 @@ from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.gossip.pace import BUDGET
 from ray_gossip.mixing import Forecast, OuterMomentum, forecast
 
-# Shape of a sample, and classes: a plan is made before the files are where peers will train.
+# Input shape and number of classes, so that a plan does not need the data set's files.
 PUBLISHED = {"cifar10": ((3, 32, 32), 10), "tiny_imagenet": ((3, 64, 64), 200)}
+
+MIN_ROUND_S = 0.01  # a round with a tiny model: `benchmarks/wire.py`
+SENT_BYTE_S = 2.5e-9  # CPU time per byte sent: `benchmarks/wire.py`
+_COPIED_BYTE_S = 4e-10  # how long local steps wait per byte in a round: `benchmarks/overlap.py --millions`
+_REPLACEMENT_S = 6.0  # until the replacement of a lost peer trains: `benchmarks/chaos.py`
 
 
 def state_bytes(config: Config) -> int:
-    """Of what the peers of this config average: its model is made, as a peer would.
+    """Builds the config's model, and returns the size of the state that peers average.
 
     Raises:
-        ConfigError: only a loop of the user's own knows its model, or there is no data set here.
+        ConfigError: the model is built by a user's loop, or the data set is missing.
     """
     if config.train.loop is not None:
-        raise ConfigError(f"train.loop={config.train.loop} makes its own model: say how large it is, --parameters N")
+        raise ConfigError(f"train.loop={config.train.loop} builds its own model: give its size with --parameters N")
     from ray_gossip import data, models  # load torch
     from ray_gossip.training.optimizer import build_optimizer
     from ray_gossip.training.trainer import averaged_state
@@ -35,88 +40,82 @@ def state_bytes(config: Config) -> int:
         try:
             dataset = data.load(config.data)
         except DataError as error:
-            raise ConfigError(f"{error}; or say how large the model is, --parameters N") from None
+            raise ConfigError(f"{error}; or give the model's size with --parameters N") from None
         model = models.build(config.model, **dataset.shapes, seed=config.seed)
     return 4 * averaged_state(config, model, build_optimizer(config.optimizer, model)[0]).size
 
 
-QUICKEST_S = 0.01  # a round of next to nothing: `benchmarks/wire.py`
-SENT_BYTE_S = 2.5e-9  # of CPU: the same
-_COPIED_BYTE_S = 4e-10  # for which local steps stand still in a round: `benchmarks/overlap.py --millions`
-_BACK_S = 6.0  # without local steps, for a peer that is lost and replaced: `benchmarks/chaos.py`
-
-
 @dataclass(frozen=True, kw_only=True)
 class Conditions:
-    """What no config says."""
+    """The properties of the cluster and the model that a config does not contain."""
 
     num_peers: int  # 2 or more
-    step_s: float  # a local step
+    step_s: float  # duration of a local step
     bytes_per_s: float  # of a peer's link, each way
-    lifetime_s: float  # of a peer until it is lost, on average
-    state_bytes: float  # of what peers average, in float32
+    lifetime_s: float  # mean time until a peer is lost
+    state_bytes: float  # size of the averaged state in float32
     peers_per_node: int = 8  # for the schedule `local`
 
 
 @dataclass(frozen=True, kw_only=True)
 class Expected:
-    """What will come of a group size."""
+    """The prediction for one group size."""
 
     schedule: str
     group_size: int
     mixing: Forecast
     sent_bytes: float  # by a peer in a round
     round_s: float  # once a group has met
-    interval_s: float  # between the beginnings of two rounds
+    interval_s: float  # between the starts of two rounds
     steps_between: float  # local steps
-    distance: tuple[float, float]  # between peers before a round, in lengths of a local step: of alike data, and unlike
-    steps_kept: float  # of those of a swarm that neither averages nor loses a peer
-    rounds_lost: float  # of its groupmates, for a peer that is lost
+    distance: tuple[float, float]  # between peers before a round, in step lengths, for similar and dissimilar data
+    steps_kept: float  # throughput relative to a swarm that neither averages nor loses peers
+    rounds_lost: float  # rounds that a lost peer costs its groupmates
 
 
-def final_round_s(there: Conditions) -> float:
-    """How long the one takes in which all peers are: nothing is compressed or left out."""
-    return _took_s(2 * (1 - 1 / there.num_peers) * there.state_bytes, there)
+def final_round_s(conditions: Conditions) -> float:
+    """Returns the duration of the final round, which sends the whole state uncompressed."""
+    return _round_s(2 * (1 - 1 / conditions.num_peers) * conditions.state_bytes, conditions)
 
 
-def _took_s(sent_bytes: float, there: Conditions) -> float:
-    return QUICKEST_S + sent_bytes * max(SENT_BYTE_S, 1 / there.bytes_per_s)
+def _round_s(sent_bytes: float, conditions: Conditions) -> float:
+    return MIN_ROUND_S + sent_bytes * max(SENT_BYTE_S, 1 / conditions.bytes_per_s)
 
 
-def _steps(gossip: GossipConfig, round_s: float, there: Conditions) -> int:
-    """Local steps between two rounds, as set or as peers will choose them."""
+def _steps(gossip: GossipConfig, round_s: float, conditions: Conditions) -> int:
+    """Returns the local steps between two rounds, as configured or as gossip.steps=auto would choose."""
     if not gossip.is_auto:
         return gossip.fixed_steps
-    return math.ceil(max(round_s, there.state_bytes * _COPIED_BYTE_S / BUDGET) / there.step_s)
+    return math.ceil(max(round_s, conditions.state_bytes * _COPIED_BYTE_S / BUDGET) / conditions.step_s)
 
 
-def expected(gossip: GossipConfig, group_size: int, there: Conditions) -> Expected:
-    """What these settings will make of such a swarm in groups of this size, whatever theirs is."""
+def expected(gossip: GossipConfig, group_size: int, conditions: Conditions) -> Expected:
+    """Returns the prediction for these settings, with `group_size` in place of `gossip.group_size`."""
     outer = None
     if gossip.outer != "none":
         nesterov = gossip.outer == "nesterov"
         outer = partial(OuterMomentum, lr=gossip.outer_lr, momentum=gossip.outer_momentum, nesterov=nesterov)
     mixing = forecast(
         schedule=gossip.schedule,
-        num_peers=there.num_peers,
+        num_peers=conditions.num_peers,
         group_size=group_size,
-        peers_per_node=there.peers_per_node,
+        peers_per_node=conditions.peers_per_node,
         cross_every=gossip.cross_every,
         alpha=gossip.alpha,
         outer=outer,
         fragments=gossip.fragments,
     )
-    compressed = 0.5 if gossip.average_momentum else 1.0  # momentum, as large as the parameters, travels as float32
-    travels = 1 - compressed * (1 - 1 / SMALLER[gossip.compression])
-    sent_bytes = mixing.part_sent * there.state_bytes * travels
-    round_s = _took_s(sent_bytes, there)
-    between_s = gossip.seconds or _steps(gossip, round_s, there) * there.step_s
-    stands_s = max(0.0, round_s - between_s) if gossip.overlap else round_s  # local steps wait for a round that is late
-    interval_s = between_s + stands_s
-    if gossip.seconds and not gossip.overlap:  # the clock goes on meanwhile
-        interval_s = max(gossip.seconds, round_s + there.step_s)
+    compressed = 0.5 if gossip.average_momentum else 1.0  # momentum is half of the state, and is not compressed
+    sent_fraction = 1 - compressed * (1 - 1 / SMALLER[gossip.compression])
+    sent_bytes = mixing.part_sent * conditions.state_bytes * sent_fraction
+    round_s = _round_s(sent_bytes, conditions)
+    between_s = gossip.seconds or _steps(gossip, round_s, conditions) * conditions.step_s
+    blocked_s = max(0.0, round_s - between_s) if gossip.overlap else round_s  # local steps wait for a late round
+    interval_s = between_s + blocked_s
+    if gossip.seconds and not gossip.overlap:  # the interval includes the round
+        interval_s = max(gossip.seconds, round_s + conditions.step_s)
         between_s = interval_s - round_s
-    steps = between_s / there.step_s
+    steps = between_s / conditions.step_s
     return Expected(
         schedule=gossip.schedule,
         group_size=group_size,
@@ -126,6 +125,6 @@ def expected(gossip: GossipConfig, group_size: int, there: Conditions) -> Expect
         interval_s=interval_s,
         steps_between=steps,
         distance=(mixing.fresh.distance * math.sqrt(steps), mixing.lasting.distance * steps),
-        steps_kept=between_s / interval_s / (1 + _BACK_S / there.lifetime_s),
+        steps_kept=between_s / interval_s / (1 + _REPLACEMENT_S / conditions.lifetime_s),
         rounds_lost=mixing.num_groupmates * round_s / interval_s,
     )

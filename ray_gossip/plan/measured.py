@@ -1,4 +1,4 @@
-"""What came of a run, to stand beside what was expected of it."""
+"""Measures in a run's folder the quantities that a plan predicts."""
 
 from __future__ import annotations
 
@@ -16,69 +16,69 @@ from ray_gossip.plan.expected import Conditions
 from ray_gossip.records import Outcome, PeerLost, PeerStarted, Progress, Record, RoundReport
 from ray_gossip.telemetry import SwarmRound, recorded
 
-_FIRST = 3  # rounds that are left out: peers begin in agreement, so that these have less to bring together
+_NUM_SKIPPED_ROUNDS = 3  # skipped, because peers start with the same model and have little to mix at first
 
 
 @dataclass(frozen=True, kw_only=True)
 class Measured:
-    """Means over the rounds of a run, but for its first."""
+    """Averages over the rounds of a run, without the first few."""
 
-    there: Conditions
-    contraction: float  # of the squared spread by a round
-    contraction_error: float  # standard error: rounds differ by a third, and more where peers keep no pace
+    there: Conditions  # `--json` prints this name
+    contraction: float  # factor by which a round reduces the squared spread
+    contraction_error: float  # standard error: rounds vary by a third, and more if peers differ in speed
     sent_bytes: float  # by a peer in a round that averaged
     round_s: float  # median, once a group has met
     interval_s: float  # median
     num_lost: int  # peers
-    rounds_lost: int  # of others, whose all-reduce was under way with them
-    rounds_alone: int  # of others, who found no group because of them: too few were left to meet
+    rounds_lost: int  # rounds of other peers that failed because a peer was lost in the all-reduce
+    rounds_alone: int  # rounds of other peers that found no group because a peer was lost
 
 
 def measured(run_dir: Path, *, bytes_per_s: float, peers_per_node: int) -> Measured:
-    """Read a run's folder.
+    """Reads a run's folder.
 
     Raises:
-        ConfigError: it holds no run, or one of too few rounds.
+        ConfigError: the folder holds no run, or the run has too few rounds.
     """
     records = recorded(run_dir)
-    rounds = [each for each in records if isinstance(each, SwarmRound) and each.round >= _FIRST]
-    reports = [each for each in records if isinstance(each, RoundReport) and each.round >= _FIRST]
+    rounds = [each for each in records if isinstance(each, SwarmRound) and each.round >= _NUM_SKIPPED_ROUNDS]
+    reports = [each for each in records if isinstance(each, RoundReport) and each.round >= _NUM_SKIPPED_ROUNDS]
     averaged = [report for report in reports if report.outcome == "averaged"]
     num_peers = max((each.num_peers for each in rounds), default=0)
-    whole = [each for each in rounds if each.num_peers == num_peers and each.consensus_distance_before > 0]
-    contractions = [each.contraction or 0.0 for each in whole]
-    paces = [pace for of_one in _by_peer(reports) for pace in _paces(of_one)]
+    complete = [each for each in rounds if each.num_peers == num_peers and each.consensus_distance_before > 0]
+    contractions = [each.contraction or 0.0 for each in complete]
+    intervals = [interval for own in _by_peer(reports) for interval in _intervals(own)]
     started = [each.averaged_bytes for each in records if isinstance(each, PeerStarted)]
-    if not (whole and averaged and paces and started):
+    if not (complete and averaged and intervals and started):
         raise ConfigError(
-            f"{run_dir}: too few of its rounds averaged to be compared with a plan, which takes two in a row after the "
-            f"first {_FIRST}"
+            f"{run_dir} has too few averaged rounds to compare with a plan: it needs two in a row after the "
+            f"first {_NUM_SKIPPED_ROUNDS}"
         )
     num_lost = sum(isinstance(each, PeerLost) for each in records)
-    spoilt = spoilt_rounds(records)
+    lost = lost_rounds(records)
     lived_s = num_peers * (records[-1].wall_time - records[0].wall_time)
     return Measured(
         there=Conditions(
             num_peers=num_peers,
-            step_s=median(step_s for _, step_s in paces),
+            step_s=median(step_s for _, step_s in intervals),
             bytes_per_s=bytes_per_s,
             lifetime_s=lived_s / num_lost if num_lost else float("inf"),
-            state_bytes=max(started),  # a loop has no model yet when it is first told of
+            state_bytes=max(started),  # a user's loop reports 0 until it has a model
             peers_per_node=peers_per_node,
         ),
         contraction=mean(contractions),
         contraction_error=stdev(contractions) / math.sqrt(len(contractions)) if len(contractions) > 1 else math.inf,
         sent_bytes=mean(report.bytes_sent for report in averaged),
         round_s=median(report.allreduce_s for report in averaged),
-        interval_s=median(seconds for seconds, _ in paces),
+        interval_s=median(seconds for seconds, _ in intervals),
         num_lost=num_lost,
-        rounds_lost=spoilt.total() - spoilt["alone"],
-        rounds_alone=spoilt["alone"],
+        rounds_lost=lost.total() - lost["alone"],
+        rounds_alone=lost["alone"],
     )
 
 
-def spoilt_rounds(records: Sequence[Record]) -> Counter[Outcome]:
-    """Rounds that peers could not average in because of others that were lost, by what came of them."""
+def lost_rounds(records: Sequence[Record]) -> Counter[Outcome]:
+    """Counts by outcome the rounds that did not average because another peer was lost."""
     absences = [*_absences(records)]
     return Counter(
         each.outcome
@@ -93,27 +93,27 @@ def spoilt_rounds(records: Sequence[Record]) -> Counter[Outcome]:
 
 
 def _absences(records: Sequence[Record]) -> Iterator[tuple[int, float, float]]:
-    """Who was lost, from its last word until it had a replacement, in seconds since 1970."""
-    heard: dict[int, float] = {}
+    """Yields the index of each lost peer, the time of its last report, and the time its replacement started."""
+    last_report_at: dict[int, float] = {}
     for position, record in enumerate(records):
         if isinstance(record, RoundReport | Progress):
-            heard[record.peer_index] = record.wall_time
+            last_report_at[record.peer_index] = record.wall_time
         elif isinstance(record, PeerLost):
             index = record.peer_index
             started = (each for each in records[position:] if isinstance(each, PeerStarted))
             back_at = next((each.wall_time for each in started if each.peer_index == index), math.inf)
-            yield index, heard.get(index, record.wall_time), back_at
+            yield index, last_report_at.get(index, record.wall_time), back_at
 
 
 def _by_peer(reports: Sequence[RoundReport]) -> list[list[RoundReport]]:
-    found = defaultdict(list)
+    by_peer = defaultdict(list)
     for report in reports:
-        found[report.peer_index].append(report)
-    return list(found.values())
+        by_peer[report.peer_index].append(report)
+    return list(by_peer.values())
 
 
-def _paces(reports: Sequence[RoundReport]) -> Iterator[tuple[float, float]]:
-    """Seconds from each round to the next, and of a local step between them, without the wait for the round."""
+def _intervals(reports: Sequence[RoundReport]) -> Iterator[tuple[float, float]]:
+    """Yields for consecutive rounds the interval between them, and the duration of a local step without waiting."""
     for earlier, later in itertools.pairwise(reports):
         num_steps = later.local_step - earlier.local_step
         if later.round == earlier.round + 1 and num_steps > 0:
