@@ -1,4 +1,4 @@
-"""TensorBoard beside a run: it says where it is, shows the curves, and ends with the command, however that ends."""
+"""The TensorBoard server of `--tensorboard`: it prints its address, serves the curves and ends with the command."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ def get(link: str) -> Any:
         return json.load(answer)
 
 
-def test_says_where_it_is_shows_the_curves_and_ends_with_the_run(tmp_path: Path) -> None:
+def test_prints_its_address_serves_the_curves_and_ends_with_the_run(tmp_path: Path) -> None:
     with RunLog(tmp_path / "run", Observer(Config()), run_id="a"):
         pass
-    before, said = set(psutil.Process().children()), io.StringIO()
-    with board(tmp_path, said):
-        link = said.getvalue().removeprefix("curves: ").strip()
+    before, output = set(psutil.Process().children()), io.StringIO()
+    with board(tmp_path, output):
+        link = output.getvalue().removeprefix("curves: ").strip()
         assert "run/swarm" in get(f"{link}data/runs")
-        assert "how well it learns" in json.dumps(get(f"{link}data/plugin/custom_scalars/layout"))
+        assert "training loss" in json.dumps(get(f"{link}data/plugin/custom_scalars/layout"))
         ours = {each for child in {*psutil.Process().children()} - before for each in family(child.pid)}
     wait_until_gone(ours, within_s=5.0)
-    assert said.getvalue().count("\n") == 1  # nobody looks at it: it does not stay
+    assert output.getvalue().count("\n") == 1  # without a terminal it does not keep running
 
 
 @pytest.mark.slow
@@ -58,8 +58,8 @@ def test_ends_when_the_command_is_killed(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("program", "why"), [("/bin/false", "it ended without a word"), ("/bin/echo", "-m tensor")])
-def test_one_that_does_not_start_is_one_line(
+@pytest.mark.parametrize(("program", "why"), [("/bin/false", "it exited without output"), ("/bin/echo", "-m tensor")])
+def test_a_failed_start_gives_a_one_line_error(
     program: str, why: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "executable", program)

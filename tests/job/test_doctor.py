@@ -1,4 +1,4 @@
-"""`ray-gossip doctor` finds what is wrong with a cluster, and nothing where all is well."""
+"""`ray-gossip doctor` finds the faults of a broken cluster, and nothing on a healthy one."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.job.machines import start_machines
 from tests.job.runs import COMMAND, ROOT, finish
 from tests.job.waiting import allowed
 
-ANSWER_S = 20.0  # on a machine that does nothing else
+ANSWER_S = 20.0  # on an idle machine
 PORTS = (21000, 21009)
 GPUS = torch.cuda.device_count()  # mostly none
 CONFIG = """
@@ -42,8 +42,8 @@ def test_a_healthy_cluster_has_no_findings(ray: str, tmp_path: Path) -> None:
 
 
 @dataclass
-class Sick:
-    """A cluster of four machines: the first is well, the others are not; and what was found there."""
+class BrokenCluster:
+    """The findings on a cluster of four machines, of which only the first is healthy."""
 
     findings: list[dict[str, Any]]
     machines: list[str]  # their names
@@ -55,7 +55,7 @@ class Sick:
 
 
 @pytest.fixture(scope="module")
-def sick(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sick]:
+def broken(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokenCluster]:
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(str(ROOT / "benchmarks"))
         from links import Link, Links, why_not
@@ -83,11 +83,11 @@ def sick(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sick]:
                 timeout=allowed(120.0),
             )
             assert done.returncode == 1, done.stdout + done.stderr
-            yield Sick(json.loads(done.stdout)["findings"], [place.ip_address for place in links.places])
+            yield BrokenCluster(json.loads(done.stdout)["findings"], [place.ip_address for place in links.places])
 
 
 def _faults(home: Path) -> Iterator[str]:
-    """Of the second, third and fourth machine."""
+    """Yields the shell commands that break the second, third and fourth machine."""
     packages = Path(torch.__file__).parents[1]
     (metadata,) = packages.glob("torch-*.dist-info/METADATA")
     other, changed = home / "METADATA", home / "errors.py"
@@ -144,5 +144,5 @@ def _faults(home: Path) -> Iterator[str]:
         (3, "cannot run a Ray worker"),
     ],
 )
-def test_each_planted_fault_is_found(sick: Sick, machine: int | None, words: str) -> None:
-    sick.at("" if machine is None else sick.machines[machine], words)
+def test_each_planted_fault_is_found(broken: BrokenCluster, machine: int | None, words: str) -> None:
+    broken.at("" if machine is None else broken.machines[machine], words)

@@ -1,4 +1,4 @@
-"""Jobs on a cluster as a user starts it: `ray start --head` with its dashboard and a password, `ray job submit`."""
+"""Jobs on a cluster that is started as a user would: `ray start --head` with a dashboard and a token."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ JOB_S = 150.0
 
 
 class Head:
-    """A head node of its own, with token authentication."""
+    """A private head node with token authentication."""
 
     def __init__(self, folder: Path) -> None:
         gcs, dashboard, client, agent = free_ports(4)
@@ -57,7 +57,7 @@ class Head:
         self.folder = folder
         self.secrets = folder / "state" / "ray_gossip"
         self.log = (folder / "head.log").open("w")
-        before = signal.signal(signal.SIGINT, signal.SIG_IGN)  # as a shell starts what ends with &
+        before = signal.signal(signal.SIGINT, signal.SIG_IGN)  # like a shell's background job
         try:
             self.process = subprocess.Popen(
                 [BIN / "ray", "start", "--head", "--block", "--disable-usage-stats", *words],
@@ -77,20 +77,20 @@ class Head:
         return False
 
     def ask(self, path: str) -> bytes:
-        """What the dashboard answers: `ray list` and `ray job` ask the same, after seconds of imports."""
+        """Queries the dashboard directly, because `ray list` and `ray job` need seconds for their imports."""
         token = {"Authorization": f"Bearer {self.environment['RAY_AUTH_TOKEN']}"}
         request = urllib.request.Request(f"{self.dashboard}{path}", headers=token)
         with urllib.request.urlopen(request, timeout=60.0) as answer:
             content: bytes = answer.read()
         return content
 
-    def said(self, job: str) -> str:
-        """The job's log so far."""
+    def job_log(self, job: str) -> str:
+        """Returns the job's log so far."""
         logs: str = json.loads(self.ask(f"/api/jobs/{job}/logs"))["logs"]
         return logs
 
     def job(self, *words: str) -> subprocess.CompletedProcess[str]:
-        """`ray job`, as a user types it."""
+        """Runs `ray job`."""
         action, *others = words
         command = [str(BIN / "ray"), "job", action, f"--address={self.dashboard}", *others]
         return subprocess.run(
@@ -101,7 +101,7 @@ class Head:
         return self.job("submit", "--working-dir=.", "--runtime-env=jobs/runtime_env.yaml", *words)
 
     def our_submit(self, *words: str, folder: Path = ROOT, **environment: str) -> subprocess.CompletedProcess[str]:
-        """`ray-gossip submit`."""
+        """Runs `ray-gossip submit`."""
         command = [*COMMAND, "submit", f"--address={self.dashboard}", *words]
         own = {**self.environment, **environment}
         return subprocess.run(
@@ -109,7 +109,7 @@ class Head:
         )
 
     def metrics(self) -> str:
-        """What Prometheus would read."""
+        """Returns the pages that Prometheus would scrape."""
         found = json.loads((self.folder / "prom_metrics_service_discovery.json").read_text())
         pages = []
         for target in (target for group in found for target in group["targets"]):
@@ -126,8 +126,7 @@ class Head:
 
 
 def free_ports(count: int) -> list[int]:
-    """Of those that the system gives nobody who asks for any: until Ray listens on them, others start as well. Above
-    the ports of Ray's workers."""
+    """Returns free ports above those of Ray's workers and below the ephemeral range, so they stay free."""
     first, _ = map(int, Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
     found: list[int] = []
     ports = range(20_000, first)
@@ -148,8 +147,8 @@ def make(in_shape, num_classes):
 """
 
 
-def drawn() -> set[str]:
-    """The metrics on the dashboard for Grafana, but for one that is there only after a peer was lost."""
+def grafana_metrics() -> set[str]:
+    """Returns the metrics on the Grafana dashboard, except one that exists only after a peer is lost."""
     names = re.findall(r"ray_gossip_\w+", (ROOT / "jobs" / "cluster" / "grafana.json").read_text())
     assert len(names) > 10
     return {*names} - {"ray_gossip_lost_peers_total"}
@@ -159,7 +158,7 @@ SHOWN = ("actors", "tasks", "workers", "jobs", "runtime_envs", "placement_groups
 
 
 def where_found(secrets: Sequence[bytes], head: Head, *folders: Path) -> list[str]:
-    """What a run writes, runs and shows that has one of these in it: files, command lines, Ray's lists."""
+    """Returns the files, command lines and Ray state lists that contain one of these secrets."""
     files = [path for folder in folders for path in folder.rglob("*") if path.is_file() and path.suffix != ".secret"]
     contents = {path: path.read_bytes() for path in files}
     for path in Path("/proc").glob("[0-9]*/cmdline"):
@@ -197,19 +196,19 @@ def test_a_sweep_and_a_training_run_side_by_side_and_ray_job_stop_ends_the_sweep
     submitted = head.submit(*words)
     assert submitted.returncode == 0, submitted
     trial = sweep / "trial-001"
-    wait_for(lambda: events(trial, "SwarmRound"), within_s=JOB_S, what=lambda: f"a round: {head.said('sweep')}")
+    wait_for(lambda: events(trial, "SwarmRound"), within_s=JOB_S, what=lambda: f"a round: {head.job_log('sweep')}")
     peers: set[Process] = set()
     for peer in events(trial, "PeerStarted"):
         peers |= family(int(str(peer["pid"])))
-    titles = ("ray::SwarmTrial", "ray::ResourceTrainable")  # idle, and at work
+    titles = ("ray::SwarmTrial", "ray::ResourceTrainable")  # the process title when idle and when busy
     (trial_driver,) = (each for each in family(head.process.pid) if each.command.startswith(titles))
-    assert {os.getpriority(os.PRIO_PROCESS, each.pid) for each in (trial_driver, *peers)} == {0}, "as others have"
+    assert {os.getpriority(os.PRIO_PROCESS, each.pid) for each in (trial_driver, *peers)} == {0}, "normal priority"
 
     secrets = [path.read_bytes().strip() for path in head.secrets.glob("*.secret")]
     assert [len(secret) for secret in secrets] == [64]
     assert where_found(secrets, head, sweep, Path(os.environ["RAY_TMPDIR"])) == []
 
-    for name in drawn():
+    for name in grafana_metrics():
         wait_for(lambda: f"\n{name}" in head.metrics(), within_s=30.0, what=name)  # noqa: B023
 
     (tmp_path / "mine").mkdir()
@@ -217,14 +216,14 @@ def test_a_sweep_and_a_training_run_side_by_side_and_ray_job_stop_ends_the_sweep
     own = ("model.factory=net:make", "swarm.num_peers=2", "train.local_steps=200", f"--run-dir={run}")
     done = head.our_submit(*own, folder=tmp_path / "mine")
     assert done.returncode == 0, done
-    assert "accuracy  merged model 0.9" in done.stdout
+    assert "accuracy  averaged model 0.9" in done.stdout
     assert json.loads((run / "summary.json").read_text())["merged_accuracy"] > 0.9
-    assert len([*head.secrets.glob("*.secret")]) == 1, "a run that is over keeps none"
+    assert len([*head.secrets.glob("*.secret")]) == 1, "a finished run removes its secret"
 
     assert head.job("stop", "sweep").returncode == 0
     assert json.loads(head.ask("/api/jobs/sweep"))["status"] == "STOPPED"
     wait_until_gone(peers, within_s=10.0)
-    assert "interrupted: stopping the trials" in head.said("sweep")
+    assert "interrupted: stopping the trials" in head.job_log("sweep")
     assert json.loads((sweep / "report.json").read_text())["trials"]["unfinished"] == 1
     assert (trial / "summary.json").exists()
     curves = EventAccumulator(str(trial / "peer-00"))
@@ -238,21 +237,21 @@ def test_a_job_that_fails_gives_its_exit_code_and_says_why(head: Head, tmp_path:
     assert "needs 150 CPUs but the cluster has 8" in done.stdout
 
 
-def test_a_wrong_token_is_one_line(head: Head) -> None:
+def test_a_wrong_token_gives_a_one_line_error(head: Head) -> None:
     done = head.our_submit("--run-dir=/x", RAY_AUTH_TOKEN="0" * 64)
     assert (done.returncode, done.stdout) == (2, ""), done
     (line,) = done.stderr.splitlines()
     assert line.startswith(f"ray-gossip: the cluster at {head.dashboard} requires a token: ")
 
 
-def test_a_folder_that_the_job_would_lose_is_refused(head: Head) -> None:
+def test_a_run_dir_inside_the_working_directory_of_a_job_is_refused(head: Head) -> None:
     done = head.submit("--", "python", "jobs/train.py")
     assert done.returncode != 0
     assert "name a folder that stays, as an absolute --run-dir" in done.stdout
 
 
 @pytest.mark.parametrize("token", [{}, {"RAY_AUTH_TOKEN": "0" * 64}], ids=["missing", "wrong"])
-def test_a_training_run_without_the_token_is_one_line(head: Head, tmp_path: Path, token: dict[str, str]) -> None:
+def test_training_without_the_token_gives_a_one_line_error(head: Head, tmp_path: Path, token: dict[str, str]) -> None:
     environment = {name: value for name, value in head.environment.items() if name != "RAY_AUTH_TOKEN"}
     environment |= {"RAY_ADDRESS": head.address, "HOME": str(tmp_path), **token}
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""A population on real Ray: trials that take turns, go on from their own state, and from another's."""
+"""Population based training on real Ray: trials take turns, and continue from their own state or another's."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ GOOD, HOPELESS = "trial-001", "trial-002"
 
 
 def words(num_peers: int, *, local_steps: int) -> tuple[str, ...]:
-    """A good trial and a hopeless one, on a machine that holds one of them at once."""
+    """Returns the overrides for a good and a hopeless trial, on a machine that fits one at a time."""
     return (
         f"swarm.num_peers={num_peers}",
         f"swarm.cpus_per_peer={this_machine()['CPU'] / num_peers}",
         "gossip.group_size=2",
         "gossip.steps=10",
         "model.factory=tests.job.networks:Slow",
-        f"model.args.step_s={0.04 * SLOWNESS:.2f}",  # so that a turn outlasts what Tune needs to end it
+        f"model.args.step_s={0.04 * SLOWNESS:.2f}",  # so that a turn lasts longer than Tune needs to end it
         "data.batch_size=64",
         f"train.local_steps={local_steps}",
         "train.eval_every=50",
@@ -62,20 +62,22 @@ def ranking(run: Run) -> dict[str, dict[str, Any]]:
 
 
 def board(run: Run) -> EventMultiplexer:
-    """What TensorBoard reads."""
+    """Loads the sweep's TensorBoard files."""
     read = EventMultiplexer().AddRunsFromDirectory(str(run.run_dir))
     read.Reload()
     return read
 
 
-def test_a_hopeless_trial_goes_on_from_a_good_one_and_ends_as_one(population: Run) -> None:
-    assert f"{HOPELESS} goes on from {GOOD} at step" in population.stderr
+def test_a_hopeless_trial_continues_from_a_good_one_and_ends_well(population: Run) -> None:
+    assert f"{HOPELESS} continues from {GOOD} at step" in population.stderr
     hopeless = ranking(population)[HOPELESS]
     assert (hopeless["end"], hopeless["num_failures"]) == ("finished", 0)
     assert hopeless["metrics"]["merged_accuracy"] > 0.9
+    lines = (population.run_dir / "pbt_global.txt").read_text().splitlines()  # Tune's log of who copied whom
+    assert any((taker[0], giver[0]) == ("2", "1") for taker, giver, *_ in map(json.loads, lines))
 
 
-def test_a_trial_goes_on_at_its_local_step_and_none_begins_twice(population: Run) -> None:
+def test_a_trial_continues_at_its_local_step_and_keeps_few_checkpoints(population: Run) -> None:
     for trial in (GOOD, HOPELESS):
         started = [peer["local_step"] for peer in population.events("PeerStarted", trial=trial)]
         assert started[::2] == started[1::2], "peers of a swarm start alike"
@@ -84,9 +86,10 @@ def test_a_trial_goes_on_at_its_local_step_and_none_begins_twice(population: Run
         assert not list((population.run_dir / trial).glob("attempt-*"))
         rounds = [each["round"] for each in population.events("SwarmRound", trial=trial)]
         assert max(rounds) >= 25
+        assert 1 <= len(list((population.run_dir / trial).glob("checkpoint_*"))) <= 4
 
 
-def test_what_a_trial_reports_leads_from_its_beginning_to_its_end(population: Run) -> None:
+def test_the_results_of_a_trial_form_one_history(population: Run) -> None:
     rows = list(csv.DictReader((population.run_dir / HOPELESS / "progress.csv").read_text().splitlines()))
     steps = [int(row["local_step"]) for row in rows]
     assert steps == sorted(steps)
@@ -97,7 +100,7 @@ def test_what_a_trial_reports_leads_from_its_beginning_to_its_end(population: Ru
 
 def test_the_best_config_and_tensorboard_show_the_values_that_a_trial_ended_with(population: Run) -> None:
     ended_with = json.loads((population.run_dir / "pbt_global.txt").read_text().splitlines()[-1])[5]["optimizer.lr"]
-    assert ended_with != pytest.approx(0.0348, rel=0.01), "it took over this one's state, and changed it"
+    assert ended_with != pytest.approx(0.0348, rel=0.01), "the copied value is perturbed"
     results = ranking(population)
     assert results[HOPELESS]["values"]["optimizer.lr"] == ended_with
     best = next(iter(results.values()))
@@ -110,18 +113,7 @@ def test_the_best_config_and_tensorboard_show_the_values_that_a_trial_ended_with
     assert {50, 300} <= set(steps)
 
 
-def test_tunes_own_record_of_which_trial_learned_from_which_is_kept(population: Run) -> None:
-    lines = (population.run_dir / "pbt_global.txt").read_text().splitlines()
-    learned = [json.loads(line) for line in lines]
-    assert any((taker[0], giver[0]) == ("2", "1") for taker, giver, *_ in learned)
-
-
-def test_few_checkpoints_are_left(population: Run) -> None:
-    for trial in (GOOD, HOPELESS):
-        assert 1 <= len(list(Path(population.run_dir, trial).glob("checkpoint_*"))) <= 4
-
-
-def test_an_interrupted_population_goes_on_where_its_trials_were_saved(ray: str, tmp_path: Path) -> None:
+def test_an_interrupted_population_resumes_from_its_checkpoints(ray: str, tmp_path: Path) -> None:
     with Run(tmp_path / "sweep", *words(1, local_steps=200), command="tune", address=ray) as first:
         first.wait_for("PeerStarted", count=2, trial=GOOD)  # each has had one turn
         first.look()

@@ -1,4 +1,4 @@
-"""`jobs/cluster/slurm.sh` as a SLURM job of two nodes. What SLURM itself does is pretended: both nodes are here."""
+"""Runs `jobs/cluster/slurm.sh` as a job of two nodes, with fake SLURM commands and both nodes on this machine."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.job.waiting import allowed, wait_for
 pytestmark = pytest.mark.slow
 
 SCRIPT = ROOT / "jobs" / "cluster" / "slurm.sh"
-# As SLURM's, it ends all that it has started.
+# Like the real srun, it ends all processes that it started.
 SRUN = """#!/bin/bash
 while [[ "$1" == --* ]]; do shift; done
 "$@" &
@@ -32,11 +32,11 @@ STEPS = "train.local_steps=3000"
 
 
 @pytest.mark.skipif(shutil.which("bash") is None, reason="needs bash")
-def test_a_job_whose_time_is_over_saves_itself_and_goes_on_when_it_is_queued_again(tmp_path: Path) -> None:
+def test_a_job_that_times_out_saves_a_checkpoint_and_resumes_when_requeued(tmp_path: Path) -> None:
     for name, text in COMMANDS.items():
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(0o755)
-    run, said = tmp_path / "run", tmp_path / "said"
+    run, scontrol_log = tmp_path / "run", tmp_path / "said"
     environment = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"} | {
         "PATH": f"{tmp_path}:{Path(sys.executable).parent}:{os.environ['PATH']}",
         "SLURM_JOB_ID": str(os.getpid()),
@@ -44,7 +44,7 @@ def test_a_job_whose_time_is_over_saves_itself_and_goes_on_when_it_is_queued_aga
         "SLURM_NNODES": "2",
         "SLURM_CPUS_PER_TASK": "1",
         "RUN_DIR": str(run),
-        "SAID": str(said),
+        "SAID": str(scontrol_log),
     }
     command = ["bash", str(SCRIPT), "swarm.num_peers=2", STEPS]
 
@@ -60,10 +60,10 @@ def test_a_job_whose_time_is_over_saves_itself_and_goes_on_when_it_is_queued_aga
                     job.send_signal(signal.SIGUSR1)
                 code = job.wait(allowed(RUN_S))
             finally:
-                with contextlib.suppress(ProcessLookupError):  # what it has left behind, if it failed
+                with contextlib.suppress(ProcessLookupError):  # kills what a failed job left behind
                     os.killpg(job.pid, signal.SIGKILL)
-        told = (tmp_path / "log").read_text()
-        assert code == (1 if is_first else 0), told
-        assert said.read_text() == f"requeue {environment['SLURM_JOB_ID']}\n"
-        assert ("it goes on from checkpoint" in told) != is_first
+        output = (tmp_path / "log").read_text()
+        assert code == (1 if is_first else 0), output
+        assert scontrol_log.read_text() == f"requeue {environment['SLURM_JOB_ID']}\n"
+        assert ("it goes on from checkpoint" in output) != is_first
     assert json.loads((run / "summary.json").read_text())["final_outcome"] == ["averaged", "averaged"]

@@ -1,4 +1,4 @@
-"""Ctrl-C, kill, kill -9: nothing is left, nothing is lost."""
+"""Ctrl-C, kill and kill -9 leave no process behind and lose no data."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_ctrl_c_while_ray_starts_leaves_no_process(tmp_path: Path) -> None:
     with Run(tmp_path / "run", *ENDLESS) as run:
         run.wait_for_process("gcs_server")
         run.press_ctrl_c()
-        # it goes on starting Ray, to stop it in order
+        # it finishes starting Ray, so that it can stop it gracefully
         wait_for(lambda: run.look() is not None and not run.running, within_s=RUN_S, what="the end of its start")
         assert run.finish(within_s=STOP_S).code == 130, run
         wait_until_gone(run.processes, within_s=END_OF_PROCESSES_S)
@@ -87,7 +87,7 @@ def test_a_driver_that_is_killed_leaves_no_peer(tmp_path: Path) -> None:
 
 @pytest.fixture(scope="session")
 def casualties(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """A run of four peers: 2 loses its sidecar, 0, through which the others joined, is killed, and 1 raises."""
+    """A run of four peers: 2 loses its network process, 0 (the first to start) is killed, and 1 raises."""
     folder = tmp_path_factory.mktemp("casualties")
     order = folder / "order"
     words = ("gossip.group_size=4", "train.local_steps=3000", "swarm.max_replacements=0")
@@ -97,11 +97,11 @@ def casualties(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
         pids = {peer["peer_index"]: peer["pid"] for peer in run.events("PeerStarted")}
 
         network = family(pids[2]) - {process for process in family(pids[2]) if process.pid == pids[2]}
-        (sidecar,) = (process for process in network if process.parent not in {each.pid for each in network})
-        told = len(run.events("Notice"))
-        os.kill(sidecar.pid, signal.SIGKILL)
+        (network_process,) = (process for process in network if process.parent not in {each.pid for each in network})
+        num_notices = len(run.events("Notice"))
+        os.kill(network_process.pid, signal.SIGKILL)
         wait_until_gone(network, within_s=2.0)
-        run.wait_for("Notice", count=told + 1, within_s=10.0)
+        run.wait_for("Notice", count=num_notices + 1, within_s=10.0)
 
         killed = family(pids[0])
         os.kill(pids[0], signal.SIGKILL)
@@ -118,10 +118,12 @@ def casualties(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
 
 
 @pytest.mark.slow
-def test_a_peer_that_loses_its_sidecar_says_so_gets_another_and_goes_on(casualties: Run) -> None:
-    (told,) = (each for each in casualties.events("Notice") if each.get("code") == "restarted")
-    assert told["peer_index"] == 2
-    later = [r for r in casualties.events("RoundReport") if r["wall_time"] > told["wall_time"] and r["peer_index"] == 2]
+def test_a_peer_whose_network_process_dies_gets_a_new_one_and_continues(casualties: Run) -> None:
+    (notice,) = (each for each in casualties.events("Notice") if each.get("code") == "restarted")
+    assert notice["peer_index"] == 2
+    later = [
+        r for r in casualties.events("RoundReport") if r["wall_time"] > notice["wall_time"] and r["peer_index"] == 2
+    ]
     assert any(report["outcome"] == "averaged" for report in later)
 
 
@@ -142,7 +144,7 @@ def test_a_peer_that_raises_is_reported_with_its_cause(casualties: Run) -> None:
 
 
 @pytest.mark.slow
-def test_the_others_go_on_averaging_and_finish(casualties: Run) -> None:
+def test_the_other_peers_keep_averaging_and_finish(casualties: Run) -> None:
     _, raised = casualties.events("PeerLost")
     later = [r for r in casualties.events("RoundReport") if r["wall_time"] > raised["wall_time"] + 1.0]
     assert any(report["outcome"] == "averaged" for report in later)
@@ -151,7 +153,7 @@ def test_the_others_go_on_averaging_and_finish(casualties: Run) -> None:
 
 
 @pytest.mark.slow
-def test_the_summary_names_the_lost(casualties: Run) -> None:
+def test_the_summary_names_the_lost_peers(casualties: Run) -> None:
     summary = casualties.summary
     assert [lost["peer_index"] for lost in summary["peers_lost"]] == [0, 1]
     assert summary["peer_accuracy"][:2] == [None, None]
@@ -160,7 +162,7 @@ def test_the_summary_names_the_lost(casualties: Run) -> None:
 
 
 @pytest.mark.slow
-def test_a_swarm_of_which_no_peer_comes_up_fails_with_the_cause(ray: str, tmp_path: Path) -> None:
+def test_a_swarm_in_which_no_peer_starts_fails_with_the_cause(ray: str, tmp_path: Path) -> None:
     words = ("swarm.num_peers=2", "swarm.start_s=1.5", "model.factory=tests.job.networks:Late")
     with Run(tmp_path / "run", *words, address=ray) as run:
         assert run.finish(within_s=60.0).code == 1, run

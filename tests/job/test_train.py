@@ -1,4 +1,4 @@
-"""Whole runs: what they reach, and what they leave behind."""
+"""Complete runs: their results and their files."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PROMISED_KEYS = (
 
 @pytest.fixture(scope="session")
 def quickstart(tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """What `make demo` runs, with --json. It takes 20 to 30 s on two quiet cores."""
+    """The run of `make demo`, with --json. It takes 20 to 30 s on two idle cores."""
     with Run(tmp_path_factory.mktemp("quickstart") / "run", "configs/quickstart.yaml") as run:
         run.wait_until_training()
         assert run.finish().code == 0, run
@@ -53,7 +53,7 @@ def test_the_last_line_of_output_is_the_summary_file(quickstart: Run) -> None:
     assert set(quickstart.summary["rounds"]) == {"averaged", "partial", "alone", "failed"}
 
 
-def test_the_terminal_shows_the_view_and_nothing_of_the_machinery(quickstart: Run) -> None:
+def test_the_terminal_shows_no_logs_of_ray_or_hivemind(quickstart: Run) -> None:
     assert len(quickstart.stdout.splitlines()) == 1
     timed, summary = (
         re.compile(r" *\d+\.\d s  "),
@@ -65,9 +65,9 @@ def test_the_terminal_shows_the_view_and_nothing_of_the_machinery(quickstart: Ru
     assert strange == []
 
 
-def test_a_plan_tells_what_it_does(quickstart: Run) -> None:
-    told = json.loads(finish("plan", "--run", str(quickstart.run_dir), "--json").stdout.splitlines()[-1])
-    planned, measured = told["planned"], told["measured"]
+def test_the_plan_matches_the_run(quickstart: Run) -> None:
+    result = json.loads(finish("plan", "--run", str(quickstart.run_dir), "--json").stdout.splitlines()[-1])
+    planned, measured = result["planned"], result["measured"]
     assert measured["sent_bytes"] == pytest.approx(planned["sent_bytes"], rel=0.05)
     least, most = planned["mixing"]["contraction"]
     assert least < measured["contraction"] + 3 * measured["contraction_error"]
@@ -118,7 +118,7 @@ def test_the_summary_lists_what_was_averaged(quickstart: Run) -> None:
     assert sum(part["num_bytes"] for part in summary["averaged"]) == summary["averaged_bytes"]
 
 
-def test_its_resolved_config_is_the_config_again(quickstart: Run) -> None:
+def test_the_saved_config_equals_the_original(quickstart: Run) -> None:
     assert config.load(quickstart.run_dir / "config.yaml") == config.load(ROOT / "configs" / "quickstart.yaml")
 
 
@@ -132,14 +132,16 @@ def test_six_peers_train_in_groups_of_up_to_four(ray: str, tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_skewed_shards_are_pictured_and_the_merged_model_beats_the_peers(ray: str, tmp_path: Path) -> None:
-    """Peers that have not met for 90 steps know little but their own classes; the mean of them knows all. One round for
-    each, whatever their speeds: a later one that a slower peer holds shortly before its end would make them alike."""
+def test_skewed_shards_are_plotted_and_the_averaged_model_beats_the_peers(ray: str, tmp_path: Path) -> None:
+    """After 90 steps without a round, each peer knows little beyond its own classes, but their mean knows all.
+
+    There is only one round, because a later one shortly before a slow peer's end would make the peers alike.
+    """
     words = (
         "data.shards=label_sorted",
         "gossip.group_size=4",
         "gossip.steps=300",
-        "gossip.overlap=false",  # else what remains of the 90 steps depends on how long the round takes
+        "gossip.overlap=false",  # otherwise the steps after the round depend on its duration
         "train.local_steps=390",
         "train.eval_every=1000",
         "model.name=mlp",
@@ -155,14 +157,14 @@ def test_skewed_shards_are_pictured_and_the_merged_model_beats_the_peers(ray: st
 
 
 @pytest.mark.slow
-def test_a_run_that_goes_wrong_says_so_on_the_screen_in_its_files_and_in_tensorboard(ray: str, tmp_path: Path) -> None:
-    """Eight bits take longer than 1 ms to encode."""
+def test_a_warning_appears_on_the_screen_in_the_files_and_in_tensorboard(ray: str, tmp_path: Path) -> None:
+    """Every round times out, because encoding to int8 takes longer than 1 ms."""
     words = ("swarm.num_peers=2", "train.local_steps=200", "gossip.steps=5", "gossip.allreduce_s=0.001")
     run = train(tmp_path / "run", *words, "model.name=resnet20", "gossip.compression=int8", address=ray)
-    (told,) = (trouble for trouble in run.summary["troubles"] if trouble["kind"] == "rounds")
-    assert "gossip.allreduce_s" in told["text"]
-    assert told["first_round"] < 5
-    notices = [notice["text"] for notice in run.events("Notice") if notice["text"].startswith("trouble: ")]
+    (warning,) = (each for each in run.summary["troubles"] if each["kind"] == "rounds")
+    assert "gossip.allreduce_s" in warning["text"]
+    assert warning["first_round"] < 5
+    notices = [notice["text"] for notice in run.events("Notice") if notice["text"].startswith("warning: ")]
     assert any("did not average: the all-reduce took longer than" in notice for notice in notices), notices
     assert "did not average: the all-reduce took longer than" in run.stderr
     curves = EventAccumulator(str(run.run_dir / "swarm"))
@@ -172,22 +174,21 @@ def test_a_run_that_goes_wrong_says_so_on_the_screen_in_its_files_and_in_tensorb
 
 @pytest.mark.slow
 def test_a_run_that_diverges_ends_with_the_cause(ray: str, tmp_path: Path) -> None:
-    """A round notices it first: what is reported, every half second else, might be the loss of the same steps."""
+    """train.report_s is long, so that a round detects the divergence before a progress report does."""
     words = ("swarm.num_peers=2", "train.local_steps=5000", "gossip.steps=10", "optimizer.lr=1000", "train.report_s=60")
     with Run(tmp_path / "run", *words, address=ray) as run:
         assert run.finish().code == 1, run
     last = run.stderr.splitlines()[-1]
     assert "every peer was lost: it raised DivergedError: at local step" in last
-    assert "its parameters are not finite, and " in last  # the other one has no model to give, or has ended already
+    assert "its parameters are not finite, and " in last  # the other peer has diverged or ended too
     assert ": the training has diverged: lower optimizer.lr; " in last
     assert [lost["is_replaced"] for lost in run.events("PeerLost")] == [False, False]
     assert not (run.run_dir / "model.pt").exists()
 
 
 @pytest.fixture(scope="module")
-def shipped(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """Three peers with hivemind's own optimizer: ten rounds would be right. Its progress tracker needs time: of steps
-    of a few milliseconds, on a busy machine, a peer did 120 before its first round."""
+def hivemind_run(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
+    """Three peers with engine=hivemind, for ten rounds. Steps are slowed down, because its progress tracker lags."""
     slow = ("model.factory=tests.job.networks:Slow", "model.args.step_s=0.04")
     words = (*slow, "engine=hivemind", "swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=20")
     more = ("gossip.matchmaking_s=1.5", "gossip.exact_every=5", "train.local_steps=200", "train.eval_every=1000")
@@ -195,34 +196,35 @@ def shipped(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
 
 
 @pytest.mark.slow
-def test_the_engine_as_hivemind_ships_it_trains_an_odd_swarm(shipped: Run) -> None:
-    assert shipped.summary["engine"] == "hivemind"
-    assert shipped.summary["merged_accuracy"] > 0.9
-    assert any("gossip.exact_every" in notice["text"] for notice in shipped.events("Notice"))
+def test_engine_hivemind_trains_an_odd_swarm(hivemind_run: Run) -> None:
+    assert hivemind_run.summary["engine"] == "hivemind"
+    assert hivemind_run.summary["merged_accuracy"] > 0.9
+    assert any("gossip.exact_every" in notice["text"] for notice in hivemind_run.events("Notice"))
 
 
 @pytest.mark.slow
-def test_hivemind_as_shipped_averages_every_h_local_steps_and_not_more_often(shipped: Run) -> None:
+def test_engine_hivemind_averages_no_more_often_than_gossip_steps(hivemind_run: Run) -> None:
     for peer_index in range(3):
-        steps = [r["local_step"] for r in shipped.events("RoundReport") if r["peer_index"] == peer_index]
+        steps = [r["local_step"] for r in hivemind_run.events("RoundReport") if r["peer_index"] == peer_index]
         assert 2 <= len(steps) <= 12
 
 
 @pytest.mark.slow
-def test_hivemind_as_shipped_sends_what_an_all_reduce_costs(shipped: Run) -> None:
+def test_engine_hivemind_sends_the_bytes_of_an_all_reduce(hivemind_run: Run) -> None:
     """Each peer of a group of M sends (M - 1) / M of the model to others, and as much of the mean back to them."""
-    rounds = [report for report in shipped.events("RoundReport") if report["outcome"] == "averaged"]
-    model_bytes = shipped.summary["averaged_bytes"]
+    rounds = [report for report in hivemind_run.events("RoundReport") if report["outcome"] == "averaged"]
+    model_bytes = hivemind_run.summary["averaged_bytes"]
     expected = sum(2 * model_bytes * (1 - 1 / len(report["group"])) for report in rounds)
     assert sum(report["bytes_sent"] for report in rounds) == pytest.approx(expected, rel=0.2)
-    assert shipped.summary["bytes_sent"] > expected * 0.8
+    assert hivemind_run.summary["bytes_sent"] > expected * 0.8
 
 
 @pytest.mark.slow
-def test_hivemind_as_shipped_ends_soon_after_its_first_peer_is_done(shipped: Run) -> None:
-    """The others have an interval left, on a busy machine a few. A round that lacks a peer waits for matchmaking_s, a
-    peer that is alone in one for twice that, not for hivemind's half a minute."""
-    began = min(event["wall_time"] for event in shipped.events("PeerStarted"))
-    done = [e["wall_time"] for e in shipped.events("Evaluation") if e["model"] == "peer" and e["local_step"] == 200]
+def test_engine_hivemind_ends_soon_after_its_first_peer_is_done(hivemind_run: Run) -> None:
+    """A round that lacks a peer waits up to twice gossip.matchmaking_s, not hivemind's default of 30 s."""
+    began = min(event["wall_time"] for event in hivemind_run.events("PeerStarted"))
+    done = [
+        e["wall_time"] for e in hivemind_run.events("Evaluation") if e["model"] == "peer" and e["local_step"] == 200
+    ]
     assert len(done) == 3
     assert max(done) - min(done) < min(done) - began

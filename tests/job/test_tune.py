@@ -24,8 +24,8 @@ END_OF_PROCESSES_S = 10.0
 
 
 def report(run: Run) -> dict[str, Any]:
-    told: dict[str, Any] = json.loads(run.stdout.splitlines()[-1])
-    return told
+    result: dict[str, Any] = json.loads(run.stdout.splitlines()[-1])
+    return result
 
 
 SWEEP = (
@@ -42,7 +42,7 @@ SWEEP = (
 
 @pytest.fixture(scope="session")
 def sweep(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """A good trial, then a hopeless one."""
+    """A sweep with a good trial, and then a hopeless one."""
     words = (*SWEEP, "space.optimizer.lr.grid=[0.05, 0.0000001]")
     with Run(tmp_path_factory.mktemp("sweep") / "sweep", *words, command="tune", address=ray) as run:
         run.wait_for("PeerStarted", count=2, trial="trial-002")
@@ -54,7 +54,7 @@ def sweep(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
 
 @pytest.fixture(scope="session")
 def disturbed(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """A baseline that loses a peer, then a trial whose driver is killed once."""
+    """A sweep with a baseline that loses a peer, and then a trial whose driver is killed once."""
     words = (*PACED, *SWEEP, "optimizer.lr=0.05", "tune.baselines=all")
     with Run(tmp_path_factory.mktemp("sweep") / "sweep", *words, command="tune", address=ray) as run:
         first, *_ = run.wait_for("PeerStarted", count=2, trial="trial-001")
@@ -64,7 +64,7 @@ def disturbed(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
 
         run.wait_for("SwarmRound", trial="trial-002")
         run.look()
-        titles = ("ray::SwarmTrial", "ray::ResourceTrainable")  # idle, and at work
+        titles = ("ray::SwarmTrial", "ray::ResourceTrainable")  # the process title when idle and when busy
         drivers = [process for process in forked() if process.command.startswith(titles)]
         driver = max(drivers, key=lambda process: process.started)
         os.kill(driver.pid, signal.SIGKILL)
@@ -75,12 +75,16 @@ def disturbed(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
     return run
 
 
-def test_the_last_line_of_output_names_the_best_trial_and_counts_the_ends(sweep: Run) -> None:
-    told = report(sweep)
-    assert told == json.loads((sweep.run_dir / "report.json").read_text())
-    assert told["best"]["trial"] == "trial-001"
-    assert told["best"]["metrics"]["merged_accuracy"] > 0.9
-    assert told["trials"] == {"finished": 1, "stopped_early": 1, "failed": 0, "unfinished": 0}
+def test_the_report_names_the_best_trial_with_its_config_and_plots(sweep: Run) -> None:
+    result = report(sweep)
+    assert result == json.loads((sweep.run_dir / "report.json").read_text())
+    assert result["best"]["trial"] == "trial-001"
+    assert result["best"]["metrics"]["merged_accuracy"] > 0.9
+    assert result["trials"] == {"finished": 1, "stopped_early": 1, "failed": 0, "unfinished": 0}
+    best = config.load(sweep.run_dir / "best.yaml")
+    assert (best.optimizer.lr, best.train.local_steps) == (0.05, 600)
+    for name in ("bytes.png", "seconds.png", "parallel.png"):
+        assert (sweep.run_dir / name).read_bytes().startswith(b"\x89PNG")
 
 
 @pytest.mark.slow
@@ -106,13 +110,7 @@ def test_a_hopeless_trial_is_stopped_early_and_stays_readable(sweep: Run) -> Non
     assert summary["merged_accuracy"] is None
 
 
-def test_the_best_config_is_one_that_train_accepts(sweep: Run) -> None:
-    best = config.load(sweep.run_dir / "best.yaml")
-    assert best.optimizer.lr == 0.05
-    assert best.train.local_steps == 600
-
-
-def test_the_layout_is_that_of_tune(sweep: Run) -> None:
+def test_trial_folders_have_the_layout_of_tune(sweep: Run) -> None:
     for trial in ("trial-001", "trial-002"):
         folder = sweep.run_dir / trial
         assert json.loads((folder / "params.json").read_text())["gossip.alpha"] == 0.9
@@ -135,13 +133,8 @@ def test_tensorboard_has_the_hparams_of_every_trial_and_the_curves_of_its_peers(
             assert board.Tensors(f"{trial}/{run}", "train/loss")
 
 
-def test_there_are_pictures(sweep: Run) -> None:
-    for name in ("bytes.png", "seconds.png", "parallel.png"):
-        assert (sweep.run_dir / name).read_bytes().startswith(b"\x89PNG")
-
-
 @pytest.mark.slow
-def test_an_interrupted_sweep_goes_on_with_what_has_not_finished_where_it_was_saved(ray: str, tmp_path: Path) -> None:
+def test_an_interrupted_sweep_resumes_its_unfinished_trial_from_a_checkpoint(ray: str, tmp_path: Path) -> None:
     words = (
         "swarm.num_peers=1",
         *PACED,
@@ -151,7 +144,7 @@ def test_an_interrupted_sweep_goes_on_with_what_has_not_finished_where_it_was_sa
         "tune.scheduler=none",
         "tune.max_concurrent=1",
     )
-    with Run(tmp_path / "sweep", *words, command="tune") as run:  # on a Ray of its own
+    with Run(tmp_path / "sweep", *words, command="tune") as run:  # starts its own Ray
         run.wait_for("Saved", trial="trial-002")
         results = run.run_dir / "trial-002" / "result.json"
         wait_for(lambda: results.exists() and results.stat().st_size > 0, within_s=30.0, what="a result for Tune")
@@ -161,24 +154,24 @@ def test_an_interrupted_sweep_goes_on_with_what_has_not_finished_where_it_was_sa
         wait_until_gone(run.processes, within_s=END_OF_PROCESSES_S)
     assert json.loads((run.run_dir / "report.json").read_text())["trials"]["unfinished"] == 1
     first = (run.run_dir / "trial-001" / "events.jsonl").read_bytes()
-    told = {name: (run.run_dir / "trial-002" / name).read_bytes() for name in ("result.json", "progress.csv")}
+    logs = {name: (run.run_dir / "trial-002" / name).read_bytes() for name in ("result.json", "progress.csv")}
 
     with Run(tmp_path / "sweep", "--resume", command="tune", address=ray) as again:
         assert again.finish().code == 0, again
     assert report(again)["trials"] == {"finished": 2, "stopped_early": 0, "failed": 0, "unfinished": 0}
     assert (run.run_dir / "trial-001" / "events.jsonl").read_bytes() == first
-    for name, earlier in told.items():
+    for name, earlier in logs.items():
         assert (run.run_dir / "trial-002" / name).read_bytes().startswith(earlier), name
-    assert told["result.json"], "Tune has written of it before"
+    assert logs["result.json"], "Tune logged results before the interrupt"
     began = [peer["local_step"] for peer in again.events("PeerStarted", trial="trial-002")]
     saved = [each["local_step"] for each in again.events("Saved", trial="trial-002")]
-    assert began[0] == 0 < 50 <= began[1] <= max(saved), "it goes on where it was saved"
+    assert began[0] == 0 < 50 <= began[1] <= max(saved), "it resumes from its checkpoint"
     assert [end["samples"] for end in again.events("PeerFinished", trial="trial-002")] == [600 * 32]
-    assert not list(run.run_dir.glob("trial-*/checkpoints")), "nothing goes on from there any more"
+    assert not list(run.run_dir.glob("trial-*/checkpoints")), "finished trials keep no checkpoints"
 
 
 @pytest.mark.slow
-def test_a_sweep_of_which_no_trial_comes_to_anything_has_failed(ray: str, tmp_path: Path) -> None:
+def test_a_sweep_fails_if_all_its_trials_fail(ray: str, tmp_path: Path) -> None:
     words = ("swarm.num_peers=1", "gossip.steps=10", "space.optimizer.lr.grid=[1000]", "tune.max_failures=0")
     with Run(tmp_path / "sweep", *words, command="tune", address=ray) as run:
         assert run.finish().code == 1, run
@@ -190,7 +183,7 @@ def test_a_sweep_of_which_no_trial_comes_to_anything_has_failed(ray: str, tmp_pa
     assert (run.run_dir / "trial-001" / "attempt-1").is_dir()
 
 
-def test_a_folder_that_holds_a_sweep_is_not_written_over(tmp_path: Path) -> None:
+def test_a_folder_that_holds_a_sweep_is_not_overwritten(tmp_path: Path) -> None:
     (tmp_path / "sweep.yaml").touch()
     done = finish("tune", "configs/tune_digits.yaml", "--run-dir", str(tmp_path), within_s=60.0)
     assert (done.returncode, done.stdout) == (2, "")

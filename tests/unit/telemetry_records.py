@@ -1,4 +1,4 @@
-"""Records of a run of four peers, and what was written of it as a person's tools read it."""
+"""Builds the records of a run of four peers, and reads back the files that a run writes."""
 
 from __future__ import annotations
 
@@ -129,14 +129,14 @@ def finished(peer: int, *, bytes_sent: int = 0, sketch: Sketch = (), outcome: Ou
 
 
 def because(record: Any, text: str) -> Any:
-    """The report of a round, or the end of a peer, with the causes that this text names."""
+    """Returns a round report or a final record with the causes that this text names."""
     if isinstance(record, PeerFinished):
         return replace(record, final_cause=str(text), final_causes=from_text(text))
     return replace(record, cause=str(text), causes=from_text(text))
 
 
 def usage(peer: int, step: int = 1) -> Usage:
-    """Of a machine that has enough of everything."""
+    """Returns the usage of a machine that has enough of everything."""
     return Usage(
         peer_index=peer,
         wall_time=1002.0,
@@ -163,13 +163,13 @@ def sketches(num: int, *, seed: int) -> list[Sketch]:
 
 
 def ends_of_four() -> list[Sketch]:
-    """Where four peers end that agree, but for rounding."""
+    """Returns the final sketches of four peers that agree up to rounding."""
     mean, *errors = sketches(5, seed=12)
     return [tuple(m + 1e-6 * e for m, e in zip(mean, error, strict=True)) for error in errors]
 
 
 def distance(*of: Sketch) -> float:
-    """The definition, written out."""
+    """Computes the consensus distance from its definition."""
     mean = [sum(column) / len(of) for column in zip(*of, strict=True)]
     squares = [sum((x - m) ** 2 for x, m in zip(sketch, mean, strict=True)) for sketch in of]
     return math.sqrt(sum(squares) / len(of))
@@ -180,7 +180,7 @@ def a_config(num_peers: int = NUM_PEERS) -> Config:
 
 
 def a_swarm(num_peers: int = NUM_PEERS) -> SwarmState:
-    """Everybody is up."""
+    """Returns the state of a swarm whose peers have all started."""
     state = SwarmState(peers=range(num_peers), total_steps=TOTAL_STEPS)
     fold(state, map(started, range(num_peers)))
     return state
@@ -188,6 +188,15 @@ def a_swarm(num_peers: int = NUM_PEERS) -> SwarmState:
 
 def fold(state: SwarmState, records: Iterable[Record]) -> list[SwarmRound]:
     return [complete for record in records for complete in state.fold(record)]
+
+
+class Clock:
+    """A clock that the test sets."""
+
+    now = 0.0
+
+    def __call__(self) -> float:
+        return self.now
 
 
 Write = Callable[[Iterable[Record]], RunLog]

@@ -1,4 +1,4 @@
-"""What a person sees, read from the stream that it was written to."""
+"""The live table, the plain status lines and the printed summary."""
 
 import io
 from pathlib import Path
@@ -12,6 +12,7 @@ from ray_gossip.status_text import duration, print_summary, status_line, time_le
 from ray_gossip.telemetry import SwarmState
 from tests.unit.telemetry_records import (
     TOTAL_STEPS,
+    Clock,
     a_swarm,
     evaluation,
     finished,
@@ -24,26 +25,13 @@ from tests.unit.telemetry_records import (
 )
 
 
-class Clock:
-    """Time that passes when the test says so."""
-
-    now = 0.0
-
-    def __call__(self):
-        return self.now
-
-
 class Terminal(io.StringIO):
     def isatty(self):
         return True
 
 
-def a_terminal(stream):
-    return Console(file=stream, width=80, height=30, force_terminal=True, legacy_windows=False, _environ={})
-
-
 def training(num_peers=4):
-    """A swarm in the middle of a run, one round done."""
+    """Returns a swarm in the middle of a run, after one round."""
     state = a_swarm(num_peers)
     fold(state, (progress(peer, 20, loss=0.5) for peer in range(num_peers)))
     fold(state, (evaluation(peer, 20, 0.875) for peer in range(num_peers)))
@@ -58,7 +46,7 @@ def rows(state, *, width=80):
     return stream.getvalue().splitlines()
 
 
-class TestTheTable:
+class TestTable:
     def test_shows_every_peer_with_its_last_round_and_groupmates(self):
         state = training()
         fold(state, [lost(1)])
@@ -80,7 +68,7 @@ class TestTheTable:
         assert max(len(line) for line in lines) <= 80
         assert not any("…" in line for line in lines)
 
-    def test_sums_up_what_does_not_fit(self):
+    def test_summarizes_the_peers_that_do_not_fit(self):
         state = training(40)
         fold(state, [lost(39)])
         shown = rows(state)
@@ -88,31 +76,24 @@ class TestTheTable:
         assert "1 lost" in shown[-1]
 
 
-class TestTheLiveView:
-    def view(self, clock=None):
+class TestLiveView:
+    def view(self):
         stream = io.StringIO()
-        return LiveView(a_terminal(stream), clock=clock or Clock()), stream
+        console = Console(file=stream, width=80, height=30, force_terminal=True, legacy_windows=False, _environ={})
+        return LiveView(console, clock=Clock()), stream
 
-    def test_says_a_loss_and_a_notice_once_each_and_takes_them_literally(self):
+    def test_prints_each_event_once_without_markup_or_wrapping(self):
         view, stream = self.view()
-        state = training()
+        state, text = training(), f"[red]to join: ray-gossip peer --initial_peer {'Q' * 150} --secret_file here"
         with view:
             view.update(state)
-            fold(state, [lost(2), Notice(peer_index=1, wall_time=0.0, text="[red]momentum is skipped")])
+            fold(state, [lost(2), Notice(peer_index=1, wall_time=0.0, text=text)])
             view.update(state)
             view.update(state)
         assert stream.getvalue().count("peer 2 is lost: its process died") == 1
-        assert stream.getvalue().count("peer 1: [red]momentum is skipped") == 1
+        assert stream.getvalue().count(f"peer 1: {text}") == 1
 
-    def test_leaves_a_command_in_one_line_that_can_be_copied(self):
-        view, stream = self.view()
-        state, command = training(), f"ray-gossip peer --initial_peer {'Q' * 150} --secret_file here"
-        with view:
-            fold(state, [Notice(peer_index=-1, wall_time=0.0, text=f"to join: {command}")])
-            view.update(state)
-        assert command in stream.getvalue()
-
-    def test_gives_the_terminal_back_when_the_run_fails(self):
+    def test_restores_the_cursor_after_an_interrupt(self):
         view, stream = self.view()
 
         def run():
@@ -125,31 +106,32 @@ class TestTheLiveView:
         assert stream.getvalue().rindex("\x1b[?25h") > stream.getvalue().rindex("\x1b[?25l"), "cursor shown again"
 
 
-class TestPlainLines:
-    def test_tell_each_event_once(self):
+class TestPlainView:
+    def test_prints_each_event_once_in_one_line(self):
         stream, state = io.StringIO(), SwarmState(peers=range(2), total_steps=TOTAL_STEPS)
+        notice = Notice(peer_index=-1, wall_time=0.0, text="it broke\nTraceback ...\n")
         with PlainView(stream) as view:
-            for record in (started(0), started(1), progress(0, 1), lost(1), finished(0)):
+            for record in (started(0), progress(0, 1), lost(1), notice, finished(0)):
                 state.fold(record)
                 view.update(state)
         first, second, third, _ = stream.getvalue().splitlines()
         assert "peer 0 is up on node-a" in first
-        assert "peer 1 is up" in second
-        assert "peer 1 is lost: its process died" in third
+        assert "peer 1 is lost: its process died" in second
+        assert "it broke" in third
 
-    def test_give_a_status_every_few_seconds(self):
+    def test_prints_a_status_line_every_few_seconds(self):
         clock, stream = Clock(), io.StringIO()
         with PlainView(stream, clock=clock) as view:
             state = training()
             view.update(state)
-            told = stream.getvalue()
+            before = stream.getvalue()
             for clock.now in (1.0, 4.9, 5.0, 5.1, 9.9):
                 view.update(state)
-            (status,) = stream.getvalue().removeprefix(told).splitlines()
+            (status,) = stream.getvalue().removeprefix(before).splitlines()
         for part in ("4 of 4 peers", "step 20/40", "loss 0.500", "accuracy 0.875", "400 samples/s", "4 averaged"):
             assert part in status
 
-    def test_say_how_long_it_will_take_at_the_speed_so_far(self):
+    def test_estimates_the_time_left_from_the_slowest_peer(self):
         state = SwarmState(peers=range(2), total_steps=100)
         fold(state, [started(0), started(1)])
         fold(state, [progress(0, 10, wall_time=1000.0), progress(1, 5, wall_time=1000.0)])
@@ -160,7 +142,7 @@ class TestPlainLines:
         assert time_left(state) == ["12 s left"]
         assert [duration(seconds) for seconds in (89, 90, 11_100)] == ["89 s", "2 min", "3 h 5 min"]
 
-    def test_say_what_the_end_of_a_run_does_and_how_far_it_is(self):
+    def test_shows_the_final_average_and_its_evaluation(self):
         state = training()
         fold(state, (PeerDone(peer_index=peer, wall_time=1002.0, local_step=100) for peer in range(4)))
         assert "; final average of all peers; " in status_line(state)
@@ -170,14 +152,7 @@ class TestPlainLines:
         fold(state, [*(evaluation(peer, 100, 0.9, merged=True) for peer in range(4)), *map(finished, range(4))])
         assert "averag" not in status_line(state).partition("rounds")[0]
 
-    def test_keep_a_long_notice_to_one_line(self):
-        stream, state = io.StringIO(), SwarmState(peers=range(0), total_steps=TOTAL_STEPS)
-        state.fold(Notice(peer_index=-1, wall_time=0.0, text="it broke\nTraceback ...\n"))
-        PlainView(stream).update(state)
-        (line,) = stream.getvalue().splitlines()
-        assert "it broke" in line
-
-    def test_give_way_to_the_live_table_on_a_terminal_that_can_move_its_cursor(self, monkeypatch):
+    def test_is_used_unless_the_terminal_can_move_its_cursor(self, monkeypatch):
         monkeypatch.setenv("TERM", "xterm-256color")
         assert isinstance(open_view(Terminal()), LiveView)
         assert isinstance(open_view(io.StringIO()), PlainView)
@@ -185,7 +160,7 @@ class TestPlainLines:
         assert isinstance(open_view(Terminal()), PlainView)
 
 
-class TestTheSummary:
+class TestPrintedSummary:
     def text(self, run_dir, **changes):
         summary = {"merged_accuracy": 0.9694, "merged_loss": 0.1234, "merged_metrics": {}, "reported": {}}
         summary |= {"peer_accuracy": [0.95, None, 0.94], "peer_loss": [0.25, None, 0.5], "troubles": []}
@@ -197,7 +172,7 @@ class TestTheSummary:
         print_summary(summary | changes, run_dir, stream=stream)
         return stream.getvalue()
 
-    def test_says_how_good_the_model_is_and_where_to_look_next(self):
+    def test_shows_the_results_and_where_to_find_the_files(self):
         text = self.text(Path("runs/a-run"), merged_metrics={"mae": 0.61})
         for part in ("0.9694", "mae 0.61", "0.940 to 0.950", "80 averaged", "2 failed", "peer 1: its process died"):
             assert part in text
@@ -207,7 +182,7 @@ class TestTheSummary:
         assert "f1 0.5" in elsewhere
         assert "tensorboard --logdir /data/mine\n" in elsewhere
 
-    def test_of_a_run_that_came_to_nothing_is_short_and_whole(self):
+    def test_works_for_a_run_without_results(self):
         unknown = ["averaged_tensors", "averaged_bytes", "merged_accuracy", "consensus_distance", "model"]
         text = self.text(Path("runs/a-run"), **dict.fromkeys(unknown), peer_accuracy=[None], peer_loss=[None])
         assert "no peer was evaluated" in text

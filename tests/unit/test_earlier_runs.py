@@ -1,4 +1,4 @@
-"""The folder of a run that ended before it trained is free again; any other is not."""
+"""The folder of a run that never trained can be reused, and a failed attempt can be moved aside."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def a_run(folder: Path, records: Sequence[Record], *, has_ended: bool = True) ->
             log.write_summary()
 
 
-def test_a_run_whose_peers_never_trained_leaves_nothing(tmp_path: Path) -> None:
+def test_clearing_an_untrained_run_removes_only_its_own_files(tmp_path: Path) -> None:
     a_run(tmp_path, [started(0), lost(0)])
     for name in ("notes.txt", "peer-review/comments.txt", "swarm/honey.txt"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
@@ -34,14 +34,14 @@ def test_a_run_whose_peers_never_trained_leaves_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("record", [progress(0, 1), evaluation(0, 1, 0.5), report(0, 1), finished(0)], ids=repr)
-def test_what_has_trained_stays(tmp_path: Path, record: Record) -> None:
+def test_a_run_that_has_trained_is_not_cleared(tmp_path: Path, record: Record) -> None:
     a_run(tmp_path, [started(0), record, lost(0)])
     before = sorted(tmp_path.rglob("*"))
     clear_untrained(tmp_path)
     assert sorted(tmp_path.rglob("*")) == before
 
 
-def test_what_goes_on_or_cannot_be_read_stays(tmp_path: Path) -> None:
+def test_a_running_or_unreadable_run_is_not_cleared(tmp_path: Path) -> None:
     a_run(tmp_path / "begun", [started(0)], has_ended=False)
     assert not is_untrained(tmp_path / "begun")
     assert not is_untrained(tmp_path / "none")
@@ -52,18 +52,8 @@ def test_what_goes_on_or_cannot_be_read_stays(tmp_path: Path) -> None:
     assert (tmp_path / "torn" / "summary.json").exists()
 
 
-def test_an_attempt_that_is_set_aside_takes_its_checkpoints_along(tmp_path: Path) -> None:
-    """Else a trial that is tried again is refused."""
-    (tmp_path / "checkpoints" / "000000100").mkdir(parents=True)
-    for name in ("events.jsonl", "result.json"):  # the latter is Tune's own
-        (tmp_path / name).touch()
-    set_earlier_attempt_aside(tmp_path, with_checkpoints=True)
-    check_is_free(str(tmp_path / "checkpoints"))
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["attempt-1", "result.json"]
-
-
 @pytest.mark.parametrize("events", [None, '{"event": "click"}\n', "[1]\n"])
-def test_files_of_somebody_else_are_never_set_aside(tmp_path: Path, events: str | None) -> None:
+def test_files_that_belong_to_no_run_are_never_moved(tmp_path: Path, events: str | None) -> None:
     for name in ("config.yaml", "model.pt", "swarm/honey.txt", "checkpoints/000000100/mine"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text("mine")
@@ -74,13 +64,16 @@ def test_files_of_somebody_else_are_never_set_aside(tmp_path: Path, events: str 
     assert sorted(tmp_path.rglob("*")) == before
 
 
-def test_of_an_attempt_its_own_files_are_set_aside(tmp_path: Path) -> None:
+def test_an_attempt_is_moved_aside_with_its_checkpoints_but_without_other_files(tmp_path: Path) -> None:
     a_run(tmp_path, [started(0), progress(0, 1)])
-    (tmp_path / "swarm" / "honey.txt").write_text("mine")
+    (tmp_path / "checkpoints" / "000000100").mkdir(parents=True)
     (tmp_path / "attempt-2").mkdir()
+    for name in ("swarm/honey.txt", "result.json"):  # the latter is Tune's
+        (tmp_path / name).write_text("mine")
     for _ in range(2):
-        set_earlier_attempt_aside(tmp_path)
+        set_earlier_attempt_aside(tmp_path, with_checkpoints=True)
+    check_is_free(str(tmp_path / "checkpoints"))  # otherwise a retried trial would be refused
     left = {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file()}
-    assert {path for path in left if not path.startswith("attempt-1/")} == {"swarm/honey.txt"}
+    assert {path for path in left if not path.startswith("attempt-1/")} == {"swarm/honey.txt", "result.json"}
     assert {"attempt-1/events.jsonl", "attempt-1/config.yaml", "attempt-1/summary.json"} < left
     assert any(path.startswith("attempt-1/peer-00/events.out.tfevents") for path in left)

@@ -1,4 +1,4 @@
-"""A disk that is full while a checkpoint is saved: a real one, of a few MB, in a mount namespace of its own."""
+"""Saves checkpoints to a real disk of a few MB, in a private mount namespace, until it is full."""
 
 import json
 import subprocess
@@ -20,18 +20,18 @@ SMALL_DISK = 'mount -t tmpfs -o size=5m tmpfs "$1" && shift && exec "$@"'
 
 
 def save_twice(place):
-    """Four MB a peer: the second does not fit. Prints what is told, and which checkpoints are sound."""
+    """Saves two checkpoints of 4 MB, of which only one fits. Prints the notices and the valid checkpoints."""
     keeper = Keeper(Config(), place=place, run_id="r", ask=lambda mark: None, measured=dict)
-    told = [notice.text for notice in keeper.see(started(0))]
+    notices = [notice.text for notice in keeper.see(started(0))]
     writer = Writer(place, peer_index=0)
     for mark in (100, 200):
         list(keeper.see(progress(0, mark)))
         writer.write(mark, {"local_step": mark, "samples": mark, "values": torch.rand(1_000_000)})
         writer.wait()
-        told += [notice.text for notice in keeper.see(writer.told.get())]
-    sound = [manifest.mark for manifest in all_in(place) if not wrong_with(place, manifest)]
+        notices += [notice.text for notice in keeper.see(writer.told.get())]
+    valid = [manifest.mark for manifest in all_in(place) if not wrong_with(place, manifest)]
     files = sorted(path.name for path in Path(place).rglob("000000200*"))
-    print(json.dumps({"told": told, "sound": sound, "left_of_the_second": files}))
+    print(json.dumps({"notices": notices, "valid": valid, "left_of_the_second": files}))
 
 
 @pytest.mark.slow
@@ -39,7 +39,7 @@ def save_twice(place):
     subprocess.run([*NAMESPACE, "true"], check=False, capture_output=True).returncode != 0,
     reason="needs a kernel that lets this user make a mount namespace",
 )
-def test_the_checkpoint_that_does_not_fit_is_told_and_the_one_before_stays_sound(tmp_path):
+def test_a_checkpoint_that_does_not_fit_gives_a_notice_and_the_previous_one_stays_valid(tmp_path):
     words = [sys.executable, "-m", "tests.unit.test_full_disk", str(tmp_path)]
     done = subprocess.run(
         [*NAMESPACE, "sh", "-c", SMALL_DISK, "sh", str(tmp_path), *words],
@@ -51,9 +51,9 @@ def test_the_checkpoint_that_does_not_fit_is_told_and_the_one_before_stays_sound
     )
     assert done.returncode == 0, done
     found = json.loads(done.stdout)
-    (told,) = found["told"]
-    assert "No space left on device" in told
-    assert (found["sound"], found["left_of_the_second"]) == ([100], [])
+    (notice,) = found["notices"]
+    assert "No space left on device" in notice
+    assert (found["valid"], found["left_of_the_second"]) == ([100], [])
 
 
 if __name__ == "__main__":

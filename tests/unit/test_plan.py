@@ -1,4 +1,4 @@
-"""`ray-gossip plan` and what it is made of. Beside a real run: `tests/job/test_train.py`."""
+"""`ray-gossip plan` and its predictions. `tests/job/test_train.py` compares them with a real run."""
 
 import json
 import math
@@ -18,7 +18,7 @@ from ray_gossip.mixing import (
     squared_spread,
     steady_spread,
 )
-from ray_gossip.plan.measured import measured, spoilt_rounds
+from ray_gossip.plan.measured import lost_rounds, measured
 from ray_gossip.telemetry import Observer, RunLog
 from tests.unit.telemetry_records import a_config, because, lost, progress, report, started
 
@@ -27,8 +27,7 @@ OWN_MODEL = ("--parameters", "1e6")
 
 def planned(capsys, *words):
     assert cli.main(["plan", *words, "--json"]) == 0
-    found = json.loads(capsys.readouterr().out.splitlines()[-1])
-    return found
+    return json.loads(capsys.readouterr().out.splitlines()[-1])
 
 
 @pytest.mark.parametrize(("num_peers", "group_size"), [(8, 2), (8, 4), (16, 4), (64, 8)])
@@ -38,13 +37,12 @@ def test_random_groups_mix_as_the_closed_form_says(num_peers, group_size):
     before = steady_spread(1.0, factor).before
     assert found.fresh.contraction == pytest.approx(factor, rel=0.05)
     assert found.fresh.distance == pytest.approx(math.sqrt(before), rel=0.02)
-    assert found.lasting.contraction == pytest.approx(factor, rel=0.2)  # whatever brings them apart
+    assert found.lasting.contraction == pytest.approx(factor, rel=0.2)  # whatever makes the peers differ
     assert found.part_sent == 2 * (1 - 1 / group_size)
 
 
-def test_on_a_grid_the_plan_leaves_room_for_whose_data_differ():
-    """Eight peers in fours that learned the digits, with eight seeds: 0.096 to 0.124. In random groups it is the same
-    whatever the data are."""
+def test_the_contraction_on_a_grid_is_a_range_that_covers_measured_values():
+    """Eight peers in groups of four measured 0.096 to 0.124 on the digits. Random groups do not depend on the data."""
     least, most = forecast(schedule="grid", num_peers=8, group_size=4).contraction
     assert 0.04 < least < 0.08
     assert 0.124 < most < 0.16
@@ -57,8 +55,8 @@ def test_a_full_grid_agrees_after_as_many_rounds_as_it_has_sides():
     assert forecast(schedule="grid", num_peers=64, group_size=4, fragments=5).rounds_to_agree == 15
 
 
-def test_of_fragments_the_whole_state_counts():
-    """Simulated by itself: four pieces, of which one meets in each round."""
+def test_the_forecast_for_fragments_matches_a_direct_simulation():
+    """The state has four fragments, and each round averages one of them."""
     num_peers, size, num_rounds, rng = 16, 256, 600, np.random.default_rng(0)
     values, before, after = np.zeros((4, num_peers, size)), 0.0, 0.0
     for round in range(num_rounds):
@@ -78,7 +76,7 @@ def test_a_million_peers_agree_no_sooner_than_the_closed_form_allows(group_size,
     assert forecast(schedule="grid", num_peers=10**6, group_size=group_size).rounds_to_agree == num_rounds
 
 
-def test_heavy_ball_in_pairs_drifts_apart_without_end():
+def test_heavy_ball_in_pairs_diverges():
     outer = partial(OuterMomentum, lr=0.7, momentum=0.9, nesterov=False)
     found = forecast(schedule="random", num_peers=16, group_size=2, outer=outer)
     assert (found.rounds_to_agree, found.fresh.distance) == (None, math.inf)
@@ -86,27 +84,28 @@ def test_heavy_ball_in_pairs_drifts_apart_without_end():
 
 
 @pytest.mark.parametrize("schedule", ["grid", "random", "ring", "all", "local"])
-def test_unlike_data_bring_peers_further_apart(schedule):
+def test_dissimilar_data_increase_the_distance(schedule):
     found = forecast(schedule=schedule, num_peers=12, group_size=5, peers_per_node=4, fragments=3)
-    assert found.fresh.distance >= 0.98 * math.sqrt((3 + 1) / 2), "what has been added since is there at least"
+    assert found.fresh.distance >= 0.98 * math.sqrt((3 + 1) / 2), "at least the drift since the last round"
     assert found.lasting.distance > found.fresh.distance
     assert 0 < found.fresh.contraction < 1
     assert 0 < found.part_sent < 2 / 3
 
 
 @pytest.mark.parametrize(("compression", "sent"), [("none", 2.0), ("fp16", 1.5), ("int8", 1.25)])
-def test_momentum_travels_whole(compression, sent, capsys):
-    """As `hive/mixer.py` has it: only parameters are compressed."""
+def test_momentum_is_not_compressed(compression, sent, capsys):
     words = ("gossip.group_size=2", "gossip.average_momentum=true", f"gossip.compression={compression}")
     assert planned(capsys, *words)["yours"]["sent_bytes"] == sent * 4 * 23_946
 
 
-def test_slow_links_and_long_rounds_are_told_with_the_keys_to_set(capsys):
+def test_slow_links_give_advice_with_the_keys_to_set(capsys):
     slow_link = (*OWN_MODEL, "--bandwidth", "10", "gossip.group_size=4", "--peers", "8")
     found = planned(capsys, *slow_link, "gossip.steps=20")
     assert found["yours"]["round_s"] == pytest.approx(0.01 + 6e6 * 8 / 10e6)
     assert found["yours"]["interval_s"] == found["yours"]["round_s"]
-    assert found["yours"]["steps_kept"] == pytest.approx(2 / found["yours"]["round_s"], rel=0.01)  # the others wait
+    assert found["yours"]["steps_kept"] == pytest.approx(
+        2 / found["yours"]["round_s"], rel=0.01
+    )  # local steps wait for the round
     assert "gossip.steps=97" in found["advice"][0]
     chosen = planned(capsys, *slow_link)["yours"]
     assert chosen["steps_kept"] == pytest.approx(1.0, rel=0.01), "peers choose an interval in which nobody waits"
@@ -127,7 +126,7 @@ def test_slow_links_and_long_rounds_are_told_with_the_keys_to_set(capsys):
         (["--run", "runs", "gossip.steps=3"], "gossip.steps=3"),
     ],
 )
-def test_a_mistake_is_one_line_that_says_what_to_do(words, fix, capsys):
+def test_a_mistake_gives_one_line_with_the_fix(words, fix, capsys):
     assert cli.main(["plan", *words]) == 2
     out, err = capsys.readouterr()
     assert (out, err.count("\n")) == ("", 1)
@@ -140,8 +139,10 @@ def test_a_plot_is_drawn(tmp_path, capsys):
 
 
 def a_run(run_dir, *, averaged_bytes):
-    """Of two peers with gossip.overlap=false: ten steps of 0.1 s, then a round of 1 s. What they average is known late:
-    the first word of a loop comes before it has a model."""
+    """Writes a run of two peers with gossip.overlap=false: ten steps of 0.1 s, then a round of 1 s.
+
+    Each peer reports each of these sizes in turn, like a user's loop, which reports before it has a model.
+    """
     with RunLog(run_dir, Observer(a_config(2)), run_id="a") as log:
         for size in averaged_bytes:
             for peer in range(2):
@@ -153,14 +154,14 @@ def a_run(run_dir, *, averaged_bytes):
     return run_dir
 
 
-def test_a_run_is_measured_by_its_last_model_and_by_steps_without_the_wait_for_rounds(tmp_path):
+def test_a_run_is_measured_with_its_last_model_size_and_without_waiting_time(tmp_path):
     found = measured(a_run(tmp_path / "run", averaged_bytes=(0, 20_000)), bytes_per_s=1e9, peers_per_node=1)
     assert found.there.state_bytes == 20_000
     assert found.interval_s == 2.0
     assert found.there.step_s == pytest.approx(0.1)
 
 
-def test_a_lost_peer_has_cost_the_rounds_that_name_it_while_it_was_gone():
+def test_only_rounds_that_name_a_peer_while_it_is_lost_count():
     def failed(peer, at, cause, outcome="failed"):
         return because(replace(report(peer, 5, outcome=outcome), wall_time=at), cause)
 
@@ -174,4 +175,4 @@ def test_a_lost_peer_has_cost_the_rounds_that_name_it_while_it_was_gone():
         started(1, wall_time=1010.0),
         failed(3, 1011.0, "peer-01 did not come within 2 s"),
     ]
-    assert spoilt_rounds(records) == {"failed": 1, "alone": 1}
+    assert lost_rounds(records) == {"failed": 1, "alone": 1}

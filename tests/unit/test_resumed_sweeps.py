@@ -12,20 +12,20 @@ from ray_gossip.tuning.session import check_saved_state
 from tests.unit.test_tuning import ATrial, a_sweep, result
 
 
-def tell(place, name, *results):
-    """As Tune's logger writes them; the last line is cut off, as by a killed driver."""
+def write_results(place, name, *results):
+    """Writes results like Tune's logger, with a truncated last line as after a killed driver."""
     (place / name).mkdir()
     lines = [json.dumps(each) for each in results]
     (place / name / "result.json").write_text("\n".join([*lines, lines[-1][:20]]))
 
 
 @pytest.mark.parametrize("name", ["asha", "median"])
-def test_trials_that_had_been_good_enough_go_on_and_new_ones_are_compared_with_them(name, tmp_path):
+def test_a_resumed_scheduler_keeps_good_trials_and_compares_new_ones_with_them(name, tmp_path):
     sweep = a_sweep("space.seed.choice=[0]", f"tune.scheduler={name}", "tune.grace_steps=50")
     far, near = [result(50, 0.5), result(140, 0.9)], [result(50, 0.6)]
-    tell(tmp_path, "far", *far)
-    tell(tmp_path, "near", *near)
-    tell(tmp_path, "done", result(50, 0.6), result(400, 0.95, merged=0.95))
+    write_results(tmp_path, "far", *far)
+    write_results(tmp_path, "near", *near)
+    write_results(tmp_path, "done", result(50, 0.6), result(400, 0.95, merged=0.95))
     rule = scheduler(sweep, max_steps=400, num_at_once=4, place=str(tmp_path))
     trials = [ATrial(each) for each in ("done", "far", "near", "new")]
     for trial in trials:
@@ -37,7 +37,7 @@ def test_trials_that_had_been_good_enough_go_on_and_new_ones_are_compared_with_t
 
 
 @pytest.mark.parametrize("name", ["asha", "median"])
-def test_a_loop_that_has_not_reported_its_objective_yet_is_not_stopped_for_it(name):
+def test_a_loop_is_not_stopped_before_it_reports_its_objective(name):
     words = ("train.loop=tests.swarm.plain_loop.train:main", "tune.objectives=max:accuracy", "tune.grace_steps=500")
     sweep = a_sweep("space.seed.choice=[0]", f"tune.scheduler={name}", *words)
     rule = scheduler(sweep, max_steps=10**9, num_at_once=4, place="nowhere")
@@ -50,19 +50,19 @@ def test_a_loop_that_has_not_reported_its_objective_yet_is_not_stopped_for_it(na
     assert rule.on_trial_result(None, small, {"local_step": 780, "accuracy": 0.1}) == "STOP"
 
 
-def test_the_median_rule_takes_earlier_results_of_trials_that_it_would_stop_now(tmp_path):
-    """Tune brings back the latest first: the slowest one of the beginning is judged by all the others then."""
+def test_the_median_rule_replays_trials_that_it_would_now_stop(tmp_path):
+    """Tune restores the latest trial first, so an early bad trial is compared with all the others."""
     sweep = a_sweep("space.seed.choice=[0]", "tune.scheduler=median", "tune.grace_steps=50")
     rule = scheduler(sweep, max_steps=400, num_at_once=1, place=str(tmp_path))
     for number, accuracy in enumerate((0.9, 0.8, 0.7, 0.6, 0.1)):
-        tell(tmp_path, str(number), *(result(step, accuracy) for step in (50, 100, 150, 200)))
+        write_results(tmp_path, str(number), *(result(step, accuracy) for step in (50, 100, 150, 200)))
         rule.on_trial_add(None, trial := ATrial(str(number)))
-    rule.on_trial_add(None, trial)  # it has failed, and is tried again
+    rule.on_trial_add(None, trial)  # it failed and is retried
     assert rule.on_trial_result(None, trial, result(250, 0.95)) == "CONTINUE"
 
 
 @pytest.mark.parametrize("is_hopeless", [True, False], ids=["by its values", "by an outage"])
-def test_optuna_avoids_what_fails_by_its_values(is_hopeless):
+def test_optuna_avoids_values_that_make_trials_fail(is_hopeless):
     sweep = a_sweep("tune.searcher=optuna", "tune.num_samples=40", "space.optimizer.lr.uniform=[0.01, 1]", "seed=1")
     search = searcher(sweep, [])
     points = []
@@ -77,7 +77,7 @@ def test_optuna_avoids_what_fails_by_its_values(is_hopeless):
     assert num_tried_again <= 4 if is_hopeless else num_tried_again > 4, points
 
 
-def test_a_state_that_is_cut_off_is_told_before_all_begins_again(tmp_path):
+def test_a_truncated_state_file_is_reported_instead_of_restarting_the_sweep(tmp_path):
     check_saved_state(str(tmp_path))
     for name, text in (("2026-01-01", "{}"), ("2026-01-02", '{"trial_data": [')):
         (tmp_path / f"experiment_state-{name}.json").write_text(text)

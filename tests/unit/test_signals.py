@@ -1,4 +1,4 @@
-"""Signs of life between two processes."""
+"""The heartbeats between a training process and its network process."""
 
 from __future__ import annotations
 
@@ -29,17 +29,17 @@ class Clock:
         monkeypatch.setattr(time, "monotonic", lambda: self.now)
 
 
-def test_silence_counts_from_the_last_sign_of_life(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock, felt = Clock(monkeypatch), []
+def test_silence_counts_from_the_last_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock, silences = Clock(monkeypatch), []
     heartbeat = Heartbeat()
     for beat in (1, 1, 1, 2, 2):
         clock.now += 0.5
-        felt.append(heartbeat.feel(beat))
-    assert felt == [0.0, 0.5, 1.0, 0.0, 0.5]
+        silences.append(heartbeat.feel(beat))
+    assert silences == [0.0, 0.5, 1.0, 0.0, 0.5]
 
 
-def test_one_that_stood_still_itself_does_not_take_the_other_for_dead(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A whole machine is stopped for an hour, and this process is the first to go on."""
+def test_a_suspended_process_does_not_take_the_other_for_dead(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The whole machine is suspended for an hour, and this process resumes first."""
     clock = Clock(monkeypatch)
     heartbeat = Heartbeat()
     heartbeat.feel(1)
@@ -59,8 +59,8 @@ def test_silence_is_noticed_however_long_a_local_step_takes(monkeypatch: pytest.
     assert silent_s > 30.0
 
 
-def test_a_peer_that_copies_its_model_out_for_a_round_is_not_busy(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However long that takes, and though its sidecar has not heard of the round yet."""
+def test_a_peer_that_copies_its_model_for_a_round_is_not_busy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The copy may take long, and the network process does not know of the round yet."""
     signals = Signals(np.zeros(64, np.int64))
     signals.begin()
     signals.stepped(0.1)
@@ -78,7 +78,7 @@ def test_a_peer_that_copies_its_model_out_for_a_round_is_not_busy(monkeypatch: p
 
 
 @pytest.mark.parametrize(("failures", "silent"), [({0}, None), (range(1000), "libp2p daemon")])
-def test_a_process_is_silent_when_all_questions_fail_not_when_one_does(
+def test_a_process_is_silent_only_if_all_health_checks_fail(
     failures: Container[int], silent: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(health, "_EVERY_S", 0.01)

@@ -1,4 +1,4 @@
-"""Ctrl-C and SIGTERM: while Ray starts, and where what they raise is lost on its way."""
+"""Ctrl-C and SIGTERM while Ray starts, and when their KeyboardInterrupt is swallowed."""
 
 import contextlib
 import signal
@@ -10,7 +10,7 @@ import pytest
 import ray
 
 from ray_gossip import interrupts
-from ray_gossip.interrupts import OrderlyStop, raise_missed_interrupt
+from ray_gossip.interrupts import GracefulStop, raise_missed_interrupt
 from ray_gossip.swarm.cluster import local_ray, own_signal_handlers
 
 
@@ -25,7 +25,7 @@ def _same_handlers_afterwards():
 
 
 def _start(*numbers, error=None):
-    """Get these signals during a start that ends with this error. Returns the signals after which it went on."""
+    """Raises these signals during a start that ends with this error. Returns the signals that it survived."""
     survived = []
     with contextlib.suppress(KeyboardInterrupt), own_signal_handlers(hold_ctrl_c=True):
         for number in numbers:
@@ -41,11 +41,12 @@ def test_a_first_ctrl_c_waits_until_ray_has_started_and_a_second_does_not():
     assert _start(signal.SIGINT, signal.SIGINT) == [signal.SIGINT]
 
 
-def test_ctrl_c_counts_where_ray_could_not_start_and_would_be_started_again():
-    _start(signal.SIGINT, error=RuntimeError("The current node timed out during startup"))
+def test_ctrl_c_takes_priority_over_an_error_that_would_retry_the_start():
+    error = RuntimeError("The current node timed out during startup")
+    assert _start(signal.SIGINT, error=error) == [signal.SIGINT]
 
 
-def test_sigterm_that_ray_has_answered_reaches_our_handler_and_another_exit_goes_on():
+def test_a_sigterm_that_ray_handled_reaches_our_handler_and_other_exits_propagate():
     seen = []
     signal.signal(signal.SIGTERM, lambda number, _: seen.append(number))
     with own_signal_handlers(hold_ctrl_c=True):
@@ -55,7 +56,7 @@ def test_sigterm_that_ray_has_answered_reaches_our_handler_and_another_exit_goes
         sys.exit(1)
 
 
-def test_what_a_failed_start_leaves_is_ended_before_the_next(monkeypatch):
+def test_a_failed_start_kills_only_the_processes_that_it_started(monkeypatch):
     other = subprocess.Popen(["sleep", "60"])  # which was there before
     started = []
 
@@ -75,18 +76,18 @@ def test_what_a_failed_start_leaves_is_ended_before_the_next(monkeypatch):
             process.wait()
 
 
-def test_a_stop_that_has_gone_astray_is_raised_again_once():
-    with OrderlyStop():
+def test_a_swallowed_interrupt_is_raised_again_once():
+    with GracefulStop():
         raise_missed_interrupt()
         with contextlib.suppress(KeyboardInterrupt):  # as in a finalizer
             signal.raise_signal(signal.SIGINT)
-        raise_missed_interrupt()  # it may be on its way still
-        time.sleep(interrupts._ASTRAY_S)
+        raise_missed_interrupt()  # the interrupt may still be propagating
+        time.sleep(interrupts._MISSED_AFTER_S)
         with pytest.raises(KeyboardInterrupt):
             raise_missed_interrupt()
         raise_missed_interrupt()
-    with contextlib.suppress(KeyboardInterrupt), OrderlyStop():
+    with contextlib.suppress(KeyboardInterrupt), GracefulStop():
         signal.raise_signal(signal.SIGINT)
-    time.sleep(interrupts._ASTRAY_S)
-    with OrderlyStop():
+    time.sleep(interrupts._MISSED_AFTER_S)
+    with GracefulStop():
         raise_missed_interrupt()  # another command in the same process

@@ -1,6 +1,9 @@
-"""Which values a sweep tries, and what it refuses: pure, so that a mistake is answered at once."""
+"""Loading a sweep: which points it tries, which scheduler it uses, and which mistakes it rejects."""
 
+import math
+import random
 import time
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -8,8 +11,12 @@ import pytest
 from ray_gossip import config as configs
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep as sweeps
+from ray_gossip.tuning.space import Choice, Range
 
 CONFIGS = Path(__file__).parents[2] / "configs"
+LOOP = "train.loop=mine:train_loop"
+STEPS, ALPHA = "space.gossip.steps.choice=[5, 10]", "space.gossip.alpha.uniform=[0.5, 1]"
+OWN_LOSS = ("train.loss=tests.yours.losses:huber", "train.metrics={mae: tests.yours.losses:mae}")
 
 
 def sweep(*words):
@@ -45,6 +52,15 @@ def points(*words):
         ("space={gossip.steps: {choice: [1]}, gossip: {steps: {choice: [2]}}}", "space.gossip.steps"),
         ("space.seed.uniform=[0, 1e300]", "space.seed"),
         (f"space.seed.choice={list(range(2001))}", "space.seed"),
+        (f"{ALPHA}; tune.searcher=grid", "searcher=grid"),
+        (f"{STEPS}; {LOOP}", "tune.objectives=merged_accuracy"),
+        (f"{STEPS}; {LOOP}; tune.objectives=max:a; tune.scheduler=pbt", "tune.scheduler=pbt"),
+        (f"{STEPS}; {LOOP}; tune.objectives=bytes_sent; tune.scheduler=asha", "tune.scheduler=asha"),
+        (f"{STEPS}; {LOOP}; tune.objectives=max:a; tune.scheduler=asha", "tune.scheduler=asha"),
+        (f"{STEPS}; {LOOP}; tune.objectives=max:done", "max:done"),
+        (f"{STEPS}; tune.objectives=max:f1", "train.metrics"),
+        (f"{STEPS}; tune.objectives=merged_acuracy", "did you mean merged_accuracy?"),
+        (f"{STEPS}; tune.objectives='max:'", "max:"),
     ],
 )
 def test_a_mistake_in_a_sweep_is_one_line_that_names_the_key(word, named):
@@ -70,7 +86,7 @@ def test_a_mistake_in_a_sweep_is_one_line_that_names_the_key(word, named):
         ("tune.max_concurrent=2", "tune.max_concurrent=2"),
     ],
 )
-def test_what_no_population_can_do_names_the_key(word, key):
+def test_settings_that_pbt_cannot_use_are_named(word, key):
     with pytest.raises(ConfigError, match=key):
         points("tune.scheduler=pbt", "tune.num_samples=4", "space.optimizer.lr.uniform=[0.01, 0.1]", word)
 
@@ -83,7 +99,7 @@ def test_trials_that_are_evaluated_at_different_steps_are_not_compared(tmp_path)
     assert len(sweeps.load(file, ()).points()[0]) == 2
 
 
-def test_a_population_may_change_whatever_leaves_the_model_the_swarm_and_the_data_as_they_are():
+def test_pbt_may_change_keys_that_keep_the_model_the_swarm_and_the_data():
     words = ["space.gossip.steps.randint=[5, 50]", "space.gossip.schedule.grid=[grid, random]"]
     words += ["space.optimizer.lr.loguniform=[0.001, 0.1]", "space.data.batch_size.choice=[16, 32]"]
     assert len(points("tune.scheduler=pbt", "tune.baselines=[hivemind]", "tune.num_samples=3", *words)) == 7
@@ -97,8 +113,8 @@ def test_a_population_may_change_whatever_leaves_the_model_the_swarm_and_the_dat
     ],
     ids=["too many", "none is a config"],
 )
-def test_a_hopeless_grid_is_refused_soon(words):
-    started = time.process_time()  # nothing else is waited for, and this machine may do other things meanwhile
+def test_an_impossible_grid_is_rejected_quickly(words):
+    started = time.process_time()  # CPU time, because the machine may be busy
     with pytest.raises(ConfigError, match=r"^space: "):
         points(*words)
     assert time.process_time() - started < 5.0
@@ -131,17 +147,61 @@ def test_a_grid_is_tried_in_full_with_each_draw():
     assert len({point["gossip.alpha"] for point in drawn}) == 3
 
 
-def test_searcher_grid_goes_through_choices_and_refuses_ranges():
-    words = ("tune.searcher=grid", "tune.num_samples=1")
-    assert len(points("space.gossip.group_size.choice=[2, 4]", "space.seed.choice=[0, 1, 2]", *words)) == 6
-    with pytest.raises(ConfigError, match="searcher=grid"):
-        sweep("space.gossip.alpha.uniform=[0.5, 1]", *words)
+def test_searcher_grid_tries_all_combinations_of_choices():
+    assert len(points(STEPS, "space.seed.choice=[0, 1, 2]", "tune.searcher=grid", "tune.num_samples=1")) == 6
 
 
-def test_values_that_do_not_go_together_are_left_out_and_told():
-    tried, (told,) = sweep("space.gossip.group_size.grid=[2, 4]", "space.gossip.min_group_size.grid=[2, 3]").points()
+@pytest.mark.parametrize("seed", range(5))
+def test_draws_are_spread_evenly(seed):
+    rng = random.Random(seed)
+    assert set(Counter(Choice((1, 2, 3)).spread(9, rng)).values()) == {3}
+    assert sorted(Range("randint", 1, 4).spread(4, rng)) == [1, 2, 3, 4]
+    uniform, log = (sorted(Range(kind, 0.01, 1.0).spread(10, rng)) for kind in ("uniform", "loguniform"))
+    assert [int((value - 0.01) / 0.99 * 10) for value in uniform] == list(range(10))
+    assert [int(math.log10(value / 0.01) / 2 * 10) for value in log] == list(range(10))
+
+
+@pytest.mark.parametrize(
+    ("words", "chosen"),
+    [
+        (["tune.num_samples=2"], "none"),
+        (["space.gossip.group_size.grid=[2, 3, 4, 5, 6, 7, 8, 9, 10]", "tune.num_samples=1"], "asha"),
+        (["space.gossip.group_size.grid=[2, 3, 4, 5, 6, 7, 8, 9]", "tune.num_samples=1"], "none"),
+        ([ALPHA], "asha"),
+        ([ALPHA, "train.local_steps=100", "train.eval_every=100"], "none"),
+        ([ALPHA, LOOP, "tune.objectives=max:a"], "none"),
+        ([ALPHA, LOOP, "tune.objectives=max:a", "tune.grace_steps=50"], "asha"),
+        (["tune.scheduler=median"], "median"),
+    ],
+)
+def test_the_scheduler_is_chosen_by_the_number_and_the_length_of_trials(words, chosen):
+    assert sweeps.load(None, [STEPS, *words]).settings.tune.scheduler == chosen
+
+
+@pytest.mark.parametrize(
+    ("words", "compared"),
+    [
+        (["tune.objectives=bytes_sent"], "merged_accuracy"),
+        (["tune.objectives=[bytes_sent, merged_loss]"], "merged_loss"),
+        ([*OWN_LOSS, "tune.objectives=[bytes_sent, 'min:mae']"], "min:mae"),
+        ([*OWN_LOSS, "tune.objectives=bytes_sent"], "merged_loss"),
+    ],
+)
+def test_schedulers_compare_by_an_available_metric(words, compared):
+    assert sweep(STEPS, *words).settings.compared == compared
+
+
+def test_overriding_gossip_seconds_removes_gossip_steps_from_the_space(tmp_path):
+    (tmp_path / "sweep.yaml").write_text("space: {gossip.steps: {choice: [5, 10]}, seed: {choice: [1, 2]}}")
+    loaded = sweeps.load(tmp_path / "sweep.yaml", ["gossip.seconds=2"])
+    assert [*loaded.space] == ["seed"]
+    assert loaded.config({"seed": 1}).gossip.seconds == 2
+
+
+def test_invalid_combinations_are_skipped_with_a_notice():
+    tried, (notice,) = sweep("space.gossip.group_size.grid=[2, 4]", "space.gossip.min_group_size.grid=[2, 3]").points()
     assert [(point["gossip.group_size"], point["gossip.min_group_size"]) for point in tried] == [(2, 2), (4, 2), (4, 3)]
-    assert "min_group_size=3" in told
+    assert "min_group_size=3" in notice
 
 
 def test_a_point_is_the_base_config_with_its_values():
@@ -151,14 +211,14 @@ def test_a_point_is_the_base_config_with_its_values():
     assert configs.replace(config, {"gossip.seconds": None, "gossip.steps": 10}) == varied.base
 
 
-def test_arguments_of_a_model_of_ones_own_can_be_swept():
+def test_arguments_of_a_custom_model_can_be_swept():
     varied = sweep("model.factory=mine:net", "space.model.args.width.choice=[8, 16]", "tune.baselines=all")
     baseline, *others = varied.points()[0]
     assert varied.config(baseline).model.args == {}
     assert {varied.config(point).model.args["width"] for point in others} == {8, 16}
 
 
-def test_baselines_come_first_with_the_base_values_of_what_is_swept():
+def test_baselines_come_first_and_use_the_base_values():
     first, second, *others = points(
         "space.gossip.group_size.choice=[2, 4]", "tune.baselines=[no_averaging, hivemind]", "gossip.alpha=0.9"
     )
@@ -168,7 +228,7 @@ def test_baselines_come_first_with_the_base_values_of_what_is_swept():
 
 
 @pytest.mark.parametrize("name", ["tune_digits.yaml", "tune_cifar10.yaml"])
-def test_the_sweeps_that_come_with_the_project_are_sound_and_survive_being_written_down(name, tmp_path):
+def test_the_example_sweeps_are_valid_and_can_be_saved_and_loaded(name, tmp_path):
     shipped = sweeps.load(CONFIGS / name, ())
     (tmp_path / "sweep.yaml").write_text(shipped.dump())
     again = sweeps.load_earlier(str(tmp_path))
@@ -177,10 +237,10 @@ def test_the_sweeps_that_come_with_the_project_are_sound_and_survive_being_writt
     assert len(shipped.points()[0]) >= 8
 
 
-def test_the_swarms_of_a_sweep_are_known_before_it_starts_without_those_that_can_be_no_config():
+def test_the_valid_swarms_of_a_sweep_are_known_in_advance():
     varied = sweep("space.swarm.num_peers.choice=[2, 8, 1434]", "tune.baselines=one_peer", "tune.num_samples=9")
-    tried, (told,) = varied.points()
+    tried, (notice,) = varied.points()
     assert {swarm.num_peers for swarm in varied.swarms(tried)} == {1, 2, 8}
-    assert "swarm.num_peers=1434" in told
+    assert "swarm.num_peers=1434" in notice
     learning = sweep("space.swarm.num_peers.choice=[2, 1434]", "tune.searcher=optuna")
     assert {swarm.num_peers for swarm in learning.swarms([])} == {2}

@@ -1,4 +1,4 @@
-"""Following a job while connections break. On a real cluster: `tests/job/test_jobs.py`."""
+"""`ray-gossip submit` with a fake cluster. `tests/job/test_jobs.py` uses a real one."""
 
 from __future__ import annotations
 
@@ -17,20 +17,20 @@ from ray_gossip import submission
 from ray_gossip.errors import SwarmError, UserError
 
 SLEPT = -1
-SAID = ("peer 0 is up\n", "round 1\n", "the end\n")
+LOG = ("peer 0 is up\n", "round 1\n", "the end\n")
 
 
 class Cluster:
-    """Each connection gives the log from its beginning, as Ray's does, and breaks at one of these places."""
+    """Replays the log on each connection, as Ray does, and breaks after the given number of lines."""
 
     def __init__(self, *breaks_at: int | None) -> None:
         self._breaks_at = [*breaks_at]
 
     async def tail_job_logs(self, _job_id: str) -> AsyncIterator[str]:
         self._end = self._breaks_at.pop(0) if self._breaks_at else 0
-        if self._end == SLEPT:  # as where a laptop was closed: nobody tells it that the connection is gone
+        if self._end == SLEPT:  # like a laptop that slept: the connection is dead, but raises no error
             await asyncio.sleep(3600)
-        for text in SAID[: self._end]:
+        for text in LOG[: self._end]:
             yield text
         if self._end is not None:
             raise ConnectionError("the network is down")
@@ -46,22 +46,22 @@ def followed(cluster: Any, **timeouts: float) -> tuple[int, str]:
     return submission.follow_job(cluster, "a-job", stream, retry_s=0.001, **timeouts), stream.getvalue()
 
 
-def test_a_log_goes_on_where_its_connection_broke(capsys: pytest.CaptureFixture[str]) -> None:
-    assert followed(Cluster(1, 2, 2, 0, None)) == (0, "".join(SAID))
-    (line,) = capsys.readouterr().err.splitlines()  # told once, not every time
+def test_the_log_continues_where_its_connection_broke(capsys: pytest.CaptureFixture[str]) -> None:
+    assert followed(Cluster(1, 2, 2, 0, None)) == (0, "".join(LOG))
+    (line,) = capsys.readouterr().err.splitlines()  # printed only once
     assert line == "no connection to the cluster, trying again: the network is down"
 
 
-def test_a_connection_that_says_nothing_any_more_is_made_anew() -> None:
-    assert followed(Cluster(1, SLEPT, None), idle_s=0.01) == (0, "".join(SAID))
+def test_a_silent_connection_is_reopened() -> None:
+    assert followed(Cluster(1, SLEPT, None), idle_s=0.01) == (0, "".join(LOG))
 
 
-def test_a_cluster_that_does_not_come_back_is_given_up() -> None:
+def test_following_gives_up_if_the_cluster_stays_unreachable() -> None:
     with pytest.raises(SwarmError, match=r"has not answered for .* minutes: the network is down"):
         followed(Cluster(2), give_up_s=0.05)
 
 
-def test_the_address_that_is_given_goes_before_that_of_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_given_address_overrides_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     asked = list[str]()
 
     def refuse(address: str) -> None:
@@ -93,12 +93,12 @@ def test_a_folder_that_is_too_large_is_refused_before_the_upload(
 
 
 @pytest.mark.parametrize(("stop_s", "killed_s"), [(10.0, 60), (300.0, 310)])
-def test_a_job_that_is_stopped_has_more_time_than_its_run_needs(
+def test_a_stopped_job_gets_more_time_than_its_run_needs(
     stop_s: float, killed_s: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     submitted = dict[str, Any]()
 
-    class Taken:
+    class AcceptingClient:
         def __init__(self, _address: str) -> None: ...
 
         def submit_job(self, **job: Any) -> str:
@@ -106,6 +106,6 @@ def test_a_job_that_is_stopped_has_more_time_than_its_run_needs(
             return "a-job"
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(submission, "JobSubmissionClient", Taken)
+    monkeypatch.setattr(submission, "JobSubmissionClient", AcceptingClient)
     submission.submit([], address=None, job_id=None, wait=False, stream=io.StringIO(), stop_s=stop_s)
     assert submitted["runtime_env"]["env_vars"]["RAY_JOB_STOP_WAIT_TIME_S"] == str(killed_s)

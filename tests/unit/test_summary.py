@@ -13,6 +13,7 @@ from ray_gossip.telemetry import Observer, RunLog
 from ray_gossip.telemetry.curves import Curves
 from tests.unit.telemetry_records import (
     TOTAL_STEPS,
+    Clock,
     a_config,
     a_swarm,
     because,
@@ -27,11 +28,10 @@ from tests.unit.telemetry_records import (
     sketches,
     started,
 )
-from tests.unit.test_console import Clock
 
 
-class TestTheConsensusDistance:
-    def test_is_that_of_all_live_peers_once_all_have_reported_the_round(self):
+class TestConsensusDistance:
+    def test_covers_all_live_peers_once_all_have_reported_the_round(self):
         state, before, after = a_swarm(), sketches(4, seed=4), sketches(4, seed=5)
         reports = [report(i, 1, before=before[i], after=after[i]) for i in range(4)]
         assert fold(state, reports[:3]) == []
@@ -41,7 +41,7 @@ class TestTheConsensusDistance:
         assert complete.consensus_distance == pytest.approx(distance(*after))
         assert state.last_round == complete
 
-    def test_takes_a_peer_whose_round_was_not_averaged_where_it_stayed(self):
+    def test_is_unchanged_by_a_round_that_did_not_average(self):
         state, (x, y) = a_swarm(2), sketches(2, seed=6)
         (complete,) = fold(state, [report(0, 1, before=x, outcome="failed"), report(1, 1, before=y, outcome="alone")])
         assert complete.consensus_distance == complete.consensus_distance_before == pytest.approx(distance(x, y))
@@ -61,7 +61,7 @@ class TestTheConsensusDistance:
         later = fold(state, [report(0, 2, before=x), report(1, 2, before=y), report(2, 2, before=z)])
         assert [complete.num_peers for complete in first + later] == [2, 3]
 
-    def test_of_a_peer_that_diverged_is_not_a_number_and_no_crash(self):
+    def test_is_nan_if_a_peer_diverged(self):
         (complete,) = fold(a_swarm(2), [report(0, 1, before=(math.inf, 0.0)), report(1, 1, before=(0.0, 0.0))])
         assert math.isnan(complete.consensus_distance)
 
@@ -71,7 +71,7 @@ class TestTheConsensusDistance:
         assert len(complete) > 400
 
 
-class TestTheSummary:
+class TestSummary:
     def whole_run(self):
         ends = ends_of_four()
         return [
@@ -83,7 +83,7 @@ class TestTheSummary:
             *(finished(i, bytes_sent=1_500_000, sketch=ends[i]) for i in range(4)),
         ]
 
-    def test_of_a_whole_run_has_what_scripts_read(self, write):
+    def test_has_the_results_of_a_finished_run(self, write):
         log = write(self.whole_run())
         summary = log.write_summary(model=log.run_dir / "model.pt")
         assert summary == json.loads((log.run_dir / "summary.json").read_text())
@@ -116,9 +116,9 @@ class TestTheSummary:
         summary = log.write_summary()
         assert [(each["peer_index"], each["cause"]) for each in summary["peers_lost"]] == [(2, "its process died")]
         assert summary["peer_accuracy"] == [None] * 4
-        assert summary["bytes_sent"] == 1_000_000, "bytes of a failed round were sent all the same"
+        assert summary["bytes_sent"] == 1_000_000, "bytes of a failed round count too"
 
-    def test_leaves_out_a_peer_that_has_left_unless_nobody_else_is_there(self, write):
+    def test_omits_a_peer_that_left_unless_it_was_the_only_one(self, write):
         left = PeerLeft(peer_index=1, wall_time=1005.0, local_step=20)
         seen = [started(0), started(1), evaluation(1, 20, 0.3), progress(0, 40), progress(1, 20), left]
         summary = write([*seen, evaluation(0, 40, 0.9), finished(0)]).write_summary()
@@ -126,13 +126,13 @@ class TestTheSummary:
         alone = write([started(1), evaluation(1, 20, 0.3), progress(1, 20), left]).write_summary()
         assert (alone["peer_accuracy"][1], alone["samples_per_s"]) == (0.3, 100.0)
 
-    def test_has_the_speed_of_the_whole_swarm_until_its_slowest_peer_was_done(self, write):
+    def test_measures_throughput_until_the_slowest_peer_is_done(self, write):
         begin = [*map(started, range(4)), *(progress(i, 1, wall_time=1000.0) for i in range(4))]
         fast, slow = [progress(i, 1001, wall_time=1010.0) for i in range(3)], progress(3, 1001, wall_time=1100.0)
-        summary = write([*begin, *fast, lost(1), slow]).write_summary()  # what a lost peer did was done, too
+        summary = write([*begin, *fast, lost(1), slow]).write_summary()  # a lost peer's samples count too
         assert summary["samples_per_s"] == 4 * 32_000 / 100
 
-    def test_has_the_time_of_all_parts_of_a_run_that_was_interrupted(self, tmp_path):
+    def test_adds_up_the_time_of_a_resumed_run(self, tmp_path):
         observer = Observer(a_config())
         earlier = [started(0), progress(0, 10, wall_time=1600.0)]  # 600 s
         resumed = RunResumed(peer_index=-1, wall_time=5000.0, local_step=10, num_peers=4)
@@ -143,27 +143,25 @@ class TestTheSummary:
             log.write(replace(resumed, wall_time=now))
             assert 900 <= log.write_summary()["wall_s"] < 960
 
-    def test_takes_the_merged_accuracy_from_a_peer_that_was_in_the_final_round(self, tmp_path):
+    def test_takes_the_merged_accuracy_from_a_peer_that_was_in_the_final_round(self, write):
         merged = [evaluation(0, 40, 0.5, merged=True), evaluation(1, 40, 0.9, merged=True)]
-        with RunLog(tmp_path, Observer(a_config()), run_id="a-run") as log:
-            for record in [started(0), started(1), *merged, finished(0, outcome="failed"), finished(1)]:
-                log.write(record)
-            assert log.write_summary()["merged_accuracy"] == 0.9
+        log = write([started(0), started(1), *merged, finished(0, outcome="failed"), finished(1)])
+        assert log.write_summary()["merged_accuracy"] == 0.9
 
-    def test_of_an_interrupted_run_says_what_is_known(self, write):
+    def test_has_the_partial_results_of_an_interrupted_run(self, write):
         x, y = sketches(2, seed=13)
         records = [started(0), started(1), progress(0, 10), report(0, 1, before=x), report(1, 1, before=y)]
         summary = write([*records, finished(0, sketch=x)]).write_summary()
         assert summary["merged_accuracy"] is None
         assert summary["model"] is None
-        assert summary["consensus_distance"] == pytest.approx(distance(x, y)), "one end is no distance"
+        assert summary["consensus_distance"] == pytest.approx(distance(x, y)), "one final sketch gives no distance"
 
     def test_counts_the_bytes_of_a_replaced_peer_as_well(self, write):
         log = write([started(0), report(0, 1), lost(0), started(0), report(0, 2), finished(0, bytes_sent=1_500_000)])
         assert log.write_summary()["bytes_sent"] == 2_500_000
 
 
-class TestALongRun:
+class TestLongRun:
     def points(self, records):
         state = a_swarm(2)
         curves = Curves(state)
@@ -174,11 +172,11 @@ class TestALongRun:
             for point in curves.points(each)
         ]
 
-    def test_has_few_points_of_rounds_that_averaged_and_all_of_the_others(self):
+    def test_thins_out_only_the_rounds_that_averaged(self):
         x, y = sketches(2, seed=1)
 
         def rounds(begin):
-            """A hundred, one a second; peer 1 fails in half of them."""
+            """Returns 100 rounds, one per second. Peer 1 fails in half of them."""
             return [
                 replace(each, wall_time=begin + number)
                 for number in range(100)
@@ -195,7 +193,7 @@ class TestALongRun:
             assert sum(point.value == -2 for point in outcomes) == 50
             assert sum(point.tag == "swarm/consensus_distance" for point in found) == num_drawn
 
-    def test_has_few_pictures(self, tmp_path, monkeypatch):
+    def test_adds_few_images(self, tmp_path, monkeypatch):
         clock = Clock()
         monkeypatch.setattr(time, "monotonic", clock)
         with RunLog(tmp_path, Observer(a_config()), run_id="a") as log:

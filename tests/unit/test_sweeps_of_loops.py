@@ -1,7 +1,6 @@
-"""Sweeps of loops of one's own: what is compared, what is drawn, and which scheduler is chosen."""
+"""Sweeps of a user's loop, and runs inside the user's own Tuner."""
 
 import math
-import random
 from collections import Counter
 from types import SimpleNamespace
 
@@ -12,87 +11,29 @@ from ray.tune.execution.tune_controller import TuneController
 from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.records import Reported
-from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.metrics import Scores
-from ray_gossip.tuning.outcome import Outcome, rank
+from ray_gossip.tuning.outcome import rank
 from ray_gossip.tuning.search import scheduler, searcher
-from ray_gossip.tuning.space import Choice, Range
 from ray_gossip.tuning.trial import WithinTrial
 from tests.unit.telemetry_records import a_swarm, fold
-from tests.unit.test_tuning import ATrial
-
-LOOP = "train.loop=mine:train_loop"
-SPACE = "space.gossip.steps.choice=[5, 10]"
+from tests.unit.test_tuning import ATrial, a_sweep, an_outcome
 
 
-def load(*words):
-    return sweeps.load(None, [SPACE, *words])
-
-
-@pytest.mark.parametrize(
-    ("words", "named"),
-    [
-        ([LOOP], "tune.objectives=merged_accuracy"),
-        ([LOOP, "tune.objectives=max:a", "tune.scheduler=pbt"], "tune.scheduler=pbt"),
-        ([LOOP, "tune.objectives=bytes_sent", "tune.scheduler=asha"], "tune.scheduler=asha"),
-        ([LOOP, "tune.objectives=max:a", "tune.scheduler=asha"], "tune.scheduler=asha"),
-        ([LOOP, "tune.objectives=max:done"], "max:done"),
-        (["tune.objectives=max:f1"], "train.metrics"),
-        (["tune.objectives=merged_acuracy"], "did you mean merged_accuracy?"),
-        (["tune.objectives='max:'"], "max:"),
-    ],
-)
-def test_what_a_sweep_cannot_compare_is_named(words, named):
-    with pytest.raises(ConfigError) as error:
-        load(*words)
-    assert named in str(error.value)
-
-
-MANY = "space.gossip.alpha.uniform=[0.5, 1]"
-
-
-@pytest.mark.parametrize(
-    ("words", "chosen"),
-    [
-        (["tune.num_samples=2"], "none"),
-        (["space.gossip.group_size.grid=[2, 3, 4, 5, 6, 7, 8, 9, 10]", "tune.num_samples=1"], "asha"),
-        (["space.gossip.group_size.grid=[2, 3, 4, 5, 6, 7, 8, 9]", "tune.num_samples=1"], "none"),
-        ([MANY], "asha"),
-        ([MANY, "train.local_steps=100", "train.eval_every=100"], "none"),
-        ([MANY, LOOP, "tune.objectives=max:a"], "none"),
-        ([MANY, LOOP, "tune.objectives=max:a", "tune.grace_steps=50"], "asha"),
-        (["tune.scheduler=median"], "median"),
-    ],
-)
-def test_the_scheduler_is_chosen_by_the_number_and_the_length_of_trials(words, chosen):
-    assert load(*words).settings.tune.scheduler == chosen
-
-
-@pytest.mark.parametrize("seed", range(5))
-def test_draws_spread_over_the_values(seed):
-    chance = random.Random(seed)
-    assert set(Counter(Choice((1, 2, 3)).spread(9, chance)).values()) == {3}
-    assert sorted(Range("randint", 1, 4).spread(4, chance)) == [1, 2, 3, 4]
-    uniform, log = (sorted(Range(kind, 0.01, 1.0).spread(10, chance)) for kind in ("uniform", "loguniform"))
-    assert [int((value - 0.01) / 0.99 * 10) for value in uniform] == list(range(10))
-    assert [int(math.log10(value / 0.01) / 2 * 10) for value in log] == list(range(10))
-
-
-def reported(peer_index, step, **metrics):
+def reported_metrics(peer_index, step, **metrics):
     return Reported(peer_index=peer_index, wall_time=float(step), local_step=step, metrics=metrics)
 
 
-def test_a_result_has_what_the_loops_reported_at_its_name_and_does_not_steer_tune():
+def test_reported_metrics_keep_their_names_unless_these_are_taken():
     state = a_swarm(2)
     scores = Scores(state, target_accuracy=None)
-    fold(state, [reported(0, 20, accuracy=0.5, train_loss=1.0, bytes_sent=-1.0, done=1.0)])
+    fold(state, [reported_metrics(0, 20, accuracy=0.5, train_loss=1.0, bytes_sent=-1.0, done=1.0)])
     assert scores.evaluated_step() == 0
-    fold(state, [reported(1, 10, accuracy=0.7, train_loss=2.0, done=1.0)])
+    fold(state, [reported_metrics(1, 10, accuracy=0.7, train_loss=2.0, done=1.0)])
     assert scores.evaluated_step() == 10
     metrics = scores.metrics(local_step=10)
     assert metrics["accuracy"] == pytest.approx(0.6)
-    assert metrics["train_loss"] == pytest.approx(1.5)  # ours is not known for a loop
-    assert metrics["bytes_sent"] == 0  # ours is
+    assert metrics["train_loss"] == pytest.approx(1.5)  # a loop has no built-in value
+    assert metrics["bytes_sent"] == 0  # the built-in value wins
     assert "done" not in metrics
     assert metrics["reported/done"] == 1.0
 
@@ -109,7 +50,7 @@ def test_a_result_has_what_the_loops_reported_at_its_name_and_does_not_steer_tun
         ([{"CPU": 1.0}, *[{"CPU": 0.25}] * 4], None),
     ],
 )
-def test_a_trials_own_bundles_are_taken_or_refused(bundles, fits, tmp_path, monkeypatch):
+def test_the_bundles_of_a_trial_are_used_or_rejected(bundles, fits, tmp_path, monkeypatch):
     asked = tune.PlacementGroupFactory(bundles if bundles and any(bundles) else [{"CPU": 1.0}])
     group = None if bundles is None else SimpleNamespace(bundle_specs=asked.bundles if any(bundles) else bundles)
     filesystem = SimpleNamespace(type_name="local")
@@ -134,26 +75,24 @@ def test_a_trials_own_bundles_are_taken_or_refused(bundles, fits, tmp_path, monk
 def test_an_objective_that_was_never_reported_fails_the_trial_at_its_end():
     state = a_swarm(1)
     scores = Scores(state, target_accuracy=None, objectives=["max:acuracy"])
-    fold(state, [reported(0, 10, accuracy=0.5)])
-    scores.metrics(local_step=10)  # it may yet come
+    fold(state, [reported_metrics(0, 10, accuracy=0.5)])
+    scores.metrics(local_step=10)  # it may still be reported
     summary = {"merged_accuracy": None, "merged_loss": None, "consensus_distance": 0.0}
     with pytest.raises(ConfigError, match=r"max:acuracy .*did you mean accuracy\?"):
         scores.metrics(local_step=10, summary=summary)
 
 
-def test_what_is_reported_is_compared_in_its_direction():
-    outcomes = [an_outcome("one", 0.3), an_outcome("two", 0.1), an_outcome("three", math.nan)]
+def test_a_reported_objective_is_ranked_in_its_direction():
+    outcomes = [an_outcome(name, "finished", math.nan) for name in ("one", "two", "three")]
+    for outcome, value in zip(outcomes, (0.3, 0.1, math.nan), strict=True):
+        outcome.metrics["a"] = value
     assert [outcome.name for outcome in rank(outcomes, "max:a")] == ["one", "two", "three"]
     assert [outcome.name for outcome in rank(outcomes, "min:a")] == ["two", "one", "three"]
 
 
-def an_outcome(name, value):
-    metrics = {"local_step": 2, "a": value, "bytes_sent": 2.0, "train_s": 0.2, "merged_accuracy": math.nan}
-    return Outcome(name, {"gossip.steps": 5}, "finished", metrics, [metrics], cause="", num_failures=0)
-
-
-def test_asha_stops_a_loop_that_is_behind_in_what_it_reports():
-    sweep = load(LOOP, "tune.objectives=min:a", "tune.scheduler=asha", "tune.grace_steps=50")
+def test_asha_stops_a_loop_by_its_reported_metric():
+    words = ("train.loop=mine:train_loop", "tune.objectives=min:a", "tune.scheduler=asha", "tune.grace_steps=50")
+    sweep = a_sweep("space.seed.choice=[0]", *words)
     asha = scheduler(sweep, max_steps=1_000_000_000, num_at_once=2, place="nowhere")
     good, bad = ATrial("good"), ATrial("bad")
     for trial, value, decision in ((good, 0.1, "CONTINUE"), (bad, 0.9, "STOP")):
@@ -161,4 +100,4 @@ def test_asha_stops_a_loop_that_is_behind_in_what_it_reports():
         assert asha.on_trial_result(None, trial, {"local_step": 60, "a": value}) == decision
     seen = SimpleNamespace(_metric=None, _scheduler_alg=asha, _search_alg=searcher(sweep, []))
     before = Scores(a_swarm(2), target_accuracy=None).metrics(local_step=0)
-    TuneController._validate_result_metrics(seen, before)  # which comes before the first report
+    TuneController._validate_result_metrics(seen, before)  # Tune must accept a result before the first report

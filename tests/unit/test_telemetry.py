@@ -1,10 +1,9 @@
-"""What a run writes, read back the way a person's tools would: events and curves."""
+"""The state of a run, and the files that it writes: events, curves and the summary."""
 
 import dataclasses
 import itertools
 import math
 import re
-import time
 
 import pytest
 from tensorboard.plugins.custom_scalar.layout_pb2 import Layout
@@ -36,7 +35,7 @@ from tests.unit.telemetry_records import (
 )
 
 
-class TestTheEventLog:
+class TestEventLog:
     def test_holds_every_record_in_order_beside_the_config(self, write):
         log = write([started(0), progress(0, 10), report(0, 1, outcome="failed"), lost(0)])
         lines = events(log.run_dir)
@@ -53,12 +52,12 @@ class TestTheEventLog:
         assert complete["consensus_distance_before"] == pytest.approx(distance(x, y))
         assert complete["contraction"] == 0.0
 
-    def test_has_no_loss_of_a_guest_that_said_goodbye(self, write):
+    def test_does_not_report_an_external_peer_as_lost_after_it_left(self, write):
         left = PeerLeft(peer_index=5, wall_time=1003.0, local_step=10)
         log = write([started(0), finished(0), started(5), left, lost(5), lost(0)])
         assert [line["peer_index"] for line in events(log.run_dir) if line["event"] == "PeerLost"] == [0]
 
-    def test_writes_a_loss_that_is_not_finite_as_null_and_draws_it_as_it_is(self, write):
+    def test_writes_a_nan_loss_as_null_and_plots_it_as_nan(self, write):
         log = write([*map(started, range(2)), progress(0, 10, loss=math.nan), progress(1, 10, loss=2.0)])
         assert [line["loss"] for line in events(log.run_dir)[2:]] == [None, 2.0]
         assert math.isnan(curve(log, "peer-00", "train/loss")[0][1])
@@ -66,22 +65,14 @@ class TestTheEventLog:
 
     def test_is_readable_to_the_last_record_while_the_run_goes_on(self, tmp_path):
         with RunLog(tmp_path, Observer(a_config()), run_id="a-run") as log:
-            for step in range(50):  # nothing is left in a buffer that a kill -9 could take along
+            for step in range(50):  # nothing stays in a buffer, which kill -9 would lose
                 log.write(progress(0, step))
                 assert events(tmp_path)[-1]["local_step"] == step
+                assert curve(log, "peer-00", "train/loss")[-1] == (step, 1.0)
 
 
 class TestTensorBoard:
-    def test_is_readable_within_seconds_while_the_run_goes_on(self, tmp_path):
-        with RunLog(tmp_path / "run", Observer(a_config()), run_id="a-run") as log:
-            for step in (10, 20, 30):
-                log.write(progress(0, step))
-                deadline = time.monotonic() + 5.0
-                while curve(log, "peer-00", "train/loss")[-1:] != [(step, 1.0)]:
-                    assert time.monotonic() < deadline
-                    time.sleep(0.05)
-
-    def test_draws_each_peer_and_mean_and_extremes_of_the_swarm_under_the_same_tags(self, write):
+    def test_plots_each_peer_and_the_mean_and_extremes_of_the_swarm(self, write):
         trained = [progress(0, 10, loss=1.0), progress(0, 20, loss=2.0), progress(1, 10, loss=4.0)]
         log = write([*map(started, range(2)), *trained, evaluation(0, 20, 0.5), evaluation(1, 20, 0.75)])
         assert curve(log, "peer-00", "train/loss") == [(10, 1.0), (20, 2.0)]
@@ -91,7 +82,7 @@ class TestTensorBoard:
         assert curve(log, "swarm", "eval/accuracy") == [(20, 0.625)]
         assert curve(log, "swarm", "swarm/samples_per_s") == [(15, 200.0)]
 
-    def test_has_the_metrics_of_ones_own_and_no_accuracy_where_there_is_none(self, write):
+    def test_plots_custom_metrics_and_omits_a_missing_accuracy(self, write):
         own = [evaluation(peer, 20, None, metrics={"mae": 0.5 + 0.25 * peer}) for peer in range(2)]
         log = write([*map(started, range(2)), *own, evaluation(1, 40, None, merged=True, metrics={"mae": 0.25})])
         assert curve(log, "peer-01", "eval/mae") == [(20, 0.75)]
@@ -100,7 +91,7 @@ class TestTensorBoard:
         assert curve(log, "swarm", "eval/accuracy") == curve(log, "peer-01", "merged/accuracy") == []
         assert log.write_summary()["merged_accuracy"] is None
 
-    def test_goes_on_with_the_swarm_curves_when_a_peer_is_lost(self, write):
+    def test_continues_the_swarm_curves_when_a_peer_is_lost(self, write):
         replacement = [started(1), progress(1, 2)]  # which begins at step 0
         log = write([*map(started, range(2)), progress(0, 10), lost(1), progress(0, 20), *replacement, progress(0, 30)])
         assert curve(log, "swarm", "swarm/peers") == [(0, 1), (0, 2), (10, 1), (20, 1), (20, 2), (20, 2)]
@@ -108,14 +99,13 @@ class TestTensorBoard:
 
     def test_shows_the_classes_in_all_shards_once_every_peer_has_started_or_is_lost(self, write):
         three = [dataclasses.replace(started(i), class_counts=(10 * i, 5, 0)) for i in range(3)]
-        for more, is_there in (([], False), ([lost(3), lost(2)], True)):
-            assert (
-                "swarm/classes_of_peers" in accumulated(write([*three, *more]), "swarm").Tags()["images"]
-            ) == is_there
+        for more, is_shown in (([], False), ([lost(3), lost(2)], True)):
+            images = accumulated(write([*three, *more]), "swarm").Tags()["images"]
+            assert ("swarm/classes_of_peers" in images) == is_shown
 
 
-class TestThePicture:
-    def test_counts_rounds_anew_when_all_were_lost_and_begin_again_at_an_earlier_one(self):
+class TestSwarmState:
+    def test_accepts_earlier_rounds_after_all_peers_restart(self):
         state, ends = a_swarm(2), sketches(2, seed=1)
         early, late = ([report(i, number, before=end) for i, end in enumerate(ends)] for number in (3, 7))
         assert [each.round for each in fold(state, late + early)] == [7]
@@ -123,14 +113,14 @@ class TestThePicture:
 
     def test_a_lost_peer_stays_lost_until_it_is_replaced(self):
         state = a_swarm()
-        fold(state, [progress(2, 10), lost(2), progress(2, 20)])  # the last words of the dead may come late
+        fold(state, [progress(2, 10), lost(2), progress(2, 20)])  # a dead peer's last record may arrive late
         assert state.peers[2].status == "lost"
         fold(state, [started(2)])
         assert (state.peers[2].status, state.peers[2].local_step) == ("starting", 0)
 
 
-class TestTheEndOfTheSwarmsCurves:
-    def test_has_the_totals_and_what_each_peer_ended_with_though_one_was_done_first(self, write):
+class TestFinalPoints:
+    def test_include_the_totals_and_every_peer_even_if_one_finished_early(self, write):
         records = [*map(started, range(4)), *(progress(peer, 100) for peer in range(4))]
         records += [evaluation(0, 200, 0.6), progress(0, 200)]  # the others evaluate later, when it reports no more
         records += [record for peer in (1, 2, 3) for record in (progress(peer, 200), report(peer, 9))]
@@ -149,7 +139,7 @@ class TestTheEndOfTheSwarmsCurves:
             assert step == 200
             assert last == pytest.approx(value), tag
 
-    def test_has_what_each_loop_reported_last_though_nobody_answered_the_reports_of_the_slower_one(self, write):
+    def test_include_the_last_report_of_a_slower_loop(self, write):
         records = [*map(started, range(2)), reported(0, 100, 0.8), reported(0, 200, 0.9)]
         records += [reported(1, 100, 0.4), reported(1, 200, 0.5)]
         log = write([*records, progress(0, 200), progress(1, 200), finished(0), finished(1)])
@@ -158,18 +148,16 @@ class TestTheEndOfTheSwarmsCurves:
         assert values == pytest.approx((0.65, 0.7))
         assert [value for _, value in curve(log, "swarm", "bands/accuracy_min")] == pytest.approx([0.4, 0.5])
 
-    def test_waits_for_no_guest_whose_last_word_may_never_come(self, write):
-        guest, founders = NUM_PEERS, range(NUM_PEERS)
-        merged = [evaluation(peer, TOTAL_STEPS, 0.9, merged=True) for peer in founders]
-        log = write([*map(started, [*founders, guest]), *merged, *map(finished, founders)])
+    def test_do_not_wait_for_an_external_peer(self, write):
+        external, initial = NUM_PEERS, range(NUM_PEERS)
+        merged = [evaluation(peer, TOTAL_STEPS, 0.9, merged=True) for peer in initial]
+        log = write([*map(started, [*initial, external]), *merged, *map(finished, initial)])
         assert curve(log, "swarm", "merged/accuracy")
         assert curve(log, "swarm", "swarm/sent_mb")
 
 
-def test_curves_go_on_from_the_checkpoint_to_which_all_peers_went_back(tmp_path, monkeypatch):
-    monkeypatch.setattr(
-        "ray_gossip.telemetry.log._NUMBERS", itertools.count(8)
-    )  # of files: their names are sorted as texts
+def test_curves_continue_from_the_checkpoint_that_all_peers_restart_from(tmp_path, monkeypatch):
+    monkeypatch.setattr("ray_gossip.telemetry.log._NUMBERS", itertools.count(8))  # file 10 must sort after file 9
     with RunLog(tmp_path / "run", Observer(a_config(1)), run_id="a") as log:
         for record in (started(0), progress(0, 10), progress(0, 30), lost(0)):
             log.write(record)
@@ -180,7 +168,7 @@ def test_curves_go_on_from_the_checkpoint_to_which_all_peers_went_back(tmp_path,
         assert [step for step, _ in curve(log, run, "train/loss")] == [10, 25, 40]
 
 
-def test_the_layout_names_only_curves_that_there_are(write):
+def test_the_layout_names_only_existing_curves(write):
     x, y = sketches(2, seed=5)
     for train, accuracy, metrics in (
         ({}, 0.9, {}),

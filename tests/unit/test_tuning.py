@@ -1,4 +1,4 @@
-"""What a trial reports, which trials are stopped for it, and what the report makes of it: no trial is run."""
+"""The metrics, searchers, schedulers and reports of a sweep, without running a trial."""
 
 import json
 import math
@@ -22,12 +22,37 @@ from ray_gossip.tuning.outcome import Outcome, _outcome, pareto, rank
 from ray_gossip.tuning.plots import importance
 from ray_gossip.tuning.search import scheduler, searcher
 from ray_gossip.tuning.spent import Spent
+from ray_gossip.tuning.sweep import PLOT_FILES
 from ray_gossip.tuning.trial import WithinTrial
 from tests.unit.telemetry_records import a_config, a_swarm, evaluation, fold, lost, progress, report, reported, started
 
 
 def a_sweep(*words):
     return sweeps.load(None, ["train.eval_every=50", "train.local_steps=400", *words])
+
+
+class ATrial:
+    """The parts of a Tune trial that a scheduler uses. The trial named `all` is a baseline."""
+
+    def __init__(self, name):
+        self.trial_id = self.experiment_tag = name
+        self.config = {"baseline": "all" if name == "all" else "none"}
+        self.status = "RUNNING"
+        self.evaluated_params = {}
+        self.latest_checkpoint_result = None
+        self.run_metadata = SimpleNamespace(
+            checkpoint_manager=SimpleNamespace(checkpoint_config=SimpleNamespace(num_to_keep=None))
+        )
+
+    def is_finished(self):
+        return self.status == "TERMINATED"
+
+    def __str__(self):
+        return self.trial_id
+
+
+def result(step, accuracy, *, merged=math.nan):
+    return {"local_step": step, "peer_accuracy": accuracy, "merged_accuracy": merged}
 
 
 def an_outcome(name, end, accuracy, megabytes=1.0, *, lr=0.1):
@@ -47,7 +72,7 @@ def an_outcome(name, end, accuracy, megabytes=1.0, *, lr=0.1):
     return Outcome(name, {"optimizer.lr": lr}, end, history[-1], history, cause="", num_failures=0)
 
 
-class TestTheMetricsOfATrial:
+class TestTrialMetrics:
     def test_an_evaluation_counts_once_all_live_peers_have_done_it(self):
         state = a_swarm(3)
         scores = Scores(state, target_accuracy=None)
@@ -58,7 +83,7 @@ class TestTheMetricsOfATrial:
         assert scores.metrics(local_step=50)["peer_accuracy"] == pytest.approx(0.6)
         assert scores.metrics(local_step=50)["lost_peers"] == 1
 
-    def test_the_target_is_reached_when_the_peers_are_as_good_on_average(self):
+    def test_the_target_is_reached_by_the_mean_accuracy(self):
         state = a_swarm(1)
         scores = Scores(state, target_accuracy=0.8)
         fold(state, [started(0), progress(0, 10, wall_time=1000.0), report(0, 1), evaluation(0, 50, 0.7)])
@@ -69,7 +94,7 @@ class TestTheMetricsOfATrial:
         fold(state, [report(0, 3)])
         assert scores.metrics(local_step=150)["bytes_to_target"] == 2_000_000
 
-    def test_count_on_from_those_of_the_checkpoint_from_which_the_trial_goes_on(self):
+    def test_continue_from_the_metrics_of_a_checkpoint(self):
         first, second = a_swarm(1), a_swarm(1)
         fold(first, [started(0), progress(0, 10, wall_time=1000.0), report(0, 1), evaluation(0, 50, 0.7)])
         fold(first, [progress(0, 60, wall_time=1020.0)])
@@ -86,36 +111,27 @@ class TestTheMetricsOfATrial:
         assert (after["peer_accuracy"], after["seconds_to_target"]) == (0.8, 20.0)
 
 
-class TestWhatIsBest:
-    def test_a_trial_without_a_merged_model_counts_by_its_peers_until_it_is_finished(self):
+class TestRanking:
+    def test_the_peers_stand_in_for_the_averaged_model_until_a_trial_finishes(self):
         stopped = {"merged_accuracy": math.nan, "peer_accuracy": 0.4, "bytes_to_target": math.nan}
         assert comparable("merged_accuracy", stopped) == 0.4
         assert comparable("merged_accuracy", {**stopped, "finished": 1}) == -math.inf
         assert comparable("bytes_to_target", stopped) == math.inf
 
-    def test_a_trial_that_finished_with_a_merged_model_comes_before_one_that_was_stopped(self):
-        ends = {
-            "stopped": "stopped_early",
-            "without": "finished",
-            "worse": "finished",
-            "better": "finished",
-            "failed": "failed",
-        }
-        accuracies = (0.99, 0.95, 0.8, 0.9, 0.95)
-        outcomes = [an_outcome(name, end, each) for (name, end), each in zip(ends.items(), accuracies, strict=True)]
+    def test_finished_trials_come_before_stopped_and_failed_ones(self):
+        trials = [("stopped_early", 0.99), ("finished", 0.95), ("finished", 0.8), ("finished", 0.9), ("failed", 0.95)]
+        outcomes = [an_outcome(number, end, accuracy) for number, (end, accuracy) in enumerate(trials)]
         outcomes[1].metrics["merged_accuracy"] = math.nan
-        names = [each.name for each in rank(outcomes, "merged_accuracy")]
-        assert names[:2] == ["better", "worse"]
-        assert names[-1] == "failed"
+        assert [each.name for each in rank(outcomes, "merged_accuracy")] == [3, 2, 1, 0, 4]
 
-    def test_to_have_cost_little_by_the_time_the_sweep_was_ended_is_no_merit(self):
+    def test_the_cost_of_an_unfinished_trial_is_extrapolated(self):
         begun, far = an_outcome("begun", "unfinished", 0.2), an_outcome("far", "unfinished", 0.8)
         begun.metrics.update(share_done=0.1, bytes_sent=5e6, train_s=5.0)
         far.metrics.update(share_done=0.9, bytes_sent=25e6, train_s=30.0)
         for objective in ("bytes_sent", "train_s"):
             assert [each.name for each in rank([begun, far], objective)] == ["far", "begun"]
 
-    def test_the_pareto_front_holds_trials_that_nothing_beats_without_losing_something(self):
+    def test_the_pareto_front_holds_the_undominated_finished_trials(self):
         trials = [("accurate", 0.95, 10), ("thrifty", 0.90, 1), ("beaten", 0.90, 5), ("as thrifty", 0.90, 1)]
         outcomes = [an_outcome(name, "finished", accuracy, size) for name, accuracy, size in trials]
         outcomes += [
@@ -125,7 +141,7 @@ class TestWhatIsBest:
         front = pareto(outcomes, ["merged_accuracy", "bytes_sent"])
         assert [each.name for each in front] == ["accurate", "thrifty", "as thrifty"]
 
-    def test_the_key_that_matters_is_told_from_the_one_that_does_not(self):
+    def test_importance_finds_the_key_that_matters(self):
         sweep = a_sweep("space.optimizer.lr.uniform=[0.01, 0.2]", "space.seed.choice=[0, 1]")
         outcomes = [an_outcome(f"{i}", "finished", 0.5 + i / 40) for i in range(1, 17)]
         for i, outcome in enumerate(outcomes, 1):
@@ -133,32 +149,31 @@ class TestWhatIsBest:
         assert importance(sweep, outcomes)["optimizer.lr"] > 0.8
         assert importance(sweep, outcomes[:3]) == {}
 
-    def test_pictures_are_drawn_of_whatever_there_is(self):
+    def test_plots_are_drawn_from_partial_results(self):
         sweep = a_sweep("space.optimizer.lr.loguniform=[0.01, 0.2]")
         some = [an_outcome("best", "finished", 0.9), an_outcome("stopped", "stopped_early", 0.4, lr=0.02)]
-        assert set(plots.draw(sweep, some, best=some[0], front=[])) == set(plots.NAMES)
+        assert set(plots.draw(sweep, some, best=some[0], front=[])) == set(PLOT_FILES)
         assert plots.draw(sweep, [], best=None, front=[]) == {}
         begun = Outcome("begun", {"optimizer.lr": 0.1}, "unfinished", {"local_step": 0}, [], cause="", num_failures=0)
         plots.draw(sweep, [begun], best=None, front=[])  # without a warning
 
 
-def a_trial(point, **told):
-    """As `ExperimentAnalysis` reads it from JSON."""
+def a_trial(point):
+    """Returns a finished trial as `ExperimentAnalysis` reads it from JSON."""
     return SimpleNamespace(
-        **{"status": "TERMINATED", "last_result": {"finished": 1}, "num_failures": 0, "trial_id": "x", **told},
-        config=json.loads(json.dumps(point)),
+        status="TERMINATED", last_result={"finished": 1}, num_failures=0, config=json.loads(json.dumps(point))
     )
 
 
-class TestWhatTuneHasLeft:
+class TestStoredTrials:
     @pytest.mark.parametrize("values", ["betas.grid=[[0.9, 0.98], [0.9, 0.999]]", "grid=[{eps: 1e-8}, {eps: 1e-7}]"])
-    def test_lists_and_mappings_as_values_are_those_of_the_space(self, values):
+    def test_lists_and_mappings_read_from_json_match_the_space(self, values):
         sweep = a_sweep("optimizer.name=Adam", f"space.optimizer.args.{values}", "space.seed.grid=[1, 2, 3, 4]")
         outcomes = [_outcome(a_trial(point), None, []) for point in sweep.points()[0]]
         for number, outcome in enumerate(outcomes):
             outcome.metrics.update(an_outcome("", "finished", 0.5 + number / 20).metrics)
         assert importance(sweep, outcomes).keys() == sweep.space.keys()
-        assert set(plots.draw(sweep, outcomes, best=None, front=[])) == set(plots.NAMES)
+        assert set(plots.draw(sweep, outcomes, best=None, front=[])) == set(PLOT_FILES)
 
     def test_checkpoints_that_a_trial_writes_while_it_is_stopped_are_removed_too(self, tmp_path):
         spent, trial, folder = Spent(str(tmp_path)), "trial-001", tmp_path / "trial-001" / "checkpoints"
@@ -177,8 +192,8 @@ def test_a_baseline_may_leave_a_key_unset_that_the_space_has_a_range_for(tmp_pat
     assert list(tmp_path.iterdir())
 
 
-class TestWhoIsStoppedEarly:
-    def test_asha_stops_the_hopeless_but_no_baseline_and_nobody_before_the_first_evaluation(self):
+class TestEarlyStopping:
+    def test_asha_stops_bad_trials_but_no_baseline_and_none_before_its_first_evaluation(self):
         sweep = a_sweep("space.seed.choice=[0]", "tune.baselines=all", "tune.scheduler=asha")
         asha = scheduler(sweep, max_steps=400, num_at_once=4, place="nowhere")
         good, bad, baseline = (ATrial(name) for name in ("good", "bad", "all"))
@@ -192,14 +207,9 @@ class TestWhoIsStoppedEarly:
 
     @pytest.mark.parametrize("name", ["asha", "median"])
     @pytest.mark.parametrize("lost", [math.inf, math.nan])
-    def test_a_trial_that_diverged_keeps_nobody_else_from_being_stopped(self, name, lost):
-        words = [
-            "space.seed.choice=[0]",
-            "tune.objectives=merged_loss",
-            f"tune.scheduler={name}",
-            "tune.grace_steps=50",
-        ]
-        rule = scheduler(a_sweep(*words), max_steps=400, num_at_once=9, place="nowhere")
+    def test_a_diverged_trial_does_not_protect_other_bad_trials(self, name, lost):
+        words = ("tune.objectives=merged_loss", f"tune.scheduler={name}", "tune.grace_steps=50")
+        rule = scheduler(a_sweep("space.seed.choice=[0]", *words), max_steps=400, num_at_once=9, place="nowhere")
         controller = SimpleNamespace(get_live_trials=lambda: [SimpleNamespace(status="PENDING")])
         decisions = []
         for number, loss in enumerate((0.1, lost, 0.2, 0.3, 5.0, 1e30)):
@@ -211,7 +221,7 @@ class TestWhoIsStoppedEarly:
         assert [decisions[0], *decisions[-2:]] == ["CONTINUE", "STOP", "STOP"]
 
 
-class TestAPopulation:
+class TestPopulationBasedTraining:
     words = (
         "tune.scheduler=pbt",
         "tune.perturb_steps=50",
@@ -222,7 +232,7 @@ class TestAPopulation:
         "space.gossip.steps.randint=[1, 3]",
     )
 
-    def test_changes_values_within_the_space_and_to_those_that_go_together(self):
+    def test_perturbed_values_stay_in_the_space_and_valid_together(self):
         sweep, ahead = a_sweep(*self.words), ATrial("ahead")
         population = scheduler(sweep, max_steps=400, num_at_once=3, place="nowhere")
         groups = {"gossip.group_size": 4, "gossip.min_group_size": 4}
@@ -235,7 +245,7 @@ class TestAPopulation:
             assert point["gossip.steps"] in (1, 2, 3)
 
     def begun(self, trial, *, num_at_once):
-        """A population in which this trial runs and another waits."""
+        """Returns the decision function of a population in which this trial runs and another is paused."""
         sweep = a_sweep(*self.words, "tune.baselines=all")
         population = scheduler(sweep, max_steps=400, num_at_once=num_at_once, place="nowhere")
         trials = [trial, ATrial("waiting")]
@@ -246,13 +256,13 @@ class TestAPopulation:
         return partial(population.on_trial_result, controller, trial)
 
     @pytest.mark.parametrize(("num_at_once", "decision"), [(1, "PAUSE"), (2, "CONTINUE")])
-    def test_takes_turns_only_where_the_cluster_does_not_hold_all_at_once(self, num_at_once, decision):
+    def test_trials_take_turns_only_if_they_do_not_all_fit(self, num_at_once, decision):
         decide = self.begun(ATrial("running"), num_at_once=num_at_once)
         assert decide(result(0, math.nan)) == "CONTINUE"
         assert decide(result(50, 0.5)) == decision
         assert self.begun(ATrial("all"), num_at_once=num_at_once)(result(100, 0.1)) == "CONTINUE", "a baseline"
 
-    def test_counts_the_turn_of_a_trial_that_was_started_again_from_its_checkpoint(self):
+    def test_the_turn_of_a_restarted_trial_counts_from_its_checkpoint(self):
         trial = ATrial("again")
         trial.latest_checkpoint_result = SimpleNamespace(metrics=result(100, 0.5))
         decide = self.begun(trial, num_at_once=1)
@@ -260,14 +270,14 @@ class TestAPopulation:
         assert decide(result(150, 0.5)) == "PAUSE"
 
 
-class TestWhichTrialComesNext:
-    def test_known_points_in_their_order_then_nothing(self):
+class TestSearcher:
+    def test_suggests_the_points_in_order_and_then_finishes(self):
         sweep = a_sweep("space.seed.grid=[3, 1, 2]")
         points = searcher(sweep, sweep.points()[0])
         assert [points.suggest(name) for name in "abc"] == [{"seed": 3}, {"seed": 1}, {"seed": 2}]
         assert points.suggest("d") == "FINISHED"
 
-    def test_optuna_follows_the_baselines_and_what_it_suggests_is_a_config(self, tmp_path):
+    def test_optuna_follows_the_baselines_and_suggests_only_valid_configs(self, tmp_path):
         sweep = a_sweep(
             "space.gossip.group_size.choice=[2, 4]",
             "space.gossip.min_group_size.choice=[2, 3, 4]",
@@ -303,31 +313,7 @@ def test_as_many_trials_run_at_once_as_their_bundles_fit(peers, placement, nodes
     assert num_that_fit(swarm, [{"CPU": 64.0, "GPU": float(gpus)} for gpus in nodes]) == fit
 
 
-class ATrial:
-    """What a scheduler sees of one; `all` is a baseline."""
-
-    def __init__(self, name):
-        self.trial_id = self.experiment_tag = name
-        self.config = {"baseline": "all" if name == "all" else "none"}
-        self.status = "RUNNING"
-        self.evaluated_params = {}
-        self.latest_checkpoint_result = None
-        self.run_metadata = SimpleNamespace(
-            checkpoint_manager=SimpleNamespace(checkpoint_config=SimpleNamespace(num_to_keep=None))
-        )
-
-    def is_finished(self):
-        return self.status == "TERMINATED"
-
-    def __str__(self):
-        return self.trial_id
-
-
-def result(step, accuracy, *, merged=math.nan):
-    return {"local_step": step, "peer_accuracy": accuracy, "merged_accuracy": merged}
-
-
-def test_what_tensorboard_reads_of_a_trial_takes_no_memory_and_stays_when_it_is_started_again(tmp_path):
+def test_hparams_keep_no_results_in_memory_and_survive_a_restart(tmp_path):
     logger = HParamsLogger(a_sweep("space.optimizer.lr.uniform=[0.01, 0.2]"))
     trial = SimpleNamespace(trial_id="a", local_path=str(tmp_path / "trial-001"), config={"optimizer.lr": 0.1})
     trial.init_local_path = Path(trial.local_path).mkdir
@@ -357,58 +343,39 @@ def test_the_first_and_the_last_result_after_each_evaluation_are_kept():
     assert found.metrics == found.history[-1] == {"local_step": 450, "bytes_sent": 999}
 
 
-SPACE = "space.seed.choice=[1, 2]"
-OWN = ("train.loss=tests.yours.losses:huber", "train.metrics={mae: tests.yours.losses:mae}")
+def within_trial(folder, monkeypatch):
+    storage = SimpleNamespace(storage_filesystem=SimpleNamespace(type_name="local"), trial_fs_path=str(folder))
+    monkeypatch.setattr("ray.tune.get_context", lambda: SimpleNamespace(get_storage=lambda: storage))
+    return WithinTrial(folder.name)
 
 
-@pytest.mark.parametrize(
-    ("words", "compared"),
-    [
-        (["tune.objectives=bytes_sent"], "merged_accuracy"),
-        (["tune.objectives=[bytes_sent, merged_loss]"], "merged_loss"),
-        ([*OWN, "tune.objectives=[bytes_sent, 'min:mae']"], "min:mae"),
-        ([*OWN, "tune.objectives=bytes_sent"], "merged_loss"),
-    ],
-)
-def test_schedulers_compare_by_what_there_is(words, compared):
-    assert sweeps.load(None, [SPACE, *words]).settings.compared == compared
-
-
-def test_an_override_goes_before_a_space_over_its_alternative(tmp_path):
-    (tmp_path / "sweep.yaml").write_text("space: {gossip.steps: {choice: [5, 10]}, seed: {choice: [1, 2]}}")
-    sweep = sweeps.load(tmp_path / "sweep.yaml", ["gossip.seconds=2"])
-    assert [*sweep.space] == ["seed"]
-    assert sweep.config({"seed": 1}).gossip.seconds == 2
-
-
-def test_tune_hears_of_a_trial_in_which_a_peer_was_replaced(monkeypatch):
-    state, trial, told = a_swarm(2), object.__new__(WithinTrial), []
-    trial._told = {}
-    trial._metrics = lambda state, summary=None: {}
-    monkeypatch.setattr("ray.tune.report", lambda _: told.append(1))
-    for peer in (0, 1):  # what peers say comes in batches
+def test_tune_keeps_getting_results_after_a_peer_is_replaced_or_lost(tmp_path, monkeypatch):
+    state, trial, results = a_swarm(2), within_trial(tmp_path, monkeypatch), []
+    monkeypatch.setattr("ray.tune.report", lambda _: results.append(1))
+    for peer in (0, 1):  # records arrive in batches
         for step in (50, 100, 150):
             fold(state, [evaluation(peer, step, 0.5)])
             trial.see(state)
             trial.see(state)
-    assert len(told) == 3
-    fold(state, [started(1), evaluation(0, 200, 0.5)])  # another process of peer 1
+    assert len(results) == 3
+    fold(state, [started(1), evaluation(0, 200, 0.5)])  # peer 1 is replaced
     trial.see(state)
-    assert len(told) == 3
+    assert len(results) == 3
     fold(state, [evaluation(1, 200, 0.5)])
     trial.see(state)
-    assert len(told) == 4
+    assert len(results) == 4
     fold(state, [*(evaluation(0, step, 0.5) for step in (250, 300, 350)), lost(1)])  # the slower one
     for _ in range(5):
         trial.see(state)
-    assert len(told) == 5, "one result for now, not one for each that had to wait"
+    assert len(results) == 5, "one result, not one for each delayed measurement"
 
 
-def test_tune_hears_of_a_loss_that_is_no_number_any_more():
-    """It ends a whole sweep at a result that lacks its metric."""
-    state, trial = SwarmState(peers=range(2), total_steps=None), object.__new__(WithinTrial)
-    trial._scores = None
+def test_tune_gets_a_reported_metric_even_if_it_is_nan(tmp_path, monkeypatch):
+    """Tune aborts the whole sweep at a result that lacks its metric."""
+    state, results = SwarmState(peers=range(2), total_steps=None), []
+    monkeypatch.setattr("ray.tune.report", results.append)
     fold(state, [started(0), started(1), reported(0, 10, 0.5), reported(1, 10, math.nan)])
-    metrics = trial._metrics(state)
+    within_trial(tmp_path, monkeypatch).see(state)
+    (metrics,) = results
     assert math.isnan(metrics["accuracy"])
     assert "peer_loss" not in metrics
