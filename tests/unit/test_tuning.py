@@ -1,26 +1,34 @@
 """The metrics, searchers, schedulers and reports of a sweep, without running a trial."""
 
+import itertools
 import json
 import math
 import pickle
+from collections import Counter
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from pandas import DataFrame
+from ray import tune
+from ray.tune.execution.tune_controller import TuneController
 from tensorboard.backend.event_processing.plugin_event_multiplexer import EventMultiplexer
 from tensorboard.plugins.hparams import metadata
 
+from ray_gossip.config import parse
+from ray_gossip.errors import ConfigError
+from ray_gossip.records import Reported
 from ray_gossip.resources import num_that_fit
 from ray_gossip.telemetry import SwarmState
 from ray_gossip.tuning import plots
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.hparams import HParamsLogger, write_columns
-from ray_gossip.tuning.metrics import Scores, comparable
+from ray_gossip.tuning.metrics import HOPELESS, Scores, comparable
 from ray_gossip.tuning.outcome import Outcome, _outcome, pareto, rank
 from ray_gossip.tuning.plots import importance
 from ray_gossip.tuning.search import scheduler, searcher
+from ray_gossip.tuning.session import check_saved_state
 from ray_gossip.tuning.spent import Spent
 from ray_gossip.tuning.sweep import PLOT_FILES
 from ray_gossip.tuning.trial import WithinTrial
@@ -379,3 +387,162 @@ def test_tune_gets_a_reported_metric_even_if_it_is_nan(tmp_path, monkeypatch):
     (metrics,) = results
     assert math.isnan(metrics["accuracy"])
     assert "peer_loss" not in metrics
+
+
+def write_results(place, name, *results):
+    """Writes results like Tune's logger, with a truncated last line as after a killed driver."""
+    (place / name).mkdir()
+    lines = [json.dumps(each) for each in results]
+    (place / name / "result.json").write_text("\n".join([*lines, lines[-1][:20]]))
+
+
+@pytest.mark.parametrize("name", ["asha", "median"])
+def test_a_resumed_scheduler_keeps_good_trials_and_compares_new_ones_with_them(name, tmp_path):
+    sweep = a_sweep("space.seed.choice=[0]", f"tune.scheduler={name}", "tune.grace_steps=50")
+    far, near = [result(50, 0.5), result(140, 0.9)], [result(50, 0.6)]
+    write_results(tmp_path, "far", *far)
+    write_results(tmp_path, "near", *near)
+    write_results(tmp_path, "done", result(50, 0.6), result(400, 0.95, merged=0.95))
+    rule = scheduler(sweep, max_steps=400, num_at_once=4, place=str(tmp_path))
+    trials = [ATrial(each) for each in ("done", "far", "near", "new")]
+    for trial in trials:
+        rule.on_trial_add(None, trial)
+    _, first, second, new = trials
+    assert rule.on_trial_result(None, first, far[-1]) == "CONTINUE"
+    assert rule.on_trial_result(None, second, near[-1]) == "CONTINUE"
+    assert rule.on_trial_result(None, new, result(50, 0.1)) == "STOP"
+
+
+@pytest.mark.parametrize("name", ["asha", "median"])
+def test_a_loop_is_not_stopped_before_it_reports_its_objective(name):
+    words = ("train.loop=tests.swarm.plain_loop.train:main", "tune.objectives=max:accuracy", "tune.grace_steps=500")
+    sweep = a_sweep("space.seed.choice=[0]", f"tune.scheduler={name}", *words)
+    rule = scheduler(sweep, max_steps=10**9, num_at_once=4, place="nowhere")
+    small, *large = (ATrial(each) for each in "abcd")
+    for trial in (small, *large):
+        rule.on_trial_add(None, trial)
+    for trial, step in itertools.product(large, (500, 800)):
+        assert rule.on_trial_result(None, trial, {"local_step": step, "accuracy": 0.5}) == "CONTINUE"
+    assert rule.on_trial_result(None, small, {"local_step": 500, "loss": 1.0}) == "CONTINUE"
+    assert rule.on_trial_result(None, small, {"local_step": 780, "accuracy": 0.1}) == "STOP"
+
+
+def test_the_median_rule_replays_trials_that_it_would_now_stop(tmp_path):
+    """Tune restores the latest trial first, so an early bad trial is compared with all the others."""
+    sweep = a_sweep("space.seed.choice=[0]", "tune.scheduler=median", "tune.grace_steps=50")
+    rule = scheduler(sweep, max_steps=400, num_at_once=1, place=str(tmp_path))
+    for number, accuracy in enumerate((0.9, 0.8, 0.7, 0.6, 0.1)):
+        write_results(tmp_path, str(number), *(result(step, accuracy) for step in (50, 100, 150, 200)))
+        rule.on_trial_add(None, trial := ATrial(str(number)))
+    rule.on_trial_add(None, trial)  # it failed and is retried
+    assert rule.on_trial_result(None, trial, result(250, 0.95)) == "CONTINUE"
+
+
+@pytest.mark.parametrize("is_hopeless", [True, False], ids=["by its values", "by an outage"])
+def test_optuna_avoids_values_that_make_trials_fail(is_hopeless):
+    sweep = a_sweep("tune.searcher=optuna", "tune.num_samples=40", "space.optimizer.lr.uniform=[0.01, 1]", "seed=1")
+    search = searcher(sweep, [])
+    points = []
+    for number in range(40):
+        point = search.suggest(str(number))
+        points.append(point["optimizer.lr"])
+        fails = points[-1] > 0.5
+        if fails and is_hopeless:
+            search.on_trial_result(str(number), {HOPELESS: 1})
+        search.on_trial_complete(str(number), None if fails else result(400, 0.9, merged=0.9), error=fails)
+    num_tried_again = sum(each > 0.5 for each in points[20:])
+    assert num_tried_again <= 4 if is_hopeless else num_tried_again > 4, points
+
+
+def test_a_truncated_state_file_is_reported_instead_of_restarting_the_sweep(tmp_path):
+    check_saved_state(str(tmp_path))
+    for name, text in (("2026-01-01", "{}"), ("2026-01-02", '{"trial_data": [')):
+        (tmp_path / f"experiment_state-{name}.json").write_text(text)
+    with pytest.raises(ConfigError, match=r"2026-01-02\.json .*2026-01-01"):
+        check_saved_state(str(tmp_path))
+    (tmp_path / "experiment_state-2026-01-02.json").unlink()
+    check_saved_state(str(tmp_path))
+
+
+def reported_metrics(peer_index, step, **metrics):
+    return Reported(peer_index=peer_index, wall_time=float(step), local_step=step, metrics=metrics)
+
+
+def test_reported_metrics_keep_their_names_unless_these_are_taken():
+    state = a_swarm(2)
+    scores = Scores(state, target_accuracy=None)
+    fold(state, [reported_metrics(0, 20, accuracy=0.5, train_loss=1.0, bytes_sent=-1.0, done=1.0)])
+    assert scores.evaluated_step() == 0
+    fold(state, [reported_metrics(1, 10, accuracy=0.7, train_loss=2.0, done=1.0)])
+    assert scores.evaluated_step() == 10
+    metrics = scores.metrics(local_step=10)
+    assert metrics["accuracy"] == pytest.approx(0.6)
+    assert metrics["train_loss"] == pytest.approx(1.5)  # a loop has no built-in value
+    assert metrics["bytes_sent"] == 0  # the built-in value wins
+    assert "done" not in metrics
+    assert metrics["reported/done"] == 1.0
+
+
+@pytest.mark.parametrize(
+    ("bundles", "fits"),
+    [
+        (None, False),
+        ([{}], False),
+        ([{}, *[{"CPU": 0.25}] * 4], True),
+        ([{"CPU": 0.25}] * 4, None),  # the trial itself is in the first
+        ([{"CPU": 1.0}], None),
+        ([{}, *[{"CPU": 0.25}] * 3], None),
+        ([{"CPU": 1.0}, *[{"CPU": 0.25}] * 4], None),
+    ],
+)
+def test_the_bundles_of_a_trial_are_used_or_rejected(bundles, fits, tmp_path, monkeypatch):
+    asked = tune.PlacementGroupFactory(bundles if bundles and any(bundles) else [{"CPU": 1.0}])
+    group = None if bundles is None else SimpleNamespace(bundle_specs=asked.bundles if any(bundles) else bundles)
+    filesystem = SimpleNamespace(type_name="local")
+    storage = SimpleNamespace(storage_filesystem=filesystem, trial_fs_path=str(tmp_path))
+    context = SimpleNamespace(get_storage=lambda: storage, get_trial_resources=lambda: asked)
+    monkeypatch.setattr("ray_gossip.tuning.trial.get_current_placement_group", lambda: group)
+    monkeypatch.setattr("ray.tune.get_context", lambda: context)
+    monkeypatch.setattr("ray_gossip.tuning.trial._runs", Counter())
+    (tmp_path / "run-2").mkdir()
+    (tmp_path / "run-2" / "events.jsonl").touch()  # of an attempt that failed
+    trial, second, other = (WithinTrial(trial_id) for trial_id in ("one", "one", "other"))
+    assert (tmp_path / "run-2" / "attempt-1" / "events.jsonl").exists()
+    assert (trial.run_dir, second.run_dir, other.run_dir) == (tmp_path, tmp_path / "run-2", tmp_path)
+    swarm = parse({"swarm": {"num_peers": 4, "cpus_per_peer": 0.25}}).swarm
+    if fits is None:
+        with pytest.raises(ConfigError, match=r"tune\.with_resources\(trial, .*0\.25\}\] \* 4"):
+            trial.group(swarm)
+    else:
+        assert trial.group(swarm) is (group if fits else None)
+
+
+def test_an_objective_that_was_never_reported_fails_the_trial_at_its_end():
+    state = a_swarm(1)
+    scores = Scores(state, target_accuracy=None, objectives=["max:acuracy"])
+    fold(state, [reported_metrics(0, 10, accuracy=0.5)])
+    scores.metrics(local_step=10)  # it may still be reported
+    summary = {"merged_accuracy": None, "merged_loss": None, "consensus_distance": 0.0}
+    with pytest.raises(ConfigError, match=r"max:acuracy .*did you mean accuracy\?"):
+        scores.metrics(local_step=10, summary=summary)
+
+
+def test_a_reported_objective_is_ranked_in_its_direction():
+    outcomes = [an_outcome(name, "finished", math.nan) for name in ("one", "two", "three")]
+    for outcome, value in zip(outcomes, (0.3, 0.1, math.nan), strict=True):
+        outcome.metrics["a"] = value
+    assert [outcome.name for outcome in rank(outcomes, "max:a")] == ["one", "two", "three"]
+    assert [outcome.name for outcome in rank(outcomes, "min:a")] == ["two", "one", "three"]
+
+
+def test_asha_stops_a_loop_by_its_reported_metric():
+    words = ("train.loop=mine:train_loop", "tune.objectives=min:a", "tune.scheduler=asha", "tune.grace_steps=50")
+    sweep = a_sweep("space.seed.choice=[0]", *words)
+    asha = scheduler(sweep, max_steps=1_000_000_000, num_at_once=2, place="nowhere")
+    good, bad = ATrial("good"), ATrial("bad")
+    for trial, value, decision in ((good, 0.1, "CONTINUE"), (bad, 0.9, "STOP")):
+        asha.on_trial_add(None, trial)
+        assert asha.on_trial_result(None, trial, {"local_step": 60, "a": value}) == decision
+    seen = SimpleNamespace(_metric=None, _scheduler_alg=asha, _search_alg=searcher(sweep, []))
+    before = Scores(a_swarm(2), target_accuracy=None).metrics(local_step=0)
+    TuneController._validate_result_metrics(seen, before)  # Tune must accept a result before the first report
