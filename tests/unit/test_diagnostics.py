@@ -195,7 +195,7 @@ class TestIsolatedPeer:
 
 
 @pytest.mark.parametrize(
-    ("gossip", "rounds", "num_told", "key"),
+    ("gossip", "rounds", "num_warnings", "key"),
     [
         ({}, {"gap": int(1.5 * H) + 1}, 0, ""),
         ({}, {"gap": int(1.5 * H) + 2}, 1, "gossip.steps"),
@@ -289,7 +289,7 @@ def group_round(number, *causes):
 
 
 @pytest.mark.parametrize(
-    ("is_far", "num_told", "present"),
+    ("is_far", "num_warnings", "active"),
     [
         (lambda number: True, 1, ["far"]),
         (lambda number: number < 8, 1, []),  # it is like the others again
@@ -318,7 +318,7 @@ class TestEndOfRun:
     def own(self, accuracy):
         return [evaluation(peer, 40, accuracy) for peer in range(2)]
 
-    @pytest.mark.parametrize(("spoilt", "num_told"), [(2, 0), (3, 1)])
+    @pytest.mark.parametrize(("failed", "num_warnings"), [(2, 0), (3, 1)])
     def test_warns_if_most_rounds_of_a_short_run_failed(self, failed, num_warnings):
         cause = "no group of 2: peer-00 does not answer"
         ended = [("alone" if number < failed else "averaged") for number in range(4)]
@@ -375,7 +375,7 @@ class TestFailedRoundsAtTheEnd:
         return swarm.state.warnings["rounds"]
 
     @pytest.mark.parametrize(
-        ("spoilt", "final_cause", "is_over"),
+        ("failed", "final_cause", "is_over"),
         [
             ((True, True, True, False), "", True),
             ((False, True, True, True), "", False),
@@ -411,7 +411,7 @@ class TestDivergedModel:
         last = replace(evaluation(0, 40, accuracy, merged=merged), loss=math.nan)
         assert len(self.warnings(evaluation(0, 40, accuracy), last, finished(0), finished(1))) == 1
 
-    @pytest.mark.parametrize(("value", "num_told"), [(math.nan, 1), (math.inf, 1), (1.0, 0)])
+    @pytest.mark.parametrize(("value", "num_warnings"), [(math.nan, 1), (math.inf, 1), (1.0, 0)])
     def test_is_detected_by_its_parameters(self, value, num_warnings):
         ends = [finished(peer, sketch=(1.0, value)) for peer in range(2)]
         measured_on_nothing = replace(evaluation(0, 40, math.nan), loss=math.nan)
