@@ -63,6 +63,7 @@ class Tally:
         elif self._swarm_window and self._bad_fraction(SHORT_WINDOW) <= _RESOLVED_LIMIT:
             self._swarm_window = 0
             self._by_peer.clear()  # otherwise the old rounds would trigger the warning again
+            self._failing_peers.clear()  # a peer that still fails is found again by its next rounds
 
     def forget(self, peer_index: int) -> None:
         """Drops the rounds of a peer that is gone or has restarted."""

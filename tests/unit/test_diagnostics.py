@@ -19,6 +19,7 @@ from ray_gossip.records import Notice, PeerLeft, RoundReport, RunResumed
 from ray_gossip.status_text import print_summary
 from ray_gossip.telemetry import Observer, RunLog, SwarmRound, SwarmState, diagnostics
 from ray_gossip.telemetry.diagnostics import Diagnostics, advice_on, advice_on_end
+from ray_gossip.telemetry.tally import Tally
 from tests.unit.telemetry_records import (
     because,
     curve,
@@ -162,6 +163,25 @@ class TestFailedRounds:
         assert swarm.warnings == []
         swarm.rounds(range(25, 35), interval_s=0.1, outcome="alone", cause=BUSY)
         assert len(swarm.warnings) == 1
+
+
+def test_a_peer_that_still_fails_after_the_swarm_recovered_is_counted_anew():
+    tally = Tally()
+
+    def add_round(number, failing):
+        for each in rounds_of(range(8), number):
+            tally.add(each, is_bad=each.peer_index in failing)
+
+    for number in range(10):
+        add_round(number, failing=range(8))
+    assert tally.subject.endswith("of 8 peers")
+    for number in range(10, 15):
+        add_round(number, failing=[3])
+    assert tally.bad == []  # raised KeyError: peer 3 counted as failing, but its rounds had been dropped
+    assert not tally.has_problem
+    for number in range(15, 23):
+        add_round(number, failing=[3])
+    assert tally.subject == "8 of the last 8 rounds of peer 3"
 
 
 class TestIsolatedPeer:
