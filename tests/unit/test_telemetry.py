@@ -311,10 +311,12 @@ class TestSummary:
             log.write(replace(resumed, wall_time=now))
             assert 900 <= log.write_summary()["wall_s"] < 960
 
-    def test_takes_the_merged_accuracy_from_a_peer_that_was_in_the_final_round(self, write):
+    def test_takes_the_merged_accuracy_from_a_peer_that_was_in_the_final_round(self, tmp_path):
         merged = [evaluation(0, 40, 0.5, merged=True), evaluation(1, 40, 0.9, merged=True)]
-        log = write([started(0), started(1), *merged, finished(0, outcome="failed"), finished(1)])
-        assert log.write_summary()["merged_accuracy"] == 0.9
+        with RunLog(tmp_path, Observer(a_config()), run_id="a-run") as log:
+            for record in [started(0), started(1), *merged, finished(0, outcome="failed"), finished(1)]:
+                log.write(record)
+            assert log.write_summary()["merged_accuracy"] == 0.9
 
     def test_has_the_partial_results_of_an_interrupted_run(self, write):
         x, y = sketches(2, seed=13)
