@@ -57,7 +57,7 @@ class Progress(Callback):
         self._told_at = time.monotonic()
         running = [trial for trial in trials if trial.status == Trial.RUNNING]
         ended = [trial for trial in trials if trial.is_finished()]
-        parts = [f"{trial} {self._where(trial.last_result or {})}" for trial in running]
+        parts = [f"{trial} {self._describe_progress(trial.last_result or {})}" for trial in running]
         LOG.info("; ".join([f"{len(ended)} trial{'s' * (len(ended) != 1)} ended, {len(running)} running", *parts]))
 
     def _describe_progress(self, result: Mapping[str, Any]) -> str:
