@@ -1,17 +1,15 @@
-"""The config: its schema, loading, overrides. Imports nothing heavy, so that a mistake is answered at once.
+"""The config: its schema, loading and overrides. Imports no heavy library, so that errors are reported at once.
 
-A run is described by one YAML file plus dotted overrides (`gossip.group_size=2`). The defaults alone are a
-complete run. Every section is frozen and refuses unknown keys. The text under a field says its unit, its range
-and when to change it.
+A run is described by one YAML file plus dotted overrides (`gossip.group_size=2`). The defaults alone are a complete
+run. Sections are frozen and reject unknown keys. The docstring of a field is its text in `ray-gossip keys`.
 
-    swarm.py  gossip.py  data.py  model.py  optimizer.py  train.py  checkpoint.py  faults.py      a section each
-    section.py              the base class of sections, and which keys the peers of a swarm share
-    user_code.py                  keys that name the user's own code
-    schema.py               all sections, and what must hold between them
-    loading.py              YAML files and overrides to a config, and back
-    error_text.py             a mistake as one line
-    skipped.py              settings that a run leaves out
-    reference.py            all keys, for a person to read
+    swarm.py  gossip.py  data.py  model.py  optimizer.py  train.py  checkpoint.py  faults.py      one section each
+    section.py      the base class, field types and validators that sections share
+    schema.py       the whole config, and the checks across sections
+    loading.py      reads and writes YAML, and applies overrides
+    error_text.py   turns a validation error into one line
+    skipped.py      finds settings that have no effect on a run
+    reference.py    the text of `ray-gossip keys`
 """
 
 from __future__ import annotations

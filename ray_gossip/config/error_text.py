@@ -1,4 +1,4 @@
-"""A mistake in the config as one line: key, value, what is wrong, and what was meant or what the field is."""
+"""Turns a validation error into one line: the key, its value, what is wrong, and a hint."""
 
 from __future__ import annotations
 
@@ -11,53 +11,55 @@ from pydantic import BaseModel, ValidationError
 
 
 def explain(error: ValidationError, schema: type[BaseModel]) -> str:
-    """The first mistake, as one line: key, value, what is wrong, and what was meant or what the field is; then the keys
-    of the others."""
-    mistake, *others = error.errors()
-    location = [str(part) for part in mistake["loc"]]
+    """Describes the first error in one line, and names the keys of the other errors."""
+    first, *others = error.errors()
+    location = [str(part) for part in first["loc"]]
     key = ".".join(location) or "config"
-    also = [".".join(map(str, other["loc"])) for other in others]
-    also = [other for other in also if not key.startswith(f"{other}.")]  # the list that the mistake is in
-    more = f" (wrong as well: {', '.join(also[:_MOST_KEYS])}{', ...' * (len(also) > _MOST_KEYS)})" if also else ""
-    if mistake["type"] == "extra_forbidden":
-        return f"{_unknown(location, schema)}{more}"
-    message = mistake["msg"].removeprefix("Value error, ").removeprefix("Input ")
-    for theirs, ours in _WORDS.items():
-        message = message.replace(theirs, ours)
-    if mistake["type"] == "model_type":
+    other_keys = [".".join(map(str, other["loc"])) for other in others]
+    # drops the list that contains the first error
+    other_keys = [other for other in other_keys if not key.startswith(f"{other}.")]
+    more = ""
+    if other_keys:
+        more = f" (also invalid: {', '.join(other_keys[:_MAX_KEYS])}{', ...' * (len(other_keys) > _MAX_KEYS)})"
+    if first["type"] == "extra_forbidden":
+        return f"{_describe_unknown(location, schema)}{more}"
+    message = first["msg"].removeprefix("Value error, ").removeprefix("Input ")
+    for python_term, yaml_term in _YAML_TERMS.items():
+        message = message.replace(python_term, yaml_term)
+    if first["type"] == "model_type":
         example = next((known for known in keys(schema) if known.startswith(f"{key}.")), "gossip.group_size")
-        return f"{key}={shown(mistake['input'])}: {key} is a section; set a key in it, such as {example}{more}"
-    if mistake["type"] == "string_type" and callable(mistake["input"]):
-        return f"{key} is a function: give its name as text, package.module:function{more}"
-    if mistake["type"] == "missing":
-        return f"{key} is missing{_help(location, schema)}{more}"
-    if mistake["type"] == "value_error":
+        return f"{key}={shown(first['input'])}: {key} is a section; set a key in it, such as {example}{more}"
+    if first["type"] == "string_type" and callable(first["input"]):
+        return f"{key} is a function: give its name as a string, package.module:function{more}"
+    if first["type"] == "missing":
+        return f"{key} is missing{_description_suffix(location, schema)}{more}"
+    if first["type"] == "value_error":
         return f"{key}: {message}{more}"
-    return f"{key}={shown(mistake['input'])} {message}{_help(location, schema)}{more}"
+    return f"{key}={shown(first['input'])} {message}{_description_suffix(location, schema)}{more}"
 
 
-_WORDS = {  # of pydantic's, which knows nothing of YAML
+_YAML_TERMS = {  # replace Python terms in pydantic's messages
     "a valid tuple": "a list",
     "Tuple should": "should",
     " after validation": "",
     "a valid boolean, unable to interpret input": "true or false",
     "a valid boolean": "true or false",
 }
-_MOST_KEYS = 5  # that are named in a line
+_MAX_KEYS = 5  # named in one message
 
 
 def shown(value: Any) -> str:
-    """A value as Python writes it, in one line, and not longer than that."""
-    return _short.repr(value)
+    """Returns the repr of a value, shortened to fit one line."""
+    return _short_repr.repr(value)
 
 
-_short = reprlib.Repr()
-_short.maxstring = _short.maxlong = _short.maxother = 80
-_short.maxdict = _short.maxlist = _short.maxtuple = 8
+_short_repr = reprlib.Repr()
+_short_repr.maxstring = _short_repr.maxlong = _short_repr.maxother = 80
+_short_repr.maxdict = _short_repr.maxlist = _short_repr.maxtuple = 8
 
 
 def hint(word: str, known: Iterable[str]) -> str:
-    """What was meant by a word that is none of these, or which there are."""
+    """Suggests the known names that are close to `word`, or lists all of them."""
     # Compared in lower case: to difflib, "sgd" and "SGD" have nothing in common.
     names = {name.lower(): name for name in known}
     close = [names[match] for match in difflib.get_close_matches(word.lower(), names)]
@@ -65,20 +67,20 @@ def hint(word: str, known: Iterable[str]) -> str:
 
 
 def mistake_in(key: str, schema: type[BaseModel]) -> str | None:
-    """What is wrong with a dotted key itself, if anything is."""
+    """Returns an error message if `key` is unknown or names a section, and None if it is valid."""
     known = keys(schema)
     example = next((each for each in known if each.startswith(f"{key}.")), None)
     if example:
         return f"{key} is a section; name a key in it, such as {example}"
-    return None if key in known else _unknown(key.split("."), schema)
+    return None if key in known else _describe_unknown(key.split("."), schema)
 
 
-def _unknown(location: Sequence[str], schema: type[BaseModel]) -> str:
-    if len(location) == 1 and location[0] in keys(schema):  # which has a dot in it
+def _describe_unknown(location: Sequence[str], schema: type[BaseModel]) -> str:
+    if len(location) == 1 and location[0] in keys(schema):  # a dotted key at the top level of a file
         section, _, name = location[0].partition(".")
         return f"unknown key {location[0]} at the top; in a file it is written {section}: {{{name}: ...}}"
-    meant = " or ".join(_meant(location, schema))
-    hint = f"did you mean {meant}?" if meant else f"known here: {', '.join(_siblings(location, schema))}"
+    similar = " or ".join(_similar_keys(location, schema))
+    hint = f"did you mean {similar}?" if similar else f"known here: {', '.join(_siblings(location, schema))}"
     return f"unknown key {'.'.join(location)}; {hint}"
 
 
@@ -91,7 +93,7 @@ def _sections(model: type[BaseModel]) -> dict[str, type[BaseModel]]:
 
 
 def keys(model: type[BaseModel], prefix: str = "") -> list[str]:
-    """Every dotted key of a schema."""
+    """Returns every dotted key of a schema."""
     sections = _sections(model)
     found: list[str] = []
     for name in model.model_fields:
@@ -112,8 +114,8 @@ def _siblings(location: Sequence[str], schema: type[BaseModel]) -> list[str]:
     return list(_section_of(location, schema).model_fields)
 
 
-def _meant(location: Sequence[str], schema: type[BaseModel]) -> list[str]:
-    """Known keys that look like this unknown one: in its section, else in any."""
+def _similar_keys(location: Sequence[str], schema: type[BaseModel]) -> list[str]:
+    """Returns known keys that resemble an unknown one, preferably from its own section."""
     *section, name = location
     here = difflib.get_close_matches(name, _siblings(location, schema), n=1)
     if here:
@@ -123,7 +125,7 @@ def _meant(location: Sequence[str], schema: type[BaseModel]) -> list[str]:
     return [key for key, last in last_names.items() if last in anywhere]
 
 
-def _help(location: Sequence[str], schema: type[BaseModel]) -> str:
+def _description_suffix(location: Sequence[str], schema: type[BaseModel]) -> str:
     field = _section_of(location, schema).model_fields.get(location[-1]) if location else None
     if field is None or not field.description:
         return ""

@@ -9,13 +9,13 @@ from pydantic import Field, ValidationError, ValidatorFunctionWrapHandler, field
 from ray_gossip.config.section import Count, Meaning, Peers, Positive, Seconds, Section
 
 _OPTION = Meaning(shared=True, changeable=True, option=True)
-_OWN = Meaning(changeable=True)  # it changes a peer's own training, not who meets whom about what
+_PER_PEER = Meaning(changeable=True)  # may differ between peers: it affects neither the groups nor what they send
 
-_USUAL_STEPS = 20
-_LEAST_PER_S = 250e3  # bytes: of a slow link of a home
-SMALLER = {"none": 1, "fp16": 2, "int8": 4}  # times than in float32, parameters on their way
-OUTVOTED = 3  # peers of whom one can be outvoted: in a group of fewer, nothing is robust
-_ROBUST_GROUP = {"none": 1, "clip": OUTVOTED, "trimmed": OUTVOTED + 1}  # of which one may be missing
+_DEFAULT_STEPS = 20
+_MIN_BYTES_PER_S = 250e3  # a slow home connection
+SMALLER = {"none": 1, "fp16": 2, "int8": 4}  # compression ratio, relative to float32
+OUTVOTED = 3  # the smallest group in which a majority can outvote one peer
+_MIN_GROUP_SIZE_BY_RULE = {"none": 1, "clip": OUTVOTED, "trimmed": OUTVOTED + 1}  # trimmed allows for one missing peer
 
 
 class GossipConfig(Section):
@@ -24,93 +24,78 @@ class GossipConfig(Section):
     meaning: ClassVar[Meaning] = Meaning(shared=True, changeable=True)
 
     group_size: Annotated[Peers, _OPTION] = 16
-    """Number of peers that average together in a round. A smaller swarm averages as one group. Lower it to 4 or 8
-    if peers fail often. With 1, peers average only in the final round."""
+    """Peers that average together in a round. Lower it to 4 or 8 if peers fail often. With 1, peers average only in the
+    final round."""
     min_group_size: Annotated[int, Meaning(changeable=True, option=True)] = Field(2, ge=2, le=10_000)
     """The smallest group that still averages when groupmates are missing."""
     alpha: Annotated[float, Meaning(changeable=True, option=True)] = Field(1.0, gt=0, le=1)
-    """The fraction of the way that a peer moves towards its group's mean. Lower it only for lossy compression, or to
-    keep peers apart on purpose: it never helps plain averaging."""
+    """The fraction of the way that a peer moves to its group's mean. Lower it only for lossy compression or to keep
+    peers apart."""
     steps: Annotated[Positive | Literal["auto"] | None, _OPTION] = "auto"
-    """Local steps between two rounds (H). More frequent rounds learn more from the same samples. auto: as few as the
-    network allows. Local steps then wait for the mean if that takes at most 10 % of their time; otherwise it is applied
-    one step later, and rounds delay them by at most 2 %. Set a number to send fewer bytes. With outer momentum, auto
-    means 20."""
+    """Local steps between rounds (H). Fewer learn more from the same samples; more send fewer bytes. auto: as few as
+    the network allows, or 20 with `outer`. It waits for the mean if that costs at most 10 % of the time, and otherwise
+    applies it one step later."""
     seconds: Annotated[Seconds | None, _OPTION] = None
-    """Seconds between two rounds, instead of `steps`. Use it when the network limits how often peers can average. With
-    either key, fast peers take more steps than slow ones and do not wait for them."""
+    """Seconds between rounds, instead of `steps`, if the network is the limit. With either key, fast peers do not wait
+    for slow ones."""
     schedule: Annotated[Literal["grid", "random", "ring", "all", "local", "hivemind"], _OPTION] = "grid"
-    """How groups are formed. grid: a mixed-radix hypercube, which reaches the exact mean after log_M N rounds when it
-    is full. random: seeded random groups, best when peers come and go. ring: neighbours, which mixes more slowly as the
-    swarm grows. all: one group, i.e. local SGD with an all-reduce. local: within a node, and across nodes in every
-    cross_every-th round. hivemind: hivemind's matchmaking, for comparison; in small groups the same peers keep
-    meeting."""
+    """How groups are formed. grid: a hypercube; if full, exact after log_M N rounds. random: best when peers come and
+    go. ring: neighbours; mixes slowly. all: one group. local: within a node, see cross_every. hivemind: its
+    matchmaking, for comparison; small groups mix poorly."""
     cross_every: Positive = 4
     """With schedule=local, every n-th round averages across nodes."""
     weight_by_samples: bool = False
-    """Weight each peer by the samples that it has seen since its last round. Use it for peers of different speeds with
-    `seconds`. It moves the swarm's mean towards the fast peers. Exact rounds use equal weights."""
+    """Weight each peer by its samples since its last round, which favours fast peers. Use it with `seconds`. Exact
+    rounds ignore it."""
     robust: Literal["none", "clip", "trimmed"] = "none"
-    """Limits the influence of a faulty or malicious peer. none: no limit. clip: it can move the mean by twice the usual
-    distance from the median, divided by the group's size; without such a peer the mean is unchanged. trimmed: drops the
-    largest and the smallest quarter of each value. Needs groups of 3 (trimmed: 4), better 5, and similar updates from
-    all peers: do not use it with label skew or a few much faster peers."""
+    """Limits a faulty or malicious peer. clip: to twice the usual distance from the median; honest means are unchanged.
+    trimmed: drops the top and bottom quarter of each value. Needs groups of 3 (trimmed: 4), better 5. Not for label
+    skew or very unequal speeds."""
     average_momentum: bool = False
-    """Also average SGD's momentum, which adds as many bytes as the uncompressed parameters. For short intervals and
-    skewed shards."""
+    """Also average SGD's momentum, uncompressed. For short intervals and skewed shards."""
     compression: Literal["none", "fp16", "int8"] = "none"
-    """Compresses the parameters, but not momentum or statistics. fp16: half the bytes, for values up to 65504. int8: a
-    quarter; it quantizes the difference from reference parameters that the group shares, which are those of the start
-    or of the last exact round: set exact_every."""
+    """Compresses parameters only. fp16: half the bytes, for values up to 65504. int8: a quarter; it sends the
+    difference from the start or the last exact round, so set exact_every."""
     fragments: Annotated[int, Field(ge=1, le=1000)] = 1
-    """Splits the state into n pieces and averages one in each round. A round then takes 1/n of the time, and the swarm
-    mixes n times more slowly. Use it when a round of the whole state takes longer than the interval. Exact and final
-    rounds send everything."""
+    """Each round averages 1/n of the state, and the swarm mixes n times more slowly. Use it when rounds take longer
+    than the interval. Exact and final rounds send everything."""
     warmup_rounds: Count = 0
-    """Rounds over which the interval grows linearly to `steps` or `seconds`. For large learning rates, when peers
-    drift apart early."""
+    """Rounds over which the interval grows linearly to its full length, if peers drift apart early."""
     exact_every: Count = 0
-    """Every n-th round computes the exact mean of the swarm, in log_M N stages; 0: never. Use it with compression=int8,
-    and against slow drift in a swarm that is not a full grid. It takes no outer step. Each stage sends the whole state
-    uncompressed: for 16 peers in groups of 4, that is 8 times the bytes of an int8 round, and 64 times with 8
-    fragments. If the number of peers has a prime factor above group_size, it is one all-reduce of all peers."""
+    """Every n-th round computes the exact mean of the swarm; 0: never. For compression=int8, or against drift. It sends
+    the uncompressed state log_M N times, and takes no outer step. If N has a prime factor above group_size, it is one
+    all-reduce."""
     consensus_target: float | None = Field(None, ge=1e-9, le=1e9)
     """Lengthens the interval up to eight times while the consensus distance, relative to the parameter norm, is far
-    below this target, and shortens it again above. Set `steps` to the shortest interval. It saves bytes late in
-    training; 0.01 to 0.05 are sensible."""
+    below this. Try 0.01 to 0.05 to save bytes late in training."""
     outer: Literal["none", "nesterov", "heavy_ball"] = "none"
-    """The outer optimizer. none: move to the group's mean by alpha. nesterov: an SGD step with Nesterov momentum
-    towards it (DiLoCo; in small groups NoLoCo), for intervals of 50 or more local steps. heavy_ball: the same with
-    plain momentum; it diverges in pairs, and is barely stable in groups of four in large swarms."""
+    """The outer optimizer, for intervals of 50 or more steps. nesterov: as in DiLoCo. heavy_ball: plain momentum;
+    diverges in pairs, and is barely stable in groups of four."""
     outer_lr: float = Field(0.7, ge=1e-9, le=1e3)
     """Learning rate of the outer step."""
     outer_momentum: float = Field(0.5, ge=0, lt=1)
-    """Momentum of the outer step. 0.9 is usual with one group of all; in small groups 0.5 mixes better."""
-    overlap: Annotated[bool, _OWN] = True
-    """Keep training while a round runs, and apply its result when it ends. false: wait for it. engine=hivemind always
-    waits."""
-    matchmaking_s: Annotated[Seconds | None, _OWN] = None
-    """How many seconds a group waits for a missing member before it averages without it. Unset, which is usually best:
-    the interval between two rounds, or 5 s plus a local step with overlap=false. A group does not wait for dead peers,
-    nor for busy ones unless overlap=false."""
-    allreduce_s: Annotated[Seconds, _OWN] = 60.0
-    """Deadline in seconds for an all-reduce, or 4 s for each MB that a peer sends if that is longer. Exact and final
-    rounds get more. An all-reduce fails sooner if no data moves for four times the duration of recent ones, and for at
-    least 5 s."""
+    """Momentum of the outer step. Use 0.9 with one group of all, 0.5 in small groups."""
+    overlap: Annotated[bool, _PER_PEER] = True
+    """Keep training while a round runs. engine=hivemind always waits."""
+    matchmaking_s: Annotated[Seconds | None, _PER_PEER] = None
+    """Seconds that a group waits for a missing member that is alive. Unset, usually best: one interval, or 5 s plus a
+    local step with overlap=false, which also waits for busy members."""
+    allreduce_s: Annotated[Seconds, _PER_PEER] = 60.0
+    """Deadline in seconds for an all-reduce, or 4 s per MB sent if that is longer. One that stalls fails sooner."""
 
     @property
     def is_auto(self) -> bool:
-        """Whether peers decide themselves how often they average."""
+        """Whether peers choose the interval themselves."""
         return self.steps == "auto" and self.outer == "none"
 
     @property
     def fixed_steps(self) -> int:
-        """H, where something needs a number."""
-        return self.steps if isinstance(self.steps, int) else _USUAL_STEPS
+        """The interval H for code that needs a number: `steps`, or 20 if that is not one."""
+        return self.steps if isinstance(self.steps, int) else _DEFAULT_STEPS
 
     def longest_s(self, sent_bytes: float) -> float:
-        """That an all-reduce may take in which a peer sends so much."""
-        return max(self.allreduce_s, sent_bytes / _LEAST_PER_S)
+        """Returns the deadline for an all-reduce in which a peer sends `sent_bytes`."""
+        return max(self.allreduce_s, sent_bytes / _MIN_BYTES_PER_S)
 
     @field_validator("steps", mode="wrap")
     @classmethod
@@ -118,14 +103,14 @@ class GossipConfig(Section):
         try:
             return check(value)
         except ValidationError:
-            raise ValueError(f"{value!r} is neither auto nor a whole number, 1 or more") from None
+            raise ValueError(f"expected auto or an integer of at least 1, got {value!r}") from None
 
     @model_validator(mode="before")
     @classmethod
-    def _one_clock(cls, values: Any) -> Any:
+    def _one_interval(cls, values: Any) -> Any:
         if isinstance(values, dict) and values.get("seconds") is not None:
             if values.get("steps") not in (None, "auto"):
-                raise ValueError("steps and seconds are both set; a swarm has one clock, keep one of them")
+                raise ValueError("steps and seconds are both set; keep one of them")
             values = {**values, "steps": None}
         return values
 
@@ -138,15 +123,15 @@ class GossipConfig(Section):
                 f"min_group_size={self.min_group_size} is above group_size={self.group_size}, so no group could "
                 "ever start; lower min_group_size"
             )
-        if self.group_size < (least := _ROBUST_GROUP[self.robust]):
+        if self.group_size < (minimum := _MIN_GROUP_SIZE_BY_RULE[self.robust]):
             raise ValueError(
-                f"group_size={self.group_size} is too small for robust={self.robust}: one of fewer than {least} peers "
-                "cannot be outvoted; raise group_size"
+                f"group_size={self.group_size} is too small for robust={self.robust}, which needs {minimum} peers to "
+                "outvote one; raise group_size"
             )
         if self.schedule == "hivemind" and self.fragments > 1:
             raise ValueError(
-                f"fragments={self.fragments} needs groups of one and the same round, which schedule=hivemind does not "
-                "make; leave one of them out"
+                f"fragments={self.fragments} needs groupmates that are in the same round, which schedule=hivemind does "
+                "not ensure; leave one of them out"
             )
         if self.robust != "none" and self.weight_by_samples:
             raise ValueError(f"weight_by_samples has no effect with robust={self.robust}; leave one of them out")

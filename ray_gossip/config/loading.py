@@ -1,5 +1,6 @@
-"""From words, files and nested dicts to a config, and back to YAML. Texts mean what they say: OmegaConf would replace
-`${...}` in them.
+"""Reads a config from YAML files, overrides and nested dicts, and writes it as YAML.
+
+Strings are taken literally. OmegaConf is not used because it would interpolate `${...}`.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from ray_gossip.config.error_text import explain, keys, mistake_in, shown
 from ray_gossip.config.schema import Config, parse
 from ray_gossip.errors import ConfigError
 
+# (section, key, alternative): overriding the key removes its alternative.
 ONE_OF_TWO = [
     (section, *pair)
     for section, *keys in (
@@ -31,31 +33,32 @@ ONE_OF_TWO = [
 
 
 def replace(config: Config, values: Mapping[str, Any]) -> Config:
-    """The same config with other values of dotted keys, such as `{"gossip.group_size": 2}`. Raises ConfigError."""
-    return parse(_with(config, values))
+    """Returns a copy with new values for dotted keys, such as `{"gossip.group_size": 2}`. Raises ConfigError."""
+    return parse(_tree_with(config, values))
 
 
 def check_key(key: str) -> None:
-    """Raise ConfigError unless this dotted key is in the schema, or below one that holds arguments of the user's."""
-    holder = key.rpartition(".")[0]
-    if holder not in [known for known in keys(Config) if known.endswith("args")]:
-        mistake = mistake_in(key, Config)
-        if mistake:
-            raise ConfigError(mistake)
+    """Raises ConfigError unless the dotted key is in the schema, or is an entry of an `args` mapping."""
+    parent = key.rpartition(".")[0]
+    if parent not in [known for known in keys(Config) if known.endswith("args")]:
+        problem = mistake_in(key, Config)
+        if problem:
+            raise ConfigError(problem)
 
 
 def check_value(config: Config, key: str, value: Any) -> None:
-    """Raise ConfigError if this value of a dotted key is forbidden, whatever the other keys are."""
+    """Raises ConfigError if the value is invalid for this key. Conflicts with other keys are ignored."""
     try:
-        Config.model_validate(_with(config, {key: value}))
+        Config.model_validate(_tree_with(config, {key: value}))
     except ValidationError as error:
-        names, place = key.split("."), [str(part) for part in error.errors()[0]["loc"]]
-        num_common = min(len(names), len(place))
-        if names[:num_common] == place[:num_common] and len(place) >= min(2, len(names)):  # less: it is between keys
+        names, location = key.split("."), [str(part) for part in error.errors()[0]["loc"]]
+        num_common = min(len(names), len(location))
+        # a shorter location means a conflict between keys
+        if names[:num_common] == location[:num_common] and len(location) >= min(2, len(names)):
             raise ConfigError(explain(error, Config)) from None
 
 
-def _with(config: Config, values: Mapping[str, Any]) -> dict[str, Any]:
+def _tree_with(config: Config, values: Mapping[str, Any]) -> dict[str, Any]:
     tree = config.model_dump()
     for key, value in values.items():
         *sections, name = key.split(".")
@@ -75,13 +78,13 @@ try:
 except ImportError:  # a PyYAML that was built without libyaml
     from yaml import SafeDumper, SafeLoader  # type: ignore[assignment]
 
-MOST_BYTES = 100_000  # of a file: read in a fifth of a second, and longer than any config
-_MOST_NODES = 100_000  # after aliases are followed: ten lines of them can stand for a billion
-_DEEPEST = 32
-_LONGEST_NUMBER = 40  # characters: Python refuses to convert thousands of digits
+MAX_BYTES = 100_000  # longer than any config, and parsed in 0.2 s
+_MAX_NODES = 100_000  # after expanding aliases: ten lines of aliases can expand to a billion nodes
+_MAX_DEPTH = 32
+_MAX_DIGITS = 40  # Python refuses to convert thousands of digits
 
 _TAG = "tag:yaml.org,2002:"
-_PLAIN_WORDS = (  # tag, what it looks like, what it may begin with; "" begins the empty word
+_SCALAR_PATTERNS = (  # tag, pattern, and possible first characters ("" for the empty scalar)
     ("null", r"~|null|Null|NULL|", [*"~nN", ""]),
     ("bool", r"yes|Yes|YES|no|No|NO|true|True|TRUE|false|False|FALSE|on|On|ON|off|Off|OFF", [*"yYnNtTfFoO"]),
     ("int", r"[-+]?(0x[0-9a-fA-F][0-9a-fA-F_]*|0o[0-7][0-7_]*|0b[01][01_]*|[0-9][0-9_]*)", [*"-+0123456789"]),
@@ -90,8 +93,8 @@ _PLAIN_WORDS = (  # tag, what it looks like, what it may begin with; "" begins t
 )
 
 
-class TextError(Exception):
-    """The text is no YAML, or says what no config can: what is wrong, and the line, counted from 1, where known."""
+class YamlError(Exception):
+    """Invalid or unsupported YAML. `line` counts from 1, and is None if unknown."""
 
     def __init__(self, problem: str, line: int | None = None) -> None:
         super().__init__(problem, line)
@@ -99,42 +102,42 @@ class TextError(Exception):
 
 
 def read_yaml(text: str) -> Any:
-    """Plain nested dicts, lists and values; keys are strings. Raises TextError."""
+    """Parses YAML into plain dicts with string keys, lists and scalars. Raises YamlError."""
     try:
-        _check_form(text)
+        _check_syntax(text)
         loader = _Loader(text)
         root = loader.get_single_node()
-        _check_keys(root)
-        return None if root is None else _copied(loader.construct_document(root), room=[_MOST_NODES])
+        _check_duplicate_keys(root)
+        return None if root is None else _expand_aliases(loader.construct_document(root), nodes_left=[_MAX_NODES])
     except yaml.MarkedYAMLError as error:
-        raise TextError(_told(error), error.problem_mark.line + 1 if error.problem_mark else None) from None
+        raise YamlError(_describe(error), error.problem_mark.line + 1 if error.problem_mark else None) from None
 
 
 def write_yaml(tree: Any) -> str:
-    """`read_yaml` of it gives the same tree."""
+    """Returns YAML from which `read_yaml` restores the same tree."""
     written: str = yaml.dump(tree, Dumper=_Dumper, sort_keys=False)
     return written
 
 
-def _check_form(text: str) -> None:
-    """Raise TextError for what would take too long to read, or has a type of YAML's own."""
-    odd = Reader.NON_PRINTABLE.search(text)
-    if odd:
-        line = text.count("\n", 0, odd.start()) + 1
-        raise TextError(f"the character U+{ord(odd.group()):04X} does not belong in a text", line)
+def _check_syntax(text: str) -> None:
+    """Raises YamlError for unprintable characters, deep nesting and explicit tags."""
+    unprintable = Reader.NON_PRINTABLE.search(text)
+    if unprintable:
+        line = text.count("\n", 0, unprintable.start()) + 1
+        raise YamlError(f"the character U+{ord(unprintable.group()):04X} is not allowed", line)
     depth = 0
     events: Iterator[Any] = yaml.parse(text, Loader=_Loader)
     for event in events:
         line = event.start_mark.line + 1
         depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
-        if depth > _DEEPEST:
-            raise TextError(f"brackets or indentation are nested more than {_DEEPEST} deep", line)
+        if depth > _MAX_DEPTH:
+            raise YamlError(f"brackets or indentation are nested more than {_MAX_DEPTH} deep", line)
         if getattr(event, "tag", None) is not None:
-            raise TextError(f"the tag {event.tag} has no meaning here; leave it out", line)
+            raise YamlError(f"the tag {event.tag} is not supported; leave it out", line)
 
 
-def _check_keys(root: Node | None) -> None:
-    """Raise TextError for a key that is there twice: the second would replace the first without a word."""
+def _check_duplicate_keys(root: Node | None) -> None:
+    """Raises YamlError for a duplicate key, which PyYAML would silently overwrite."""
     nodes, seen = [root], set[int]()
     while nodes:
         node = nodes.pop()
@@ -147,33 +150,36 @@ def _check_keys(root: Node | None) -> None:
                 line = key.start_mark.line + 1
                 if isinstance(key, ScalarNode):
                     if key.value in first:
-                        raise TextError(f"the key {key.value} is there twice, first in line {first[key.value]}", line)
+                        raise YamlError(f"duplicate key {key.value}, first in line {first[key.value]}", line)
                     first[key.value] = line
                 nodes += [key, value]
         elif isinstance(node, SequenceNode):
             nodes += node.value
 
 
-def _copied(value: Any, *, room: list[int], depth: int = 0) -> Any:
-    """A tree of its own in place of one with aliases, which may even hold itself."""
-    room[0] -= 1
-    if room[0] < 0 or depth > _DEEPEST:
-        raise TextError("its aliases stand for more than can be read; write it out")
+def _expand_aliases(value: Any, *, nodes_left: list[int], depth: int = 0) -> Any:
+    """Returns a deep copy without aliases. Raises YamlError if they are recursive or expand to too many nodes."""
+    nodes_left[0] -= 1
+    if nodes_left[0] < 0 or depth > _MAX_DEPTH:
+        raise YamlError("its aliases expand to too many values; write them out")
     match value:
         case dict():
-            return {_word(key): _copied(each, room=room, depth=depth + 1) for key, each in value.items()}
+            return {
+                _string_key(key): _expand_aliases(each, nodes_left=nodes_left, depth=depth + 1)
+                for key, each in value.items()
+            }
         case list():
-            return [_copied(each, room=room, depth=depth + 1) for each in value]
+            return [_expand_aliases(each, nodes_left=nodes_left, depth=depth + 1) for each in value]
     return value
 
 
-def _word(key: Any) -> str:
+def _string_key(key: Any) -> str:
     if isinstance(key, str):
         return key
-    raise TextError(f"to YAML, the key {key!r} is no text; put it in quotes")
+    raise YamlError(f"the key {key!r} is not a string; put it in quotes")
 
 
-def _told(error: yaml.MarkedYAMLError) -> str:
+def _describe(error: yaml.MarkedYAMLError) -> str:
     problem = error.problem or error.context or "it cannot be read"
     if error.context and error.context_mark and error.problem:
         problem += f", {error.context} that begins in line {error.context_mark.line + 1}"
@@ -182,12 +188,12 @@ def _told(error: yaml.MarkedYAMLError) -> str:
 
 class _Loader(SafeLoader):
     def construct_yaml_int(self, node: ScalarNode) -> int:
-        word, line = node.value.replace("_", ""), node.start_mark.line + 1
-        if len(word) > _LONGEST_NUMBER:
-            raise TextError(f"a number has {len(word)} digits, which is more than {_LONGEST_NUMBER}", line)
-        number = int(word, 0 if word.lstrip("+-")[1:2] in ("x", "o", "b") else 10)
+        text, line = node.value.replace("_", ""), node.start_mark.line + 1
+        if len(text) > _MAX_DIGITS:
+            raise YamlError(f"a number has {len(text)} digits, which is more than {_MAX_DIGITS}", line)
+        number = int(text, 0 if text.lstrip("+-")[1:2] in ("x", "o", "b") else 10)
         if not -(2**63) <= number < 2**63:
-            raise TextError(f"{word} is beyond 64 bits", line)
+            raise YamlError(f"{text} does not fit into 64 bits", line)
         return number
 
 
@@ -196,10 +202,10 @@ class _Dumper(SafeDumper):
         return True
 
 
-for _side in (_Loader, _Dumper):
-    _side.yaml_implicit_resolvers = {}
-    for _tag, _pattern, _first in _PLAIN_WORDS:
-        _side.add_implicit_resolver(f"{_TAG}{_tag}", re.compile(rf"(?:{_pattern})\Z"), _first)
+for _yaml_class in (_Loader, _Dumper):
+    _yaml_class.yaml_implicit_resolvers = {}
+    for _tag, _pattern, _first in _SCALAR_PATTERNS:
+        _yaml_class.add_implicit_resolver(f"{_TAG}{_tag}", re.compile(rf"(?:{_pattern})\Z"), _first)
 _Loader.add_constructor(f"{_TAG}int", _Loader.construct_yaml_int)
 
 
@@ -207,7 +213,7 @@ Tree = dict[str, Any]
 
 
 def load(path: Path | None = None, overrides: Sequence[str] = ()) -> Config:
-    """Read a YAML file (or none: the defaults) and apply dotted overrides such as `gossip.group_size=2`.
+    """Reads a YAML file, or the defaults if `path` is None, and applies overrides such as `gossip.group_size=2`.
 
     Raises:
         ConfigError: one line that names the key and the fix.
@@ -219,21 +225,21 @@ def load(path: Path | None = None, overrides: Sequence[str] = ()) -> Config:
 
 
 def load_tree(path: Path | None = None, overrides: Sequence[str] = ()) -> Tree:
-    """What `load` parses: plain nested dicts, not checked yet. Raises ConfigError."""
+    """Like `load`, but returns nested dicts without validating them. Raises ConfigError."""
     tree = {} if path is None else _read_file(path)
     changes: Tree = {}
     for override in overrides:
-        _merge(changes, _nested(override))
+        _merge(changes, _parse_override(override))
     for section, one, other in ONE_OF_TWO:
-        asked, present = changes.get(section), tree.get(section)
-        if isinstance(asked, dict) and asked.get(one) is not None and isinstance(present, dict):
-            present.pop(other, None)  # the override's clock, say, replaces that of the file
+        overridden, present = changes.get(section), tree.get(section)
+        if isinstance(overridden, dict) and overridden.get(one) is not None and isinstance(present, dict):
+            present.pop(other, None)  # for example, gossip.seconds=5 replaces the file's gossip.steps
     _merge(tree, changes)
     return tree
 
 
 def read(source: Config | Mapping[str, Any] | Path | str | None) -> Config:
-    """A config in any form in which Python hands it over: itself, nested dicts, a YAML file, or none: the defaults.
+    """Returns a Config from a Config, nested dicts, the path of a YAML file, or None for the defaults.
 
     Raises:
         ConfigError: one line that names the key and the fix.
@@ -244,27 +250,27 @@ def read(source: Config | Mapping[str, Any] | Path | str | None) -> Config:
 
 
 def dump(config: Config) -> str:
-    """The resolved config as YAML; `load` of it gives the same config."""
+    """Returns the resolved config as YAML, from which `load` restores the same config."""
     return write_yaml(config.model_dump(mode="json"))
 
 
 def parse_text(content: bytes, *, called: str) -> Tree:
-    """The sections in a YAML text, not checked yet.
+    """Parses the content of a config file into nested dicts, without validating them.
 
     Args:
-        called: what a mistake is said to be in, such as a path.
+        called: the name of the file in error messages.
 
     Raises:
-        ConfigError: one line that says where.
+        ConfigError: one line that names the file and, if known, the line.
     """
-    if len(content) > MOST_BYTES:
-        raise ConfigError(f"{called} has more than {MOST_BYTES:,} bytes, which no config has; name another file")
+    if len(content) > MAX_BYTES:
+        raise ConfigError(f"{called} is too large for a config: more than {MAX_BYTES:,} bytes; name another file")
     try:
         tree = read_yaml(content.decode("utf-8-sig"))
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"{called}, line {line}: this is no UTF-8; save it as UTF-8") from None
-    except TextError as error:
+        raise ConfigError(f"{called}, line {line}: invalid UTF-8; save the file as UTF-8") from None
+    except YamlError as error:
         where = called if error.line is None else f"{called}, line {error.line}"
         raise ConfigError(f"{where} is not readable as YAML: {error.problem}") from None
     if tree is None:
@@ -277,27 +283,27 @@ def parse_text(content: bytes, *, called: str) -> Tree:
 def _read_file(path: Path) -> Tree:
     try:
         with path.open("rb") as file:
-            content = file.read(MOST_BYTES + 1)
+            content = file.read(MAX_BYTES + 1)
     except FileNotFoundError:
         raise ConfigError(f"config file not found: {path}; an override is written key=value") from None
     except IsADirectoryError:
-        raise ConfigError(f"{path} is a folder, no config file; the folder of a run is named by --run-dir") from None
-    except (OSError, ValueError) as error:  # ValueError: a NUL in it
+        raise ConfigError(f"{path} is a folder, not a config file; use --run-dir for the folder of a run") from None
+    except (OSError, ValueError) as error:  # ValueError: the path contains a NUL
         raise ConfigError(f"cannot read the config file {path}: {getattr(error, 'strerror', error)}") from None
     return parse_text(content, called=str(path))
 
 
-def _nested(override: str) -> Tree:
-    """`gossip.steps=3` as {"gossip": {"steps": 3}}."""
-    key, equals, word = override.partition("=")
+def _parse_override(override: str) -> Tree:
+    """Turns `gossip.steps=3` into {"gossip": {"steps": 3}}."""
+    key, equals, text = override.partition("=")
     names = key.split(".")
     if not equals or not all(names):
         raise ConfigError(f"cannot read the override {override!r}: write key=value, such as gossip.group_size=2")
     try:
-        value = read_yaml(word)
-    except TextError as error:
+        value = read_yaml(text)
+    except YamlError as error:
         raise ConfigError(
-            f"{key}: cannot read {shown(word)} as YAML: {error.problem}; if a text is meant, put it in quotes"
+            f"{key}: cannot read {shown(text)} as YAML: {error.problem}; if it is a string, put it in quotes"
         ) from None
     for name in reversed(names):
         value = {name: value}
@@ -306,14 +312,13 @@ def _nested(override: str) -> Tree:
 
 
 def _merge(tree: Tree, changes: Tree, prefix: str = "") -> None:
-    """Change what stands in `tree`; sections are changed key by key, everything else as a whole."""
+    """Applies `changes` to `tree` in place. Mappings are merged key by key, and other values are replaced."""
     for name, value in changes.items():
         key = f"{prefix}{name}"
         if name in tree and isinstance(value, dict):
             if not isinstance(tree[name], dict):
-                raise ConfigError(
-                    f"{key}={shown(tree[name])} holds no keys, so {key}.{next(iter(value), '')} cannot be set in it"
-                )
+                inner = next(iter(value), "")
+                raise ConfigError(f"{key}={shown(tree[name])} is not a mapping, so {key}.{inner} cannot be set")
             _merge(tree[name], value, f"{key}.")
         else:
             tree[name] = value

@@ -1,7 +1,8 @@
-"""The keys of a config for a person to read: values, default, and the text that stands under each in the schema."""
+"""The text of `ray-gossip keys`: each key with its default, its allowed values and its description."""
 
 from __future__ import annotations
 
+import re
 import shutil
 import textwrap
 from collections.abc import Iterator
@@ -16,24 +17,20 @@ from pydantic.fields import FieldInfo
 from ray_gossip.config.error_text import hint
 from ray_gossip.errors import ConfigError
 
-_WIDEST = 100  # characters of a line
-_WORDS = {int: "whole number", float: "number", str: "text", bool: "true or false", Path: "path", NoneType: "unset"}
-_BOUNDS = {Ge: ("{} or more", "ge"), Gt: ("above {}", "gt"), Le: ("at most {}", "le"), Lt: ("below {}", "lt")}
+_MAX_WIDTH = 100  # characters
+_TYPE_NAMES = {int: "integer", float: "number", str: "text", bool: "true | false", Path: "path", NoneType: "unset"}
+_BOUNDS = {Ge: ("from", "ge"), Gt: ("above", "gt"), Le: ("to", "le"), Lt: ("to below", "lt")}
 
 
 def catalogue(schema: type[BaseModel], prefix: str = "") -> str:
-    """All keys that begin with the prefix, one under the other.
-
-    Raises:
-        ConfigError: there is none.
-    """
+    """Describes all keys that begin with `prefix`. Raises ConfigError if there is none."""
     fields = dict(_fields(schema))
     chosen = {key: field for key, field in fields.items() if key == prefix or _is_within(key, prefix)}
     if not chosen:
         sections = {key.partition(".")[0] for key in fields}
         raise ConfigError(f"no key begins with {prefix}; {hint(prefix, [*fields] if '.' in prefix else sections)}")
-    width = min(_WIDEST, shutil.get_terminal_size().columns)
-    return "\n\n".join(_described(key, field, width) for key, field in chosen.items())
+    width = min(_MAX_WIDTH, shutil.get_terminal_size().columns)
+    return "\n\n".join(_describe_key(key, field, width) for key, field in chosen.items())
 
 
 def _is_within(key: str, prefix: str) -> bool:
@@ -42,22 +39,22 @@ def _is_within(key: str, prefix: str) -> bool:
 
 def _fields(schema: type[BaseModel], prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
     for name, field in schema.model_fields.items():
-        kind = field.annotation
-        if isinstance(kind, type) and issubclass(kind, BaseModel):
-            yield from _fields(kind, f"{prefix}{name}.")
+        annotation = field.annotation
+        if isinstance(annotation, type) and issubclass(annotation, BaseModel):
+            yield from _fields(annotation, f"{prefix}{name}.")
         else:
             yield prefix + name, field
 
 
-def _described(key: str, field: FieldInfo, width: int) -> str:
+def _describe_key(key: str, field: FieldInfo, width: int) -> str:
     default = field.get_default(call_default_factory=True)
     text = " ".join((field.description or "").split())
-    values = ", ".join([_kind(field.annotation), *_bounds(field.metadata)])
-    head = f"{key}={_written(default)}" if default is not None else key
-    return "\n".join([f"{head}    ({values})", *textwrap.wrap(text, width - 4, **_INDENTED)])
+    values = " ".join([_describe_type(field.annotation), *_describe_bounds(field.metadata)])
+    head = f"{key}={_format_value(default)}" if default is not None else key
+    return "\n".join([f"{head}    ({values})", *textwrap.wrap(text, width, **_WRAP_OPTIONS)])
 
 
-_INDENTED: dict[str, Any] = {
+_WRAP_OPTIONS: dict[str, Any] = {
     "initial_indent": "    ",
     "subsequent_indent": "    ",
     "break_on_hyphens": False,
@@ -65,43 +62,45 @@ _INDENTED: dict[str, Any] = {
 }
 
 
-def _kind(kind: Any) -> str:
-    """The values of a type, in words."""
-    if get_origin(kind) is Annotated:
-        inner, *metadata = get_args(kind)
+def _describe_type(annotation: Any) -> str:
+    """Describes the values of a type in words."""
+    if get_origin(annotation) is Annotated:
+        inner, *metadata = get_args(annotation)
         found = [each for one in metadata for each in (one.metadata if isinstance(one, FieldInfo) else [one])]
-        return ", ".join([_kind(inner), *_bounds(found)])
-    if get_origin(kind) is Literal:
-        return " | ".join(map(str, get_args(kind)))
-    if get_origin(kind) in (Union, UnionType):
-        kinds = sorted(get_args(kind), key=lambda each: each is NoneType)
-        return " | ".join(map(_kind, kinds))
-    if get_origin(kind) is tuple:
-        return f"list of: {_kind(get_args(kind)[0])}"
-    if get_origin(kind) is dict:
+        return " ".join([_describe_type(inner), *_describe_bounds(found)])
+    if get_origin(annotation) is Literal:
+        return " | ".join(map(str, get_args(annotation)))
+    if get_origin(annotation) in (Union, UnionType):
+        options = sorted(get_args(annotation), key=lambda each: each is NoneType)
+        return " | ".join(map(_describe_type, options))
+    if get_origin(annotation) is tuple:
+        return f"list of: {_describe_type(get_args(annotation)[0])}"
+    if get_origin(annotation) is dict:
         return "mapping"
-    if isinstance(kind, type) and issubclass(kind, BaseModel):
-        return f"mapping of {', '.join(kind.model_fields)}"
-    return _WORDS.get(kind, str(getattr(kind, "__name__", kind)))
+    if isinstance(annotation, type) and issubclass(annotation, BaseModel):
+        return f"mapping of {', '.join(annotation.model_fields)}"
+    return _TYPE_NAMES.get(annotation, str(getattr(annotation, "__name__", annotation)))
 
 
-def _bounds(metadata: list[Any]) -> list[str]:
+def _describe_bounds(metadata: list[Any]) -> list[str]:
+    """Returns the lower and the upper bound in words, such as ["from 1", "to 16"]."""
     return [
-        text.format(_number(getattr(bound, name)))
+        f"{word} {_format_bound(getattr(bound, attribute))}"
+        for bound_class, (word, attribute) in _BOUNDS.items()
         for bound in metadata
-        for kind, (text, name) in _BOUNDS.items()
-        if isinstance(bound, kind)
+        if isinstance(bound, bound_class)
     ]
 
 
-def _written(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, tuple):
-        return f"[{', '.join(map(_written, value))}]"
+        return f"[{', '.join(map(_format_value, value))}]"
     return str(value)
 
 
-def _number(bound: float) -> str:
-    """Whole numbers in full: rounded, a bound would not be the one that is checked."""
-    return f"{bound:,}" if isinstance(bound, int) else f"{bound:g}"
+def _format_bound(bound: float) -> str:
+    """Formats a bound without rounding it: 1,000, 4,294,967,295, but 1e9."""
+    short = re.sub(r"e\+?(-?)0*", r"e\1", f"{bound:g}")
+    return short if "e" in short and float(short) == bound else f"{bound:,}".removesuffix(".0")

@@ -1,4 +1,4 @@
-"""What a key of the config means beyond the peer that has it. Said once, at the key or for its whole section."""
+"""The base class of config sections, and the field types and validators that they share."""
 
 from __future__ import annotations
 
@@ -10,17 +10,18 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validat
 
 @dataclass(frozen=True)
 class Meaning:
+    """Flags of a config key, set on its field or as the default of its section."""
+
     shared: bool = False
-    """All peers of a swarm must have the same value: it decides who meets whom, and about what. The swarm
-    settings hold it."""
+    """All peers must have the same value, because it determines the groups or what they exchange. It is part of the
+    swarm settings."""
     changeable: bool = False
-    """A run may go on with another value from a state that this one led to, as in a population. Model, swarm and data
-    stay as they are."""
+    """The value may change when a run continues from a saved state, as in population based training."""
     option: bool = False
-    """One gives it to a single peer: an option of `ray-gossip peer`."""
+    """The key is also an option of `ray-gossip peer`."""
 
 
-# Bounds that every machine bears; where less is possible, the key says so.
+# General bounds. A key that needs narrower ones sets its own.
 Seconds = Annotated[float, Field(ge=0.001, le=1_000_000)]  # timers count milliseconds in 31 bits
 Peers = Annotated[int, Field(ge=1, le=10_000)]
 Count = Annotated[int, Field(ge=0, le=1_000_000_000)]  # of steps, rounds, samples
@@ -28,27 +29,27 @@ Positive = Annotated[int, Field(ge=1, le=1_000_000_000)]
 
 
 class Section(BaseModel):
-    """Base of all sections: frozen, unknown keys refused."""
+    """Base class of all sections. Instances are frozen, and unknown keys are errors."""
 
-    meaning: ClassVar[Meaning] = Meaning()  # of its keys that do not say otherwise
+    meaning: ClassVar[Meaning] = Meaning()  # the default for this section's keys
     model_config = ConfigDict(frozen=True, extra="forbid", use_attribute_docstrings=True, allow_inf_nan=False)
 
     @field_validator("*", mode="before")
     @classmethod
-    def _not_a_switch(cls, value: Any, info: ValidationInfo) -> Any:
-        """To YAML, yes and on are true; to Python, true is 1."""
+    def _reject_bool(cls, value: Any, info: ValidationInfo) -> Any:
+        """Rejects booleans for other types: YAML reads yes and on as true, which Python would accept as 1."""
         if isinstance(value, bool) and cls.model_fields[info.field_name or ""].annotation is not bool:
             raise ValueError(f"this key does not take true or false, got {str(value).lower()}")
         return value
 
 
 def meanings(schema: type[BaseModel], prefix: str = "") -> dict[str, Meaning]:
-    """What each dotted key of a schema means."""
+    """Returns the flags of each dotted key of a schema."""
     found: dict[str, Meaning] = {}
     for name, field in schema.model_fields.items():
         if isinstance(field.annotation, type) and issubclass(field.annotation, Section):
             found |= meanings(field.annotation, f"{prefix}{name}.")
         else:
-            said = [each for each in field.metadata if isinstance(each, Meaning)]
-            found[prefix + name] = said[0] if said else getattr(schema, "meaning", Meaning())
+            declared = [each for each in field.metadata if isinstance(each, Meaning)]
+            found[prefix + name] = declared[0] if declared else getattr(schema, "meaning", Meaning())
     return found

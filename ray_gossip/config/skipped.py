@@ -1,4 +1,4 @@
-"""Settings that a run leaves out, in words."""
+"""Finds settings that have no effect on a run."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.config.optimizer import OptimizerConfig
 from ray_gossip.config.schema import Config
 
-_SHIPPED_LACKS = [
+_UNSUPPORTED_BY_HIVEMIND = [
     "schedule",
     "cross_every",
     "weight_by_samples",
@@ -24,27 +24,25 @@ _SHIPPED_LACKS = [
 
 
 def skipped(config: Config) -> list[str]:
-    """A sentence for each setting of the user's that this run leaves out."""
-    sentences = _skipped_in_data(config.data)
+    """Returns a notice for each setting that differs from its default and has no effect."""
+    notices = _skipped_in_data(config.data)
     if config.model.name in ("cnn", "mlp") and config.model.norm != "batch":
-        sentences.append(
-            f"model.norm={config.model.norm} is skipped: model.name={config.model.name} normalises nothing"
-        )
+        notices.append(f"model.norm={config.model.norm} is skipped: model.name={config.model.name} has no norm layers")
     if config.model.factory is not None and config.model.norm != "batch":
-        sentences.append(f"model.norm={config.model.norm} is skipped: model.factory takes model.args")
+        notices.append(f"model.norm={config.model.norm} is skipped: model.factory takes model.args")
     if config.train.loop is not None and config.model.weights is not None:
-        sentences.append("model.weights is skipped: train.loop makes its own model, and loads the file")
+        notices.append("model.weights is skipped: train.loop builds its own model, and must load the file itself")
     if config.train.loop is not None and config.optimizer != OptimizerConfig():
-        sentences.append("optimizer.* is skipped: train.loop makes its own")
+        notices.append("optimizer.* is skipped: train.loop builds its own optimizer")
     if config.engine == "hivemind" and config.checkpoint != CheckpointConfig():
-        sentences.append("checkpoint.* is skipped: engine=hivemind makes no checkpoints")
+        notices.append("checkpoint.* is skipped: engine=hivemind makes no checkpoints")
     if config.engine == "hivemind":
-        sentences += [
+        notices += [
             f"gossip.{key}={getattr(config.gossip, key)} is skipped: engine=hivemind has no such setting"
-            for key in _SHIPPED_LACKS
+            for key in _UNSUPPORTED_BY_HIVEMIND
             if getattr(config.gossip, key) != GossipConfig.model_fields[key].default
         ]
-    return sentences
+    return notices
 
 
 def _skipped_in_data(data: DataConfig) -> list[str]:
@@ -59,7 +57,7 @@ def _skipped_in_data(data: DataConfig) -> list[str]:
         "dirichlet_alpha": (data.shards == "dirichlet", f"shards={data.shards}"),
     }
     return [
-        f"data.{key}={getattr(data, key)} is skipped: {why}"
-        for key, (is_used, why) in used.items()
+        f"data.{key}={getattr(data, key)} is skipped: {reason}"
+        for key, (is_used, reason) in used.items()
         if not is_used and getattr(data, key) != DataConfig.model_fields[key].default
     ]
