@@ -1,4 +1,4 @@
-"""Folders and files that a user names: tried where they are named, before anything is started."""
+"""Checks and locks the folders that a user names, before anything starts."""
 
 from __future__ import annotations
 
@@ -12,49 +12,48 @@ from pathlib import Path
 
 from ray_gossip.errors import ConfigError
 
-_PROBE_BYTES = 65_536  # more than a run's first files take: a full disk says so
-_LONGEST_PART, _LONGEST = 255, 2500  # bytes; Linux takes 4,096, and files below a folder have names too
+_PROBE_BYTES = 65_536  # more than a run's first files, to detect a full disk
+_MAX_NAME_BYTES, _MAX_PATH_BYTES = 255, 2500  # Linux allows paths of 4,096 bytes; the rest is for files in the folder
 
 
 def is_possible(name: str | Path) -> bool:
-    """Whether a file system takes it: Python raises for some of these, and takes others for missing."""
-    if not str(name).isprintable():  # which no text is that cannot be encoded either
+    """Returns whether this is a valid path. Python raises for some invalid ones and treats others as missing."""
+    if not str(name).isprintable():  # also rejects strings that cannot be encoded
         return False
     encoded = os.fsencode(name)
-    fits = len(encoded) <= _LONGEST and all(len(part) <= _LONGEST_PART for part in encoded.split(b"/"))
+    fits = len(encoded) <= _MAX_PATH_BYTES and all(len(part) <= _MAX_NAME_BYTES for part in encoded.split(b"/"))
     return fits and bool(encoded)
 
 
 def check_writable(folder: Path, option: str = "--run-dir") -> None:
-    """Raise ConfigError unless this folder can be written to, or can be made.
+    """Raises ConfigError unless the folder is writable or can be created.
 
-    A folder is made in what is there of it, and removed: that some cannot be written to is seen in no other way, such
-    as /proc, or a file system that is mounted for reading.
+    It creates and removes a temporary folder, because permissions do not reveal /proc or a read-only mount.
     """
     if not is_possible(folder):
-        raise ConfigError(f"{option} {folder} cannot be the name of a folder: name another")
-    there = next(each for each in (folder.absolute(), *folder.absolute().parents) if os.path.lexists(each))
+        raise ConfigError(f"{option} {folder} is not a valid folder name: name another")
+    existing = next(each for each in (folder.absolute(), *folder.absolute().parents) if os.path.lexists(each))
     try:
-        made = Path(tempfile.mkdtemp(prefix=".ray_gossip-", dir=there))
+        temporary = Path(tempfile.mkdtemp(prefix=".ray_gossip-", dir=existing))
         try:
-            with tempfile.TemporaryFile(dir=made, buffering=0) as probe:
+            with tempfile.TemporaryFile(dir=temporary, buffering=0) as probe:
                 probe.write(bytes(_PROBE_BYTES))
         finally:
-            made.rmdir()
+            temporary.rmdir()
     except NotADirectoryError:
-        raise ConfigError(f"cannot write to {option} {folder}: {there} is not a writable folder") from None
+        raise ConfigError(f"cannot write to {option} {folder}: {existing} is not a writable folder") from None
     except OSError as error:
         raise ConfigError(
-            f"cannot write to {option} {folder}: {there}: {error.strerror}; name another folder"
+            f"cannot write to {option} {folder}: {existing}: {error.strerror}; name another folder"
         ) from None
 
 
 @contextlib.contextmanager
 def held(folder: Path) -> Iterator[None]:
-    """Nobody else works in this folder meanwhile. It is made if missing.
+    """Locks a run folder against other drivers, and creates it if it is missing.
 
     Raises:
-        ConfigError: somebody does.
+        ConfigError: another driver holds the lock.
     """
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / ".driver"
@@ -64,10 +63,10 @@ def held(folder: Path) -> Iterator[None]:
         except BlockingIOError:
             file.seek(0)
             raise ConfigError(
-                f"--run-dir {folder}: another run is at work there, {file.read().strip()}; wait for its end, or name "
-                f"another folder; if that machine is gone for good, remove {path}"
+                f"--run-dir {folder} is in use by {file.read().strip()}; wait until that run ends, or name another "
+                f"folder; if that machine is gone for good, remove {path}"
             ) from None
-        except OSError:  # a file system that knows no locks: nobody is kept out there
+        except OSError:  # the file system has no locks, so the folder stays unprotected
             pass
         file.truncate(0)
         file.write(f"process {os.getpid()} on {socket.gethostname()}")

@@ -1,5 +1,7 @@
-"""Descriptors of memory and of processes, which Linux has and a Python may lack: conda's and others are built for C
-libraries that are older than these calls. Kernels before 5.3, such as that of RHEL 8, lack those of processes."""
+"""memfd_create and pidfd_open, with fallbacks.
+
+Pythons built for old C libraries, such as conda's, lack both. Kernels before 5.3, such as RHEL 8's, lack pidfd_open.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +14,12 @@ from pathlib import Path
 from typing import Any
 
 _CLOSE_ON_EXEC = 1  # MFD_CLOEXEC
-_PIDFD_OPEN = 434  # the same number on every kind of processor
-_LOOK_S = 0.2
+_PIDFD_OPEN = 434  # the same syscall number on every architecture
+_POLL_S = 0.2
 
 
 def memory_file(name: str) -> int:
-    """Memory that lies in no folder, and ends with the last descriptor of it. Raises OSError."""
+    """Returns a descriptor of anonymous memory, which is freed with its last descriptor. Raises OSError."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
     library = _c_library()
@@ -25,14 +27,14 @@ def memory_file(name: str) -> int:
 
 
 def process_file(pid: int) -> int:
-    """What can be waited for until this process has ended. Raises OSError, ProcessLookupError if it has."""
+    """Returns a pidfd, which becomes readable when the process ends. Raises ProcessLookupError or another OSError."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
     return _checked(_c_library().syscall(_PIDFD_OPEN, pid, 0))
 
 
 def end_of(pid: int) -> int:
-    """What can be read once this process has ended, on any kernel. Raises as `process_file`."""
+    """Like `process_file`, but falls back to a pipe and a polling thread on kernels without pidfd_open."""
     try:
         return process_file(pid)
     except OSError as error:
@@ -40,22 +42,22 @@ def end_of(pid: int) -> int:
             raise
     if not Path(f"/proc/{pid}").exists():
         raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH))
-    began = _began_at(pid)
-    ended, told = os.pipe()
+    started = _start_time(pid)
+    ended, write_end = os.pipe()
 
     def watch() -> None:
-        while began is not None and _began_at(pid) == began:
-            time.sleep(_LOOK_S)
-        with contextlib.suppress(OSError):  # nobody listens any more
-            os.write(told, b".")  # closing it would not do: what is forked meanwhile holds it, too
-        os.close(told)
+        while started is not None and _start_time(pid) == started:
+            time.sleep(_POLL_S)
+        with contextlib.suppress(OSError):  # the reader has closed its end
+            os.write(write_end, b".")  # closing is not enough, because forked children hold this end too
+        os.close(write_end)
 
     threading.Thread(target=watch, name=f"end of {pid}", daemon=True).start()
     return ended
 
 
-def _began_at(pid: int) -> str | None:
-    """By which a process differs from a later one with its number; None: it has ended."""
+def _start_time(pid: int) -> str | None:
+    """Returns the start time, which tells a process from a later one with the same id, or None if it has ended."""
     try:
         state, *fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:

@@ -1,4 +1,4 @@
-"""What a run that is resumed goes on from: its records so far, and its latest sound checkpoint."""
+"""Finds what `--resume` continues from: the earlier records of a run, and its latest intact checkpoint."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ray_gossip.checkpoints.manifest import Manifest, deal, latest_finished, latest_sound, marks_in
+from ray_gossip.checkpoints.manifest import Manifest, assign_files, latest_finished, latest_sound, marks_in
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError
 from ray_gossip.records import Notice, Record, RunResumed
 from ray_gossip.storage import inside, is_uri
 from ray_gossip.telemetry import Recorded, Summary, config_of, set_earlier_attempt_aside
 
-CHECKPOINTS = "checkpoints"  # folder in a run's, where checkpoint.place is unset
+CHECKPOINTS = "checkpoints"  # subfolder of the run, unless checkpoint.place is set
 
 
 def place_of(config: Config, run_dir: Path) -> str | None:
-    """Where a run's checkpoints lie; None: it makes none."""
+    """Returns the folder or URI of a run's checkpoints, or None if it saves none."""
     if not config.checkpoint.is_on or config.engine == "hivemind":
         return None
     if config.checkpoint.place is None:
@@ -32,17 +32,16 @@ def place_of(config: Config, run_dir: Path) -> str | None:
 
 
 def check_is_free(place: str) -> None:
-    """Raise ConfigError where another run has left checkpoints, which the ones of this run would replace."""
+    """Raises ConfigError if `place` holds another run's checkpoints, which this run would overwrite."""
     if marks_in(place):
         raise ConfigError(
-            f"{place} already holds checkpoints: go on from them by --resume, or name another --run-dir or "
-            "checkpoint.place"
+            f"{place} already holds checkpoints: continue with --resume, or name another --run-dir or checkpoint.place"
         )
 
 
 @dataclass(frozen=True, kw_only=True)
 class Resumption:
-    """Where a run goes on. Without a manifest, it begins."""
+    """The starting point of a run. Without a manifest, it starts from scratch."""
 
     manifest: Manifest | None = None
     place: str | None = None
@@ -50,30 +49,30 @@ class Resumption:
     notices: list[str] = field(default_factory=list)
 
     def peers(self, num_peers: int) -> list[dict[str, Any]]:
-        """From what each peer goes on: fields of `checkpoints.saving.Resumed`."""
+        """Returns the fields of `checkpoints.writer.Resumed` for each peer."""
         if self.manifest is None:
             return []
         common = {"place": self.place, "mark": self.manifest.mark}
         return [
             {
                 **common,
-                "name": share.file.name,
-                "num_bytes": share.file.num_bytes,
-                "samples": share.samples,
-                "is_same_shard": share.is_own,
-                "same_data": share.same_data,
+                "name": assignment.file.name,
+                "num_bytes": assignment.file.num_bytes,
+                "samples": assignment.samples,
+                "is_same_shard": assignment.is_same_shard,
+                "same_data": assignment.same_data,
             }
-            for share in deal(self.manifest, num_peers=num_peers)
+            for assignment in assign_files(self.manifest, num_peers=num_peers)
         ]
 
     def begins(self, num_peers: int) -> Iterator[Record]:
-        """What is to be written first."""
+        """Yields the records that a resumed run logs first."""
         if self.manifest is not None and self.records:
             at = self.manifest.local_step
             yield RunResumed(peer_index=-1, wall_time=time.time(), local_step=at, num_peers=num_peers)
 
     def steps(self) -> dict[str, int]:
-        """Folder of TensorBoard -> the local step up to which its curves stay."""
+        """Returns, for each TensorBoard folder, the last local step whose points are kept."""
         if self.manifest is None:
             return {}
         files = self.manifest.peers
@@ -81,16 +80,16 @@ class Resumption:
         return {"swarm": mean, **{f"peer-{file.peer_index:02d}": file.local_step for file in files}}
 
     def told(self) -> Iterator[Notice]:
-        """What a person should know of it."""
+        """Yields the notices as records."""
         for text in self.notices:
             yield Notice.now(text)
 
 
 def ended(config: Config, run_dir: Path) -> Summary | None:
-    """The summary of a run that has done all its steps; None: there is none, or this config has more to do.
+    """Returns the summary of a finished run, or None if it has not finished or `config` extends it.
 
     Raises:
-        ConfigError: it has ended, and cannot go on as this config says.
+        ConfigError: the run has finished, and cannot continue with this config.
     """
     try:
         summary: Summary = json.loads((run_dir / "summary.json").read_bytes())
@@ -98,49 +97,49 @@ def ended(config: Config, run_dir: Path) -> Summary | None:
             return None
     except (OSError, ValueError, KeyError, TypeError):
         return None
-    before = config_of(run_dir)
-    if before.train != config.train or before.model != config.model or before.data != config.data:
-        steps = before.train.local_steps
+    previous = config_of(run_dir)
+    if previous.train != config.train or previous.model != config.model or previous.data != config.data:
+        steps = previous.train.local_steps
         if config.train.loop is None and config.train.local_steps <= steps:
             raise ConfigError(
-                f"--resume: the run in {run_dir} has ended, with other values of train, model or data than these: to "
-                f"train on, set train.local_steps above {steps}; for another run, name a new --run-dir"
+                f"--resume: the run in {run_dir} has finished, and had other train, model or data settings: to extend "
+                f"it, set train.local_steps above {steps}; for a new run, name a new --run-dir"
             )
         place = place_of(config, run_dir)
         if place is None or latest_finished(place) is None:
             how = "load it in train.loop" if config.train.loop is not None else f"set model.weights={run_dir}/model.pt"
             raise ConfigError(
-                f"--resume: the run in {run_dir} has ended without a checkpoint to go on from: to begin a new one with "
-                f"its model, name a new --run-dir and {how}"
+                f"--resume: the run in {run_dir} has finished without a checkpoint to resume from: to start a new run "
+                f"from its model, name a new --run-dir and {how}"
             )
         return None
-    summary |= {"run_dir": str(run_dir), "model": str(run_dir / "model.pt")}  # it may have been copied here
+    summary |= {"run_dir": str(run_dir), "model": str(run_dir / "model.pt")}  # the folder may have been moved
     return summary
 
 
 def can_go_on(place: str | None, run_dir: Path) -> bool:
-    """There is something of an earlier part of this run."""
+    """Returns whether this run has left events or checkpoints."""
     return (run_dir / "events.jsonl").exists() or (place is not None and bool(marks_in(place)))
 
 
 def resumption(config: Config, run_dir: Path) -> Resumption:
-    """Of the run in this folder; where it has never saved anything, it begins again.
+    """Finds the starting point of the run in `run_dir`. A run that never saved starts from scratch.
 
     Raises:
-        ConfigError: there are checkpoints, and none of them can be used.
+        ConfigError: checkpoints are off or were saved elsewhere, none is usable, or the run is past its last step.
     """
-    is_there = (run_dir / "events.jsonl").exists()  # else its disk is gone, and its checkpoints lay elsewhere
-    if is_there:
+    has_events = (run_dir / "events.jsonl").exists()  # if not, its disk is gone and checkpoint.place is elsewhere
+    if has_events:
         _end_last_line(run_dir / "events.jsonl")
     notices: list[str] = []
     place = place_of(config, run_dir)
     if place is None:
         raise ConfigError(
-            "--resume goes on from a checkpoint, and this run makes none: set checkpoint.every_s or .every_steps; with "
-            "engine=hivemind there are none"
+            "--resume needs checkpoints, but this run saves none: set checkpoint.every_s or .every_steps; "
+            "engine=hivemind does not support them"
         )
-    before = _config_before(run_dir) if is_there else None
-    earlier = None if before is None else place_of(before, run_dir)
+    previous = _previous_config(run_dir) if has_events else None
+    earlier = None if previous is None else place_of(previous, run_dir)
     if earlier not in (None, place) and marks_in(earlier):
         raise ConfigError(
             f"--resume: the checkpoints of this run are in {earlier}, not in {place}: give the same checkpoint.place"
@@ -150,33 +149,35 @@ def resumption(config: Config, run_dir: Path) -> Resumption:
         raise ConfigError(f"--resume: no checkpoint in {place} can be used: {'; '.join(notices)}; name a new --run-dir")
     if manifest is None:
         set_earlier_attempt_aside(run_dir)
-        return Resumption(notices=["there is no checkpoint to go on from: the run begins again"])
+        return Resumption(notices=["there is no checkpoint to resume from: the run starts from scratch"])
     num_peers = config.swarm.num_peers
-    local_step = min(share.file.local_step for share in deal(manifest, num_peers=num_peers))
+    local_step = min(assignment.file.local_step for assignment in assign_files(manifest, num_peers=num_peers))
     if config.train.loop is None and local_step > config.train.local_steps:
         raise ConfigError(
             f"--resume: the run has done {local_step:,} local steps, more than train.local_steps="
             f"{config.train.local_steps:,}: raise it"
         )
-    text = f"it goes on from checkpoint {manifest.mark}, of {_peers(len(manifest.peers))}, with {_peers(num_peers)}: "
-    text += f"from local step {local_step} on, {manifest.samples:,} samples"
-    records = Recorded(run_dir) if is_there else ()
+    text = (
+        f"resuming from checkpoint {manifest.mark} of {_count_peers(len(manifest.peers))} with "
+        f"{_count_peers(num_peers)}: local step {local_step}, {manifest.samples:,} samples"
+    )
+    records = Recorded(run_dir) if has_events else ()
     return Resumption(manifest=manifest, place=place, records=records, notices=[*notices, text])
 
 
-def _config_before(run_dir: Path) -> Config | None:
-    """With which the run was begun, or last resumed; None: another version has written it, with other keys."""
+def _previous_config(run_dir: Path) -> Config | None:
+    """Returns the config that the run last used, or None if another version wrote it with other keys."""
     with contextlib.suppress(ConfigError):
         return config_of(run_dir)
     return None
 
 
-def _peers(number: int) -> str:
+def _count_peers(number: int) -> str:
     return f"{number} peer{'s' if number != 1 else ''}"
 
 
 def _end_last_line(events: Path) -> None:
-    """Of a driver that died while it wrote: what is added begins on a line of its own."""
+    """Terminates a line that a killed driver left unfinished, so that new records start on their own line."""
     with events.open("rb+") as file:
         if file.seek(0, os.SEEK_END):
             file.seek(-1, os.SEEK_END)

@@ -1,7 +1,7 @@
-"""Where results lie: files that are whole or not there, files that grow by whole records, and places that are a folder
-or a URI such as s3://bucket/sweeps/a (whatever pyarrow knows).
+"""Atomic and append-only files, in a folder or at a URI.
 
-pyarrow is loaded for URIs only.
+A `place` is a local folder or any URI that pyarrow supports, such as s3://bucket/sweeps/a. pyarrow is imported only for
+URIs.
 """
 
 from __future__ import annotations
@@ -18,30 +18,29 @@ from typing import IO, Any
 
 from ray_gossip.errors import ConfigError
 
-_BUCKETS = ("s3", "gcs", "abfs")  # as pyarrow calls them
-_CHUNK = 1 << 20  # bytes
-_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/")  # a Path makes one slash of two
+_OBJECT_STORES = ("s3", "gcs", "abfs")  # pyarrow's type names
+_CHUNK_BYTES = 1 << 20
+_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/")  # one slash, because Path collapses the two
 
 
 def write_atomically(path: Path, content: bytes) -> None:
-    """Write a file so that a reader, a crash or a full disk never meets half of it. Raises OSError."""
+    """Writes a local file atomically, even if the process crashes or the disk is full. Raises OSError."""
     write(str(path.parent), path.name, content)
 
 
 class Journal:
-    """A file to which one process adds records. Each is in the file when `write` returns, and stays if that process is
-    killed then."""
+    """An append-only file with one writer. A record survives a kill of the process once `write` has returned."""
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("ab", buffering=0)  # unbuffered: a record is one system call
-        self._num_bytes = self._file.tell()  # NFS would first send all that was written, were it asked
+        self._num_bytes = self._file.tell()  # tracked here, because asking NFS for the size would flush all writes
 
     def write(self, record: bytes) -> None:
-        """Add a record. Raises OSError, such as for a full disk; nothing was added then."""
-        left = memoryview(record)
+        """Appends a record. On OSError, such as a full disk, nothing is appended."""
+        remaining = memoryview(record)
         try:
-            while left:
-                left = left[self._file.write(left) :]  # a disk that is nearly full takes a part of it first
+            while remaining:
+                remaining = remaining[self._file.write(remaining) :]  # a nearly full disk accepts only a part
         except OSError:
             self._file.truncate(self._num_bytes)
             raise
@@ -56,58 +55,57 @@ def is_uri(place: str | Path) -> bool:
 
 
 def outlives_job(place: str | Path | None) -> bool:
-    """Whether what is written there is left when this process is a Ray job and ends: its own folder is deleted then."""
+    """Returns False for a relative or unset path inside a Ray job, whose working directory is deleted at its end."""
     is_job = "RAY_JOB_CONFIG_JSON_ENV_VAR" in os.environ
     return not is_job or (bool(place) and (is_uri(str(place)) or Path(str(place)).is_absolute()))
 
 
 def check_uri(uri: str) -> None:
-    """Raise ConfigError unless pyarrow knows where this leads. Nothing is looked up there yet."""
+    """Raises ConfigError unless pyarrow supports the URI. Does not check that anything exists there."""
     try:
-        _, path = _open(uri)
+        _, path = _filesystem(uri)
     except OSError as error:
         raise ConfigError(
-            f"--run-dir {uri} leads nowhere: {str(error).splitlines()[0]}; name a folder, or s3://bucket/name"
+            f"--run-dir {uri} is not a usable URI: {str(error).splitlines()[0]}; name a folder, or s3://bucket/name"
         ) from None
     if not path.strip("/"):
-        raise ConfigError(f"--run-dir {uri} names no bucket or folder: write it whole, as s3://bucket/name")
+        raise ConfigError(f"--run-dir {uri} names no bucket or folder: write it as s3://bucket/name")
 
 
 def name_of(place: str) -> str:
-    """The last part, without a URI's query."""
-    return _split(place)[0].rpartition("/")[2]
+    """Returns the last path component, without a URI's query."""
+    return _split_query(place)[0].rpartition("/")[2]
 
 
 def parent_of(place: str) -> str:
-    """Where this place lies; a URI keeps its query, such as ?endpoint_override=..."""
-    path, query = _split(place)
+    """Returns the parent. A URI keeps its query, such as ?endpoint_override=..."""
+    path, query = _split_query(place)
     return path.rpartition("/")[0] + query
 
 
 def inside(place: str, name: str) -> str:
-    """The place of this name below another."""
-    path, query = _split(place)
+    """Appends a path component. A URI keeps its query."""
+    path, query = _split_query(place)
     return f"{path}/{name}{query}"
 
 
 def write(place: str, name: str, content: bytes) -> None:
-    """Write a file so that nobody ever meets half of it. Raises OSError."""
+    """Writes a file atomically. Raises OSError."""
     with writing(place, name) as file:
         file.write(content)
 
 
 @contextlib.contextmanager
 def writing(place: str, name: str) -> Iterator[IO[bytes]]:
-    """A file that is there, whole, once the context is left without an error; until then, what was there before.
-    Raises OSError."""
-    aside = f".{name}.{secrets.token_hex(4)}.partial"
+    """Opens a file for atomic writing: it replaces the old one when the context ends without error. Raises OSError."""
+    temporary_name = f".{name}.{secrets.token_hex(4)}.partial"
     if is_uri(place):
-        with _writing_to_uri(place, name, aside) as stream:
+        with _writing_to_uri(place, name, temporary_name) as stream:
             yield stream
         return
     folder = Path(place)
     folder.mkdir(parents=True, exist_ok=True)
-    partial = folder / aside
+    partial = folder / temporary_name
     try:
         with partial.open("wb") as file:
             yield file
@@ -119,47 +117,48 @@ def writing(place: str, name: str) -> Iterator[IO[bytes]]:
 
 
 @contextlib.contextmanager
-def _writing_to_uri(place: str, name: str, aside: str) -> Iterator[IO[bytes]]:
+def _writing_to_uri(place: str, name: str, temporary_name: str) -> Iterator[IO[bytes]]:
     from pyarrow import fs
 
-    files, path = _open(place)
-    files.create_dir(path, recursive=True)
-    whole = f"{path}/{name}"
-    is_new = files.get_file_info(whole).type == fs.FileType.NotFound
-    # A bucket shows an object when it is closed, and moves it by a copy, of 5 GB at most: large ones have new names.
-    written = whole if is_new and files.type_name in _BUCKETS else f"{path}/{aside}"
+    filesystem, path = _filesystem(place)
+    filesystem.create_dir(path, recursive=True)
+    target = f"{path}/{name}"
+    is_new = filesystem.get_file_info(target).type == fs.FileType.NotFound
+    # An object store publishes an object atomically on close, and moves by copying, up to 5 GB. So new objects, which
+    # include all large ones, are written directly.
+    written = target if is_new and filesystem.type_name in _OBJECT_STORES else f"{path}/{temporary_name}"
     try:
-        with files.open_output_stream(written) as stream:  # closing it keeps what was written, also after an error
+        with filesystem.open_output_stream(written) as stream:  # closing keeps the content, even after an error
             yield stream
-        if written != whole:
-            files.move(written, whole)
+        if written != target:
+            filesystem.move(written, target)
     except BaseException:
         with contextlib.suppress(OSError):
-            files.delete_file(written)
+            filesystem.delete_file(written)
         raise
 
 
 def names(place: str) -> list[str]:
-    """Of files and folders; none where there is no such place. Raises OSError."""
+    """Returns the names of the files and folders in `place`, or [] if it does not exist. Raises OSError."""
     if is_uri(place):
         from pyarrow import fs
 
-        files, path = _open(place)
-        return [info.base_name for info in files.get_file_info(fs.FileSelector(path, allow_not_found=True))]
+        filesystem, path = _filesystem(place)
+        return [info.base_name for info in filesystem.get_file_info(fs.FileSelector(path, allow_not_found=True))]
     return [each.name for each in Path(place).iterdir()] if Path(place).is_dir() else []
 
 
 def exists(place: str, name: str) -> bool:
-    """A file of this name. Raises OSError."""
+    """Returns whether `place` has an entry of this name. Raises OSError."""
     return name in names(place)
 
 
 def chunks(place: str, name: str, num_bytes: int) -> Iterator[bytes]:
-    """A file, piece by piece. Raises OSError."""
+    """Yields the content of a file in chunks of `num_bytes`. Raises OSError."""
     with contextlib.ExitStack() as stack:
         if is_uri(place):
-            files, path = _open(place)
-            stream = stack.enter_context(files.open_input_stream(f"{path}/{name}"))
+            filesystem, path = _filesystem(place)
+            stream = stack.enter_context(filesystem.open_input_stream(f"{path}/{name}"))
         else:
             stream = stack.enter_context(Path(place, name).open("rb"))
         while chunk := stream.read(num_bytes):
@@ -167,58 +166,61 @@ def chunks(place: str, name: str, num_bytes: int) -> Iterator[bytes]:
 
 
 def remove_folder(place: str) -> None:
-    """With all that is in it. Raises OSError."""
+    """Removes a folder and its content. Raises OSError."""
     if is_uri(place):
-        files, path = _open(place)
-        files.delete_dir(path)
+        filesystem, path = _filesystem(place)
+        filesystem.delete_dir(path)
     else:
         shutil.rmtree(place)
 
 
 def read(place: str, name: str) -> bytes:
-    """Raises OSError."""
+    """Returns the content of a file. Raises OSError."""
     if not is_uri(place):
         return Path(place, name).read_bytes()
-    files, path = _open(place)
-    with files.open_input_stream(f"{path}/{name}") as stream:
+    filesystem, path = _filesystem(place)
+    with filesystem.open_input_stream(f"{path}/{name}") as stream:
         content: bytes = stream.readall()
     return content
 
 
 def remove(place: str, name: str) -> None:
-    """Remove a file, if it is there."""
+    """Removes a file, and ignores errors."""
     with contextlib.suppress(OSError):
         if is_uri(place):
-            files, path = _open(place)
-            files.delete_file(f"{path}/{name}")
+            filesystem, path = _filesystem(place)
+            filesystem.delete_file(f"{path}/{name}")
         else:
             Path(place, name).unlink()
 
 
 def upload(folder: Path, place: str) -> None:
-    """Copy all files in a folder to where a URI leads. Raises OSError."""
+    """Copies all files below `folder` to `place`. Raises OSError."""
 
     def copy(file: Path) -> None:
         below = file.relative_to(folder).parent
-        with file.open("rb") as here, writing(inside(place, str(below)) if below.name else place, file.name) as there:
-            shutil.copyfileobj(here, there, _CHUNK)
+        with (
+            file.open("rb") as source,
+            writing(inside(place, str(below)) if below.name else place, file.name) as destination,
+        ):
+            shutil.copyfileobj(source, destination, _CHUNK_BYTES)
 
     with ThreadPoolExecutor() as pool:
         [*pool.map(copy, (path for path in folder.rglob("*") if path.is_file()))]
 
 
-def _split(place: str) -> tuple[str, str]:
-    """The path, and with its question mark what a URI says of the way there."""
-    path, mark, query = place.partition("?") if is_uri(place) else (place, "", "")
-    return path.rstrip("/"), mark + query
+def _split_query(place: str) -> tuple[str, str]:
+    """Returns the path, and the query of a URI with its question mark."""
+    path, separator, query = place.partition("?") if is_uri(place) else (place, "", "")
+    return path.rstrip("/"), separator + query
 
 
-def _open(uri: str) -> tuple[Any, str]:
+def _filesystem(uri: str) -> tuple[Any, str]:
     import pyarrow
     from pyarrow import fs
 
     try:
-        files, path = fs.FileSystem.from_uri(uri)
+        filesystem, path = fs.FileSystem.from_uri(uri)
     except pyarrow.ArrowException as error:
         raise OSError(str(error)) from error
-    return files, path.rstrip("/")
+    return filesystem, path.rstrip("/")

@@ -1,4 +1,4 @@
-"""Which memory a tensor occupies: two names may lead to the same, and a tensor may lie on itself."""
+"""Compares and copies tensors by the memory they occupy, which matters for tied weights and expanded tensors."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ import numpy as np
 import torch
 from torch import Tensor
 
-_PIECE = 2**24  # elements, 64 MB
+_CHUNK_ELEMENTS = 2**24  # elements, 64 MB
 
 
 class Memory(NamedTuple):
-    """The set of bytes behind a tensor. Equal for two tensors with the same elements in any order, such as a matrix
-    and its transpose."""
+    """The addresses that a tensor occupies. Equal for views of the same elements, such as a matrix and its
+    transpose."""
 
     device: torch.device
-    start: int  # address of the first element; for what has no address, such as a sparse tensor, the object's identity
+    start: int  # address of the first element; the object's id if it has no address, as for sparse tensors
     item_bytes: int
-    steps: tuple[tuple[int, int], ...]  # (stride, size) in elements, the smallest first; neighbours are joined
+    steps: tuple[tuple[int, int], ...]  # (stride, size) in elements, by stride; contiguous dimensions are merged
 
     @classmethod
     def of(cls, tensor: Tensor) -> Memory:
-        """The memory that a tensor occupies now. Waits for no device."""
+        """Returns the memory that a tensor occupies now. Does not synchronize with the device."""
         if tensor.layout is not torch.strided or not tensor.numel() or not tensor.data_ptr():
             return cls(tensor.device, id(tensor), 0, ())
         steps: list[tuple[int, int]] = []
@@ -39,7 +39,7 @@ class Memory(NamedTuple):
 
     @property
     def end(self) -> int:
-        """Address behind the last element."""
+        """The address after the last element."""
         return self.start + self.item_bytes * (1 + sum(stride * (size - 1) for stride, size in self.steps))
 
     @property
@@ -52,8 +52,8 @@ class Memory(NamedTuple):
             reach += stride * (size - 1)
         return False
 
-    def meets(self, other: Memory) -> bool:
-        """Whether the two share an address."""
+    def overlaps(self, other: Memory) -> bool:
+        """Returns whether the two share an address."""
         if self.device != other.device or self.end <= other.start or other.end <= self.start:
             return False
         return bool(torch.isin(self._addresses(), other._addresses()).any())
@@ -66,20 +66,19 @@ class Memory(NamedTuple):
 
 
 def first_overlap(memories: Sequence[Memory]) -> tuple[int, int] | None:
-    """Indices of two that share an address, if any do. Quick where each has a range of its own, as is the rule."""
+    """Returns the indices of two memories that overlap, or None. Fast in the usual case of disjoint ranges."""
     order = sorted(range(len(memories)), key=lambda index: (str(memories[index].device), memories[index].start))
     for position, first in enumerate(order):
         for second in order[position + 1 :]:
             if memories[second].device != memories[first].device or memories[second].start >= memories[first].end:
                 break
-            if memories[first].meets(memories[second]):
+            if memories[first].overlaps(memories[second]):
                 return min(first, second), max(first, second)
     return None
 
 
-def without_repetition(tensor: Tensor, *, like: Tensor | None = None) -> Tensor:
-    """A view in which dimensions along which `like`, or the tensor, repeats itself have one element: an expanded tensor
-    can be written to like this."""
+def unexpanded(tensor: Tensor, *, like: Tensor | None = None) -> Tensor:
+    """Returns a writable view that narrows each expanded dimension of `like`, or of the tensor, to one element."""
     pattern = tensor if like is None else like
     if pattern.layout is not torch.strided:
         return tensor
@@ -90,48 +89,50 @@ def without_repetition(tensor: Tensor, *, like: Tensor | None = None) -> Tensor:
 
 
 def copy_of(tensor: Tensor) -> Tensor:
-    """On the CPU, in memory of its own; an expanded tensor takes no more of it than before."""
-    copy = without_repetition(tensor.detach()).to("cpu", copy=True)
+    """Returns a copy on the CPU. An expanded tensor stays expanded, and takes no more memory than before."""
+    copy = unexpanded(tensor.detach()).to("cpu", copy=True)
     return copy if copy.shape == tensor.shape else copy.expand(tensor.shape)
 
 
 def copied(value: Any, *, check: Callable[[int], None] = lambda _: None) -> Any:
-    """In host memory; mappings as dict (or Counter, which schedulers have), sequences as list, numbers as Python's.
-    What is one tensor under several names, such as the tied weights of a language model, is one again.
+    """Returns a deep copy of a state on the CPU. Tied tensors stay tied.
+
+    Mappings become dicts, except for the Counter of a scheduler. Sequences become lists, and numpy scalars Python's.
 
     Args:
-        check: is given the bytes of each tensor before that is copied, and may raise.
+        check: called with the bytes of each tensor before it is copied. It may raise.
     """
     return _copied(value, {}, check)
 
 
-def _copied(value: Any, made: dict[Any, tuple[Tensor, Tensor]], check: Callable[[int], None]) -> Any:
-    """`made`: by place, a tensor, held so that nothing else gets its place meanwhile, and its copy."""
+def _copied(value: Any, memo: dict[Any, tuple[Tensor, Tensor]], check: Callable[[int], None]) -> Any:
+    """`memo` holds each original beside its copy, so that no other tensor can reuse its address meanwhile."""
     if isinstance(value, Tensor):
         strides = value.stride() if value.layout is torch.strided else None
-        place = Memory.of(value), value.dtype, value.shape, strides, value.is_conj(), value.is_neg()
-        if place not in made:
+        key_of_tensor = Memory.of(value), value.dtype, value.shape, strides, value.is_conj(), value.is_neg()
+        if key_of_tensor not in memo:
             check(value.numel() * value.element_size() if strides is not None else 0)
-            made[place] = value, value.detach().to("cpu", copy=True)
-        return made[place][1]
+            memo[key_of_tensor] = value, value.detach().to("cpu", copy=True)
+        return memo[key_of_tensor][1]
     if isinstance(value, np.generic):
         return value.item()
     if isinstance(value, Counter):
         return Counter(value)
     if isinstance(value, Mapping):
-        return {key: _copied(each, made, check) for key, each in value.items()}
+        return {key: _copied(each, memo, check) for key, each in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_copied(each, made, check) for each in value]
+        return [_copied(each, memo, check) for each in value]
     return value
 
 
 def bytes_of(tensor: Tensor) -> bytes:
-    """Its values, in the order of its elements."""
+    """Returns the bytes of the elements in row-major order."""
     plain = tensor.detach().to("cpu")
     plain = plain.dequantize() if plain.is_quantized else plain.to_dense()
     return plain.resolve_conj().resolve_neg().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
 
 
 def is_finite(values: Tensor) -> bool:
-    """Whether all of them are, [size]. Looked at piece by piece, because torch makes copies of what it looks at."""
-    return all(bool(piece.isfinite().all()) for piece in torch.split(values, _PIECE))
+    """Returns whether all `values`, [size], are finite. Works in chunks, because isfinite allocates temporary
+    copies."""
+    return all(bool(chunk.isfinite().all()) for chunk in torch.split(values, _CHUNK_ELEMENTS))

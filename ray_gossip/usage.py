@@ -1,4 +1,4 @@
-"""What a peer takes of its machine, and what is left there."""
+"""Measures the memory, disk space and files that a peer uses, and what is left on its machine."""
 
 from __future__ import annotations
 
@@ -16,26 +16,27 @@ import psutil
 from ray_gossip.errors import ResourceError
 from ray_gossip.records import SCARCE, Usage
 
-_EVERY_S, _DISK_S = 30.0, 1.0  # a disk answers at once, mostly
-_MOST_FILES = 65_536  # some programs close all that there may be, one by one
-_LARGE = 2**24  # bytes of a tensor; a state without any such fills no machine
-_SHARED = Path("/dev/shm")
-_GROUP = Path("/sys/fs/cgroup")
-_OWN_GROUPS = Path("/proc/self/cgroup")
-# of a control group, version 2 and 1: its controller, the most that may be taken, what is, and what of that is cache
-_LIMITS = (
+_EVERY_S = 30.0
+_DISK_S = 1.0  # how long to wait for the answer of a disk
+_MAX_OPEN_FILES = 65_536  # bounded, because some programs close every possible descriptor one by one
+_LARGE_TENSOR_BYTES = 2**24  # smaller tensors are copied without checking the memory
+_SHARED_MEMORY = Path("/dev/shm")
+_CGROUP_ROOT = Path("/sys/fs/cgroup")
+_OWN_CGROUPS = Path("/proc/self/cgroup")
+# For cgroup v2 and v1: the controller, the files of limit and usage, and the page cache's keys in memory.stat.
+_CGROUP_FILES = (
     ("", "memory.max", "memory.current", ("inactive_file", "active_file")),
     ("memory", "memory.limit_in_bytes", "memory.usage_in_bytes", ("total_inactive_file", "total_active_file")),
 )
 
 
 class Meter:
-    """Measures now and then; the first time at once. A few milliseconds, in the thread that asks.
+    """Measures a peer's resource usage on the first call and then every 30 s. That takes a few milliseconds.
 
     Args:
-        network_pid: of this peer's network process.
-        place: a folder or URI into which this peer writes; None: none.
-        device_bytes: of GPU memory that this process has reserved; None: it uses no GPU.
+        network_pid: returns the process id of the peer's network process.
+        place: the folder or URI to which the peer writes, if any.
+        device_bytes: returns the GPU memory that this process has reserved. None without a GPU.
     """
 
     def __init__(
@@ -51,35 +52,35 @@ class Meter:
         self._disk = _Disk(Path(place)) if place and "://" not in place else None
 
     def take(self, *, peer_index: int, local_step: int) -> list[Usage]:
-        """One, or none if the last one was a moment ago."""
+        """Returns one record if a measurement is due, and otherwise none."""
         if self._clock() - self._measured_at < _EVERY_S:
             return []
         self._measured_at = self._clock()
         own = psutil.Process()
-        network = _family(self._network_pid())
+        network = _process_tree(self._network_pid())
         helpers = [process for process in own.children(recursive=True) if process not in network]
-        free, most = memory()
+        free, total = memory()
         return [
             Usage(
                 peer_index=peer_index,
                 wall_time=time.time(),
                 local_step=local_step,
-                trainer_bytes=_bytes_of([own]),
-                network_bytes=_bytes_of(network),
-                helper_bytes=_bytes_of(helpers),
+                trainer_bytes=_proportional_bytes([own]),
+                network_bytes=_proportional_bytes(network),
+                helper_bytes=_proportional_bytes(helpers),
                 device_bytes=self._device_bytes() if self._device_bytes is not None else None,
                 open_files=own.num_fds(),
                 most_open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[0],
                 memory_free_bytes=free,
-                memory_bytes=most,
-                shared_free_bytes=_free_at(_SHARED),
+                memory_bytes=total,
+                shared_free_bytes=_free_disk_bytes(_SHARED_MEMORY),
                 disk_free_bytes=self._disk.free() if self._disk is not None else None,
             )
         ]
 
 
 class _Disk:
-    """On which a folder is. Where it hangs, as a network's may for minutes, nobody waits for it."""
+    """Measures free disk space in a thread, because a network file system can hang for minutes."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -87,44 +88,44 @@ class _Disk:
         self._thread: threading.Thread | None = None
 
     def free(self) -> int | None:
-        """Bytes that are left, as far as is known."""
+        """Returns the latest known number of free bytes."""
         if self._thread is None or not self._thread.is_alive():
-            self._thread = threading.Thread(target=self._look, name="disk", daemon=True)
+            self._thread = threading.Thread(target=self._measure, name="disk", daemon=True)
             self._thread.start()
             self._thread.join(_DISK_S)
         return self._free
 
-    def _look(self) -> None:
-        self._free = _free_at(self._folder)
+    def _measure(self) -> None:
+        self._free = _free_disk_bytes(self._folder)
 
 
-def _groups() -> Iterator[tuple[Path, str, str, tuple[str, ...]]]:
-    """Those whose limits hold for this process, as in a container or a batch job: its own, and all above it."""
-    own = _OWN_GROUPS.read_text().splitlines()
-    for controller, limit, taken, caches in _LIMITS:
+def _cgroups() -> Iterator[tuple[Path, str, str, tuple[str, ...]]]:
+    """Yields this process's cgroup and its ancestors, whose limits apply in a container or a batch job."""
+    own = _OWN_CGROUPS.read_text().splitlines()
+    for controller, limit, current, caches in _CGROUP_FILES:
         path = next((line.split(":", 2)[2] for line in own if controller in line.split(":", 2)[1].split(",")), "/")
-        inside = _GROUP / controller / path.strip("/")
+        inside = _CGROUP_ROOT / controller / path.strip("/")
         for group in [inside, *inside.parents]:
-            if group.is_relative_to(_GROUP / controller):
-                yield group, limit, taken, caches
+            if group.is_relative_to(_CGROUP_ROOT / controller):
+                yield group, limit, current, caches
 
 
 def memory() -> tuple[int, int]:
-    """What is left of this machine's memory, or of what its container may take, and how much that is in all."""
+    """Returns the free and the total bytes of memory, within the limits of this process's cgroups."""
     machine = psutil.virtual_memory()
-    free, most = machine.available, machine.total
-    for folder, limit, taken, caches in _groups():
-        with contextlib.suppress(OSError, ValueError):  # another version, or no limit: "max"
+    free, total = machine.available, machine.total
+    for folder, limit, current, caches in _cgroups():
+        with contextlib.suppress(OSError, ValueError):  # the other cgroup version, or "max" for no limit
             allowed = int((folder / limit).read_text())
             lines = dict(line.split() for line in (folder / "memory.stat").read_text().splitlines())
-            in_use = int((folder / taken).read_text()) - sum(int(lines.get(cache, 0)) for cache in caches)
+            in_use = int((folder / current).read_text()) - sum(int(lines.get(cache, 0)) for cache in caches)
             if allowed < machine.total:
-                free, most = min(free, allowed - in_use), min(most, allowed)
-    return max(0, free), most
+                free, total = min(free, allowed - in_use), min(total, allowed)
+    return max(0, free), total
 
 
 def check_memory(needed: int, *, what: str) -> None:
-    """Raise ResourceError where there is less left than this many bytes."""
+    """Raises ResourceError if less than `needed` bytes of memory are free."""
     free, _ = memory()
     if needed > free:
         raise ResourceError(
@@ -134,16 +135,17 @@ def check_memory(needed: int, *, what: str) -> None:
 
 
 def check_copy(num_bytes: int) -> None:
-    """To be called before each tensor of a state is copied, of so many bytes. The peers of a machine copy their states
-    at the same time, and none knows before what the others will take.
+    """Checks that a tensor of `num_bytes` can be copied.
+
+    Call it before each tensor of a state, because the peers of a machine copy their states at the same time.
 
     Raises:
-        ResourceError: this machine would have so little left that Ray ends processes.
+        ResourceError: so little memory would be left that Ray would kill processes.
     """
-    if num_bytes < _LARGE:
+    if num_bytes < _LARGE_TENSOR_BYTES:
         return
-    free, most = memory()
-    if free - num_bytes < SCARCE * most:
+    free, total = memory()
+    if free - num_bytes < SCARCE * total:
         raise ResourceError(
             "its machine has too little memory for a copy of its state: lower swarm.num_peers, or spread the peers "
             "(swarm.placement=SPREAD)"
@@ -151,24 +153,24 @@ def check_copy(num_bytes: int) -> None:
 
 
 def allow_many_files() -> None:
-    """Let this process and those that it starts have as many open files as the system admits: connections are files."""
+    """Raises the limit of open files, which includes connections, for this process and its children."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    most = _MOST_FILES if hard == resource.RLIM_INFINITY else min(hard, _MOST_FILES)
-    if soft < most:
-        with contextlib.suppress(ValueError, OSError):  # a system that admits fewer than it says
-            resource.setrlimit(resource.RLIMIT_NOFILE, (most, hard))
+    wanted = _MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _MAX_OPEN_FILES)
+    if soft < wanted:
+        with contextlib.suppress(ValueError, OSError):  # some systems allow less than they report
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
-def _family(pid: int) -> list[psutil.Process]:
+def _process_tree(pid: int) -> list[psutil.Process]:
     try:
         process = psutil.Process(pid)
         return [process, *process.children(recursive=True)]
-    except psutil.NoSuchProcess:  # it is just being started again
+    except psutil.NoSuchProcess:  # it is restarting
         return []
 
 
-def _bytes_of(processes: Iterable[psutil.Process]) -> int:
-    """Memory that is shared is counted in parts."""
+def _proportional_bytes(processes: Iterable[psutil.Process]) -> int:
+    """Returns the summed PSS, which divides shared pages among their processes."""
     found = 0
     for process in processes:
         with contextlib.suppress(psutil.Error):  # it has ended
@@ -176,8 +178,8 @@ def _bytes_of(processes: Iterable[psutil.Process]) -> int:
     return found
 
 
-def _free_at(folder: Path) -> int | None:
-    """On its disk; None: there is no such folder so far."""
+def _free_disk_bytes(folder: Path) -> int | None:
+    """Returns the free bytes on the disk of `folder` or of its nearest existing parent, or None if unknown."""
     while not folder.exists() and folder != folder.parent:
         folder = folder.parent
     try:

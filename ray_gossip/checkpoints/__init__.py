@@ -1,2 +1,5 @@
-"""Checkpoints of a run: a folder for each, with a file of every peer and, in the end, a manifest. Without one, it does
-not exist."""
+"""Checkpoints. Each is a folder with one file per peer, and counts only once the driver has written its manifest.
+
+The folder is named after the *checkpoint step*: roughly the swarm's local step, and unique within a run. Manifests and
+records store it as `mark`. `place` is the folder or URI that holds all checkpoints of a run.
+"""

@@ -1,4 +1,4 @@
-"""One model out of a checkpoint: what the peers would agree on if their run ended there."""
+"""Exports the averaged model of a checkpoint."""
 
 from __future__ import annotations
 
@@ -16,40 +16,41 @@ from ray_gossip.errors import UserError
 SUFFIXES = (".pt", ".safetensors")
 
 
-def merged(place: str, manifest: Manifest) -> dict[str, Tensor]:
-    """The mean over the peers of what they average; the rest is that of the first. One peer's file is in memory at a
-    time.
+def averaged_state_dict(place: str, manifest: Manifest) -> dict[str, Tensor]:
+    """Returns the peers' mean of the averaged tensors, and the first peer's other tensors.
+
+    The files are read one at a time, to save memory.
 
     Raises:
         SwarmError: a file cannot be read.
     """
     first, *others = manifest.peers
     state = load(place, manifest.mark, first.name)
-    found: dict[str, Tensor] = state["model"]
-    # a model has a memory under several names where parameters are tied: each is added up by itself all the same
-    sums = {name: _summable(found[name]) for name in state["averaged"]}
+    state_dict: dict[str, Tensor] = state["model"]
+    # Tied parameters share memory, so each name gets a sum of its own.
+    sums = {name: _accumulator(state_dict[name]) for name in state["averaged"]}
     for peer in others:
         other = load(place, manifest.mark, peer.name)["model"]
         for name, total in sums.items():
             total += other[name]
-    return found | {name: (total / len(manifest.peers)).to(found[name].dtype) for name, total in sums.items()}
+    return state_dict | {name: (total / len(manifest.peers)).to(state_dict[name].dtype) for name, total in sums.items()}
 
 
-def _summable(tensor: Tensor) -> Tensor:
-    """A copy, to which others of its type can be added: bfloat16 would lose what is small beside the sum."""
+def _accumulator(tensor: Tensor) -> Tensor:
+    """Returns a copy in at least float32, because a sum in bfloat16 would lose small terms."""
     return tensor.to(torch.promote_types(tensor.dtype, torch.float32), copy=True)
 
 
 def export(place: str, manifest: Manifest, path: Path) -> None:
-    """Write the merged model as a state_dict: by `torch.save`, or as safetensors by the file's name.
+    """Writes the averaged model as a state_dict, in the format that the suffix of `path` names.
 
     Raises:
-        UserError: the name says neither, or safetensors is not installed.
+        UserError: as for `check`.
         SwarmError: a file of the checkpoint cannot be read.
-        OSError: this one cannot be written.
+        OSError: `path` cannot be written.
     """
     check(path)
-    model = merged(place, manifest)
+    model = averaged_state_dict(place, manifest)
     if path.suffix == ".safetensors":
         from safetensors.torch import save
 
@@ -61,11 +62,11 @@ def export(place: str, manifest: Manifest, path: Path) -> None:
 
 
 def check(path: Path) -> None:
-    """Raise UserError where nothing can be written."""
+    """Raises UserError if the suffix is unknown, the file exists, or safetensors is needed and not installed."""
     if path.suffix not in SUFFIXES:
         raise UserError(f"--export {path}: name a file that ends in {' or '.join(SUFFIXES)}")
     if path.exists():
-        raise UserError(f"--export {path} is there already: name another")
+        raise UserError(f"--export {path} already exists: name another file")
     if path.suffix == ".safetensors":
         try:
             import safetensors.torch  # noqa: F401

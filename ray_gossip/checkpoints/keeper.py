@@ -1,4 +1,4 @@
-"""The driver's part in checkpoints: when they are due, when they are whole, and which are kept."""
+"""The driver's side of checkpointing: requests checkpoints, commits the complete ones and removes old ones."""
 
 from __future__ import annotations
 
@@ -8,23 +8,23 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 
 from ray_gossip import storage
-from ray_gossip.checkpoints.manifest import BUSY, Manifest, PeerFile, all_in, deal, folder_of, prune, save
+from ray_gossip.checkpoints.manifest import BUSY, Manifest, PeerFile, all_in, assign_files, folder_of, prune, save
 from ray_gossip.config import Config
 from ray_gossip.records import Notice, PeerLeft, PeerLost, PeerStarted, Progress, Record, Saved
 
-_MOST_OPEN = 8  # checkpoints that a slower peer has yet to reach; of more, every second is given up
-_LONGEST = 12  # times checkpoint.every_s, for which one that some have saved is waited for
-_AGAIN_S = 3600.0  # after which a cause is told again that has not passed
-_PATIENCE = 3  # checkpoints in which a peer may be missing, because it is slower, before it is told
+_MAX_PENDING = 8  # checkpoints that wait for a slower peer; beyond this, every second one is abandoned
+_MAX_WAIT_INTERVALS = 12  # how long a partly saved checkpoint delays the next, in units of checkpoint.every_s
+_REPEAT_NOTICE_S = 3600.0  # a lasting problem is reported again after this long
+_PENDING_BEFORE_NOTICE = 3  # pending checkpoints after which a peer that saves at other steps is reported
 
 
 class Keeper:
-    """Give it each record of a run, and look up now and then.
+    """Coordinates the checkpoints of a run. The driver passes it every record, and polls it regularly.
 
     Args:
-        place: of the checkpoints.
-        ask: has all peers save themselves, for this mark.
-        measured: what the peers were evaluated at, or reported, as of late: the mean.
+        place: the folder or URI of the checkpoints.
+        ask: tells all peers to save for the given checkpoint step.
+        measured: returns the peers' mean of their latest evaluated or reported metrics.
     """
 
     def __init__(
@@ -39,215 +39,237 @@ class Keeper:
     ) -> None:
         self.place = place
         self._settings, self._model = config.checkpoint, config.model.model_dump(mode="json")
-        self._run_id, self._ask, self._measured, self._clock = run_id, ask, measured, clock
+        self._run_id, self._request_save, self._metrics, self._clock = run_id, ask, measured, clock
         self._num_peers = config.swarm.num_peers
-        self._asked_at = clock()
-        self._samples: dict[int, int] = {}  # that each peer has seen, whichever process it was
+        self._requested_at = clock()
+        self._samples: dict[int, int] = {}  # by peer, including its earlier incarnations
         self.resume(None)
 
     def resume(self, manifest: Manifest | None) -> None:
-        """All peers start, and go on from this checkpoint; None: they begin. Later ones are left alone, and may be
-        damaged."""
-        self._began_at: dict[int, int] = {}  # local step of each peer that is there, where this process of it began
-        self._saved: dict[int, dict[int, Saved]] = {}  # by mark and peer index
-        self._given_up = set[int]()  # marks
-        self._savers = set[int]()  # peers whose present processes have saved themselves before
-        self._steps: dict[int, int] = {}  # local step of each peer
-        self._steps_then: dict[int, int] = {}  # when a checkpoint was last asked for by time
-        self._last: dict[int, int] = {}  # by peer, the mark for which it has last saved itself
-        self._has_told_of_others = False
-        self._told_at: dict[str, float] = {}  # by cause, when it was last told: each would be told at every checkpoint
-        self._num_untold = 0  # incomplete checkpoints that were not told, of a kind that was
-        self._asked_by_time = -1  # mark for which those that were there then save themselves
-        self._asked_for = self.latest = -1  # marks: of the last one that was asked for, of the last one that is whole
-        self._own: list[int] = []
-        self._went_on_from = -1  # mark of the checkpoint with which it goes on
-        self._told_again: dict[int, set[int]] = {}  # peers that have saved themselves for marks before that
+        """Resets the state when all peers start from `manifest`, or from scratch if it is None.
+
+        Later checkpoints, which may be damaged, are not pruned.
+        """
+        self._start_steps: dict[int, int] = {}  # by live peer: the local step at which its process started
+        self._pending: dict[int, dict[int, Saved]] = {}  # by checkpoint step and peer
+        self._abandoned = set[int]()  # checkpoint steps
+        self._peers_that_saved = set[int]()  # in their current incarnation
+        self._local_steps: dict[int, int] = {}  # by peer
+        self._local_steps_at_request: dict[int, int] = {}  # at the last timed request
+        # by peer: the last checkpoint step that it saved for without a request
+        self._last_periodic: dict[int, int] = {}
+        self._has_reported_mismatch = False
+        self._reported_at: dict[str, float] = {}  # by cause, so that it is not reported at every checkpoint
+        self._num_unreported = 0  # incomplete checkpoints whose notice was suppressed
+        self._timed_step = -1  # checkpoint step of the last timed request
+        self._requested_step = self.latest = -1  # steps of the last requested and the last complete checkpoint
+        self._kept_steps: list[int] = []  # checkpoints that this run may prune
+        self._resumed_step = -1  # checkpoint step from which the run resumed
+        # by checkpoint step up to the resumed one: the peers that saved for it again
+        self._repeated: dict[int, set[int]] = {}
         if manifest is not None:
-            shares = deal(manifest, num_peers=self._num_peers)
-            self._samples = {index: share.samples for index, share in enumerate(shares)}  # also of who comes later
-            self._asked_for = self.latest = self._went_on_from = manifest.mark
-            self._own = sorted(each.mark for each in all_in(self.place) if each.mark <= manifest.mark)
+            assignments = assign_files(manifest, num_peers=self._num_peers)
+            # also of peers that start later
+            self._samples = {index: assignment.samples for index, assignment in enumerate(assignments)}
+            self._requested_step = self.latest = self._resumed_step = manifest.mark
+            self._kept_steps = sorted(each.mark for each in all_in(self.place) if each.mark <= manifest.mark)
 
     def see(self, record: Record) -> Iterator[Notice]:
-        """What a person should know because of a record; mostly nothing."""
+        """Processes a record. Yields a notice if a checkpoint turns out to be incomplete."""
         match record:
             case PeerStarted():
-                # of a checkpoint that others are writing it was not asked, though it may be behind them
-                self._began_at[record.peer_index] = max(record.local_step, self._asked_by_time)
+                # A new peer missed the request for a checkpoint in progress, even if it is behind that step.
+                self._start_steps[record.peer_index] = max(record.local_step, self._timed_step)
                 self._samples[record.peer_index] = record.samples
             case Progress():
-                self._samples[record.peer_index], self._steps[record.peer_index] = record.samples, record.local_step
+                self._samples[record.peer_index], self._local_steps[record.peer_index] = (
+                    record.samples,
+                    record.local_step,
+                )
                 return
             case PeerLost() | PeerLeft():
-                self._began_at.pop(record.peer_index, None)
-                self._savers.discard(record.peer_index)
-            case Saved(mark=mark) if mark <= self._went_on_from and record.peer_index < self._num_peers:
-                # it was far behind the others when the run was stopped, and comes to marks of then: the names are taken
-                told = self._told_again.setdefault(mark, set())
-                told.add(record.peer_index)
-                if told.issuperset(self._awaited(mark)):  # nobody is still writing it
-                    self._asked_for += 1
-                    self._ask(self._asked_for)
+                self._start_steps.pop(record.peer_index, None)
+                self._peers_that_saved.discard(record.peer_index)
+            case Saved(mark=step) if step <= self._resumed_step and record.peer_index < self._num_peers:
+                # This peer lagged when the run stopped, and now reaches steps whose names may be taken. Request a
+                # checkpoint under a new step, once nobody is writing the old one.
+                peers = self._repeated.setdefault(step, set())
+                peers.add(record.peer_index)
+                if peers.issuperset(self._expected_peers(step)):
+                    self._requested_step += 1
+                    self._request_save(self._requested_step)
                 return
             case Saved() if record.peer_index >= self._num_peers or record.mark <= self.latest:
-                return  # an external peer's, or of a peer that came into a checkpoint which is whole without it
-            case Saved(mark=mark) if mark in self._given_up:
-                self._remove(mark)
+                return  # from an external peer, or for a checkpoint that was completed without this peer
+            case Saved(mark=step) if step in self._abandoned:
+                self._remove(step)
                 return
             case Saved():
-                self._savers.add(record.peer_index)
-                self._saved.setdefault(record.mark, {})[record.peer_index] = record
-                if record.mark != self._asked_for:  # which says nothing of when a peer saves itself by itself
-                    self._last[record.peer_index] = record.mark
+                self._peers_that_saved.add(record.peer_index)
+                self._pending.setdefault(record.mark, {})[record.peer_index] = record
+                # a requested checkpoint does not show at which steps the peer saves periodically
+                if record.mark != self._requested_step:
+                    self._last_periodic[record.peer_index] = record.mark
             case _:
                 return
-        yield from self._complete()
-        self._thin_out()
+        yield from self._commit_complete()
+        self._limit_pending()
 
     def look(self) -> None:
-        """Ask for a checkpoint, if one is due by time, and a peer has gone on since the last. Who evaluates for
-        long, or can be saved once an epoch only, is waited for: of several marks, a peer saves itself for the last."""
-        every_s, since_s = self._settings.every_s, self._clock() - self._asked_at
-        if every_s is None or since_s < every_s or self._steps == self._steps_then:
+        """Requests a checkpoint if `every_s` has passed and a peer has made progress since the last request.
+
+        A peer that has several requests saves only for the last. So this waits for peers that have yet to answer the
+        previous one, such as those in a long evaluation or those that can save only once per epoch.
+        """
+        every_s, since_s = self._settings.every_s, self._clock() - self._requested_at
+        if every_s is None or since_s < every_s or self._local_steps == self._local_steps_at_request:
             return
-        answered, able = self._saved.get(self._asked_for, {}), self._savers.intersection(self._awaited(self._asked_for))
-        if answered and able - answered.keys() and since_s < _LONGEST * every_s:
+        answered = self._pending.get(self._requested_step, {})
+        able_to_save = self._peers_that_saved.intersection(self._expected_peers(self._requested_step))
+        if answered and able_to_save - answered.keys() and since_s < _MAX_WAIT_INTERVALS * every_s:
             return
-        self._asked_at, self._steps_then = self._clock(), dict(self._steps)
-        # slower peers go on when those that have come farthest have finished
-        self._asked_for = self._asked_by_time = max(self._asked_for + 1, *self._steps.values())
-        self._ask(self._asked_for)
+        self._requested_at, self._local_steps_at_request = self._clock(), dict(self._local_steps)
+        # The step must grow even when the fastest peers have finished and only slower ones advance.
+        self._requested_step = self._timed_step = max(self._requested_step + 1, *self._local_steps.values())
+        self._request_save(self._requested_step)
 
     def last_mark(self, reached: int) -> int:
-        """Of the checkpoint with which a run ends that is stopped.
+        """Returns a new checkpoint step for the final checkpoint of a run that is being stopped.
 
         Args:
-            reached: no periodic checkpoint has a later mark.
+            reached: an upper bound on the steps of periodic checkpoints.
         """
-        self._asked_for = max(reached, self.latest, self._asked_for) + 1
-        return self._asked_for
+        self._requested_step = max(reached, self.latest, self._requested_step) + 1
+        return self._requested_step
 
     def end_mark(self) -> int | None:
-        """Of the checkpoint with which a run ends that has done all its steps, so that it can be trained for longer;
-        None: its peers save themselves at their last step anyway."""
-        every_steps, reached = self._settings.every_steps, max(self._steps.values(), default=0)
+        """Returns the checkpoint step for a run that has finished, so that it can be extended later.
+
+        Returns None if the last local step is a periodic checkpoint anyway.
+        """
+        every_steps, reached = self._settings.every_steps, max(self._local_steps.values(), default=0)
         return None if every_steps is not None and reached % every_steps == 0 else self.last_mark(reached)
 
     @property
     def is_up_to_date(self) -> bool:
-        """The last checkpoint that was asked for is whole."""
-        return self.latest >= self._asked_for
+        """Whether the last requested checkpoint is complete."""
+        return self.latest >= self._requested_step
 
     def close(self) -> Iterator[Notice]:
-        """No more is to come."""
-        yield from self._complete()  # what was interrupted when it was whole
-        if self._num_untold:
-            yield Notice.now(f"{self._num_untold} more checkpoints were incomplete: {BUSY}")
-        left = sorted(mark for mark in self._saved if mark > self.latest)
-        if left:
-            last, before = left[-1], f" (as {len(left) - 1} before it)" if len(left) > 1 else ""
-            why = f"{len(self._saved[last])} of {len(self._awaited(last))} peers have saved{before}"
-            yield self._incomplete(last, why, goes_on=False)
-        self._saved.clear()
+        """Commits what is complete at the end of a run, and reports what is not."""
+        yield from self._commit_complete()  # a commit may have been interrupted
+        if self._num_unreported:
+            yield Notice.now(f"{self._num_unreported} more checkpoints were incomplete: {BUSY}")
+        incomplete = sorted(step for step in self._pending if step > self.latest)
+        if incomplete:
+            last, before = incomplete[-1], f" (as {len(incomplete) - 1} before it)" if len(incomplete) > 1 else ""
+            reason = f"{len(self._pending[last])} of {len(self._expected_peers(last))} peers have saved{before}"
+            yield self._incomplete_notice(last, reason, continues=False)
+        self._pending.clear()
 
-    def _awaited(self, mark: int) -> list[int]:
-        """Peers that belong to a checkpoint: those that are there and began before it. External peers have their own
-        folders, and who came after it has nothing to do with it."""
-        return [index for index, began in self._began_at.items() if began < mark and index < self._num_peers]
+    def _expected_peers(self, step: int) -> list[int]:
+        """Returns the live peers that started before this step. External peers keep their own checkpoints."""
+        return [index for index, start in self._start_steps.items() if start < step and index < self._num_peers]
 
-    def _complete(self) -> Iterator[Notice]:
-        for mark in sorted(self._saved):
-            saved, awaited = self._saved[mark], self._awaited(mark)
-            if missing := [index for index in awaited if index not in saved]:
-                yield from self._look_for_others(mark, missing)
+    def _commit_complete(self) -> Iterator[Notice]:
+        for step in sorted(self._pending):
+            saved, expected = self._pending[step], self._expected_peers(step)
+            if missing := [index for index in expected if index not in saved]:
+                yield from self._report_mismatch(step, missing)
                 continue
-            failed = [each for index, each in sorted(saved.items()) if each.cause and index in awaited]
-            whole = [each for _, each in sorted(saved.items()) if not each.cause]
-            if whole and all(each.has_diverged for each in failed):
-                failed = []  # it would be restored anyway: another's model stands for it, as for one that is lost
-            told: list[Notice] = []
-            if failed:  # of a peer that is there: without it, what it has seen would be lost
-                told = self._lacking(mark, failed[0].cause)
-                self._remove(mark)  # or what the others write each time would fill the disk
-            elif whole and mark > self.latest:
-                told = self._write(mark, whole)
-            del self._saved[mark]  # not before it is written: Ctrl-C may come at any moment
-            yield from told
+            failed = [each for index, each in sorted(saved.items()) if each.cause and index in expected]
+            succeeded = [each for _, each in sorted(saved.items()) if not each.cause]
+            if succeeded and all(each.has_diverged for each in failed):
+                failed = []  # a diverged peer would be restored from another anyway, so it counts as lost
+            notices: list[Notice] = []
+            if failed:  # without this live peer, the checkpoint would miss its samples
+                notices = self._failure_notices(step, failed[0].cause)
+                self._remove(step)  # repeated failures would otherwise fill the disk
+            elif succeeded and step > self.latest:
+                notices = self._commit(step, succeeded)
+            del self._pending[step]  # only after the commit, which Ctrl-C may interrupt
+            yield from notices
 
-    def _thin_out(self) -> None:
-        """Peers save themselves at the same local steps, which a much slower one reaches much later: until then, what
-        the others have saved must not fill the disk."""
-        for mark in sorted(self._saved)[1:-1:2] if len(self._saved) > _MOST_OPEN else ():
-            del self._saved[mark]
-            self._given_up.add(mark)
-            self._remove(mark)
+    def _limit_pending(self) -> None:
+        """Abandons every second pending checkpoint if a slow peer lags so far that they would fill the disk."""
+        for step in sorted(self._pending)[1:-1:2] if len(self._pending) > _MAX_PENDING else ():
+            del self._pending[step]
+            self._abandoned.add(step)
+            self._remove(step)
 
-    def _remove(self, mark: int) -> None:
-        with contextlib.suppress(OSError):  # what a peer is just writing stays until it has told
-            storage.remove_folder(folder_of(self.place, mark))
+    def _remove(self, step: int) -> None:
+        with contextlib.suppress(OSError):  # a file that is being written is removed when its peer reports it
+            storage.remove_folder(folder_of(self.place, step))
 
-    def _lacking(self, mark: int, why: str) -> list[Notice]:
-        if why == BUSY and self._was_told(why):
-            self._num_untold += 1
+    def _failure_notices(self, step: int, reason: str) -> list[Notice]:
+        if reason == BUSY and self._is_repeat(reason):
+            self._num_unreported += 1
             return []
-        return [self._incomplete(mark, why)]
+        return [self._incomplete_notice(step, reason)]
 
-    def _was_told(self, why: str) -> bool:
-        """Within the last hour; else it is from now on."""
-        was_told = self._clock() - self._told_at.get(why, -math.inf) < _AGAIN_S
-        if not was_told:
-            self._told_at[why] = self._clock()
-        return was_told
+    def _is_repeat(self, reason: str) -> bool:
+        """Returns whether this reason was reported within the last hour. If not, records it as reported now."""
+        is_repeat = self._clock() - self._reported_at.get(reason, -math.inf) < _REPEAT_NOTICE_S
+        if not is_repeat:
+            self._reported_at[reason] = self._clock()
+        return is_repeat
 
-    def _look_for_others(self, mark: int, missing: list[int]) -> Iterator[Notice]:
-        """Say once that some peers save themselves at other local steps, or never."""
-        if any(self._steps.get(index, mark) < mark for index in missing):  # it is slower, and has yet to come there
+    def _report_mismatch(self, step: int, missing: list[int]) -> Iterator[Notice]:
+        """Reports, once, that a peer saves at other local steps than the rest, or never."""
+        if any(self._local_steps.get(index, step) < step for index in missing):  # the peer is only slower
             return
-        never = [index for index in missing if index not in self._last]
-        if self._has_told_of_others or mark < self.latest:
+        never = [index for index in missing if index not in self._last_periodic]
+        if self._has_reported_mismatch or step < self.latest:
             return
-        if never and len(self._saved) > _PATIENCE:
-            self._has_told_of_others = True
-            yield self._incomplete(mark, f"peer {never[0]} has never saved itself: does its loop call peer.checkpoint?")
-        elif not never and len(self._saved) > _PATIENCE and all(self._last[index] > mark for index in missing):
-            self._has_told_of_others = True
-            why = f"peer {missing[0]} saves itself at other local steps"
-            yield self._incomplete(mark, f"{why}: call peer.checkpoint after each step, or set checkpoint.every_s")
+        if never and len(self._pending) > _PENDING_BEFORE_NOTICE:
+            self._has_reported_mismatch = True
+            reason = f"peer {never[0]} has never saved: does its loop call peer.checkpoint?"
+            yield self._incomplete_notice(step, reason)
+        elif (
+            not never
+            and len(self._pending) > _PENDING_BEFORE_NOTICE
+            and all(self._last_periodic[index] > step for index in missing)
+        ):
+            self._has_reported_mismatch = True
+            reason = f"peer {missing[0]} saves at other local steps"
+            fix = "call peer.checkpoint after each step, or set checkpoint.every_s"
+            yield self._incomplete_notice(step, f"{reason}: {fix}")
 
-    def _incomplete(self, mark: int, why: str, *, goes_on: bool = True) -> Notice:
-        before = f"the one before, {self.latest}, counts" if self.latest >= 0 else "there is none before it"
-        then = "; training goes on" if goes_on else ""
-        return Notice.now(f"checkpoint {mark} is incomplete and does not count: {why}; {before}{then}")
+    def _incomplete_notice(self, step: int, reason: str, *, continues: bool = True) -> Notice:
+        before = f"the latest complete one is {self.latest}" if self.latest >= 0 else "there is no earlier one"
+        then = "; training goes on" if continues else ""
+        return Notice.now(f"checkpoint {step} is incomplete and does not count: {reason}; {before}{then}")
 
-    def _write(self, mark: int, saved: list[Saved]) -> list[Notice]:
+    def _commit(self, step: int, saved: list[Saved]) -> list[Notice]:
         indices = {each.peer_index for each in saved}
         manifest = Manifest(
-            mark=mark,
+            mark=step,
             run_id=self._run_id,
             wall_time=time.time(),
             model=self._model,
             num_peers=self._num_peers,
             peers=tuple(PeerFile.of(each) for each in saved),
             other_samples=sum(seen for index, seen in self._samples.items() if index not in indices),
-            metrics={name: value for name, value in self._measured().items() if math.isfinite(value)},
+            metrics={name: value for name, value in self._metrics().items() if math.isfinite(value)},
         )
         try:
-            there = {*storage.names(folder_of(self.place, mark))}
-            if lost := [each.peer_index for each in saved if each.name not in there]:
-                self._remove(mark)
-                why = f"what peer {lost[0]} has saved is not in {self.place}, which its node does not share: set "
-                return [] if self._was_told("disks") else [self._incomplete(mark, f"{why}checkpoint.place")]
+            present = {*storage.names(folder_of(self.place, step))}
+            if lost := [each.peer_index for each in saved if each.name not in present]:
+                self._remove(step)
+                if self._is_repeat("unshared folder"):
+                    return []
+                reason = f"the file of peer {lost[0]} is not in {self.place}, because its node does not share it"
+                return [self._incomplete_notice(step, f"{reason}: set checkpoint.place")]
             save(self.place, manifest)
-            self.latest = mark
-            self._own = [*(own for own in self._own if own != mark), mark]
-            self._own = prune(self.place, self._own, keep=self._settings.keep, better=self._better)
+            self.latest = step
+            self._kept_steps = [*(kept for kept in self._kept_steps if kept != step), step]
+            self._kept_steps = prune(self.place, self._kept_steps, keep=self._settings.keep, score=self._score)
         except OSError as error:
-            return [Notice.now(f"checkpoint {mark}: {error.strerror or error}; training goes on")]
+            return [Notice.now(f"checkpoint {step}: {error.strerror or error}; training goes on")]
         return []
 
     @property
-    def _better(self) -> Callable[[Manifest], float] | None:
+    def _score(self) -> Callable[[Manifest], float] | None:
         if self._settings.best_by is None:
             return None
         direction, _, name = self._settings.best_by.partition(":")

@@ -1,4 +1,4 @@
-"""What a checkpoint consists of, and which there are."""
+"""The manifest of a checkpoint: its format, and how checkpoints are listed, verified, pruned and resumed."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from pydantic import Field, TypeAdapter, ValidationError
 from ray_gossip import storage
 from ray_gossip.records import Saved
 
-BUSY = "the one before is still being written: save less often"  # why a peer's part is missing
+BUSY = "the previous checkpoint is still being written: save less often"  # why a peer skipped a checkpoint
 
 _NAME, _VERSION = "manifest.json", 1
 _FOLDER = re.compile(r"[0-9]{9}", re.ASCII)
-_CHUNK = 1 << 20
-_IDENTITY = ("name", "factory", "norm")  # keys that name another model; whether model.args do, peers see
+_CHUNK_BYTES = 1 << 20
+_MODEL_KEYS = ("name", "factory", "norm")  # identify the model; the peers detect different model.args from the tensors
 
 _Number = Annotated[int, Field(strict=True, ge=0, lt=2**63)]
 
 
 @dataclass(frozen=True, kw_only=True)
 class PeerFile:
-    """The state of one peer."""
+    """The file that holds one peer's state."""
 
     peer_index: _Number
     name: Annotated[str, Field(pattern=r"^peer-[0-9]{2,5}-[0-9a-f]{8}\.pt$")]  # in the checkpoint's folder
@@ -50,97 +50,97 @@ class PeerFile:
 
 @dataclass(frozen=True, kw_only=True)
 class Manifest:
-    """A whole checkpoint."""
+    """A complete checkpoint."""
 
-    mark: _Number  # its name: about the local step at which the swarm was
+    mark: _Number  # the checkpoint step
     run_id: str
     wall_time: float  # seconds since 1970
     model: dict[str, Any]  # the `model` section of the config
-    num_peers: _Number  # of the run; of peers that were lost, and not replaced, there is no file
+    num_peers: _Number  # of the run; peers that were lost and not replaced have no file
     peers: tuple[PeerFile, ...]
-    other_samples: _Number = 0  # that such peers had seen
-    metrics: dict[str, float] = field(default_factory=dict)  # mean over the peers, as of then
+    other_samples: _Number = 0  # seen by the peers without a file
+    metrics: dict[str, float] = field(default_factory=dict)  # the peers' mean at the time of saving
     version: int = _VERSION
 
     @property
     def local_step(self) -> int:
-        """Of the peer that had come least far."""
+        """The local step of the slowest peer."""
         return min(peer.local_step for peer in self.peers)
 
     @property
     def samples(self) -> int:
-        """Seen by all peers until then."""
+        """The number of samples that all peers had seen."""
         return sum(peer.samples for peer in self.peers) + self.other_samples
 
 
-def folder_of(place: str, mark: int) -> str:
-    return storage.inside(place, f"{mark:09d}")
+def folder_of(place: str, step: int) -> str:
+    return storage.inside(place, f"{step:09d}")
 
 
 def save(place: str, manifest: Manifest) -> None:
-    """From now on this checkpoint exists. Raises OSError."""
+    """Commits a checkpoint by writing its manifest. Raises OSError."""
     text = json.dumps(asdict(manifest), indent=1)
     storage.write(folder_of(place, manifest.mark), _NAME, f"{text}\n".encode())
 
 
 def marks_in(place: str) -> list[int]:
-    """Of the checkpoints that there are, whole or not, the latest first. Raises OSError."""
+    """Returns the steps of all checkpoint folders, complete or not, newest first. Raises OSError."""
     return sorted((int(name) for name in storage.names(place) if _FOLDER.fullmatch(name)), reverse=True)
 
 
 def latest_finished(place: str) -> int | None:
-    """The mark of the latest that was finished, whether it can be read or not. Raises OSError."""
-    return next((mark for mark in marks_in(place) if storage.exists(folder_of(place, mark), _NAME)), None)
+    """Returns the step of the newest checkpoint that has a manifest, readable or not. Raises OSError."""
+    return next((step for step in marks_in(place) if storage.exists(folder_of(place, step), _NAME)), None)
 
 
 def all_in(place: str, *, notices: list[str] | None = None) -> list[Manifest]:
-    """The checkpoints that are whole, the latest first. A manifest that cannot be read is a notice."""
+    """Returns the manifests, newest first. Appends a line to `notices` for each one that cannot be read."""
     found = []
-    for mark in marks_in(place):
+    for step in marks_in(place):
         try:
-            found.append(_read(place, mark))
+            found.append(_read(place, step))
         except FileNotFoundError:
             continue
         except (OSError, ValueError, RecursionError) as error:
             if notices is not None:
-                notices.append(f"skipping checkpoint {mark}: its manifest is damaged: {_line(error)}")
+                notices.append(f"skipping checkpoint {step}: its manifest is damaged: {_first_line(error)}")
     return found
 
 
-@functools.cache  # to make it takes longer than all else, and the driver reads manifests at every checkpoint
+@functools.cache  # building it is slow, and the driver reads manifests at every checkpoint
 def _adapter() -> TypeAdapter[Manifest]:
     return TypeAdapter(Manifest)
 
 
-def _read(place: str, mark: int) -> Manifest:
+def _read(place: str, step: int) -> Manifest:
     try:
-        values = json.loads(storage.read(folder_of(place, mark), _NAME))
+        values = json.loads(storage.read(folder_of(place, step), _NAME))
         manifest = _adapter().validate_python(values)
     except ValidationError as error:
         where = ".".join(map(str, error.errors()[0]["loc"]))
         raise ValueError(f"{where}: {error.errors()[0]['msg']}") from None
     indices = {peer.peer_index for peer in manifest.peers}
-    if manifest.version != _VERSION or manifest.mark != mark or not 0 < len(indices) == len(manifest.peers):
+    if manifest.version != _VERSION or manifest.mark != step or not 0 < len(indices) == len(manifest.peers):
         raise ValueError(f"version {manifest.version}, step {manifest.mark}, peers {sorted(indices)}")
     return manifest
 
 
 def wrong_with(place: str, manifest: Manifest) -> str:
-    """What is wrong with the files of a checkpoint; empty: nothing. Reads all of them."""
+    """Reads all files of a checkpoint and describes the first damage. Returns "" if they are intact."""
     for peer in manifest.peers:
         try:
-            size, digest = measured(storage.chunks(folder_of(place, manifest.mark), peer.name, _CHUNK))
+            size, digest = size_and_digest(storage.chunks(folder_of(place, manifest.mark), peer.name, _CHUNK_BYTES))
         except (OSError, ValueError) as error:
-            return f"{peer.name} cannot be read: {_line(error)}"
+            return f"{peer.name} cannot be read: {_first_line(error)}"
         if (size, digest) != (peer.num_bytes, peer.digest):
             return f"{peer.name} is damaged: " + (
-                "it has other bytes" if size == peer.num_bytes else f"{size} bytes instead of {peer.num_bytes}"
+                "its checksum differs" if size == peer.num_bytes else f"{size} bytes instead of {peer.num_bytes}"
             )
     return ""
 
 
-def measured(chunks: Iterator[bytes]) -> tuple[int, str]:
-    """Number of bytes, and digest."""
+def size_and_digest(chunks: Iterator[bytes]) -> tuple[int, str]:
+    """Returns the number of bytes and their digest."""
     size, digest = 0, hashlib.blake2b(digest_size=16)
     for chunk in chunks:
         size += len(chunk)
@@ -149,50 +149,56 @@ def measured(chunks: Iterator[bytes]) -> tuple[int, str]:
 
 
 def latest_sound(place: str, *, model: dict[str, Any], notices: list[str]) -> Manifest | None:
-    """The latest checkpoint that a run of this model can go on from; what is wrong with later ones is a notice."""
+    """Returns the newest intact checkpoint of this model. Appends a line to `notices` for each one that it skips."""
     for manifest in all_in(place, notices=notices):
-        if other := {key for key in _IDENTITY if manifest.model.get(key) != model.get(key)}:
-            its = ", ".join(f"model.{key}={manifest.model.get(key)}" for key in sorted(other))
-            notices.append(f"skipping checkpoint {manifest.mark}: it was saved from a different model: {its}")
-        elif wrong := wrong_with(place, manifest):
-            notices.append(f"skipping checkpoint {manifest.mark}: {wrong}")
+        if other := {key for key in _MODEL_KEYS if manifest.model.get(key) != model.get(key)}:
+            values = ", ".join(f"model.{key}={manifest.model.get(key)}" for key in sorted(other))
+            notices.append(f"skipping checkpoint {manifest.mark}: it was saved from a different model: {values}")
+        elif damage := wrong_with(place, manifest):
+            notices.append(f"skipping checkpoint {manifest.mark}: {damage}")
         else:
             return manifest
     return None
 
 
-def prune(place: str, own: Sequence[int], *, keep: int, better: Callable[[Manifest], float] | None = None) -> list[int]:
-    """Remove all of a run's own checkpoints but the latest, and the best; returns those that are left. Removes older
-    folders without a manifest, too, and nothing else. Raises OSError.
+def prune(
+    place: str, own_steps: Sequence[int], *, keep: int, score: Callable[[Manifest], float] | None = None
+) -> list[int]:
+    """Removes old checkpoints of this run, and older folders without a manifest. Returns the steps that remain.
 
     Args:
-        own: marks, the latest last.
+        own_steps: the checkpoints of this run, newest last. Other checkpoints are not touched.
+        keep: how many of the newest to keep.
+        score: if given, the checkpoint with the highest score is kept as well.
+
+    Raises:
+        OSError: a folder cannot be listed or removed.
     """
     manifests = {manifest.mark: manifest for manifest in all_in(place)}
-    known = [mark for mark in own if mark in manifests]
+    known = [step for step in own_steps if step in manifests]
     kept = set(known[-keep:])
-    if better is not None and known:
-        kept.add(max((manifests[mark] for mark in known), key=better).mark)
-    for mark in marks_in(place):
-        is_old = mark in known and mark not in kept
-        is_none = kept and mark < min(kept) and not storage.exists(folder_of(place, mark), _NAME)
-        if is_old or is_none:
-            storage.remove_folder(folder_of(place, mark))
-    return [mark for mark in known if mark in kept]
+    if score is not None and known:
+        kept.add(max((manifests[step] for step in known), key=score).mark)
+    for step in marks_in(place):
+        is_old = step in known and step not in kept
+        is_abandoned = kept and step < min(kept) and not storage.exists(folder_of(place, step), _NAME)
+        if is_old or is_abandoned:
+            storage.remove_folder(folder_of(place, step))
+    return [step for step in known if step in kept]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Share:
-    """From what one peer goes on."""
+class Assignment:
+    """The part of a checkpoint from which one peer resumes."""
 
     file: PeerFile
-    samples: int  # that count as seen by it
-    is_own: bool  # it is the same peer, of as many
-    same_data: tuple[str, ...]  # files of all peers whose samples it goes on with
+    samples: int  # counted as already seen by this peer
+    is_same_shard: bool  # it resumes its own file, and the number of peers is unchanged
+    same_data: tuple[str, ...]  # the files whose sampler positions it takes over
 
 
-def deal(manifest: Manifest, *, num_peers: int) -> list[Share]:
-    """To so many peers. What has been seen is counted once, whatever their number."""
+def assign_files(manifest: Manifest, *, num_peers: int) -> list[Assignment]:
+    """Assigns the files of a checkpoint to any number of peers, so that each sample seen is counted once."""
     files = {peer.peer_index: peer for peer in manifest.peers}
     samples = [0] * num_peers
     samples[0] += manifest.other_samples
@@ -200,16 +206,16 @@ def deal(manifest: Manifest, *, num_peers: int) -> list[Share]:
         samples[index % num_peers] += peer.samples
     others = sorted(files)
     return [
-        Share(
+        Assignment(
             file=files.get(index) or files[others[index % len(others)]],
             samples=samples[index],
-            is_own=index in files and num_peers == manifest.num_peers,
+            is_same_shard=index in files and num_peers == manifest.num_peers,
             same_data=tuple(files[other].name for other in others if other % num_peers == index),
         )
         for index in range(num_peers)
     ]
 
 
-def _line(error: Exception) -> str:
+def _first_line(error: Exception) -> str:
     text = (error.strerror if isinstance(error, OSError) else None) or str(error)
     return text.splitlines()[0] if text else type(error).__name__

@@ -1,4 +1,4 @@
-"""A peer's part in checkpoints: when it saves itself, its file, written in the background, and read again."""
+"""A peer's side of checkpointing: decides when to save, writes the file in a thread, and loads it."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from ray_gossip.records import Saved
 
 
 class Writer:
-    """Writes one peer's states, one at a time; what has become of them is in `told`."""
+    """Writes one peer's states in a thread, one at a time, and queues a `Saved` record for each."""
 
     def __init__(self, place: str, *, peer_index: int) -> None:
         self._place, self._peer_index = place, peer_index
-        # of this process alone: what another process of the same peer has saved may be part of a checkpoint
+        # Unique to this process, because a file of the peer's earlier incarnation may be part of a checkpoint.
         self._name = f"peer-{peer_index:02d}-{secrets.token_hex(4)}.pt"
         self._thread: threading.Thread | None = None
         self.told: SimpleQueue[Saved] = SimpleQueue()
@@ -35,49 +35,50 @@ class Writer:
     def is_busy(self) -> bool:
         return self._thread is not None and self._thread.is_alive()
 
-    def write(self, mark: int, state: Mapping[str, Any]) -> None:
-        """Write this in the background. Not to be called while it `is_busy`.
+    def write(self, step: int, state: Mapping[str, Any]) -> None:
+        """Starts writing `state` for a checkpoint step. Must not be called while `is_busy`.
 
         Args:
-            state: tensors that nobody changes any more, numbers, texts, and mappings and lists of these;
-                `local_step` and `samples` are among them. Where there is a `model`, what is `averaged` of it, by name,
-                must be finite.
+            state: tensors that no longer change, numbers, strings, and mappings and lists of these. It must contain
+                `local_step` and `samples`. It is not written unless the tensors of `model` that `averaged` names are
+                finite.
         """
-        self._thread = threading.Thread(target=self._write, args=[mark, state], name="checkpoint")  # ends with its file
+        # not a daemon: the process waits for the file
+        self._thread = threading.Thread(target=self._write, args=[step, state], name="checkpoint")
         self._thread.start()
 
-    def refuse(self, mark: int, cause: str) -> None:
-        """Tell why nothing is written for this mark."""
-        self._tell(mark, {"local_step": 0, "samples": 0}, cause=cause)
+    def refuse(self, step: int, cause: str) -> None:
+        """Reports why nothing is written for this checkpoint step."""
+        self._report(step, {"local_step": 0, "samples": 0}, cause=cause)
 
     def wait(self, within_s: float | None = None) -> None:
-        """Return when nothing is being written any more, or that takes longer."""
+        """Waits until the current write has ended, for at most `within_s`."""
         if self._thread is not None:
             self._thread.join(within_s)
 
-    def _write(self, mark: int, state: Mapping[str, Any]) -> None:
-        measured: _Measured | None = None
+    def _write(self, step: int, state: Mapping[str, Any]) -> None:
+        hashing: _HashingFile | None = None
         has_diverged = False
         try:
             if has_diverged := _has_diverged(state):
                 raise SwarmError(f"the parameters of peer {self._peer_index} are not finite")
-            with storage.writing(folder_of(self._place, mark), self._name) as file:
-                measured = _Measured(file)
-                torch.save(dict(state), cast("IO[bytes]", measured))
-        except Exception as error:  # whatever a state holds that cannot be saved
-            # of a disk that is full torch tells by a RuntimeError, and not that it is full
-            why = error if measured is None or measured.error is None else measured.error
-            text = why.strerror if isinstance(why, OSError) and why.strerror else _first_line(why)
-            self._tell(mark, state, cause=f"could not be saved: {text}", has_diverged=has_diverged)
+            with storage.writing(folder_of(self._place, step), self._name) as file:
+                hashing = _HashingFile(file)
+                torch.save(dict(state), cast("IO[bytes]", hashing))
+        except Exception as error:  # a user's state can make torch.save raise anything
+            # torch turns a full disk into a RuntimeError that does not name the cause.
+            reason = error if hashing is None or hashing.error is None else hashing.error
+            text = reason.strerror if isinstance(reason, OSError) and reason.strerror else _first_line(reason)
+            self._report(step, state, cause=f"could not be saved: {text}", has_diverged=has_diverged)
             return
-        self._tell(mark, state, name=self._name, num_bytes=measured.num_bytes, digest=measured.digest.hexdigest())
+        self._report(step, state, name=self._name, num_bytes=hashing.num_bytes, digest=hashing.digest.hexdigest())
 
-    def _tell(self, mark: int, state: Mapping[str, Any], **outcome: Any) -> None:
+    def _report(self, step: int, state: Mapping[str, Any], **outcome: Any) -> None:
         self.told.put(
             Saved(
                 peer_index=self._peer_index,
                 wall_time=time.time(),
-                mark=mark,
+                mark=step,
                 local_step=state["local_step"],
                 samples=state["samples"],
                 **outcome,
@@ -85,27 +86,28 @@ class Writer:
         )
 
 
-def load(place: str, mark: int, name: str, *, only: str | None = None) -> dict[str, Any]:
-    """What a peer has saved.
+def load(place: str, step: int, name: str, *, only: str | None = None) -> dict[str, Any]:
+    """Loads a peer's file of a checkpoint.
 
     Args:
-        only: this is wanted of it, and holds no tensors: of a folder, no more is read.
+        only: the one entry that the caller needs, which must hold no tensors. A local file is then memory-mapped, so
+            that its tensors are not read.
 
     Raises:
-        SwarmError: it cannot be read.
+        SwarmError: the file cannot be read.
     """
     try:
-        folder = folder_of(place, mark)
+        folder = folder_of(place, step)
         is_mapped = only is not None and not storage.is_uri(folder)
         source: Any = Path(folder, name) if is_mapped else io.BytesIO(storage.read(folder, name))
-        found: dict[str, Any] = torch.load(source, map_location="cpu", weights_only=True, mmap=is_mapped)
-    except Exception as error:  # whatever torch raises for a file that is none
-        raise SwarmError(f"checkpoint {mark}: {name} cannot be read: {_first_line(error)}") from error
-    return found
+        state: dict[str, Any] = torch.load(source, map_location="cpu", weights_only=True, mmap=is_mapped)
+    except Exception as error:  # torch raises many types for an invalid file
+        raise SwarmError(f"checkpoint {step}: {name} cannot be read: {_first_line(error)}") from error
+    return state
 
 
 def _has_diverged(state: Mapping[str, Any]) -> bool:
-    """A peer may save itself before its next round or report sees it."""
+    """Checks for non-finite parameters, which no round or progress report may have detected yet."""
     names = {*state.get("averaged", ())}
     return not all(value.isfinite().all() for name, value in state.get("model", {}).items() if name in names)
 
@@ -114,12 +116,12 @@ def _first_line(error: Exception) -> str:
     return one_line((str(error).strip() or type(error).__name__).splitlines()[0])
 
 
-class _Measured(io.RawIOBase):
-    """A file that knows how much was written, and its digest."""
+class _HashingFile(io.RawIOBase):
+    """A file wrapper that counts and hashes the bytes written."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file, self.num_bytes, self.digest = file, 0, hashlib.blake2b(digest_size=16)
-        self.error: OSError | None = None  # with which it could not be written
+        self.error: OSError | None = None  # of a failed write
 
     def writable(self) -> bool:
         return True
@@ -138,91 +140,93 @@ class _Measured(io.RawIOBase):
 
 @dataclass(frozen=True, kw_only=True)
 class Resumed:
-    """From what a peer goes on."""
+    """The checkpoint file from which a peer resumes."""
 
-    place: str  # of the checkpoints
-    mark: int
+    place: str  # the folder or URI of the checkpoints
+    mark: int  # the checkpoint step
     name: str  # of the file
-    num_bytes: int  # of that
-    samples: int  # that count as seen by this peer
-    is_same_shard: bool  # it is the same peer of as many
-    same_data: tuple[str, ...] = ()  # files of all earlier peers whose samples this one goes on with
+    num_bytes: int  # of the file
+    samples: int  # counted as already seen by this peer
+    is_same_shard: bool  # it resumes its own file, and the number of peers is unchanged
+    same_data: tuple[str, ...] = ()  # the files whose sampler positions it takes over
 
 
 class Saving:
-    """One peer's.
+    """Decides when one peer saves: periodically, or at the driver's request.
 
     Args:
-        place: of the checkpoints; None: it never saves.
-        every_steps: local steps between two; None: only when it is asked.
+        place: the folder or URI of the checkpoints. If None, the peer never saves.
+        every_steps: local steps between checkpoints. If None, the peer saves only on request.
     """
 
     def __init__(self, place: str | None, *, every_steps: int | None, peer_index: int) -> None:
         self._writer = Writer(place, peer_index=peer_index) if place is not None else None
         self._every_steps = every_steps
-        self._saved: int | None = None  # the latest mark: its file may be part of a checkpoint, and is not written over
-        self._looked_at: int | None = None  # the local step after which it was last asked whether it is time
+        self._last_saved: int | None = None  # never written twice, because the file may be part of a checkpoint
+        self._previous_local_step: int | None = None  # of the previous call of `after_step`
         self._lock = threading.Lock()
-        self._asked: int | None = None  # the mark
-        self._last: SimpleQueue[int] = SimpleQueue()  # mark of the checkpoint with which a stop ends
+        self._requested: int | None = None  # a checkpoint step
+        self._final_request: SimpleQueue[int] = SimpleQueue()  # the checkpoint step for a stop
 
-    def ask(self, mark: int) -> None:
-        """Save after the present local step. From any thread."""
+    def ask(self, step: int) -> None:
+        """Requests a save after the current local step. Thread-safe."""
         with self._lock:
-            self._asked = mark
+            self._requested = step
 
-    def ask_last(self, mark: int) -> None:
-        """What `last` waits for. From any thread."""
-        self._last.put(mark)
+    def ask_last(self, step: int) -> None:
+        """Names the checkpoint step that `last` waits for. Thread-safe."""
+        self._final_request.put(step)
 
     def after_step(self, local_step: int, state: Callable[[], dict[str, Any]]) -> None:
-        """Save if it is time. In the training thread, between two local steps.
+        """Saves if a checkpoint is due. Call it in the training thread, between local steps.
 
         Args:
-            state: a copy of all that this peer goes on from; raises ResourceError where there is no memory for one.
+            state: returns a copy of the peer's state, or raises ResourceError if there is no memory for one.
         """
         with self._lock:
-            mark, self._asked = self._asked, None
-        before, self._looked_at = self._looked_at, local_step
-        if mark is None and self._every_steps is not None:
-            begun = local_step - local_step % self._every_steps
-            mark = begun if begun > (local_step - 1 if before is None else before) else None
-        if mark is not None:
-            self._save(mark, state)
+            step, self._requested = self._requested, None
+        before, self._previous_local_step = self._previous_local_step, local_step
+        if step is None and self._every_steps is not None:
+            periodic = local_step - local_step % self._every_steps
+            step = periodic if periodic > (local_step - 1 if before is None else before) else None
+        if step is not None:
+            self._save(step, state)
 
     def last(self, state: Callable[[], dict[str, Any]], *, within_s: float) -> None:
-        """Save once more, if the driver says within this time for which checkpoint. In the training thread, after the
-        last local step."""
-        self.finish()  # what is being written
+        """Saves a final time if the driver names a checkpoint step within `within_s`.
+
+        Call it in the training thread, after the last local step.
+        """
+        self.finish()
         try:
-            mark = self._last.get(timeout=max(0.0, within_s))
-        except Empty:  # it is stopped without a checkpoint, or nobody is there to name one
+            step = self._final_request.get(timeout=max(0.0, within_s))
+        except Empty:  # the run stops without a checkpoint, or the driver is gone
             return
-        self._save(mark, state)
+        self._save(step, state)
         self.finish()
 
     def finish(self) -> None:
-        """Wait for what is being written."""
+        """Waits until the current write has ended."""
         if self._writer is not None:
             self._writer.wait()
 
     def told(self) -> list[Saved]:
-        """What has been saved since this was last asked."""
-        told: list[Saved] = []
+        """Returns the `Saved` records since the previous call."""
+        records: list[Saved] = []
         while self._writer is not None and not self._writer.told.empty():
-            told.append(self._writer.told.get())
-        return told
+            records.append(self._writer.told.get())
+        return records
 
-    def _save(self, mark: int, state: Callable[[], dict[str, Any]]) -> None:
-        if mark == self._saved or self._writer is None:
+    def _save(self, step: int, state: Callable[[], dict[str, Any]]) -> None:
+        if step == self._last_saved or self._writer is None:
             return
-        self._saved = mark
-        if self._writer.is_busy:  # before a copy is made, beside the one that is being written
-            self._writer.refuse(mark, BUSY)
+        self._last_saved = step
+        if self._writer.is_busy:  # checked first, so that two copies are never in memory
+            self._writer.refuse(step, BUSY)
             return
         try:
             copy = state()
         except ResourceError as error:
-            self._writer.refuse(mark, f"could not be saved: {error}")
+            self._writer.refuse(step, f"could not be saved: {error}")
         else:
-            self._writer.write(mark, copy)
+            self._writer.write(step, copy)

@@ -1,13 +1,14 @@
-"""Data sets, their shards, and batches that are made on the device.
+"""Data sets, their shards, and batches that are built on the device.
 
-There is no DataLoader: a peer's shard lies on its device as one tensor, and a batch is a few operations on it.
+There is no DataLoader: a peer keeps its shard on its device as one tensor, and a batch is a few operations on it.
 
-    dataset.py        what a data set is: images, tokens, anything in tensors with classes for labels
-    digits.py  cifar10.py  tiny_imagenet.py      one each
-    node_cache.py     decoded images on disk, made once per node
-    shards.py         who gets which samples
-    augment.py        crop, flip, cutout, normalisation of whole batches
+    dataset.py        `Dataset`: labelled samples in tensors
+    digits.py  cifar10.py  tiny_imagenet.py      the built-in data sets
+    node_cache.py     downloads and decodes a data set once per node
+    shards.py         splits the training samples among peers
+    augment.py        crops, flips, masks and normalises whole batches
     batches.py        endless batches from one shard
+    blocks.py         assigns the blocks of an epoch to peers, for `peer.sampler`
 
 Nothing here touches a GPU before `Batches` is built.
 """
@@ -44,28 +45,28 @@ __all__ = [
 
 
 def load(config: DataConfig, *, factory: Factory | None = None, on_progress: OnProgress | None = None) -> Dataset:
-    """The data set that `data.name` or `data.factory` names. Its test split depends on no seed, so that all runs
-    compare.
+    """Loads the data set that `data.name` or `data.factory` names.
 
-    Waits at most `data.prepare_s` for another process of this node that is preparing the same.
+    The test split does not depend on the seed, so that runs are comparable. Waits at most `data.prepare_s` for another
+    process of this node that is preparing the same data.
 
     Args:
-        factory: goes before what `data.factory` names.
-        on_progress: told how many of how many images are decoded, where they have to be.
+        factory: takes precedence over the function that `data.factory` names.
+        on_progress: called with the number of decoded images and their total, if images have to be decoded.
 
     Raises:
-        DataError: one line that says what is missing or damaged, what to fetch and where to put it.
-        ConfigError: the factory is not there, or is none.
+        DataError: data is missing or damaged. The message says what to fetch and where to put it.
+        ConfigError: the factory cannot be imported, or does not return a Dataset.
     """
     if config.factory is not None:
-        return _own(config, config.factory, factory)
-    # its loader is imported now: torchvision alone takes longer than everything else together
+        return _load_from_factory(config, config.factory, factory)
+    # Imported only now, because importing torchvision takes longer than everything else.
     loader = import_module(f"ray_gossip.data.{config.name}")
     dataset: Dataset = loader.load(config, on_progress=on_progress)
     return dataset
 
 
-def _own(config: DataConfig, name: str, factory: Factory | None) -> Dataset:
+def _load_from_factory(config: DataConfig, name: str, factory: Factory | None) -> Dataset:
     try:
         dataset: Dataset = make("data.factory", name, factory, returns=Dataset, args=config.factory_args)
     except DataError as error:

@@ -1,4 +1,4 @@
-"""Endless batches from one shard, made on the device."""
+"""Endless batches from one shard, built on the device."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def batches_of(
     device: torch.device,
     layout: torch.memory_format = torch.contiguous_format,
 ) -> Batches:
-    """Of these samples of the training split, [num_samples] int64, as the config asks for."""
+    """Returns batches of the training samples whose indices are in `shard`, [num_samples] int64."""
     return Batches(
         dataset.train_inputs[shard],
         dataset.train_labels[shard],
@@ -38,17 +38,17 @@ def batches_of(
 
 
 class Batches(Iterator[Batch]):
-    """Endless batches of constant size from one shard, which it holds on the device.
+    """An endless iterator over batches of constant size from one shard, which it holds on the device.
 
-    The samples are shuffled anew for each data_epoch. What one data_epoch leaves over opens the first batch
-    of the next: nothing is dropped, so every sample is seen equally often; a shard smaller than a batch works.
+    The samples are reshuffled for each epoch. The remainder of an epoch starts the first batch of the next, so every
+    sample is seen equally often, and a shard may be smaller than a batch.
 
     Args:
-        inputs: [num_samples, *in_shape]; images in uint8 where there is a scale.
+        inputs: [num_samples, *in_shape]; uint8 images if there is a scale.
         labels: [num_samples, *label_shape].
-        augmentation: what is done to images; default: nothing.
-        scale: how to normalise images; None: nothing is normalised.
-        layout: in which they are normalised.
+        augmentation: applied to images. Default: none.
+        scale: normalises images. Default: no normalisation.
+        layout: the memory format of normalised images.
     """
 
     def __init__(
@@ -65,7 +65,8 @@ class Batches(Iterator[Batch]):
     ) -> None:
         if not len(labels):
             raise ValueError("a shard without samples has no batches")
-        self.samples, self.seed = 0, seed  # handed out so far; of their order
+        self.samples = 0  # returned so far
+        self.seed = seed
         self.batch_size = batch_size
         self._labels = labels.to(device)
         normalise = Normaliser(scale, device=device, layout=layout)
@@ -74,43 +75,43 @@ class Batches(Iterator[Batch]):
             self._inputs = Augmenter(inputs, augmentation, normalise, device=device)
         else:
             self._inputs = Lookup(inputs, normalise, device=device)
-        self._upcoming = self._drawn(0)  # for samples yet to be handed out, in order
+        self._upcoming = self._draw_epoch(0)  # indices and random numbers of the next samples
 
     @property
     def num_samples(self) -> int:
-        """Size of the shard."""
+        """The size of the shard."""
         return len(self._labels)
 
     @property
     def data_epoch(self) -> float:
-        """Passes over the shard so far."""
+        """The number of passes over the shard so far."""
         return self.samples / self.num_samples
 
     def __next__(self) -> Batch:
-        while (known := self._upcoming.shape[1]) < self.batch_size:
-            drawn = self._drawn((self.samples + known) // self.num_samples)
-            self._upcoming = torch.cat((self._upcoming, drawn), dim=1)
+        while (num_ready := self._upcoming.shape[1]) < self.batch_size:
+            draws = self._draw_epoch((self.samples + num_ready) // self.num_samples)
+            self._upcoming = torch.cat((self._upcoming, draws), dim=1)
         upcoming, self._upcoming = self._upcoming[:, : self.batch_size], self._upcoming[:, self.batch_size :]
         self.samples += self.batch_size
-        chosen = upcoming[0]
-        return self._inputs(chosen, upcoming[1:]), self._labels[chosen]
+        indices = upcoming[0]
+        return self._inputs(indices, upcoming[1:]), self._labels[indices]
 
     def skip(self, num_samples: int) -> None:
-        """Go on as if so many had been handed out."""
+        """Advances by `num_samples` without building their batches."""
         self.samples += num_samples
         epoch, position = divmod(self.samples, self.num_samples)
-        self._upcoming = self._drawn(epoch)[:, position:]
+        self._upcoming = self._draw_epoch(epoch)[:, position:]
 
-    def _drawn(self, epoch: int) -> Tensor:
-        """Order and augmentation of one data_epoch, [1 + random numbers of a sample, num_samples] int64 on device.
+    def _draw_epoch(self, epoch: int) -> Tensor:
+        """Returns the order and augmentation of one epoch on the device, [1 + draws per sample, num_samples] int64.
 
-        From numbers of its own, so that who goes on after a million epochs draws one of them; on the CPU whatever the
-        device is, so that CPU and CUDA give the same batches for a seed.
+        Each epoch has its own seed, so that resuming at any epoch draws only that one. Drawing on the CPU gives the
+        same batches on every device.
         """
         seed = int(np.random.SeedSequence([self.seed, epoch]).generate_state(1, np.uint64)[0])
         generator = torch.Generator().manual_seed(seed)
         order = torch.randperm(self.num_samples, generator=generator, device="cpu")
-        drawn = torch.stack([order, *self._inputs.draw(self.num_samples, generator)])
+        draws = torch.stack([order, *self._inputs.draw(self.num_samples, generator)])
         device = self._labels.device
-        # from pinned memory, so that the transfer does not wait for what the GPU has yet to do
-        return drawn.pin_memory().to(device, non_blocking=True) if device.type == "cuda" else drawn
+        # A transfer from pinned memory does not wait for queued GPU work.
+        return draws.pin_memory().to(device, non_blocking=True) if device.type == "cuda" else draws

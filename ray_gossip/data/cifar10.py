@@ -1,4 +1,4 @@
-"""CIFAR-10 as it is published (https://www.cs.toronto.edu/~kriz/cifar.html): six pickled batches. torchvision reads."""
+"""CIFAR-10 in its published format (https://www.cs.toronto.edu/~kriz/cifar.html), read by torchvision."""
 
 from __future__ import annotations
 
@@ -20,31 +20,31 @@ _SCALE = Scale(mean=(0.4914, 0.4822, 0.4465), std=(0.2470, 0.2435, 0.2616))
 
 
 def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Dataset:
-    """Its five training batches, and its test batch for testing. Every file's checksum is compared."""
+    """Loads the five training batches and the test batch, and verifies their checksums."""
     root = root_of(config)
     if config.download:
         fetch = partial(CIFAR10, str(root), download=True)
         download(CIFAR10.url, config, root=root, quiet=on_progress is None, fetch=fetch)
     try:
         train, test = CIFAR10(str(root), train=True), CIFAR10(str(root), train=False)
-    except Exception as error:  # a missing or damaged file is a RuntimeError; what a pickle raises is anything
-        raise DataError(f"data.name=cifar10: {_what_is_wrong(root, error)}") from error
+    except Exception as error:  # RuntimeError for a missing or damaged file; unpickling can raise anything
+        raise DataError(f"data.name=cifar10: {_describe_problem(root, error)}") from error
     return Dataset(
-        train_inputs=_planar(train.data),
+        train_inputs=_channels_first(train.data),
         train_labels=torch.tensor(train.targets),
-        test_inputs=_planar(test.data),
+        test_inputs=_channels_first(test.data),
         test_labels=torch.tensor(test.targets),
         num_classes=len(train.classes),
         scale=_SCALE,
     )
 
 
-def _planar(images: np.ndarray[tuple[int, ...], np.dtype[np.uint8]]) -> torch.Tensor:
+def _channels_first(images: np.ndarray[tuple[int, ...], np.dtype[np.uint8]]) -> torch.Tensor:
     """[num_images, height, width, channels] -> [num_images, channels, height, width]: the layout of the files."""
     return torch.from_numpy(np.ascontiguousarray(images.transpose(0, 3, 1, 2)))
 
 
-def _what_is_wrong(root: Path, error: Exception) -> str:
+def _describe_problem(root: Path, error: Exception) -> str:
     fetch = f"fetch {CIFAR10.url} and unpack it in data.root={root}, or set data.download=true"
     folder = root / CIFAR10.base_folder
     if not folder.is_dir():

@@ -1,4 +1,4 @@
-"""What a data set is."""
+"""`Dataset`: the labelled samples that the built-in training loop takes."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from ray_gossip.tensor_memory import bytes_of
 
 OnProgress = Callable[[int, int], None]  # (images decoded so far, images to decode)
 
-IGNORED = -100  # a label that counts neither in the loss nor in the accuracy, as in torch's cross_entropy: padding
+IGNORED = -100  # a label that loss and accuracy ignore, such as padding; as in torch's cross_entropy
 
-_DIGESTED = 256  # inputs of a split that its digest reads
-_PIECE = 2**24  # elements that are looked at in one go
-_MOST_ROWS = 5  # named in a message
+_DIGEST_SAMPLES = 256  # inputs of each split that `Dataset.digest` reads
+_CHUNK_ELEMENTS = 2**24  # checked at a time
+_MAX_ROWS = 5  # named in an error message
 
 
 @dataclass(frozen=True, kw_only=True)
 class Scale:
-    """Of images with values 0..1, per channel. Constants of a data set: all peers must agree on them."""
+    """Per-channel mean and standard deviation of images with values in 0..1. All peers must use the same."""
 
     mean: tuple[float, ...]
     std: tuple[float, ...]
@@ -36,48 +36,45 @@ class Scale:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Dataset:
-    """Labelled samples on the CPU, split for training and testing: images, tokens, or anything else in tensors. Numpy
-    arrays, tables of pandas and lists become tensors.
+    """Labelled samples on the CPU, split for training and testing: images, tokens or any other tensors.
 
-    A sample has one label, its class, or many, such as the token that follows each of its own. Or its labels are
-    numbers to be predicted. The inputs may be mapped from a file: index them, and only what was asked for is read.
-    Inputs in float64 go into the network as float32.
+    Numpy arrays, pandas tables and lists are converted to tensors. A sample has one class label, many class labels
+    (such as next tokens), or regression targets. The inputs may be memory-mapped; only the samples in use are read.
+    Inputs in float64 reach the model as float32.
 
     Raises:
-        DataError: types or shapes do not fit together; one line that says which.
+        DataError: dtypes or shapes do not fit together.
     """
 
     # [num_train, *in_shape]. Images: [num_train, channels, height, width] uint8, or float32 with mean 0 and variance 1.
     # Tokens: [num_train, length] int64.
     train_inputs: Tensor
-    # [num_train, *label_shape] integers, 0..num_classes-1; where a sample has many, also IGNORED. Numbers: floats.
-    # Kept as int64 or float32.
+    # [num_train, *label_shape]. Classes: int64 in 0..num_classes-1, or IGNORED if a sample has many labels. Regression
+    # targets: float32. Other dtypes are converted.
     train_labels: Tensor
-    test_inputs: Tensor  # [num_test, *in_shape], of the same type and scale
-    test_labels: Tensor  # [num_test, *label_shape], of the same type
-    num_classes: int | None = None  # of next-token labels: size of the vocabulary; None: the labels are numbers
-    scale: Scale | None = None  # of images in uint8; None: the inputs go into the network as they are
+    test_inputs: Tensor  # [num_test, *in_shape], with the same dtype and scale
+    test_labels: Tensor  # [num_test, *label_shape], with the same dtype
+    num_classes: int | None = None  # for next-token labels, the vocabulary size; None for regression
+    scale: Scale | None = None  # normalises uint8 images; if None, the model gets the inputs as they are
 
     def __post_init__(self) -> None:
         tables = [inputs for inputs in (self.train_inputs, self.test_inputs) if hasattr(inputs, "columns")]
         if len({tuple(table.columns) for table in tables}) > 1:
             raise DataError(
-                "the columns of train_inputs and test_inputs differ, or stand in another order: give "
+                "train_inputs and test_inputs have different columns, or another column order: pass "
                 "test_inputs[train_inputs.columns]"
             )
         for split in ("train", "test"):
-            inputs = _tensor(f"{split}_inputs", getattr(self, f"{split}_inputs"))
-            labels = _tensor(f"{split}_labels", getattr(self, f"{split}_labels"))
+            inputs = _to_tensor(f"{split}_inputs", getattr(self, f"{split}_inputs"))
+            labels = _to_tensor(f"{split}_labels", getattr(self, f"{split}_labels"))
             if (counts := count_not_finite(labels)).any():
                 raise DataError(describe_not_finite(f"{split}_labels", counts))
             if len(inputs) != len(labels):
                 raise DataError(f"{split}_inputs has {len(inputs):,} samples, but {split}_labels {len(labels):,}")
             if self.num_classes is None:
                 labels = labels.float() if labels.is_floating_point() else labels
-            elif not labels.is_floating_point() or torch.equal(
-                labels, labels.round()
-            ):  # pandas makes floats of classes
-                labels = labels.long()
+            elif not labels.is_floating_point() or torch.equal(labels, labels.round()):
+                labels = labels.long()  # pandas often stores classes as floats
             self._check_labels(f"{split}_labels", labels)
             object.__setattr__(self, f"{split}_inputs", inputs)  # the class is frozen
             object.__setattr__(self, f"{split}_labels", labels)
@@ -86,21 +83,24 @@ class Dataset:
             kinds = {torch.float32 if each.dtype == torch.float64 else each.dtype for each in (train, test)}
             if train.shape[1:] != test.shape[1:] or len(kinds) > 1:
                 raise DataError(
-                    f"train_{kind} and test_{kind} must hold alike samples, not {list(train.shape[1:])} {train.dtype} "
-                    f"and {list(test.shape[1:])} {test.dtype}"
+                    f"train_{kind} and test_{kind} must have the same sample shape and dtype, not "
+                    f"{list(train.shape[1:])} {train.dtype} and {list(test.shape[1:])} {test.dtype}"
                 )
         if self.scale is not None and not self.has_images:
             raise DataError(f"scale is for images [channels, height, width], but samples are {list(self.in_shape)}")
 
     def digest(self) -> str:
-        """A short digest by which peers find that their data differ, or are numbered in another order: of all labels,
-        and of inputs at even distances. Reads 2 x 256 inputs, so that it is cheap for a file of gigabytes."""
+        """Returns a short digest with which peers detect that their data or its order differs.
+
+        It covers all labels and 256 evenly spaced inputs of each split, so it is cheap even for gigabytes.
+        """
         digest = hashlib.blake2b(digest_size=8)
         for inputs, labels in ((self.train_inputs, self.train_labels), (self.test_inputs, self.test_labels)):
-            chosen = torch.arange(_DIGESTED, device="cpu") * len(inputs) // _DIGESTED  # repeats where there are fewer
+            # repeats samples of a small split
+            indices = torch.arange(_DIGEST_SAMPLES, device="cpu") * len(inputs) // _DIGEST_SAMPLES
             digest.update(f"{list(inputs.shape)} {inputs.dtype} {list(labels.shape)} {self.num_classes}".encode())
             digest.update(bytes_of(labels))
-            digest.update(bytes_of(inputs[chosen]))
+            digest.update(bytes_of(inputs[indices]))
         digest.update(repr(self.scale).encode())
         return digest.hexdigest()
 
@@ -108,11 +108,11 @@ class Dataset:
         if self.num_classes is None:
             if labels.dtype != torch.float32:
                 raise DataError(
-                    f"{name} is {labels.dtype}: give num_classes and int64 classes, or float32 numbers to be predicted"
+                    f"{name} is {labels.dtype}: set num_classes for classification, or pass floats for regression"
                 )
             return
         if labels.dtype != torch.int64:
-            raise DataError(f"{name} must be int64 classes, not {labels.dtype}; numbers have no num_classes")
+            raise DataError(f"{name} must be int64 classes, not {labels.dtype}; for regression, leave out num_classes")
         if labels.dim() > 1:
             labels = labels[labels != IGNORED]
             if not len(labels):
@@ -123,27 +123,27 @@ class Dataset:
 
     @property
     def num_train(self) -> int:
-        """Size of the training split."""
+        """The size of the training split."""
         return len(self.train_labels)
 
     @property
     def in_shape(self) -> tuple[int, ...]:
-        """Of one sample: an image's is channels, height, width."""
+        """The shape of one sample; (channels, height, width) for images."""
         return tuple(self.train_inputs.shape[1:])
 
     @property
     def label_shape(self) -> tuple[int, ...]:
-        """Of one sample's labels; () where a sample has one, its class."""
+        """The shape of one sample's labels; () for a single label."""
         return tuple(self.train_labels.shape[1:])
 
     @property
     def num_outputs(self) -> int:
-        """Of a network that predicts one label of a sample, or all of its numbers."""
+        """The number of classes, or of regression targets per sample."""
         return math.prod(self.label_shape) if self.num_classes is None else self.num_classes
 
     @property
     def shapes(self) -> dict[str, Any]:
-        """What `models.build` has to know of it."""
+        """The keyword arguments of `models.build` that depend on the data."""
         is_double = self.train_inputs.dtype == torch.float64
         return {
             "in_shape": self.in_shape,
@@ -154,7 +154,7 @@ class Dataset:
 
     @property
     def labels_are(self) -> str:
-        """In words."""
+        """A description of the labels, such as "10 classes"."""
         if self.num_classes is None:
             return f"{self.num_outputs} number{'s' * (self.num_outputs != 1)} to predict"
         return f"{self.num_classes} classes"
@@ -166,28 +166,25 @@ class Dataset:
 
 
 def count_not_finite(samples: Tensor) -> Tensor:
-    """How many values of each sample are NaN or infinite in float32, [num_samples] int64. Looks at one piece at a time,
-    so that the samples may be mapped from a file that is larger than the memory."""
+    """Counts each sample's values that are NaN or infinite in float32. Returns [num_samples] int64.
+
+    Works in chunks, so the samples may be mapped from a file that is larger than memory.
+    """
     counts = torch.zeros(len(samples), dtype=torch.int64, device="cpu")
     if samples.is_floating_point():
-        size = max(1, _PIECE // max(1, samples[0].numel()))
-        for piece, count in zip(torch.split(samples, size), torch.split(counts, size), strict=True):
-            values = piece.float()
-            # a sum is finite only if all values are, and takes a twentieth of the time
+        size = max(1, _CHUNK_ELEMENTS // max(1, samples[0].numel()))
+        for chunk, count in zip(torch.split(samples, size), torch.split(counts, size), strict=True):
+            values = chunk.float()
+            # A sum is finite only if all values are, and is twenty times faster to check.
             if not values.sum().isfinite():
-                count.copy_((~values.isfinite()).reshape(len(piece), -1).sum(1))
+                count.copy_((~values.isfinite()).reshape(len(chunk), -1).sum(1))
     return counts
 
 
 def describe_not_finite(name: str, counts: Tensor) -> str:
-    """A line for the user.
-
-    Args:
-        name: of a tensor of the data set.
-        counts: what `count_not_finite` returned for it.
-    """
+    """Returns an error message for the tensor `name`, given the result of `count_not_finite` for it."""
     rows, total = counts.nonzero().flatten().tolist(), int(counts.sum())
-    named = ", ".join(map(str, rows[:_MOST_ROWS])) + f" and {len(rows) - _MOST_ROWS:,} more" * (len(rows) > _MOST_ROWS)
+    named = ", ".join(map(str, rows[:_MAX_ROWS])) + f" and {len(rows) - _MAX_ROWS:,} more" * (len(rows) > _MAX_ROWS)
     values = "1 value that is" if total == 1 else f"{total:,} values that are"
     return (
         f"{name} holds {values} NaN or infinite, in row{'s' * (len(rows) > 1)} {named}: fill in what is missing, or "
@@ -195,32 +192,32 @@ def describe_not_finite(name: str, counts: Tensor) -> str:
     )
 
 
-def _tensor(name: str, values: Any) -> Tensor:
-    """On the CPU. A numpy array shares its memory with the tensor, so that one that is mapped from a file is not read.
+def _to_tensor(name: str, values: Any) -> Tensor:
+    """Converts to a CPU tensor. It shares a numpy array's memory, so a memory-mapped file is not read.
 
     Raises:
-        DataError: there are no samples, or they are no numbers.
+        DataError: there are no samples, or they are not numeric.
     """
     if isinstance(values, Tensor):
         tensor = values.detach().cpu()
     else:
         try:
             with warnings.catch_warnings():
-                warnings.filterwarnings("ignore", "The given NumPy array is not writable")  # nobody writes to it
-                tensor = torch.from_numpy(_array(values))
+                warnings.filterwarnings("ignore", "The given NumPy array is not writable")  # it is only read
+                tensor = torch.from_numpy(_to_array(values))
         except (TypeError, ValueError) as error:
-            raise DataError(f"{name} cannot be made a tensor: {str(error).partition('. ')[0]}") from None
+            raise DataError(f"{name} cannot be converted to a tensor: {str(error).partition('. ')[0]}") from None
     if tensor.dim() == 0 or len(tensor) == 0:
         raise DataError(f"{name} holds no samples: its shape is {list(tensor.shape)}")
     return tensor
 
 
-def _array(values: Any) -> NDArray[Any]:
-    """As torch takes it, with NaN for what is missing. Shares its memory with the values where that is possible."""
+def _to_array(values: Any) -> NDArray[Any]:
+    """Converts to an array that torch accepts, with NaN for missing values. Copies only if necessary."""
     if np.ma.is_masked(values):
-        return _array(values.astype(np.float64).filled(np.nan))
+        return _to_array(values.astype(np.float64).filled(np.nan))
     array = np.asarray(values)
-    if array.dtype == object:  # a table of numbers and truth values, or with missing ones
+    if array.dtype == object:  # a table with mixed column types or missing values
         is_table = hasattr(values, "to_numpy")
         array = values.to_numpy(dtype=np.float64, na_value=np.nan) if is_table else array.astype(np.float64)
     if not array.dtype.isnative:

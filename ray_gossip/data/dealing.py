@@ -1,9 +1,8 @@
-"""Who takes which part of an epoch, dealt without a coordinator, however many peers come and go.
+"""Assigns the samples of each epoch to a changing set of peers, without a coordinator.
 
-An epoch is an order of the samples, cut into blocks. Each block belongs to one of the peers that are there: every peer
-computes by itself to which. When a peer is gone, its blocks go to others and no other block changes hands; when one
-comes, it takes its part of everybody's. What has been begun by whom is told to the others, and once begun, a block is
-nobody's any more.
+An epoch is a permutation of the samples, cut into blocks. Every peer computes the owner of each block from the member
+list. When a peer leaves, only its blocks change owner; a joining peer takes some from everybody. Peers publish which
+blocks have been begun, and a begun block is never assigned again.
 """
 
 from __future__ import annotations
@@ -21,20 +20,20 @@ from torch import Tensor
 
 from ray_gossip.errors import UserError
 
-MAX_BLOCKS = 4096  # of an epoch: peers tell each other a bit for each
-_MAX_BYTES = 1 << 22  # of what another peer tells, once unpacked
-_KEPT_ORDERS = 2  # an epoch, and one before it that a peer has left unfinished
-_BY_OTHERS, _BY_OWN = 1, 2  # who has begun a block, as bits
+MAX_BLOCKS = 4096  # per epoch; peers publish one bit for each
+_MAX_BYTES = 1 << 22  # of another peer's progress, decompressed
+_CACHED_ORDERS = 2  # the current epoch, and an earlier one that a lost peer left unfinished
+_BY_OTHERS, _BY_SELF = 1, 2  # bit flags: who has begun a block
 
-Block = tuple[int, int]  # epoch, number in it
+Block = tuple[int, int]  # epoch, and index within it
 
 
 @dataclass(frozen=True)
-class Deck:
-    """What peers have in common that share the samples of a data set."""
+class EpochLayout:
+    """The order, blocks and owners of each epoch. Peers that share a data set must have equal layouts."""
 
     num_samples: int
-    founders: int  # peers 0 to founders-1 get equal parts; those that come later get theirs by lot
+    num_initial_peers: int  # these get equal parts; peers with higher indices get random blocks
     seed: int
     shuffle: bool = True
 
@@ -43,212 +42,226 @@ class Deck:
         return min(self.num_samples, MAX_BLOCKS)
 
     def order(self, epoch: int) -> Tensor:
-        """The samples of an epoch, [num_samples] int64."""
+        """Returns the sample indices of an epoch, [num_samples] int64."""
         if not self.shuffle:
-            return torch.arange(self.num_samples, device="cpu")  # whatever torch.set_default_device says
+            return torch.arange(self.num_samples, device="cpu")  # regardless of torch.set_default_device
         seed = int(np.random.SeedSequence([self.seed, epoch]).generate_state(1)[0])
         generator = torch.Generator("cpu").manual_seed(seed)
         return torch.randperm(self.num_samples, generator=generator, device="cpu")
 
-    def places(self, block: int) -> tuple[int, int]:
-        """Where in the order of an epoch a block begins and ends."""
+    def bounds(self, block: int) -> tuple[int, int]:
+        """Returns the start and end of a block in the order of an epoch."""
         return block * self.num_samples // self.num_blocks, (block + 1) * self.num_samples // self.num_blocks
 
     def owners(self, epoch: int, members: Iterable[int]) -> NDArray[np.int64]:
-        """The peer index to which each block belongs, [num_blocks].
+        """Returns the peer index that owns each block, [num_blocks].
 
-        Founders have blocks in turn. The blocks of a founder that is not there go to whoever of the others has drawn
-        the highest number for it (Thaler and Ravishankar, Using name-based mappings to increase hit rates, 1998). Peer
-        j that came later takes each block with probability 1/(j+1) (as in Lamping and Veach, A fast, minimal memory,
-        consistent hash algorithm, 2014).
+        The initial peers own blocks in turn. A block of a missing one goes to the member with the highest random draw
+        for it (rendezvous hashing: Thaler and Ravishankar, Using name-based mappings to increase hit rates, 1998). A
+        later peer j takes each block with probability 1/(j+1) (Lamping and Veach, A fast, minimal memory, consistent
+        hash algorithm, 2014).
         """
         present = np.array(sorted(members), dtype=np.int64)
         draws = np.stack(
             [np.random.default_rng([self.seed, epoch, index]).random((2, self.num_blocks)) for index in present]
         )
-        home = (np.arange(self.num_blocks) + epoch) % self.founders
+        home = (np.arange(self.num_blocks) + epoch) % self.num_initial_peers
         owners = np.where(np.isin(home, present), home, present[draws[:, 0].argmax(0)])
         for index, draw in zip(present, draws[:, 1], strict=True):
-            if index >= self.founders:
+            if index >= self.num_initial_peers:
                 owners = np.where(draw < 1 / (index + 1), index, owners)
         return owners
 
 
 @dataclass(frozen=True)
-class Note:
-    """What a peer tells the others of a deck."""
+class BlockProgress:
+    """The blocks that a peer knows to be begun. It publishes this, and saves it in checkpoints."""
 
-    deck: Deck
-    members: tuple[int, ...]  # among which it deals
-    first: int  # every block of the epochs before this one has been begun
-    begun: dict[int, str] = field(default_factory=dict)  # by epoch: a bit for each block, in hex
+    layout: EpochLayout
+    members: tuple[int, ...]  # the peers among which it assigns blocks
+    first_open_epoch: int  # every block of earlier epochs has been begun
+    begun: dict[int, str] = field(default_factory=dict)  # by epoch: one bit per block, in hex
+
+    def to_dict(self) -> dict[str, Any]:
+        """Returns plain data. Checkpoints store these keys, so they must not change."""
+        layout = {
+            "num_samples": self.layout.num_samples,
+            "founders": self.layout.num_initial_peers,
+            "seed": self.layout.seed,
+            "shuffle": self.layout.shuffle,
+        }
+        return {"deck": layout, "members": self.members, "first": self.first_open_epoch, "begun": self.begun}
+
+    @classmethod
+    def from_dict(cls, values: Mapping[str, Any]) -> BlockProgress:
+        """Reverses `to_dict`, also after a round trip through JSON.
+
+        Raises:
+            ValueError, TypeError, KeyError, AttributeError: the values are malformed.
+        """
+        stored = values["deck"]
+        numbers = [stored["num_samples"], stored["founders"], stored["seed"], values["first"], *values["members"]]
+        if any(type(number) is not int or number < 0 for number in numbers):
+            raise ValueError("expected non-negative integers")
+        layout = EpochLayout(stored["num_samples"], stored["founders"], stored["seed"], stored.get("shuffle", True))
+        begun = {int(epoch): bytes.fromhex(bits).hex() for epoch, bits in values["begun"].items()}
+        return cls(layout, tuple(values["members"]), values["first"], begun)
 
 
-def packed(notes: Iterable[Note]) -> bytes:
-    """Of each of a peer's decks."""
-    plain = [vars(note) | {"deck": vars(note.deck)} for note in notes]  # `asdict` would copy every text
-    return zlib.compress(json.dumps(plain).encode(), level=1)  # a better one takes 25 times as long, for a fifth less
+def encode_progress(progress: Iterable[BlockProgress]) -> bytes:
+    """Compresses the progress of a peer's samplers, for publishing."""
+    text = json.dumps([each.to_dict() for each in progress])
+    return zlib.compress(text.encode(), level=1)  # higher levels take 25 times as long and save a fifth
 
 
-def unpacked(wire: bytes) -> list[Note]:
-    """Nothing when it was not written by `packed`: anyone may write to the DHT."""
+def decode_progress(encoded: bytes) -> list[BlockProgress]:
+    """Reverses `encode_progress`. Returns [] for malformed data, which any member could have published."""
     try:
-        unpacking = zlib.decompressobj()
-        text = unpacking.decompress(wire, _MAX_BYTES)
-        return [note_of(each) for each in json.loads(text)]
+        decompressor = zlib.decompressobj()
+        text = decompressor.decompress(encoded, _MAX_BYTES)
+        return [BlockProgress.from_dict(each) for each in json.loads(text)]
     except (zlib.error, ValueError, TypeError, KeyError, AttributeError):
         return []
 
 
-def note_of(wire: Mapping[str, Any]) -> Note:
-    """From `asdict` of a note, as JSON keeps it or not.
-
-    Raises:
-        ValueError, TypeError, KeyError: it is none.
-    """
-    deck = wire["deck"]
-    numbers = [deck["num_samples"], deck["founders"], deck["seed"], wire["first"], *wire["members"]]
-    if any(type(number) is not int or number < 0 for number in numbers):
-        raise ValueError("not a number")
-    begun = {int(epoch): bytes.fromhex(bits).hex() for epoch, bits in wire["begun"].items()}
-    return Note(Deck(**deck), tuple(wire["members"]), wire["first"], begun)
-
-
-class Dealing:
-    """A deck as one peer knows it: what it may begin, and what has been begun.
+class BlockTracker:
+    """Tracks, for one peer, which blocks have been begun and which it should begin next.
 
     Args:
         own: this peer's index.
-        members: peer indices of those that are there.
+        members: the indices of the live peers.
     """
 
-    def __init__(self, deck: Deck, *, own: int, members: Iterable[int] = ()) -> None:
-        self.deck, self.own = deck, own
+    def __init__(self, layout: EpochLayout, *, own: int, members: Iterable[int] = ()) -> None:
+        self.layout, self.own = layout, own
         self.members = frozenset({own, *members})
-        self.first = 0  # every block of the epochs before has been begun
-        self._earliest = 0  # in the epochs before, this peer has nothing to begin, as long as the members stay
-        self._begun: dict[int, NDArray[np.uint8]] = {}  # by epoch, of each block: by whom; 0: nobody
-        self._owned: dict[int, NDArray[np.bool_]] = {}  # by this peer, as long as the members stay
+        self.first_open_epoch = 0  # every block of earlier epochs has been begun
+        self._earliest = 0  # this peer has nothing to begin in earlier epochs, until the members change
+        self._begun: dict[int, NDArray[np.uint8]] = {}  # by epoch: the flags of each block; 0 if not begun
+        self._owned: dict[int, NDArray[np.bool_]] = {}  # by epoch: this peer's blocks; cached until the members change
         self._orders: dict[int, Tensor] = {}
 
     def next(self, *, last: int) -> Block | None:
-        """The block that this peer is to begin now: the first of the earliest epoch, up to the last one given."""
+        """Returns this peer's next block, from the earliest epoch up to `last`, or None if it has none."""
         epoch = self.epoch
-        return (epoch, int(self._left(epoch).argmax())) if epoch <= last else None
+        return (epoch, int(self._unbegun(epoch).argmax())) if epoch <= last else None
 
     @property
     def epoch(self) -> int:
-        """The earliest in which there is something for this peer to begin."""
-        self._earliest = max(self._earliest, self.first)
-        while not self._left(self._earliest).any():
+        """The earliest epoch in which this peer has a block to begin."""
+        self._earliest = max(self._earliest, self.first_open_epoch)
+        while not self._unbegun(self._earliest).any():
             self._earliest += 1
         return self._earliest
 
     def begin(self, block: Block) -> None:
-        """Nobody else is to begin it from now on."""
+        """Marks a block as begun by this peer."""
         epoch, number = block
-        if epoch >= self.first:  # else it was left over from an epoch that is over
-            self._of(epoch)[number] |= _BY_OWN
-            self._forget(self.first)
+        if epoch >= self.first_open_epoch:  # otherwise it is a remainder of a finished epoch
+            self._begun_in(epoch)[number] |= _BY_SELF
+            self._drop_finished_epochs(self.first_open_epoch)
 
     def samples(self, block: Block) -> Tensor:
-        """What a block consists of, int64."""
+        """Returns the sample indices of a block, int64."""
         epoch, number = block
         if epoch not in self._orders:
-            self._orders = dict(list(self._orders.items())[1 - _KEPT_ORDERS :])
-            self._orders[epoch] = self.deck.order(epoch)
-        return self._orders[epoch][slice(*self.deck.places(number))]
+            self._orders = dict(list(self._orders.items())[1 - _CACHED_ORDERS :])
+            self._orders[epoch] = self.layout.order(epoch)
+        return self._orders[epoch][slice(*self.layout.bounds(number))]
 
-    def deal_among(self, members: Iterable[int]) -> None:
-        """These are the peers that are there, with this one."""
+    def set_members(self, members: Iterable[int]) -> None:
+        """Sets the live peers. This peer always counts as one."""
         members = frozenset({self.own, *members})
         if members != self.members:
-            self.members, self._owned, self._earliest = members, {}, self.first
+            self.members, self._owned, self._earliest = members, {}, self.first_open_epoch
 
     def num_own(self, epoch: int) -> int:
-        """Samples of an epoch that belong to this peer, as things are."""
-        places = [self.deck.places(int(number)) for number in np.flatnonzero(self._own(epoch))]
-        return sum(end - start for start, end in places)
+        """Returns the number of samples that this peer owns in an epoch, with the current members."""
+        bounds = [self.layout.bounds(int(number)) for number in np.flatnonzero(self._own(epoch))]
+        return sum(end - start for start, end in bounds)
 
-    def note(self, *, most_epochs: int | None = None) -> Note:
-        """For the other peers.
+    def progress(self, *, max_epochs: int | None = None) -> BlockProgress:
+        """Returns the progress to publish, limited to the earliest `max_epochs` open epochs."""
+        epochs = sorted(self._begun)[:max_epochs]
+        return self._progress(self.first_open_epoch, {epoch: self._begun[epoch] for epoch in epochs})
 
-        Args:
-            most_epochs: of so many, the earliest, it says what has been begun; None: of all.
-        """
-        return self._note(self.first, {epoch: self._begun[epoch] for epoch in sorted(self._begun)[:most_epochs]})
+    def progress_to_save(self, *, without: Iterable[Block], finished: Iterable[int] = ()) -> BlockProgress:
+        """Returns the progress to save in a checkpoint.
 
-    def saved(self, *, without: Iterable[Block], finished: Iterable[int] = ()) -> Note:
-        """For this peer later. Of epochs that are not over, it holds only blocks that this peer has begun, or that
-        belong to it since another has left: the others save theirs, at moments of their own, and go on from there.
+        Of open epochs, it holds only blocks that this peer has begun or has inherited from a peer that left. The other
+        peers save their own blocks at other moments, and resume from those.
 
         Args:
             without: blocks that count as not begun.
-            finished: peers that save themselves, too, though nothing is dealt to them any more.
+            finished: peers that no longer get blocks, but still save their own progress.
         """
         without, members = list(without), self.members.union(finished)
-        all_there = self if members == self.members else Dealing(self.deck, own=self.own, members=members)
-        first = min([self.first, *(epoch for epoch, _ in without)])
-        begun = {epoch: np.ones(self.deck.num_blocks, dtype=bool) for epoch in range(first, self.first)}
+        with_finished = self if members == self.members else BlockTracker(self.layout, own=self.own, members=members)
+        first_open_epoch = min([self.first_open_epoch, *(epoch for epoch, _ in without)])
+        begun = {
+            epoch: np.ones(self.layout.num_blocks, dtype=bool)
+            for epoch in range(first_open_epoch, self.first_open_epoch)
+        }
         begun |= {
-            epoch: (bits & _BY_OWN > 0) | ((bits > 0) & all_there._own(epoch)) for epoch, bits in self._begun.items()
+            epoch: (bits & _BY_SELF > 0) | ((bits > 0) & with_finished._own(epoch))
+            for epoch, bits in self._begun.items()
         }
         for epoch, number in without:
             begun[epoch][number] = False
-        return self._note(first, begun)
+        return self._progress(first_open_epoch, begun)
 
-    def learn(self, note: Note, *, is_own: bool = False) -> None:
-        """What has been begun by others, or by this peer before it saved this note."""
-        by = np.uint8(_BY_OWN if is_own else _BY_OTHERS)
-        for epoch, bits in note.begun.items():
-            found = np.unpackbits(np.frombuffer(bytes.fromhex(bits), dtype=np.uint8))[: self.deck.num_blocks]
-            if epoch >= self.first and len(found) == self.deck.num_blocks:
-                self._of(epoch)[:] |= found * by
-        self._forget(max(self.first, note.first))
+    def merge(self, progress: BlockProgress, *, is_own: bool = False) -> None:
+        """Adds the blocks that another peer knows to be begun, or with `is_own` those from this peer's checkpoint."""
+        flag = np.uint8(_BY_SELF if is_own else _BY_OTHERS)
+        for epoch, bits in progress.begun.items():
+            begun = np.unpackbits(np.frombuffer(bytes.fromhex(bits), dtype=np.uint8))[: self.layout.num_blocks]
+            if epoch >= self.first_open_epoch and len(begun) == self.layout.num_blocks:
+                self._begun_in(epoch)[:] |= begun * flag
+        self._drop_finished_epochs(max(self.first_open_epoch, progress.first_open_epoch))
 
-    def _note(self, first: int, begun: Mapping[int, NDArray[Any]]) -> Note:
+    def _progress(self, first_open_epoch: int, begun: Mapping[int, NDArray[Any]]) -> BlockProgress:
         packed = {epoch: np.packbits(bits).tobytes().hex() for epoch, bits in begun.items()}
-        return Note(self.deck, tuple(sorted(self.members)), first, packed)
+        return BlockProgress(self.layout, tuple(sorted(self.members)), first_open_epoch, packed)
 
-    def _forget(self, first: int) -> None:
-        """The epochs before this one, and those from there on of which every block has been begun."""
-        while first in self._begun and self._begun[first].all():
-            first += 1
-        if first > self.first:
-            self.first = first
-            self._begun = {epoch: bits for epoch, bits in self._begun.items() if epoch >= first}
-            self._owned = {epoch: owned for epoch, owned in self._owned.items() if epoch >= first}
+    def _drop_finished_epochs(self, first_open_epoch: int) -> None:
+        """Drops the epochs before the given one, and those that follow them with every block begun."""
+        while first_open_epoch in self._begun and self._begun[first_open_epoch].all():
+            first_open_epoch += 1
+        if first_open_epoch > self.first_open_epoch:
+            self.first_open_epoch = first_open_epoch
+            self._begun = {epoch: bits for epoch, bits in self._begun.items() if epoch >= first_open_epoch}
+            self._owned = {epoch: owned for epoch, owned in self._owned.items() if epoch >= first_open_epoch}
 
-    def _left(self, epoch: int) -> NDArray[np.bool_]:
+    def _unbegun(self, epoch: int) -> NDArray[np.bool_]:
         own = self._own(epoch)
         return own & (self._begun[epoch] == 0) if epoch in self._begun else own
 
     def _own(self, epoch: int) -> NDArray[np.bool_]:
         if epoch not in self._owned:
-            self._owned[epoch] = self.deck.owners(epoch, self.members) == self.own
+            self._owned[epoch] = self.layout.owners(epoch, self.members) == self.own
         return self._owned[epoch]
 
-    def _of(self, epoch: int) -> NDArray[np.uint8]:
-        return self._begun.setdefault(epoch, np.zeros(self.deck.num_blocks, dtype=np.uint8))
+    def _begun_in(self, epoch: int) -> NDArray[np.uint8]:
+        return self._begun.setdefault(epoch, np.zeros(self.layout.num_blocks, dtype=np.uint8))
 
 
-def told_of(dealings: Sequence[Dealing], *, most_bytes: int) -> bytes:
-    """What a peer tells the others of each of its decks, packed: of as many epochs as fit, or half of them at least.
+def encode_within(trackers: Sequence[BlockTracker], *, max_bytes: int) -> bytes:
+    """Encodes the progress of all trackers in at most `max_bytes`, for at least half of the epochs that would fit.
 
-    What does not fit are the latest epochs: a peer that is far ahead of others does not tell of them yet, and where it
-    leaves by then, their samples are begun once more.
+    The latest epochs are left out. If a peer that is far ahead leaves before it has published them, others repeat
+    their samples.
 
     Raises:
-        UserError: there are too many dealings.
+        UserError: there are too many trackers.
     """
-    wire, num_epochs = packed(dealing.note(most_epochs=0) for dealing in dealings), 1
-    if len(wire) > most_bytes:
+    encoded, num_epochs = encode_progress(tracker.progress(max_epochs=0) for tracker in trackers), 1
+    if len(encoded) > max_bytes:
         raise UserError(
-            f"{len(dealings)} samplers among {len(dealings[0].members)} peers are more than can be told: make each "
+            f"{len(trackers)} samplers are too many to coordinate among {len(trackers[0].members)} peers: create each "
             "peer.sampler once, not in every epoch"
         )
-    while len(more := packed(dealing.note(most_epochs=num_epochs) for dealing in dealings)) <= most_bytes:
-        if more == wire:  # there are no further epochs
+    while len(longer := encode_progress(tracker.progress(max_epochs=num_epochs) for tracker in trackers)) <= max_bytes:
+        if longer == encoded:  # there are no further epochs
             break
-        wire, num_epochs = more, 2 * num_epochs
-    return wire
+        encoded, num_epochs = longer, 2 * num_epochs
+    return encoded

@@ -15,7 +15,7 @@ from ray_gossip.errors import DataError
 
 
 def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Dataset:
-    """Every fifth image of each class is for testing."""
+    """Loads the digits, and holds out every fifth image of each class for testing."""
     table = torch.from_numpy(np.loadtxt(_file(), delimiter=","))  # [1797, 64 pixels + label] float64
     images = table[:, :-1].reshape(-1, 1, 8, 8).float()
     labels = table[:, -1].long()
@@ -32,8 +32,8 @@ def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Datase
 
 
 def _file() -> Path:
-    """What `sklearn.datasets.load_digits` reads. To call it would cost every peer the import of scikit-learn:
-    3.5 s on a slow core, against 0.25 s for the file."""
+    """Returns the file that `sklearn.datasets.load_digits` reads. Importing scikit-learn would cost every peer 3.5 s on
+    a slow core; reading the file takes 0.25 s."""
     sklearn = importlib.util.find_spec("sklearn")
     if sklearn is None or sklearn.origin is None:
         raise DataError("data.name=digits is shipped with scikit-learn: pip install scikit-learn")
@@ -44,7 +44,7 @@ def _file() -> Path:
 
 
 def _every_fifth_of_each_class(labels: Tensor, *, num_classes: int) -> Tensor:
-    """A stratified fifth as a mask, [num_samples] bool. It draws no random numbers: the same everywhere."""
+    """Returns a deterministic, stratified test mask, [num_samples] bool."""
     mask = torch.zeros_like(labels, dtype=torch.bool)
     for label in range(num_classes):
         mask[(labels == label).nonzero()[::5]] = True

@@ -1,4 +1,4 @@
-"""Published data sets on a node: fetched, decoded once, and mapped into every peer's memory."""
+"""Downloads and decodes a data set once per node, and maps it into every peer's memory."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from ray_gossip.errors import DataError
 from ray_gossip.storage import write_atomically
 
 Images = np.ndarray[Any, np.dtype[np.uint8]]
-_CHUNK_BYTES = 2**26  # of a checksum
+_CHUNK_BYTES = 2**26  # checksummed at a time
 
 
-class Decoding(NamedTuple):
-    """What is to be in a cache."""
+class DecodeJob(NamedTuple):
+    """Describes the content of a cache and how to produce it."""
 
     shape: tuple[int, ...]  # num_images, channels, height, width
     labels: list[int]  # [num_images]
@@ -32,45 +32,44 @@ class Decoding(NamedTuple):
 
 
 def root_of(config: DataConfig) -> Path:
-    """`data.root` on this node."""
+    """Returns `data.root` with ~ expanded on this node."""
     if config.root is None:
         raise DataError(f"data.name={config.name} is read from disk: set data.root to the folder that holds it")
     return config.root.expanduser()
 
 
-def cached(name: str, config: DataConfig, find: Callable[[], Decoding]) -> tuple[Images, list[int]]:
-    """The images and labels of a cache that is whole; if it is missing or damaged, it is made.
+def cached(name: str, config: DataConfig, find: Callable[[], DecodeJob]) -> tuple[Images, list[int]]:
+    """Returns the cached images and labels. Builds the cache first if it is missing or damaged.
 
-    The images are mapped from the file, so that the peers of a node share one copy; writing to them changes nothing
-    on disk.
+    The images are memory-mapped copy-on-write, so the peers of a node share one copy and cannot change the file.
 
     Args:
-        find: called when the cache has to be made. Whatever it or its `decode` raises, there is no cache afterwards.
+        find: called if the cache has to be built. If it or its `decode` raises, no cache is left behind.
 
     Raises:
-        DataError: as `find` does, or the folder cannot be written to, or another process takes too long.
+        DataError: `find` raised it, the folder is not writable, or another process holds the lock for too long.
     """
     folder = root_of(config) if config.cache is None else config.cache.expanduser()
     array, manifest = folder / f"{name}.npy", folder / f"{name}.json"
     found = _read(array, manifest)
     if found is None:
-        decoding = find()  # before anything is written: nothing is left behind in a folder that was misspelt
-        with only_one_process(folder, name, config):
-            found = _read(array, manifest)  # another process may have made it meanwhile
+        job = find()  # before any write, so that a misspelt folder is not created
+        with node_lock(folder, name, config):
+            found = _read(array, manifest)  # another process may have built it meanwhile
             if found is None:
-                _write(array, manifest, decoding)
+                _write(array, manifest, job)
                 found = _read(array, manifest)
     if found is None:
-        raise DataError(f"{array} was damaged while it was written: look at the disk of {socket.gethostname()}")
+        raise DataError(f"{array} was damaged while it was written: check the disk of {socket.gethostname()}")
     return found
 
 
 @contextlib.contextmanager
-def only_one_process(folder: Path, name: str, config: DataConfig) -> Iterator[None]:
-    """Of all on this node, for what `name` stands for. The lock goes with its process, even if that is killed.
+def node_lock(folder: Path, name: str, config: DataConfig) -> Iterator[None]:
+    """Holds the lock `name` against the other processes of this node. It is released even if the process is killed.
 
     Raises:
-        DataError: another process held it for `data.prepare_s`, or the folder cannot be written to.
+        DataError: another process held it for `data.prepare_s`, or the folder is not writable.
     """
     lock = FileLock(folder / f".{name}.lock")
     try:
@@ -93,27 +92,29 @@ def only_one_process(folder: Path, name: str, config: DataConfig) -> Iterator[No
 
 
 def _read(array: Path, manifest: Path) -> tuple[Images, list[int]] | None:
-    """None: there is no such cache, or it is damaged."""
+    """Returns None if the cache is missing or damaged."""
     try:
         stored = json.loads(manifest.read_bytes())
         images: Images = np.load(array, mmap_mode="c")
-        whole = images.dtype == np.uint8 and len(images) == len(stored["labels"]) and _crc32(images) == stored["crc32"]
-        return (images, stored["labels"]) if whole else None
+        is_intact = (
+            images.dtype == np.uint8 and len(images) == len(stored["labels"]) and _crc32(images) == stored["crc32"]
+        )
+        return (images, stored["labels"]) if is_intact else None
     except (OSError, ValueError, EOFError, KeyError, TypeError):
         return None
 
 
-def _write(array: Path, manifest: Path, decoding: Decoding) -> None:
-    unfinished = array.with_suffix(".unfinished")  # what a killed process left there is written over
+def _write(array: Path, manifest: Path, job: DecodeJob) -> None:
+    unfinished = array.with_suffix(".unfinished")  # overwrites what a killed process left
     try:
         manifest.unlink(missing_ok=True)
         images: Any = np.lib.format.open_memmap(  # type: ignore[no-untyped-call]
-            unfinished, mode="w+", dtype=np.uint8, shape=decoding.shape
+            unfinished, mode="w+", dtype=np.uint8, shape=job.shape
         )
-        _reserve(unfinished)
-        decoding.decode(images)
+        _preallocate(unfinished)
+        job.decode(images)
         images.flush()
-        written = {"crc32": _crc32(images), "labels": decoding.labels}
+        written = {"crc32": _crc32(images), "labels": job.labels}
         unfinished.replace(array)
         write_atomically(manifest, json.dumps(written).encode())
     except OSError as error:
@@ -125,8 +126,8 @@ def _write(array: Path, manifest: Path, decoding: Decoding) -> None:
         unfinished.unlink(missing_ok=True)
 
 
-def _reserve(file: Path) -> None:
-    """Have the disk set aside what is mapped: writing to a page that it has no room for would kill the process."""
+def _preallocate(file: Path) -> None:
+    """Allocates the file's disk space now, because a write to a mapped page on a full disk kills the process."""
     with file.open("r+b") as opened:
         os.posix_fallocate(opened.fileno(), 0, file.stat().st_size)
 
@@ -140,16 +141,16 @@ def _crc32(images: Images) -> int:
 
 
 def download(url: str, config: DataConfig, *, root: Path, quiet: bool, fetch: Callable[[], object]) -> None:
-    """Let one process of this node fetch and unpack `url` in `root`; the others wait, and find it done.
+    """Downloads and unpacks `url` in `root`, in one process of this node. The others wait for it.
 
     Args:
-        quiet: hide torchvision's progress bar: a peer's log is no place for it.
-        fetch: does it unless it is done already, and compares checksums.
+        quiet: hides torchvision's progress bar, which would clutter a peer's log.
+        fetch: downloads and unpacks unless that is already done, and verifies checksums.
 
     Raises:
-        DataError: no network, a wrong checksum, or another process takes too long.
+        DataError: there is no network, a checksum is wrong, or another process takes too long.
     """
-    with only_one_process(root, Path(url).name, config), contextlib.ExitStack() as stack:
+    with node_lock(root, Path(url).name, config), contextlib.ExitStack() as stack:
         if quiet:
             stack.enter_context(contextlib.redirect_stdout(io.StringIO()))
             stack.enter_context(contextlib.redirect_stderr(io.StringIO()))

@@ -1,14 +1,14 @@
-"""Tiny ImageNet as it is published (http://cs231n.stanford.edu/tiny-imagenet-200.zip): a tree of JPEGs.
+"""Tiny ImageNet in its published format (http://cs231n.stanford.edu/tiny-imagenet-200.zip): a tree of JPEGs.
 
-    wnids.txt                                    200 classes, a WordNet id each
-    train/<wnid>/images/*.JPEG                   500 of each class
-    train/<wnid>/<wnid>_boxes.txt                names them all
-    val/images/*.JPEG, val/val_annotations.txt   50 of each class; its labels
-    test/images/*.JPEG                           without labels: not used
+    wnids.txt                                    the WordNet ids of the 200 classes
+    train/<wnid>/images/*.JPEG                   500 images per class
+    train/<wnid>/<wnid>_boxes.txt                their names
+    val/images/*.JPEG, val/val_annotations.txt   50 images per class, and their labels
+    test/images/*.JPEG                           unlabelled, and not used
 
-The validation images may also have been sorted into a folder for each class, as is usual for torchvision's ImageFolder.
-Classes are numbered in the alphabetical order of their ids, as torchvision's ImageFolder does. A few images are grey;
-they become RGB. Decoded images are kept on disk, once per node.
+The validation images may also be sorted into one folder per class, as is common for torchvision's ImageFolder. Classes
+are numbered in the alphabetical order of their ids, as ImageFolder does. The few grey images are converted to RGB.
+Decoded images are cached on disk, once per node.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from PIL import Image
 
 from ray_gossip.config import DataConfig
 from ray_gossip.data.dataset import Dataset, OnProgress, Scale
-from ray_gossip.data.node_cache import Decoding, Images, cached, download, root_of
+from ray_gossip.data.node_cache import DecodeJob, Images, cached, download, root_of
 from ray_gossip.errors import DataError
 
 URL = "http://cs231n.stanford.edu/tiny-imagenet-200.zip"
@@ -35,20 +35,20 @@ NUM_CLASSES = 200
 NUM_VAL_PER_CLASS = 50
 SHAPE = (3, 64, 64)
 
-# ImageNet's own, as everybody uses: those of this subset differ by a hundredth
+# The usual ImageNet statistics. Those of this subset differ by 0.01.
 _SCALE = Scale(mean=(0.485, 0.456, 0.406), std=(0.229, 0.224, 0.225))
 _REPORT_EVERY = 500  # images
-_SORTED = ("val/{wnid}/images", "val/{wnid}", "val/images/{wnid}")  # where scripts leave the images of a class
+_CLASS_FOLDERS = ("val/{wnid}/images", "val/{wnid}", "val/images/{wnid}")  # layouts that common scripts produce
 
 Labelled = list[tuple[Path, int]]  # JPEG, class
 
 
 def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Dataset:
-    """Its training images, and its validation images for testing.
+    """Loads the training images, and the validation images as the test split.
 
-    A cache that is whole is not compared with the tree, which need not be there any more.
+    An intact cache is used without looking at the JPEGs, which may have been deleted.
     """
-    images, numbers = cached(NAME, config, partial(_find, config, on_progress))
+    images, numbers = cached(NAME, config, partial(_find_images, config, on_progress))
     labels = torch.tensor(numbers)
     num_test = NUM_CLASSES * NUM_VAL_PER_CLASS
     return Dataset(
@@ -61,8 +61,8 @@ def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Datase
     )
 
 
-def _find(config: DataConfig, on_progress: OnProgress | None) -> Decoding:
-    """The JPEGs and their labels: training images, then validation images. Raises DataError."""
+def _find_images(config: DataConfig, on_progress: OnProgress | None) -> DecodeJob:
+    """Lists the JPEGs and their labels: training images, then validation images. Raises DataError."""
     root = root_of(config)
     tree = _Tree(root)
     try:
@@ -72,7 +72,7 @@ def _find(config: DataConfig, on_progress: OnProgress | None) -> Decoding:
             raise
         _download(root, config, tree, quiet=on_progress is None)
         files = tree.files()
-    return Decoding(
+    return DecodeJob(
         shape=(len(files), *SHAPE),
         labels=[label for _, label in files],
         decode=partial(_decode, [path for path, _ in files], on_progress=on_progress),
@@ -80,7 +80,7 @@ def _find(config: DataConfig, on_progress: OnProgress | None) -> Decoding:
 
 
 class _Tree:
-    """The published folder. Whatever is missing in it or is not as published is a DataError."""
+    """The published folder. Raises DataError for anything that is missing or differs from the published format."""
 
     def __init__(self, root: Path) -> None:
         self._root, self._folder = root, root / NAME
@@ -104,17 +104,17 @@ class _Tree:
         return files
 
     def _val_files(self, classes: dict[str, int]) -> Labelled:
-        """In the order of their names, however they are sorted into folders: all peers number them alike."""
+        """Returns the images sorted by name, so that peers with different folder layouts number them alike."""
         first = next(iter(classes))
-        for place in _SORTED:
-            if (self._folder / place.format(wnid=first)).is_dir():
-                return self._sorted_val_files(classes, place)
+        for pattern in _CLASS_FOLDERS:
+            if (self._folder / pattern.format(wnid=first)).is_dir():
+                return self._sorted_val_files(classes, pattern)
         return self._listed_val_files(classes)
 
-    def _sorted_val_files(self, classes: dict[str, int], place: str) -> Labelled:
+    def _sorted_val_files(self, classes: dict[str, int], pattern: str) -> Labelled:
         files: Labelled = []
         for wnid, number in classes.items():
-            folder = place.format(wnid=wnid)
+            folder = pattern.format(wnid=wnid)
             names = [name for name in self._names(folder) if name.endswith(".JPEG")]
             if len(names) != NUM_VAL_PER_CLASS:
                 raise self._error(f"{self._folder / folder} has {len(names)} images instead of {NUM_VAL_PER_CLASS}")
@@ -152,21 +152,21 @@ class _Tree:
             example = min(missing, default="any at all")
             raise self._error(f"{self._folder / name} lacks {len(missing)} images that are listed, such as {example}")
 
-    def _error(self, what: str) -> DataError:
+    def _error(self, problem: str) -> DataError:
         return DataError(
-            f"data.name=tiny_imagenet: {what}; fetch {URL} and unpack it in data.root={self._root}, or set "
+            f"data.name=tiny_imagenet: {problem}; fetch {URL} and unpack it in data.root={self._root}, or set "
             "data.download=true"
         )
 
 
 def _decode(files: list[Path], images: Images, *, on_progress: OnProgress | None) -> None:
-    """Every file into its place, on all cores: PIL gives up Python's lock while it decodes.
+    """Decodes the files into `images` on all cores.
 
-    Threads, not processes: a peer that has started Ray is better not forked for this.
+    Uses threads, because PIL releases the GIL while it decodes and forking a Ray worker is unsafe.
     """
 
     def decode(index: int) -> None:
-        images[index] = _pixels(files[index]).transpose(2, 0, 1)
+        images[index] = _read_pixels(files[index]).transpose(2, 0, 1)
 
     with ThreadPoolExecutor(len(os.sched_getaffinity(0)), thread_name_prefix="decode") as pool:
         try:
@@ -178,12 +178,12 @@ def _decode(files: list[Path], images: Images, *, on_progress: OnProgress | None
             raise
 
 
-def _pixels(path: Path) -> Images:
-    """[height, width, 3]"""
+def _read_pixels(path: Path) -> Images:
+    """Returns the image as [height, width, 3] uint8."""
     try:
         with Image.open(path) as image:
             pixels: Images = np.asarray(image.convert("RGB"))
-    except (OSError, SyntaxError, ValueError) as error:  # what PIL raises for files that are no images, or half of one
+    except (OSError, SyntaxError, ValueError) as error:  # PIL raises these for invalid or truncated files
         raise DataError(f"data.name=tiny_imagenet: {path} is damaged ({error}); fetch {URL} again") from None
     if pixels.shape != (*SHAPE[1:], 3):
         raise DataError(f"data.name=tiny_imagenet: {path} is {pixels.shape[1]}x{pixels.shape[0]} instead of 64x64")
@@ -191,11 +191,11 @@ def _pixels(path: Path) -> Images:
 
 
 def _download(root: Path, config: DataConfig, tree: _Tree, *, quiet: bool) -> None:
-    from torchvision.datasets.utils import download_and_extract_archive  # loading it takes two seconds
+    from torchvision.datasets.utils import download_and_extract_archive  # the import takes 2 s
 
     def fetch() -> None:
         try:
-            tree.files()  # another process may have fetched them meanwhile, and is reading them
+            tree.files()  # another process may have downloaded them meanwhile, and be reading them
         except DataError:
             download_and_extract_archive(URL, str(root), filename=f"{NAME}.zip", md5=MD5)
 

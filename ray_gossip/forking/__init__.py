@@ -1,5 +1,8 @@
-"""Processes that have imported what others need, once, and fork them: the fork server of network processes, the server
-of workers.
+"""Fork servers: processes that import the heavy libraries once and fork other processes on request.
 
-`server.py` is what both are; `launcher.py` starts them, and is what Ray starts for a worker; `workers.py` forks those.
+    server.py     the base class; `gossip/fork_server.py` also builds on it, for network processes
+    workers.py    the fork server of Ray workers
+    launcher.py   the program that Ray starts in place of a worker; it also starts the servers
+
+Ray's own `preload_python_modules` is no substitute: each worker imports those modules itself, and shares no memory.
 """

@@ -1,7 +1,6 @@
-"""The process from which a node's Ray workers are forked: it has imported what a peer needs, once.
+"""The fork server of a node's Ray workers. The first launcher starts it.
 
-The first launcher starts it. Nothing of a peer runs here, and nothing of the user's own is imported: that happens in
-the worker.
+It imports what a peer needs, but runs no peer and imports no user code; the workers do that.
 """
 
 from __future__ import annotations
@@ -17,24 +16,24 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from ray_gossip.forking.launcher import LONGEST, READY, other_end
+from ray_gossip.forking.launcher import MAX_MESSAGE_BYTES, READY, other_end
 from ray_gossip.forking.server import Child, ForkServer, prepared
 from ray_gossip.linux import process_file
 
-IDLE_S = 60.0  # without a worker; then it ends, or when the node's Ray does
-_REQUEST_S = 5.0  # for what a launcher has connected to say
-# Threads do not survive a fork, so that none may be there: they are told to begin later, in the worker.
+IDLE_S = 60.0  # the server exits after this long without workers, or when the node's Ray does
+_REQUEST_S = 5.0  # for a launcher to send its request
+# Threads do not survive a fork, so these libraries must start theirs only in the worker.
 _WITHOUT_THREADS = {
     "OMP_NUM_THREADS": "1",
     "OPENBLAS_NUM_THREADS": "1",
     "MKL_NUM_THREADS": "1",
     "JE_ARROW_MALLOC_CONF": "background_thread:false",
 }
-# Not Ray: it reads in its environment for which job a worker is, when it is loaded.
+# Ray is left out, because it reads the worker's job from the environment at import.
 _MODULES = ("torch", "torch.utils.data", "ray_gossip.peer", "ray_gossip.loop.worker", "ray_gossip.data.digits")
 
 
-class _Server(ForkServer):
+class _WorkerForkServer(ForkServer):
     def __init__(self, listener: socket.socket, *, idle_s: float) -> None:
         super().__init__(listener, idle_s=idle_s)
         self._launchers: dict[int, socket.socket] = {}  # by the process id of their worker
@@ -47,8 +46,8 @@ class _Server(ForkServer):
                 raise PermissionError
             connection.settimeout(_REQUEST_S)
             owner_ended = process_file(owner)
-            connection.send(READY)  # fails where the launcher has not waited, and become the worker itself
-            message, output, _, _ = socket.recv_fds(connection, LONGEST, 2)
+            connection.send(READY)  # fails if the launcher gave up waiting and became the worker itself
+            message, output, _, _ = socket.recv_fds(connection, MAX_MESSAGE_BYTES, 2)
             request = json.loads(message)
         except (OSError, ValueError):
             connection.close()
@@ -60,15 +59,15 @@ class _Server(ForkServer):
             self._let_go()
             os.close(owner_ended)
             connection.close()
-            _be_worker(request, output)
+            _run_worker(request, output)
         for file in output:
             os.close(file)
         connection.settimeout(None)
         child = Child(pid, process_file(pid), owner_ended)
-        with contextlib.suppress(OSError):  # then its end is seen next
+        with contextlib.suppress(OSError):  # the launcher has died, which `serve` notices next
             socket.send_fds(connection, [b"forked"], [child.ended])
         self._launchers[pid] = connection
-        self._live_with(request["node"])
+        self._exit_after(request["node"])
         return child
 
     def _over(self, child: Child, code: int) -> None:
@@ -81,8 +80,8 @@ class _Server(ForkServer):
             launcher.close()
 
 
-def _be_worker(request: dict[str, Any], output: Sequence[int]) -> NoReturn:
-    """Run the worker's program, and end as Python ends one: what is registered for the end happens."""
+def _run_worker(request: dict[str, Any], output: Sequence[int]) -> NoReturn:
+    """Runs the worker's program, and exits normally so that its atexit handlers run."""
     os.setsid()
     for target, file in enumerate(output, start=1):
         os.dup2(file, target)
@@ -90,16 +89,16 @@ def _be_worker(request: dict[str, Any], output: Sequence[int]) -> NoReturn:
     os.chdir(request["cwd"])
     os.environ.clear()
     os.environ.update(request["environment"])
-    _begin_anew()
+    _reset_process_state()
     sys.argv = request["words"]
     if not getattr(sys.flags, "safe_path", False):
-        sys.path.insert(0, str(Path(sys.argv[0]).parent))  # as Python does for a program
+        sys.path.insert(0, str(Path(sys.argv[0]).parent))  # as Python does for a script
     runpy.run_path(sys.argv[0], run_name="__main__")
     sys.exit()
 
 
-def _begin_anew() -> None:
-    """What each process has for itself: random numbers, threads, what Ctrl-C does."""
+def _reset_process_state() -> None:
+    """Resets what must not be inherited from the server: random seeds, thread count and the SIGINT handler."""
     import numpy as np
     import torch
 
@@ -110,8 +109,7 @@ def _begin_anew() -> None:
 
 
 def use_threads() -> None:
-    """As many as the environment says. Ray writes into it for how many CPUs a worker is, once that has begun; torch
-    reads it when it is loaded."""
+    """Applies OMP_NUM_THREADS to torch, which read it at import, before Ray set it for this worker."""
     import torch
 
     number = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0]
@@ -120,10 +118,8 @@ def use_threads() -> None:
 
 
 def main(name: str, report: int, *, idle_s: float = IDLE_S) -> None:
-    """Args:
-    report: descriptor to which a line is written, as `prepared` does.
-    """
+    """Runs the server. `report` is a descriptor that gets one line when it is ready or has failed."""
     os.environ.update(_WITHOUT_THREADS)
     listener = prepared(name, report, _MODULES, kind=socket.SOCK_SEQPACKET, has_threads=False)
     if listener is not None:
-        _Server(listener, idle_s=idle_s).serve()
+        _WorkerForkServer(listener, idle_s=idle_s).serve()

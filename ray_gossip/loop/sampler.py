@@ -1,206 +1,218 @@
-"""This peer's share of a data set: of a map-style one by a sampler, of an iterable one by every n-th item."""
+"""A peer's part of a data set: a sampler for map-style data sets, and every n-th item for iterable ones."""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from torch.utils.data import IterableDataset, Sampler, get_worker_info
-from torch.utils.data._utils import worker as workers
+from torch.utils.data._utils import worker as torch_worker
 
-from ray_gossip.data.dealing import MAX_BLOCKS, Block, Deck, note_of
+from ray_gossip.data.dealing import MAX_BLOCKS, Block, BlockProgress, EpochLayout
 from ray_gossip.errors import UserError
 from ray_gossip.loop.shares import Shares
 
 Item = TypeVar("Item")
 
 
-def deck_of(dataset: Sized, *, founders: int, seed: int, shuffle: bool) -> Deck:
-    """Of a map-style data set, to be dealt. Raises UserError."""
+def deck_of(dataset: Sized, *, founders: int, seed: int, shuffle: bool) -> EpochLayout:
+    """Returns the epoch layout for a map-style data set. Raises UserError if it is empty or has no length."""
     if not isinstance(dataset, Sized):
         kind = type(dataset).__name__
-        raise UserError(f"peer.sampler(dataset): a {kind} has no length; for an iterable one, peer.shard_of(...)")
+        raise UserError(f"peer.sampler(dataset): a {kind} has no length; use peer.shard_of(...) for an iterable one")
     if not len(dataset):
-        raise UserError("peer.sampler(dataset): it has no samples")
-    return Deck(len(dataset), founders, seed, shuffle)
+        raise UserError("peer.sampler(dataset): the data set has no samples")
+    return EpochLayout(len(dataset), founders, seed, shuffle)
 
 
-class _Given(NamedTuple):
-    """A block that was given out."""
+class _YieldedBlock(NamedTuple):
+    """A block that the sampler has begun to yield."""
 
-    before: int  # samples that had been given before
+    before: int  # samples yielded before this block
     block: Block
-    offset: int  # at which it was begun
-    size: int  # samples from there on
+    offset: int  # the position in the block at which it started
+    size: int  # samples from that position on
 
 
 class PeerSampler(Sampler[int]):
-    """The indices that this peer is to train on, for a DataLoader. Made by `peer.sampler(dataset)`.
+    """Yields the indices that this peer trains on, for a DataLoader. Created by `peer.sampler(dataset)`.
 
-    In each epoch, every sample goes to one of the peers. When one has left or died, what it had not begun goes to the
-    others; one that comes takes its part. An iteration ends when there is nothing left for this peer in the epoch; the
-    next one is of the next epoch, without waiting for anybody, and begins with what earlier epochs have left over.
+    In each epoch, every sample goes to one peer. The samples that a lost peer had not begun go to the others, and a
+    joining peer takes a part. An iteration ends when this peer has nothing left in the epoch. The next one starts
+    without waiting for other peers, and first yields what remains of earlier epochs.
 
-    What a peer has begun is told to the others every two seconds: samples of a peer that was killed, since then, are
-    seen once more. One that is taken for dead while it lives has seen samples that others see, too.
+    Peers publish their progress every two seconds. The samples that a killed peer saw since then are seen again, as are
+    those of a live peer that is mistaken for dead.
     """
 
-    def __init__(self, deck: Deck, shares: Shares) -> None:
-        self._shares, self._dealing = shares, shares.add(deck)
-        self._epoch: int | None = None  # as set
+    def __init__(self, layout: EpochLayout, coordinator: Shares) -> None:
+        self._coordinator, self._tracker = coordinator, coordinator.add(layout)
+        self._epoch: int | None = None  # from `set_epoch`
         self._is_known = False
-        self._rest: list[int] = []  # of the block in progress
-        self._num_given = 0  # samples since it was made, or loaded
-        self._iterated_at = (0, 0)  # how many were given, and told of, when this iteration began
-        self._given: deque[_Given] = deque(maxlen=2 * MAX_BLOCKS)
-        self._offsets: dict[Block, int] = {}  # where to go on in blocks that a saved state has left over
+        self._remaining: list[int] = []  # of the current block, reversed
+        self._num_yielded = 0  # since the sampler was created or loaded
+        self._iteration_start = (0, 0)  # samples yielded and reported when this iteration began
+        self._yielded: deque[_YieldedBlock] = deque(maxlen=2 * MAX_BLOCKS)
+        self._offsets: dict[Block, int] = {}  # where to resume in blocks that a loaded state left unfinished
 
     @property
     def epoch(self) -> int:
-        """That of the next iteration, 0 for the first."""
-        return self._earliest() if self._epoch is None else self._epoch
+        """The epoch of the next iteration, from 0."""
+        return self._earliest_epoch() if self._epoch is None else self._epoch
 
     def set_epoch(self, epoch: int) -> None:
-        """The next iteration is of this epoch, as with DistributedSampler; without it, epochs follow each other."""
+        """Sets the epoch of the next iteration, as in DistributedSampler. Without it, epochs advance by themselves."""
         if not isinstance(epoch, int) or epoch < 0:
             raise UserError(f"set_epoch({epoch!r}): give the number of an epoch, 0, 1, ...")
         self._epoch = epoch
 
     def epochs(self, num_epochs: int) -> Iterator[int]:
-        """The epochs up to that one in which there is something for this peer to do: a peer that comes later, or goes
-        on from a saved state, begins where the others are. To be iterated once in each.
+        """Yields the epochs below `num_epochs` in which this peer has samples. Iterate the sampler once in each.
+
+        A peer that joins late or resumes starts at the epoch of the others.
 
         Raises:
             UserError: the sampler was not iterated in an epoch.
         """
-        self._meet()
-        while (epoch := self._earliest()) < num_epochs:
-            before = self._num_given
+        self._wait_until_known()
+        while (epoch := self._earliest_epoch()) < num_epochs:
+            before = self._num_yielded
             self.set_epoch(epoch)
             yield epoch
-            if self._num_given == before:
-                raise UserError("peer.sampler(...).epochs goes on as the sampler is iterated, which it was not")
-            if self._earliest() >= num_epochs:
-                self._shares.exchange_now()  # somebody may be gone who has left something over
+            if self._num_yielded == before:
+                raise UserError("peer.sampler(...).epochs cannot advance: iterate the sampler in every epoch")
+            if self._earliest_epoch() >= num_epochs:
+                self._coordinator.exchange_now()  # a lost peer may have left blocks
 
     def __iter__(self) -> Iterator[int]:
-        self._meet()
-        self._iterated_at = (self._num_given, self._shares.num_told())
+        self._wait_until_known()
+        self._iteration_start = (self._num_yielded, self._coordinator.num_told())
         last = self.epoch
-        while self._rest or self._begin(last):
-            self._num_given += 1
-            self._shares.num_given += 1
-            yield self._rest.pop()
+        while self._remaining or self._begin_block(last):
+            self._num_yielded += 1
+            self._coordinator.num_given += 1
+            yield self._remaining.pop()
         self._epoch = None
 
     def __len__(self) -> int:
-        """Samples of an epoch that belong to this peer, as things are."""
-        return self._dealing.num_own(self.epoch)
+        """Returns the number of samples that this peer owns in the epoch, with the current members."""
+        return self._tracker.num_own(self.epoch)
 
     @property
     def num_seen(self) -> int | None:
-        """Samples that the loop has trained on, if it tells of those of this sampler alone. What an earlier iteration
-        has left over, as a DataLoader with drop_last does, is passed by. None: nobody knows."""
-        given, told = self._iterated_at
-        seen = given + self._shares.num_told() - told
-        return seen if self._has_given(seen) else None
+        """The number of samples that the loop has trained on, or None if its reports do not match this sampler.
 
-    def _has_given(self, num_samples: int) -> bool:
-        """So many since it was made or loaded, or a few more."""
-        return (self._given[0].before if self._given else 0) <= num_samples <= self._num_given
+        Samples that an earlier iteration dropped, as with drop_last, count as seen.
+        """
+        yielded, reported = self._iteration_start
+        seen = yielded + self._coordinator.num_told() - reported
+        return seen if self._can_rewind_to(seen) else None
+
+    def _can_rewind_to(self, num_samples: int) -> bool:
+        """Returns whether this position has been reached, and is recent enough that its block is remembered."""
+        return (self._yielded[0].before if self._yielded else 0) <= num_samples <= self._num_yielded
 
     def state_dict(self, *, seen: int | None = None) -> dict[str, Any]:
-        """Its position, and what peers have begun that are gone, to be saved: numbers and texts only.
+        """Returns the sampler's position as plain data, including the blocks that departed peers had begun.
 
         Args:
-            seen: samples that the loop has trained on since the sampler was made or loaded: a DataLoader with
-                workers takes some ahead. None: all that were given.
+            seen: the samples that the loop has trained on since the sampler was created or loaded. It is needed because
+                a DataLoader with workers prefetches. Default: all samples yielded.
 
         Raises:
-            ValueError: so many were not given, or it is too long ago.
+            ValueError: `seen` is more than was yielded, or too far back.
         """
-        seen = self._num_given if seen is None else seen
-        if not self._has_given(seen):
-            raise ValueError(f"state_dict(seen={seen}): {self._num_given} samples were given, the last ones are known")
+        seen = self._num_yielded if seen is None else seen
+        if not self._can_rewind_to(seen):
+            raise ValueError(
+                f"state_dict(seen={seen}): expected {self._num_yielded}, the samples yielded, or a few less"
+            )
         offsets = dict(self._offsets)
-        for given in self._given:
-            if seen < given.before + given.size:
-                offsets[given.block] = given.offset + max(0, seen - given.before)
-        return asdict(self._dealing.saved(without=offsets, finished=self._shares.finished)) | {
-            "offsets": [[*block, offset] for block, offset in offsets.items()]
-        }
+        for yielded in self._yielded:
+            if seen < yielded.before + yielded.size:
+                offsets[yielded.block] = yielded.offset + max(0, seen - yielded.before)
+        progress = self._tracker.progress_to_save(without=offsets, finished=self._coordinator.finished)
+        return progress.to_dict() | {"offsets": [[*block, offset] for block, offset in offsets.items()]}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on from there, in a sampler that has just been made. With another number of peers, load what each of
-        the earlier ones has saved into the sampler of one of them: they tell each other.
+        """Restores a saved position into a new sampler.
+
+        If the number of peers has changed, load each saved state into one peer's sampler; they inform each other.
 
         Raises:
-            UserError: it is of another data set, or of another seed, or damaged.
+            UserError: the state is damaged, or was saved with another data set or seed.
         """
-        deck = self._dealing.deck
+        layout = self._tracker.layout
         try:
-            note, offsets = note_of(state), {(epoch, block): offset for epoch, block, offset in state["offsets"]}
+            saved = BlockProgress.from_dict(state)
+            offsets = {(epoch, block): offset for epoch, block, offset in state["offsets"]}
             for (epoch, block), offset in offsets.items():
-                start, end = deck.places(block)
-                if epoch < 0 or not 0 <= block < deck.num_blocks or not 0 <= offset < end - start:
+                start, end = layout.bounds(block)
+                if epoch < 0 or not 0 <= block < layout.num_blocks or not 0 <= offset < end - start:
                     raise ValueError(f"offset {offset} in block {block} of epoch {epoch}")
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise UserError(f"the saved sampler is damaged: {type(error).__name__}: {error}") from error
-        if replace(note.deck, founders=deck.founders) != deck:
-            raise UserError(f"the saved sampler is of {note.deck}, this one of {deck}: give it the same data and seed")
-        self._dealing.learn(replace(note, deck=deck), is_own=True)
+        if replace(saved.layout, num_initial_peers=layout.num_initial_peers) != layout:
+            raise UserError(
+                f"the saved sampler has {saved.layout}, but this one has {layout}: give it the same data and seed"
+            )
+        self._tracker.merge(replace(saved, layout=layout), is_own=True)
         for block in offsets:
-            self._dealing.begin(block)
+            self._tracker.begin(block)
         self._offsets |= offsets
 
-    def _meet(self) -> None:
+    def _wait_until_known(self) -> None:
         if not self._is_known:
-            self._shares.wait_until_known(self._dealing)
+            self._coordinator.wait_until_known(self._tracker)
             self._is_known = True
 
-    def _earliest(self) -> int:
-        """The epoch in which this peer has something to do."""
-        return min([self._dealing.epoch, *(epoch for epoch, _ in self._offsets)])
+    def _earliest_epoch(self) -> int:
+        """Returns the earliest epoch in which this peer has samples left."""
+        return min([self._tracker.epoch, *(epoch for epoch, _ in self._offsets)])
 
-    def _begin(self, last: int) -> bool:
-        """One more block, if there is one. First what a saved state has left over: others may have heard that it was
-        begun, and it is this peer's alone."""
+    def _begin_block(self, last: int) -> bool:
+        """Begins the next block up to epoch `last`. Returns False if there is none.
+
+        Unfinished blocks of a loaded state come first. Other peers regard them as begun, so only this one can finish
+        them.
+        """
         left_over = min((block for block in self._offsets if block[0] <= last), default=None)
-        block = left_over or self._dealing.next(last=last)
+        block = left_over or self._tracker.next(last=last)
         if block is None:
             return False
-        self._dealing.begin(block)
+        self._tracker.begin(block)
         offset = self._offsets.pop(block, 0)
-        self._rest = self._dealing.samples(block).tolist()[: offset - 1 if offset else None : -1]
-        self._given.append(_Given(self._num_given, block, offset, len(self._rest)))
+        self._remaining = self._tracker.samples(block).tolist()[: offset - 1 if offset else None : -1]
+        self._yielded.append(_YieldedBlock(self._num_yielded, block, offset, len(self._remaining)))
         return True
 
 
-def _whole(stream: Iterable[Item]) -> Iterator[Item]:
-    """All items, in a worker of a DataLoader too: there, many streams give a part of them, and parts are dealt here."""
+def _iterate_unsharded(stream: Iterable[Item]) -> Iterator[Item]:
+    """Yields all items, even in a DataLoader worker, where many streams would otherwise shard themselves."""
     end, items = object(), None
     while True:
-        known, workers._worker_info = workers._worker_info, None
+        worker_info, torch_worker._worker_info = torch_worker._worker_info, None
         try:
             items = iter(stream) if items is None else items
             item: Any = next(items, end)
         finally:
-            workers._worker_info = known
+            torch_worker._worker_info = worker_info
         if item is end:
             return
         yield item
 
 
 class PeerStream(IterableDataset[Item]):
-    """Every n-th item of an iterable data set, for one of n peers, and of these every w-th for one of w workers of a
-    DataLoader. Made by `peer.shard_of(stream)`, the same stream in every peer. It remembers nothing: when peers
-    come or go in the middle, some items may be seen twice or not at all.
+    """Yields every n-th item of an iterable data set for one of n peers, split again among DataLoader workers.
+
+    Created by `peer.shard_of(stream)`, with the same stream in every peer. It keeps no state, so items may be repeated
+    or skipped when peers join or leave during an iteration.
 
     Args:
-        members: tells the peer indices of those that are there.
+        members: returns the indices of the live peers.
     """
 
     def __init__(self, stream: Iterable[Item], *, own: int, members: Callable[[], Sequence[int]]) -> None:
@@ -208,27 +220,27 @@ class PeerStream(IterableDataset[Item]):
 
     def __iter__(self) -> Iterator[Item]:
         worker = get_worker_info()
-        number, of = (0, 1) if worker is None else (worker.id, worker.num_workers)
-        for position, item in enumerate(_whole(self._stream)):
+        worker_id, num_workers = (0, 1) if worker is None else (worker.id, worker.num_workers)
+        for position, item in enumerate(_iterate_unsharded(self._stream)):
             members = sorted({self._own, *self._members()})
-            turn, place = divmod(position, len(members))
-            if members[place] == self._own and turn % of == number:
+            turn, slot = divmod(position, len(members))
+            if members[slot] == self._own and turn % num_workers == worker_id:
                 yield item
 
     def __getstate__(self) -> dict[str, Any]:
-        """For a worker: those that are there now."""
+        """Freezes the current members for a DataLoader worker."""
         return {**self.__dict__, "_members": partial(tuple, sorted(self._members()))}
 
     def set_epoch(self, epoch: int) -> None:
-        """For a stream that shuffles by it."""
+        """Passes the epoch on to a stream that shuffles by it."""
         if hasattr(self._stream, "set_epoch"):
             self._stream.set_epoch(epoch)
 
 
 class SizedPeerStream(PeerStream[Item]):
-    """Of a stream whose length is known."""
+    """A PeerStream over a stream of known length."""
 
     def __len__(self) -> int:
         members = sorted({self._own, *self._members()})
-        whole: Any = self._stream
-        return len(range(members.index(self._own), len(whole), len(members)))
+        stream: Any = self._stream
+        return len(range(members.index(self._own), len(stream), len(members)))

@@ -1,4 +1,4 @@
-"""Samplers of several peers tell each other what they have begun, by the declarations of the members."""
+"""Exchanges the progress of `peer.sampler` between peers, through the `note` of their membership records."""
 
 from __future__ import annotations
 
@@ -8,29 +8,31 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
 
-from ray_gossip.data.dealing import Dealing, Deck, Note, told_of, unpacked
+from ray_gossip.data.dealing import BlockProgress, BlockTracker, EpochLayout, decode_progress, encode_within
 from ray_gossip.errors import SwarmError, UserError
 from ray_gossip.gossip.members import MOST_NOTE_BYTES, Member, View
 
-_ALL_NOTES_BYTES = 1 << 20  # every peer reads those of all
-_LEAST_NOTE_BYTES = 4096
-_EVERY_S = 2.0  # what a peer that is killed has begun since is begun once more by others
-_BYTES_PER_S = 200e3  # that one peer may send for it: notes grow where peers are epochs apart, and uplinks are slow
-_SELDOM_S = 10.0  # a joining peer waits until the others have heard of it
-_REPLICAS = 20  # nodes that are asked for the members, each of which answers with all of their notes
+_ALL_NOTES_BYTES = 1 << 20  # the limit for all peers together, because every peer reads them all
+_MIN_NOTE_BYTES = 4096
+_EVERY_S = 2.0  # if a peer is killed, others repeat the blocks that it began since its last exchange
+_BYTES_PER_S = 200e3  # a peer's upload budget; notes grow when peers are epochs apart
+_MAX_EVERY_S = 10.0  # bounded, because a joining peer waits until the others have seen it
+_REPLICAS = 20  # DHT nodes that answer a request for the members, each with all notes
 _POLL_S = 0.5
 _ANSWER_S = 5.0
-_SEVERAL = 2  # when so many vanish at once, this peer is cut off
-_AWAITED_S = 30.0  # a peer that stands still for so long is waited for no longer
+_CUT_OFF_PEERS = 2  # if this many others vanish at once, this peer assumes that it is cut off
+_MAX_WAIT_S = 30.0  # for a peer that does not respond
 
 
 class Shares:
-    """The dealings of one peer's samplers.
+    """Coordinates one peer's samplers with those of the other peers.
 
     Args:
-        tell: declares what is given as this peer's note, and reads the members.
-        num_told: samples on which the loop has said that it trained.
-        goes_on: the samplers of all peers go on from saved positions, of which each peer has read its part.
+        tell: publishes this peer's note, and returns a future of the member list.
+        own: this peer's index.
+        present: the indices of the live peers.
+        goes_on: whether all peers resume from a checkpoint, of which each has loaded only its own part.
+        num_told: returns the number of samples that the loop has reported as trained on.
     """
 
     def __init__(
@@ -42,108 +44,115 @@ class Shares:
         goes_on: bool = False,
         num_told: Callable[[], int] = lambda: 0,
     ) -> None:
-        self._tell, self.own, self._goes_on, self.num_told = tell, own, goes_on, num_told
-        self._dealings: list[Dealing] = []
-        self._present = self._before = frozenset(present)
-        self._asked: Future[View] | None = None
-        self._asked_at, self._every_s = float("-inf"), _EVERY_S
-        self._is_over = False
-        self.num_given = 0  # samples, by all samplers
-        self.finished: frozenset[int] = frozenset()  # peers that are there, and train no more
+        self._publish, self.own, self._is_resumed, self.num_told = tell, own, goes_on, num_told
+        self._trackers: list[BlockTracker] = []
+        self._present = self._seen_last = frozenset(present)
+        self._pending: Future[View] | None = None
+        self._published_at, self._every_s = float("-inf"), _EVERY_S
+        self._has_left = False
+        self.num_given = 0  # samples that all samplers have yielded
+        self.finished: frozenset[int] = frozenset()  # live peers that have finished training
 
-    def add(self, deck: Deck) -> Dealing:
-        """For one more sampler: its peers' are those that they have made at the same point of their loops."""
-        dealing = Dealing(deck, own=self.own, members=self._present)
-        self._dealings.append(dealing)
-        return dealing
+    def add(self, layout: EpochLayout) -> BlockTracker:
+        """Registers a sampler. Samplers of different peers are matched by the order of their creation."""
+        tracker = BlockTracker(layout, own=self.own, members=self._present)
+        self._trackers.append(tracker)
+        return tracker
 
     def exchange(self) -> None:
-        """Now and then; waits for nothing."""
-        if self._asked is not None and self._asked.done():
-            done, self._asked = self._asked, None
-            with contextlib.suppress(SwarmError):  # the network process is being started again: another time
-                self._learn(done.result())
-        if self._dealings and self._asked is None and time.monotonic() - self._asked_at > self._every_s:
-            self._ask()
+        """Applies a finished exchange, and starts the next one if it is due. Does not block."""
+        if self._pending is not None and self._pending.done():
+            done, self._pending = self._pending, None
+            with contextlib.suppress(SwarmError):  # the network process is restarting; the next exchange will work
+                self._apply_view(done.result())
+        if self._trackers and self._pending is None and time.monotonic() - self._published_at > self._every_s:
+            self._start_exchange()
 
     def exchange_now(self) -> View | None:
-        """Wait until the others can hear what has been begun, and have been heard; None: the network process does not
-        answer just now."""
+        """Publishes this peer's progress and waits for the others'. Returns None if the network process is down."""
         try:
-            view = self._ask().result(timeout=_ANSWER_S)
+            view = self._start_exchange().result(timeout=_ANSWER_S)
         except (SwarmError, FutureTimeoutError, TimeoutError):
             return None
         finally:
-            self._asked = None
-        self._learn(view)
+            self._pending = None
+        self._apply_view(view)
         return view
 
     def tell_last(self) -> None:
-        """Before this peer leaves: what it has begun, nobody else is to begin."""
-        deadline, self._is_over = time.monotonic() + _ANSWER_S, True
+        """Publishes the final progress before this peer leaves, so that nobody repeats its blocks."""
+        deadline, self._has_left = time.monotonic() + _ANSWER_S, True
         while self.exchange_now() is None and time.monotonic() < deadline:
             time.sleep(_POLL_S)
 
-    def wait_until_known(self, dealing: Dealing) -> None:
-        """Return when all others that share the deck deal to this peer, too: what is dealt to it, nobody else begins.
-        They hear of a joining peer within seconds. Founders know each other, and wait only where they go on: then each
-        has read a part of what has been begun."""
-        number, deadline = self._dealings.index(dealing), time.monotonic() + _AWAITED_S
+    def wait_until_known(self, tracker: BlockTracker) -> None:
+        """Waits, for at most 30 s, until the other peers count this one as a member and leave its blocks alone.
+
+        They see a joining peer within seconds. Initial peers already know each other. They wait only after a resume,
+        because each then knows only part of the progress.
+        """
+        number, deadline = self._trackers.index(tracker), time.monotonic() + _MAX_WAIT_S
         while True:
-            if self._is_over:
-                raise UserError("this peer has left, and no samples are dealt to it any more")
+            if self._has_left:
+                raise UserError("this peer has left the swarm, so its sampler gets no more samples")
             view = self.exchange_now()
             others = self._others(view) if view is not None else []
-            _check_same_data(others, number, dealing.deck)
-            there = [_of(notes, number, dealing.deck) for member, notes in others if member.trains]
-            is_known = all(not self._goes_on if note is None else self.own in note.members for note in there)
+            _check_same_data(others, number, tracker.layout)
+            training = [
+                _progress_for(published, number, tracker.layout) for member, published in others if member.trains
+            ]
+            is_known = all(not self._is_resumed if each is None else self.own in each.members for each in training)
             if (view is not None and is_known) or time.monotonic() > deadline:
                 return
             time.sleep(_POLL_S)
 
-    def _ask(self) -> Future[View]:
-        self._asked_at = time.monotonic()
-        most_bytes = max(_LEAST_NOTE_BYTES, min(MOST_NOTE_BYTES, _ALL_NOTES_BYTES // max(1, len(self._present))))
-        note, num_peers = told_of(self._dealings, most_bytes=most_bytes), len(self._present)
+    def _start_exchange(self) -> Future[View]:
+        self._published_at = time.monotonic()
+        max_bytes = max(_MIN_NOTE_BYTES, min(MOST_NOTE_BYTES, _ALL_NOTES_BYTES // max(1, len(self._present))))
+        note, num_peers = encode_within(self._trackers, max_bytes=max_bytes), len(self._present)
         every_s = 2 * len(note) * num_peers * min(num_peers, _REPLICAS) / _BYTES_PER_S
-        self._every_s = min(max(_EVERY_S, every_s), _SELDOM_S)
-        self._asked = self._tell(note)
-        return self._asked
+        self._every_s = min(max(_EVERY_S, every_s), _MAX_EVERY_S)
+        self._pending = self._publish(note)
+        return self._pending
 
-    def _learn(self, view: View) -> None:
+    def _apply_view(self, view: View) -> None:
         others = self._others(view)
         present = {member.peer_index for member, _ in others if member.trains}
-        if not others and len(self._before - {self.own}) >= _SEVERAL:
-            return  # nobody, where several were: this peer was cut off, and keeps to its share
+        if not others and len(self._seen_last - {self.own}) >= _CUT_OFF_PEERS:
+            return  # this peer was cut off, and keeps to its own blocks
         left = {member.peer_index for member, _ in others if not member.trains}
         self.finished = frozenset(member.peer_index for member, _ in others if member.is_done and not member.left)
-        # one view may lack a member for a moment; whoever is missing twice is gone
-        self._present, self._before = frozenset((present | self._before) - left), frozenset(present)
-        for number, dealing in enumerate(self._dealings):
-            absent = {member.peer_index for member, notes in others if _shares_not(member, notes, number, dealing.deck)}
-            dealing.deal_among(self._present - absent)
-            for _, notes in others:
-                if note := _of(notes, number, dealing.deck):
-                    dealing.learn(note)
+        # One view may briefly lack a member, so a peer counts as gone only when it is missing twice.
+        self._present, self._seen_last = frozenset((present | self._seen_last) - left), frozenset(present)
+        for number, tracker in enumerate(self._trackers):
+            absent = {
+                member.peer_index
+                for member, published in others
+                if _lacks_sampler(member, published, number, tracker.layout)
+            }
+            tracker.set_members(self._present - absent)
+            for _, published in others:
+                if progress := _progress_for(published, number, tracker.layout):
+                    tracker.merge(progress)
 
-    def _others(self, view: View) -> list[tuple[Member, list[Note]]]:
-        return [(each, unpacked(each.note)) for each in view.members if each.peer_index != self.own]
+    def _others(self, view: View) -> list[tuple[Member, list[BlockProgress]]]:
+        return [(each, decode_progress(each.note)) for each in view.members if each.peer_index != self.own]
 
 
-def _of(notes: list[Note], number: int, deck: Deck) -> Note | None:
-    return notes[number] if number < len(notes) and notes[number].deck == deck else None
+def _progress_for(published: list[BlockProgress], number: int, layout: EpochLayout) -> BlockProgress | None:
+    return published[number] if number < len(published) and published[number].layout == layout else None
 
 
-def _check_same_data(others: Iterable[tuple[Member, list[Note]]], number: int, deck: Deck) -> None:
-    """Raise UserError where another peer deals other samples: they would overlap, or be left out."""
-    for member, notes in others:
-        if number < len(notes) and not member.left and notes[number].deck != deck:
+def _check_same_data(others: Iterable[tuple[Member, list[BlockProgress]]], number: int, layout: EpochLayout) -> None:
+    """Raises UserError if another peer's sampler has another layout, which would repeat or skip samples."""
+    for member, published in others:
+        if number < len(published) and not member.left and published[number].layout != layout:
             raise UserError(
-                f"{member.name} samples {notes[number].deck}, this peer {deck}: give peer.sampler the same data in "
-                "every peer, and make several samplers in the same order"
+                f"the sampler of {member.name} has {published[number].layout}, but this one has {layout}: give "
+                "peer.sampler the same data in every peer, and create several samplers in the same order"
             )
 
 
-def _shares_not(member: Member, notes: list[Note], number: int, deck: Deck) -> bool:
-    """It trains on other data: it has begun a round, and has no such sampler."""
-    return _of(notes, number, deck) is None and member.round >= member.from_round
+def _lacks_sampler(member: Member, published: list[BlockProgress], number: int, layout: EpochLayout) -> bool:
+    """Returns whether a member trains on other data: it has begun a round without such a sampler."""
+    return _progress_for(published, number, layout) is None and member.round >= member.from_round

@@ -1,4 +1,4 @@
-"""Networks: for images by name, others by a factory of the user's own."""
+"""Builds the model: a built-in image model, or the result of the user's factory."""
 
 from __future__ import annotations
 
@@ -29,49 +29,47 @@ def build(
     factory: Factory | None = None,
     input_type: torch.dtype = torch.float32,
 ) -> nn.Module:
-    """The network that `model.name` or `model.factory` names, on the CPU.
+    """Builds the model that `model.name` or `model.factory` names, on the CPU.
 
-    A seed gives the same parameters on every peer, so that a swarm starts in agreement. The caller's random
-    numbers go on as if nothing had been drawn.
+    The same seed gives the same parameters on every peer. The caller's random state is not affected.
 
     Args:
-        in_shape: of one sample; an image's is channels, height, width.
-        num_classes: of the labels; None: they are numbers.
-        num_outputs: how many numbers the network gives for a sample; None: one for each class.
-        factory: goes before what `model.factory` names.
-        input_type: of what goes into the network; a model that learns its shapes from the first batch gets two zeros.
+        in_shape: the shape of one sample; (channels, height, width) for images.
+        num_classes: None for regression.
+        num_outputs: the number of outputs per sample. Default: `num_classes`.
+        factory: takes precedence over the function that `model.factory` names.
+        input_type: the dtype of the dummy batch that initializes lazy modules.
 
     Raises:
-        ConfigError: the named network is for images, or the factory is not there, or makes no network that can be
-            averaged.
+        ConfigError: the built-in model does not suit the samples, the factory fails, or its model cannot be averaged.
     """
     if (num_outputs := num_classes if num_outputs is None else num_outputs) is None:
         raise ValueError("neither num_classes nor num_outputs is given")
-    # The CPU's generator alone: torch.manual_seed, or a fork_rng of all devices, would reach for CUDA too.
+    # Only the CPU's generator: torch.manual_seed, or fork_rng for all devices, would touch CUDA.
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(seed)
         if config.factory is None:
             with torch.device("cpu"):
-                return _named(config, in_shape=in_shape, num_outputs=num_outputs)
+                return _build_named(config, in_shape=in_shape, num_outputs=num_outputs)
         classes = {} if num_classes is None else {"num_classes": num_classes}
         offered = {"in_shape": in_shape, "num_outputs": num_outputs, **classes}
         factory = factory or find("model.factory", config.factory)
         with torch.device("cpu"):  # after the import, which may call torch.set_default_device
-            own: nn.Module = make(
+            model: nn.Module = make(
                 "model.factory", config.factory, factory, returns=nn.Module, args=config.args, offered=offered
             )
-            _give_shapes(own, torch.zeros(2, *in_shape, dtype=input_type))
-    for called, tensor in [*own.named_parameters(), *own.named_buffers()]:
+            _initialize_lazy_modules(model, torch.zeros(2, *in_shape, dtype=input_type))
+    for name, tensor in [*model.named_parameters(), *model.named_buffers()]:
         if tensor.device.type != "cpu":
-            raise ConfigError(f"model.factory={config.factory}: {called} is on {tensor.device}, not on the CPU")
-    check(own, called=f"model.factory={config.factory}")
-    if all(module.training for module in own.modules()):
-        own.train()  # as every loop begins: a model may keep a part of itself in evaluation mode
-    return own
+            raise ConfigError(f"model.factory={config.factory}: {name} is on {tensor.device}, not on the CPU")
+    check(model, called=f"model.factory={config.factory}")
+    if all(module.training for module in model.modules()):
+        model.train()  # a model may override train() to keep some modules in evaluation mode
+    return model
 
 
-def _named(config: ModelConfig, *, in_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-    """The network that `model.name` names."""
+def _build_named(config: ModelConfig, *, in_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
+    """Builds the built-in model that `model.name` names."""
     if len(in_shape) != 3:
         raise ConfigError(
             f"model.name={config.name} is for images [channels, height, width], but samples are {list(in_shape)}: "
@@ -82,23 +80,23 @@ def _named(config: ModelConfig, *, in_shape: tuple[int, ...], num_outputs: int) 
             f"samples {list(in_shape)} look like [height, width, channels], and model.name={config.name} is for "
             "[channels, height, width]: give inputs.permute(0, 3, 1, 2)"
         )
-    if config.name in _NETWORKS:
-        return _NETWORKS[config.name](in_shape, num_outputs)
-    resnets = import_module("ray_gossip.models.resnets")  # torchvision: two seconds that the others do not pay
+    if config.name in _SMALL_MODELS:
+        return _SMALL_MODELS[config.name](in_shape, num_outputs)
+    resnets = import_module("ray_gossip.models.resnets")  # imported late, because torchvision takes 2 s
     network: nn.Module = resnets.build(config, in_shape=in_shape, num_outputs=num_outputs)
     return network
 
 
 def load_weights(model: nn.Module, path: Path) -> None:
-    """Have the model begin with what `model.weights` names. Raises ConfigError: it cannot be read, or does not fit."""
+    """Loads the file that `model.weights` names. Raises ConfigError if it is unreadable or does not fit the model."""
     try:
         if path.suffix == ".safetensors":
             state = import_module("safetensors.torch").load_file(path.expanduser())
         else:
             state = torch.load(path.expanduser(), map_location="cpu", weights_only=True)
-    except Exception as error:  # whatever torch raises for a file that is none
-        why = str(error).strip().partition("\n")[0] or type(error).__name__
-        raise ConfigError(f"model.weights={path} cannot be read: {why}") from error
+    except Exception as error:  # torch raises many types for an invalid file
+        reason = str(error).strip().partition("\n")[0] or type(error).__name__
+        raise ConfigError(f"model.weights={path} cannot be read: {reason}") from error
     if not isinstance(state, Mapping) or not all(isinstance(value, torch.Tensor) for value in state.values()):
         raise ConfigError(f"model.weights={path} holds no state_dict: write it by torch.save(model.state_dict(), ...)")
     if any(value.isnan().any() for value in state.values()):
@@ -107,12 +105,12 @@ def load_weights(model: nn.Module, path: Path) -> None:
     try:
         model.load_state_dict(without_prefix(state, model))
     except RuntimeError as error:
-        why = " ".join(map(str.strip, str(error).splitlines()[1:]))
-        raise ConfigError(f"model.weights={path} does not fit this model: {why}") from error
+        reason = " ".join(map(str.strip, str(error).splitlines()[1:]))
+        raise ConfigError(f"model.weights={path} does not fit this model: {reason}") from error
 
 
 def check(model: nn.Module, *, called: str) -> None:
-    """Raise ConfigError unless what the model has to average can be averaged."""
+    """Raises ConfigError, prefixed with `called`, if the model cannot be averaged."""
     try:
         ModelState(model)
     except UserError as error:
@@ -120,16 +118,19 @@ def check(model: nn.Module, *, called: str) -> None:
 
 
 @torch.no_grad()
-def _give_shapes(model: nn.Module, inputs: torch.Tensor) -> None:
-    """Run lazy modules once, in evaluation mode, so that nothing but shapes and first values comes of it."""
+def _initialize_lazy_modules(model: nn.Module, inputs: torch.Tensor) -> None:
+    """Initializes lazy modules with a forward pass, in evaluation mode so that no statistics change."""
     if any(map(is_lazy, [*model.parameters(), *model.buffers()])):
         with evaluating(model):
             model(inputs)
 
 
 def _cnn(in_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-    """For images of 8x8 or more. Only the first convolution is padded, so that an 8x8 image shrinks to 1x1:
-    on digits that is a quarter faster than keeping a map until the pool, and as accurate."""
+    """Builds a CNN for images of at least 8x8.
+
+    Only the first convolution is padded, so an 8x8 image shrinks to 1x1. On the digits that is a quarter faster than
+    padding all of them, and as accurate.
+    """
     return nn.Sequential(
         nn.Conv2d(in_shape[0], 16, 3, padding=1),
         nn.ReLU(),
@@ -155,4 +156,4 @@ def _mlp(in_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
     )
 
 
-_NETWORKS = {"cnn": _cnn, "mlp": _mlp}
+_SMALL_MODELS = {"cnn": _cnn, "mlp": _mlp}

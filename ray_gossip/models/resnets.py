@@ -1,4 +1,4 @@
-"""Residual networks for small images, from torchvision's classes. The only file that loads its models."""
+"""ResNets for small images, built from torchvision's classes. No other module imports torchvision's models."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from torchvision.models.resnet import BasicBlock, Bottleneck, ResNet
 
 from ray_gossip.config import ModelConfig
 
-# from this height on, a max-pool behind the stem keeps the cost at that of 32x32 images
-_POOLED_FROM = 64
+# From this image size on, a max-pool after the stem keeps the cost at that of 32x32 images.
+_MAX_POOL_MIN_SIZE = 64
 
 
 def build(config: ModelConfig, *, in_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
-    """resnet18, resnet20 or resnet50, for images of `in_shape`: channels, height, width."""
+    """Builds resnet18, resnet20 or resnet50 for images of `in_shape`: (channels, height, width)."""
     norm: Callable[[int], nn.Module] = _group_norm if config.norm == "group" else nn.BatchNorm2d
     if config.name == "resnet20":
         return ResNet20(in_shape[0], num_outputs, norm)
@@ -24,7 +24,7 @@ def build(config: ModelConfig, *, in_shape: tuple[int, ...], num_outputs: int) -
     else:
         network = ResNet(Bottleneck, [3, 4, 6, 3], num_classes=num_outputs, norm_layer=norm)
     network.conv1 = _stem(in_shape[0], 64)
-    if config.name == "resnet18" or min(in_shape[1:]) < _POOLED_FROM:
+    if config.name == "resnet18" or min(in_shape[1:]) < _MAX_POOL_MIN_SIZE:
         network.maxpool = nn.Identity()
     built: nn.Module = network
     return built
@@ -58,23 +58,23 @@ class ResNet20(nn.Sequential):
 
 
 class _Shortcut(nn.Module):
-    """Half the height and width, and `more` channels of zeros."""
+    """Halves height and width, and appends channels of zeros."""
 
-    def __init__(self, more: int) -> None:
+    def __init__(self, extra_channels: int) -> None:
         super().__init__()
-        self.more = more
+        self.extra_channels = extra_channels
 
     def forward(self, images: Tensor) -> Tensor:
-        return F.pad(images[:, :, ::2, ::2], (0, 0, 0, 0, 0, self.more))
+        return F.pad(images[:, :, ::2, ::2], (0, 0, 0, 0, 0, self.extra_channels))
 
 
 def _stem(in_channels: int, channels: int) -> nn.Module:
-    """Instead of ImageNet's 7x7 with stride 2, which leaves little of a small image."""
+    """Returns a 3x3 convolution. ImageNet's 7x7 with stride 2 would leave little of a small image."""
     stem = nn.Conv2d(in_channels, channels, 3, padding=1, bias=False)
     nn.init.kaiming_normal_(stem.weight, mode="fan_out", nonlinearity="relu")
     return stem
 
 
 def _group_norm(channels: int) -> nn.Module:
-    """Wu and He, Group Normalization, 2018: 32 groups; fewer where a group would have less than 4 channels."""
+    """Returns GroupNorm (Wu and He, 2018) with 32 groups, or fewer so that each has at least 4 channels."""
     return nn.GroupNorm(min(32, max(1, channels // 4)), channels)

@@ -1,1 +1,1 @@
-"""Local SGD: the model, its optimizer and its data on one device. It knows no network and no Ray."""
+"""Local SGD: the model, its optimizer and its data on one device, without network or Ray."""

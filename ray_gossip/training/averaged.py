@@ -1,17 +1,16 @@
-"""What peers average of a model, seen as one flat vector in host memory. This is the one place that decides it.
+"""Decides which tensors of a model are averaged, and presents them as one flat vector in host memory.
 
-Averaged are, in this order:
-- the parameters that train: `requires_grad`, float32 or bfloat16;
-- running statistics of layers in training mode: the persistent float buffers `running_mean` and `running_var` of
-  torch's norm layers that track them, and of any other module with such buffers and a `momentum`;
-- SGD's momentum of the parameters that train, where that is asked for.
+The vector holds, in this order:
+- the trainable parameters, which must be float32 or bfloat16;
+- the running statistics of layers in training mode: the persistent float buffers `running_mean` and `running_var` of
+  torch's norm layers, and of any other module that has them and a `momentum`;
+- optionally, SGD's momentum of the trainable parameters.
 
-Each memory once, however many names lead to it. Everything else is *the rest*: frozen parameters, masks, tables of
-positions, counts, the unit vectors of spectral norm, integers, buffers that are not persistent. A joining peer gets the
-rest as it is; no round touches it.
+Tied tensors count once. All other tensors are *the rest*: frozen parameters, masks, position tables, counters, the
+vectors of spectral norm, integers and non-persistent buffers. A joining peer copies the rest; rounds do not touch it.
 
-What is averaged is settled when the state is made. A tensor that is frozen later stays in it; one that trains later,
-and did not then, is a user's mistake.
+The selection is fixed when the state is created. A tensor that is frozen later is still averaged. One that becomes
+trainable later is a UserError.
 """
 
 from __future__ import annotations
@@ -27,18 +26,18 @@ from torch.optim import Optimizer
 
 from ray_gossip.errors import UserError
 from ray_gossip.records import AveragedTensor, Kind
-from ray_gossip.tensor_memory import Memory, bytes_of, first_overlap, without_repetition
+from ray_gossip.tensor_memory import Memory, bytes_of, first_overlap, unexpanded
 from ray_gossip.training.device import Upload, download, loads
 from ray_gossip.training.named_tensors import NamedTensor, unwrapped, walk
 
-_OF_SPECTRAL_NORM = ("_u", "_v")  # names of vectors that each forward pass moves, and that follow from the weights
+_SPECTRAL_NORM_SUFFIXES = ("_u", "_v")  # these vectors change in every forward pass, but follow from the weights
 
 
 class _Part(NamedTuple):
-    """A tensor of the vector."""
+    """One tensor of the vector."""
 
     kind: Kind
-    name: str  # a momentum has that of its parameter
+    name: str  # a momentum buffer has the name of its parameter
     shape: torch.Size
     dtype: torch.dtype
 
@@ -51,23 +50,23 @@ class _Part(NamedTuple):
 
 
 class ModelState:
-    """The averaged part of a model as a vector [size] float32 on the CPU: parameters, statistics, momentum.
+    """The averaged tensors of a model as a vector, [size] float32 on the CPU: parameters, statistics, momentum.
 
-    The model may move to another device at any time: its tensors are looked up anew for every round, and checked. A
-    difference from the time at which the state was made is a UserError that names the tensor; nothing has changed then.
+    The model may move to another device at any time, because its tensors are looked up and checked on every access. Any
+    other change raises a UserError that names the tensor, before anything is modified.
 
     Args:
-        momentum_of: SGD whose momentum is part of the state.
+        momentum_of: an SGD optimizer whose momentum is part of the state.
 
     Raises:
-        UserError: nothing trains, or it is of another type, has no shape yet, or lies on itself or on another.
+        UserError: no parameter is trainable, or one has an unsupported dtype, is lazy, or overlaps itself or another.
     """
 
     def __init__(self, model: nn.Module, *, momentum_of: Optimizer | None = None) -> None:
         self._model, self._optimizer = (model := unwrapped(model)), momentum_of
         parts: dict[Memory, _Part] = {}
-        self._tied: dict[str, str] = {}  # further names of averaged memory -> its first
-        for kind, name, tensor in _averaged(model):
+        self._tied: dict[str, str] = {}  # other names of a tied tensor -> its first name
+        for kind, name, tensor in _averaged_tensors(model):
             first = parts.setdefault(Memory.of(tensor), _Part(kind, name, tensor.shape, tensor.dtype))
             if first.name != name:
                 self._tied[name] = first.name
@@ -76,74 +75,78 @@ class ModelState:
         self._parts = [*parts.values(), *self._momentum_parts()]
         self._sizes = [part.shape.numel() for part in self._parts]
         self.size = sum(self._sizes)
-        self._loads = [*loads(self._sizes)]
+        self._chunks = [*loads(self._sizes)]
         self.num_parameters = sum(part.shape.numel() for part in self._parts if part.kind == "parameter")
         self._upload: Upload | None = None
-        self._checked: list[Any] = []  # the model's tensors when they were last looked at
-        self._tensors: list[Tensor] = []  # those of the vector, then
-        self._marks: dict[str, bytes] | None = None  # of what is not averaged, when the state was first read
-        self._live()  # says what is wrong with it
+        self._checked: list[Any] = []  # the identities of the model's tensors at the last check
+        self._tensors: list[Tensor] = []  # the tensors of the vector at the last check
+        self._joined_fingerprints: dict[str, bytes] | None = None  # of the rest, at the first read
+        self._current_tensors()  # validates the model
 
     @property
     def layout(self) -> str:
-        """A digest of names, shapes and types of what is averaged: peers that average must have the same."""
+        """A digest of the names, shapes and dtypes of the averaged tensors. Groupmates must have the same."""
         lines = [f"{part.kind} {part.name} {list(part.shape)} {part.dtype}" for part in self._parts]
         return hashlib.blake2b("\n".join(lines).encode(), digest_size=8).hexdigest()
 
     def tensors(self) -> tuple[AveragedTensor, ...]:
-        """What is averaged, tensor by tensor, for a person to read."""
+        """Describes each averaged tensor, for the summary of a run."""
         return tuple(
             AveragedTensor(name=part.name, shape=tuple(part.shape), kind=part.kind, num_bytes=4 * size)
             for part, size in zip(self._parts, self._sizes, strict=True)
         )
 
     def names(self) -> list[str]:
-        """Of the tensors of the model that are averaged: all names, where several lead to one."""
+        """Returns the names of the averaged tensors, including all names of tied ones."""
         return [*(part.name for part in self._parts if part.kind != "momentum"), *self._tied]
 
     @torch.no_grad()
     def read(self, out: Tensor) -> None:
-        """Copy the state into `out`, [size] float32 on the CPU. Waits for the steps queued so far."""
-        self._marks = self._fingerprints() if self._marks is None else self._marks
-        tensors = self._live()
-        for which, where in self._loads:
-            download(tensors[which], out[where])
+        """Copies the state into `out`, [size] float32 on the CPU. Waits for queued GPU work."""
+        if self._joined_fingerprints is None:
+            self._joined_fingerprints = self._fingerprints()
+        tensors = self._current_tensors()
+        for indices, span in self._chunks:
+            download(tensors[indices], out[span])
 
     @torch.no_grad()
     def add(self, delta: Tensor) -> None:
-        """x <- x + delta, with delta [size] float32 on the CPU. A running variance that would fall below zero stays as
-        it is: in the local steps of a round it may have fallen by more than it was then, and the layer would give NaN.
+        """Adds `delta`, [size] float32 on the CPU, to the state.
+
+        A running variance that would become negative keeps its value, because the layer would return NaN. That happens
+        when the variance has dropped during the local steps of the round.
         """
-        tensors = self._live()
+        tensors = self._current_tensors()
         variances = [tensor for part, tensor in zip(self._parts, tensors, strict=True) if part.is_variance]
         before = [tensor.clone() for tensor in variances]
-        for own, pieces in self._arriving(delta, tensors):
+        for own, pieces in self._upload_chunks(delta, tensors):
             torch._foreach_add_(own, pieces)
-        for tensor, was in zip(variances, before, strict=True):
-            tensor.copy_(torch.where(tensor < 0, was, tensor))
+        for tensor, old in zip(variances, before, strict=True):
+            tensor.copy_(torch.where(tensor < 0, old, tensor))
 
     @torch.no_grad()
     def write(self, flat: Tensor) -> None:
-        """x <- flat, with flat [size] float32 on the CPU."""
-        tensors = self._live()
-        for own, pieces in self._arriving(flat, tensors):
+        """Overwrites the state with `flat`, [size] float32 on the CPU."""
+        tensors = self._current_tensors()
+        for own, pieces in self._upload_chunks(flat, tensors):
             torch._foreach_copy_(own, pieces)
 
     def rest(self) -> dict[str, Tensor]:
-        """All other parameters and buffers that the model has now, by their first names: no copies, which may not fit
-        into host memory."""
+        """Returns all other parameters and buffers by their first names. They are not copied, to save host memory."""
         return {found.name: found.tensor for found in self._rest()}
 
     @torch.no_grad()
     def take_rest(self, rest: Mapping[str, Tensor]) -> list[str]:
-        """Take over the `rest` of another peer, in place. What exists only there, or is not persistent and differs in
-        shape or type, is passed over.
+        """Copies another peer's `rest` into the model.
+
+        Skips tensors that only the other peer has, and non-persistent buffers of another shape or dtype.
 
         Returns:
-            Names of the frozen parameters that had other values here.
+            The names of the frozen parameters whose values changed.
 
         Raises:
-            UserError: a frozen parameter or a persistent buffer is missing there, or is another; nothing has changed.
+            UserError: a frozen parameter or persistent buffer is missing or has another shape or dtype. Nothing is
+                modified then.
         """
         pairs = []
         for found in self._rest():
@@ -160,30 +163,38 @@ class ModelState:
             own = found.tensor
             if isinstance(own, nn.Parameter) and bytes_of(own) != bytes_of(given):
                 differing.append(found.name)
-            without_repetition(own).copy_(without_repetition(given, like=own))
-        self._marks = self._fingerprints()
+            unexpanded(own).copy_(unexpanded(given, like=own))
+        self._joined_fingerprints = self._fingerprints()
         return differing
 
     @torch.no_grad()
     def drifting(self) -> list[str]:
-        """What is not averaged and has changed since this peer joined, of frozen parameters and of persistent float
-        buffers: the loop moves it, so each peer has its own, in the merged model too. The first three."""
-        marks = self._marks = self._fingerprints() if self._marks is None else self._marks
-        names = [name for name, mark in self._fingerprints().items() if marks.get(name, mark) != mark]
+        """Names the frozen parameters and persistent float buffers that have changed since this peer joined.
+
+        They are not averaged, so they differ between peers, also in the final model. A long list is cut after three.
+        """
+        current = self._fingerprints()
+        if self._joined_fingerprints is None:
+            self._joined_fingerprints = current
+        names = [name for name, value in current.items() if self._joined_fingerprints.get(name, value) != value]
         return [*names[:3], f"{len(names) - 3} more"] if len(names) > 4 else names
 
     def _fingerprints(self) -> dict[str, bytes]:
         return {
             found.name: hashlib.blake2b(bytes_of(found.sample), digest_size=8).digest()
             for found in self._rest()
-            if found.is_persistent and found.tensor.is_floating_point() and not found.name.endswith(_OF_SPECTRAL_NORM)
+            if found.is_persistent
+            and found.tensor.is_floating_point()
+            and not found.name.endswith(_SPECTRAL_NORM_SUFFIXES)
         }
 
     @torch.no_grad()
     def digest(self) -> str:
-        """Of what two peers must have in common to begin alike: the values of all parameters, trained or frozen, and
-        of all persistent buffers, but for what every forward pass moves in a layer in training mode: running
-        statistics and their counts. Reads all of it: half a second for 100 million parameters."""
+        """Returns a digest that is equal for peers that start from the same model.
+
+        It covers all parameters and persistent buffers, except the running statistics and counters of layers in
+        training mode. It takes 0.5 s for 100 million parameters.
+        """
         digest = hashlib.blake2b(digest_size=8)
         for found in walk(self._model):
             if found.is_persistent and not found.is_moving:
@@ -191,15 +202,15 @@ class ModelState:
                 digest.update(bytes_of(found.tensor))
         return digest.hexdigest()
 
-    def _live(self) -> list[Tensor]:
-        """The tensors of the vector as the model has them now. Raises UserError if they are not those of the start."""
+    def _current_tensors(self) -> list[Tensor]:
+        """Returns the current tensors of the vector. Raises UserError if the model has changed since the start."""
         present = list(_identities(self._model))
-        if present != self._checked or self._optimizer is not None:  # to look at all takes longer than a small round
-            self._tensors = self._found()
+        if present != self._checked or self._optimizer is not None:  # the full check takes longer than a small round
+            self._tensors = self._look_up_tensors()
             self._checked = present
         return self._tensors
 
-    def _found(self) -> list[Tensor]:
+    def _look_up_tensors(self) -> list[Tensor]:
         named = {found.name: found.tensor for found in walk(self._model)}
         tensors = []
         for part in self._parts:
@@ -210,30 +221,28 @@ class ModelState:
                 now = "gone" if tensor is None else f"{list(tensor.shape)} {tensor.dtype}"
                 raise UserError(
                     f"{part} is {now}, but was {list(part.shape)} {part.dtype} when this peer joined: change the "
-                    "model before, or after peer.leave()"
+                    "model before join() or after peer.leave()"
                 )
             tensors.append(tensor)
         memories = [Memory.of(tensor) for tensor in tensors]
-        self._check_apart(memories)
+        self._check_disjoint(memories)
         self._check_complete(set(memories))
         return tensors
 
-    def _check_apart(self, memories: list[Memory]) -> None:
-        """Raise UserError if two parts, or two elements of one, share memory: a delta would be added twice."""
+    def _check_disjoint(self, memories: list[Memory]) -> None:
+        """Raises UserError if two parts, or two elements of one, share memory: a delta would be added twice."""
         for part, memory in zip(self._parts, memories, strict=True):
             if memory.overlaps_itself:
-                raise UserError(
-                    f"elements of {part} share memory, so it cannot be averaged: give it memory of its own, .clone()"
-                )
+                raise UserError(f"elements of {part} share memory, so it cannot be averaged: copy it with .clone()")
         if overlap := first_overlap(memories):
             first, second = (self._parts[index] for index in overlap)
             raise UserError(
-                f"{first} and {second} share some memory: tie them whole, {second} = {first}, or not at all"
+                f"{first} and {second} overlap in memory: tie them fully, {second} = {first}, or not at all"
             )
 
     def _check_complete(self, memories: set[Memory]) -> None:
-        """Raise UserError if the rule of now asks for more than the rule of the start."""
-        for kind, name, tensor in _averaged(self._model):
+        """Raises UserError if a tensor should be averaged now, but was not at the start."""
+        for kind, name, tensor in _averaged_tensors(self._model):
             if Memory.of(tensor) in memories:
                 continue
             if name in self._tied:
@@ -242,11 +251,13 @@ class ModelState:
                     "itself, which survives .to(), not its .data"
                 )
             fix = "unfreeze it" if kind == "parameter" else "call model.train()"
-            raise UserError(f"{name} is not averaged, because it did not train when this peer joined: {fix} before")
+            raise UserError(
+                f"{name} is not averaged, because it did not train when this peer joined: {fix} before join()"
+            )
 
     def _rest(self) -> Iterator[NamedTensor]:
-        """All that is not averaged, each memory once."""
-        seen = set(map(Memory.of, self._live()))
+        """Yields the tensors that are not averaged, tied ones once."""
+        seen = set(map(Memory.of, self._current_tensors()))
         for found in walk(self._model):
             memory = Memory.of(found.tensor)
             if memory not in seen:
@@ -264,8 +275,7 @@ class ModelState:
         ]
 
     def _momentum_of(self, parameter: Tensor) -> Tensor:
-        """SGD's buffer, made now where there is none yet: zeros give the same first step as the copy of the gradient
-        that SGD makes."""
+        """Returns SGD's momentum buffer. A missing one is created as zeros, which gives the same first step."""
         assert self._optimizer is not None
         state = self._optimizer.state[parameter]
         buffer: Tensor | None = state.get("momentum_buffer")
@@ -276,19 +286,21 @@ class ModelState:
         state["momentum_buffer"] = buffer
         return buffer
 
-    def _arriving(self, flat: Tensor, tensors: list[Tensor]) -> Iterator[tuple[list[Tensor], list[Tensor]]]:
-        """The tensors, load by load, and `flat` as pieces with their shapes and devices, in float32: a sum is rounded
-        once, to what the tensor is."""
+    def _upload_chunks(self, flat: Tensor, tensors: list[Tensor]) -> Iterator[tuple[list[Tensor], list[Tensor]]]:
+        """Yields chunks of `tensors` with the matching pieces of `flat`, on their device and in their shapes.
+
+        The pieces stay float32, so that a sum is rounded only once.
+        """
         if self._upload is None or self._upload.device != tensors[0].device:
             self._upload = Upload(tensors[0].device)
-        arriving = self._upload(flat, [where for _, where in self._loads])
-        for own, load in zip([tensors[which] for which, _ in self._loads], arriving, strict=True):
-            pieces = torch.split(load, [tensor.numel() for tensor in own])
+        arriving = self._upload(flat, [span for _, span in self._chunks])
+        for own, chunk in zip([tensors[indices] for indices, _ in self._chunks], arriving, strict=True):
+            pieces = torch.split(chunk, [tensor.numel() for tensor in own])
             yield own, [piece.view(like.shape).to(like.device) for piece, like in zip(pieces, own, strict=True)]
 
 
 def _identities(model: nn.Module) -> Iterator[Any]:
-    """What differs when a model has other tensors than before, or trains others."""
+    """Yields values that change when a tensor is replaced, frozen or unfrozen, or a module changes its mode."""
     for module in model.modules():
         for tensor in (*module._parameters.values(), *module._buffers.values()):
             if tensor is not None and not is_lazy(tensor):
@@ -296,8 +308,8 @@ def _identities(model: nn.Module) -> Iterator[Any]:
                 yield id(tensor), address, tensor.shape, tensor.requires_grad, module.training
 
 
-def _averaged(model: nn.Module) -> Iterator[tuple[Kind, str, Tensor]]:
-    """The rule, by every name: parameters that train, then statistics. Raises UserError where it cannot be followed."""
+def _averaged_tensors(model: nn.Module) -> Iterator[tuple[Kind, str, Tensor]]:
+    """Yields the trainable parameters, then the statistics, under every name. Raises UserError for unsupported ones."""
     statistics: list[tuple[Kind, str, Tensor]] = []
     for found in walk(model):
         name, tensor = found.name, found.tensor
@@ -307,10 +319,10 @@ def _averaged(model: nn.Module) -> Iterator[tuple[Kind, str, Tensor]]:
             continue
         if isinstance(tensor, nn.Parameter):
             if tensor.requires_grad and tensor.layout is not torch.strided:
-                raise UserError(f"{name} is sparse, but dense parameters are what is averaged: make it dense")
+                raise UserError(f"{name} is sparse, but only dense parameters can be averaged: make it dense")
             if tensor.requires_grad and tensor.dtype not in (torch.float32, torch.bfloat16):
                 fix = "load the model with dtype=torch.float32, and use autocast (by config: train.precision=bf16)"
-                raise UserError(f"{name} is {tensor.dtype}, but float32 and bfloat16 are what is averaged: {fix}")
+                raise UserError(f"{name} is {tensor.dtype}, but only float32 and bfloat16 can be averaged: {fix}")
             if tensor.requires_grad:
                 yield "parameter", name, tensor
         elif found.is_statistic:

@@ -1,4 +1,4 @@
-"""What training minimises, and what an evaluation measures: by name, or by the user's own functions."""
+"""The training loss and the evaluation metrics: built-in ones, or the user's functions."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ from ray_gossip.data import IGNORED, Dataset
 from ray_gossip.errors import ConfigError
 from ray_gossip.factory import CALLED_WITH, find_function, run
 
-Function = Callable[[Any, Tensor], Any]  # (what the model gives, labels) -> one number
+Function = Callable[[Any, Tensor], Any]  # (model outputs, labels) -> a scalar
 
 
-class Share(NamedTuple):
-    """What a batch adds to a mean over the test split."""
+class BatchSum(NamedTuple):
+    """One batch's contribution to a mean over the test split."""
 
     total: Tensor
-    number: Tensor
+    count: Tensor
 
 
 class Criterion:
-    """Of one run.
+    """Computes the loss and the metrics that `train.loss` and `train.metrics` name.
 
     Raises:
-        ConfigError: a function is not there, or the data set has no labels of this kind.
+        ConfigError: a function cannot be imported, or the loss does not suit the labels.
     """
 
     def __init__(self, train: TrainConfig, dataset: Dataset) -> None:
@@ -42,111 +42,111 @@ class Criterion:
             raise ConfigError("train.loss=cross_entropy is for classes, but the labels are numbers: set train.loss=mse")
         if train.loss == "mse" and dataset.num_classes is not None:
             raise ConfigError("train.loss=mse is for labels that are numbers (float32), but the data set has classes")
-        self._own_loss = _function("train.loss", train.loss) if ":" in train.loss else None
+        self._custom_loss = _import_function("train.loss", train.loss) if ":" in train.loss else None
         self._metrics: Mapping[str, tuple[str, Function]] = {
-            name: (path, _function(f"train.metrics.{name}", path)) for name, path in train.metrics.items()
+            name: (path, _import_function(f"train.metrics.{name}", path)) for name, path in train.metrics.items()
         }
-        self._failed: set[str] = set()  # metrics of which the user was told
+        self._failed_metrics: set[str] = set()  # already reported
 
     def loss(self, outputs: Any, labels: Tensor) -> Tensor:
-        """Mean over the batch, in float32.
+        """Returns the mean loss of a batch in float32.
 
         Args:
-            outputs: of the model; by name of loss, [batch_size, *label_shape, num_classes] or [batch_size,
-                *label_shape].
+            outputs: [batch_size, *label_shape, num_classes] for cross_entropy, [batch_size, *label_shape] for mse, and
+                anything for a custom loss.
 
         Raises:
-            ConfigError: they are something else, as those of some models are in training only.
+            ConfigError: the outputs do not suit the loss. Some models return other outputs in training mode.
         """
-        outputs = self._prepared(outputs, labels)
-        if self._own_loss is not None:
-            return self._called(self._own_loss, outputs, labels)
-        if mistake := self._mistake_in(outputs, labels):
+        outputs = self._prepare_outputs(outputs, labels)
+        if self._custom_loss is not None:
+            return self._call_custom_loss(self._custom_loss, outputs, labels)
+        if problem := self._shape_problem(outputs, labels):
             raise ConfigError(
-                f"train.loss={self._name}: {mistake}; set train.loss=package.module:function, a loss of your own for "
-                "what the model gives in training"
+                f"train.loss={self._name}: {problem}; set train.loss=package.module:function to handle the model's "
+                "training outputs with a loss of your own"
             )
         if self._name == "cross_entropy":
-            logits, classes = by_label(outputs, labels)
+            logits, classes = _flatten_labels(outputs, labels)
             if labels.dim() == 1:
                 return F.cross_entropy(logits, classes)
-            # not torch's mean, which is 0 / 0 for texts that have no label at all
+            # Not reduction="mean", which is 0 / 0 if all labels are ignored.
             return F.cross_entropy(logits, classes, reduction="sum") / (classes != IGNORED).sum().clamp(min=1)
         return F.mse_loss(outputs, labels)
 
     @torch.no_grad()
-    def measure(self, outputs: Any, labels: Tensor) -> dict[str, Share]:
-        """Loss, and accuracy where the labels are classes and the outputs their logits: means over all labels that are
-        not IGNORED, however many of them each batch has."""
-        outputs = self._prepared(outputs, labels)
-        number = (labels != IGNORED).sum() if self._dataset.num_classes is not None else _length(labels)
-        shares: dict[str, Share] = {}
+    def measure(self, outputs: Any, labels: Tensor) -> dict[str, BatchSum]:
+        """Returns a batch's sums of the loss and, for logits, of the accuracy, over labels that are not IGNORED."""
+        outputs = self._prepare_outputs(outputs, labels)
+        count = (labels != IGNORED).sum() if self._dataset.num_classes is not None else _length(labels)
+        sums: dict[str, BatchSum] = {}
         if self.has_accuracy(outputs, labels):
-            logits, classes = by_label(outputs, labels)
-            shares["accuracy"] = Share((logits.argmax(dim=1) == classes).sum(), number)
+            logits, classes = _flatten_labels(outputs, labels)
+            sums["accuracy"] = BatchSum((logits.argmax(dim=1) == classes).sum(), count)
         if self._name == "cross_entropy":
-            shares["loss"] = Share(F.cross_entropy(*by_label(outputs, labels), reduction="sum"), number)
+            sums["loss"] = BatchSum(F.cross_entropy(*_flatten_labels(outputs, labels), reduction="sum"), count)
         else:
             loss = self.loss(outputs, labels)
-            shares["loss"] = Share(torch.where(number > 0, loss * number, 0.0), number)  # of no labels it may be NaN
-        return shares
+            # the loss may be NaN without labels
+            sums["loss"] = BatchSum(torch.where(count > 0, loss * count, 0.0), count)
+        return sums
 
     @property
     def has_metrics(self) -> bool:
-        """The user has metrics of their own."""
+        """Whether `train.metrics` names any."""
         return bool(self._metrics)
 
     @torch.no_grad()
     def metrics(self, outputs: Any, labels: Tensor, *, notices: list[str] | None = None) -> dict[str, float]:
-        """The user's own metrics.
+        """Computes the user's metrics.
 
         Args:
-            outputs, labels: of the whole test split. A mean over batches would be wrong for F1, AUC and the like.
-            notices: get a line when a metric fails, which is NaN then; None: it is a ConfigError.
+            outputs, labels: of the whole test split, because a mean over batches would be wrong for F1 or AUC.
+            notices: if given, a failing metric is NaN and is reported here once. Otherwise it raises ConfigError.
         """
-        outputs, values = self._prepared(outputs, labels), {}
+        outputs, values = self._prepare_outputs(outputs, labels), {}
         for name, (path, metric) in self._metrics.items():
             key = f"train.metrics.{name}"
             try:
-                values[name] = _number(
+                values[name] = _to_float(
                     f"{key}={path}", run(key, path, metric, map_tensors(torch.clone, outputs), labels.clone())
                 )
             except ConfigError as error:
                 if notices is None:
                     raise
                 values[name] = math.nan
-                if name not in self._failed:
+                if name not in self._failed_metrics:
                     notices.append(f"{error}; {name} is NaN")
-                self._failed.add(name)
+                self._failed_metrics.add(name)
         return values
 
     def has_accuracy(self, outputs: Any, labels: Tensor) -> bool:
         return isinstance(outputs, Tensor) and outputs.shape == (*labels.shape, self._dataset.num_classes)
 
     def check(self, outputs: Any, labels: Tensor, *, in_shape: list[int], model: str) -> None:
-        """Try it on a few samples. Raises ConfigError where it will not do.
+        """Tries the loss on the outputs for a few samples. Raises ConfigError if it fails.
 
         Args:
-            in_shape: of these samples.
-            model: what the config says of it.
+            in_shape: the shape of their inputs, for the error message.
+            model: the config key and value of the model, for the error message.
         """
-        if self._own_loss is not None:
+        if self._custom_loss is not None:
             if not self.loss(outputs, labels).requires_grad:
-                raise ConfigError(f"train.loss={self._name} has no gradient: it must be made of what the model gives")
-        elif mistake := self._mistake_in(self._prepared(outputs, labels), labels):
-            raise ConfigError(f"{model}: for inputs {in_shape} {mistake}")
+                raise ConfigError(f"train.loss={self._name} has no gradient: compute it from the model's outputs")
+        elif problem := self._shape_problem(self._prepare_outputs(outputs, labels), labels):
+            raise ConfigError(f"{model}: for inputs {in_shape} {problem}")
         self.measure(outputs, labels)
 
-    def _prepared(self, outputs: Any, labels: Tensor) -> Any:
-        """A tensor in float32, whatever autocast made of it; the user's own functions know what else a model gives."""
+    def _prepare_outputs(self, outputs: Any, labels: Tensor) -> Any:
+        """Converts a float tensor from its autocast dtype to float32. Other outputs are left to custom functions."""
         if not isinstance(outputs, Tensor) or not outputs.is_floating_point():
             return outputs
-        if self._name == "mse" and outputs.shape == (*labels.shape, 1):  # a column, as a last Linear layer gives it
+        if self._name == "mse" and outputs.shape == (*labels.shape, 1):  # a column, as from a final Linear layer
             outputs = outputs.squeeze(-1)
         return outputs.float()
 
-    def _mistake_in(self, outputs: Any, labels: Tensor) -> str:
-        """Why a loss by name cannot take these outputs; empty: it can."""
+    def _shape_problem(self, outputs: Any, labels: Tensor) -> str:
+        """Describes why the built-in loss cannot take these outputs. Returns "" if it can."""
         is_logits = self._name == "cross_entropy"
         wanted = [*labels.shape, *([self._dataset.num_classes] if is_logits else [])]
         found = list(outputs.shape) if isinstance(outputs, Tensor) else type(outputs).__name__
@@ -157,9 +157,9 @@ class Criterion:
         kind, shape = ("logits", ", num_classes") if is_logits else ("values", "")
         return f"the model gives {found}, not {kind} {wanted}, which is [batch_size, *label_shape{shape}]"
 
-    def _called(self, own_loss: Function, outputs: Any, labels: Tensor) -> Tensor:
-        """The user's own loss, of shape []. Raises ConfigError for whatever it raises, or if it is none."""
-        loss = run("train.loss", self._name, own_loss, outputs, labels)
+    def _call_custom_loss(self, custom_loss: Function, outputs: Any, labels: Tensor) -> Tensor:
+        """Returns the custom loss as a scalar tensor. Raises ConfigError if it raises or returns anything else."""
+        loss = run("train.loss", self._name, custom_loss, outputs, labels)
         if not isinstance(loss, Tensor) or loss.numel() != 1 or not loss.is_floating_point():
             found = list(loss.shape) if isinstance(loss, Tensor) else type(loss).__name__
             raise ConfigError(f"train.loss={self._name} returned {found}, not one number: the mean over the batch")
@@ -167,8 +167,10 @@ class Criterion:
 
 
 def map_tensors(function: Callable[..., Any], *outputs: Any) -> Any:
-    """Call a function with the tensors that are at the same place in each of these outputs of a model: tensors, or
-    dataclasses, mappings, tuples and lists of them. Returns the same structure."""
+    """Applies `function` to the corresponding tensors of several model outputs, and returns the same structure.
+
+    An output is a tensor, or nested dataclasses, mappings, tuples and lists of tensors.
+    """
     first = outputs[0]
     if isinstance(first, Tensor):
         return function(*outputs)
@@ -186,7 +188,7 @@ def map_tensors(function: Callable[..., Any], *outputs: Any) -> Any:
     return first
 
 
-def by_label(logits: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
+def _flatten_labels(logits: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
     """[batch_size, *label_shape, num_classes] and [batch_size, *label_shape] -> [labels, num_classes] and [labels]."""
     return logits.flatten(0, -2), labels.flatten()
 
@@ -195,31 +197,31 @@ def _length(labels: Tensor) -> Tensor:
     return torch.tensor(len(labels), device=labels.device)
 
 
-def _function(key: str, path: str) -> Function:
-    """The user's own loss or metric. Those of scikit-learn and Keras take the labels first, and call them `y_true`."""
+def _import_function(key: str, path: str) -> Function:
+    """Imports a custom loss or metric. Swaps the arguments if the first is `y_true`, as in scikit-learn and Keras."""
     function = find_function(key, path, takes=CALLED_WITH)
-    with contextlib.suppress(TypeError, ValueError):  # some that are written in C have no signature
+    with contextlib.suppress(TypeError, ValueError):  # some functions written in C have no signature
         if next(iter(inspect.signature(function).parameters)) == "y_true":
             return lambda outputs, labels: function(labels, outputs)
     return function
 
 
-def _number(what: str, value: Any) -> float:
+def _to_float(label: str, value: Any) -> float:
     try:
         return float(value)
     except (TypeError, ValueError, RuntimeError):
-        raise ConfigError(f"{what} returned {type(value).__name__}, not one number") from None
+        raise ConfigError(f"{label} returned {type(value).__name__}, not one number") from None
 
 
 class Measured(NamedTuple):
-    """A model on the test split."""
+    """The result of an evaluation."""
 
-    accuracy: float | None  # 0..1; None: the labels are no classes
+    accuracy: float | None  # 0..1; None unless the outputs are class logits
     loss: float
-    metrics: dict[str, float]  # of the user's own
+    metrics: dict[str, float]  # from `train.metrics`
 
 
-def mean(shares: Sequence[Share]) -> float:
-    """What these shares add up to."""
-    total, number = (torch.stack(parts).double().sum().item() for parts in zip(*shares, strict=True))
-    return total / number if number else math.nan
+def mean_of(sums: Sequence[BatchSum]) -> float:
+    """Returns the mean over all batches, or NaN if they have no labels."""
+    total, count = (torch.stack(parts).double().sum().item() for parts in zip(*sums, strict=True))
+    return total / count if count else math.nan

@@ -1,4 +1,4 @@
-"""The optimizer of local SGD, by its name in torch.optim or of the user's own, and how its learning rate falls."""
+"""Builds the optimizer of the local steps, and its learning rate schedule."""
 
 from __future__ import annotations
 
@@ -20,26 +20,28 @@ from ray_gossip.errors import ConfigError
 from ray_gossip.factory import make
 
 _COMPILER = "torch._dynamo"
-_TELLS = "_use_grad"  # the name of the function that torch wraps around the step of its optimizers
+_STEP_WRAPPER = "_use_grad"  # torch's wrapper around Optimizer.step, which imports the compiler
 
 
 def keep_compiler_out() -> None:
-    """From now on torch's optimizers load no compiler, in this process. Nothing changes where one is loaded already, or
-    where this version of torch does it in another way. A model may be compiled afterwards as before."""
+    """Stops torch's optimizers from importing torch._dynamo in this process. Models can still be compiled later.
+
+    Does nothing if it is already imported, or if this version of torch wraps its optimizers differently.
+    """
     if _COMPILER in sys.modules:
         return
     for function in vars(Optimizer).values():
         if (plain := getattr(function, "__wrapped__", None)) and function.__module__ == Optimizer.__module__:
-            plain.__dict__.setdefault("__dynamo_disable", plain)  # where torch keeps what it calls instead
+            plain.__dict__.setdefault("__dynamo_disable", plain)  # torch's cache of the function that it calls instead
     for optimizer_class in vars(torch.optim).values():
         if isinstance(optimizer_class, type) and issubclass(optimizer_class, Optimizer):
             step: Any = vars(optimizer_class).get("step")
-            if getattr(getattr(step, "__code__", None), "co_name", "") == _TELLS:
-                optimizer_class.step = _step(step.__wrapped__)  # type: ignore[method-assign]
+            if getattr(getattr(step, "__code__", None), "co_name", "") == _STEP_WRAPPER:
+                optimizer_class.step = _wrap_step(step.__wrapped__)  # type: ignore[method-assign]
 
 
-def _step(plain: Callable[..., Any]) -> Callable[..., Any]:
-    """As torch wraps it, but for the compiler."""
+def _wrap_step(plain: Callable[..., Any]) -> Callable[..., Any]:
+    """Wraps a step as torch does, but without the calls into the compiler."""
 
     @functools.wraps(plain)
     def step(self: Optimizer, *args: Any, **kwargs: Any) -> Any:
@@ -49,38 +51,36 @@ def _step(plain: Callable[..., Any]) -> Callable[..., Any]:
     return step
 
 
-_UNSUITED = {
+_UNSUPPORTED = {
     "LBFGS": "it evaluates the loss several times in a step",
     "Muon": "it takes matrices only, and networks have biases",
     "SparseAdam": "it takes sparse gradients only",
 }
-_OPTIONS = ("momentum", "weight_decay")  # keys of the config that only some optimizers have
+_OPTIONS = ("momentum", "weight_decay")  # config keys that only some optimizers accept
 
 
 def check_optimizer(config: OptimizerConfig) -> None:
-    """Raise ConfigError if torch.optim has no class of this name, it cannot do local steps, or its arguments are wrong:
-    it is made, for a tensor that nobody needs."""
+    """Builds an optimizer of torch.optim for a dummy tensor. Raises ConfigError for a bad name or bad arguments."""
     keep_compiler_out()
     if config.factory is None:
-        _named(config, [nn.Parameter(torch.zeros(2, 2))])
+        _build_named(config, [nn.Parameter(torch.zeros(2, 2))])
 
 
 def build_optimizer(config: OptimizerConfig, model: nn.Module) -> tuple[Optimizer, list[str]]:
-    """The optimizer of the parameters that train, and a notice for each value that the user chose and that it does not
-    take. Raises ConfigError."""
+    """Returns the optimizer of the trainable parameters, and a notice for each ignored setting. Raises ConfigError."""
     keep_compiler_out()
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     if config.factory is None:
-        return _named(config, trained)
+        return _build_named(config, trained)
     args = {**config.args, "params": trained}
     optimizer: Optimizer = make(
         "optimizer.factory", config.factory, None, returns=Optimizer, args=args, offered=config.lr_argument
     )
-    return optimizer, _skipped(config, (), of="a call of optimizer.factory")
+    return optimizer, _skipped_options(config, (), owner="a call of optimizer.factory")
 
 
-def _named(config: OptimizerConfig, parameters: Iterable[nn.Parameter]) -> tuple[Optimizer, list[str]]:
-    optimizer_class = _class_of(config.name or "")
+def _build_named(config: OptimizerConfig, parameters: Iterable[nn.Parameter]) -> tuple[Optimizer, list[str]]:
+    optimizer_class = _find_class(config.name or "")
     known = inspect.signature(optimizer_class).parameters
     for key in config.args:
         if key not in known:
@@ -91,25 +91,25 @@ def _named(config: OptimizerConfig, parameters: Iterable[nn.Parameter]) -> tuple
         optimizer = optimizer_class(parameters, **config.lr_argument, **options, **config.args)
     except (ValueError, TypeError, RuntimeError) as error:
         raise ConfigError(f"optimizer.args={shown(config.args)}: torch.optim.{config.name} says: {error}") from error
-    return optimizer, _skipped(config, options, of=f"torch.optim.{config.name}")
+    return optimizer, _skipped_options(config, options, owner=f"torch.optim.{config.name}")
 
 
-def _skipped(config: OptimizerConfig, taken: Container[str], *, of: str) -> list[str]:
+def _skipped_options(config: OptimizerConfig, taken: Container[str], *, owner: str) -> list[str]:
     return [
-        f"optimizer.{key}={value} is skipped: {of} has no {key}"
+        f"optimizer.{key}={value} is skipped: {owner} has no {key}"
         for key in _OPTIONS
         if key not in taken and (value := getattr(config, key)) not in (0, OptimizerConfig.model_fields[key].default)
     ]
 
 
-def _class_of(name: str) -> Callable[..., Optimizer]:
+def _find_class(name: str) -> Callable[..., Optimizer]:
     classes = {
         known: member
         for known, member in vars(torch.optim).items()
         if isinstance(member, type) and issubclass(member, Optimizer) and member is not Optimizer
     }
-    if name in _UNSUITED:
-        raise ConfigError(f"optimizer.name={name} cannot train here: {_UNSUITED[name]}; try SGD or AdamW")
+    if name in _UNSUPPORTED:
+        raise ConfigError(f"optimizer.name={name} is not supported: {_UNSUPPORTED[name]}; try SGD or AdamW")
     if name not in classes:
         raise ConfigError(f"optimizer.name={name} is not in torch.optim; {hint(name, classes)}")
     return classes[name]
@@ -118,20 +118,20 @@ def _class_of(name: str) -> Callable[..., Optimizer]:
 def lr_factor(
     step: int, *, schedule: Literal["constant", "cosine", "linear"], local_steps: int, warmup_steps: int
 ) -> float:
-    """Learning rate of the local step that follows `step` others, as a share of the highest.
+    """Returns the learning rate after `step` local steps, as a fraction of its peak.
 
-    It rises linearly for warmup_steps, the first of which already moves, then falls to zero at local_steps.
+    It rises linearly over `warmup_steps`, starting above zero, and then decays to zero at `local_steps`.
     """
     if step < warmup_steps:
         return (step + 1) / warmup_steps
     if schedule == "constant":
         return 1.0
-    passed = min(1.0, (step - warmup_steps) / max(1, local_steps - warmup_steps))
-    return (1.0 + math.cos(math.pi * passed)) / 2 if schedule == "cosine" else 1.0 - passed
+    progress = min(1.0, (step - warmup_steps) / max(1, local_steps - warmup_steps))
+    return (1.0 + math.cos(math.pi * progress)) / 2 if schedule == "cosine" else 1.0 - progress
 
 
 def lr_schedule(config: Config, *, first_step: int = 0) -> Callable[[int], float]:
-    """`lr_factor` of this run, for torch's LambdaLR, counted from `first_step` on."""
+    """Returns the `lr_factor` of this run as a function for LambdaLR, whose step 0 is `first_step`."""
     factor = partial(
         lr_factor,
         schedule=config.optimizer.schedule,
