@@ -1,4 +1,4 @@
-"""Small data sets in exactly the formats in which CIFAR-10 and Tiny ImageNet are published."""
+"""Writes small data sets in the published formats of CIFAR-10 and Tiny ImageNet."""
 
 from __future__ import annotations
 
@@ -13,16 +13,14 @@ import numpy as np
 from PIL import Image
 
 NUM_TRAIN_PER_CLASS = 2  # of the small Tiny ImageNet
-WNIDS = [
-    f"n{(7919 * 7919 * number) % 10**8:08d}" for number in range(1, 201)
-]  # not in alphabetical order, as published
+WNIDS = [f"n{(7919 * 7919 * number) % 10**8:08d}" for number in range(1, 201)]  # unsorted, like the real ones
 
 
-_Pickler: Any = pickle._Pickler  # the one in Python, whose steps can be replaced
+_Pickler: Any = pickle._Pickler  # the pure Python one, whose methods can be overridden
 
 
 class _Python2Pickler(_Pickler):  # type: ignore[misc]
-    """Writes what Python 2 wrote: strings of bytes, and numpy under its old name."""
+    """Pickles as Python 2 did: byte strings, and numpy under its old module name."""
 
     dispatch: ClassVar[dict[Any, Any]] = dict(_Pickler.dispatch)
 
@@ -48,7 +46,7 @@ class _Python2Pickler(_Pickler):  # type: ignore[misc]
 
 
 def write_cifar10(root: Path, *, num_per_batch: int = 20) -> dict[str, str]:
-    """`root/cifar-10-batches-py`; a pixel's value is its image's label. Returns the md5 of every file."""
+    """Writes `root/cifar-10-batches-py`, with pixel values that encode the label. Returns the md5 of each file."""
     folder = root / "cifar-10-batches-py"
     folder.mkdir(parents=True)
     names = ["airplane", "automobile", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck"]
@@ -73,8 +71,10 @@ def write_cifar10(root: Path, *, num_per_batch: int = 20) -> dict[str, str]:
 
 
 def write_tiny_imagenet(root: Path) -> Path:
-    """`root/tiny-imagenet-200`: 200 classes with 2 training and 50 validation images each. Their colour tells the
-    class, see `class_of`; every training image that ends in `_1` is grey."""
+    """Writes `root/tiny-imagenet-200`: 200 classes with 2 training and 50 validation images each.
+
+    The colour encodes the class; see `class_of`. Training images whose name ends in `_1` are grey.
+    """
     folder = root / "tiny-imagenet-200"
     (folder / "val" / "images").mkdir(parents=True)
     (folder / "wnids.txt").write_text("\n".join(WNIDS) + "\n")
@@ -97,7 +97,7 @@ def write_tiny_imagenet(root: Path) -> Path:
 
 
 def class_of(pixel: np.ndarray[Any, Any]) -> int:
-    """The class that a coloured pixel [3] of Tiny ImageNet tells, JPEG's losses allowed for."""
+    """Decodes the class from a coloured pixel, [3], despite JPEG's losses."""
     return int(pixel[0]) // 16 * 16 + int(pixel[1]) // 16
 
 

@@ -1,4 +1,4 @@
-"""Models as people have them. Averaging all parameters and all float buffers would break each."""
+"""Models with features that are common in practice, and that naive averaging of all tensors would break."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 
 class Plain(nn.Module):
-    """For the digits: a body and a head."""
+    """A body and a head, for the digits."""
 
     def __init__(self, in_shape: tuple[int, ...], num_classes: int) -> None:
         super().__init__()
@@ -17,7 +17,7 @@ class Plain(nn.Module):
         self.extend()
 
     def extend(self) -> None:
-        """What a kind adds."""
+        """Adds the feature of a subclass."""
 
     def forward(self, images: Tensor) -> Tensor:
         logits: Tensor = self.head(self.body(images.flatten(1)).relu())
@@ -25,7 +25,7 @@ class Plain(nn.Module):
 
 
 class Masked(Plain):
-    """A causal mask as a float buffer: its sum over peers, minus infinity, is no number."""
+    """Has a causal mask as a float buffer. Differences of its infinite values are NaN."""
 
     def extend(self) -> None:
         super().extend()
@@ -33,7 +33,7 @@ class Masked(Plain):
 
 
 class Growing(Plain):
-    """A buffer that is made in the first forward pass: after the peer has joined."""
+    """Creates a buffer in its first forward pass, after the peer has joined."""
 
     positions: Tensor | None
 
@@ -48,14 +48,14 @@ class Growing(Plain):
 
 
 class Expanded(Plain):
-    """A buffer whose elements share memory: it cannot be written to."""
+    """Has an expanded buffer, which cannot be written in place."""
 
     def extend(self) -> None:
         self.register_buffer("eye", torch.eye(4).expand(3, 4, 4))
 
 
 class Short(Plain):
-    """In bfloat16, as language models load."""
+    """Has bfloat16 parameters, as pretrained language models do."""
 
     def extend(self) -> None:
         self.bfloat16()
@@ -65,14 +65,14 @@ class Short(Plain):
 
 
 class Quantised(Plain):
-    """A frozen parameter of bytes."""
+    """Has a frozen uint8 parameter."""
 
     def extend(self) -> None:
         self.codes = nn.Parameter(torch.arange(9, dtype=torch.uint8), requires_grad=False)
 
 
 class TiedByData(Plain):
-    """Two parameters in one memory: a delta that is added to each is added twice."""
+    """Ties two parameters through `.data`, so that a delta could be added twice."""
 
     def extend(self) -> None:
         super().extend()
@@ -85,7 +85,7 @@ class TiedByData(Plain):
 
 
 class Normed(Plain):
-    """Statistics that are not averaged, but taken anew for the mean."""
+    """Has BatchNorm statistics, which are recalibrated for the averaged model."""
 
     def extend(self) -> None:
         super().extend()
@@ -96,11 +96,11 @@ class Normed(Plain):
 
 
 class Several(Growing, Normed, TiedByData, Masked):
-    """All of them at once."""
+    """Combines four of the features."""
 
 
 class Frozen(nn.Module):
-    """A pretrained body that stays in evaluation mode: its statistics are not those of the data."""
+    """Has a pretrained body that stays in evaluation mode, with statistics of other data."""
 
     def __init__(self, in_shape: tuple[int, ...], num_classes: int) -> None:
         super().__init__()
@@ -121,7 +121,7 @@ class Frozen(nn.Module):
 
 
 class NumpyInit(Plain):
-    """Weights from numpy, which no seed of ours reaches: peers begin apart."""
+    """Is initialized by numpy, which the run's seed does not reach, so peers start with different weights."""
 
     def extend(self) -> None:
         self.body.weight.data.copy_(torch.from_numpy(np.random.randn(64, 64) / 8))

@@ -1,14 +1,14 @@
-"""`ray-gossip data prepare`, by several processes at once."""
+"""`ray-gossip data prepare`, also in several processes at once."""
 
 from __future__ import annotations
 
 import subprocess
-import sys
 import time
 from pathlib import Path
 
 import pytest
 
+from tests.job.runs import COMMAND
 from tests.job.waiting import allowed
 from tests.published import write_tiny_imagenet
 
@@ -17,20 +17,12 @@ DEADLINE_S = 100
 
 
 def prepare(root: Path) -> subprocess.Popen[str]:
-    command = [
-        sys.executable,
-        "-m",
-        "ray_gossip.cli",
-        "data",
-        "prepare",
-        "data.name=tiny_imagenet",
-        f"data.root={root}",
-    ]
+    command = [*COMMAND, "data", "prepare", "data.name=tiny_imagenet", f"data.root={root}"]
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
 @pytest.mark.slow
-def test_processes_that_start_together_are_safe_even_after_one_was_killed_while_it_decoded(tmp_path: Path) -> None:
+def test_concurrent_processes_succeed_after_one_was_killed_while_decoding(tmp_path: Path) -> None:
     write_tiny_imagenet(tmp_path)
     killed = prepare(tmp_path)
     deadline = time.monotonic() + DEADLINE_S

@@ -1,4 +1,4 @@
-"""What a user can get wrong: one line, exit code 2, nothing started."""
+"""A user's mistake gives one line and exit code 2, and starts nothing."""
 
 from __future__ import annotations
 
@@ -29,48 +29,39 @@ NUM_CPUS = len(os.sched_getaffinity(0))
         (["swarm.placement=STRICT_SPREAD"], "swarm.num_peers=4 but the cluster has 1 with room for a peer"),
         (["optimizer.name=sdg"], "optimizer.name=sdg is not in torch.optim; did you mean SGD"),
         (["swarm.num_peers=1500", "swarm.cpus_per_peer=0.001"], "swarm.num_peers=1500 is above the 14"),
-        (
-            ["model.factory=nowhere:build"],
-            "model.factory=nowhere:build: there is no module nowhere; looked in the folder",
-        ),
+        (["model.factory=nowhere:build"], "nowhere:build: there is no module nowhere; looked in the folder"),
         (["--run-dri=x"], "unknown option --run-dri=x"),
     ],
 )
 def test_a_mistake_is_one_line_and_starts_nothing(words: list[str], line: str, tmp_path: Path) -> None:
-    answer = mistake(*words, "--run-dir", str(tmp_path / "run"))
+    answer = error_line(*words, "--run-dir", str(tmp_path / "run"))
     assert line in answer
     assert not (tmp_path / "run").exists()
 
 
-def test_an_unreadable_file_is_one_line(tmp_path: Path) -> None:
-    broken = tmp_path / "broken.yaml"
-    broken.write_text("swarm: {num_peers: 4\n")
-    assert "broken.yaml, line 2 is not readable as YAML" in mistake(str(broken))
-
-
 def test_the_folder_of_an_earlier_run_is_refused(tmp_path: Path) -> None:
     (tmp_path / "events.jsonl").touch()
-    assert f"--run-dir {tmp_path} already holds a run" in mistake("--run-dir", str(tmp_path))
+    assert f"--run-dir {tmp_path} already holds a run" in error_line("--run-dir", str(tmp_path))
     assert [path.name for path in tmp_path.iterdir()] == ["events.jsonl"]
 
 
-def test_a_folder_that_cannot_be_is_refused(tmp_path: Path) -> None:
+def test_a_run_dir_below_a_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     folder = tmp_path / "file" / "run"
-    assert f"cannot write to --run-dir {folder}: {folder.parent} is not a writable folder" in mistake(
+    assert f"cannot write to --run-dir {folder}: {folder.parent} is not a writable folder" in error_line(
         "--run-dir", str(folder)
     )
 
 
 @pytest.mark.parametrize("folder", ["/proc/run", "/sys/run"])
-def test_a_folder_that_looks_writable_and_is_not_is_refused(folder: str) -> None:
-    assert f"cannot write to --run-dir {folder}: " in mistake("--run-dir", folder)
+def test_a_run_dir_on_a_pseudo_file_system_is_refused(folder: str) -> None:
+    assert f"cannot write to --run-dir {folder}: " in error_line("--run-dir", folder)
 
 
 @pytest.mark.parametrize("name", ["config.yaml", "model.pt", "summary.json", "secret"])
-def test_a_file_of_the_user_s_own_is_not_overwritten(name: str, tmp_path: Path) -> None:
+def test_a_users_file_is_not_overwritten(name: str, tmp_path: Path) -> None:
     (tmp_path / name).write_text("mine")
-    assert f"would overwrite the {name} that is there" in mistake("--run-dir", str(tmp_path))
+    assert f"would overwrite the {name} that is there" in error_line("--run-dir", str(tmp_path))
     assert (tmp_path / name).read_text() == "mine"
 
 
@@ -91,11 +82,11 @@ def test_the_report_of_an_earlier_sweep_is_not_overwritten(tmp_path: Path) -> No
         ("ray://127.0.0.1:10001", "cannot drive a swarm through Ray Client (ray://127.0.0.1:10001)"),
     ],
 )
-def test_a_cluster_that_is_not_there_is_one_line(address: str, line: str) -> None:
-    assert line in mistake(RAY_ADDRESS=address)
+def test_an_unusable_ray_address_is_one_line(address: str, line: str) -> None:
+    assert line in error_line(RAY_ADDRESS=address)
 
 
-def test_a_sweep_too_says_that_an_address_is_that_of_jobs() -> None:
+def test_a_sweep_refuses_the_job_submission_address() -> None:
     words = ("tune", "configs/tune_digits.yaml", "tune.searcher=optuna")
     done = finish(*words, within_s=60.0, RAY_ADDRESS="http://127.0.0.1:8265")
     assert (done.returncode, done.stdout) == (2, ""), done
@@ -104,7 +95,7 @@ def test_a_sweep_too_says_that_an_address_is_that_of_jobs() -> None:
 
 @pytest.fixture(scope="module")
 def torch_s() -> float:
-    """What it costs to load torch alone."""
+    """The CPU time of importing torch."""
     return cpu_s(lambda: subprocess.run([sys.executable, "-c", "import torch"], check=True))
 
 
@@ -122,15 +113,15 @@ def test_help_and_mistakes_are_answered_before_anything_heavy_is_loaded(words: l
 
 
 def cpu_s(run: Callable[[], object]) -> float:
-    """What the processes that this starts and waits for use of a processor, which others do not slow down much."""
+    """Returns the CPU time of the subprocesses that `run` waits for. Unlike wall time, it hardly depends on load."""
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
     run()
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
-def mistake(*words: str, **environment: str) -> str:
-    """The one line with which `ray-gossip train` answers."""
+def error_line(*words: str, **environment: str) -> str:
+    """Returns the one line with which `ray-gossip train` fails."""
     done = finish("train", *words, within_s=60.0, **environment)
     assert (done.returncode, done.stdout) == (2, ""), done
     (line,) = done.stderr.splitlines()

@@ -1,4 +1,4 @@
-"""A model, a data set and a loop of the user's own, outside this repository."""
+"""Users' own models, data sets and loops, trained from end to end."""
 
 from __future__ import annotations
 
@@ -14,33 +14,32 @@ import pytest
 from tests.job.runs import ROOT, finish_in
 
 SCRIPT = str(Path(sys.executable).with_name("ray-gossip"))
-BY_BIGRAMS = 0.272  # share of the characters that are right when each is guessed from the one before it alone
-NOT_NICE = {
-    "RAY_worker_niceness": "0"
-}  # else a Ray of the user's own yields to whatever else a terminal runs: 24 s become 170
+BIGRAM_ACCURACY = 0.272  # of guessing each character from the previous one
+# At Ray's default niceness, other processes on the machine slow a run of 24 s down to 170 s.
+NOT_NICE = {"RAY_worker_niceness": "0"}
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """Where the user's package is."""
+    """A folder with the user's package."""
     shutil.copytree(ROOT / "tests" / "yours" / "charlm", tmp_path / "charlm")
     return tmp_path
 
 
-def test_a_transformer_and_texts_of_the_users_own_train_by_config_alone(ray: str, folder: Path) -> None:
+def test_a_custom_transformer_and_data_set_train_from_a_config(ray: str, folder: Path) -> None:
     cluster = {"RAY_ADDRESS": ray}
-    waits = ("gossip.overlap=false", "gossip.matchmaking_s=20")  # else a busy machine has fewer rounds
+    waits = ("gossip.overlap=false", "gossip.matchmaking_s=20")  # otherwise a busy machine has fewer rounds
     words = [SCRIPT, "train", "charlm/config.yaml", *waits, "--run-dir", "run", "--json"]
     done = finish_in(folder, words, environment=cluster)
     assert done.returncode == 0, done
     summary = json.loads(done.stdout)
-    assert summary["merged_accuracy"] > BY_BIGRAMS + 0.05
+    assert summary["merged_accuracy"] > BIGRAM_ACCURACY + 0.05
     assert summary["rounds"]["averaged"] >= 12  # of about 20: a peer may be done before the other's last round
     assert summary["consensus_distance"] < 1e-3
 
 
 @pytest.mark.slow
-def test_a_regression_with_metrics_of_the_users_own_trains_by_config_alone(ray: str, tmp_path: Path) -> None:
+def test_a_custom_regression_with_metrics_trains_from_a_config(ray: str, tmp_path: Path) -> None:
     shutil.copytree(ROOT / "tests" / "yours" / "diabetes", tmp_path / "diabetes")
     command = [SCRIPT, "train", "diabetes/config.yaml", "--run-dir", "run", "--tensorboard"]
     done = finish_in(tmp_path, command, environment={"RAY_ADDRESS": ray})
@@ -50,20 +49,15 @@ def test_a_regression_with_metrics_of_the_users_own_trains_by_config_alone(ray: 
     assert summary["merged_loss"] < 0.75  # of the variance; a straight line leaves 0.5
     assert summary["merged_metrics"]["mae"] == pytest.approx(0.65, abs=0.15)
     assert summary["merged_accuracy"] is None
-    assert summary["rounds"]["averaged"] >= 2  # steps of a millisecond: few rounds fit in
+    assert summary["rounds"]["averaged"] >= 2  # steps take a millisecond, so there are few rounds
     assert re.search(r"; test loss 0\.\d+; ", done.stdout)
     assert re.search(r"\nloss +merged model 0\.\d+, mae 0\.\d+, peers 0\.\d+ to 0\.\d+\n", done.stdout)
 
 
 @pytest.mark.slow
-def test_a_mistake_that_only_peers_can_find_is_one_line_too(ray: str, folder: Path) -> None:
-    words = [
-        str(folder / "charlm" / "config.yaml"),
-        "swarm.num_peers=1",
-        "data.args.num_characters=10",
-        "--run-dir",
-        str(folder / "run"),
-    ]
+def test_a_mistake_that_only_peers_can_detect_is_one_line(ray: str, folder: Path) -> None:
+    config, run_dir = str(folder / "charlm" / "config.yaml"), str(folder / "run")
+    words = [config, "swarm.num_peers=1", "data.args.num_characters=10", "--run-dir", run_dir]
     done = finish_in(ROOT, [SCRIPT, "train", *words], environment={"PYTHONPATH": str(folder), "RAY_ADDRESS": ray})
     assert done.returncode == 2, done
     assert done.stderr.splitlines()[-1] == (
@@ -72,17 +66,17 @@ def test_a_mistake_that_only_peers_can_find_is_one_line_too(ray: str, folder: Pa
 
 
 @pytest.mark.slow
-def test_a_script_trains_from_python_on_the_ray_it_has_started_and_its_own_loops_are_peers_in_actors(
+def test_a_script_trains_on_its_own_ray_and_runs_loops_in_actors(
     folder: Path,
 ) -> None:
     shutil.copy(ROOT / "tests" / "yours" / "script.py", folder)
-    # in the folder of the tests' Ray it would find the cluster that they share
+    # In the tests' RAY_TMPDIR, it would find their shared cluster.
     with tempfile.TemporaryDirectory(prefix="rg-", dir="/tmp", ignore_cleanup_errors=True) as short:
         command = [sys.executable, "script.py", str(folder / "run")]
         done = finish_in(folder, command, environment={"RAY_TMPDIR": short, **NOT_NICE})
     assert done.returncode == 0, done
-    answer = json.loads(done.stdout)  # and nothing else: it is not verbose
-    assert answer["metrics"]["merged_accuracy"] > BY_BIGRAMS
+    answer = json.loads(done.stdout)  # nothing else is printed
+    assert answer["metrics"]["merged_accuracy"] > BIGRAM_ACCURACY
     assert answer["path"] == str(folder / "run")
     assert answer["saved"] == ["model.pt"]
     assert answer["still_connected"]

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ray_gossip.causes import Code
-from tests.job.runs import Run, train
+from tests.job.runs import train
 
 pytestmark = pytest.mark.slow
 
@@ -21,16 +21,16 @@ WORDS = (
     ("kind", "at_least", "averaged_bytes"),
     [("Frozen", 0.85, 4 * 650), ("Several", 0.9, 4 * 5002)],
 )
-def test_a_merged_model_is_as_good_as_its_peers(
+def test_the_averaged_model_is_as_accurate_as_its_peers(
     kind: str, at_least: float, averaged_bytes: int, ray: str, tmp_path: Path
 ) -> None:
-    run: Run = train(tmp_path / "run", *WORDS, f"model.factory=tests.zoo:{kind}", address=ray)
+    run = train(tmp_path / "run", *WORDS, f"model.factory=tests.zoo:{kind}", address=ray)
     summary = run.summary
     assert summary["merged_accuracy"] >= at_least, summary
     assert summary["merged_accuracy"] >= max(summary["peer_accuracy"]) - 0.03
     assert summary["rounds"]["averaged"] >= 12
-    # a peer that was called to its rounds early may have one more due when its groupmate is done
-    spoilt = [report["cause"] for report in run.events("RoundReport") if report["outcome"] != "averaged"]
-    assert all(Code.IS_DONE in cause for cause in spoilt), spoilt
+    # A peer whose rounds began early may start one more after its groupmate has finished.
+    causes = [report["cause"] for report in run.events("RoundReport") if report["outcome"] != "averaged"]
+    assert all(Code.IS_DONE in cause for cause in causes), causes
     assert summary["averaged_bytes"] == averaged_bytes
     assert summary["merged_batch_norm"] == ("recalibrated" if kind == "Several" else "none")

@@ -1,4 +1,4 @@
-"""`peer.sampler` in real loops: who sees what while peers come, leave and are killed."""
+"""`peer.sampler` in real loops, while peers join, leave and are killed."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ from torch.utils.data import DataLoader, TensorDataset
 import ray_gossip
 from ray_gossip.testing import RemotePeer
 
-NUM_SAMPLES, NUM_EPOCHS, STEP_S = 200, 4, 0.1  # longer than it takes until a dead peer counts no more
+NUM_SAMPLES, NUM_EPOCHS, STEP_S = 200, 4, 0.1  # in all, longer than it takes to detect a dead peer
 DEADLINE_S = 120.0
-TOLD_S = 6.0  # by then others have heard of what a peer has begun, on busy cores too
+PUBLISHED_S = 6.0  # by then the others know a peer's progress, even on busy cores
 
 
 class Loop:
-    """A process that trains a sample at a time, and notes which and when."""
+    """A process that trains on one sample at a time, and logs each with its time."""
 
     def __init__(self, initial_peers: Sequence[str], founders: int, log: Path) -> None:
         model = nn.Linear(4, 1)
         config = {"gossip": {"steps": 20}, "swarm": {"start_s": 30, "final_s": 20}}
         with contextlib.redirect_stderr(io.StringIO()):
             self.peer = ray_gossip.join(model, initial_peers=initial_peers, founders=founders, config=config)
-        self.num_seen, self._log = 0, log.open("w", buffering=1)  # what it was up to is there when it is killed
-        self.is_done = self.is_to_leave = False
+        self.num_seen, self._log = 0, log.open("w", buffering=1)  # line-buffered, so that the log survives a kill
+        self.is_done = self.should_leave = False
         threading.Thread(target=self._train, daemon=True).start()
 
     def _train(self) -> None:
@@ -47,7 +47,7 @@ class Loop:
                 self.num_seen += 1
                 time.sleep(STEP_S)
                 self.peer.step()
-                if self.is_to_leave:
+                if self.should_leave:
                     return self._end()
         self._end()
 
@@ -77,19 +77,17 @@ def multiaddrs(loop: Loop) -> list[str]:
 
 
 def leave(loop: Loop) -> None:
-    loop.is_to_leave = True
+    loop.should_leave = True
 
 
-def ends(loop: Loop) -> None:
-    """Wait until it has."""
+def wait_until_done(loop: Loop) -> None:
     deadline = time.monotonic() + DEADLINE_S
     while not loop.is_done:
         assert time.monotonic() < deadline
         time.sleep(0.05)
 
 
-def sees(loop: Loop, number: int) -> None:
-    """Wait until it has seen so many samples."""
+def wait_for_samples(loop: Loop, number: int) -> None:
     deadline = time.monotonic() + DEADLINE_S
     while loop.num_seen < number:
         assert time.monotonic() < deadline
@@ -97,13 +95,12 @@ def sees(loop: Loop, number: int) -> None:
 
 
 def seen(folder: Path, number: int) -> list[tuple[float, int]]:
-    """By the loop that was started as this one: when, and which sample."""
+    """Returns the times and samples that the n-th loop has logged."""
     lines = [line.split() for line in (folder / f"{number}.log").read_text().splitlines()]
     return [(float(when), int(sample)) for when, sample in lines]
 
 
-def founded(start: Start, number: int) -> list[RemotePeer]:
-    """So many loops that have begun together."""
+def start_swarm(start: Start, number: int) -> list[RemotePeer]:
     first = start(founders=1)
     first.receive()
     others = [start(first.call(multiaddrs)) for _ in range(number - 1)]
@@ -112,36 +109,34 @@ def founded(start: Start, number: int) -> list[RemotePeer]:
     return [first, *others]
 
 
-def test_every_sample_is_seen_once_an_epoch_while_peers_come_and_leave(start: Start, tmp_path: Path) -> None:
-    loops = founded(start, 3)
+def test_every_sample_is_seen_once_per_epoch_while_peers_join_and_leave(start: Start, tmp_path: Path) -> None:
+    loops = start_swarm(start, 3)
     for loop in loops:
-        loop.call(sees, 20)
+        loop.call(wait_for_samples, 20)
     loops[1].call(leave)
-    loops[1].call(ends)
+    loops[1].call(wait_until_done)
     late = start(loops[0].call(multiaddrs))
     late.receive()
-    late.call(sees, 20)
+    late.call(wait_for_samples, 20)
     for loop in (loops[0], loops[2], late):
-        loop.call(ends)
+        loop.call(wait_until_done)
     counts = Counter(sample for number in range(4) for _, sample in seen(tmp_path, number))
     assert counts == dict.fromkeys(range(NUM_SAMPLES), NUM_EPOCHS)
 
 
 @pytest.mark.slow
-def test_of_a_killed_peer_others_see_what_it_had_not_begun_and_the_last_seconds_again(
-    start: Start, tmp_path: Path
-) -> None:
-    loops = founded(start, 3)
+def test_only_the_last_seconds_of_a_killed_peer_are_repeated(start: Start, tmp_path: Path) -> None:
+    loops = start_swarm(start, 3)
     for loop in loops:
-        loop.call(sees, 20)
+        loop.call(wait_for_samples, 20)
     victim = loops.pop()
     victim.process.kill()
     victim.process.join()
     killed = time.monotonic()
     for loop in loops:
-        loop.call(ends)
+        loop.call(wait_until_done)
     counts = Counter(sample for number in range(3) for _, sample in seen(tmp_path, number))
     assert sorted(counts) == list(range(NUM_SAMPLES))
     assert min(counts.values()) >= NUM_EPOCHS
-    last_seconds = [sample for at, sample in seen(tmp_path, 2) if at > killed - TOLD_S]
+    last_seconds = [sample for at, sample in seen(tmp_path, 2) if at > killed - PUBLISHED_S]
     assert counts.total() - NUM_EPOCHS * NUM_SAMPLES <= len(last_seconds)

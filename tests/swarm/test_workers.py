@@ -1,4 +1,4 @@
-"""Ray workers that are forked from one process for each node: each is a process like any other to whoever starts it."""
+"""A forked Ray worker behaves like a process that was started normally."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ sys.exit(int(sys.argv[1]))
 
 
 class Worker:
-    """What a launcher has started."""
+    """A launcher, and the report of the worker that it started."""
 
     def __init__(self, folder: Path, word: str, environment: Mapping[str, str]) -> None:
         self.program = folder / "program.py"
@@ -51,7 +51,7 @@ class Worker:
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
         assert line, self.process.communicate()
-        self.said: dict[str, Any] = json.loads(line)
+        self.report: dict[str, Any] = json.loads(line)
 
     def end(self) -> None:
         self.process.kill()
@@ -65,7 +65,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def first(folder: Path) -> Iterator[Worker]:
-    """One that keeps the server alive."""
+    """A worker that keeps the server alive."""
     worker = Worker(folder, "wait", {"RG_NUMBER": "1"})
     yield worker
     worker.end()
@@ -73,26 +73,26 @@ def first(folder: Path) -> Iterator[Worker]:
 
 def test_a_worker_begins_as_python_would_start_it(folder: Path, first: Worker) -> None:
     worker = Worker(folder, "3", {"RAY_OWN": "its own", "OMP_NUM_THREADS": "2"})
-    said = worker.said
+    report = worker.report
     assert worker.process.wait(10.0) == 3
     assert worker.process.stdout is not None
     assert worker.process.stdout.read() == "it is over\n"
-    assert said["argv"] == [str(worker.program), "3"]
-    assert said["path"] == said["cwd"] == str(folder)
-    assert (said["own"], said["threads"]) == ("its own", 2)
-    assert said["parent"] == first.said["parent"] != worker.process.pid
-    assert not said["hivemind"]
-    assert not said["ray"]
-    assert said["cpu_s"] < 0.5, "torch alone costs more"
-    for mine, its in zip(said["drawn"], first.said["drawn"], strict=True):
-        assert mine != its
+    assert report["argv"] == [str(worker.program), "3"]
+    assert report["path"] == report["cwd"] == str(folder)
+    assert (report["own"], report["threads"]) == ("its own", 2)
+    assert report["parent"] == first.report["parent"] != worker.process.pid
+    assert not report["hivemind"]
+    assert not report["ray"]
+    assert report["cpu_s"] < 0.5, "importing torch would take longer"
+    for mine, other in zip(report["drawn"], first.report["drawn"], strict=True):
+        assert mine != other
     worker.end()
 
 
 def test_a_signal_reaches_the_worker_and_a_launcher_that_dies_takes_it_along(folder: Path, first: Worker) -> None:
     for number, expected in ((signal.SIGTERM, None), (signal.SIGKILL, -signal.SIGKILL)):
         worker = Worker(folder, "wait", {})
-        pid = psutil.Process(worker.said["pid"])
+        pid = psutil.Process(worker.report["pid"])
         worker.process.send_signal(number)
         code = worker.process.wait(10.0)
         assert code == expected or expected is None
@@ -100,20 +100,20 @@ def test_a_signal_reaches_the_worker_and_a_launcher_that_dies_takes_it_along(fol
         worker.end()
 
 
-def test_a_worker_that_is_killed_ends_its_launcher(folder: Path, first: Worker) -> None:
+def test_a_killed_worker_ends_its_launcher(folder: Path, first: Worker) -> None:
     worker = Worker(folder, "wait", {})
-    os.kill(worker.said["pid"], signal.SIGKILL)
+    os.kill(worker.report["pid"], signal.SIGKILL)
     assert worker.process.wait(10.0) != 0
     worker.end()
 
 
-def test_another_environment_has_another_server(folder: Path, first: Worker) -> None:
+def test_another_environment_gets_another_server(folder: Path, first: Worker) -> None:
     worker = Worker(folder, "0", {"PYTHONPATH": f"{folder}{os.pathsep}{os.environ.get('PYTHONPATH', '')}"})
-    assert worker.said["parent"] != first.said["parent"]
+    assert worker.report["parent"] != first.report["parent"]
     assert worker.process.wait(10.0) == 0
-    server = psutil.Process(worker.said["parent"])
+    server = psutil.Process(worker.report["parent"])
     worker.end()
-    server.terminate()  # it would end by itself, in a minute
+    server.terminate()  # it would exit only after a minute
     server.wait(10.0)
 
 
@@ -122,37 +122,40 @@ def test_where_the_server_cannot_start_a_worker_imports_by_itself(folder: Path) 
     broken.mkdir()
     (broken / "yaml.py").write_text("raise ImportError('it is broken')")
     worker = Worker(folder, "7", {"PYTHONPATH": str(broken)})
-    assert worker.said["pid"] == worker.process.pid
+    assert worker.report["pid"] == worker.process.pid
     _, errors = worker.process.communicate(timeout=30.0)
     assert worker.process.returncode == 7
-    assert "ray_gossip: this worker imports everything by itself: ImportError: it is broken" in errors
+    assert "ray_gossip: starting this worker without the fork server: ImportError: it is broken" in errors
 
 
-def test_a_server_that_hangs_forks_for_nobody_who_has_not_waited_and_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hung_server_is_killed_and_forks_no_abandoned_request(monkeypatch: pytest.MonkeyPatch) -> None:
     name = "\0ray_gossip.workers.test that hangs"
     assert not launcher.start_server("ray_gossip.forking.workers", name, python=sys.executable, within_s=60.0)
-    monkeypatch.setattr(launcher, "name_of", lambda *_: name)
-    first = launcher._ready_server(sys.executable)
+    monkeypatch.setattr(launcher, "server_name", lambda *_: name)
+    first = launcher._connect_to_ready_server(sys.executable)
     server = psutil.Process(launcher.other_end(first)[0])
     server.suspend()
     first.close()
-    given_up = launcher._connected(name)
+    given_up = launcher._connect(name)
     assert given_up is not None
     given_up.close()
     server.resume()
-    launcher._ready_server(sys.executable).close()
+    launcher._connect_to_ready_server(sys.executable).close()
     assert not server.children()
     server.suspend()
     monkeypatch.setattr(launcher, "_START_S", 0.5)
     with pytest.raises(TimeoutError, match="has not answered for"):
-        launcher._ready_server(sys.executable)
+        launcher._connect_to_ready_server(sys.executable)
     server.wait(10.0)
 
 
-def test_a_server_ends_when_nobody_needs_it(folder: Path) -> None:
-    name, (report, its_end) = "@ray_gossip.workers.test", os.pipe()
-    code = f"from ray_gossip.forking.workers import main; main({name!r}.replace('@', chr(0)), {its_end}, idle_s=0.5)"
-    with subprocess.Popen([sys.executable, "-c", code], pass_fds=[its_end]) as process, os.fdopen(report, "rb") as told:
-        os.close(its_end)
-        assert told.read() == launcher.READY
+def test_an_idle_server_exits(folder: Path) -> None:
+    name, (report, write_end) = "@ray_gossip.workers.test", os.pipe()
+    code = f"from ray_gossip.forking.workers import main; main({name!r}.replace('@', chr(0)), {write_end}, idle_s=0.5)"
+    with (
+        subprocess.Popen([sys.executable, "-c", code], pass_fds=[write_end]) as process,
+        os.fdopen(report, "rb") as pipe,
+    ):
+        os.close(write_end)
+        assert pipe.read() == launcher.READY
         assert process.wait(10.0) == 0

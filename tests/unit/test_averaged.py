@@ -1,4 +1,4 @@
-"""What is averaged of a model, as one vector; and what is not."""
+"""Which tensors of a model are averaged. The property tests at the end compose models from common parts."""
 
 import pytest
 import torch
@@ -9,13 +9,13 @@ from ray_gossip.training.averaged import ModelState
 
 
 def vector(state):
-    flat = torch.empty(state.size)
+    flat = torch.full((state.size,), torch.nan)
     state.read(flat)
     return flat
 
 
-def test_frozen_parameters_that_a_loop_moves_are_named():
-    """As the teacher of MoCo, BYOL or DINO."""
+def test_frozen_parameters_that_a_loop_changes_are_reported():
+    """Such as the teacher of MoCo, BYOL or DINO."""
     student, teacher = (nn.Sequential(*(nn.Linear(3, 3) for _ in range(3))) for _ in range(2))
     state = ModelState(nn.ModuleDict({"student": student, "teacher": teacher.requires_grad_(False)}))
     assert state.drifting() == []
@@ -24,7 +24,7 @@ def test_frozen_parameters_that_a_loop_moves_are_named():
     assert state.drifting() == ["teacher.0.weight", "teacher.0.bias", "teacher.1.weight", "3 more"]
 
 
-def test_what_training_moves_though_it_is_not_averaged_is_named():
+def test_persistent_buffers_that_training_changes_are_reported():
     model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2), nn.Linear(2, 2))
     model[0].register_buffer("codebook", torch.zeros(3))
     model[0].register_buffer("mask", torch.ones(3))
@@ -36,10 +36,10 @@ def test_what_training_moves_though_it_is_not_averaged_is_named():
     model[0].get_buffer("codebook").add_(0.1)
     assert state.drifting() == ["0.codebook"]
     state.take_rest(state.rest())
-    assert state.drifting() == [], "a joining peer begins with the swarm's"
+    assert state.drifting() == [], "a joining peer starts from the swarm's values"
 
 
-def test_a_model_that_moves_after_its_state_was_made_is_followed():
+def test_the_state_follows_a_model_that_moves_to_another_device():
     model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4))
     state = ModelState(model)
     before = vector(state)
@@ -50,21 +50,21 @@ def test_a_model_that_moves_after_its_state_was_made_is_followed():
     assert all(parameter.requires_grad for parameter in model.parameters())
 
 
-def test_models_in_bfloat16_hold_the_same_rounded_mean_after_a_round():
+def test_bfloat16_models_hold_the_same_rounded_mean_after_a_round():
     states = [ModelState(nn.Linear(30, 30).bfloat16()) for _ in range(3)]
     mean = torch.stack([vector(state) for state in states]).mean(dim=0)
     for state in states:
         state.add(mean - vector(state))
-        assert (vector(state) == mean.bfloat16()).float().mean() > 0.99  # else a value lies just between two
+        assert (vector(state) == mean.bfloat16()).float().mean() > 0.99  # the others lie exactly between two values
 
 
-def test_a_round_that_took_long_makes_no_variance_negative():
-    """The peers' first round: this one's statistics are those of a new layer in it, and settle while it runs."""
+def test_a_slow_round_makes_no_variance_negative():
+    """In the first round, a new layer's variance drops while the round runs."""
     norm = nn.BatchNorm1d(3)
     model = nn.Sequential(nn.Linear(2, 3), norm)
     state = ModelState(model)
     snapshot, others = vector(state), vector(state)
-    others[-3:] = 0.01  # of variance
+    others[-3:] = 0.01  # the variance
     for _ in range(50):
         model(0.1 * torch.randn(64, 2))
     settled = norm.running_var.clone()
@@ -76,7 +76,7 @@ def test_a_round_that_took_long_makes_no_variance_negative():
 
 
 class OwnNorm(nn.Module):
-    """Neither torch's nor a subclass of it, but known by what it has."""
+    """A norm layer that does not derive from torch's."""
 
     def __init__(self, momentum):
         super().__init__()
@@ -89,7 +89,7 @@ class OwnNorm(nn.Module):
 
 
 @pytest.mark.parametrize(("momentum", "averaged"), [(0.1, ["scale", "running_var"]), (None, ["scale"])])
-def test_a_norm_layer_of_ones_own_is_known_by_its_momentum(momentum, averaged):
+def test_a_custom_norm_layer_is_recognized_by_its_momentum(momentum, averaged):
     assert [part.name for part in ModelState(OwnNorm(momentum)).tensors()] == averaged
 
 
@@ -127,7 +127,7 @@ MEMORY = torch.zeros(20)
         (nn.Linear(4, 4).requires_grad_(False), "no parameters to train", ""),
     ],
 )
-def test_what_cannot_be_averaged_is_named(model, found, fix):
+def test_a_tensor_that_cannot_be_averaged_is_named(model, found, fix):
     with pytest.raises(UserError) as error:
         ModelState(model)
     assert found in str(error.value)
@@ -148,7 +148,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("message", CHANGES)
-def test_a_model_that_changes_after_its_peer_joined_is_refused_and_nothing_is_added(message):
+def test_a_model_that_changes_after_joining_is_refused_and_not_modified(message):
     model = nn.Sequential(
         *(nn.Linear(3, 4), nn.ReLU(), nn.Linear(4, 4), nn.BatchNorm1d(4, affine=False), nn.Linear(3, 4)),
         nn.Linear(3, 4),
@@ -166,7 +166,7 @@ def test_a_model_that_changes_after_its_peer_joined_is_refused_and_nothing_is_ad
     assert all(before[key].equal(value) for key, value in model.state_dict().items())
 
 
-def test_what_is_frozen_later_is_still_averaged():
+def test_tensors_frozen_after_joining_are_still_averaged():
     model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4))
     state = ModelState(model)
     before = vector(state)
@@ -176,17 +176,17 @@ def test_what_is_frozen_later_is_still_averaged():
     assert vector(state).equal(before + 1)
 
 
-def test_peers_with_other_names_shapes_or_types_have_another_layout():
+def test_the_layout_depends_on_averaged_names_and_shapes_only():
     models = [nn.Linear(3, 4), nn.Linear(4, 3), nn.Linear(3, 4, bias=False), nn.Sequential(nn.Linear(3, 4))]
     assert len({ModelState(model).layout for model in models}) == 4
     assert ModelState(nn.Linear(3, 4)).layout == ModelState(nn.Linear(3, 4)).layout
     frozen = nn.Linear(3, 4)
     frozen.bias.requires_grad_(False)
-    assert ModelState(frozen).layout == ModelState(nn.Linear(3, 4, bias=False)).layout  # what does not travel is free
+    assert ModelState(frozen).layout == ModelState(nn.Linear(3, 4, bias=False)).layout
 
 
 class Frozen(nn.Module):
-    """A head that trains on a body that does not."""
+    """A trainable head on a frozen body."""
 
     def __init__(self):
         super().__init__()
@@ -197,7 +197,7 @@ class Frozen(nn.Module):
 
 
 @pytest.mark.parametrize("wrong", [{"body": None}, {"body": torch.zeros(4)}, {"perm": torch.zeros(5).int()}])
-def test_a_rest_that_does_not_fit_is_refused_and_nothing_is_taken(wrong):
+def test_a_mismatching_rest_is_refused_and_not_copied(wrong):
     donor, joining_peer = Frozen(), Frozen()
     rest = {name: value for name, value in (ModelState(donor).rest() | wrong).items() if value is not None}
     before = {key: value.clone() for key, value in joining_peer.state_dict().items()}
@@ -206,7 +206,7 @@ def test_a_rest_that_does_not_fit_is_refused_and_nothing_is_taken(wrong):
     assert all(before[key].equal(value) for key, value in joining_peer.state_dict().items())
 
 
-def test_a_buffer_that_only_one_peer_has_is_passed_over():
+def test_a_non_persistent_buffer_that_only_one_peer_has_is_ignored():
     donor, joining_peer = Frozen(), Frozen()
     donor.register_buffer("position", torch.arange(4.0), persistent=False)
     joining_peer.register_buffer("cache", torch.arange(3.0), persistent=False)
@@ -225,7 +225,7 @@ def test_digests_are_equal_if_models_compute_alike():
     digest = ModelState(one).digest()
     assert ModelState(other).digest() == digest
     other[1].eval()
-    assert ModelState(other).digest() != digest, "in evaluation mode, statistics are constants that count"
+    assert ModelState(other).digest() != digest, "in evaluation mode, statistics are constants of the model"
     for name, tensor in [*one.named_parameters(), *one.named_buffers()]:
         before = tensor.detach().clone()
         tensor.data.view(-1)[0] += 1
@@ -235,7 +235,7 @@ def test_digests_are_equal_if_models_compute_alike():
 
 
 @pytest.mark.parametrize("most", [1, 30, 100])
-def test_a_model_that_travels_in_several_loads_is_the_same(most, monkeypatch):
+def test_a_transfer_in_several_chunks_gives_the_same_state(most, monkeypatch):
     model = nn.Sequential(nn.Linear(5, 7), nn.Conv1d(1, 3, 3), nn.Linear(3, 1))
     whole = vector(ModelState(model))
     monkeypatch.setattr("ray_gossip.training.device._LOAD", most)

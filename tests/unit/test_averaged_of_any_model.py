@@ -10,6 +10,7 @@ from torch.nn.utils import parametrizations, spectral_norm
 
 from ray_gossip.tensor_memory import bytes_of
 from ray_gossip.training.averaged import ModelState
+from tests.unit.test_averaged import vector
 
 DTYPES = [
     *(torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64),
@@ -17,8 +18,8 @@ DTYPES = [
 ]
 
 
-def made(*averaged, persistent=True, **tensors):
-    """A part of a model, and the names of what is averaged of it."""
+def part_with(*averaged, persistent=True, **tensors):
+    """Returns a module with these tensors, and the names of those that should be averaged."""
     module = nn.Module()
     for name, tensor in tensors.items():
         if isinstance(tensor, nn.Parameter):
@@ -29,11 +30,11 @@ def made(*averaged, persistent=True, **tensors):
 
 
 def buffer(dtype, persistent):
-    return made(persistent=persistent, table=torch.randint(0, 2, (2, 3)).to(dtype))
+    return part_with(persistent=persistent, table=torch.randint(0, 2, (2, 3)).to(dtype))
 
 
 def mask(persistent):
-    return made(persistent=persistent, mask=torch.full((3, 3), -torch.inf).triu(1))
+    return part_with(persistent=persistent, mask=torch.full((3, 3), -torch.inf).triu(1))
 
 
 def adapters():
@@ -43,14 +44,14 @@ def adapters():
     return module, ["down.weight", "up.weight"]
 
 
-UNVARIED = [
-    lambda: made(eye=torch.randn(2, 2).expand(3, 2, 2)),
-    lambda: made(persistent=False, cache=None),
-    lambda: made(graph=torch.eye(3).to_sparse() * torch.rand(1).item()),
-    lambda: made(codes=nn.Parameter(torch.randint(0, 255, (5,), dtype=torch.uint8), requires_grad=False)),
-    lambda: made(nothing=nn.Parameter(torch.empty(0, 3))),
-    lambda: made("scale", scale=nn.Parameter(torch.randn(()))),
-    lambda: made(
+FIXED_PARTS = [
+    lambda: part_with(eye=torch.randn(2, 2).expand(3, 2, 2)),
+    lambda: part_with(persistent=False, cache=None),
+    lambda: part_with(graph=torch.eye(3).to_sparse() * torch.rand(1).item()),
+    lambda: part_with(codes=nn.Parameter(torch.randint(0, 255, (5,), dtype=torch.uint8), requires_grad=False)),
+    lambda: part_with(nothing=nn.Parameter(torch.empty(0, 3))),
+    lambda: part_with("scale", scale=nn.Parameter(torch.randn(()))),
+    lambda: part_with(
         "turned", "thin", turned=nn.Parameter(torch.randn(2, 3).T), thin=nn.Parameter(torch.randn(3, 4)[:, ::2])
     ),
     lambda: (nn.Linear(2, 3), ["weight", "bias"]),
@@ -69,7 +70,7 @@ def tied(how):
             second.weight.data = first.weight.data
         case "transposed":
             second.weight.data = first.weight.data.T
-        case "frozen":  # what trains decides
+        case "frozen":  # the trainable name is the one that is averaged
             second.weight.data = first.weight.data
             first.requires_grad_(False)
     return nn.Sequential(first, second), ["1.weight" if how == "frozen" else "0.weight"]
@@ -98,27 +99,27 @@ def parametrized(norm):
 
 STATISTICS = ["running_mean", "running_var"]
 WITH_STATISTICS = [partial(nn.BatchNorm2d, 2), instance_norm, double_norm]
-WITHOUT = [partial(nn.GroupNorm, 1, 2), partial(nn.LayerNorm, 2)]
+WITHOUT_STATISTICS = [partial(nn.GroupNorm, 1, 2), partial(nn.LayerNorm, 2)]
 PIECES = st.one_of(
     st.builds(partial, st.just(buffer), st.sampled_from(DTYPES), st.booleans()),
     st.builds(partial, st.just(mask), st.booleans()),
     st.builds(partial, st.just(tied), st.sampled_from(["assignment", "data", "transposed", "frozen"])),
     st.builds(partial, st.just(normed), st.sampled_from(WITH_STATISTICS), st.just(STATISTICS), st.booleans()),
-    st.builds(partial, st.just(normed), st.sampled_from(WITHOUT), st.just([]), st.booleans()),
+    st.builds(partial, st.just(normed), st.sampled_from(WITHOUT_STATISTICS), st.just([]), st.booleans()),
     st.builds(
         partial,
         st.just(parametrized),
         st.sampled_from([parametrizations.spectral_norm, parametrizations.weight_norm, spectral_norm]),
     ),
-    st.sampled_from(UNVARIED),
+    st.sampled_from(FIXED_PARTS),
 )
 RECIPES = st.lists(PIECES, min_size=1, max_size=6).filter(
-    lambda recipe: any(kind == "parameter" for _, kind in parts_of(recipe))
+    lambda recipe: any(kind == "parameter" for _, kind in expected_parts(recipe))
 )
 
 
-def parts_of(recipe):
-    """What is averaged of such a model: parameters, then statistics."""
+def expected_parts(recipe):
+    """Returns the names and kinds of the averaged tensors: parameters, then statistics."""
     names = [f"{index}.{name}" for index, make in enumerate(recipe) for name in make()[1]]
     kinds = ["statistic" if name.endswith(tuple(STATISTICS)) else "parameter" for name in names]
     return sorted(zip(names, kinds, strict=True), key=lambda part: part[1])
@@ -135,19 +136,13 @@ def build(recipe, seed):
 
 
 def values(model):
-    """All parameters and buffers, bit for bit."""
+    """Returns the bytes of all parameters and buffers."""
     named = [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]
     return {name: bytes_of(tensor) for name, tensor in named}
 
 
-def vector(state):
-    flat = torch.full((state.size,), torch.nan)
-    state.read(flat)
-    return flat
-
-
 def average(states):
-    """A round: each adds the difference between the mean and its own."""
+    """Simulates a round: each peer adds the difference between the mean and its snapshot."""
     snapshots = [vector(state) for state in states]
     mean = torch.stack(snapshots).mean(0)
     for state, snapshot in zip(states, snapshots, strict=True):
@@ -156,8 +151,8 @@ def average(states):
 
 
 @given(RECIPES)
-def test_what_is_averaged_and_its_size(recipe):
-    state, expected = ModelState(build(recipe, 0)), parts_of(recipe)
+def test_averaged_tensors_and_their_size(recipe):
+    state, expected = ModelState(build(recipe, 0)), expected_parts(recipe)
     assert [(part.name, part.kind) for part in state.tensors()] == expected
     assert sum(part.num_bytes for part in state.tensors()) == 4 * state.size
     parameters = [part.num_bytes for part in state.tensors() if part.kind == "parameter"]
@@ -178,7 +173,7 @@ def test_peers_that_average_agree_and_what_is_not_averaged_is_untouched(recipe):
     models = [build(recipe, seed) for seed in range(3)]
     states, before = [ModelState(model) for model in models], [values(model) for model in models]
     mean = average(states)
-    averaged = {name for name, _ in parts_of(recipe)}
+    averaged = {name for name, _ in expected_parts(recipe)}
     both = {f"{index}.{half}.weight" for index, make in enumerate(recipe) for half in "01" if is_tied(make)}
     for model, state, then in zip(models, states, before, strict=True):
         torch.testing.assert_close(vector(state), mean)
@@ -188,7 +183,7 @@ def test_peers_that_average_agree_and_what_is_not_averaged_is_untouched(recipe):
 
 
 @given(RECIPES, st.integers(0, 100))
-def test_a_vector_that_is_written_or_added_is_read_again(recipe, seed):
+def test_write_and_add_are_read_back(recipe, seed):
     state = ModelState(build(recipe, 0))
     written, added = torch.randn(2, state.size, generator=torch.Generator().manual_seed(seed))
     state.write(written)
@@ -219,12 +214,11 @@ def test_momentum_is_averaged_for_every_parameter_that_the_optimizer_steps(recip
 
 
 @given(RECIPES)
-def test_a_joining_peer_holds_what_the_donor_holds(recipe):
+def test_a_joining_peer_ends_up_with_the_donors_tensors(recipe):
     donor, joining_peer = build(recipe, 0), build(recipe, 1)
-    for model, is_donor in ((donor, True), (joining_peer, False)):
-        for module in model.modules():
-            if is_donor and "cache" in module._buffers:
-                module.register_buffer("cache", torch.ones(3), persistent=False)
+    for module in donor.modules():
+        if "cache" in module._buffers:
+            module.register_buffer("cache", torch.ones(3), persistent=False)
     theirs, mine = ModelState(donor), ModelState(joining_peer)
     mine.take_rest(theirs.rest())
     mine.write(vector(theirs))

@@ -1,13 +1,13 @@
-"""Whatever is typed: either it is accepted, or it is one line that names what to mend, exit code 2, soon, and no trace.
+"""Fuzzes the command line: any input is accepted, or is refused quickly with one line, exit code 2 and no files.
 
-What is accepted goes on to a Ray cluster that is not there, which is the line after all others. BAD_INPUT_EXAMPLES=1500
-tries so many inputs of each kind instead of a few.
+Accepted input fails last, at a Ray address where nobody listens. Set BAD_INPUT_EXAMPLES=1500 for a long run.
 """
 
 import contextlib
 import io
 import json
 import os
+import socket
 import sys
 import time
 from pathlib import Path
@@ -24,11 +24,10 @@ from ray_gossip.errors import ConfigError, one_line
 from ray_gossip.tuning.settings import SweepConfig
 
 EXAMPLES = int(os.environ.get("BAD_INPUT_EXAMPLES", "40"))
-SOON_S = 4.0  # of CPU time, since others use the machine too; the first input, which loads Ray, does not count
+MAX_CPU_S = 4.0  # excludes the first command, which imports Ray
 CONFIGS = Path(__file__).parents[2] / "configs"
-NOWHERE = "127.0.0.1:1"
 
-some = settings(
+fuzz = settings(
     max_examples=EXAMPLES,
     deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow, HealthCheck.filter_too_much],
@@ -37,22 +36,23 @@ some = settings(
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
-    """Where the commands are given: it holds an earlier run, and nothing may come into it."""
+    """The working directory of the commands. It holds an earlier run, and must not change."""
     folder = tmp_path_factory.mktemp("here")
     (folder / "earlier").mkdir()
     (folder / "earlier" / "events.jsonl").touch()
     (folder / "loop").symlink_to("loop")
-    with pytest.MonkeyPatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch, socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))  # it never listens, so connections are refused
         patch.chdir(folder)
-        patch.setenv("RAY_ADDRESS", NOWHERE)
+        patch.setenv("RAY_ADDRESS", f"127.0.0.1:{closed.getsockname()[1]}")
         patch.setattr(sys, "path", list(sys.path))
-        answer("train")
-        answer("tune", "space.seed.choice=[1, 2]")
+        run_cli("train")
+        run_cli("tune", "space.seed.choice=[1, 2]")
         yield folder
 
 
-def answer(*words):
-    """Exit code, standard output and standard error of `ray-gossip`."""
+def run_cli(*words):
+    """Returns the exit code, standard output and standard error of `ray-gossip`."""
     out, error = io.StringIO(), io.StringIO()
     with contextlib.redirect_stdout(out), contextlib.redirect_stderr(error):
         try:
@@ -62,10 +62,10 @@ def answer(*words):
     return code, out.getvalue(), error.getvalue()
 
 
-def check(folder, *words, accepted=f"cluster at {NOWHERE}"):
-    """The line with which a command is answered; empty when it was accepted."""
+def check(folder, *words, accepted="cluster at 127.0.0.1:"):
+    """Runs a command, and returns its error line, or "" if the input was accepted."""
     before, started = sorted(folder.rglob("*")), time.process_time()
-    code, out, error = answer(*words)
+    code, out, error = run_cli(*words)
     took_s = time.process_time() - started
     assert sorted(folder.rglob("*")) == before
     if (code, error) == (0, ""):  # help, or data that is ready
@@ -76,7 +76,7 @@ def check(folder, *words, accepted=f"cluster at {NOWHERE}"):
     assert line.startswith("ray-gossip"), line
     assert line.isprintable(), line
     assert len(line) < 2200, line
-    assert took_s < SOON_S, (took_s, line)
+    assert took_s < MAX_CPU_S, (took_s, line)
     event("accepted" if accepted in line else "refused")
     return "" if accepted in line else line
 
@@ -87,7 +87,7 @@ RUN_KEYS = [key for key in SWEEP_KEYS if not key.startswith("tune.")]
 
 
 def properties(schema, section, prefix=""):
-    """Each dotted key, and what JSON Schema says of it; of those that may be null, what it says of the others."""
+    """Yields each dotted key with its JSON Schema. For optional keys, that is the schema of the non-null values."""
     for name, found in section["properties"].items():
         if "$ref" in found:
             yield from properties(schema, schema["$defs"][found["$ref"].rpartition("/")[2]], f"{name}.")
@@ -99,9 +99,12 @@ SCHEMA = dict(properties(SweepConfig.model_json_schema(), SweepConfig.model_json
 PLAUSIBLE = {
     key: [
         json.dumps(each).strip('"')
-        for each in (*told.get("enum", ()), *(told[word] for word in [*BOUNDS, "default"] if word in told))
+        for each in (
+            *schema_entry.get("enum", ()),
+            *(schema_entry[word] for word in [*BOUNDS, "default"] if word in schema_entry),
+        )
     ]
-    for key, told in SCHEMA.items()
+    for key, schema_entry in SCHEMA.items()
 }
 
 
@@ -130,7 +133,7 @@ assigned = known.flatmap(lambda key: st.tuples(st.just(key), st.sampled_from(PLA
 overrides = (assigned | assigned | st.tuples(misspelt, values)).map("=".join)
 
 
-@some
+@fuzz
 @given(override=overrides)
 def test_any_override_is_accepted_or_one_line_that_names_its_key(folder, override):
     line = check(folder, "train", override)
@@ -142,8 +145,8 @@ shipped = st.sampled_from([path.read_text() for path in sorted(CONFIGS.glob("*.y
 
 
 @st.composite
-def spoilt(draw):
-    """A config of ours in which somebody has made a few mistakes."""
+def corrupted_configs(draw):
+    """A shipped config with a few random mistakes."""
     lines = draw(shipped).splitlines()
     for _ in range(draw(st.integers(0, 4))):
         at = draw(st.integers(0, len(lines) - 1))
@@ -160,8 +163,8 @@ def spoilt(draw):
     )
 
 
-@some
-@given(content=spoilt() | st.binary(max_size=40))
+@fuzz
+@given(content=corrupted_configs() | st.binary(max_size=40))
 @pytest.mark.parametrize("command", ["train", "tune"])
 def test_any_file_is_accepted_or_one_line(folder, command, content):
     file = folder.parent / "config.yaml"
@@ -170,7 +173,7 @@ def test_any_file_is_accepted_or_one_line(folder, command, content):
 
 
 def leaf(key):
-    """A distribution for this key, or what is none."""
+    """A valid or invalid search distribution for this key."""
     kinds = st.sampled_from(["choice", "grid", "uniform", "loguniform", "randint", "unifrom"])
     plain = st.sampled_from([yaml.safe_load(word) for word in PLAUSIBLE.get(key, ["1"])])
     some_values = st.lists(plain | plain | st.integers(1, 9) | st.floats(0.01, 1) | values, min_size=1, max_size=3)
@@ -194,7 +197,7 @@ tuned = st.sampled_from([key for key in SWEEP_KEYS if key.startswith("tune.")])
 tunings = tuned.flatmap(lambda key: st.tuples(st.just(key), st.sampled_from(PLAUSIBLE[key]) | values))
 
 
-@some
+@fuzz
 @given(space=spaces, tune=st.lists(tunings.map("=".join), max_size=2))
 def test_any_sweep_is_accepted_or_one_line(folder, space, tune):
     file = folder.parent / "sweep.yaml"
@@ -210,9 +213,9 @@ OPTIONS = {
     "data": "prepare",
 }
 places = words_of(
-    ". loop loop/x earlier earlier/events.jsonl /proc/x /sys/x /dev/null s3:// foo://x file:// :// s3://b?x=1 "
-    "/ip4/127.0.0.1/tcp/65536 /ip4/127.0.0.1/tcp/0 /ip4/999.1.1.1/tcp/1 /dns/a/tcp/1/p2p/Qm -1 -- --json -h",
-    *("", "x" * 300, "x/" * 2000, "s3://a b", "a\nb"),
+    ". loop loop/x earlier earlier/events.jsonl /proc/x /sys/x /dev/null foo://x file:// :// file://b?x=1 "
+    "/ip4/127.0.0.1/tcp/65536 /ip4/127.0.0.1/tcp/0 /ip4/999.1.1.1/tcp/1 /dns/localhost/tcp/1/p2p/Qm -1 -- --json -h",
+    *("", "x" * 300, "x/" * 2000, "file://a b", "a\nb"),  # no s3://, for which pyarrow would use the network
 )
 
 
@@ -221,17 +224,16 @@ def commands(draw):
     command = draw(st.sampled_from(sorted(OPTIONS)))
     words = [command]
     for option in draw(st.lists(words_of(OPTIONS[command]), max_size=3)):
-        words += [draw(st.sampled_from([option, option, option[:-1], f"{option}x"])), draw(places | values)][
-            : draw(st.integers(1, 2))
-        ]
+        spelling = draw(st.sampled_from([option, option, option[:-1], f"{option}x"]))
+        words += [spelling, draw(places | values)][: draw(st.integers(1, 2))]
     return words
 
 
-@some
+@fuzz
 @given(words=commands())
 def test_any_option_is_accepted_or_one_line(folder, words):
     match words[0]:
-        case "peer":  # would start: the last thing that is looked at is refused
+        case "peer":  # it would start, so its last check is made to fail
             check(folder, *words, "--run-dir", "earlier", accepted="already holds a run")
         case "data":
             check(folder, *words, "data.download=false")
@@ -243,9 +245,9 @@ plain = st.none() | st.booleans() | st.integers(-9, 9) | st.floats(allow_nan=Fal
 arguments = st.recursive(plain, lambda each: st.lists(each, max_size=3) | st.dictionaries(st.text(), each, max_size=3))
 
 
-@some
+@fuzz
 @given(words=st.lists(overrides, max_size=3), argument=arguments)
-def test_a_config_is_read_as_it_was_written(words, argument):
+def test_a_config_survives_dump_and_parse(words, argument):
     try:
         values = load(None, words).model_dump()
     except ConfigError:
@@ -255,10 +257,10 @@ def test_a_config_is_read_as_it_was_written(words, argument):
 
 
 def test_every_number_has_bounds_on_both_sides():
-    def is_unbounded(told):
-        told = told.get("items", told)
-        lowest, highest = told.keys() & {BOUNDS[0], BOUNDS[2]}, told.keys() & {BOUNDS[1], BOUNDS[3]}
-        return told.get("type") in ("integer", "number") and not (lowest and highest)
+    def is_unbounded(schema_entry):
+        schema_entry = schema_entry.get("items", schema_entry)
+        lowest, highest = schema_entry.keys() & {BOUNDS[0], BOUNDS[2]}, schema_entry.keys() & {BOUNDS[1], BOUNDS[3]}
+        return schema_entry.get("type") in ("integer", "number") and not (lowest and highest)
 
     assert len(SCHEMA) > 60
-    assert [key for key, told in SCHEMA.items() if is_unbounded(told)] == []
+    assert [key for key, schema_entry in SCHEMA.items() if is_unbounded(schema_entry)] == []

@@ -1,13 +1,9 @@
-"""Checkpoints without a swarm: when one is whole, what is kept, what is sound, who goes on from what."""
-
-from __future__ import annotations
+"""Checkpoints without a swarm: the manifest, the writer, resuming and exporting."""
 
 import json
 import re
-from collections.abc import Mapping
 from pathlib import Path
 from queue import Queue
-from typing import Any
 
 import pytest
 import torch
@@ -21,61 +17,63 @@ from ray_gossip.checkpoints.manifest import (
     Manifest,
     PeerFile,
     all_in,
-    deal,
+    assign_files,
     latest_sound,
     prune,
     save,
     wrong_with,
 )
 from ray_gossip.checkpoints.writer import Saving, Writer, load
-from ray_gossip.config import Config, parse
+from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.resume import can_go_on, ended, place_of, resumption
 from ray_gossip.telemetry import Observer, RunLog
 
-MODEL: dict[str, Any] = {"name": "mlp"}
+MODEL = {"name": "mlp"}
 
 
-def written(place: Path, mark: int, *, peers: int = 2, model: Mapping[str, Any] = MODEL, **fields: Any) -> Manifest:
-    """A whole checkpoint."""
+def write_checkpoint(place, step, states=({}, {}), *, model=MODEL, **fields):
+    """Writes a complete checkpoint, with one peer for each of `states`."""
     files = []
-    for index in range(peers):
+    for index, state in enumerate(states):
         writer = Writer(str(place), peer_index=index)
-        writer.write(mark, {"local_step": mark, "samples": 10 * mark + index, "values": torch.arange(5) + index})
+        writer.write(step, {"local_step": step, "samples": 10 * step + index, **state})
         writer.wait()
         files.append(PeerFile.of(writer.told.get()))
-    of_run = {"run_id": "r", "wall_time": 1.0, "model": dict(model), "num_peers": peers}
-    manifest = Manifest(mark=mark, peers=tuple(files), **{**of_run, **fields})
+    manifest = Manifest(
+        mark=step, run_id="r", wall_time=1.0, model=model, num_peers=len(files), peers=tuple(files), **fields
+    )
     save(str(place), manifest)
     return manifest
 
 
-class TestAManifest:
-    def test_says_which_checkpoints_there_are_and_one_without_it_is_none(self, tmp_path: Path) -> None:
-        first, second = written(tmp_path, 100), written(tmp_path, 1000)
+class TestManifest:
+    def test_only_folders_with_a_manifest_are_checkpoints(self, tmp_path):
+        first, second = write_checkpoint(tmp_path, 100), write_checkpoint(tmp_path, 1000)
         (tmp_path / "000002000").mkdir()
-        (tmp_path / "notes").mkdir()
+        (tmp_path / "²").mkdir()  # a digit to str.isdigit, but not to int
         assert all_in(str(tmp_path)) == [second, first]
         assert all_in(str(tmp_path / "nowhere")) == []
         assert wrong_with(str(tmp_path), second) == ""
-        found = load(str(tmp_path), 1000, second.peers[1].name)
-        assert (found["samples"], found["values"].tolist()) == (10001, [1, 2, 3, 4, 5])
+        assert load(str(tmp_path), 1000, second.peers[1].name)["samples"] == 10001
 
-    @pytest.mark.parametrize("content", [b"", b"{", b"[]", b'{"mark": 5}', b"\xff\xfe"])
-    def test_that_is_damaged_is_a_notice_and_the_one_before_counts(self, tmp_path: Path, content: bytes) -> None:
-        before = written(tmp_path, 100)
-        written(tmp_path, 200)
+    @pytest.mark.parametrize(
+        "content", [b"", b"{", b"[]", b'{"mark": 5}', b"\xff\xfe", pytest.param(b"[" * 200_000, id="nested")]
+    )
+    def test_that_is_damaged_is_a_notice_and_the_one_before_counts(self, tmp_path, content):
+        before = write_checkpoint(tmp_path, 100)
+        write_checkpoint(tmp_path, 200)
         (tmp_path / "000000200" / "manifest.json").write_bytes(content)
-        notices: list[str] = []
+        notices = []
         assert latest_sound(str(tmp_path), model=MODEL, notices=notices) == before
         assert len(notices) == 1
         assert notices[0].startswith("skipping checkpoint 200: its manifest is damaged")
 
-    def test_of_another_model_or_with_files_that_are_not_as_they_were_is_passed_over(self, tmp_path: Path) -> None:
-        before = written(tmp_path, 100)
-        for mark in (200, 300, 400):
-            written(tmp_path, mark)
-        written(tmp_path, 500, model={"name": "cnn"})
+    def test_of_another_model_or_with_files_that_are_not_as_they_were_is_passed_over(self, tmp_path):
+        before = write_checkpoint(tmp_path, 100)
+        for step in (200, 300, 400):
+            write_checkpoint(tmp_path, step)
+        write_checkpoint(tmp_path, 500, model={"name": "cnn"})
         next((tmp_path / "000000200").glob("peer-00-*")).unlink()
         file = next((tmp_path / "000000300").glob("peer-01-*"))
         content = bytearray(file.read_bytes())
@@ -83,33 +81,25 @@ class TestAManifest:
         file.write_bytes(content)
         file = next((tmp_path / "000000400").glob("peer-01-*"))
         file.write_bytes(file.read_bytes()[:-100])
-        notices: list[str] = []
+        notices = []
         assert latest_sound(str(tmp_path), model=MODEL, notices=notices) == before
-        for notice, words in zip(
-            notices,
-            [
-                "500: it was saved from a different model",
-                "400: .*bytes instead of",
-                "300: .*other bytes",
-                "200: .*read",
-            ],
-            strict=True,
-        ):
-            assert re.search(words, notice), notice
+        expected = ["500: .*different model", "400: .*bytes instead of", "300: .*checksum differs", "200: .*read"]
+        for notice, pattern in zip(notices, expected, strict=True):
+            assert re.search(pattern, notice), notice
 
-    def test_prune_keeps_the_latest_the_best_and_what_is_being_written(self, tmp_path: Path) -> None:
-        for mark, accuracy in ((100, 0.5), (200, 0.9), (300, 0.7), (400, 0.8)):
-            written(tmp_path, mark, metrics={"accuracy": accuracy})
-        (tmp_path / "000000050").mkdir()  # of a peer that was lost over it
+    def test_prune_keeps_the_latest_the_best_and_those_in_progress(self, tmp_path):
+        for step, accuracy in ((100, 0.5), (200, 0.9), (300, 0.7), (400, 0.8)):
+            write_checkpoint(tmp_path, step, metrics={"accuracy": accuracy})
+        (tmp_path / "000000050").mkdir()  # left by a peer that was lost while saving
         (tmp_path / "000000500").mkdir()
-        own = prune(str(tmp_path), [100, 200, 300, 400], keep=2, better=lambda each: each.metrics["accuracy"])
+        own = prune(str(tmp_path), [100, 200, 300, 400], keep=2, score=lambda each: each.metrics["accuracy"])
         assert own == [200, 300, 400]
         assert manifests.marks_in(str(tmp_path)) == [500, 400, 300, 200]
 
-    def test_prune_leaves_alone_what_is_not_the_runs_own(self, tmp_path: Path) -> None:
-        """Such as what `--resume` has passed over: it may be damaged, and would take the place of what is sound."""
-        for mark in (100, 150, 200, 300):
-            written(tmp_path, mark)
+    def test_prune_leaves_other_checkpoints_alone(self, tmp_path):
+        """Such as those that `--resume` skipped: they may be damaged, and must not displace intact ones."""
+        for step in (100, 150, 200, 300):
+            write_checkpoint(tmp_path, step)
         (tmp_path / "2023").mkdir()
         assert prune(str(tmp_path), [150], keep=1) == [150]
         assert manifests.marks_in(str(tmp_path)) == [300, 200, 150, 100]
@@ -128,23 +118,16 @@ class TestAManifest:
             ("peer_index", 1),
         ],
     )
-    def test_that_names_what_no_peer_has_written_is_damaged(self, tmp_path: Path, key: str, value: object) -> None:
-        before = written(tmp_path, 100)
-        written(tmp_path, 200)
+    def test_an_invalid_peer_entry_counts_as_damage(self, tmp_path, key, value):
+        before = write_checkpoint(tmp_path, 100)
+        write_checkpoint(tmp_path, 200)
         file = tmp_path / "000000200" / "manifest.json"
         values = json.loads(file.read_text())
         values["peers"][0][key] = value
         file.write_text(json.dumps(values))
-        notices: list[str] = []
+        notices = []
         assert latest_sound(str(tmp_path), model=MODEL, notices=notices) == before
         assert notices[0].startswith("skipping checkpoint 200: its manifest is damaged: ")
-
-    def test_in_a_place_with_other_folders_and_one_that_is_nested_without_end(self, tmp_path: Path) -> None:
-        before = written(tmp_path, 100)
-        (tmp_path / "²").mkdir()
-        (tmp_path / "000000200").mkdir()
-        (tmp_path / "000000200" / "manifest.json").write_text("[" * 200_000)
-        assert latest_sound(str(tmp_path), model=MODEL, notices=[]) == before
 
 
 @given(
@@ -152,9 +135,7 @@ class TestAManifest:
     num_peers=st.integers(1, 12),
     lost=st.integers(0, 2),
 )
-def test_what_was_seen_is_counted_once_whatever_the_number_of_peers(
-    samples: list[int], num_peers: int, lost: int
-) -> None:
+def test_what_was_seen_is_counted_once_whatever_the_number_of_peers(samples, num_peers, lost):
     files = tuple(
         PeerFile(peer_index=index, name=f"{index}", num_bytes=0, digest="", local_step=5, samples=count)
         for index, count in enumerate(samples)
@@ -163,22 +144,22 @@ def test_what_was_seen_is_counted_once_whatever_the_number_of_peers(
     manifest = Manifest(
         mark=5, run_id="", wall_time=0.0, model={}, num_peers=before, peers=files, other_samples=17 * lost
     )
-    dealt = deal(manifest, num_peers=num_peers)
-    assert len(dealt) == num_peers
-    assert sum(share.samples for share in dealt) == sum(samples) + 17 * lost
-    assert {share.file.peer_index for share in dealt} == set(range(min(len(samples), num_peers)))
-    for index, share in enumerate(dealt):
-        assert share.is_own == (num_peers == before and share.file.peer_index == index)
+    assignments = assign_files(manifest, num_peers=num_peers)
+    assert len(assignments) == num_peers
+    assert sum(assignment.samples for assignment in assignments) == sum(samples) + 17 * lost
+    assert {assignment.file.peer_index for assignment in assignments} == set(range(min(len(samples), num_peers)))
+    for index, assignment in enumerate(assignments):
+        assert assignment.is_same_shard == (num_peers == before and assignment.file.peer_index == index)
     if num_peers == before and not lost:
-        assert [share.samples for share in dealt] == samples
+        assert [assignment.samples for assignment in assignments] == samples
 
 
-class TestAWriter:
-    def test_writes_one_at_a_time_and_nothing_is_copied_meanwhile(self, tmp_path: Path) -> None:
+class TestWriter:
+    def test_skips_a_checkpoint_without_copying_while_it_is_busy(self, tmp_path):
         saving, entered, release = Saving(str(tmp_path), every_steps=1, peer_index=0), Queue[None](), Queue[None]()
 
         class Slow:
-            def __reduce__(self) -> Any:
+            def __reduce__(self):
                 entered.put(None)
                 release.get(timeout=10)
                 return (dict, ())
@@ -188,9 +169,9 @@ class TestAWriter:
         saving.after_step(2, lambda: pytest.fail("it made a copy"))
         release.put(None)
         saving.finish()
-        assert [(told.mark, told.cause) for told in saving.told()] == [(2, BUSY), (1, "")]
+        assert [(saved.mark, saved.cause) for saved in saving.told()] == [(2, BUSY), (1, "")]
 
-    def test_tells_of_a_disk_that_does_not_take_it_and_leaves_nothing(self, tmp_path: Path) -> None:
+    def test_reports_a_failed_write(self, tmp_path):
         (tmp_path / "000000001").write_text("in the way")
         writer = Writer(str(tmp_path), peer_index=0)
         writer.write(1, {"local_step": 1, "samples": 1})
@@ -198,25 +179,25 @@ class TestAWriter:
         assert writer.told.get(timeout=10).cause.startswith("could not be saved: ")
 
     @pytest.mark.parametrize("value", [torch.nan, torch.inf])
-    def test_leaves_out_a_peer_that_has_diverged(self, tmp_path: Path, value: float) -> None:
-        """It would be in the mean of all. A mask is infinite on purpose."""
+    def test_refuses_diverged_parameters(self, tmp_path, value):
+        """They would spoil the mean. A mask, however, is infinite on purpose."""
         writer, mask = Writer(str(tmp_path), peer_index=3), torch.tensor([0.0, -torch.inf])
-        for mark, weight in enumerate((torch.ones(2), torch.tensor([1.0, value]))):
+        for step, weight in enumerate((torch.ones(2), torch.tensor([1.0, value]))):
             model = {"weight": weight, "mask": mask}
-            writer.write(mark, {"local_step": 1, "samples": 1, "model": model, "averaged": ["weight"]})
+            writer.write(step, {"local_step": 1, "samples": 1, "model": model, "averaged": ["weight"]})
             writer.wait()
         causes = [writer.told.get(timeout=10).cause for _ in range(2)]
         assert causes == ["", "could not be saved: the parameters of peer 3 are not finite"]
         assert not (tmp_path / "000000001").exists()
 
-    def test_what_it_cannot_read_again_is_one_line(self, tmp_path: Path) -> None:
+    def test_an_unreadable_file_is_one_line(self, tmp_path):
         (tmp_path / "000000001").mkdir()
         (tmp_path / "000000001" / "peer-00.pt").write_bytes(b"no checkpoint")
         with pytest.raises(SwarmError, match=r"checkpoint 1: peer-00\.pt cannot be read"):
             load(str(tmp_path), 1, "peer-00.pt")
 
 
-def test_the_settings_are_checked() -> None:
+def test_the_settings_are_checked():
     assert parse({}).checkpoint.every_s == 600
     by_steps = parse({"checkpoint": {"every_steps": 50}}).checkpoint
     assert (by_steps.every_s, by_steps.every_steps, by_steps.is_on) == (None, 50, True)
@@ -227,42 +208,42 @@ def test_the_settings_are_checked() -> None:
             parse({"checkpoint": wrong})
 
 
-def test_a_run_whose_own_folder_is_gone_goes_on_from_checkpoints_elsewhere(tmp_path: Path) -> None:
+def test_a_run_whose_folder_is_gone_resumes_from_checkpoint_place(tmp_path):
     config = parse({"model": MODEL, "swarm": {"num_peers": 2}, "checkpoint": {"place": str(tmp_path / "elsewhere")}})
     run_dir = tmp_path / "on-a-disk-that-is-gone" / "a"
     place = place_of(config, run_dir)
     assert place is not None
     assert not can_go_on(place, run_dir)
-    written(Path(place), 100, model=config.model.model_dump(mode="json"))
+    write_checkpoint(Path(place), 100, model=config.model.model_dump(mode="json"))
     assert can_go_on(place, run_dir)
     before = resumption(config, run_dir)
     assert before.manifest is not None
     assert (before.manifest.mark, before.records, len(before.peers(2))) == (100, (), 2)
 
 
-def test_the_list_says_by_its_exit_code_that_the_latest_is_damaged(tmp_path: Path) -> None:
+def test_listing_exits_with_3_if_the_latest_checkpoint_is_damaged(tmp_path):
     with RunLog(tmp_path, Observer(parse({})), run_id="a"):
         pass
-    for mark in (100, 200):
-        written(tmp_path / "checkpoints", mark)
+    for step in (100, 200):
+        write_checkpoint(tmp_path / "checkpoints", step)
     assert cli.main(["checkpoints", str(tmp_path)]) == 0
     (tmp_path / "checkpoints" / "000000200" / "manifest.json").write_text("{")
     assert cli.main(["checkpoints", str(tmp_path)]) == 3
 
 
-def test_a_run_that_has_ended_goes_on_if_there_is_more_to_do_and_a_checkpoint(tmp_path: Path) -> None:
-    def asking(**train: Any) -> Config:
+def test_a_finished_run_is_extended_only_with_more_steps_and_a_checkpoint(tmp_path):
+    def config_with(**train):
         return parse({"train": {"local_steps": 100, **train}})
 
-    with RunLog(tmp_path, Observer(asking()), run_id="a") as log:
+    with RunLog(tmp_path, Observer(config_with()), run_id="a") as log:
         log.write_summary(model=log.save("model.pt", b"a model"))
-    summary = ended(asking(), tmp_path)
+    summary = ended(config_with(), tmp_path)
     assert summary is not None
     assert summary["run_id"] == "a"
     for fewer in ({"local_steps": 90}, {"eval_every": 7}):
         with pytest.raises(ConfigError, match=r"set train\.local_steps above 100"):
-            ended(asking(**fewer), tmp_path)
+            ended(config_with(**fewer), tmp_path)
     with pytest.raises(ConfigError, match=r"without a checkpoint .* set model\.weights=.*/model\.pt"):
-        ended(asking(local_steps=200), tmp_path)
-    written(tmp_path / "checkpoints", 100)
-    assert ended(asking(local_steps=200), tmp_path) is None
+        ended(config_with(local_steps=200), tmp_path)
+    write_checkpoint(tmp_path / "checkpoints", 100)
+    assert ended(config_with(local_steps=200), tmp_path) is None

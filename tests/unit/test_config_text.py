@@ -1,4 +1,4 @@
-"""What a config file and an override may hold, how a mistake is told, and what is left out."""
+"""Config files and overrides, their error messages, `ray-gossip keys` and `ray-gossip init`."""
 
 from pathlib import Path
 
@@ -6,11 +6,11 @@ import pytest
 
 from ray_gossip import data
 from ray_gossip.config import DataConfig, dump, load, parse, skipped
-from ray_gossip.config.loading import MOST_BYTES, TextError, read_yaml, write_yaml
+from ray_gossip.config.loading import MAX_BYTES, YamlError, read_yaml, write_yaml
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.preflight import check_configs, raise_on_error
 
-# seventeen lines that stand for 131,072 values
+# 17 lines that expand to 131,072 values
 BOMB = "a: &a [1, 1]\n" + "\n".join(f"{chr(n + 1)}: &{chr(n + 1)} [*{chr(n)}, *{chr(n)}]" for n in range(97, 113))
 
 
@@ -33,7 +33,7 @@ BOMB = "a: &a [1, 1]\n" + "\n".join(f"{chr(n + 1)}: &{chr(n + 1)} [*{chr(n)}, *{
         ("", None),
     ],
 )
-def test_a_word_is_read_as_a_person_means_it(text, value):
+def test_scalars_are_parsed_without_surprises(text, value):
     read = read_yaml(text)
     assert (read, type(read)) == (value, type(value))
     assert read_yaml(write_yaml(read)) == value
@@ -56,8 +56,8 @@ def test_a_word_is_read_as_a_person_means_it(text, value):
         ("a: \x00", 1),
     ],
 )
-def test_what_cannot_be_meant_is_refused_with_its_line(text, line):
-    with pytest.raises(TextError) as error:
+def test_invalid_yaml_is_refused_with_its_line(text, line):
+    with pytest.raises(YamlError) as error:
         read_yaml(text)
     assert error.value.line == line
 
@@ -69,12 +69,12 @@ def test_what_cannot_be_meant_is_refused_with_its_line(text, line):
         (b"seed: 1\nseed: 2\n", "config.yaml, line 2"),
         (b"3", "config.yaml"),
         (b"seed: 1\n\xff\n", "config.yaml, line 2"),
-        (b"seed: 1\n" * MOST_BYTES, "config.yaml"),
+        (b"seed: 1\n" * MAX_BYTES, "config.yaml"),
         (b"gossip.steps: 3\n", "gossip: {steps: ...}"),
         (b"gossip: [1]\n", "gossip=[1]"),
     ],
 )
-def test_a_mistake_in_a_file_is_one_line_that_names_its_place(content, named, tmp_path):
+def test_a_mistake_in_a_file_is_one_line_that_names_its_location(content, named, tmp_path):
     (tmp_path / "config.yaml").write_bytes(content)
     with pytest.raises(ConfigError) as error:
         load(tmp_path / "config.yaml", ["seed=3"])
@@ -108,13 +108,9 @@ def test_a_mistake_in_an_override_is_one_line_that_names_the_key(word, named):
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), b"x", {1: 2}, 2**70, "\udc80", object()])
-def test_an_argument_that_cannot_be_written_down_is_refused(value):
+def test_an_argument_that_is_not_plain_data_is_refused(value):
     with pytest.raises(ConfigError, match=r"data\.args: x"):
         parse({"data": {"factory": "a:b", "args": {"x": value}}})
-
-
-def read_config(text):
-    return parse(read_yaml(text))
 
 
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -132,7 +128,7 @@ CONFIGS = Path(__file__).parents[2] / "configs"
         (["model.norm=group", "model.name=resnet20"], []),
     ],
 )
-def test_a_setting_that_changes_nothing_is_told(overrides, skipped_keys):
+def test_a_setting_without_effect_is_reported(overrides, skipped_keys):
     assert [line.partition("=")[0] for line in skipped(load(None, overrides))] == skipped_keys
 
 
@@ -143,16 +139,16 @@ def test_a_batch_larger_than_all_samples_is_refused():
         load(None, [f"data.batch_size={num_train + 1}"])
 
 
-def test_published_data_that_is_not_on_this_machine_is_told_before_anything_starts(tmp_path):
+def test_missing_local_data_is_reported_before_the_run(tmp_path):
     config = load(None, ["data.name=cifar10", f"data.root={tmp_path}"])
     with pytest.raises(DataError, match=f"there is no {tmp_path}/cifar-10-batches-py"):
         raise_on_error(check_configs([config], address=None))
-    raise_on_error(check_configs([config], address="a-cluster:6379"))  # whose nodes may have it
+    raise_on_error(check_configs([config], address="127.0.0.1:6379"))  # a cluster's nodes may have the data
     (tmp_path / "cifar-10-batches-py").mkdir()
     raise_on_error(check_configs([config], address=None))
 
 
-def test_a_relative_root_counts_from_here_and_a_home_is_that_of_each_node():
+def test_a_relative_root_is_resolved_and_a_home_is_not():
     here = load(None, ["data.name=cifar10", "data.root=some/folder"])
     assert here.data.root == Path.cwd() / "some" / "folder"
     assert load(None, ["data.name=cifar10", "data.root=~/data"]).data.root == Path("~/data")
@@ -161,7 +157,7 @@ def test_a_relative_root_counts_from_here_and_a_home_is_that_of_each_node():
 @pytest.mark.parametrize(
     "path", sorted(set(CONFIGS.glob("*.yaml")) - set(CONFIGS.glob("tune_*.yaml"))), ids=lambda path: path.stem
 )
-def test_every_config_is_read_again_as_it_was_written_and_skips_nothing(path):
+def test_shipped_configs_survive_a_dump_and_skip_nothing(path):
     config = load(path)
-    assert read_config(dump(config)) == config
+    assert parse(read_yaml(dump(config))) == config
     assert skipped(config) == []

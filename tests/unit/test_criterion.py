@@ -1,6 +1,4 @@
-"""What is minimised and measured: classes, numbers, and functions of the user's own."""
-
-from __future__ import annotations
+"""Losses and metrics: classification, regression, and the user's own functions."""
 
 import dataclasses
 import math
@@ -14,7 +12,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from ray_gossip import data, models
 from ray_gossip.config import parse
 from ray_gossip.data import Dataset
 from ray_gossip.errors import ConfigError, DataError
@@ -26,8 +23,8 @@ from tests.unit.trainers import CPU, make_trainer
 YOURS = str(Path(__file__).parents[1] / "yours")
 
 
-def numbers(*label_shape: int) -> Dataset:
-    """y = the sum of x."""
+def regression_data(*label_shape):
+    """Labels are the sum of the inputs."""
     inputs = torch.randn(200, 4, generator=torch.Generator().manual_seed(0))
     labels = inputs.sum(1).view(-1, *(1 for _ in label_shape)).expand(-1, *label_shape).clone()
     return Dataset(
@@ -35,36 +32,36 @@ def numbers(*label_shape: int) -> Dataset:
     )
 
 
-def trainer_of(dataset: Dataset, model: nn.Module, **train: Any) -> Trainer:
+def trainer_of(dataset, model, **train):
     config = parse({"data": {"factory": "my:data"}, "model": {"factory": "my:model"}, "train": train})
     shard = torch.arange(dataset.num_train)
     return Trainer(config, model=model, dataset=dataset, shard=shard, device=CPU)
 
 
 class Scalar(nn.Linear):
-    """One number for a sample, and no dimension for it."""
+    """Returns [batch_size] instead of [batch_size, 1]."""
 
-    def forward(self, inputs: Tensor) -> Tensor:
+    def forward(self, inputs):
         return super().forward(inputs).squeeze(-1)
 
 
-def mean_absolute_error(outputs: Tensor, labels: Tensor) -> Tensor:
+def mean_absolute_error(outputs, labels):
     return (outputs - labels).abs().mean()
 
 
-def named_outputs(outputs: dict[str, Tensor], labels: Tensor) -> Tensor:
+def named_outputs(outputs, labels):
     return F.mse_loss(outputs["mean"], labels)
 
 
-def loses(outputs: Tensor, labels: Tensor) -> Tensor:
+def failing_loss(outputs, labels):
     raise RuntimeError("no such weights")
 
 
-def by_sample(outputs: Tensor, labels: Tensor) -> Tensor:
+def unreduced(outputs, labels):
     return (outputs - labels) ** 2
 
 
-def of_one(outputs: Tensor) -> Tensor:
+def one_argument(outputs):
     return outputs.mean()
 
 
@@ -72,8 +69,8 @@ HERE = "tests.unit.test_criterion"
 
 
 @pytest.mark.parametrize("label_shape", [(), (1,), (3,)])
-def test_numbers_are_learned_by_their_mean_squared_error(label_shape: tuple[int, ...]) -> None:
-    dataset = numbers(*label_shape)
+def test_regression_learns_with_mse(label_shape):
+    dataset = regression_data(*label_shape)
     model = nn.Linear(4, label_shape[0]) if label_shape else Scalar(4, 1)
     trainer = trainer_of(dataset, model, loss="mse", metrics={"mae": f"{HERE}:mean_absolute_error"})
     before = trainer.evaluate()
@@ -88,15 +85,15 @@ def test_numbers_are_learned_by_their_mean_squared_error(label_shape: tuple[int,
     assert after.metrics["mae"] < before.metrics["mae"] / 5
 
 
-def test_a_loss_of_ones_own_takes_whatever_the_model_gives() -> None:
+def test_a_custom_loss_takes_any_model_output():
     class Named(nn.Linear):
-        def forward(self, inputs: Tensor) -> Any:
+        def forward(self, inputs):
             return {"mean": super().forward(inputs)}
 
     torch.manual_seed(0)
-    trainer = trainer_of(numbers(1), Named(4, 1), loss=f"{HERE}:named_outputs")
+    trainer = trainer_of(regression_data(1), Named(4, 1), loss=f"{HERE}:named_outputs")
     torch.manual_seed(0)
-    same = trainer_of(numbers(1), nn.Linear(4, 1), loss="mse")
+    same = trainer_of(regression_data(1), nn.Linear(4, 1), loss="mse")
     for _ in range(5):
         trainer.step()
         same.step()
@@ -111,19 +108,19 @@ class Output:
 
 
 class Wrapping(nn.Linear):
-    """Returns its logits in a structure, with a number for the batch beside them."""
+    """Returns its logits in a nested structure, beside a scalar for the batch."""
 
-    def forward(self, inputs: Tensor) -> Any:
+    def forward(self, inputs):
         logits = super().forward(inputs)
         return Output(logits, {"pair": (logits, inputs.mean()), "name": "linear"})
 
 
-def of_output(outputs: Output, labels: Tensor) -> Tensor:
+def wrapped_loss(outputs, labels):
     return F.cross_entropy(outputs.logits, labels)
 
 
-def precision(outputs: Any, labels: Tensor) -> float:
-    """Of class 1. No mean over batches: of many batches it has no value."""
+def precision(outputs, labels):
+    """The precision of class 1. It cannot be a mean over batches, because it is undefined for many of them."""
     logits = outputs.logits if isinstance(outputs, Output) else outputs
     found = logits.argmax(1) == 1
     if not labels.any():
@@ -131,20 +128,17 @@ def precision(outputs: Any, labels: Tensor) -> float:
     return float((labels[found] == 1).float().mean())
 
 
-def mean_input(outputs: Output, labels: Tensor) -> Tensor:
-    number: Tensor = outputs.parts["pair"][1]
-    return number
+def mean_input(outputs, labels):
+    return outputs.parts["pair"][1]
 
 
 @pytest.mark.parametrize("most_bytes", [2**31, 1000])
 @pytest.mark.parametrize("is_wrapped", [False, True])
-def test_a_metric_is_computed_on_the_whole_test_split(
-    is_wrapped: bool, most_bytes: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_metric_is_computed_on_the_whole_test_split(is_wrapped, most_bytes, monkeypatch):
     monkeypatch.setattr(evaluation, "_BATCH_SIZE", 7)
-    monkeypatch.setattr(evaluation, "_MOST_BYTES", most_bytes)
+    monkeypatch.setattr(evaluation, "_MAX_OUTPUT_BYTES", most_bytes)
     inputs = torch.randn(203, 4, generator=torch.Generator().manual_seed(0))
-    labels, order = (inputs[:, 0] > 1).long(), inputs[:, 0].argsort()  # one class after the other
+    labels, order = (inputs[:, 0] > 1).long(), inputs[:, 0].argsort()  # sorted by class
     inputs, labels = inputs[order], labels[order]
     dataset = Dataset(train_inputs=inputs, train_labels=labels, test_inputs=inputs, test_labels=labels, num_classes=2)
     torch.manual_seed(0)
@@ -163,7 +157,7 @@ def test_a_metric_is_computed_on_the_whole_test_split(
     assert not is_wrapped or found["mean_input"] == pytest.approx(inputs.mean().item(), abs=1e-3)
 
 
-def test_a_metric_that_fails_during_training_is_nan_and_told_once() -> None:
+def test_a_metric_that_fails_during_training_is_nan_and_reported_once():
     trainer = make_trainer(train={"metrics": {"error": f"{HERE}:error_rate"}})
     with torch.no_grad():
         next(trainer.model.parameters()).fill_(torch.nan)
@@ -172,73 +166,46 @@ def test_a_metric_that_fails_during_training_is_nan_and_told_once() -> None:
     assert re.match(r"train\.metrics\.error=.*:error_rate: ValueError: NaN .*; error is NaN$", notice)
 
 
-def error_rate(outputs: Tensor, labels: Tensor) -> float:
+def error_rate(outputs, labels):
     if outputs.isnan().any():
         raise ValueError("NaN")
     return (outputs.argmax(-1) != labels).float().mean().item()
 
 
-def test_a_model_that_gives_a_tuple_in_training_needs_a_loss_of_its_own() -> None:
+def test_a_tuple_in_training_mode_needs_a_custom_loss():
     class Tuple(nn.Linear):
-        def forward(self, inputs: Tensor) -> Any:
+        def forward(self, inputs):
             outputs = super().forward(inputs)
             return (outputs, outputs) if self.training else outputs
 
-    trainer = trainer_of(numbers(1), Tuple(4, 1), loss="mse")
-    with pytest.raises(
-        ConfigError, match=r"^train\.loss=mse: the model gives tuple, not values \[32, 1\], which is .*own"
-    ):
+    trainer = trainer_of(regression_data(1), Tuple(4, 1), loss="mse")
+    with pytest.raises(ConfigError, match=r"^train\.loss=mse: the model gives tuple, not values \[32, 1\], .*own"):
         trainer.step()
 
 
 @pytest.mark.parametrize(
-    ("dataset", "model", "train", "line"),
+    ("model", "train", "line"),
     [
-        (
-            numbers(1),
-            nn.Linear(4, 1),
-            {},
-            "train.loss=cross_entropy is for classes, but the labels are numbers: set",
-        ),
-        (
-            numbers(1),
-            nn.Linear(4, 2),
-            {"loss": "mse"},
-            "the model gives [2, 2], not values [2, 1], which is [batch",
-        ),
-        (
-            numbers(1),
-            nn.Linear(4, 1),
-            {"loss": f"{HERE}:by_sample"},
-            "by_sample returned [2, 1], not one number",
-        ),
-        (numbers(1), nn.Linear(4, 1), {"loss": f"{HERE}:error_rate"}, "error_rate returned float, not one number"),
-        (
-            numbers(1),
-            nn.Linear(4, 1),
-            {"loss": f"{HERE}:loses"},
-            ":loses: RuntimeError: no such weights",
-        ),
-        (
-            numbers(1),
-            nn.Linear(4, 1),
-            {"loss": f"{HERE}:of_one"},
-            "has the parameters (outputs), but is called with",
-        ),
-        (numbers(1), nn.Linear(4, 1), {"loss": f"{HERE}:detached"}, ":detached has no gradient: it must be made of"),
-        (numbers(1), nn.Linear(4, 1), {"loss": f"{HERE}:los"}, "there is no los in tests.unit.test_criterion"),
+        (nn.Linear(4, 1), {"loss": "cross_entropy"}, "cross_entropy is for classes, but the labels are numbers: set"),
+        (nn.Linear(4, 2), {}, "the model gives [2, 2], not values [2, 1], which is [batch"),
+        (nn.Linear(5, 1), {}, "model.factory=my:model: RuntimeError: mat1 and mat2 shapes"),
+        (nn.Linear(4, 1), {"loss": f"{HERE}:unreduced"}, "unreduced returned [2, 1], not one number"),
+        (nn.Linear(4, 1), {"loss": f"{HERE}:error_rate"}, "error_rate returned float, not one number"),
+        (nn.Linear(4, 1), {"loss": f"{HERE}:failing_loss"}, ":failing_loss: RuntimeError: no such weights"),
+        (nn.Linear(4, 1), {"loss": f"{HERE}:one_argument"}, "has the parameters (outputs), but is called with"),
+        (nn.Linear(4, 1), {"loss": f"{HERE}:detached"}, ":detached has no gradient"),
+        (nn.Linear(4, 1), {"loss": f"{HERE}:los"}, "there is no los in tests.unit.test_criterion"),
+        (nn.Linear(4, 1), {"metrics": {"own": f"{HERE}:unreduced"}}, f"own={HERE}:unreduced returned Tensor, not one"),
     ],
 )
-def test_what_does_not_fit_together_is_one_line(
-    dataset: Dataset, model: nn.Module, train: dict[str, Any], line: str
-) -> None:
+def test_an_unsuitable_model_loss_or_metric_is_one_line(model, train, line):
     with pytest.raises(ConfigError) as error:
-        trainer_of(dataset, model, **train)
+        trainer_of(regression_data(1), model, **{"loss": "mse", **train})
     assert line in str(error.value)
     assert "\n" not in str(error.value)
 
 
-def test_the_users_own_functions_see_float32_in_training_and_in_evaluation_whatever_the_precision() -> None:
+def test_custom_functions_get_float32_under_autocast():
     seen.clear()
     trainer = make_trainer(train={"precision": "bf16", "loss": f"{HERE}:contrast"})
     trainer.step()
@@ -246,38 +213,27 @@ def test_the_users_own_functions_see_float32_in_training_and_in_evaluation_whate
     assert set(seen) == {torch.float32}
 
 
-seen: list[torch.dtype] = []
+seen = []
 
 
-def contrast(outputs: Tensor, labels: Tensor) -> Tensor:
+def contrast(outputs, labels):
     product = outputs @ outputs.T
     seen.append(product.dtype)
     return product.mean()
 
 
-def test_a_loss_of_one_element_is_a_number() -> None:
-    trainer = trainer_of(numbers(1), nn.Linear(4, 1), loss=f"{HERE}:one_element")
+def test_a_loss_with_one_element_counts_as_a_scalar():
+    trainer = trainer_of(regression_data(1), nn.Linear(4, 1), loss=f"{HERE}:one_element")
     trainer.step()
     assert trainer.take_progress().loss > 0
 
 
-def one_element(outputs: Tensor, labels: Tensor) -> Tensor:
+def one_element(outputs, labels):
     return F.mse_loss(outputs, labels).reshape(1)
 
 
-def detached(outputs: Tensor, labels: Tensor) -> Tensor:
+def detached(outputs, labels):
     return F.mse_loss(outputs.detach(), labels)
-
-
-def test_what_the_model_raises_is_one_line() -> None:
-    with pytest.raises(ConfigError, match=r"^model\.factory=my:model: RuntimeError: mat1 and mat2 shapes") as error:
-        trainer_of(numbers(1), nn.Linear(5, 1), loss="mse")
-    assert "\n" not in str(error.value)
-
-
-def test_a_metric_that_is_no_number_is_one_line() -> None:
-    with pytest.raises(ConfigError, match=r"train\.metrics\.own=.*:by_sample returned Tensor, not one number"):
-        trainer_of(numbers(3), nn.Linear(4, 3), loss="mse", metrics={"own": f"{HERE}:by_sample"})
 
 
 @pytest.mark.parametrize(
@@ -285,22 +241,22 @@ def test_a_metric_that_is_no_number_is_one_line() -> None:
     [
         ({"loss": "mes"}, "train.loss: 'mes' is neither known nor a package.module:function; did you mean mse?"),
         ({"loss": "my.module:"}, "train.loss: my.module: should be package.module:function"),
-        ({"metrics": {"loss": "a:b"}}, "loss is the name of a curve that there is already"),
+        ({"metrics": {"loss": "a:b"}}, "loss is the name of a built-in metric"),
         ({"metrics": {"f 1": "a:b"}}, "f 1"),
         ({"metrics": {"f1": "b"}}, "b should be package.module:function"),
         ({"metrics": ["a:b"]}, "train.metrics"),
     ],
 )
-def test_a_name_that_is_none_is_one_line_before_anything_starts(train: dict[str, Any], line: str) -> None:
+def test_an_invalid_name_is_refused_by_the_config(train, line):
     with pytest.raises(ConfigError) as error:
         parse({"train": train})
     assert line in str(error.value)
     assert "\n" not in str(error.value)
 
 
-def test_a_function_that_is_not_there_is_seen_in_its_source_before_anything_starts(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_a_missing_function_is_found_from_source_without_importing(
+    monkeypatch,
+):
     monkeypatch.syspath_prepend(YOURS)
     for train, line in (
         ({"loss": "diabetes.regression:hubert"}, r"train\.loss=.*there is no hubert in .*did you mean huber\?"),
@@ -310,51 +266,23 @@ def test_a_function_that_is_not_there_is_seen_in_its_source_before_anything_star
     ):
         with pytest.raises(ConfigError, match=line):
             check_source(parse({"train": train}))
-    assert "diabetes.regression" not in sys.modules  # nothing of it has run
-
-
-def test_a_data_set_of_numbers_says_what_is_wrong_with_it() -> None:
-    inputs = torch.zeros(4, 2)
-    for labels, line in (
-        (torch.zeros(4, dtype=torch.int64), "give num_classes and int64 classes, or float32 numbers to be predicted"),
-        (
-            torch.tensor([0, torch.nan, 0, torch.inf]),
-            "train_labels holds 2 values that are NaN or infinite, in rows 1, 3: ",
-        ),
-    ):
-        with pytest.raises(DataError, match=line):
-            Dataset(train_inputs=inputs, train_labels=labels, test_inputs=inputs, test_labels=labels)
+    assert "diabetes.regression" not in sys.modules
 
 
 @pytest.mark.parametrize("split", ["train", "test"])
-def test_missing_values_are_refused_unless_the_model_handles_them(split: str) -> None:
-    dataset = numbers(1)
+def test_missing_values_are_refused_unless_the_model_handles_them(split):
+    dataset = regression_data(1)
     getattr(dataset, f"{split}_inputs")[7, 2] = torch.nan
     with pytest.raises(DataError, match=rf"{split}_inputs holds 1 value that is NaN or infinite, in row 7: "):
         trainer_of(dataset, nn.Linear(4, 1), loss="mse")
 
     class Filling(nn.Linear):
-        def forward(self, inputs: Tensor) -> Tensor:
+        def forward(self, inputs):
             return super().forward(inputs.nan_to_num())
 
     trainer = trainer_of(dataset, Filling(4, 1), loss="mse")
     trainer.step()
     assert math.isfinite(trainer.evaluate().loss)
-
-
-def test_numbers_are_not_dealt_by_class() -> None:
-    labels = numbers().train_labels
-    config = parse({"data": {"shards": "label_sorted"}}).data
-    with pytest.raises(ConfigError, match=r"data\.shards=label_sorted deals by class, but the labels are numbers"):
-        data.deal(labels, 2, config=config, seed=0)
-    assert data.class_counts(labels, num_classes=None) == ()
-    assert sorted(torch.cat(data.deal(labels, 2, seed=0)).tolist()) == [*range(150)]
-
-
-def test_a_network_by_name_gives_as_many_numbers_as_are_to_be_predicted() -> None:
-    config = parse({"model": {"name": "mlp"}}).model
-    model = models.build(config, in_shape=(1, 8, 8), num_classes=None, num_outputs=3, seed=0)
-    assert model(torch.zeros(2, 1, 8, 8)).shape == (2, 3)
 
 
 class Scales(nn.Module):
@@ -369,17 +297,11 @@ class Scales(nn.Module):
         return self.layer(inputs)
 
 
-def test_a_model_or_metric_that_works_in_place_leaves_the_data_alone():
-    inputs, labels = torch.rand(50, 3), torch.rand(50)  # a target that is no column, as it comes from a table
+def test_in_place_operations_leave_the_data_unchanged():
+    inputs, labels = torch.rand(50, 3), torch.rand(50)  # targets of shape [num_samples], as from a table
     samples = Dataset(train_inputs=inputs, train_labels=labels, test_inputs=inputs, test_labels=labels)
     own = {"clear": f"{__name__}:clear", "r2": "sklearn.metrics:r2_score"}
-    trainer = Trainer(
-        parse({"train": {"loss": "mse", "metrics": own}}),
-        model=Scales(),
-        dataset=samples,
-        shard=torch.arange(50),
-        device=CPU,
-    )
+    trainer = trainer_of(samples, Scales(), loss="mse", metrics=own)
     first, again = trainer.evaluate(), trainer.evaluate()
     assert first == again
     variance = labels.var(correction=0).item()

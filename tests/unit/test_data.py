@@ -1,4 +1,4 @@
-"""Digits, batches, and who gets which samples."""
+"""Data sets, batches, augmentation and shards."""
 
 import dataclasses
 import itertools
@@ -21,7 +21,7 @@ def digits():
 
 
 def numbered(num_samples, *, batch_size, seed=0, device=CPU):
-    """Batches of samples whose image and label are their own number."""
+    """Returns batches in which each input and label is the sample's index."""
     numbers = torch.arange(num_samples)
     return data.Batches(numbers.float(), numbers, batch_size=batch_size, seed=seed, device=device)
 
@@ -30,11 +30,11 @@ def drawn(batches, num_batches):
     return torch.cat([labels for _, labels in itertools.islice(batches, num_batches)])
 
 
-def test_digits_are_those_that_scikit_learn_describes_normalised_and_a_fifth_of_each_class_is_held_out(digits):
+def test_digits_match_scikit_learn_and_are_normalised_and_stratified(digits):
     images = torch.cat((digits.train_inputs, digits.test_inputs))
     train, test = digits.train_labels.bincount(), digits.test_labels.bincount()
     pixels = (images - images.min()) / (images.max() - images.min()) * 16
-    # Figures of sklearn.datasets.load_digits, whose import takes longer than all tests of this file.
+    # From sklearn.datasets.load_digits, whose import takes longer than all tests of this file.
     assert (train + test).tolist() == [178, 182, 177, 183, 181, 182, 181, 179, 174, 180]
     assert pixels.sum().item() == pytest.approx(561_718, abs=1)
     assert ((test / (train + test) - 0.2).abs() < 0.01).all()
@@ -42,7 +42,7 @@ def test_digits_are_those_that_scikit_learn_describes_normalised_and_a_fifth_of_
     assert digits.train_inputs.var().item() == pytest.approx(1, abs=1e-5)
 
 
-def test_data_sets_that_differ_or_are_numbered_in_another_order_have_another_digest(digits):
+def test_the_digest_depends_on_values_and_order(digits):
     digest, order = digits.digest(), torch.arange(digits.num_train).roll(1)
     assert dataclasses.replace(digits, train_inputs=digits.train_inputs.clone()).digest() == digest
     labels = digits.test_labels.clone()
@@ -65,7 +65,7 @@ def test_every_epoch_has_every_sample_once_in_a_new_order(num_samples, batch_siz
     assert num_samples < 10 or not epochs[0].equal(epochs[1])
 
 
-def test_batches_depend_on_their_seed_and_on_nothing_else():
+def test_batches_depend_only_on_their_seed():
     first = drawn(numbered(50, batch_size=8, seed=1), 20)
     torch.rand(3)
     assert first.equal(drawn(numbered(50, batch_size=8, seed=1), 20))
@@ -73,7 +73,7 @@ def test_batches_depend_on_their_seed_and_on_nothing_else():
 
 
 @pytest.mark.parametrize("batch_size", [4, 10, 13, 30])
-def test_who_skips_goes_on_as_if_all_had_been_handed_out_however_many_they_are(batch_size):
+def test_skip_equals_iterating_and_takes_constant_time(batch_size):
     all_of_them, skipped = (numbered(10, batch_size=batch_size) for _ in range(2))
     for _ in range(20):
         next(all_of_them)
@@ -81,14 +81,8 @@ def test_who_skips_goes_on_as_if_all_had_been_handed_out_however_many_they_are(b
     skipped.skip(15 * batch_size)
     for _ in range(20):
         assert torch.equal(next(all_of_them)[1], next(skipped)[1])
-    skipped.skip(10**15)  # three weeks on a small data set, and no reason to wait
+    skipped.skip(10**15)  # would never end if it iterated
     assert len(next(skipped)[1]) == batch_size
-
-
-@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
-def test_cpu_and_cuda_give_the_same_batches():
-    on_cuda = drawn(numbered(50, batch_size=8, device=torch.device("cuda")), 20)
-    assert on_cuda.cpu().equal(drawn(numbered(50, batch_size=8), 20))
 
 
 IID = DataConfig()
@@ -100,7 +94,7 @@ ALL = [IID, DIRICHLET, SORTED, BY_SIZE]
 
 
 def balanced(num_classes, each):
-    """Labels in a shuffled order."""
+    """Returns shuffled labels with `each` samples per class."""
     labels = torch.arange(num_classes).repeat(each)
     return labels[torch.randperm(len(labels), generator=torch.Generator().manual_seed(0))]
 
@@ -117,10 +111,10 @@ def counts(labels, shards):
 )
 @settings(max_examples=40, deadline=None)
 def test_shards_are_disjoint_cover_everything_and_none_is_empty(config, labels, num_shards, seed):
-    dealt = data.deal(torch.tensor(labels), num_shards, config=config, seed=seed)
-    assert len(dealt) == num_shards
-    assert all(len(shard) > 0 for shard in dealt)
-    assert torch.cat(dealt).sort().values.equal(torch.arange(len(labels)))
+    shards = data.deal(torch.tensor(labels), num_shards, config=config, seed=seed)
+    assert len(shards) == num_shards
+    assert all(len(shard) > 0 for shard in shards)
+    assert torch.cat(shards).sort().values.equal(torch.arange(len(labels)))
 
 
 @pytest.mark.parametrize("config", ALL, ids=lambda config: config.shards)
@@ -147,35 +141,49 @@ def test_label_sorted_shards_are_equal_and_have_few_classes():
     assert (100, 100, 50, 0, 0, 0, 0, 0, 0, 0) in found
     others = [counts(labels, data.deal(labels, 4, config=SORTED, seed=seed)) for seed in range(1, 6)]
     assert all(sorted(each) == sorted(found) for each in others)
-    assert any(each != found for each in others), "neighbours would have neighbouring classes whatever the seed"
+    assert any(each != found for each in others), "the order of the shards must depend on the seed"
 
 
-def test_shards_by_size_are_as_unequal_as_they_were_asked_to_be():
+def test_shards_by_size_have_the_requested_proportions():
     labels = balanced(10, 100)
     assert [len(shard) for shard in data.deal(labels, 4, config=BY_SIZE, seed=0)] == [100, 400, 100, 400]
     assert [len(shard) for shard in data.deal(labels, 3, config=BY_SIZE, seed=0)] == [167, 666, 167]
 
 
-def test_a_small_dirichlet_alpha_leaves_a_peer_few_classes_and_a_large_one_is_close_to_iid():
+def test_dirichlet_alpha_controls_the_skew():
     labels = balanced(10, 500)
     even = DataConfig(shards="dirichlet", dirichlet_alpha=1000)
 
     def share_of_three_classes(config):
-        dealt = counts(labels, data.deal(labels, 8, config=config, seed=0))
-        return sum(sum(sorted(each)[-3:]) / sum(each) for each in dealt) / len(dealt)
+        shards = counts(labels, data.deal(labels, 8, config=config, seed=0))
+        return sum(sum(sorted(each)[-3:]) / sum(each) for each in shards) / len(shards)
 
     assert share_of_three_classes(DIRICHLET) > 0.8
     assert share_of_three_classes(even) < 0.35
 
 
-def test_more_peers_than_samples_is_the_users_mistake():
-    with pytest.raises(ConfigError, match=r"swarm\.num_peers=11"):
-        data.deal(torch.zeros(10).long(), 11, config=IID, seed=0)
+@pytest.mark.parametrize(
+    ("labels", "config", "line"),
+    [
+        (torch.zeros(3).long(), IID, "swarm.num_peers=4 is above the 3"),
+        (torch.zeros(10), SORTED, "data.shards=label_sorted splits by class, but the labels are numbers"),
+        (torch.zeros(10, 8).long(), DIRICHLET, "data.shards=dirichlet splits by class, but every sample has labels"),
+    ],
+)
+def test_impossible_shards_are_refused(labels, config, line):
+    with pytest.raises(ConfigError, match=line):
+        data.deal(labels, 4, config=config, seed=0)
+
+
+def test_regression_targets_have_iid_shards_and_no_class_counts():
+    labels = torch.rand(150)
+    assert data.class_counts(labels, num_classes=None) == ()
+    assert sorted(torch.cat(data.deal(labels, 2, seed=0)).tolist()) == [*range(150)]
 
 
 @pytest.mark.parametrize(
     "values", [{"shards": "by_size"}, {"shard_sizes": (1, 2)}, {"shards": "by_size", "shard_sizes": (1, 0)}]
 )
-def test_shard_sizes_that_make_no_sense_are_refused(values):
+def test_invalid_shard_sizes_are_refused(values):
     with pytest.raises(ValueError, match="shard_sizes"):
         DataConfig(**values)

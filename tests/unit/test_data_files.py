@@ -1,9 +1,10 @@
-"""CIFAR-10 and Tiny ImageNet, read from files in exactly the published formats."""
+"""CIFAR-10 and Tiny ImageNet, read from files in their published formats."""
 
 import contextlib
 import hashlib
 import os
 import shutil
+import socket
 import tarfile
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -18,7 +19,7 @@ from torchvision.datasets import CIFAR10
 from ray_gossip import data
 from ray_gossip.config import DataConfig
 from ray_gossip.data import tiny_imagenet
-from ray_gossip.data.node_cache import only_one_process
+from ray_gossip.data.node_cache import node_lock
 from ray_gossip.errors import DataError
 from ray_gossip.plan.expected import PUBLISHED
 from tests.published import NUM_TRAIN_PER_CLASS, WNIDS, class_of, write_cifar10, write_tiny_imagenet
@@ -26,7 +27,7 @@ from tests.published import NUM_TRAIN_PER_CLASS, WNIDS, class_of, write_cifar10,
 
 @pytest.fixture
 def cifar10(tmp_path, monkeypatch):
-    """The small one; torchvision is told its checksums instead of those of the published one."""
+    """A small CIFAR-10, whose checksums replace the published ones in torchvision."""
     md5 = write_cifar10(tmp_path)
     monkeypatch.setattr(CIFAR10, "train_list", [[name, md5[name]] for name, _ in CIFAR10.train_list])
     monkeypatch.setattr(CIFAR10, "test_list", [[name, md5[name]] for name, _ in CIFAR10.test_list])
@@ -43,16 +44,16 @@ def tree(tmp_path_factory):
 def cache(tree, tmp_path_factory):
     """A folder with the decoded images of `tree`."""
     folder = tmp_path_factory.mktemp("cache")
-    told = []
+    progress = []
     config = DataConfig(name="tiny_imagenet", root=tree, cache=folder)
-    data.load(config, on_progress=lambda done, total: told.append((done, total)))
-    assert told == [(done, 10_400) for done in (*range(500, 10_001, 500), 10_400)]
+    data.load(config, on_progress=lambda done, total: progress.append((done, total)))
+    assert progress == [(done, 10_400) for done in (*range(500, 10_001, 500), 10_400)]
     return folder
 
 
 @pytest.fixture
 def tiny(tree, cache, tmp_path):
-    """The tree, and a copy of its cache."""
+    """A config for `tree` with its own copy of the cache."""
     for file in cache.iterdir():
         shutil.copy(file, tmp_path / file.name)
     return DataConfig(name="tiny_imagenet", root=tree, cache=tmp_path)
@@ -60,14 +61,22 @@ def tiny(tree, cache, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PUBLISHED)
-def test_a_plan_knows_what_they_hold(name, request):
+def test_plan_knows_their_shapes(name, request):
     dataset = data.load(request.getfixturevalue({"cifar10": "cifar10", "tiny_imagenet": "tiny"}[name]))
     assert (dataset.in_shape, dataset.num_classes) == PUBLISHED[name]
 
 
+@pytest.fixture
+def dead_server():
+    """The address of a port that refuses connections."""
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        yield f"http://127.0.0.1:{closed.getsockname()[1]}"
+
+
 @contextlib.contextmanager
 def serving(folder):
-    """The files of a folder, by HTTP; yields the address."""
+    """Serves a folder over HTTP, and yields the address."""
 
     class Quiet(SimpleHTTPRequestHandler):
         def log_message(self, format, *arguments):
@@ -81,8 +90,8 @@ def serving(folder):
         thread.join()
 
 
-def complaint(config):
-    """What loading it raises: one line."""
+def load_error(config):
+    """Returns the one-line error of loading this data set."""
     with pytest.raises(DataError) as error:
         data.load(config)
     assert "\n" not in str(error.value)
@@ -109,12 +118,12 @@ def test_a_damaged_or_missing_file_of_cifar10_is_named(cifar10, name):
     content = bytearray(file.read_bytes())
     content[-20] ^= 1
     file.write_bytes(content)
-    assert f"{file} is damaged" in complaint(cifar10)
+    assert f"{file} is damaged" in load_error(cifar10)
     file.unlink()
-    assert f"{file} is missing; fetch https://" in complaint(cifar10)
+    assert f"{file} is missing; fetch https://" in load_error(cifar10)
 
 
-def test_cifar10_is_downloaded_only_where_the_config_asks_for_it(cifar10, tmp_path, monkeypatch, capfd):
+def test_cifar10_is_downloaded_only_on_request(cifar10, tmp_path, monkeypatch, capfd):
     archive = tmp_path / "cifar-10-python.tar.gz"
     with tarfile.open(archive, "w:gz") as tar:
         tar.add(cifar10.root / "cifar-10-batches-py", "cifar-10-batches-py")
@@ -122,16 +131,16 @@ def test_cifar10_is_downloaded_only_where_the_config_asks_for_it(cifar10, tmp_pa
     empty = cifar10.model_copy(update={"root": tmp_path / "empty"})
     with serving(tmp_path) as address:
         monkeypatch.setattr(CIFAR10, "url", f"{address}/{archive.name}")
-        assert "set data.download=true" in complaint(empty)
+        assert "set data.download=true" in load_error(empty)
         assert data.load(empty.model_copy(update={"download": True})).num_train == 100
     assert data.load(empty).num_train == 100
     assert capfd.readouterr() == ("", "")
 
 
-def test_a_download_that_fails_is_one_line(cifar10, tmp_path, monkeypatch):
+def test_a_failed_download_is_one_line(cifar10, tmp_path, monkeypatch, dead_server):
     elsewhere = cifar10.model_copy(update={"root": tmp_path / "empty", "download": True})
-    monkeypatch.setattr(CIFAR10, "url", "http://127.0.0.1:1/cifar-10-python.tar.gz")  # nobody listens there
-    assert "cannot download http://127.0.0.1:1/" in complaint(elsewhere)
+    monkeypatch.setattr(CIFAR10, "url", f"{dead_server}/cifar-10-python.tar.gz")
+    assert f"cannot download {dead_server}/" in load_error(elsewhere)
 
 
 def test_tiny_imagenet_has_the_labels_of_its_tree_and_grey_images_become_rgb(tiny):
@@ -149,14 +158,10 @@ def test_tiny_imagenet_has_the_labels_of_its_tree_and_grey_images_become_rgb(tin
     assert ((grey[:, 0, 0, 0] - torch.arange(200)).abs() <= 2).all()
 
 
-def test_decoded_images_are_read_again_without_the_tree(tiny, tmp_path):
+def test_the_cache_works_without_the_tree_and_is_never_modified(tiny, tmp_path):
     gone = tiny.model_copy(update={"root": tmp_path / "gone"})
-    assert data.load(gone).num_train == 200 * NUM_TRAIN_PER_CLASS
-
-
-def test_what_is_done_to_loaded_images_does_not_reach_the_disk(tiny):
-    data.load(tiny).train_inputs.zero_()
-    assert data.load(tiny).train_inputs.any()
+    data.load(gone).train_inputs.zero_()
+    assert data.load(gone).train_inputs.any()
 
 
 def flip_a_bit(array):
@@ -179,11 +184,11 @@ def flip_a_bit(array):
 def test_a_damaged_cache_is_not_used(tiny, damage):
     damage(tiny.cache / "tiny-imagenet-200.npy")
     gone = tiny.model_copy(update={"root": tiny.cache / "gone"})
-    assert "tiny-imagenet-200.zip" in complaint(gone)
+    assert "tiny-imagenet-200.zip" in load_error(gone)
 
 
 @pytest.mark.slow
-def test_a_damaged_cache_is_made_again_by_one_of_those_that_start_together(tiny, cache, monkeypatch):
+def test_concurrent_loaders_rebuild_a_damaged_cache_once(tiny, cache, monkeypatch):
     flip_a_bit(tiny.cache / "tiny-imagenet-200.npy")
     decoded = []
     decode = tiny_imagenet._decode
@@ -202,7 +207,7 @@ def test_a_damaged_cache_is_made_again_by_one_of_those_that_start_together(tiny,
 
 
 @pytest.mark.slow
-def test_a_tree_that_another_process_has_fetched_meanwhile_is_not_unpacked_again(tiny, tmp_path, monkeypatch):
+def test_a_tree_that_another_process_has_just_downloaded_is_used(tiny, tmp_path, monkeypatch, dead_server):
     source, root = tiny.root / "tiny-imagenet-200", tmp_path / "later"
     root.mkdir()
 
@@ -213,31 +218,28 @@ def test_a_tree_that_another_process_has_fetched_meanwhile_is_not_unpacked_again
             (root / source.name).symlink_to(source)
         yield
 
-    monkeypatch.setattr("ray_gossip.data.node_cache.only_one_process", after_another)
-    monkeypatch.setattr(tiny_imagenet, "URL", "http://127.0.0.1:1/tiny-imagenet-200.zip")  # nobody listens there
-    late = tiny.model_copy(update={"root": root, "cache": tiny.cache and tmp_path / "new", "download": True})
+    monkeypatch.setattr("ray_gossip.data.node_cache.node_lock", after_another)
+    monkeypatch.setattr(tiny_imagenet, "URL", f"{dead_server}/tiny-imagenet-200.zip")
+    late = tiny.model_copy(update={"root": root, "cache": tmp_path / "new", "download": True})
     assert data.load(late).num_train == 200 * NUM_TRAIN_PER_CLASS
 
 
 def edited(tiny, tmp_path, name):
-    """A config of a tree like that of `tiny`, of links but for one file that may be changed; and that file."""
+    """Mirrors the tree with symlinks, but copies the file `name`. Returns a config for the mirror, and that copy."""
     source, copy = tiny.root / "tiny-imagenet-200", tmp_path / "edited" / "tiny-imagenet-200"
-    for folder in (Path(name), *Path(name).parents):
-        (copy / folder).parent.mkdir(parents=True, exist_ok=True)
-    for folder in list(Path(name).parents):
-        (copy / folder).mkdir(exist_ok=True)
+    on_path = (Path(name), *Path(name).parents)
+    (copy / name).parent.mkdir(parents=True)
+    for folder in Path(name).parents:
         for entry in (source / folder).iterdir():
-            target = copy / folder / entry.name
-            if target.exists() or target.relative_to(copy) in (Path(name), *Path(name).parents):
-                continue
-            target.symlink_to(entry)
+            if folder / entry.name not in on_path:
+                (copy / folder / entry.name).symlink_to(entry)
     shutil.copy(source / name, copy / name)
     return tiny.model_copy(update={"root": copy.parent, "cache": tmp_path / "new"}), copy / name
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["val/{wnid}", "val/{wnid}/images", "val/images/{wnid}"])
-def test_validation_images_that_are_sorted_into_class_folders_are_the_same_data(tiny, tmp_path, place):
+def test_validation_images_in_class_folders_give_the_same_data(tiny, tmp_path, place):
     source, copy = tiny.root / "tiny-imagenet-200", tmp_path / "sorted" / "tiny-imagenet-200"
     copy.mkdir(parents=True)
     for name in ("wnids.txt", "train"):
@@ -268,13 +270,13 @@ TRAIN_IMAGE = f"train/{WNIDS[4]}/images/{WNIDS[4]}_0.JPEG"
         (f"train/{WNIDS[0]}/{WNIDS[0]}_boxes.txt", None, "is missing"),
     ],
 )
-def test_a_tree_that_is_not_as_published_is_one_line_and_leaves_no_cache(tiny, tmp_path, name, change, message):
+def test_a_malformed_tree_is_one_line_and_leaves_no_cache(tiny, tmp_path, name, change, message):
     config, file = edited(tiny, tmp_path, name)
     if change is None:
         file.unlink()
     else:
         file.write_text(change(file.read_text()))
-    assert message in complaint(config)
+    assert message in load_error(config)
     assert not (tmp_path / "new").exists()
 
 
@@ -282,11 +284,11 @@ def test_a_tree_that_is_not_as_published_is_one_line_and_leaves_no_cache(tiny, t
 def test_a_damaged_jpeg_is_named_and_leaves_no_cache(tiny, tmp_path, damaged):
     config, file = edited(tiny, tmp_path, TRAIN_IMAGE)
     file.write_bytes(damaged(file.read_bytes()))
-    assert f"{file} is damaged" in complaint(config)
+    assert f"{file} is damaged" in load_error(config)
     assert not list((tmp_path / "new").glob("[!.]*"))
 
 
-def test_a_wait_for_another_process_has_a_deadline(tiny, tmp_path):
+def test_waiting_for_the_node_lock_has_a_deadline(tiny, tmp_path):
     config = tiny.model_copy(update={"cache": tmp_path / "new", "prepare_s": 0.2})
-    with only_one_process(tmp_path / "new", "tiny-imagenet-200", config), pytest.raises(DataError, match="prepare_s"):
+    with node_lock(tmp_path / "new", "tiny-imagenet-200", config), pytest.raises(DataError, match="prepare_s"):
         data.load(config)

@@ -1,5 +1,6 @@
-"""Models and data sets of the user's own: what works, and what is said when something is missing."""
+"""Users' own models, data sets and loops, and the checks that find their mistakes before a run."""
 
+import dataclasses
 import re
 import shutil
 import sys
@@ -23,7 +24,7 @@ CPU = torch.device("cpu")
 
 @pytest.fixture
 def charlm(tmp_path, monkeypatch):
-    """A user's package, importable for a while."""
+    """A user's package that is importable during the test."""
     package = Path(shutil.copytree(YOURS / "charlm", tmp_path / "charlm"))
     monkeypatch.syspath_prepend(tmp_path)
     yield package
@@ -47,7 +48,7 @@ def trainer_of(config, factories=NAMED):
     return Trainer(config, model=model, dataset=dataset, shard=torch.arange(dataset.num_train), device=CPU)
 
 
-def test_a_transformer_of_the_users_own_learns_text_of_the_users_own(charlm):
+def test_a_custom_transformer_learns_a_custom_data_set(charlm):
     config = load(charlm / "config.yaml", ["train.local_steps=40", "data.args.num_characters=20000"])
     check_source(config, NAMED)
     trainer = trainer_of(config)
@@ -58,22 +59,13 @@ def test_a_transformer_of_the_users_own_learns_text_of_the_users_own(charlm):
     assert trainer.evaluate().loss < before - 0.5
 
 
-def test_accuracy_and_loss_are_means_over_all_labels_that_are_not_ignored(charlm):
+def test_accuracy_and_loss_leave_out_ignored_labels(charlm):
     config = own_config(model={"factory": "charlm.transformer:build"})
     whole = data.load(config.data)
     labels = whole.test_labels.clone()
     labels[:, ::2] = data.IGNORED
 
-    def padded():
-        return data.Dataset(
-            train_inputs=whole.train_inputs,
-            train_labels=whole.train_labels,
-            test_inputs=whole.test_inputs,
-            test_labels=labels,
-            num_classes=whole.num_classes,
-        )
-
-    trainer = trainer_of(config, Factories(data=padded))
+    trainer = trainer_of(config, Factories(data=lambda: dataclasses.replace(whole, test_labels=labels)))
     logits = trainer.model(whole.test_inputs)[:, 1::2]
     wanted = whole.test_labels[:, 1::2]
     accuracy, loss, _ = trainer.evaluate()
@@ -81,8 +73,8 @@ def test_accuracy_and_loss_are_means_over_all_labels_that_are_not_ignored(charlm
     assert loss == pytest.approx(nn.functional.cross_entropy(logits.flatten(0, 1), wanted.flatten()).item(), rel=1e-5)
 
 
-def test_texts_without_any_label_that_counts_teach_nothing(charlm):
-    """Their mean loss would be 0 / 0, which looks like a training that has diverged."""
+def test_a_batch_with_only_ignored_labels_changes_nothing(charlm):
+    """Its mean loss would be 0 / 0, which looks like divergence."""
     plain = {"name": "SGD", "momentum": 0, "weight_decay": 0}
     trainer = trainer_of(own_config(model={"factory": "charlm.transformer:build"}, optimizer=plain))
     trainer.batches._labels.fill_(data.IGNORED)
@@ -92,13 +84,7 @@ def test_texts_without_any_label_that_counts_teach_nothing(charlm):
     assert all(map(torch.equal, trainer.model_state().values(), before.values()))
 
 
-def test_samples_with_many_labels_cannot_be_dealt_by_class():
-    labels = torch.zeros(10, 8, dtype=torch.int64)
-    with pytest.raises(ConfigError, match=r"data\.shards=dirichlet"):
-        data.deal(labels, 2, config=parse({"data": {"shards": "dirichlet"}}).data, seed=0)
-
-
-def test_functions_that_are_handed_over_go_before_what_the_config_names(charlm):
+def test_a_function_passed_from_python_takes_precedence_over_the_config(charlm):
     config = own_config(model={"factory": "nowhere:nothing", "args": {"width": 8}})
 
     def linear(num_classes, width):
@@ -111,20 +97,7 @@ def test_functions_that_are_handed_over_go_before_what_the_config_names(charlm):
     assert trainer.model[0].weight.shape[1] == 8
 
 
-def test_a_seed_gives_the_same_parameters_of_an_own_model_and_leaves_the_callers_random_numbers_alone():
-    config = parse({"model": {"factory": "torch.nn:Linear", "args": {"in_features": 4, "out_features": 3}}}).model
-    torch.manual_seed(5)
-    expected = torch.rand(3)
-    torch.manual_seed(5)
-    first, second, other = (
-        next(models.build(config, in_shape=(4,), num_classes=3, seed=seed).parameters()) for seed in (1, 1, 2)
-    )
-    assert torch.equal(torch.rand(3), expected)
-    assert first.equal(second)
-    assert not first.equal(other)
-
-
-def test_an_override_by_name_replaces_the_factory_of_the_file_and_the_other_way_round(tmp_path):
+def test_overriding_name_or_factory_replaces_the_other(tmp_path):
     file = tmp_path / "config.yaml"
     file.write_text("model: {factory: 'a:b'}\ndata: {name: digits}\n")
     config = load(file, ["model.name=mlp", "data.factory=c:d"])
@@ -141,7 +114,7 @@ def test_an_override_by_name_replaces_the_factory_of_the_file_and_the_other_way_
         (["model.name=null"], "name nor factory"),
     ],
 )
-def test_a_contradiction_names_its_keys(words, key):
+def test_conflicting_settings_name_their_keys(words, key):
     with pytest.raises(ConfigError, match=re.escape(key)):
         load(None, words)
 
@@ -153,7 +126,7 @@ def test_a_contradiction_names_its_keys(words, key):
         (b"", "charlm.nine:build", {}, "no module charlm.nine"),
         (b"", "nowhere:build", {}, "no module nowhere"),
         (b"def build(:", "charlm.mine:build", {}, "mine.py, line 1"),
-        (b"NAME = '\xe9'", "charlm.mine:build", {}, "mine.py"),  # no UTF-8
+        (b"NAME = '\xe9'", "charlm.mine:build", {}, "mine.py"),  # not UTF-8
         (b"def build(num_classes, dim): ...", "charlm.mine:build", {}, "'dim'"),
         (b"def build(dim=1, *, heads): ...", "charlm.mine:build", {"dim": 2}, "'heads'"),
         (b"def build(in_shape, /, *rest): ...", "charlm.mine:build", {}, "'in_shape'"),
@@ -190,32 +163,22 @@ def test_a_function_is_checked_without_running_any_code(source, function, args, 
         ("import torch\n\ndef build():\n    return torch.nn.Embedding(100, 3)", "not logits"),
     ],
 )
-def test_what_is_wrong_with_a_users_model_is_one_line_with_its_place(source, mistake, charlm):
+def test_a_mistake_in_a_custom_model_is_one_line_with_its_location(source, mistake, charlm):
     (charlm / "mine.py").write_text(f"{source}\n")
     with pytest.raises(ConfigError, match=r"^model\.factory=charlm\.mine:build.*$") as error:
         trainer_of(own_config(model={"factory": "charlm.mine:build"}))
     assert mistake.format(file=charlm / "mine.py") in str(error.value)
 
 
-@pytest.mark.parametrize(
-    ("sections", "key"),
-    [
-        ({}, "model.name=cnn"),
-        (
-            {
-                "data": {"factory": "charlm.text:next_characters", "augment": "standard"},
-                "model": {"factory": "charlm.transformer:build"},
-            },
-            "data.augment=standard",
-        ),
-    ],
-)
-def test_what_is_for_images_refuses_texts(sections, key, charlm):
-    with pytest.raises(ConfigError, match=key):
-        trainer_of(own_config(**sections))
+def test_image_settings_refuse_text_data(charlm):
+    with pytest.raises(ConfigError, match=r"model\.name=cnn"):
+        trainer_of(own_config())
+    augmented = {"factory": "charlm.text:next_characters", "augment": "standard"}
+    with pytest.raises(ConfigError, match=r"data\.augment=standard"):
+        trainer_of(own_config(data=augmented, model={"factory": "charlm.transformer:build"}))
 
 
-def test_a_loop_without_parameters_is_called_with_nothing(charlm):
+def test_a_loop_without_parameters_takes_no_loop_args(charlm):
     (charlm / "script.py").write_text("def main():\n    pass\n")
     for check in (check_source, check_in_process):
         check(parse({"train": {"loop": "charlm.script:main"}}))

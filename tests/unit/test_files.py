@@ -1,6 +1,4 @@
-"""Files that stay whole, places of results, and streams that nobody reads: on real descriptors."""
-
-from __future__ import annotations
+"""Atomic and append-only files, URIs, and output streams that nobody reads."""
 
 import contextlib
 import io
@@ -9,10 +7,10 @@ import os
 import resource
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from ray_gossip import storage
 from ray_gossip.config import Config
@@ -26,8 +24,8 @@ from tests.unit.telemetry_records import progress, started
 
 
 @contextlib.contextmanager
-def files_of_at_most(num_bytes: int) -> Iterator[None]:
-    """As a disk that is nearly full: a write takes what fits, the next one fails."""
+def files_of_at_most(num_bytes):
+    """Simulates a nearly full disk: a write stores what fits, and the next one fails."""
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (num_bytes, hard))
     try:
@@ -36,7 +34,7 @@ def files_of_at_most(num_bytes: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
-def test_a_journal_holds_whole_records_when_the_disk_is_full_and_grows_again_after_it(tmp_path: Path) -> None:
+def test_a_journal_keeps_whole_records_on_a_full_disk_and_recovers(tmp_path):
     journal = Journal(tmp_path / "journal")
     with files_of_at_most(1000):
         for _ in range(3):
@@ -50,7 +48,7 @@ def test_a_journal_holds_whole_records_when_the_disk_is_full_and_grows_again_aft
 
 
 @pytest.mark.parametrize("scheme", ["", "file://"])
-def test_a_file_that_does_not_fit_leaves_the_one_before_it_and_nothing_else(tmp_path: Path, scheme: str) -> None:
+def test_a_failed_write_leaves_only_the_previous_file(tmp_path, scheme):
     storage.write(f"{scheme}{tmp_path}", "model.pt", b"old")
     with files_of_at_most(100), pytest.raises(OSError, match="File too large"):
         storage.write(f"{scheme}{tmp_path}", "model.pt", b"new" * 100)
@@ -58,7 +56,7 @@ def test_a_file_that_does_not_fit_leaves_the_one_before_it_and_nothing_else(tmp_
     assert list(tmp_path.iterdir()) == [tmp_path / "model.pt"]
 
 
-def test_a_full_disk_costs_the_log_what_does_not_fit_and_is_told_once(tmp_path: Path) -> None:
+def test_a_full_disk_drops_log_records_and_is_reported_once(tmp_path):
     run_dir = tmp_path / "run"
     observer = Observer(Config(), peers=[0])
     with RunLog(run_dir, observer, run_id="a") as log:
@@ -78,14 +76,12 @@ def test_a_full_disk_costs_the_log_what_does_not_fit_and_is_told_once(tmp_path: 
     assert 1 < len(steps) < 100
     assert steps[-1] == 100
 
-    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-
     curves = EventAccumulator(str(run_dir / "peer-00"))
     curves.Reload()
     assert curves.Scalars("train/loss")[-1].step == 100
 
 
-def test_a_run_in_a_folder_whose_name_is_no_text_has_a_summary_that_is(tmp_path: Path) -> None:
+def test_a_folder_name_that_is_not_utf8_survives_in_the_summary(tmp_path):
     run_dir = tmp_path / os.fsdecode(b"\xff run")
     observer = Observer(Config(), peers=[0])
     with RunLog(run_dir, observer, run_id="a") as log:
@@ -93,14 +89,14 @@ def test_a_run_in_a_folder_whose_name_is_no_text_has_a_summary_that_is(tmp_path:
     assert json.loads((run_dir / "summary.json").read_text())["run_dir"] == str(run_dir)
 
 
-def test_a_stream_shows_what_it_has_no_letters_for_as_escapes() -> None:
+def test_unencodable_characters_are_printed_as_escapes():
     written = io.BytesIO()
     stream = screen(io.TextIOWrapper(written, encoding="ascii"))
     print("runs/größe", file=stream, flush=True)
     assert written.getvalue() == b"runs/gr\\xf6\\xdfe\n"
 
 
-def test_a_pipe_that_nobody_reads_any_more_is_written_to_in_silence() -> None:
+def test_writing_to_a_closed_pipe_is_silent():
     read, write = os.pipe()
     pipe = os.fdopen(write, "w")
     stream = screen(pipe)
@@ -113,13 +109,13 @@ def test_a_pipe_that_nobody_reads_any_more_is_written_to_in_silence() -> None:
     pipe.close()
 
 
-def test_a_process_without_standard_output_says_nothing() -> None:
+def test_a_missing_standard_output_is_tolerated():
     print("unseen", file=screen(None), flush=True)
     assert not screen(None).isatty()
 
 
 @pytest.mark.parametrize("words", [["--help"], ["train", "nonsense.yaml"]])
-def test_a_command_whose_output_nobody_reads_keeps_its_exit_code(words: list[str]) -> None:
+def test_a_command_whose_output_nobody_reads_keeps_its_exit_code(words):
     read, write = os.pipe()
     os.close(read)
     command = [sys.executable, "-m", "ray_gossip.cli", *words]
@@ -128,7 +124,7 @@ def test_a_command_whose_output_nobody_reads_keeps_its_exit_code(words: list[str
     assert done.returncode == (0 if words == ["--help"] else 2)
 
 
-def test_the_query_of_a_uri_stays_at_its_end() -> None:
+def test_the_query_of_a_uri_stays_at_its_end():
     place = "s3://bucket/sweeps/a?endpoint_override=localhost%3A9000&scheme=http"
     assert storage.name_of(place) == "a"
     assert storage.parent_of(place) == "s3://bucket/sweeps?endpoint_override=localhost%3A9000&scheme=http"
@@ -137,7 +133,7 @@ def test_the_query_of_a_uri_stays_at_its_end() -> None:
     assert (storage.name_of("/what?/a/"), storage.parent_of("/what?/a/")) == ("a", "/what?")
 
 
-def test_what_is_written_to_a_uri_with_a_query_is_read_from_its_folder(tmp_path: Path) -> None:
+def test_files_are_written_and_read_at_a_uri_with_a_query(tmp_path):
     place = f"file://{tmp_path}/sweep?use_mmap"
     storage.write(place, "report.json", b"{}")
     assert storage.read(place, "report.json") == (tmp_path / "sweep" / "report.json").read_bytes() == b"{}"
@@ -145,13 +141,11 @@ def test_what_is_written_to_a_uri_with_a_query_is_read_from_its_folder(tmp_path:
     for name in ("config.yaml", "swarm/curves"):
         (tmp_path / "run" / name).write_text(name)
     storage.upload(tmp_path / "run", place)
-    assert (storage.read(place, "config.yaml"), storage.read(storage.inside(place, "swarm"), "curves")) == (
-        b"config.yaml",
-        b"swarm/curves",
-    )
+    assert storage.read(place, "config.yaml") == b"config.yaml"
+    assert storage.read(storage.inside(place, "swarm"), "curves") == b"swarm/curves"
 
 
 @pytest.mark.parametrize("run_dir", ["s3://bucket/run", Path("s3://bucket/run"), "file:///tmp/run"])
-def test_a_run_from_python_refuses_a_uri_instead_of_making_a_folder_of_that_name(run_dir: Path | str) -> None:
+def test_a_trainer_refuses_a_uri_as_run_dir(run_dir):
     with pytest.raises(ConfigError, match=r"run_dir=.* is a URI, which only a sweep writes to; name a folder"):
         GossipTrainer(run_dir=run_dir)

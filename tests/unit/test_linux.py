@@ -1,4 +1,5 @@
-"""On a Python that lacks calls of Linux, as conda's does. `tests/job/test_places.py` runs a whole swarm on one."""
+"""The fallbacks for Pythons without memfd and pidfd, such as conda's. `tests/job/test_places.py` runs a swarm on
+one."""
 
 import contextlib
 import errno
@@ -15,7 +16,7 @@ from ray_gossip.gossip.shared_memory import Memory
 from ray_gossip.linux import end_of, memory_file, process_file
 
 
-@pytest.fixture(autouse=True, params=[False, True], ids=["as it is", "without"])
+@pytest.fixture(autouse=True, params=[False, True], ids=["native", "fallback"])
 def _python(request, monkeypatch):
     if request.param:
         monkeypatch.delattr(os, "memfd_create", raising=False)
@@ -25,7 +26,7 @@ def _python(request, monkeypatch):
 
 @contextlib.contextmanager
 def sleeping():
-    """A process to be signalled, which ends with the context whatever has failed there."""
+    """Yields a process to signal, and kills it at the end."""
     with subprocess.Popen(["sleep", "100"]) as process:
         try:
             yield process
@@ -33,7 +34,7 @@ def sleeping():
             process.kill()
 
 
-def test_memory_is_shared_by_its_descriptor_and_stays_in_this_process():
+def test_memory_is_shared_by_descriptor_and_not_inherited():
     memory = Memory(4, num_kept=0)
     memory.snapshot.fill_(3.0)
     assert Memory(4, num_kept=0, file=os.dup(memory.file)).snapshot.tolist() == [3.0] * 4
@@ -56,7 +57,7 @@ def test_a_process_can_be_waited_for_and_signalled_by_its_descriptor():
     os.close(file)
 
 
-def test_the_end_of_a_process_is_seen_by_kernels_that_have_no_descriptors_of_them(monkeypatch):
+def test_the_end_of_a_process_is_detected_on_kernels_without_pidfd(monkeypatch):
     def none(pid):
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
 

@@ -1,4 +1,4 @@
-"""A module's own mode is the user's: in training, evaluation and recalibration."""
+"""Training, evaluation and recalibration respect the modes that the user has set on modules."""
 
 import copy
 
@@ -18,7 +18,7 @@ CPU = torch.device("cpu")
 
 
 class TwoNorms(nn.Module):
-    """The first is a constant of the user's, the second trains."""
+    """The user has put the first norm layer into evaluation mode; the second trains."""
 
     def __init__(self):
         super().__init__()
@@ -33,7 +33,7 @@ class TwoNorms(nn.Module):
 
 
 class Merging(nn.Linear):
-    """An adapter that is folded into the weight for evaluation, as train() says."""
+    """An adapter that train(False) merges into the weight."""
 
     merged = False
 
@@ -54,7 +54,7 @@ def modes_of(model):
     return [module.training for module in model.modules()]
 
 
-def test_evaluation_gives_each_module_its_own_mode_back_even_where_it_fails():
+def test_evaluating_restores_each_mode_even_after_an_error():
     model = TwoNorms()
     before = modes_of(model)
     with evaluating(model):
@@ -65,7 +65,7 @@ def test_evaluation_gives_each_module_its_own_mode_back_even_where_it_fails():
     assert modes_of(model) == before
 
 
-def test_adapters_that_merge_for_evaluation_are_taken_apart_again():
+def test_adapters_that_merge_for_evaluation_are_unmerged():
     merging = Merging(2, 2)
     weight = merging.weight.detach().clone()
     with evaluating(nn.Sequential(nn.Linear(2, 2), merging)):
@@ -85,7 +85,7 @@ def test_training_and_evaluation_leave_layers_in_evaluation_mode_alone():
     assert model.free.num_batches_tracked.item() == 3
 
 
-def test_recalibration_measures_layers_in_training_mode_and_no_others():
+def test_recalibration_measures_only_layers_in_training_mode():
     model = TwoNorms()
     trainer = trainer_of(model, seed=5)
     assert trainer.finish_statistics() == "recalibrated"
@@ -98,7 +98,7 @@ def test_recalibration_measures_layers_in_training_mode_and_no_others():
     assert modes_of(model) == modes_of(TwoNorms())
 
 
-def test_a_body_that_train_keeps_in_evaluation_mode_has_no_statistics_to_measure():
+def test_a_frozen_body_is_not_recalibrated():
     config = ModelConfig(factory="elsewhere:Frozen")
     model = models.build(config, in_shape=(1, 8, 8), num_classes=10, seed=0, factory=zoo.Frozen)
     assert model.head.training
@@ -111,7 +111,7 @@ def test_a_body_that_train_keeps_in_evaluation_mode_has_no_statistics_to_measure
     assert (model.norm.running_mean == -1).all()
 
 
-def test_a_model_in_evaluation_mode_stays_there_and_says_so():
+def test_a_model_in_evaluation_mode_stays_there_with_a_notice():
     model = models.build(ModelConfig(), in_shape=(1, 8, 8), num_classes=10, seed=0).eval()
     trainer = trainer_of(model, train={})
     trainer.step()
@@ -119,14 +119,14 @@ def test_a_model_in_evaluation_mode_stays_there_and_says_so():
     assert "evaluation mode" in trainer.notices[0]
 
 
-def test_without_samples_to_measure_statistics_stay_the_mean_of_the_peers():
+def test_without_recalibration_statistics_stay_averaged():
     trainer = make_trainer(model=with_batch_norm(), train={"recalibrate_samples": 0})
     before = trainer.model_state()
     assert trainer.finish_statistics() == "averaged"
     assert all(map(torch.equal, before.values(), trainer.model_state().values()))
 
 
-def test_peers_with_other_shards_measure_the_same_statistics():
+def test_recalibration_does_not_depend_on_the_shard():
     model = with_batch_norm()
     first, second = (
         make_trainer(model=copy.deepcopy(model), shard=shard, train={"recalibrate_samples": 100})
@@ -139,16 +139,14 @@ def test_peers_with_other_shards_measure_the_same_statistics():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shards", ["iid", "dirichlet"])
-def test_a_merged_model_with_batch_norm_is_no_worse_than_its_peers(shards):
-    config = parse(
-        {
-            "data": {"shards": shards, "dirichlet_alpha": 0.3},
-            "model": {"name": "resnet20"},
-            "train": {"local_steps": 12, "recalibrate_samples": 500},
-        }
-    )
-    dealt = data.deal(DIGITS.train_labels, 4, config=config.data, seed=0)
-    peers = [Trainer(config, model=build_model(config), dataset=DIGITS, shard=shard, device=CPU) for shard in dealt]
+def test_an_averaged_model_with_batch_norm_is_no_worse_than_its_peers(shards):
+    data_config = {"shards": shards, "dirichlet_alpha": 0.3}
+    train = {"local_steps": 12, "recalibrate_samples": 500}
+    config = parse({"data": data_config, "model": {"name": "resnet20"}, "train": train})
+    shards_of_peers = data.deal(DIGITS.train_labels, 4, config=config.data, seed=0)
+    peers = [
+        Trainer(config, model=build_model(config), dataset=DIGITS, shard=shard, device=CPU) for shard in shards_of_peers
+    ]
     for _ in range(2):
         for peer in peers:
             for _ in range(6):

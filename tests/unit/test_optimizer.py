@@ -1,4 +1,4 @@
-"""Optimizers, of torch and of the user's own, their arguments and learning rate, and what is told of them at once."""
+"""Building optimizers, the learning rate schedule, and the transfer of optimizer state to another peer."""
 
 import pytest
 import torch
@@ -38,7 +38,7 @@ def own(tmp_path, monkeypatch):
     return name
 
 
-def test_settings_reach_the_optimizer_and_one_that_it_lacks_is_told():
+def test_settings_reach_the_optimizer_and_unsupported_ones_are_reported():
     words = ["optimizer.name=AdamW", "optimizer.args={betas: [0.9, 0.98], eps: 1e-6}", "optimizer.momentum=0.5"]
     config = load(None, words).optimizer
     check_optimizer(config)
@@ -81,14 +81,14 @@ def built(words):
         (["optimizer.factory={own}:Signs"], "optimizer.factory=own_", "optimizer.lr"),
     ],
 )
-def test_an_optimizer_that_cannot_work_is_refused_with_its_key(words, key, fix, own):
+def test_an_invalid_optimizer_is_refused_with_its_key(words, key, fix, own):
     with pytest.raises(ConfigError) as error:
         built([word.replace("{own}", own) for word in words])
     assert key in str(error.value)
     assert fix in str(error.value)
 
 
-def test_an_optimizer_of_ones_own_gets_the_tensors_the_learning_rate_and_its_arguments(own):
+def test_a_custom_optimizer_gets_parameters_lr_and_args(own):
     config = load(None, [f"optimizer.factory={own}:Signs", "optimizer.lr=0.5", "optimizer.args={scale: 0.1}"])
     check_in_process(config)
     model = nn.Linear(2, 2)
@@ -108,20 +108,20 @@ def test_an_optimizer_of_ones_own_gets_the_tensors_the_learning_rate_and_its_arg
         (["optimizer.factory={own}:by_dimension", "optimizer.args={decay: 0.1}"], 0.001),
     ],
 )
-def test_a_learning_rate_that_nobody_has_chosen_is_the_optimizers_own(own, words, lr):
+def test_the_default_learning_rate_depends_on_the_optimizer(own, words, lr):
     config = load(None, [word.replace("{own}", own) for word in words])
     optimizer, _ = build_optimizer(config.optimizer, nn.Linear(2, 2))
     assert optimizer.param_groups[0]["lr"] == lr
 
 
-def test_a_weight_decay_that_a_factory_does_not_take_is_told(own):
+def test_weight_decay_is_reported_as_skipped_for_a_factory(own):
     words = [f"optimizer.factory={own}:by_dimension", "optimizer.args={decay: 0.3}", "optimizer.weight_decay=0.2"]
     optimizer, notices = build_optimizer(load(None, words).optimizer, nn.Linear(2, 2))
     assert [group["weight_decay"] for group in optimizer.param_groups] == [0.3, 0.01]
     assert notices[0].startswith("optimizer.weight_decay=0.2 is skipped")
 
 
-def test_the_schedule_acts_through_a_wrapper_of_the_optimizer():
+def test_the_schedule_works_through_an_optimizer_wrapper():
     class Wrapper(torch.optim.Optimizer):
         def __init__(self, inner):
             self.inner = inner
@@ -143,7 +143,7 @@ def test_the_schedule_acts_through_a_wrapper_of_the_optimizer():
 
 @pytest.mark.parametrize("name", ["SGD", "AdamW", "Adam", "RMSprop", "Adagrad", "NAdam"])
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=NEEDS_GPU)])
-def test_any_optimizer_of_torch_does_local_steps(name, device):
+def test_torch_optimizers_take_local_steps(name, device):
     optimizer = {"name": name, "lr": 1e-3}
     trainer = make_trainer(optimizer=optimizer, model=with_batch_norm(), device=torch.device(device))
     before = state_of(trainer)
@@ -170,7 +170,7 @@ def test_the_learning_rate_rises_and_falls_to_zero(schedule, local_steps, warmup
     assert found == pytest.approx(expected)
 
 
-def test_momentum_is_averaged_where_the_config_asks_for_it_and_changes_no_local_step():
+def test_average_momentum_enlarges_the_state_and_changes_no_local_step():
     plain, averaging = make_trainer(), make_trainer(gossip={"average_momentum": True})
     for trainer in (plain, averaging):
         for _ in range(5):
@@ -179,7 +179,7 @@ def test_momentum_is_averaged_where_the_config_asks_for_it_and_changes_no_local_
     assert averaging.averaged.size == 2 * plain.averaged.size
 
 
-def test_an_optimizer_takes_the_parameters_that_train():
+def test_only_trainable_parameters_are_optimized():
     model = with_batch_norm()
     model.get_submodule("1").requires_grad_(False)
     model.register_parameter("codes", nn.Parameter(torch.zeros(3, dtype=torch.uint8), requires_grad=False))
@@ -187,6 +187,5 @@ def test_an_optimizer_takes_the_parameters_that_train():
     before = trainer.model_state()
     trainer.step()
     assert len(trainer.optimizer.param_groups[0]["params"]) == 4
-    assert [name for name, value in trainer.model_state().items() if value.equal(before[name])] == [
-        *("codes", "1.weight", "1.bias")
-    ]
+    unchanged = [name for name, value in trainer.model_state().items() if value.equal(before[name])]
+    assert unchanged == ["codes", "1.weight", "1.bias"]

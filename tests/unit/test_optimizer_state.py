@@ -1,13 +1,8 @@
 """What an optimizer remembers survives the way to another peer."""
 
-from __future__ import annotations
-
-from collections.abc import Callable
-
 import pytest
 import torch
-from torch import Tensor, nn
-from torch.optim import Optimizer
+from torch import nn
 
 from ray_gossip.training.modes import set_training
 from ray_gossip.training.optimizer import keep_compiler_out
@@ -16,14 +11,14 @@ from tests.unit.trainers import ScheduleFree
 
 keep_compiler_out()
 
-KINDS: dict[str, Callable[..., Optimizer]] = {
+KINDS = {
     name: getattr(torch.optim, name)
-    for name in sorted(torch.optim.__all__ if hasattr(torch.optim, "__all__") else [])
+    for name in sorted(torch.optim.__all__)
     if isinstance(getattr(torch.optim, name), type) and name not in ("Optimizer", "LBFGS", "SparseAdam", "Muon")
 } | {"ScheduleFree": ScheduleFree}
 
 
-def made(kind: str, seed: int) -> tuple[nn.Module, Optimizer]:
+def model_and_optimizer(kind, seed):
     torch.manual_seed(seed)
     model = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 2))
     options = {"momentum": 0.9} if kind in ("SGD", "RMSprop") else {}
@@ -32,7 +27,7 @@ def made(kind: str, seed: int) -> tuple[nn.Module, Optimizer]:
     return model, optimizer
 
 
-def trained(model: nn.Module, optimizer: Optimizer, *, steps: int) -> list[Tensor]:
+def trained(model, optimizer, *, steps):
     generator = torch.Generator().manual_seed(1)
     for _ in range(steps):
         optimizer.zero_grad()
@@ -42,20 +37,19 @@ def trained(model: nn.Module, optimizer: Optimizer, *, steps: int) -> list[Tenso
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_who_takes_it_over_steps_on_bit_for_bit(kind: str) -> None:
-    donor, joining_peer = made(kind, 0), made(kind, 1)
+def test_imported_state_continues_bit_for_bit(kind):
+    donor, joining_peer = model_and_optimizer(kind, 0), model_and_optimizer(kind, 1)
     trained(*donor, steps=5)
     joining_peer[0].load_state_dict(donor[0].state_dict())
-    memory = memory_of(donor[1])
-    assert memory
-    assert all(tensor.device.type == "cpu" for tensor in memory.values())
-    take_memory(joining_peer[1], memory)
-    for own, theirs in zip(trained(*joining_peer, steps=5), trained(*donor, steps=5), strict=True):
-        assert torch.equal(own, theirs)
+    exported = memory_of(donor[1])
+    assert exported
+    expected = trained(*donor, steps=5)  # before the import, so the exported state must be a copy
+    take_memory(joining_peer[1], exported)
+    assert all(map(torch.equal, trained(*joining_peer, steps=5), expected))
 
 
-def test_it_lies_in_memory_as_the_parameters_do() -> None:
-    """A fused optimizer on a GPU takes nothing else."""
+def test_imported_state_has_the_strides_of_the_parameters():
+    """Fused optimizers require that."""
     models = [nn.Conv2d(3, 4, 3).to(memory_format=torch.channels_last) for _ in range(2)]
     donor, joining_peer = (torch.optim.Adam(model.parameters()) for model in models)
     models[0](torch.randn(1, 3, 8, 8)).sum().backward()
@@ -66,46 +60,36 @@ def test_it_lies_in_memory_as_the_parameters_do() -> None:
     assert torch.equal(joining_peer.state[weight]["exp_avg"], theirs["exp_avg"])
 
 
-def test_it_is_a_copy() -> None:
-    model, optimizer = made("Adam", 0)
-    trained(model, optimizer, steps=1)
-    memory = memory_of(optimizer)
-    before = {name: tensor.clone() for name, tensor in memory.items()}
-    trained(model, optimizer, steps=1)
-    assert all(torch.equal(tensor, before[name]) for name, tensor in memory.items())
-
-
-def test_hyperparameters_stay_those_of_the_joining_peer() -> None:
-    donor, joining_peer = made("AdamW", 0), made("AdamW", 1)
+def test_importing_keeps_the_hyperparameters():
+    donor, joining_peer = model_and_optimizer("AdamW", 0), model_and_optimizer("AdamW", 1)
     trained(*donor, steps=2)
     joining_peer[1].param_groups[0]["lr"] = 0.5
     take_memory(joining_peer[1], memory_of(donor[1]))
     assert joining_peer[1].param_groups[0]["lr"] == 0.5
 
 
-@pytest.mark.parametrize("kind", ["SGD", "Adam"])
-def test_what_another_kind_remembers_is_passed_over(kind: str) -> None:
-    donor, joining_peer = made("RMSprop", 0), made(kind, 1)
+@pytest.mark.parametrize(
+    ("kind", "model"),
+    [
+        ("SGD", nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 2))),
+        ("Adam", nn.Sequential(nn.Linear(5, 8), nn.Linear(8, 2))),
+        ("Adam", nn.Linear(4, 8)),
+    ],
+)
+def test_state_of_another_class_or_other_parameters_is_ignored(kind, model):
+    donor = model_and_optimizer("Adam", 0)
     trained(*donor, steps=2)
-    take_memory(joining_peer[1], memory_of(donor[1]))
-    assert joining_peer[1].state_dict()["state"] == {}
+    optimizer = KINDS[kind](model.parameters())
+    take_memory(optimizer, memory_of(donor[1]))
+    assert optimizer.state_dict()["state"] == {}
 
 
-def test_what_belongs_to_other_parameters_is_passed_over() -> None:
-    donor = made("Adam", 0)
-    trained(*donor, steps=2)
-    for other in (nn.Linear(4, 8), nn.Sequential(nn.Linear(5, 8), nn.Tanh(), nn.Linear(8, 2))):
-        optimizer = torch.optim.Adam(other.parameters())
-        take_memory(optimizer, memory_of(donor[1]))
-        assert optimizer.state_dict()["state"] == {}
-
-
-def test_of_an_optimizer_that_has_not_stepped_or_keeps_other_things_there_is_nothing() -> None:
-    _, fresh = made("Adam", 0)
+def test_new_or_unsupported_state_is_exported_as_empty():
+    _, fresh = model_and_optimizer("Adam", 0)
     assert memory_of(fresh) == {}
 
     class Odd(torch.optim.SGD):
-        def step(self, closure: None = None) -> None:  # type: ignore[override]
+        def step(self, closure=None):
             for parameter in self.param_groups[0]["params"]:
                 self.state[parameter]["names"] = ["what", "is", "this"]
 
@@ -115,14 +99,14 @@ def test_of_an_optimizer_that_has_not_stepped_or_keeps_other_things_there_is_not
     assert memory_of(odd) == {}
 
 
-def test_it_follows_a_model_that_has_moved() -> None:
-    """As where a loop joins, and takes over what another optimizer remembers, before it moves its model to the GPU."""
-    model, optimizer = made("Adam", 0)
+def test_state_follows_a_model_to_another_device():
+    """A loop may join, and so import state, before it moves its model to the GPU."""
+    model, optimizer = model_and_optimizer("Adam", 0)
     trained(model, optimizer, steps=1)
     before = optimizer.state
     follow_parameters(optimizer)
     assert optimizer.state is before, "nothing has moved"
-    moved, elsewhere = made("Adam", 0)
+    moved, elsewhere = model_and_optimizer("Adam", 0)
     moved.to("meta")  # a device that every machine has
     elsewhere.param_groups[0]["params"] = list(moved.parameters())
     for parameter, state in zip(moved.parameters(), before.values(), strict=True):
@@ -133,8 +117,8 @@ def test_it_follows_a_model_that_has_moved() -> None:
 
 
 @pytest.mark.parametrize("kind", ["SGD", "AdamW"])
-def test_what_a_diverged_training_has_left_in_it_is_forgotten_and_nothing_else(kind: str) -> None:
-    model, optimizer = made(kind, 0)
+def test_state_is_reset_only_if_it_is_not_finite(kind):
+    model, optimizer = model_and_optimizer(kind, 0)
     for inputs, is_kept in ((torch.ones(2, 4), True), (torch.full((2, 4), torch.nan), False)):
         optimizer.zero_grad()
         model(inputs).sum().backward()
@@ -144,12 +128,11 @@ def test_what_a_diverged_training_has_left_in_it_is_forgotten_and_nothing_else(k
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_one_that_forgets_steps_on_bit_for_bit_as_a_new_one(kind: str) -> None:
-    """Adagrad remembers something from the beginning, and needs it."""
-    model, optimizer = made(kind, 0)
+def test_a_reset_optimizer_equals_a_new_one(kind):
+    """Adagrad needs the state that its constructor creates."""
+    model, optimizer = model_and_optimizer(kind, 0)
     trained(model, optimizer, steps=3)
     forget(optimizer)
-    other, new = made(kind, 1)
+    other, new = model_and_optimizer(kind, 1)
     other.load_state_dict(model.state_dict())
-    for own, its in zip(trained(model, optimizer, steps=3), trained(other, new, steps=3), strict=True):
-        assert torch.equal(own, its)
+    assert all(map(torch.equal, trained(model, optimizer, steps=3), trained(other, new, steps=3)))

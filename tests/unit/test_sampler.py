@@ -1,5 +1,4 @@
-"""A sampler deals an epoch to peers that come and go, without a coordinator: simulated ones, which hear late of each
-other, in many drawn courses of events."""
+"""`peer.sampler`: simulated swarms with delays, joins and deaths; saved positions; and the block tracker."""
 
 import json
 import random
@@ -16,34 +15,34 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from ray_gossip.data.dealing import Dealing, Deck, packed
+from ray_gossip.data.dealing import BlockTracker, EpochLayout, encode_progress
 from ray_gossip.errors import SwarmError, UserError
 from ray_gossip.gossip.members import Member, View
 from ray_gossip.loop import shares
 from ray_gossip.loop.sampler import PeerSampler, PeerStream
 from ray_gossip.loop.shares import Shares
 
-EXPIRES_S = 15.0  # after its last declaration, a dead peer is nobody's neighbour any more
+EXPIRES_S = 15.0  # a dead peer stays in the member list for this long
 
 
 class Peer:
-    """One that trains, a sample at a time."""
+    """A simulated peer that trains on one sample at a time."""
 
-    def __init__(self, world, index, *, step_s, num_epochs, founders):
+    def __init__(self, world, index, *, step_s, num_epochs, num_initial_peers):
         self.world, self.index, self.step_s = world, index, step_s
         self.declared = world.declared.setdefault(index, [])
-        self.heard = {}  # of how many declarations of each other one it knows
+        self.heard = {}  # by peer: how many of its declarations this one has seen
         self.seen = []
         self.is_killed = self.has_left = False
         self._declare(Member(peer_id=str(index), peer_index=index))
-        world.sleep(world.lag_s)  # entering takes longer
+        world.sleep(world.lag_s)  # joining takes at least this long
         present = {member.peer_index for member in self._view().present}
-        self.shares = Shares(self._tell, own=index, present=present)
-        self.sampler = PeerSampler(Deck(world.num_samples, founders, seed=world.seed), self.shares)
+        self.shares = Shares(self._publish, own=index, present=present)
+        self.sampler = PeerSampler(EpochLayout(world.num_samples, num_initial_peers, seed=world.seed), self.shares)
         self._samples = (sample for _ in self.sampler.epochs(num_epochs) for sample in self.sampler)
 
     def step(self):
-        """Whether there was something to do."""
+        """Trains on one sample. Returns False when there is none left."""
         sample = next(self._samples, None)
         if sample is None:
             self.leave()
@@ -60,14 +59,14 @@ class Peer:
     def _declare(self, member):
         self.declared.append((self.world.now, member))
 
-    def _tell(self, note):
-        if self.world.random.random() < 0.02:  # the network side has died
+    def _publish(self, note):
+        if self.world.random.random() < 0.02:  # the network process has died
             return failed()
         self._declare(replace(self.declared[-1][1], note=note))
         return done(self._view())
 
     def _view(self):
-        """The others as they were a moment ago, and never as they were before what was heard already."""
+        """Returns a member list that lags by a random time, but never goes backwards."""
         found = [self.declared[-1][1]]
         for other, declared in self.world.declared.items():
             if other == self.index:
@@ -82,13 +81,13 @@ class Peer:
 
 
 class World:
-    """Peers, a clock, and what happens to them. A peer is a thread, and one of them runs at a time: until it sleeps."""
+    """A discrete-event simulation. Each peer is a thread, and only one runs at a time, until it sleeps."""
 
     def __init__(self, seed, *, num_samples):
         self.random, self.seed, self.num_samples = random.Random(seed), seed, num_samples
         self.now, self.lag_s = 0.0, self.random.choice([0.0, 0.5, 1.5])
         self.peers = []
-        self.declared = {}  # by peer index: when and what
+        self.declared = {}  # by peer: (time, declaration) pairs
         self._events = []
         self._number = count()
         self._turns = {}
@@ -96,7 +95,7 @@ class World:
         self._errors = []
 
     def at(self, when, what):
-        """By a thread of its own."""
+        """Schedules a call in a new thread."""
         self._events.append(
             (when, next(self._number), lambda: self._resume(threading.Thread(target=self._do, args=[what])))
         )
@@ -111,7 +110,7 @@ class World:
             raise self._errors[0]
 
     def sleep(self, seconds):
-        """Of the peer whose turn it is: the others go on."""
+        """Suspends the calling peer, and lets the others run."""
         turn = self._turns.setdefault(threading.get_ident(), threading.Semaphore(0))
         self._events.append((self.now + seconds, next(self._number), lambda: self._resume(turn)))
         self._has_slept.release()
@@ -160,16 +159,16 @@ def world(request, monkeypatch):
 
 
 def start(world, *, num_epochs):
-    """Some founders of other speeds, which take a minute or so for each epoch. Returns how many."""
-    founders = world.random.randint(1, 5)
-    step_s = 40 * founders / world.num_samples
-    for index in range(founders):
-        world.declared[index] = [
-            (-10.0, Member(peer_id=str(index), peer_index=index))
-        ]  # all are there before one deals
-        arguments = {"step_s": step_s * world.random.uniform(0.7, 1.5), "num_epochs": num_epochs, "founders": founders}
+    """Starts initial peers of different speeds, which take about a minute per epoch. Returns their number."""
+    num_initial_peers = world.random.randint(1, 5)
+    step_s = 40 * num_initial_peers / world.num_samples
+    for index in range(num_initial_peers):
+        # The initial peers know each other before the first one samples.
+        world.declared[index] = [(-10.0, Member(peer_id=str(index), peer_index=index))]
+        own_step_s = step_s * world.random.uniform(0.7, 1.5)
+        arguments = {"step_s": own_step_s, "num_epochs": num_epochs, "num_initial_peers": num_initial_peers}
         world.at(world.random.uniform(0, 3), partial(world.start, index, **arguments))
-    return founders
+    return num_initial_peers
 
 
 SEEDS = range(30)
@@ -182,33 +181,35 @@ def leave(world, index):
 
 
 @pytest.mark.parametrize("world", SEEDS, indirect=True)
-def test_every_sample_is_seen_once_an_epoch_while_peers_leave_and_come(world):
+def test_every_sample_is_seen_once_per_epoch_while_peers_join_and_leave(world):
     num_epochs = 5
-    founders = start(world, num_epochs=num_epochs)
-    for index in world.random.sample(range(founders), world.random.randint(0, founders - 1)):
+    num_initial_peers = start(world, num_epochs=num_epochs)
+    for index in world.random.sample(range(num_initial_peers), world.random.randint(0, num_initial_peers - 1)):
         world.at(world.random.uniform(5, 100), partial(leave, world, index))
-    arguments = {"step_s": 40 * founders / world.num_samples, "num_epochs": num_epochs, "founders": founders}
+    step_s = 40 * num_initial_peers / world.num_samples
+    arguments = {"step_s": step_s, "num_epochs": num_epochs, "num_initial_peers": num_initial_peers}
     for number in range(world.random.randint(0, 3)):
-        world.at(world.random.uniform(5, 100), partial(world.start, founders + number, **arguments))
+        world.at(world.random.uniform(5, 100), partial(world.start, num_initial_peers + number, **arguments))
     world.run()
     seen = Counter(sample for peer in world.peers for _, sample in peer.seen)
     assert seen == dict.fromkeys(range(world.num_samples), num_epochs)
 
 
 @pytest.mark.parametrize("world", SEEDS, indirect=True)
-def test_of_a_peer_that_is_killed_only_its_last_seconds_are_seen_again(world):
+def test_only_the_last_seconds_of_a_killed_peer_are_repeated(world):
     num_epochs, again = 5, 0
-    founders = start(world, num_epochs=num_epochs)
+    num_initial_peers = start(world, num_epochs=num_epochs)
 
     def kill(index):
         nonlocal again
         peer = next(peer for peer in world.peers if peer.index == index)
         peer.is_killed = True
-        heard_s = 2 * shares._EVERY_S + world.lag_s + 2 * peer.step_s  # one telling may fail
+        heard_s = 2 * shares._EVERY_S + world.lag_s + 2 * peer.step_s  # one exchange may fail
         again += sum(at >= world.now - heard_s for at, _ in peer.seen)
 
-    most = min(founders - 1, max(1, founders - 2))  # who sees nobody where several were takes itself for cut off
-    for index in world.random.sample(range(founders), world.random.randint(0, most)):
+    # A peer that loses sight of several others at once would assume that it is cut off.
+    most = min(num_initial_peers - 1, max(1, num_initial_peers - 2))
+    for index in world.random.sample(range(num_initial_peers), world.random.randint(0, most)):
         world.at(world.random.uniform(5, 60), partial(kill, index))
     world.run()
     seen = Counter(sample for peer in world.peers for _, sample in peer.seen)
@@ -218,12 +219,12 @@ def test_of_a_peer_that_is_killed_only_its_last_seconds_are_seen_again(world):
 
 def alone(num_samples, *, seed=0, shuffle=True):
     own = Member(peer_id="0", peer_index=0)
-    deck = Deck(num_samples, founders=1, seed=seed, shuffle=shuffle)
-    return PeerSampler(deck, Shares(lambda note: done(View((replace(own, note=note),))), own=0, present=[0]))
+    layout = EpochLayout(num_samples, num_initial_peers=1, seed=seed, shuffle=shuffle)
+    return PeerSampler(layout, Shares(lambda note: done(View((replace(own, note=note),))), own=0, present=[0]))
 
 
 @pytest.mark.parametrize("num_samples", [1, 7, 5000, 9001])
-def test_alone_a_peer_sees_everything_once_an_epoch_in_another_order_each_time(num_samples):
+def test_a_single_peer_sees_everything_once_per_epoch_in_a_new_order(num_samples):
     sampler = alone(num_samples)
     assert len(sampler) == num_samples
     epochs = [list(sampler) for _ in range(3)]
@@ -233,21 +234,21 @@ def test_alone_a_peer_sees_everything_once_an_epoch_in_another_order_each_time(n
     assert list(alone(num_samples, seed=1)) != epochs[0] or num_samples == 1
 
 
-def test_founders_have_equal_parts_and_no_block_changes_hands_but_that_of_a_peer_that_came_or_went():
-    deck = Deck(4096, founders=4, seed=0)
+def test_blocks_are_balanced_and_move_only_to_or_from_a_changed_peer():
+    layout = EpochLayout(4096, num_initial_peers=4, seed=0)
     for epoch in range(3):
-        four = deck.owners(epoch, [0, 1, 2, 3])
+        four = layout.owners(epoch, [0, 1, 2, 3])
         assert np.bincount(four).tolist() == [1024] * 4
-        three, five = deck.owners(epoch, [0, 1, 3]), deck.owners(epoch, [0, 1, 2, 3, 4])
+        three, five = layout.owners(epoch, [0, 1, 3]), layout.owners(epoch, [0, 1, 2, 3, 4])
         assert ((three == four) | (four == 2)).all()
         assert ((five == four) | (five == 4)).all()
         assert all(abs((three == index).sum() - 4096 / 3) < 100 for index in (0, 1, 3))
         assert all(abs((five == index).sum() - 4096 / 5) < 100 for index in range(5))
 
 
-@pytest.mark.parametrize("num_samples", [50, 10_000])  # of blocks of one sample, and of several
+@pytest.mark.parametrize("num_samples", [50, 10_000])  # blocks of one sample, and of several
 @pytest.mark.parametrize("cut", [0, 1, 31, 49, 50, 75])
-def test_a_saved_position_goes_on_with_the_next_sample(num_samples, cut):
+def test_a_saved_position_resumes_at_the_next_sample(num_samples, cut):
     def taken(sampler, num):
         endless = (index for _ in iter(int, 1) for index in sampler)
         return list(islice(endless, num))
@@ -266,7 +267,7 @@ def test_a_saved_position_goes_on_with_the_next_sample(num_samples, cut):
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-def test_what_a_loader_had_taken_ahead_is_seen_though_others_had_heard_that_it_was_begun(is_first):
+def test_prefetched_samples_are_seen_after_a_resume_although_others_think_them_begun(is_first):
     ahead, other, later = (alone(100) for _ in range(3))
     taken = list(islice(ahead, 10))
     other.load_state_dict(ahead.state_dict())
@@ -280,12 +281,19 @@ def test_what_a_loader_had_taken_ahead_is_seen_though_others_had_heard_that_it_w
     assert list(again) == seen
 
 
+def test_the_saved_format_is_stable():
+    sampler = alone(10, shuffle=False)
+    list(islice(sampler, 3))
+    layout = {"num_samples": 10, "founders": 1, "seed": 0, "shuffle": False}
+    assert sampler.state_dict() == {"deck": layout, "members": (0,), "first": 0, "begun": {0: "e000"}, "offsets": []}
+
+
 DAMAGES = [{"deck": None}, {"begun": []}, {"begun": {"0": "xyz"}}, {"first": -5}, {"members": "zz"}]
 OFFSETS = [[[1]], [["a", 1, 2]], [[0, 4, 99]], [[0, 11, 0]], [[-1, 0, 0]]]
 
 
 @pytest.mark.parametrize("damage", [*DAMAGES, *({"offsets": each} for each in OFFSETS)])
-def test_a_damaged_state_or_one_of_other_data_is_refused(damage):
+def test_a_damaged_or_foreign_state_is_refused(damage):
     sampler = alone(10)
     for state in ({**sampler.state_dict(), **damage}, {}, None):
         with pytest.raises(UserError, match="damaged"):
@@ -294,54 +302,52 @@ def test_a_damaged_state_or_one_of_other_data_is_refused(damage):
         alone(11).load_state_dict(sampler.state_dict())
 
 
-def test_peers_with_data_of_other_sizes_are_told():
-    own, note = Member(peer_id="0", peer_index=0), Dealing(Deck(60, founders=2, seed=0), own=1).note()
-    other = Member(peer_id="1", peer_index=1, note=packed([note]))
-    shared = Shares(lambda told: done(View((replace(own, note=told), other))), own=0, present=[0, 1])
-    sampler = PeerSampler(Deck(100, founders=2, seed=0), shared)
+def test_peers_with_data_sets_of_different_sizes_are_refused():
+    swarm = Swarm(2)
+    other = BlockTracker(EpochLayout(60, num_initial_peers=2, seed=0), own=1)
+    swarm.change(1, note=encode_progress([other.progress()]))
     with pytest.raises(UserError, match=r"peer-01 .*num_samples=60.*num_samples=100"):
-        list(sampler)
+        list(swarm.samplers[0])
 
 
-def test_where_all_go_on_from_saved_positions_each_waits_until_it_has_heard_of_the_others():
-    """What another had begun before the interruption, nobody but that one has read."""
+def test_after_a_resume_each_peer_waits_for_the_progress_of_the_others():
+    """Each peer has loaded only its own progress."""
     own = Member(peer_id="0", peer_index=0)
-    before = Dealing(Deck(100, founders=2, seed=0), own=1, members=[0, 1])
+    before = BlockTracker(EpochLayout(100, num_initial_peers=2, seed=0), own=1, members=[0, 1])
     for number in range(0, 100, 3):
         before.begin((0, number))
-    views = [Member(peer_id="1", peer_index=1, note=note) for note in (b"", packed([before.note()]))]
+    notes = (b"", encode_progress([before.progress()]))
+    views = [Member(peer_id="1", peer_index=1, note=note) for note in notes]
 
-    def tell(told):
-        return done(View((replace(own, note=told), views.pop(0) if len(views) > 1 else views[0])))
+    def publish(note):
+        return done(View((replace(own, note=note), views.pop(0) if len(views) > 1 else views[0])))
 
-    sampler = PeerSampler(before.deck, Shares(tell, own=0, present=[0, 1], goes_on=True))
+    sampler = PeerSampler(before.layout, Shares(publish, own=0, present=[0, 1], goes_on=True))
     sampler.set_epoch(0)
     begun = {sample for number in range(0, 100, 3) for sample in before.samples((0, number)).tolist()}
     assert not begun & set(sampler)
     assert len(views) == 1
 
 
-def test_a_peer_that_has_left_is_dealt_nothing():
-    own = Member(peer_id="0", peer_index=0)
-    shared = Shares(lambda note: done(View((replace(own, note=note),))), own=0, present=[0])
-    sampler = PeerSampler(Deck(10, founders=1, seed=0), shared)
-    shared.tell_last()
+def test_a_peer_that_has_left_gets_no_samples():
+    swarm = Swarm(1)
+    swarm.shares[0].tell_last()
     with pytest.raises(UserError, match="this peer has left"):
-        list(sampler)
+        list(swarm.samplers[0])
 
 
-def test_an_epoch_that_is_left_in_the_middle_goes_on_and_epochs_begin_where_the_others_are():
+def test_an_interrupted_epoch_continues_and_epochs_skips_finished_ones():
     sampler = alone(10)
     first = [index for _, index in zip(range(4), sampler, strict=False)]
     assert sampler.epoch == 0
     assert sorted([*first, *sampler]) == list(range(10))
     assert list(sampler.epochs(1)) == []
     assert [(epoch, len(list(sampler))) for epoch in sampler.epochs(3)] == [(1, 10), (2, 10)]
-    with pytest.raises(UserError, match="as the sampler is iterated"):
+    with pytest.raises(UserError, match="iterate the sampler in every epoch"):
         list(alone(10).epochs(2))
 
 
-def test_an_epoch_can_be_set_as_with_a_distributed_sampler():
+def test_set_epoch_works_as_in_distributed_sampler():
     sampler, other = alone(10), alone(10)
     sampler.set_epoch(0)
     assert list(sampler) == list(other)
@@ -351,7 +357,7 @@ def test_an_epoch_can_be_set_as_with_a_distributed_sampler():
         sampler.set_epoch(-1)
 
 
-def test_a_data_loader_takes_it():
+def test_it_works_with_a_data_loader():
     data = torch.utils.data.TensorDataset(torch.arange(10.0))
     loader = DataLoader(data, sampler=alone(10), batch_size=4)
     assert len(loader) == 3
@@ -363,7 +369,7 @@ class Numbers(IterableDataset[int]):
         return iter(range(20))
 
 
-def test_a_stream_is_dealt_to_peers_and_to_the_workers_of_their_loaders():
+def test_a_stream_is_split_among_peers_and_loader_workers():
     streams = [PeerStream(Numbers(), own=index, members=lambda: (0, 1, 4)) for index in (0, 1, 4)]
     assert [list(stream) for stream in streams] == [list(range(start, 20, 3)) for start in range(3)]
     loaded = [DataLoader(stream, batch_size=None, num_workers=2) for stream in streams]
@@ -374,26 +380,28 @@ NUM_SAMPLES = 100
 
 
 class Swarm:
-    """Peers that hear of each other whenever they ask."""
+    """Peers that see each other's progress without delay."""
 
     def __init__(self, num_peers):
         self._members = {index: Member(peer_id=str(index), peer_index=index) for index in range(num_peers)}
-        deck = Deck(NUM_SAMPLES, founders=num_peers, seed=0)
-        self.shares = [Shares(partial(self._tell, index), own=index, present=self._members) for index in self._members]
-        self.samplers = [PeerSampler(deck, shares) for shares in self.shares]
+        layout = EpochLayout(NUM_SAMPLES, num_initial_peers=num_peers, seed=0)
+        self.shares = [
+            Shares(partial(self._publish, index), own=index, present=self._members) for index in self._members
+        ]
+        self.samplers = [PeerSampler(layout, shares) for shares in self.shares]
 
     def change(self, index, **changes):
-        """What a peer declares."""
+        """Changes a peer's declaration."""
         self._members[index] = replace(self._members[index], **changes)
 
-    def _tell(self, index, note):
+    def _publish(self, index, note):
         self.change(index, note=note)
         return done(View(tuple(self._members.values())))
 
 
 @pytest.mark.parametrize("has_finished", [False, True])
-def test_after_a_crash_all_is_seen_that_a_faster_peer_had_seen_since_it_was_saved(has_finished):
-    """A slower one, which is saved later, has heard of that; and of what a third one has seen, which has left."""
+def test_samples_that_a_faster_peer_saw_after_its_save_are_seen_again_after_a_crash(has_finished):
+    """A slower peer, which saves later, knows of those samples, and of those of a third peer that has left."""
     swarm = Swarm(3)
     fast, slow, gone = swarm.samplers
     seen = list(islice(gone, 10))
@@ -417,7 +425,7 @@ def test_after_a_crash_all_is_seen_that_a_faster_peer_had_seen_since_it_was_save
     assert sorted(seen) == list(range(NUM_SAMPLES))
 
 
-def test_what_is_left_of_an_epoch_that_is_over_does_not_begin_it_again_at_the_second_resume():
+def test_the_remainder_of_a_finished_epoch_survives_a_second_resume():
     def resumed(state):
         (sampler,) = Swarm(1).samplers
         sampler.load_state_dict(state)

@@ -1,4 +1,4 @@
-"""Copies of a state: as it was, and as large as it was."""
+"""Deep copies of a state keep its values and its ties."""
 
 import io
 
@@ -23,16 +23,16 @@ def test_tied_weights_stay_one_tensor():
     assert copy["more"][1].shape == (1, 8)
 
 
-def test_what_only_begins_at_the_same_place_or_is_read_otherwise_is_copied_by_itself():
+def test_different_views_of_one_address_are_copied_separately():
     numbers = torch.tensor([1 + 2j, 3 + 4j])
-    of = {"whole": numbers, "first": numbers[:1], "conj": numbers.conj(), "real": torch.view_as_real(numbers)}
-    of |= {"square": torch.arange(4.0).view(2, 2), "none": torch.empty(0), "also none": torch.empty(0, 3)}
-    of["turned"] = of["square"].t()
-    for name, copy in copied(of).items():
-        assert torch.equal(copy, of[name]), name
+    views = {"whole": numbers, "first": numbers[:1], "conj": numbers.conj(), "real": torch.view_as_real(numbers)}
+    views |= {"square": torch.arange(4.0).view(2, 2), "none": torch.empty(0), "also none": torch.empty(0, 3)}
+    views["turned"] = views["square"].t()
+    for name, copy in copied(views).items():
+        assert torch.equal(copy, views[name]), name
 
 
-def test_tensors_that_are_made_while_it_copies_are_not_taken_for_each_other():
+def test_temporary_tensors_at_a_reused_address_are_not_confused():
     class Made(dict[str, int]):
         def items(self):
             return ((key, torch.full((1000,), value)) for key, value in super().items())

@@ -1,4 +1,4 @@
-"""What a peer takes of its machine, what is left there, and what is said when that is little."""
+"""Measuring a peer's resource usage, and the warnings when a resource runs low."""
 
 import subprocess
 import sys
@@ -18,8 +18,8 @@ from ray_gossip.usage import Meter, check_memory, memory
 from tests.unit.telemetry_records import GB, started, usage
 
 NOBODY = 999_999_999  # above any process id
-WELL = usage(0)
-SHORT = {
+HEALTHY = usage(0)
+SHORTAGES = {
     "memory": {"memory_free_bytes": GB},
     "disk": {"disk_free_bytes": 10_000_000},
     "shared memory": {"shared_free_bytes": 10_000_000},
@@ -27,7 +27,7 @@ SHORT = {
 }
 
 
-def test_a_process_and_those_that_it_has_started_are_measured(tmp_path):
+def test_a_process_and_its_children_are_measured(tmp_path):
     size = 100_000_000
     hold = f"kept = bytearray(b'1') * {size}; print(flush=True); input()"
     with subprocess.Popen(
@@ -59,8 +59,8 @@ def test_a_process_and_those_that_it_has_started_are_measured(tmp_path):
     assert found.open_files == pytest.approx(len(list(Path("/proc/self/fd").iterdir())), abs=3)
 
 
-def test_a_container_has_what_it_may_take_and_no_more(tmp_path, monkeypatch):
-    monkeypatch.setattr(usages, "_GROUP", tmp_path)
+def test_a_container_limit_bounds_the_memory(tmp_path, monkeypatch):
+    monkeypatch.setattr(usages, "_CGROUP_ROOT", tmp_path)
     for limit in (None, "max\n"):
         if limit:
             (tmp_path / "memory.max").write_text(limit)
@@ -76,10 +76,10 @@ def test_a_container_has_what_it_may_take_and_no_more(tmp_path, monkeypatch):
         Memory(20_000_000, num_kept=0)
 
 
-def test_a_batch_job_has_what_its_own_group_may_take(tmp_path, monkeypatch):
-    """As of SLURM's, whose limit is not that of the root."""
-    monkeypatch.setattr(usages, "_GROUP", tmp_path)
-    monkeypatch.setattr(usages, "_OWN_GROUPS", tmp_path / "own")
+def test_the_limit_of_a_nested_cgroup_bounds_the_memory(tmp_path, monkeypatch):
+    """As in a SLURM job, whose limit is not on the root cgroup."""
+    monkeypatch.setattr(usages, "_CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(usages, "_OWN_CGROUPS", tmp_path / "own")
     job = "slurm/uid_7/job_8"
     for own, root, names in (
         (f"0::/{job}/step_0\n", tmp_path, ("memory.max", "memory.current", "active_file")),
@@ -99,24 +99,24 @@ def test_a_batch_job_has_what_its_own_group_may_take(tmp_path, monkeypatch):
         (root / job / limit).unlink()
 
 
-def test_as_many_files_may_be_open_as_the_system_admits():
+def test_the_open_file_limit_is_raised_to_the_hard_limit():
     words = "import resource; from ray_gossip.usage import allow_many_files; resource.setrlimit(7, (64, 2000)); "
     words += "allow_many_files(); print(*resource.getrlimit(7))"
     done = subprocess.run([sys.executable, "-c", words], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout == "2000 2000\n"
 
 
-@pytest.mark.parametrize("kind", SHORT)
-def test_what_runs_out_is_told_once_and_is_over_when_there_is_enough(kind):
+@pytest.mark.parametrize("kind", SHORTAGES)
+def test_a_shortage_is_reported_once_and_clears_when_it_ends(kind):
     state = SwarmState(peers=range(2), total_steps=10)
     watch = Diagnostics(state, GossipConfig())
-    assert watch.see(WELL) == []
-    short = replace(WELL, **SHORT[kind])
+    assert watch.see(HEALTHY) == []
+    short = replace(HEALTHY, **SHORTAGES[kind])
     (notice,) = watch.see(short)
     assert "peer-00" in notice.text
     assert watch.see(replace(short, peer_index=1)) == []
-    watch.see(WELL)
-    assert [trouble.kind for trouble in state.present_troubles()] == [kind], "the other machine is short of it still"
-    watch.see(started(1))  # a process that starts again is measured anew
-    watch.see(WELL)
+    watch.see(HEALTHY)
+    assert [trouble.kind for trouble in state.present_troubles()] == [kind], "the other machine is still short"
+    watch.see(started(1))  # a restarted process is measured anew
+    watch.see(HEALTHY)
     assert state.present_troubles() == []
