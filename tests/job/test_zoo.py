@@ -9,14 +9,14 @@ import pytest
 from ray_gossip.causes import Code
 from tests.job.runs import train
 
-pytestmark = pytest.mark.slow
 
-WORDS = (
+TWO_PEERS = (
     *("swarm.num_peers=2", "gossip.steps=10", "gossip.overlap=false", "gossip.matchmaking_s=20"),
     *("train.local_steps=60", "train.eval_every=1000"),
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "at_least", "averaged_bytes"),
     [("Frozen", 0.85, 4 * 650), ("Several", 0.9, 4 * 5002)],
@@ -24,7 +24,7 @@ WORDS = (
 def test_the_averaged_model_is_as_accurate_as_its_peers(
     kind: str, at_least: float, averaged_bytes: int, ray: str, tmp_path: Path
 ) -> None:
-    run = train(tmp_path / "run", *WORDS, f"model.factory=tests.zoo:{kind}", address=ray)
+    run = train(tmp_path / "run", *TWO_PEERS, f"model.factory=tests.zoo:{kind}", address=ray)
     summary = run.summary
     assert summary["merged_accuracy"] >= at_least, summary
     assert summary["merged_accuracy"] >= max(summary["peer_accuracy"]) - 0.03
