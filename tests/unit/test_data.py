@@ -3,14 +3,17 @@
 import dataclasses
 import itertools
 
+import numpy as np
+import pandas as pd
 import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ray_gossip import data
-from ray_gossip.config import DataConfig
-from ray_gossip.errors import ConfigError
+from ray_gossip.config import DataConfig, parse
+from ray_gossip.data.augment import Augmenter, Normaliser
+from ray_gossip.errors import ConfigError, DataError
 
 CPU = torch.device("cpu")
 
@@ -187,3 +190,235 @@ def test_regression_targets_have_iid_shards_and_no_class_counts():
 def test_invalid_shard_sizes_are_refused(values):
     with pytest.raises(ValueError, match="shard_sizes"):
         DataConfig(**values)
+
+
+SCALE = data.Scale(mean=(0.5, 0.4, 0.3), std=(0.2, 0.3, 0.25))
+EVERYTHING = data.Augmentation(padding=4, flip=True, cutout=8)
+
+
+def pictures(num_images, *, channels=3, height=32, width=32):
+    generator = torch.Generator().manual_seed(0)
+    return torch.randint(1, 256, (num_images, channels, height, width), dtype=torch.uint8, generator=generator)
+
+
+def image_batches(num_images=100, *, seed=0, device=CPU, augmentation=EVERYTHING, **options):
+    """Returns batches of images that are labelled with their index."""
+    images, labels = pictures(num_images), torch.arange(num_images)
+    return data.Batches(
+        images, labels, batch_size=32, seed=seed, device=device, augmentation=augmentation, scale=SCALE, **options
+    )
+
+
+def one_by_one(images, draws, settings, scale):
+    """A reference implementation of Augmenter that loops over the images."""
+    results = []
+    _, height, width = images.shape[1:]
+    for image, (y, x, flipped, cut_y, cut_x) in zip(images, draws.T.tolist(), strict=True):
+        padded = torch.zeros(len(image), height + 2 * settings.padding, width + 2 * settings.padding, dtype=image.dtype)
+        padded[:, settings.padding : settings.padding + height, settings.padding : settings.padding + width] = image
+        result = padded[:, y : y + height, x : x + width]
+        if settings.flip and flipped:
+            result = result.flip(2)
+        if scale is not None:
+            mean, std = (torch.tensor(values).view(-1, 1, 1) for values in (scale.mean, scale.std))
+            result = (result / 255 - mean) / std
+        result = result.clone()
+        result[:, cut_y : cut_y + settings.cutout, cut_x : cut_x + settings.cutout] = 0
+        results.append(result)
+    return torch.stack(results)
+
+
+@pytest.mark.parametrize(
+    "asked",
+    [
+        EVERYTHING,
+        data.Augmentation(padding=2),
+        data.Augmentation(flip=True),
+        data.Augmentation(cutout=5),
+        data.Augmentation(),
+        data.Augmentation(padding=1, flip=True),
+    ],
+)
+@pytest.mark.parametrize("scale", [SCALE, None])
+def test_batch_augmentation_equals_a_loop_over_images(settings, scale):
+    images = pictures(50, height=20, width=24)
+    if scale is None:
+        images = images.float()
+    augmenter = Augmenter(images, settings, Normaliser(scale, device=CPU), device=CPU)
+    chosen = torch.tensor([49, 0, 7, 7, 3])
+    draws = torch.stack(augmenter.draw(5, torch.Generator().manual_seed(1)))
+    torch.testing.assert_close(augmenter(chosen, draws), one_by_one(images[chosen], draws, settings, scale))
+
+
+def test_random_offsets_cover_exactly_the_valid_range():
+    augmenter = Augmenter(pictures(2), EVERYTHING, Normaliser(SCALE, device=CPU), device=CPU)
+    draws = augmenter.draw(5000, torch.Generator().manual_seed(0))
+    assert [(int(column.min()), int(column.max())) for column in draws] == [(0, 8), (0, 8), (0, 1), (0, 24), (0, 24)]
+    extreme = torch.tensor([[0, 8], [0, 8], [0, 1], [0, 24], [0, 24]])
+    both = torch.arange(2)
+    torch.testing.assert_close(augmenter(both, extreme), one_by_one(pictures(2), extreme, EVERYTHING, SCALE))
+
+
+def test_augmentation_depends_on_epoch_and_seed_but_does_not_change_the_order():
+    first, second = itertools.islice(image_batches(32), 2)
+    same = (first[0][first[1].argsort()] == second[0][second[1].argsort()]).flatten(1).all(1)
+    assert same.sum() < 4
+    assert first[0].equal(next(image_batches(32))[0])
+    assert not first[0].equal(next(image_batches(32, seed=2))[0])
+    assert next(image_batches(32, augmentation=data.Augmentation()))[1].equal(first[1])
+
+
+def test_normalising_leaves_the_shard_unchanged():
+    images = pictures(40)
+    drawn(data.Batches(images, torch.arange(40), batch_size=8, seed=0, device=CPU, scale=SCALE), 10)
+    assert images.equal(pictures(40))
+
+
+@pytest.mark.parametrize(
+    ("config", "in_shape", "expected"),
+    [
+        (DataConfig(), (1, 8, 8), data.Augmentation()),
+        (DataConfig(augment="standard", cutout=0), (1, 8, 8), data.Augmentation(padding=4, flip=True)),
+        (DataConfig(name="cifar10", root="/"), (3, 32, 32), EVERYTHING),
+        (DataConfig(name="cifar10", root="/", augment="none"), (3, 32, 32), data.Augmentation()),
+        (DataConfig(name="tiny_imagenet", root="/"), (3, 64, 64), data.Augmentation(padding=4, flip=True, cutout=16)),
+    ],
+)
+def test_default_augmentation_of_each_data_set(config, in_shape, expected):
+    assert data.augmentation(config, in_shape=in_shape) == expected
+
+
+@pytest.mark.parametrize("key", ["cutout", "crop_padding"])
+def test_augmentation_that_covers_a_whole_image_is_refused(key):
+    own = {"factory": "my:images", "augment": "standard", key: 32}
+    with pytest.raises(ConfigError, match=f"{key}=32"):
+        data.augmentation(parse({"data": own}).data, in_shape=(3, 32, 32))
+    with pytest.raises(ConfigError, match=f"{key}=32"):
+        parse({"data": {"name": "cifar10", "root": "/", key: 32}})
+
+
+@pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
+@pytest.mark.parametrize("augmentation", [EVERYTHING, None])
+def test_cpu_and_cuda_give_the_same_batches(augmentation):
+    on_cpu = image_batches(augmentation=augmentation)
+    on_cuda = image_batches(augmentation=augmentation, device=torch.device("cuda"), layout=torch.channels_last)
+    for (here, labels), (there, same_labels) in itertools.islice(zip(on_cpu, on_cuda, strict=True), 10):
+        assert there.is_contiguous(memory_format=torch.channels_last)
+        assert there.cpu().equal(here)
+        assert same_labels.cpu().equal(labels)
+
+
+def tokens(number=4, length=3):
+    return torch.zeros(number, length, dtype=torch.int64)
+
+
+def token_dataset(**changes):
+    tensors = dict.fromkeys(("train_inputs", "train_labels", "test_inputs", "test_labels"), tokens())
+    return data.Dataset(**{**tensors, "num_classes": 2, **changes})
+
+
+@pytest.mark.parametrize(
+    ("changes", "line"),
+    [
+        ({"train_inputs": [["a", "b"]]}, "train_inputs cannot be converted to a tensor: can't convert np.ndarray"),
+        ({"train_labels": None}, "train_labels holds no samples: its shape is []"),
+        ({"test_inputs": tokens(0), "test_labels": tokens(0)}, "test_inputs holds no samples: its shape is [0, 3]"),
+        ({"train_labels": tokens(5)}, "train_inputs has 4 samples, but train_labels 5"),
+        ({"train_labels": tokens() + 0.5}, "train_labels must be int64 classes, not torch.float32"),
+        ({"num_classes": None}, "train_labels is torch.int64: set num_classes for classification"),
+        (
+            {"train_labels": [0, np.nan, 0, np.inf]},
+            "train_labels holds 2 values that are NaN or infinite, in rows 1, 3",
+        ),
+        ({"test_labels": tokens() + 2}, "test_labels must lie in 0..1 (num_classes - 1), not 2..2"),
+        ({"test_labels": tokens() - 100}, "test_labels is -100 everywhere"),
+        ({"train_labels": tokens()[:, 0] - 100}, "train_labels must lie in 0..1 (num_classes - 1), not -100..-100"),
+        ({"test_inputs": tokens(4, 5)}, "train_inputs and test_inputs must have the same sample shape and dtype"),
+        ({"scale": data.Scale(mean=(0.5,), std=(0.5,))}, "scale is for images [channels, height, width], but"),
+    ],
+)
+def test_an_inconsistent_data_set_is_refused(changes, line):
+    with pytest.raises(DataError) as error:
+        data.load(DataConfig(factory="my:build"), factory=lambda: token_dataset(**changes))
+    assert str(error.value).startswith(f"data.factory=my:build: {line}")
+
+
+def test_a_factory_must_return_a_data_set():
+    with pytest.raises(ConfigError, match=r"^data\.factory=my:build returned tuple, not a ray_gossip\.data\."):
+        data.load(DataConfig(factory="my:build"), factory=lambda: (1, 2))
+
+
+def test_token_batches_keep_inputs_and_labels_together():
+    inputs = torch.arange(30).view(10, 3)
+    batches = data.Batches(inputs, inputs + 1, batch_size=4, seed=0, device=CPU)
+    for batch, labels in itertools.islice(batches, 5):
+        assert batch.shape == (4, 3)
+        assert labels.equal(batch + 1)
+        assert set(batch[:, 0].tolist()) <= set(inputs[:, 0].tolist())
+
+
+def test_arrays_tables_and_lists_are_accepted(tmp_path):
+    values = np.arange(12.0).reshape(6, 2)
+    np.save(tmp_path / "values.npy", values)
+    given = np.load(tmp_path / "values.npy", mmap_mode="r")
+    for labels, num_classes, kept in (
+        ([0, 1, 1, 0, 1, 0], 2, torch.int64),
+        (pd.Series(values[:, 0] > 4), 2, torch.int64),
+        (values[:, 1], None, torch.float32),
+    ):
+        found = data.Dataset(
+            train_inputs=given, train_labels=labels, test_inputs=given, test_labels=labels, num_classes=num_classes
+        )
+        assert found.train_labels.dtype == found.test_labels.dtype == kept
+        assert found.train_labels.tolist() == list(labels)
+        shard = torch.arange(6)
+        inputs, _ = next(data.batches_of(found, shard, parse({}).data, seed=0, device=CPU))
+        assert inputs.dtype == found.shapes["input_type"] == torch.float32
+        assert sorted(inputs[:6, 0].tolist()) == values[:, 0].tolist()
+
+
+def test_non_finite_inputs_are_counted_in_chunks(monkeypatch):
+    monkeypatch.setattr("ray_gossip.data.dataset._CHUNK_ELEMENTS", 7)
+    inputs = torch.zeros(9, 2, 2)
+    inputs[4, 0, 1] = inputs[4, 1, 1] = torch.nan
+    inputs[8, 0, 0] = -torch.inf
+    counts = data.count_not_finite(inputs)
+    assert counts.tolist() == [0, 0, 0, 0, 2, 0, 0, 0, 1]
+    assert data.describe_not_finite("x", counts).startswith("x holds 3 values that are NaN or infinite, in rows 4, 8: ")
+
+
+TABLE = pd.DataFrame({"a": [0.0, 1.0, 2.0], "b": [3.0, 4.0, 5.0]})
+
+
+def table_dataset(train_inputs, test_inputs=TABLE):
+    labels = {"train_labels": [0.0, 1.0, 0.0], "test_labels": [0, 1, 0]}
+    return data.Dataset(train_inputs=train_inputs, test_inputs=test_inputs, num_classes=2, **labels)
+
+
+@pytest.mark.parametrize(
+    "inputs",
+    [
+        TABLE.iloc[::-1].iloc[::-1],
+        np.ma.masked_equal(TABLE.to_numpy(), -999),
+        TABLE.to_numpy()[::-1].copy()[::-1],
+        TABLE.to_numpy().astype(">f8"),
+        TABLE.astype({"a": "Int64"}),
+        TABLE.astype({"a": int}).assign(a=[False, True, 2]),
+    ],
+    ids=["reversed table", "masked array", "reversed array", "big-endian", "nullable", "mixed types"],
+)
+def test_values_survive_any_memory_layout(inputs):
+    found = table_dataset(inputs)
+    assert found.train_inputs.tolist() == TABLE.to_numpy().tolist()
+    assert found.train_labels.tolist() == [0, 1, 0]
+
+
+def test_masked_values_and_float32_overflows_are_not_finite():
+    found = table_dataset(np.ma.masked_equal(TABLE.to_numpy(), 4))
+    assert data.count_not_finite(found.train_inputs).tolist() == [0, 1, 0]
+    assert data.count_not_finite(torch.tensor([[1e300], [1.0]], dtype=torch.float64)).tolist() == [1, 0]
+
+
+def test_tables_with_another_column_order_are_refused():
+    with pytest.raises(DataError, match="columns"):
+        table_dataset(TABLE, TABLE[["b", "a"]])
