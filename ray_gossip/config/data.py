@@ -8,8 +8,7 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, field_validator, model_validator
 
 from ray_gossip.config.error_text import shown
-from ray_gossip.config.section import Meaning, Seconds, Section
-from ray_gossip.config.user_code import Args, check_factory, name_or_factory, no_args_without
+from ray_gossip.config.section import Args, Meaning, Seconds, Section, check_factory, name_or_factory, no_args_without
 from ray_gossip.folders import is_possible
 
 _SHARED, _CHANGEABLE = Meaning(shared=True), Meaning(changeable=True)

@@ -7,8 +7,7 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
-from ray_gossip.config.section import Meaning, Section
-from ray_gossip.config.user_code import Args, check_factory, name_or_factory, no_args_without
+from ray_gossip.config.section import Args, Meaning, Section, check_factory, name_or_factory, no_args_without
 
 
 class ModelConfig(Section):

@@ -6,8 +6,7 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
-from ray_gossip.config.section import Count, Meaning, Section
-from ray_gossip.config.user_code import Args, check_factory, name_or_factory
+from ray_gossip.config.section import Args, Count, Meaning, Section, check_factory, name_or_factory
 
 _DEFAULT_SGD_LR = 0.05
 

@@ -7,8 +7,7 @@ from typing import Annotated, ClassVar, Literal
 from pydantic import Field, field_validator
 
 from ray_gossip.config.error_text import hint, shown
-from ray_gossip.config.section import Count, Meaning, Positive, Seconds, Section
-from ray_gossip.config.user_code import Args, check_function
+from ray_gossip.config.section import Args, Count, Meaning, Positive, Seconds, Section, check_function
 
 _LOSSES = ("cross_entropy", "mse")
 _MAX_REPORT_S = 10.0
