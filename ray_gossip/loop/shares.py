@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
 
-from ray_gossip.data.dealing import BlockProgress, BlockTracker, EpochLayout, decode_progress, encode_within
+from ray_gossip.data.blocks import BlockProgress, BlockTracker, EpochLayout, decode_progress, encode_within
 from ray_gossip.errors import SwarmError, UserError
 from ray_gossip.gossip.members import MOST_NOTE_BYTES, Member, View
 

@@ -16,8 +16,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from ray_gossip.data import dealing as blocks
-from ray_gossip.data.dealing import BlockTracker, EpochLayout, decode_progress, encode_progress, encode_within
+from ray_gossip.data import blocks
+from ray_gossip.data.blocks import BlockTracker, EpochLayout, decode_progress, encode_progress, encode_within
 from ray_gossip.errors import SwarmError, UserError
 from ray_gossip.gossip.members import Member, View
 from ray_gossip.loop import shares
