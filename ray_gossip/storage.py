@@ -199,10 +199,8 @@ def upload(folder: Path, place: str) -> None:
 
     def copy(file: Path) -> None:
         below = file.relative_to(folder).parent
-        with (
-            file.open("rb") as source,
-            writing(inside(place, str(below)) if below.name else place, file.name) as destination,
-        ):
+        target = inside(place, str(below)) if below.name else place
+        with file.open("rb") as source, writing(target, file.name) as destination:
             shutil.copyfileobj(source, destination, _CHUNK_BYTES)
 
     with ThreadPoolExecutor() as pool:

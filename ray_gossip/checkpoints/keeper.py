@@ -56,8 +56,7 @@ class Keeper:
         self._peers_that_saved = set[int]()  # in their current incarnation
         self._local_steps: dict[int, int] = {}  # by peer
         self._local_steps_at_request: dict[int, int] = {}  # at the last timed request
-        # by peer: the last checkpoint step that it saved for without a request
-        self._last_periodic: dict[int, int] = {}
+        self._last_periodic: dict[int, int] = {}  # by peer: the step of its last save without a request
         self._has_reported_mismatch = False
         self._reported_at: dict[str, float] = {}  # by cause, so that it is not reported at every checkpoint
         self._num_unreported = 0  # incomplete checkpoints whose notice was suppressed
@@ -65,11 +64,10 @@ class Keeper:
         self._requested_step = self.latest = -1  # steps of the last requested and the last complete checkpoint
         self._kept_steps: list[int] = []  # checkpoints that this run may prune
         self._resumed_step = -1  # checkpoint step from which the run resumed
-        # by checkpoint step up to the resumed one: the peers that saved for it again
-        self._repeated: dict[int, set[int]] = {}
+        self._repeated: dict[int, set[int]] = {}  # by step up to the resumed one: peers that saved for it again
         if manifest is not None:
             assignments = assign_files(manifest, num_peers=self._num_peers)
-            # also of peers that start later
+            # This includes peers that start later.
             self._samples = {index: assignment.samples for index, assignment in enumerate(assignments)}
             self._requested_step = self.latest = self._resumed_step = manifest.mark
             self._kept_steps = sorted(each.mark for each in all_in(self.place) if each.mark <= manifest.mark)
@@ -82,10 +80,8 @@ class Keeper:
                 self._start_steps[record.peer_index] = max(record.local_step, self._timed_step)
                 self._samples[record.peer_index] = record.samples
             case Progress():
-                self._samples[record.peer_index], self._local_steps[record.peer_index] = (
-                    record.samples,
-                    record.local_step,
-                )
+                self._samples[record.peer_index] = record.samples
+                self._local_steps[record.peer_index] = record.local_step
                 return
             case PeerLost() | PeerLeft():
                 self._start_steps.pop(record.peer_index, None)
@@ -107,7 +103,7 @@ class Keeper:
             case Saved():
                 self._peers_that_saved.add(record.peer_index)
                 self._pending.setdefault(record.mark, {})[record.peer_index] = record
-                # a requested checkpoint does not show at which steps the peer saves periodically
+                # A requested checkpoint does not show at which steps the peer saves periodically.
                 if record.mark != self._requested_step:
                     self._last_periodic[record.peer_index] = record.mark
             case _:
@@ -162,7 +158,8 @@ class Keeper:
             yield Notice.now(f"{self._num_unreported} more checkpoints were incomplete: {BUSY}")
         incomplete = sorted(step for step in self._pending if step > self.latest)
         if incomplete:
-            last, before = incomplete[-1], f" (as {len(incomplete) - 1} before it)" if len(incomplete) > 1 else ""
+            *earlier, last = incomplete
+            before = f" (and {len(earlier)} before it are incomplete too)" if earlier else ""
             reason = f"{len(self._pending[last])} of {len(self._expected_peers(last))} peers have saved{before}"
             yield self._incomplete_notice(last, reason, continues=False)
         self._pending.clear()
@@ -219,17 +216,13 @@ class Keeper:
         if any(self._local_steps.get(index, step) < step for index in missing):  # the peer is only slower
             return
         never = [index for index in missing if index not in self._last_periodic]
-        if self._has_reported_mismatch or step < self.latest:
+        if self._has_reported_mismatch or step < self.latest or len(self._pending) <= _PENDING_BEFORE_NOTICE:
             return
-        if never and len(self._pending) > _PENDING_BEFORE_NOTICE:
+        if never:
             self._has_reported_mismatch = True
             reason = f"peer {never[0]} has never saved: does its loop call peer.checkpoint?"
             yield self._incomplete_notice(step, reason)
-        elif (
-            not never
-            and len(self._pending) > _PENDING_BEFORE_NOTICE
-            and all(self._last_periodic[index] > step for index in missing)
-        ):
+        elif all(self._last_periodic[index] > step for index in missing):
             self._has_reported_mismatch = True
             reason = f"peer {missing[0]} saves at other local steps"
             fix = "call peer.checkpoint after each step, or set checkpoint.every_s"

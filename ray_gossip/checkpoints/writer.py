@@ -43,7 +43,7 @@ class Writer:
                 `local_step` and `samples`. It is not written unless the tensors of `model` that `averaged` names are
                 finite.
         """
-        # not a daemon: the process waits for the file
+        # Not a daemon, so that the process does not exit before the file is written.
         self._thread = threading.Thread(target=self._write, args=[step, state], name="checkpoint")
         self._thread.start()
 

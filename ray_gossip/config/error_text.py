@@ -16,7 +16,7 @@ def explain(error: ValidationError, schema: type[BaseModel]) -> str:
     location = [str(part) for part in first["loc"]]
     key = ".".join(location) or "config"
     other_keys = [".".join(map(str, other["loc"])) for other in others]
-    # drops the list that contains the first error
+    # An invalid item also makes its list invalid, which is not worth naming.
     other_keys = [other for other in other_keys if not key.startswith(f"{other}.")]
     more = ""
     if other_keys:

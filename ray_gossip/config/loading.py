@@ -53,7 +53,7 @@ def check_value(config: Config, key: str, value: Any) -> None:
     except ValidationError as error:
         names, location = key.split("."), [str(part) for part in error.errors()[0]["loc"]]
         num_common = min(len(names), len(location))
-        # a shorter location means a conflict between keys
+        # A shorter location means a conflict between keys.
         if names[:num_common] == location[:num_common] and len(location) >= min(2, len(names)):
             raise ConfigError(explain(error, Config)) from None
 

@@ -12,6 +12,8 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationIn
 
 from ray_gossip.config.error_text import shown
 
+_MAX_DEPTH = 32  # of nested `args`
+
 
 @dataclass(frozen=True)
 class Meaning:
@@ -58,9 +60,6 @@ def meanings(schema: type[BaseModel], prefix: str = "") -> dict[str, Meaning]:
             declared = [each for each in field.metadata if isinstance(each, Meaning)]
             found[prefix + name] = declared[0] if declared else getattr(schema, "meaning", Meaning())
     return found
-
-
-_MAX_DEPTH = 32
 
 
 def name_or_factory(values: Any) -> Any:

@@ -96,7 +96,7 @@ class Dataset:
         """
         digest = hashlib.blake2b(digest_size=8)
         for inputs, labels in ((self.train_inputs, self.train_labels), (self.test_inputs, self.test_labels)):
-            # repeats samples of a small split
+            # A small split repeats some samples.
             indices = torch.arange(_DIGEST_SAMPLES, device="cpu") * len(inputs) // _DIGEST_SAMPLES
             digest.update(f"{list(inputs.shape)} {inputs.dtype} {list(labels.shape)} {self.num_classes}".encode())
             digest.update(bytes_of(labels))

@@ -96,10 +96,9 @@ def _read(array: Path, manifest: Path) -> tuple[Images, list[int]] | None:
     try:
         stored = json.loads(manifest.read_bytes())
         images: Images = np.load(array, mmap_mode="c")
-        is_intact = (
-            images.dtype == np.uint8 and len(images) == len(stored["labels"]) and _crc32(images) == stored["crc32"]
-        )
-        return (images, stored["labels"]) if is_intact else None
+        labels = stored["labels"]
+        is_intact = images.dtype == np.uint8 and len(images) == len(labels) and _crc32(images) == stored["crc32"]
+        return (images, labels) if is_intact else None
     except (OSError, ValueError, EOFError, KeyError, TypeError):
         return None
 

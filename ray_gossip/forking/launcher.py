@@ -32,27 +32,14 @@ _PACKAGE = Path(__file__).resolve().parents[1]
 _CREDENTIALS = struct.Struct("3i")  # struct ucred: pid, uid, gid
 _START_S = 60.0  # for the server's imports on busy cores; a server that is silent for longer is hung
 # Prefixes of the variables that affect imports. Workers share a server only if these are equal.
-_IMPORT_VARIABLES = (
-    "PYTHON",
-    "PYTORCH",
-    "LD_",
-    "PATH",
-    "TORCH",
-    "CUDA",
-    "MKL",
-    "KMP",
-    "OMP",
-    "OPENBLAS",
-    "MALLOC_",
-    "NPY_",
-)
+_PREFIXES = ("PYTHON", "PYTORCH", "LD_", "PATH", "TORCH", "CUDA", "MKL", "KMP", "OMP", "OPENBLAS", "MALLOC_", "NPY_")
 _PER_WORKER_VARIABLES = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS")  # Ray sets these for each worker
 
 
 def server_name(python: str, environment: Mapping[str, str]) -> str:
     """Returns the abstract socket name of the server for this Python, environment and version of the code."""
     variables = [
-        name for name in sorted(environment) if name.startswith(_IMPORT_VARIABLES) and name not in _PER_WORKER_VARIABLES
+        name for name in sorted(environment) if name.startswith(_PREFIXES) and name not in _PER_WORKER_VARIABLES
     ]
     proc_self = Path("/proc/self")
     identity = [

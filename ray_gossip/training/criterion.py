@@ -87,7 +87,7 @@ class Criterion:
             sums["loss"] = BatchSum(F.cross_entropy(*_flatten_labels(outputs, labels), reduction="sum"), count)
         else:
             loss = self.loss(outputs, labels)
-            # the loss may be NaN without labels
+            # The loss may be NaN if all labels are ignored.
             sums["loss"] = BatchSum(torch.where(count > 0, loss * count, 0.0), count)
         return sums
 
