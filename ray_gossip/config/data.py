@@ -30,8 +30,8 @@ class DataConfig(Section):
     """A built-in data set. digits: 1,797 images of 8x8, no download. cifar10: 60,000 of 32x32. tiny_imagenet: 110,000
     of 64x64 in 200 classes."""
     factory: Annotated[str | None, _SHARED] = None
-    """Your own data set, instead of `name`: package.module:function, importable on every node. It takes `args`, and
-    `root` if set, and returns the same ray_gossip.data.Dataset on every peer."""
+    """Your own data set, instead of `name`: package.module:function, from the current folder or PYTHONPATH of every
+    node. It takes `args`, and `root` if set, and returns the same ray_gossip.data.Dataset on every peer."""
     args: Annotated[Args, _SHARED] = Field(default_factory=dict)
     """Keyword arguments of `factory`."""
     root: Annotated[Path | None, Meaning(option=True)] = None

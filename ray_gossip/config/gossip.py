@@ -24,8 +24,8 @@ class GossipConfig(Section):
     meaning: ClassVar[Meaning] = Meaning(shared=True, changeable=True)
 
     group_size: Annotated[Peers, _OPTION] = 16
-    """Peers that average together in a round. Lower it to 4 or 8 if peers fail often. With 1, peers average only in the
-    final round."""
+    """Peers that average together in a round (M of N). Lower it to 4 or 8 if peers fail often. With 1, peers average
+    only in the final round."""
     min_group_size: Annotated[int, Meaning(changeable=True, option=True)] = Field(2, ge=2, le=10_000)
     """The smallest group that still averages when groupmates are missing."""
     alpha: Annotated[float, Meaning(changeable=True, option=True)] = Field(1.0, gt=0, le=1)

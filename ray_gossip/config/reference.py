@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
@@ -18,7 +18,7 @@ from ray_gossip.config.error_text import hint
 from ray_gossip.errors import ConfigError
 
 _MAX_WIDTH = 100  # characters
-_TYPE_NAMES = {int: "integer", float: "number", str: "text", bool: "true | false", Path: "path", NoneType: "unset"}
+_TYPE_NAMES = {int: "integer", float: "number", str: "text", bool: "true | false", Path: "path"}
 _BOUNDS = {Ge: ("from", "ge"), Gt: ("above", "gt"), Le: ("to", "le"), Lt: ("to below", "lt")}
 
 
@@ -49,7 +49,7 @@ def _fields(schema: type[BaseModel], prefix: str = "") -> Iterator[tuple[str, Fi
 def _describe_key(key: str, field: FieldInfo, width: int) -> str:
     default = field.get_default(call_default_factory=True)
     text = " ".join((field.description or "").split())
-    values = " ".join([_describe_type(field.annotation), *_describe_bounds(field.metadata)])
+    values = _describe_type(field.annotation, field.metadata)
     head = f"{key}={_format_value(default)}" if default is not None else key
     return "\n".join([f"{head}    ({values})", *textwrap.wrap(text, width, **_WRAP_OPTIONS)])
 
@@ -62,27 +62,28 @@ _WRAP_OPTIONS: dict[str, Any] = {
 }
 
 
-def _describe_type(annotation: Any) -> str:
-    """Describes the values of a type in words."""
+def _describe_type(annotation: Any, metadata: Sequence[Any] = ()) -> str:
+    """Describes the values of a type in words, with the bounds that `metadata` holds."""
     if get_origin(annotation) is Annotated:
-        inner, *metadata = get_args(annotation)
-        found = [each for one in metadata for each in (one.metadata if isinstance(one, FieldInfo) else [one])]
-        return " ".join([_describe_type(inner), *_describe_bounds(found)])
+        inner, *extras = get_args(annotation)
+        bounds = [each for extra in extras for each in (extra.metadata if isinstance(extra, FieldInfo) else [extra])]
+        return _describe_type(inner, [*metadata, *bounds])
     if get_origin(annotation) is Literal:
         return " | ".join(map(str, get_args(annotation)))
     if get_origin(annotation) in (Union, UnionType):
-        options = sorted(get_args(annotation), key=lambda each: each is NoneType)
-        return " | ".join(map(_describe_type, options))
+        options = [_describe_type(each, metadata) for each in get_args(annotation) if each is not NoneType]
+        return " | ".join([*options, "unset"] if NoneType in get_args(annotation) else options)
     if get_origin(annotation) is tuple:
         return f"list of: {_describe_type(get_args(annotation)[0])}"
     if get_origin(annotation) is dict:
         return "mapping"
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return f"mapping of {', '.join(annotation.model_fields)}"
-    return _TYPE_NAMES.get(annotation, str(getattr(annotation, "__name__", annotation)))
+    name = _TYPE_NAMES.get(annotation, str(getattr(annotation, "__name__", annotation)))
+    return " ".join([name, *_describe_bounds(metadata)])
 
 
-def _describe_bounds(metadata: list[Any]) -> list[str]:
+def _describe_bounds(metadata: Sequence[Any]) -> list[str]:
     """Returns the lower and the upper bound in words, such as ["from 1", "to 16"]."""
     return [
         f"{word} {_format_bound(getattr(bound, attribute))}"

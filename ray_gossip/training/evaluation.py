@@ -156,7 +156,7 @@ class EvaluationSplit:
 
         def join(*parts: Tensor) -> Tensor:
             if not parts[0].dim():  # one number for each batch, such as an auxiliary loss
-                return torch.stack(parts).double().mean_of()
+                return torch.stack(parts).double().mean()
             return torch.cat(parts) if [*map(len, parts)] == sizes else parts[0]
 
         return map_tensors(join, *outputs)

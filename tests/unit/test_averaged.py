@@ -125,7 +125,7 @@ MEMORY = torch.zeros(20)
     ("model", "found", "fix"),
     [
         (linear(torch.ones(4).expand(4, 4)), "weight", ".clone()"),
-        (linear(MEMORY[:16].view(4, 4), MEMORY[14:18]), "weight and bias", "tie them whole"),
+        (linear(MEMORY[:16].view(4, 4), MEMORY[14:18]), "weight and bias", "tie them fully"),
         (linear(torch.zeros(4, 4, dtype=torch.float16)), "weight is torch.float16", "float32 and bfloat16"),
         (linear(torch.zeros(4, 4, dtype=torch.complex64)), "weight is torch.complex64", "float32 and bfloat16"),
         (linear(torch.eye(4).to_sparse()), "weight is sparse", "dense"),

@@ -176,6 +176,7 @@ def test_keys_lists_every_key_with_default_values_and_description():
     assert "gossip.compression=none    (none | fp16 | int8)" in heads
 
     assert "gossip.alpha=1.0    (number above 0 to 1)" in heads
+    assert "data.cutout    (integer from 0 to 10,000 | unset)" in heads
     assert "seed=0    (integer from 0 to 4,294,967,295)" in heads
     assert "train.local_steps=1000    (integer from 1 to 1e9)" in heads
 

@@ -146,7 +146,9 @@ def test_a_metric_is_computed_on_the_whole_test_split(is_wrapped, most_bytes, mo
     if is_wrapped:
         metrics["mean_input"] = f"{HERE}:mean_input"
     model = Wrapping(4, 2) if is_wrapped else nn.Linear(4, 2)
-    trainer = trainer_of(dataset, model, metrics=metrics, loss=f"{HERE}:of_output" if is_wrapped else "cross_entropy")
+    trainer = trainer_of(
+        dataset, model, metrics=metrics, loss=f"{HERE}:wrapped_loss" if is_wrapped else "cross_entropy"
+    )
     found = trainer.evaluate().metrics
     if most_bytes == 2**31:
         assert trainer.notices == []

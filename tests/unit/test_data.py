@@ -209,21 +209,21 @@ def image_batches(num_images=100, *, seed=0, device=CPU, augmentation=EVERYTHING
     )
 
 
-def one_by_one(images, draws, settings, scale):
+def one_by_one(images, draws, asked, scale):
     """A reference implementation of Augmenter that loops over the images."""
     results = []
     _, height, width = images.shape[1:]
     for image, (y, x, flipped, cut_y, cut_x) in zip(images, draws.T.tolist(), strict=True):
-        padded = torch.zeros(len(image), height + 2 * settings.padding, width + 2 * settings.padding, dtype=image.dtype)
-        padded[:, settings.padding : settings.padding + height, settings.padding : settings.padding + width] = image
+        padded = torch.zeros(len(image), height + 2 * asked.padding, width + 2 * asked.padding, dtype=image.dtype)
+        padded[:, asked.padding : asked.padding + height, asked.padding : asked.padding + width] = image
         result = padded[:, y : y + height, x : x + width]
-        if settings.flip and flipped:
+        if asked.flip and flipped:
             result = result.flip(2)
         if scale is not None:
             mean, std = (torch.tensor(values).view(-1, 1, 1) for values in (scale.mean, scale.std))
             result = (result / 255 - mean) / std
         result = result.clone()
-        result[:, cut_y : cut_y + settings.cutout, cut_x : cut_x + settings.cutout] = 0
+        result[:, cut_y : cut_y + asked.cutout, cut_x : cut_x + asked.cutout] = 0
         results.append(result)
     return torch.stack(results)
 
@@ -240,14 +240,14 @@ def one_by_one(images, draws, settings, scale):
     ],
 )
 @pytest.mark.parametrize("scale", [SCALE, None])
-def test_batch_augmentation_equals_a_loop_over_images(settings, scale):
+def test_batch_augmentation_equals_a_loop_over_images(asked, scale):
     images = pictures(50, height=20, width=24)
     if scale is None:
         images = images.float()
-    augmenter = Augmenter(images, settings, Normaliser(scale, device=CPU), device=CPU)
+    augmenter = Augmenter(images, asked, Normaliser(scale, device=CPU), device=CPU)
     chosen = torch.tensor([49, 0, 7, 7, 3])
     draws = torch.stack(augmenter.draw(5, torch.Generator().manual_seed(1)))
-    torch.testing.assert_close(augmenter(chosen, draws), one_by_one(images[chosen], draws, settings, scale))
+    torch.testing.assert_close(augmenter(chosen, draws), one_by_one(images[chosen], draws, asked, scale))
 
 
 def test_random_offsets_cover_exactly_the_valid_range():

@@ -195,7 +195,7 @@ def config_with_module(folder, code, *words):
 
 
 @pytest.mark.parametrize(
-    ("code", "told"),
+    ("code", "message"),
     [
         ("import os\nprint('noise')\nos._exit(7)", "exit code 7"),
         ("import sys\nsys.exit()", "SystemExit"),
