@@ -26,7 +26,7 @@ class BatchSum(NamedTuple):
     """One batch's contribution to a mean over the test split."""
 
     total: Tensor
-    count: Tensor
+    num_labels: Tensor
 
 
 class Criterion:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import resource
+import socket
 import subprocess
 import sys
 from collections.abc import Callable
@@ -76,7 +77,6 @@ def test_the_report_of_an_earlier_sweep_is_not_overwritten(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("address", "line"),
     [
-        ("127.0.0.1:1", "cannot connect to the Ray cluster at 127.0.0.1:1: Connection refused"),
         ("nonsense", "cannot connect to the Ray cluster at nonsense: "),
         ("http://127.0.0.1:8265", "RAY_ADDRESS=http://127.0.0.1:8265 is where jobs are submitted"),
         ("ray://127.0.0.1:10001", "cannot drive a swarm through Ray Client (ray://127.0.0.1:10001)"),
@@ -84,6 +84,13 @@ def test_the_report_of_an_earlier_sweep_is_not_overwritten(tmp_path: Path) -> No
 )
 def test_an_unusable_ray_address_is_one_line(address: str, line: str) -> None:
     assert line in error_line(RAY_ADDRESS=address)
+
+
+def test_a_cluster_that_refuses_connections_is_one_line() -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        assert f"cannot connect to the Ray cluster at {address}: Connection refused" in error_line(RAY_ADDRESS=address)
 
 
 def test_a_sweep_refuses_the_job_submission_address() -> None:
