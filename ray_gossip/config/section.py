@@ -1,26 +1,34 @@
-"""What a key of the config means beyond the peer that has it. Said once, at the key or for its whole section."""
+"""The base class of config sections, and the field types and validators that they share."""
 
 from __future__ import annotations
 
+import math
+import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated, Any, ClassVar
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validator
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationInfo, field_validator
+
+from ray_gossip.config.error_text import shown
+
+_MAX_DEPTH = 32  # of nested `args`
 
 
 @dataclass(frozen=True)
 class Meaning:
+    """Flags of a config key, set on its field or as the default of its section."""
+
     shared: bool = False
-    """All peers of a swarm must have the same value: it decides who meets whom, and about what. The swarm
-    settings hold it."""
+    """All peers must have the same value, because it determines the groups or what they exchange. It is part of the
+    swarm settings."""
     changeable: bool = False
-    """A run may go on with another value from a state that this one led to, as in a population. Model, swarm and data
-    stay as they are."""
+    """The value may change when a run continues from a saved state, as in population based training."""
     option: bool = False
-    """One gives it to a single peer: an option of `ray-gossip peer`."""
+    """The key is also an option of `ray-gossip peer`."""
 
 
-# Bounds that every machine bears; where less is possible, the key says so.
+# General bounds. A key that needs narrower ones sets its own.
 Seconds = Annotated[float, Field(ge=0.001, le=1_000_000)]  # timers count milliseconds in 31 bits
 Peers = Annotated[int, Field(ge=1, le=10_000)]
 Count = Annotated[int, Field(ge=0, le=1_000_000_000)]  # of steps, rounds, samples
@@ -28,9 +36,9 @@ Positive = Annotated[int, Field(ge=1, le=1_000_000_000)]
 
 
 class Section(BaseModel):
-    """Base of all sections: frozen, unknown keys refused."""
+    """Base class of all sections. Instances are frozen, and unknown keys are errors."""
 
-    meaning: ClassVar[Meaning] = Meaning()  # of its keys that do not say otherwise
+    meaning: ClassVar[Meaning] = Meaning()  # the default for this section's keys
     model_config = ConfigDict(frozen=True, extra="forbid", use_attribute_docstrings=True, allow_inf_nan=False)
 
     def __setstate__(self, state: dict[Any, Any]) -> None:
@@ -42,20 +50,73 @@ class Section(BaseModel):
 
     @field_validator("*", mode="before")
     @classmethod
-    def _not_a_switch(cls, value: Any, info: ValidationInfo) -> Any:
-        """To YAML, yes and on are true; to Python, true is 1."""
+    def _reject_bool(cls, value: Any, info: ValidationInfo) -> Any:
+        """Rejects booleans for other types: YAML reads yes and on as true, which Python would accept as 1."""
         if isinstance(value, bool) and cls.model_fields[info.field_name or ""].annotation is not bool:
             raise ValueError(f"this key does not take true or false, got {str(value).lower()}")
         return value
 
 
 def meanings(schema: type[BaseModel], prefix: str = "") -> dict[str, Meaning]:
-    """What each dotted key of a schema means."""
+    """Returns the flags of each dotted key of a schema."""
     found: dict[str, Meaning] = {}
     for name, field in schema.model_fields.items():
         if isinstance(field.annotation, type) and issubclass(field.annotation, Section):
             found |= meanings(field.annotation, f"{prefix}{name}.")
         else:
-            said = [each for each in field.metadata if isinstance(each, Meaning)]
-            found[prefix + name] = said[0] if said else getattr(schema, "meaning", Meaning())
+            declared = [each for each in field.metadata if isinstance(each, Meaning)]
+            found[prefix + name] = declared[0] if declared else getattr(schema, "meaning", Meaning())
     return found
+
+
+def name_or_factory(values: Any) -> Any:
+    """Unsets the default `name` if `factory` is set. Raises ValueError if both were given."""
+    if isinstance(values, dict) and values.get("factory") is not None:
+        if values.get("name") is not None:
+            raise ValueError(f"name={values['name']} and factory={values['factory']} are both set; keep one of them")
+        values = {**values, "name": None}
+    return values
+
+
+def check_factory(name: str | None, factory: str | None) -> None:
+    """Raises ValueError if neither is set, or if `factory` is malformed."""
+    if name is None and factory is None:
+        raise ValueError("neither name nor factory is set; set one of them")
+    if factory is not None:
+        check_function(factory, called="factory=")
+
+
+def check_function(path: str, *, called: str = "") -> None:
+    """Raises ValueError unless `path` has the form package.module:function."""
+    if not re.fullmatch(r"[^\W\d]\w*(\.[^\W\d]\w*)*:[^:\s]+", path):
+        raise ValueError(f"{called}{path} should be package.module:function")
+
+
+def no_args_without(factory: str | None, args: Mapping[str, Any]) -> None:
+    """Raises ValueError if there are arguments but no factory."""
+    if args and factory is None:
+        raise ValueError(f"args={shown(args)} are for a factory; set factory, or leave them out")
+
+
+def _to_plain_data(value: Any, *, key: str = "", depth: int = 0) -> Any:
+    """Returns the value with tuples as lists. Raises ValueError for anything that JSON and YAML cannot store."""
+    match value:
+        case None | bool():
+            return value
+        case str() if value == value.encode(errors="ignore").decode():
+            return value
+        case int() if -(2**63) <= value < 2**63:
+            return value
+        case float() if math.isfinite(value):
+            return value
+        case list() | tuple() if depth < _MAX_DEPTH:
+            return [_to_plain_data(each, key=f"{key}[{index}]", depth=depth + 1) for index, each in enumerate(value)]
+        case dict() if depth < _MAX_DEPTH and all(isinstance(_to_plain_data(name), str) for name in value):
+            return {name: _to_plain_data(each, key=f"{key}.{name}", depth=depth + 1) for name, each in value.items()}
+    raise ValueError(
+        f"{key.lstrip('.') or 'the value'}={shown(value)} is not plain data: expected a finite number, a string, true, "
+        "false, null, or a list or string-keyed mapping of these"
+    )
+
+
+Args = Annotated[dict[str, Any], BeforeValidator(_to_plain_data)]

@@ -90,7 +90,7 @@ class LoopState:
     def _lead(self, transfer: _Transfer | None) -> None:
         """Sends the changed tensors themselves, not the change, so that all ranks hold the same bits."""
         self.ranks.notify(transfer)
-        self.ranks.broadcast(self.averaged.live())
+        self.ranks.broadcast(self.averaged.current_tensors())
 
     def _follow(self, transfer: _Transfer | None) -> None:
         if transfer is not None and transfer.rest is not None:
@@ -98,4 +98,4 @@ class LoopState:
         if transfer is not None and self.optimizer is not None:
             forget(self.optimizer)
             take_memory(self.optimizer, transfer.optimizer)
-        self.ranks.broadcast(self.averaged.live())
+        self.ranks.broadcast(self.averaged.current_tensors())

@@ -1,16 +1,20 @@
-"""What a config file and an override may hold, how a mistake is told, and what is left out."""
+"""Config files and overrides, their error messages, `ray-gossip keys` and `ray-gossip init`."""
 
+import re
 from pathlib import Path
 
 import pytest
 
-from ray_gossip import data
-from ray_gossip.config import DataConfig, dump, load, parse, skipped
-from ray_gossip.config.loading import MOST_BYTES, TextError, read_yaml, write_yaml
+from ray_gossip import cli, data
+from ray_gossip.config import DataConfig, dump, load, meanings, parse, skipped
+from ray_gossip.config.loading import MAX_BYTES, YamlError, read_yaml, write_yaml
+from ray_gossip.config.reference import catalogue
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.preflight import check_configs, raise_on_error
+from ray_gossip.standalone import alone
+from ray_gossip.tuning.settings import SweepConfig
 
-# seventeen lines that stand for 131,072 values
+# 17 lines that expand to 131,072 values
 BOMB = "a: &a [1, 1]\n" + "\n".join(f"{chr(n + 1)}: &{chr(n + 1)} [*{chr(n)}, *{chr(n)}]" for n in range(97, 113))
 
 
@@ -33,7 +37,7 @@ BOMB = "a: &a [1, 1]\n" + "\n".join(f"{chr(n + 1)}: &{chr(n + 1)} [*{chr(n)}, *{
         ("", None),
     ],
 )
-def test_a_word_is_read_as_a_person_means_it(text, value):
+def test_scalars_are_parsed_without_surprises(text, value):
     read = read_yaml(text)
     assert (read, type(read)) == (value, type(value))
     assert read_yaml(write_yaml(read)) == value
@@ -56,8 +60,8 @@ def test_a_word_is_read_as_a_person_means_it(text, value):
         ("a: \x00", 1),
     ],
 )
-def test_what_cannot_be_meant_is_refused_with_its_line(text, line):
-    with pytest.raises(TextError) as error:
+def test_invalid_yaml_is_refused_with_its_line(text, line):
+    with pytest.raises(YamlError) as error:
         read_yaml(text)
     assert error.value.line == line
 
@@ -69,12 +73,12 @@ def test_what_cannot_be_meant_is_refused_with_its_line(text, line):
         (b"seed: 1\nseed: 2\n", "config.yaml, line 2"),
         (b"3", "config.yaml"),
         (b"seed: 1\n\xff\n", "config.yaml, line 2"),
-        (b"seed: 1\n" * MOST_BYTES, "config.yaml"),
+        (b"seed: 1\n" * MAX_BYTES, "config.yaml"),
         (b"gossip.steps: 3\n", "gossip: {steps: ...}"),
         (b"gossip: [1]\n", "gossip=[1]"),
     ],
 )
-def test_a_mistake_in_a_file_is_one_line_that_names_its_place(content, named, tmp_path):
+def test_a_mistake_in_a_file_is_one_line_that_names_its_location(content, named, tmp_path):
     (tmp_path / "config.yaml").write_bytes(content)
     with pytest.raises(ConfigError) as error:
         load(tmp_path / "config.yaml", ["seed=3"])
@@ -108,13 +112,9 @@ def test_a_mistake_in_an_override_is_one_line_that_names_the_key(word, named):
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), b"x", {1: 2}, 2**70, "\udc80", object()])
-def test_an_argument_that_cannot_be_written_down_is_refused(value):
+def test_an_argument_that_is_not_plain_data_is_refused(value):
     with pytest.raises(ConfigError, match=r"data\.args: x"):
         parse({"data": {"factory": "a:b", "args": {"x": value}}})
-
-
-def read_config(text):
-    return parse(read_yaml(text))
 
 
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -132,7 +132,7 @@ CONFIGS = Path(__file__).parents[2] / "configs"
         (["model.norm=group", "model.name=resnet20"], []),
     ],
 )
-def test_a_setting_that_changes_nothing_is_told(overrides, skipped_keys):
+def test_a_setting_without_effect_is_reported(overrides, skipped_keys):
     assert [line.partition("=")[0] for line in skipped(load(None, overrides))] == skipped_keys
 
 
@@ -143,16 +143,16 @@ def test_a_batch_larger_than_all_samples_is_refused():
         load(None, [f"data.batch_size={num_train + 1}"])
 
 
-def test_published_data_that_is_not_on_this_machine_is_told_before_anything_starts(tmp_path):
+def test_missing_local_data_is_reported_before_the_run(tmp_path):
     config = load(None, ["data.name=cifar10", f"data.root={tmp_path}"])
     with pytest.raises(DataError, match=f"there is no {tmp_path}/cifar-10-batches-py"):
         raise_on_error(check_configs([config], address=None))
-    raise_on_error(check_configs([config], address="a-cluster:6379"))  # whose nodes may have it
+    raise_on_error(check_configs([config], address="127.0.0.1:6379"))  # a cluster's nodes may have the data
     (tmp_path / "cifar-10-batches-py").mkdir()
     raise_on_error(check_configs([config], address=None))
 
 
-def test_a_relative_root_counts_from_here_and_a_home_is_that_of_each_node():
+def test_a_relative_root_is_resolved_and_a_home_is_not():
     here = load(None, ["data.name=cifar10", "data.root=some/folder"])
     assert here.data.root == Path.cwd() / "some" / "folder"
     assert load(None, ["data.name=cifar10", "data.root=~/data"]).data.root == Path("~/data")
@@ -161,7 +161,73 @@ def test_a_relative_root_counts_from_here_and_a_home_is_that_of_each_node():
 @pytest.mark.parametrize(
     "path", sorted(set(CONFIGS.glob("*.yaml")) - set(CONFIGS.glob("tune_*.yaml"))), ids=lambda path: path.stem
 )
-def test_every_config_is_read_again_as_it_was_written_and_skips_nothing(path):
+def test_shipped_configs_survive_a_dump_and_skip_nothing(path):
     config = load(path)
-    assert read_config(dump(config)) == config
+    assert parse(read_yaml(dump(config))) == config
     assert skipped(config) == []
+
+
+def test_keys_lists_every_key_with_default_values_and_description():
+    entries = catalogue(SweepConfig).split("\n\n")
+    heads = [entry.partition("\n")[0] for entry in entries]
+    assert [re.split(r"[= ]", head)[0] for head in heads] == [*meanings(SweepConfig)]
+    assert all("\n    " in entry for entry in entries), entries
+    assert not any(word in head for head in heads for word in ("typing", "Annotated", "Field", "class", "NoneType"))
+    assert "gossip.compression=none    (none | fp16 | int8)" in heads
+
+    assert "gossip.alpha=1.0    (number above 0 to 1)" in heads
+    assert "data.cutout    (integer from 0 to 10,000 | unset)" in heads
+    assert "seed=0    (integer from 0 to 4,294,967,295)" in heads
+    assert "train.local_steps=1000    (integer from 1 to 1e9)" in heads
+
+
+def test_keys_filters_by_prefix(capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    assert cli.main(["keys", "gossip.m"]) == 0
+    shown = capsys.readouterr().out.splitlines()
+    assert [line.partition("=")[0].split()[0] for line in shown if line[:1].strip()] == [
+        "gossip.min_group_size",
+        "gossip.matchmaking_s",
+    ]
+    assert max(map(len, shown)) <= 80
+    assert cli.main(["keys", "gosip"]) == 2
+    assert "did you mean gossip?" in capsys.readouterr().err
+
+
+def test_the_docs_hold_the_output_of_keys(monkeypatch):
+    """To update docs/keys.md, paste the output of `COLUMNS=100 ray-gossip keys` into its text block."""
+    monkeypatch.setenv("COLUMNS", "100")
+    text = (Path(__file__).parents[2] / "docs" / "keys.md").read_text()
+    assert text.partition("```text\n")[2].partition("\n```")[0] == catalogue(SweepConfig)
+
+
+def test_init_writes_a_config_and_a_loop_and_says_how_to_run_them(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    assert cli.main(["init"]) == 0
+    assert "ray-gossip train config.yaml" in capsys.readouterr().out
+    assert load(tmp_path / "config.yaml").train.loop == "train:train_loop"
+    compile((tmp_path / "train.py").read_text(), "train.py", "exec")
+    assert cli.main(["init", "a b/c"]) == 0
+    assert "cd 'a b/c' && ray-gossip train" in capsys.readouterr().out
+
+
+def test_init_overwrites_nothing_and_reports_an_unwritable_folder(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").write_text("mine")
+    for words, message in (([], "train.py already exists"), (["train.py"], "train.py"), (["x" * 300], "too long")):
+        assert cli.main(["init", *words]) == 2
+        assert message in capsys.readouterr().err
+    assert not (tmp_path / "config.yaml").exists()
+
+
+def test_peer_refuses_a_config_with_a_loop(capsys):
+    assert cli.main(["peer", "train.loop=tests.job.loops:anything"]) == 2
+    assert "train.loop needs a driver" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "words", [["gossip.robust=clip"], ["swarm.min_peers=2"], ["faults.plan=[{kind: kill, peer: 3, at_s: 5}]"]]
+)
+def test_the_config_of_a_standalone_peer_can_be_loaded_again(words, tmp_path):
+    (tmp_path / "config.yaml").write_text(dump(alone(load(None, words))))
+    assert load(tmp_path / "config.yaml", []).swarm.num_peers == 1
