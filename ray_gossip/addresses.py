@@ -1,6 +1,6 @@
-"""Multiaddrs, libp2p's addresses, and the keys of peer ids: checked where they are typed, by light code.
+"""Validates multiaddrs (libp2p's addresses) and identity files, and reserves ports.
 
-What passes here, hivemind's own parsers take; they are too heavy to be asked before a mistake is answered.
+hivemind's parsers accept everything that passes here. They take too long to import for a quick error message.
 """
 
 from __future__ import annotations
@@ -24,34 +24,36 @@ _PARTS = re.compile(
 )
 _ANY_PORT = re.compile(r"(?<=/(?:tcp|udp)/)0(?=/|\Z)")
 _NAME = re.compile(r"(?=.{1,253}\Z)([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\.?)+", re.ASCII | re.IGNORECASE)
-# multihashes that peer ids are: SHA-256 of a key, or a short key itself (Ed25519, secp256k1)
+# Prefix and length of the multihashes that are peer ids: SHA-256 of a key, or a short key (Ed25519, secp256k1).
 _PEER_IDS = ((b"\x12\x20", 34), (b"\x00\x24", 38), (b"\x00\x25", 39))
 _RSA_KEY = b"\x08\x00\x12"  # protobuf: field 1, the type, is RSA; field 2, the key, follows
 
 
 def check_multiaddr(option: str, address: str, *, names_peer: bool) -> None:
-    """Raise ConfigError when this is no multiaddr, or (on request) none that names a peer.
+    """Raises ConfigError if `address` is not a multiaddr, or lacks the peer id that `names_peer` requires.
 
     Args:
-        option: where it was typed.
+        option: the name of the option, for the message.
     """
     example = "/ip4/192.0.2.1/tcp/4011" + ("/p2p/Qm..." if names_peer else "")
-    parts = _PARTS.fullmatch(str(address))  # of a user's own code, it may be anything
+    parts = _PARTS.fullmatch(str(address))  # user code may pass any type
     if parts is None:
-        raise ConfigError(f"{option} {address} is no multiaddr; one looks like {example}")
+        raise ConfigError(f"{option} {address} is not a multiaddr; one looks like {example}")
     if not _is_host(parts["kind"], parts["host"]):
         raise ConfigError(
-            f"{option} {address}: {parts['host']} is no {_KINDS[parts['kind']]}; one looks like {example}"
+            f"{option} {address}: {parts['host']} is not a valid {_KINDS[parts['kind']]}; one looks like {example}"
         )
     lowest = 1 if names_peer else 0
     if not lowest <= int(parts["port"]) <= 65535:
-        raise ConfigError(f"{option} {address}: {parts['port']} is no port; it lies in {lowest}..65535")
+        raise ConfigError(f"{option} {address}: {parts['port']} is not a port; use {lowest}..65535")
     if (parts["transport"] == "udp") != ("/quic" in parts["over"]):
         raise ConfigError(f"{option} {address}: udp needs /quic, and tcp has none; one looks like {example}")
     if names_peer and parts["peer_id"] is None:
-        raise ConfigError(f"{option} {address} names no peer id; a whole one looks like {example}")
+        raise ConfigError(f"{option} {address} lacks a peer id; a full address looks like {example}")
     if parts["peer_id"] is not None and not _is_peer_id(parts["peer_id"]):
-        raise ConfigError(f"{option} {address}: {parts['peer_id']} is no peer id; a whole one looks like {example}")
+        raise ConfigError(
+            f"{option} {address}: {parts['peer_id']} is not a peer id; a full address looks like {example}"
+        )
 
 
 _KINDS = {"ip4": "IPv4 address", "ip6": "IPv6 address"} | dict.fromkeys(("dns", "dns4", "dns6"), "host name")
@@ -75,7 +77,7 @@ def _is_peer_id(word: str) -> bool:
 
 
 def check_free(option: str, address: str) -> None:
-    """Raise ConfigError when nobody can listen at this multiaddr now: it is not of this machine, or taken."""
+    """Raises ConfigError if this multiaddr is in use or does not belong to this machine."""
     parts = _PARTS.fullmatch(address)
     if parts is None or not parts["kind"].startswith("ip"):
         raise ConfigError(
@@ -85,25 +87,26 @@ def check_free(option: str, address: str) -> None:
     kind = socket.SOCK_STREAM if parts["transport"] == "tcp" else socket.SOCK_DGRAM
     try:
         with socket.socket(family, kind) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as libp2p: free again right after its use
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as libp2p does
             probe.bind((parts["host"], int(parts["port"])))
     except OSError as error:
         raise ConfigError(f"{option} {address}: {error.strerror}; name another address or port") from None
 
 
 class Ports:
-    """The ports of a range that this process has taken: no other of this program, on this machine, gets them while it
-    lives. That nobody listens there yet says nothing: another may be about to.
+    """Reserves ports of a range, so that no other ray_gossip process on this machine takes them.
+
+    Checking that a port is free is not enough, because another process may be about to listen on it.
 
     Args:
-        ports: first and last; None: any.
+        ports: the first and the last port, or None for any.
     """
 
     def __init__(self, ports: tuple[int, int] | None) -> None:
         self._range, self._claims = ports, list[socket.socket]()
 
     def take(self, address: str) -> str:
-        """This multiaddr, with a free port of the range where it names any. Raises SwarmError where there is none."""
+        """Returns the multiaddr with port 0 replaced by a reserved port. Raises SwarmError if none is free."""
         if self._range is None or not _ANY_PORT.search(address):
             return address
         for port in range(self._range[0], self._range[1] + 1):
@@ -125,9 +128,9 @@ class Ports:
 
 
 def check_identity(option: str, path: Path) -> None:
-    """Raise ConfigError unless this file holds the key of a peer id, or can be made to hold one."""
+    """Raises ConfigError unless this file holds the key of a peer id, or can be created."""
     if not is_possible(path) or path.is_dir():
-        raise ConfigError(f"{option} {path} is no file; name one, it is made if missing")
+        raise ConfigError(f"{option} {path} is not a file; name one, which is created if missing")
     if not os.path.lexists(path):
         if not path.absolute().parent.is_dir():
             raise ConfigError(f"{option} {path}: there is no folder {path.parent}; make it, or name another file")
@@ -138,12 +141,12 @@ def check_identity(option: str, path: Path) -> None:
     except OSError as error:
         raise ConfigError(f"{option} {path}: {error.strerror}; name another file") from None
     if not _is_key(content):
-        raise ConfigError(f"{option} {path} holds no key of a peer id; name another file, it is made if missing")
+        raise ConfigError(f"{option} {path} holds no key of a peer id; name another file, which is created if missing")
     return None
 
 
 def _is_key(content: bytes) -> bool:
-    """RSA, which is what hivemind writes and reads: in a protobuf, whose lengths must fit."""
+    """Returns whether this is an RSA key in the protobuf format that hivemind reads and writes."""
     key = content[5:]  # after a length of two bytes: keys of 1,024 to 4,096 bits
     return (
         content.startswith(_RSA_KEY)
@@ -155,9 +158,9 @@ def _is_key(content: bytes) -> bool:
 
 
 def address_towards(multiaddr: str) -> str:
-    """That of this machine by which it reaches another; 127.0.0.1 where it finds no way."""
+    """Returns the local IP address that routes to this multiaddr, or 127.0.0.1 if there is no route."""
     parts = _PARTS.fullmatch(multiaddr)
-    with contextlib.suppress(OSError):  # a name that nobody knows; whoever dials it will say so
+    with contextlib.suppress(OSError):  # an unknown host name is reported when it is dialed
         host, port = (parts["host"], int(parts["port"])) if parts is not None else ("", 0)
         family, kind, protocol, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind, protocol) as probe:
@@ -167,5 +170,5 @@ def address_towards(multiaddr: str) -> str:
 
 
 def free_port_of(ip_address: str) -> str:
-    """The multiaddr of any free port of an address, of version 4 or 6."""
+    """Returns the multiaddr for any free port of an IPv4 or IPv6 address."""
     return f"/ip{ipaddress.ip_address(ip_address).version}/{ip_address}/tcp/0"

@@ -1,4 +1,4 @@
-"""Why a round did not average, or lacked a peer.
+"""The reasons why a round did not average, or lacked a peer.
 
 Code passes a `Cause` around and compares its `Code`. The table in `Code` is the only place that turns one into a
 sentence and into advice.
@@ -13,11 +13,11 @@ from typing import Annotated, Any, NamedTuple
 
 from pydantic import BeforeValidator, Field
 
-MOST_LETTERS = 1000  # of a detail
+MOST_LETTERS = 1000  # maximum length of a detail
 
 
 class Row(NamedTuple):
-    """What users read about a code."""
+    """The texts and properties of a `Code`."""
 
     name: str  # stored in events.jsonl and summary.json, and counted by `ray-gossip why`: do not change it
     text: str = ""  # default: the name; `{}` takes the detail, and a final colon introduces the causes that follow
@@ -36,7 +36,7 @@ CHECK_NETWORK = "look at the network between their machines"
 
 
 class Code(str, Enum):
-    """A kind of cause. Where a round has several, the first one in this table that has advice gives it."""
+    """A kind of cause. If a round has several, the first one in this table that has advice provides the advice."""
 
     def __new__(cls, name: str, *_: Any) -> Code:
         self = str.__new__(cls, name)
@@ -139,7 +139,7 @@ class Code(str, Enum):
 
 
 class Cause(NamedTuple):
-    """One reason. It also travels between peers, which name each other by peer id and leave `peer_index` out."""
+    """One reason. Between peers it travels without `peer_index`, because they identify each other by peer id."""
 
     code: Annotated[Code, BeforeValidator(lambda name: Code(name))]
     detail: Annotated[str, Field(max_length=MOST_LETTERS)] = ""
@@ -150,7 +150,7 @@ Causes = tuple[Cause, ...]
 
 
 def of_peers(causes: Mapping[str, Cause], indices: Mapping[str, int]) -> Causes:
-    """Returns causes that are keyed by peer id with the index of each peer, in the order of these indices."""
+    """Converts causes keyed by peer id into causes with peer indices, sorted by index."""
     named = [cause._replace(peer_index=indices.get(peer_id)) for peer_id, cause in causes.items()]
     return tuple(sorted(named, key=lambda cause: (cause.peer_index is None, cause.peer_index)))
 

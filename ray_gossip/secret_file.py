@@ -1,4 +1,4 @@
-"""Where the secret of a run is kept, and from where it is read. It appears nowhere else: see `gossip.tokens`."""
+"""Stores and reads the secret of a run. `gossip/tokens.py` describes how it is used."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ _LONGEST = 1000
 def given(
     path: Path | str | None, *, option: str = OPTION, environment: Mapping[str, str] = os.environ
 ) -> Secret | None:
-    """The secret that a user has given, in a file or in the environment; None: none.
+    """Returns the secret that the user gave in a file or in the environment, or None.
 
     Raises:
-        UserError: what was given is none, or cannot be read.
+        UserError: the secret is invalid or cannot be read.
     """
     source = option
     if path is None and (text := environment.get(TEXT)):
@@ -43,11 +43,13 @@ def given(
 def given_for(
     swarm: SwarmConfig, path: Path | str | None, *, option: str = OPTION, initial_peers: Iterable[str] = ()
 ) -> Secret | None:
-    """The same for a swarm that may be open: that has none, whatever the environment says. A peer that joins needs to
-    give none if one of `initial_peers` is a process of the same user on this machine.
+    """Returns the secret like `given`, or None for an open swarm, whatever the environment says.
+
+    If the user gave none, it looks for the secret of one of `initial_peers` that runs on this machine under the same
+    user.
 
     Raises:
-        UserError: as `given`; or it is open, and a file is given all the same.
+        UserError: as in `given`, or a file was given for an open swarm.
     """
     if swarm.open and path is not None:
         raise UserError(f"swarm.open=true goes without a secret: leave out swarm.open, or {option}")
@@ -55,47 +57,51 @@ def given_for(
 
 
 def keep(secret: Secret, *, run_id: str, run_dir: Path | None = None) -> Path:
-    """Write it where nobody else can read it: into the run's folder if only this user can look into that, which may be
-    shared or uploaded, else into this user's folder for such things. Returns the file.
+    """Writes the secret to a file that only this user can read, and returns its path.
+
+    Run folders may be shared or uploaded, so it uses `run_dir` only if that is private, and else the user's state
+    folder.
 
     Raises:
-        UserError: there is no such place.
+        UserError: no private folder is writable.
     """
     given = [run_dir / "secret"] if run_dir is not None and _is_private(run_dir) else []
     why = f"there is no private folder for the secret of this run: set XDG_STATE_HOME, or {FILE}"
     for path in chain(given, (folder / f"{run_id}.secret" for folder in _own_folders())):
         try:
-            path.unlink(missing_ok=True)  # of the same run before it was interrupted
+            path.unlink(missing_ok=True)  # left by an interrupted attempt of the same run
             _write(secret, path)
             return path.absolute()
-        except OSError as error:  # a quota that is used up, or a home that is mounted for reading
+        except OSError as error:  # a full quota, or a read-only home
             why = f"cannot keep the secret of this run in {path}: {error.strerror}; set XDG_STATE_HOME"
     raise UserError(why)
 
 
 def keep_for_neighbours(secret: Secret, *, folder: Path, peer_id: str) -> None:
-    """Write it where other processes of this user find it by the peer's address.
+    """Writes the secret where other processes of this user find it by the peer id.
 
     Args:
-        folder: of the peer's network process, with which it is removed; its name begins with `PEER_FOLDERS`.
+        folder: the temporary folder of the peer's network process. Its name begins with `PEER_FOLDERS`.
     """
-    with contextlib.suppress(OSError):  # a full disk ends no peer: its neighbours need the option then
+    with contextlib.suppress(OSError):  # a full disk must not end the peer; the others then need --secret_file
         _write(secret, folder / f"{peer_id}.secret")
 
 
 def forget(path: Path) -> None:
-    """The run is over."""
+    """Deletes the file of a secret at the end of its run."""
     with contextlib.suppress(OSError):
         path.unlink()
 
 
 def _of_peers(multiaddrs: Iterable[str]) -> Secret | None:
-    """What `keep_for_neighbours` has written for one of these peers, lately: a peer that keeps its id may have been in
-    another swarm, and a machine that lost power has removed nothing."""
+    """Returns the newest secret that `keep_for_neighbours` wrote for one of these peers.
+
+    Older ones may exist if a peer kept its id from another swarm and a power failure prevented the cleanup.
+    """
     found = dict[int, Secret]()
     for peer_id in (address.rpartition("/")[2] for address in multiaddrs):
         for path in Path("/tmp").glob(f"{PEER_FOLDERS}*/{peer_id}.secret"):
-            if _is_private(path.parent):  # and no trap of another user
+            if _is_private(path.parent):  # so that another user cannot plant one
                 with contextlib.suppress(OSError, UserError):  # the peer has just ended, or its disk was full
                     found[path.stat().st_mtime_ns] = Secret.parse(path.read_text())
     return found[max(found)] if found else None
@@ -115,7 +121,7 @@ def _parsed(text: str, source: str) -> Secret:
 
 
 def _own_folders() -> Iterator[Path]:
-    """Of this user alone."""
+    """Yields the folders that only this user can access."""
     home = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
     for folder in (Path(home) / "ray_gossip", Path(tempfile.gettempdir()) / f"ray_gossip-{os.geteuid()}"):
         try:

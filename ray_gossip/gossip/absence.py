@@ -1,5 +1,7 @@
-"""A peer that stood still while the swarm trained on: a laptop that slept, a process that was stopped. It comes back as
-a joining peer does; for its old parameters would pull everybody's back."""
+"""Detects that a peer was suspended while the swarm trained on, as when a laptop sleeps.
+
+Such a peer rejoins and downloads the swarm's model, because its old parameters would pull the others back.
+"""
 
 from __future__ import annotations
 
@@ -17,18 +19,18 @@ if TYPE_CHECKING:
     from ray_gossip.gossip.members import Member
     from ray_gossip.gossip.protocols import Engine
 
-LONG_S = 120.0  # shorter than that, its parameters are not so old, and it may have evaluated them
+LONG_S = 120.0  # a shorter pause may be an evaluation, and leaves the parameters usable
 _MISSED = 10  # rounds
-_LITTLE = 0.1  # of the time; who trains on without the others has something to give when they are back
-_TRIES_S = 60.0  # in which it gets no other model: then it goes on with its own
+_LITTLE = 0.1  # share of the time; a peer that trained more than this on its own keeps its model
+_TRIES_S = 60.0  # a peer that gets no model within this time continues with its own
 
 
 class Absence:
-    """What one peer has missed. In its network process.
+    """Tracks the rounds that one peer has missed. Runs in the network process.
 
     Args:
-        swarm_settings: its driver's peers are replaced when they stand still, and never away.
-        clock: seconds, from any moment; they go on while the machine sleeps, which those of `monotonic` do not.
+        swarm_settings: identifies the driver's peers, which are replaced when they stall and so are never absent.
+        clock: returns seconds. It must advance while the machine sleeps, which `time.monotonic` does not.
     """
 
     def __init__(self, swarm_settings: SwarmSettings, *, clock: Callable[[], float] = time.time) -> None:
@@ -36,16 +38,15 @@ class Absence:
         self._from_round = -1
 
     def ends(self, round: int, own: Member) -> None:
-        """This peer has averaged, or comes in."""
+        """Resets the tracking, after this peer has averaged or joined."""
         self._round, self._from_round, self._step = round, own.from_round, own.local_step
         self._at, self._back_at, self._num_missed = self._clock(), math.inf, 0
 
     def is_over(self, round: int, own: Member, *, step_s: float) -> bool:
-        """Whether it comes back, to this round, with parameters that are old: the others have gone on, for it has been
-        in none of many rounds, not even alone.
+        """Returns whether this peer comes to `round` with stale parameters, after missing many rounds entirely.
 
         Args:
-            step_s: how long its local steps usually take.
+            step_s: the usual duration of a local step.
         """
         if own.peer_index < self._num_driven:
             return False
@@ -61,10 +62,10 @@ class Absence:
 
 
 def caught_up(engine: Engine, local_step: int, reports: list[RoundReport]) -> int:
-    """After a local step: the one at which this peer goes on, which is the swarm's if it was away.
+    """Rejoins the swarm if a report says that this peer was absent. Returns the local step to continue from.
 
     Args:
-        reports: of the rounds that have ended; one that ends meanwhile is added.
+        reports: of the rounds that have just ended. A round that ends during the call is appended.
     """
     if not any(Code.WAS_AWAY in codes_of(report.causes) for report in reports):
         return local_step

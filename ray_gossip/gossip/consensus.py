@@ -1,8 +1,7 @@
-"""Consensus control: how often a swarm has to meet for its peers to stay as close as is asked for.
+"""Consensus control: lengthens the interval between rounds while the peers stay within a target distance.
 
-Each peer declares a summary of its parameters at the beginning of each round. From the summaries of one round everybody
-computes the consensus distance of the whole swarm, and proposes how many intervals to let pass between two rounds. What
-counts is the median of the proposals.
+Each peer declares a summary of its parameters when it begins a round. From the summaries of one round, every peer
+estimates the consensus distance of the swarm and proposes an interval multiplier. The median of the proposals applies.
 
 References:
     Kong et al., Consensus Control for Decentralized Deep Learning, arXiv 2102.04828.
@@ -20,20 +19,20 @@ from numpy.typing import NDArray
 from ray_gossip.gossip.pace import MAX_STRETCH
 from ray_gossip.mixing import folded, spread_of_sketches
 
-_SKETCH_DIM = 32  # a distance is within 13 % of the true one (one deviation), however the peers differ
+_SKETCH_DIM = 32  # estimates a distance with a standard deviation of at most 13 %
 SUMMARY_BYTES = 4 * (1 + _SKETCH_DIM)
-_ENOUGH = 4  # rounds in which nothing new has come up; without the wait the distance came to 1.76 times the target
+_ENOUGH = 4  # rounds to wait before a change; without the wait, the distance reached 1.76 times the target
 
 
 def summary(state: NDArray[np.float32], sketch: NDArray[np.float64]) -> bytes:
-    """What a peer declares of its parameters: their norm and a small sketch, as float32 [1 + _SKETCH_DIM].
+    """Returns the norm and a small sketch of the parameters, as float32 [1 + _SKETCH_DIM].
 
     Args:
         state: flat [size].
-        sketch: of this state; a multiple of _SKETCH_DIM long.
+        sketch: a sketch of this state, whose length is a multiple of _SKETCH_DIM.
 
     Returns:
-        SUMMARY_BYTES, or nothing if the state or its norm is not finite.
+        SUMMARY_BYTES bytes, or none if the state or its norm is not finite.
     """
     with np.errstate(over="ignore", invalid="ignore"):
         found = np.array([np.linalg.norm(state), *folded(sketch, _SKETCH_DIM)], dtype="<f4")
@@ -41,45 +40,45 @@ def summary(state: NDArray[np.float32], sketch: NDArray[np.float64]) -> bytes:
 
 
 def relative_distance(summaries: Sequence[bytes], *, num_peers: int) -> float:
-    """The consensus distance of `num_peers` over the norm of their parameters, from the summaries of two or more."""
+    """Estimates the swarm's consensus distance relative to the parameter norm, from two or more summaries."""
     values = np.array([np.frombuffer(each, dtype="<f4") for each in summaries], dtype=np.float64)
     norms, sketches = values[:, 0], values[:, 1:]
-    unseen = len(values) / (len(values) - 1) * (num_peers - 1) / num_peers  # a sample is closer to its own mean
+    unseen = len(values) / (len(values) - 1) * (num_peers - 1) / num_peers  # corrects the bias of a sample variance
     return math.sqrt(unseen * spread_of_sketches(sketches)) / max(float(norms.mean()), 1e-12)
 
 
 class Distance(NamedTuple):
-    """How far the members of a swarm were apart when a round began."""
+    """The distance between the members at the beginning of a round."""
 
     round: int
-    value: float  # consensus distance over parameter norm
+    value: float  # consensus distance divided by the parameter norm
 
 
 class ConsensusControl:
-    """One peer's proposal of how many intervals to let pass between two rounds: 1, 2, 4 or 8.
+    """Computes one peer's proposal for the interval multiplier: 1, 2, 4 or 8.
 
-    It halves as soon as the distance is above the target. It doubles when the distance is below a quarter of the target
-    and has done with rising: an interval twice as long at most doubles the distance of a swarm that has settled, but
-    after each change it takes one that mixes slowly many rounds to settle. That it has not risen above its highest for
-    some rounds holds for whole cycles too, as of a schedule that crosses nodes once in a few rounds.
+    The proposal halves as soon as the distance exceeds the target. It doubles when the distance is below a quarter of
+    the target and has stopped rising. Doubling the interval at most doubles the steady-state distance, but a swarm that
+    mixes slowly needs many rounds to get there. "Stopped rising" means no new maximum for several rounds, which also
+    works for cyclic schedules such as `local`.
     """
 
     def __init__(self, target: float) -> None:
         self._target = target
         self.proposal = 1
-        self._present = 1  # what the swarm does
+        self._present = 1  # the multiplier that the swarm uses
         self._seen = -1  # the latest round whose distance is known
-        self._blind = 0  # rounds in a row that have brought no distance
-        self._apart = 0  # rounds in a row in which the swarm has done something else
-        self._highest = 0.0  # distance since the swarm does this, or since it was last above a quarter of the target
-        self._calm = 0  # rounds since then
+        self._blind = 0  # consecutive rounds without a new distance
+        self._apart = 0  # consecutive rounds in which the swarm's multiplier differed from the proposal
+        self._highest = 0.0  # maximum distance since the multiplier changed or the distance exceeded target / 4
+        self._calm = 0  # rounds since that maximum
 
     def begin(self, distance: Distance | None, *, present: int) -> None:
-        """A round has begun.
+        """Updates the proposal. Call it once per round.
 
         Args:
-            distance: the latest that this peer knows of.
-            present: what the swarm does now.
+            distance: the latest known distance.
+            present: the multiplier that the swarm uses now.
         """
         self._apart = 0 if present == self.proposal else self._apart + 1
         if present != self._present:

@@ -1,4 +1,4 @@
-"""The engine `gossip`, training side: when a round begins, the snapshot, and applying what came back."""
+"""The training side of the `gossip` engine: it begins rounds and applies their results."""
 
 from __future__ import annotations
 
@@ -25,34 +25,36 @@ from ray_gossip.gossip.round_types import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
 from ray_gossip.records import Notice, Record, RoundReport
 
-_TIMES = 2.0  # as long as one usually takes
-_FIRST_S = 5.0  # before the first one has ended
-LOOK_S = 0.5  # how often a peer that waits looks whether it is to stop, or its network process has died
+_TIMES = 2.0  # times the median duration of recent all-reduces
+_FIRST_S = 5.0  # until the first all-reduce has finished
+LOOK_S = 0.5  # how often a waiting peer checks for a stop request or a dead network process
 
 
 class Patience:
-    """H local steps between two rounds stay H where the network is slow; but not for long: an all-reduce may hang.
+    """Limits how long local steps wait for an all-reduce.
+
+    Waiting keeps the interval at H local steps on a slow network. The limit is needed because an all-reduce may hang.
 
     Args:
-        network: says whether this peer is to stop. Then it waits for none any more.
+        network: provides `is_leaving`. A peer that is leaving does not wait.
     """
 
     def __init__(self, network: Network) -> None:
         self._network, self._recent_s = network, deque[float](maxlen=16)
 
     def took(self, allreduce_s: float) -> None:
-        """An all-reduce has ended."""
+        """Records the duration of a finished all-reduce."""
         self._recent_s.append(allreduce_s)
 
     @property
     def seconds(self) -> float:
-        """How long to wait for one."""
+        """The longest wait for the current all-reduce."""
         if self._network.is_leaving:
             return 0.0
         return _TIMES * statistics.median(self._recent_s) if self._recent_s else _FIRST_S
 
 
-_MEETING_S = 0.05  # a groupmate that has not come by then is late
+_MEETING_S = 0.05  # a groupmate that has not arrived by then counts as late
 
 
 @dataclass
@@ -62,20 +64,20 @@ class _Pending:
     round: int
     local_step: int
     result: Future[RoundResult]
-    interval_steps: int | None  # local steps since the round before
-    blocked_s: float  # how long local steps have stood still for it
+    interval_steps: int | None  # local steps since the previous round
+    blocked_s: float  # how long this round has blocked local steps
     began_at_s: float = field(default_factory=time.monotonic)
-    has_late_groupmates: bool = False  # it had not met when the next one was due
-    waited_s: float = 0.0  # of its own accord, so that it could apply the mean at once
+    has_late_groupmates: bool = False  # the group was still incomplete when the next round was due
+    waited_s: float = 0.0  # voluntary wait, in order to apply the mean before the next step
 
 
 class GossipEngine:
     """Begins a round when one is due, and applies its result. The round itself runs in the network process.
 
     Args:
-        network: opened for the shape of the state.
-        data: a digest of the swarm's samples, as this peer has them; empty: it has its own, and the swarm's are dealt
-            to the others.
+        network: already opened for the shape of the state.
+        data: a digest of this peer's copy of the swarm's data set. Empty if the peer brings its own data, in which case
+            it gets no shard.
     """
 
     def __init__(self, config: Config, network: Network, identity: PeerIdentity, *, data: str = "") -> None:
@@ -86,7 +88,7 @@ class GossipEngine:
             network.snapshot, kept=lambda: network.kept, usual_step_s=lambda: self.pace.usual_step_s
         )
         network.hand_over_by(self.snapshot.hand_over)
-        self.roster: Roster | None = None  # as two views in a row have it; None: not known
+        self.roster: Roster | None = None  # confirmed by two rounds in a row; None until the peer has joined
         self.notices = network.notices
         self._swarm_settings, self._latest = identity.swarm_settings, Roster()
         self._is_external = self._has_looked = False
@@ -103,36 +105,38 @@ class GossipEngine:
 
     @property
     def members(self) -> tuple[int, ...] | None:
-        """Those to which samples are dealt."""
+        """The indices of the peers that get a shard of the data."""
         return None if self.roster is None else self.roster.takers
 
     def attach(self, state: TrainingState) -> None:
-        """Take the state that is to be averaged, after the model is on its device."""
-        self.snapshot.of(state)
+        """Sets the state to average. Call it after the model is on its device."""
+        self.snapshot.attach(state)
 
     def join(self, *, founders: int, local_step: int = 0, has_taken_over: bool = False) -> View:
-        """Enter a swarm that begins: wait until all `founders` are there, at most `swarm.start_s`.
+        """Joins a swarm at its start. Waits at most `swarm.start_s` for all `founders` initial peers.
 
         Args:
-            local_step: at which all founders begin; on a clock in steps, the rounds up to there count as done.
-            has_taken_over: this peer begins with the model of one that is there: it need not compare its own.
+            local_step: the step at which all initial peers start. With an interval in steps, earlier rounds count as
+                done.
+            has_taken_over: this peer already holds the swarm's model, so it skips the comparison with the first peer.
         """
         view = self._joining.found(founders=founders, local_step=local_step, has_taken_over=has_taken_over)
         self._start(resumed(self.gossip, local_step), view)
         return view
 
     def join_running(self, *, own_step: int | None = None) -> int:
-        """Enter a swarm that runs: start from the state of one of its peers, count from a round that is still ahead.
+        """Joins a running swarm: downloads a peer's model and takes part from a future round on.
 
         Args:
-            own_step: local step of the swarm's model, as it was a moment ago, which this peer brings along; None: it
-                takes over another's.
+            own_step: the local step of a recent copy of the swarm's model that this peer already holds. None: download
+                one.
 
         Returns:
-            The local step at which the swarm is: this peer's count goes on from there, so that it is done with them.
+            The local step at which the swarm is: The swarm's local step. This peer counts on from there, so that it
+                finishes with the others.
 
         Raises:
-            SwarmError: nobody answers, or nobody shares its state, within `swarm.start_s`.
+            SwarmError: no peer answered or shared its model within `swarm.start_s`.
         """
         entered = self._joining.join_running(own_step=own_step)
         self._is_external = True
@@ -141,13 +145,13 @@ class GossipEngine:
         return entered.local_step
 
     def enter(self, *, founders: int) -> int:
-        """Enter a swarm that runs, or is about to begin; start from its state either way.
+        """Joins a swarm that is running or about to start, and loads its model in both cases.
 
         Returns:
-            The local step at which the swarm is.
+            The swarm's local step.
 
         Raises:
-            SwarmError: as `join_running`.
+            SwarmError: see `join_running`.
         """
         local_step = self._joining.state_of_one_that_has_not_begun()
         if local_step is None:
@@ -156,7 +160,7 @@ class GossipEngine:
         return local_step
 
     def after_step(self, local_step: int) -> list[RoundReport]:
-        """Tell the engine that a local step is done. Returns the rounds that have ended; mostly none."""
+        """Advances averaging after a local step. Returns reports of the rounds that have ended, usually none."""
         self.pace.took(self._between_steps.lap())
         self.network.signals.stepped(self.pace.usual_step_s)
         self.network.check()
@@ -172,7 +176,7 @@ class GossipEngine:
         return reports
 
     def finish(self, local_step: int) -> FinalResult:
-        """The final rounds: all peers in one group, until the swarm agrees or `swarm.final_s` is over."""
+        """Runs final rounds with all peers in one group, until they agree or `swarm.final_s` has passed."""
         reports = self.finish_round(local_step)
         if self._leaving.has_rested:
             self._joining.look_back(local_step)
@@ -182,13 +186,13 @@ class GossipEngine:
         return replace(self._leaving.agree(local_step), reports=reports)
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
-        """The end of the round in flight; none, if it takes longer or there is none."""
+        """Waits for the round in flight and returns its report, or nothing if there is no round or it times out."""
         if self._pending is None or (within_s < math.inf and not wait([self._pending.result], timeout=within_s).done):
             return []
         return [self._complete(local_step)]
 
     def restore(self, local_step: int, why: str) -> list[RoundReport]:
-        """Go on with a neighbour's model, because this peer's training has diverged. Raises DivergedError."""
+        """Replaces this peer's diverged model by another peer's. Raises DivergedError if that is not possible."""
         before = self._guard.count
         reports = self.finish_round(local_step)
         if self._guard.count == before:
@@ -196,18 +200,18 @@ class GossipEngine:
         return reports
 
     def say_goodbye(self) -> None:
-        """Stay for a moment, for those with which this peer has just agreed."""
+        """Announces the departure and stays until the groupmates of the final round have their data."""
         self._leaving.say_goodbye()
 
     def tell_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
-        """Pass on this peer's records, when it is an external peer; wait at most so long until they have arrived."""
+        """Forwards the records of an external peer to the driver. Waits at most `wait_s` for the delivery."""
         if self._is_external and self._swarm_settings.has_driver and records:
             *_, last = [self.network.call("tell_driver", record=pack(record)) for record in records]
             with contextlib.suppress(*TIMEOUTS, SwarmError):
                 last.result(timeout=wait_s)
 
     def external_records(self) -> list[Record]:
-        """What external peers have told this peer up to the last time that this was asked; waits for nothing."""
+        """Returns the records that external peers had sent by the previous call. Never blocks."""
         records: list[Record] = []
         if self._external_records is not None and self._external_records.done():
             done, self._external_records = self._external_records, None
@@ -218,29 +222,32 @@ class GossipEngine:
         return records
 
     def shutdown(self) -> None:
-        """Announce the departure and end the network process."""
+        """Announces the departure and ends the network process."""
         self._leaving.shutdown()
 
     def _start(self, pace: Pace, view: View) -> None:
-        """From here on this peer's pace counts."""
+        """Starts counting intervals, once this peer has joined."""
         self.pace, self._snapshot_samples = pace, self.snapshot.state.samples
         self.roster = self._latest = Roster.of(view.present)
         self._between_steps.lap()
-        self.network.signals.stepped(0.0)  # who has waited for the others was not busy
+        self.network.signals.stepped(0.0)  # waiting for the others must not count as being busy
 
     def _position(self, local_step: int) -> float:
-        """Where this peer stands: local steps, or seconds."""
+        """Returns this peer's position on its clock: local steps or seconds."""
         return float(local_step) if self.pace.is_in_steps else time.monotonic()
 
     def _begins(self, local_step: int) -> bool:
-        """A round is due for this peer, or for one that has called it."""
+        """Returns whether a round is due, or a groupmate has called this peer to one."""
         if self.gossip.group_size == 1:
             return False
         return self.pace.is_due(self._position(local_step)) or self.network.signals.called >= self.pace.round
 
     def _has_ended(self, pending: _Pending, local_step: int) -> bool:
-        """Whether the round in flight has ended. When the next one is due before that, local steps wait for the
-        round, so that H local steps stay H where the network is slow; never for groupmates that are late."""
+        """Returns whether the round in flight has ended.
+
+        If the next round is already due, this waits for a running all-reduce, so that the interval stays H local steps
+        on a slow network. It never waits for late groupmates.
+        """
         if self.gossip.is_auto or not self.pace.is_due(self._position(local_step)):
             return bool(pending.result.done())
         while not pending.result.done() and pending.blocked_s < self._patience.seconds:
@@ -255,7 +262,7 @@ class GossipEngine:
         return bool(pending.result.done())
 
     def _ends_at_once(self) -> bool:
-        """Whether the round that has just begun ends before the next local step, which may wait for it."""
+        """With `gossip.steps=auto`, waits briefly for the new round. Returns whether it has ended."""
         assert self._pending is not None
         if not self.gossip.is_auto:
             return False
@@ -267,7 +274,7 @@ class GossipEngine:
     def _begin(self, local_step: int) -> None:
         called = max(self.network.signals.called, self.network.first_round)
         round = self.pace.begin(self._position(local_step), called=called)
-        self.network.signals.begins(round)  # before the wait: others would take this peer for busy
+        self.network.signals.begins(round)  # before the GPU wait, or the others would consider this peer busy
         self.snapshot.state.synchronize()
         started = clock()
         self.snapshot.take(local_step)
@@ -282,7 +289,7 @@ class GossipEngine:
         self._snapshot_samples = samples
 
     def _complete(self, local_step: int) -> RoundReport:
-        """Wait for the round in flight and apply what it brought."""
+        """Waits for the round in flight and applies its result."""
         assert self._pending is not None
         pending, started = self._pending, clock()
         try:
@@ -290,19 +297,19 @@ class GossipEngine:
         except Interrupted as died:
             result = RoundResult.interrupted(pending.round, str(died))
             self.network.signals.reduce(begins=False)  # it may have died in an all-reduce
-        self._pending = None  # only now: Ctrl-C in a notebook ends the wait, not the round, which reads the snapshot
+        self._pending = None  # not earlier: Ctrl-C in a notebook ends the wait, but the round still reads the snapshot
         if result.outcome == "averaged":
             self.snapshot.state.add_to_state(self.network.delta)
             self.network.applied(result)
         if result.is_diverged:
             self._guard.restore(f"at local step {pending.local_step} its parameters are not finite")
-        if result.allreduce_s and result.outcome == "averaged":  # of one that failed, nothing is to be learned
+        if result.allreduce_s and result.outcome == "averaged":  # a failed all-reduce says nothing about durations
             self._patience.took(result.allreduce_s)
             self._guard.is_sound()
             self._look_for_drift()
         position = self._position(local_step)
         self.pace.end(result.round, stretch=result.stretch, position=position, is_early=result.is_early)
-        if result.roster.present:  # else the network process has died, and has seen nobody
+        if result.roster.present:  # empty if the network process died
             self._note_members(result)
         blocked_s = pending.blocked_s + clock() - started
         self.pace.cost.took(
@@ -320,7 +327,7 @@ class GossipEngine:
         )
 
     def _look_for_drift(self) -> None:
-        """After the first round: what is not averaged should have stayed as it was."""
+        """Warns once if training changes tensors that are not averaged."""
         has_looked, self._has_looked = self._has_looked, True
         if not has_looked and (names := self.snapshot.state.drifting()):
             text = (
@@ -330,8 +337,10 @@ class GossipEngine:
             self.notices.append(Notice.now(text))
 
     def _note_members(self, result: RoundResult) -> None:
-        """The members that count, as soon as two views in a row say so: one may have been incomplete. A peer that sees
-        nobody where several were has lost them, and leaves the samples as they were dealt."""
+        """Accepts a change of members once two rounds in a row show it, because one view may be incomplete.
+
+        An isolated peer keeps its roster, so its shard stays the same.
+        """
         if not result.is_isolated and self.roster is not None:
             views = zip(result.roster, self._latest, self.roster, strict=True)
             self.roster = Roster(*(now if now == before else known for now, before, known in views))

@@ -1,8 +1,7 @@
-"""External peers joined a running swarm by themselves. The driver does not know them; a peer of its own passes on
-what they tell.
+"""Relays the records of external peers, which joined by themselves and have no connection to the driver.
 
-An external peer sends its records to any peer that the driver has started, from one network process to the other; that
-peer keeps them until its own training process takes them along with the next report.
+An external peer sends its records to the network process of any of the driver's peers. That peer buffers them until its
+training process fetches them for its next report.
 """
 
 from __future__ import annotations
@@ -18,13 +17,13 @@ from ray_gossip.gossip.messages import Malformed, plain
 from ray_gossip.mixing import SKETCH_SIZE
 from ray_gossip.records import PeerFinished, PeerLeft, PeerLost, Record, from_json, to_json
 
-_MAX_KEPT = 4096  # records; a driver that takes none must not cost memory
-_MOST_BYTES = 64 * 1024  # of a record; a report has 12,000
-_MOST_LETTERS = 2000  # of a text in it: what an external peer has to say goes to the driver's terminal
+_MAX_KEPT = 4096  # records; bounds the memory if the driver fetches none
+_MOST_BYTES = 64 * 1024  # per record; a round report has 12,000
+_MOST_LETTERS = 2000  # per string, because the driver prints them
 
 
 def pack(record: Record) -> bytes:
-    """For the wire. Sketches as float32."""
+    """Serializes a record, with its sketches as float32."""
     fields = to_json(record, with_sketches=True)
     for key in fields:
         if key.startswith("sketch"):
@@ -34,21 +33,21 @@ def pack(record: Record) -> bytes:
 
 
 def pack_all(records: Sequence[bytes]) -> bytes:
-    """Several of those, as one message."""
+    """Joins serialized records into one message."""
     packed: bytes = msgpack.packb([*records])
     return packed
 
 
 def unpack_all(wire: bytes) -> list[Record]:
-    """Raises Malformed."""
+    """Returns the records in a message from `pack_all`. Raises Malformed."""
     found = plain(wire)
     if not isinstance(found, tuple) or not all(isinstance(each, bytes) for each in found):
-        raise Malformed("these are no records")
+        raise Malformed("expected a list of records")
     return [*map(unpack, found)]
 
 
 def unpack(wire: bytes) -> Record:
-    """The record that was packed, with long texts cut. Raises Malformed when there is none."""
+    """Deserializes a record and truncates long strings. Raises Malformed."""
     try:
         if len(wire) > _MOST_BYTES:
             raise ValueError(f"it has {len(wire):,} bytes")
@@ -62,30 +61,30 @@ def unpack(wire: bytes) -> Record:
                 fields[key] = fields[key][:_MOST_LETTERS]
         record = from_json(fields)
     except (TypeError, ValueError, AttributeError) as error:
-        raise Malformed(f"this is no record: {error}") from None
+        raise Malformed(f"invalid record: {error}") from None
     if not 0 <= record.peer_index <= MOST_INDEX:
-        raise Malformed(f"this is no record: no peer has the index {record.peer_index}")
+        raise Malformed(f"invalid record: no peer has the index {record.peer_index}")
     return record
 
 
 class ExternalRecords:
-    """What external peers have told this peer and the driver has not yet taken.
+    """Buffers the records of external peers until the driver fetches them.
 
     Args:
-        num_peers: the driver's own peers have the indices below this.
+        num_peers: the number of the driver's own peers, which have the lowest indices.
     """
 
     def __init__(self, num_peers: int) -> None:
         self._num_peers = num_peers
-        self._present: dict[str, int] = {}  # peer id -> peer index, of those that have not said goodbye
-        self._seen: set[str] = set()  # those of them that were in a view: a joining peer's declaration may come later
+        self._present: dict[str, int] = {}  # peer id -> peer index of external peers that have not left
+        self._seen: set[str] = set()  # those that have appeared in a view; a declaration may lag behind the records
         self._records: list[Record] = []
 
     def write(self, peer_id: str, records: Sequence[Record]) -> None:
-        """Take what this external peer tells.
+        """Adds records from an external peer.
 
         Raises:
-            Malformed: these are not the records of one external peer.
+            Malformed: the records do not all belong to this one external peer.
         """
         indices = {record.peer_index for record in records}
         if len(indices) != 1 or min(indices) < self._num_peers or self._present.get(peer_id, *indices) not in indices:
@@ -96,10 +95,10 @@ class ExternalRecords:
         self._records = [*self._records, *records][-_MAX_KEPT:]
 
     def take(self, view: View) -> list[Record]:
-        """What was told since the last time, and which external peers are gone without a goodbye."""
+        """Returns the records since the last call, plus `PeerLost` for each external peer that has vanished."""
         here = {member.peer_id for member in view.present}
         for member in view.members:
-            if member.left:  # it may have said goodbye to another peer
+            if member.left:  # its last record may have gone to another peer
                 self._present.pop(member.peer_id, None)
         self._seen |= here & self._present.keys()
         for peer_id in self._seen - here:

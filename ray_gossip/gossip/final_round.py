@@ -17,16 +17,16 @@ from ray_gossip.gossip.round_types import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
 
 _FINAL_ATTEMPTS = 10
-_DISAGREE_S = 1.0  # before another final round, when one member counts a dead peer that another does not
-_READ_S = 2.0  # how long a final round waits to see which peers are there: its last view may be a whole interval old
+_DISAGREE_S = 1.0  # pause before a repeat when members disagree on whether a dead peer still counts
+_READ_S = 2.0  # to refresh the view, which may be a whole interval old
 _LEAVE_S = 3.0  # to announce a departure
-_GOODBYE_S = 5.0  # how long a peer that is done stays for others that are about to be
+_GOODBYE_S = 5.0  # how long a finished peer stays for the others
 _POLL_S = 0.2
-_REST_S = 1.0  # from one look at who asks for something to the next
+_REST_S = 1.0  # how often a waiting peer checks for requests of its model
 
 
 class Leaving:
-    """Takes one peer out of its swarm.
+    """Runs the end of one peer's training: the wait for slower peers, the final rounds and the departure.
 
     Args:
         final_s: how long the final rounds wait for others.
@@ -39,15 +39,18 @@ class Leaving:
         self._is_driven = swarm.has_driver and place.peer_index < swarm.num_peers  # no external peer
 
     def rest(self, local_step: int, over: threading.Event) -> Iterator[None]:
-        """See `Engine.rest`. Peers of one driver hold their GPUs until the last of them is done: to wait costs nothing,
-        and not to wait would leave out all that are slower by more than `final_s`."""
+        """Waits until all peers of the driver have finished; see `Engine.rest`.
+
+        They hold their GPUs until then anyway, so the wait is free. Without it, the final round would leave out every
+        peer that is slower by more than `final_s`.
+        """
         if not self._is_driven:
             return
         self._snapshot.take(local_step)
         self.has_rested, has_told = True, False
         while not over.is_set():
             self._network.check()
-            with contextlib.suppress(Interrupted):  # then the next network process tells it, or it is told again
+            with contextlib.suppress(Interrupted):  # the next iteration tries again
                 if not has_told:
                     self._network.wait(self._network.tell_members(is_done=True, local_step=local_step))
                     has_told = True
@@ -56,20 +59,20 @@ class Leaving:
             over.wait(_REST_S)
 
     def agree(self, local_step: int) -> FinalResult:
-        """The final rounds: all peers in one group, until the swarm agrees or `swarm.final_s` is over."""
+        """Runs final rounds with all peers in one group, until they agree or `swarm.final_s` has passed."""
         attempt, bytes_sent, had_others, deadline = 0, 0, False, time.monotonic() + self._final_s
         has_restarted = False
         for _ in range(_FINAL_ATTEMPTS):
             self._snapshot.take(local_step)
             self._network.wait_until_back(self._final_s)
-            with contextlib.suppress(*TIMEOUTS, Interrupted):  # then the last view counts, as in any round
+            with contextlib.suppress(*TIMEOUTS, Interrupted):  # fall back on the last view, as any round does
                 self._network.read_members().result(timeout=_READ_S)
             wait_s = max(_READ_S, deadline - time.monotonic())
             try:
                 result: RoundResult = self._network.wait(
                     self._network.gossip_round(attempt, is_final=True, local_step=local_step, wait_s=wait_s)
                 )
-            except Interrupted as died:  # the others may be in it still
+            except Interrupted as died:  # the others may still be in this round
                 result, has_restarted = RoundResult.interrupted(attempt, str(died)), True
                 if time.monotonic() < deadline:
                     continue
@@ -96,8 +99,10 @@ class Leaving:
         )
 
     def say_goodbye(self) -> None:
-        """Announce the departure, then wait until the others have done so too, at most _GOODBYE_S: after a final round
-        that all took part in, what is still on its way to them must not be cut off."""
+        """Announces the departure and waits a few seconds for the others to do the same.
+
+        Leaving at once could cut off data of the final round that is still on its way to them.
+        """
         deadline = time.monotonic() + _GOODBYE_S
         with contextlib.suppress(*TIMEOUTS, SwarmError):
             self._network.call("leave").result(timeout=_GOODBYE_S)
@@ -108,7 +113,7 @@ class Leaving:
                 time.sleep(_POLL_S)
 
     def shutdown(self) -> None:
-        """Announce the departure and end the network process."""
-        with contextlib.suppress(*TIMEOUTS, SwarmError):  # it may have died: then others see the declaration expire
+        """Announces the departure and ends the network process."""
+        with contextlib.suppress(*TIMEOUTS, SwarmError):  # if it has died, the declaration simply expires
             self._network.call("leave").result(timeout=_LEAVE_S)
         self._network.end()

@@ -1,7 +1,7 @@
-"""The process from which all network processes of a machine are forked: it has imported what they need, once.
+"""The process that forks all network processes of a machine, so that their imports happen only once.
 
-It starts with the first network process and ends with the last. A network process whose training process has died is
-killed by it; its own death ends no network process. Nothing of a peer runs here.
+It starts with the first network process and ends with the last. It kills a network process whose training process has
+died. Its own death ends no network process.
 """
 
 from __future__ import annotations
@@ -31,43 +31,43 @@ from ray_gossip.resources import pid_namespace
 from ray_gossip.usage import allow_many_files
 
 _SERVER = "ray_gossip.hive.process"  # only the fork server imports it, and hivemind with it
-_IDLE_S = 0.5  # without a network process; then it ends
-_REMOVE_S, _AGAIN_S = 5.0, 0.05  # for which a folder is tried to be removed, and how often
+_IDLE_S = 0.5  # it exits after this long without a network process
+_REMOVE_S, _AGAIN_S = 5.0, 0.05  # how long and how often to retry removing a folder
 
 
-@functools.cache  # a network process that is replaced comes from the same fork server, whatever was changed since
+@functools.cache  # a restarted network process uses the same fork server, even if the code has changed since
 def address() -> str:
-    """Of this machine's fork server for this user, this job's share of the machine, this Python and this code. An
-    abstract socket: no file is left."""
+    """Returns the address of the fork server for this user, cgroup, Python and version of the code.
+
+    It is an abstract socket, so it leaves no file behind.
+    """
     package, share = Path(__file__).parents[1], Path("/proc/self/cgroup").read_text()
-    files = Path("/proc/self/ns/mnt").stat().st_ino  # those of a container end with it
+    files = Path("/proc/self/ns/mnt").stat().st_ino  # a container's files disappear with it
     identity = f"{os.getuid()}:{pid_namespace()}:{files}:{share}:{sys.executable}:{package}:{changed_at()}"
     return f"\0ray_gossip.{hashlib.sha256(identity.encode()).hexdigest()[:24]}"
 
 
 def title(parent: int) -> str:
-    """What `ps -o pid,comm` shows of the network process of a training process, and of what it has forked; 15
-    characters."""
+    """Returns the name that `ps` shows for a network process and its children. Linux allows 15 characters."""
     return f"sidecar {parent}"
 
 
 class Leftovers:
-    """Folders of network processes that have ended. Their DHT processes and daemons die a moment later, and may still
-    write."""
+    """Removes the folders of ended network processes, whose DHT process and daemon may still write for a moment."""
 
     def __init__(self) -> None:
-        self._until: dict[str, float] = {}  # folder -> when to give it up
+        self._until: dict[str, float] = {}  # folder -> deadline
 
     def add(self, folder: str) -> None:
         self._until[folder] = time.monotonic() + _REMOVE_S
 
     def remove_all(self) -> None:
-        """Wait until they are removed, or given up."""
+        """Retries until all folders are removed or their deadlines have passed."""
         while self.remove():
             time.sleep(_AGAIN_S)
 
     def remove(self) -> bool:
-        """Try once. Returns whether some are left to be tried again."""
+        """Tries to remove each folder once. Returns whether any remain."""
         for folder, until in [*self._until.items()]:
             shutil.rmtree(folder, ignore_errors=True)
             if not os.path.lexists(folder) or time.monotonic() > until:
@@ -76,12 +76,12 @@ class Leftovers:
 
 
 class NetworkForkServer(ForkServer):
-    """Forks network processes; a child's owner is the training process that it belongs to."""
+    """Forks network processes. The owner of each child is its training process."""
 
     def __init__(self, listener: socket.socket, serve: Callable[..., None]) -> None:
         super().__init__(listener, idle_s=_IDLE_S)
         self._serve = serve
-        self._folders: dict[int, str] = {}  # of temporary files, by the process id of a network process
+        self._folders: dict[int, str] = {}  # temporary folders by process id
         self._leftovers = Leftovers()
 
     def _fork(self, connection: socket.socket) -> Child | None:
@@ -93,9 +93,9 @@ class NetworkForkServer(ForkServer):
                 parent_ended = end_of(parent)
             except ProcessLookupError:  # it has died meanwhile
                 return None
-            try:  # in /tmp: a socket's path has 107 characters at most
+            try:  # in /tmp, because the path of a socket is limited to 107 characters
                 folder = tempfile.mkdtemp(prefix=f"{PEER_FOLDERS}{parent}-", dir="/tmp")
-            except OSError:  # a full disk ends no fork server; the network process says what it cannot do without
+            except OSError:  # a full disk must not end the fork server; the network process reports the error
                 folder = None
             pid = os.fork()
             if pid == 0:
@@ -104,7 +104,8 @@ class NetworkForkServer(ForkServer):
                     os.close(parent_ended)
                     Path("/proc/self/comm").write_text(title(parent))
                     with contextlib.suppress(OSError):  # it has died meanwhile
-                        os.sched_setaffinity(0, os.sched_getaffinity(parent))  # processes of one job may have their own
+                        # each task of a job may have its own cores
+                        os.sched_setaffinity(0, os.sched_getaffinity(parent))
                     self._serve(Wire(connection), folder=folder)
                 except BaseException:
                     traceback.print_exc()
@@ -124,11 +125,11 @@ class NetworkForkServer(ForkServer):
 
 
 def import_when_used(name: str) -> None:
-    """Who imports this module from now on gets one that is loaded with the first thing that is taken from it."""
+    """Installs a placeholder for a module, which imports the real one at the first attribute access."""
     module = ModuleType(name)
 
     def load(attribute: str) -> Any:
-        if attribute.startswith("__"):  # torch looks at each module's file
+        if attribute.startswith("__"):  # torch inspects `__file__` of every module
             raise AttributeError(attribute)
         if sys.modules.get(name) is module:
             del sys.modules[name]
@@ -139,12 +140,10 @@ def import_when_used(name: str) -> None:
 
 
 def main(name: str, report: int) -> None:
-    """Args:
-    report: descriptor to which a line is written, as `prepared` does.
-    """
-    allow_many_files()  # connections are files
-    import_when_used("scipy.optimize")  # a sixth of all imports, for a way of hivemind's to split that is not ours
-    # this imports hivemind and torch, whose threads, of OpenBLAS, are made anew after a fork
+    """Runs the fork server at the socket `name`. `prepared` reports the start to the descriptor `report`."""
+    allow_many_files()  # each connection needs a descriptor
+    import_when_used("scipy.optimize")  # a sixth of the import time; only hivemind's load balancing uses it
+    # This imports hivemind and torch. Their OpenBLAS threads are recreated after a fork.
     listener = prepared(name, report, [_SERVER], kind=socket.SOCK_STREAM, has_threads=True)
     if listener is not None:
         NetworkForkServer(listener, sys.modules[_SERVER].serve).serve()

@@ -1,4 +1,4 @@
-"""Who a peer is in its swarm: its id, index and addresses, and the settings on which the swarm has agreed."""
+"""The identity of a peer (id, index, addresses) and the settings that all peers of its swarm share."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ from ray_gossip.gossip.tokens import Secret
 
 @dataclass(frozen=True, kw_only=True)
 class SwarmSettings:
-    """One swarm: its run, and the settings that all its peers share."""
+    """The run of a swarm, and the settings that all its peers must share."""
 
-    protocol: ClassVar = 3  # of the messages between peers; who speaks another one cannot read these settings
+    protocol: ClassVar = 3  # version of the messages between peers; other versions cannot read these settings
     run_id: str
-    num_peers: int  # started by its driver, with the indices 0..num_peers-1; 1 where each peer was started by itself
-    has_driver: bool  # whose peers pass on the records of those that join
-    shared: Mapping[str, Any]  # dotted key -> value, as JSON has it
+    num_peers: int  # started by the driver, with indices 0..num_peers-1; 1 if each peer was started separately
+    has_driver: bool  # if so, the driver's peers forward the records of external peers
+    shared: Mapping[str, Any]  # dotted key -> JSON value
 
     @classmethod
     def of(cls, config: Config, *, run_id: str, has_driver: bool) -> SwarmSettings:
-        """Those of a swarm that begins with this config."""
+        """Returns the settings of a swarm that starts with this config."""
         return cls(run_id=run_id, num_peers=config.swarm.num_peers, has_driver=has_driver, shared=_shared(config))
 
     def check(self, config: Config, *, only: tuple[str, ...] = ("",)) -> None:
-        """Raise ConfigError when a peer with this config does not fit into the swarm: it names all keys at once.
+        """Raises a ConfigError that lists all shared keys in which `config` differs from the swarm.
 
         Args:
-            only: keys that begin otherwise do not count.
+            only: the key prefixes to compare.
         """
         own = _shared(config)
         keys = sorted(key for key in self.shared.keys() | own.keys() if key.startswith(only))
@@ -64,32 +64,36 @@ def _word(value: Any) -> str:
 
 @dataclass(frozen=True)
 class Listen:
-    """Where a peer can be dialled, and by whom. Multiaddrs, e.g. /ip4/0.0.0.0/tcp/4011; port 0: a free one."""
+    """Where a peer listens and who may call it. Addresses look like /ip4/0.0.0.0/tcp/4011; port 0 is any free port."""
 
     host_maddrs: tuple[str, ...] = ("/ip4/127.0.0.1/tcp/0",)
-    announce_maddrs: tuple[str, ...] = ()  # what others are told instead, behind a NAT or in a container
-    identity_path: Path | None = None  # file with the key of a peer id that stays; made if missing
-    secret: Secret | None = field(default=None, repr=False)  # that others must know, and this peer shows; None: all may
+    announce_maddrs: tuple[str, ...] = ()  # announced instead, behind a NAT or in a container
+    identity_path: Path | None = None  # file with the key of a persistent peer id; created if missing
+    # required from callers and proven to them; None: open to all
+    secret: Secret | None = field(default=None, repr=False)
 
     @classmethod
     def towards(cls, initial_peers: Sequence[str], *, announced: Sequence[str] = ()) -> tuple[str, ...]:
-        """`host_maddrs` of a peer that nobody has told where to listen: the others must reach it where they are, or at
-        the port that is announced, which a router or a container passes on."""
+        """Returns the default `host_maddrs`.
+
+        The peer listens on the announced port, which a router or container forwards, or else on the interface that
+        leads to `initial_peers`.
+        """
         for address in announced:
             _, kind, _, *rest = address.split("/")
             if rest[:1] == ["tcp"]:
                 return (f"/ip6/::/tcp/{rest[1]}" if kind == "ip6" else f"/ip4/0.0.0.0/tcp/{rest[1]}",)
         if not initial_peers:
             return cls.host_maddrs
-        own = map(address_towards, initial_peers)  # of one that listens everywhere, 127.0.0.1 may come first
+        own = map(address_towards, initial_peers)  # a peer that listens everywhere may list 127.0.0.1 first
         return (free_port_of(min(own, key=lambda address: ipaddress.ip_address(address).is_loopback)),)
 
     def absolute(self) -> Listen:
-        """For a process with another working directory."""
+        """Returns a copy that is valid in a process with another working directory."""
         return self if self.identity_path is None else replace(self, identity_path=self.identity_path.absolute())
 
     def at_port_of(self, multiaddrs: tuple[str, ...]) -> Listen:
-        """Where a peer has listened that was told any free port; others may know it."""
+        """Returns a copy with port 0 replaced by the port in `multiaddrs`, which other peers may already know."""
 
         def known(host: str) -> str:
             kind = host.split("/")[1]  # ip4 or ip6
@@ -100,48 +104,48 @@ class Listen:
         return replace(self, host_maddrs=tuple(map(known, self.host_maddrs)))
 
     def within(self, ports: Ports) -> Listen:
-        """Any free port becomes one of these. Raises SwarmError where there is none."""
+        """Returns a copy with port 0 replaced by a free port of the range. Raises SwarmError if none is free."""
         return replace(self, host_maddrs=tuple(map(ports.take, self.host_maddrs)))
 
     @classmethod
     def at(cls, ip_address: str, *, secret: Secret | None = None) -> Listen:
-        """A free port of this address, of version 4 or 6."""
+        """Returns a `Listen` for any free port of this IPv4 or IPv6 address."""
         return cls((free_port_of(ip_address),), secret=secret)
 
 
 class Place(NamedTuple):
-    """Given by a driver, or to a peer that founds a swarm by itself."""
+    """A peer's position in a swarm, assigned by a driver or chosen by the first peer."""
 
     swarm_settings: SwarmSettings
     peer_index: int
-    incarnation: int = 0  # processes of this index that were lost before it
+    incarnation: int = 0  # the number of lost processes that had this index before
 
 
 @dataclass(frozen=True, kw_only=True)
 class Founder:
-    """The place of a peer that begins a swarm, or of the replacement of one."""
+    """Describes an initial peer of a swarm, or the replacement of one."""
 
     run_id: str
     peer_index: int  # 0..swarm.num_peers-1
-    has_driver: bool  # which takes what this peer's `run` yields
-    incarnation: int = 0  # processes of this index that were lost; above 0, it joins the swarm, which runs
-    samples: int = 0  # that those have seen
-    begins_again: bool = False  # nobody is there: it begins the swarm again, with the model that it brings along
+    has_driver: bool  # a driver consumes the records that the peer's `run` yields
+    incarnation: int = 0  # the number of lost predecessors; above 0, the peer joins a running swarm
+    samples: int = 0  # seen by these predecessors
+    begins_again: bool = False  # no other peer is left, so this one restarts the swarm from the model that it brings
 
     def place(self, config: Config) -> Place:
-        """In the swarm of this config."""
+        """Returns this peer's place in a swarm with this config."""
         swarm_settings = SwarmSettings.of(config, run_id=self.run_id, has_driver=self.has_driver)
         return Place(swarm_settings, self.peer_index, self.incarnation)
 
 
 @dataclass(frozen=True, kw_only=True)
 class PeerIdentity:
-    """Taken."""
+    """The identity of a peer that has joined the DHT."""
 
     peer_id: str  # libp2p, base58
     place: Place
     multiaddrs: tuple[str, ...]
-    secret: Secret | None = field(default=None, repr=False)  # of its swarm
+    secret: Secret | None = field(default=None, repr=False)  # of the swarm
 
     @property
     def swarm_settings(self) -> SwarmSettings:

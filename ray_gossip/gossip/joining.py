@@ -17,32 +17,32 @@ from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
 from ray_gossip.records import Notice, NoticeCode
 from ray_gossip.training.optimizer_state import forget
 
-_POLL_S = 0.2  # how often a founder looks whether all the others are there
-_NAMED = 5  # parameters in a notice
-_LARGE_MB = 100.0  # of a model whose download takes a while
-_RESTORE_S = 10.0  # for a neighbour to give its model to a peer that has lost its own
-_SOUND_S = 3600.0  # of training; earlier restores no longer count, or one a week would end a long run
+_POLL_S = 0.2  # how often to read the members while waiting for others
+_NAMED = 5  # parameter names in a notice
+_LARGE_MB = 100.0  # a model of this size takes noticeable time to download
+_RESTORE_S = 10.0  # how long a diverged peer tries to download a model
+_SOUND_S = 3600.0  # restores are forgotten after this time, or one per week would end a long run
 _DIVERGED = "the training has diverged"
 _NO_OPTIMIZER = (
-    "the optimizer of this loop may remember what has diverged, and bring it back: join(model, optimizer=optimizer) "
-    "lets the swarm reset it too"
+    "the optimizer of this loop may still hold diverged state: call join(model, optimizer=optimizer) so that it is "
+    "reset too"
 )
 
 
 @dataclass(frozen=True, kw_only=True)
 class Entered:
-    """Where a joining peer begins."""
+    """The point at which a joining peer enters the swarm."""
 
     view: View
-    local_step: int  # at which the swarm is
-    from_round: int  # the first in which it counts
+    local_step: int  # of the swarm
+    from_round: int  # the first round in which the peer takes part
 
 
 class Joining:
-    """Brings one peer into its swarm.
+    """Connects one peer to its swarm and gives it the swarm's model.
 
     Args:
-        data: a digest of the swarm's samples as this peer has them; empty: it brings its own.
+        data: a digest of this peer's copy of the swarm's data set. Empty if the peer brings its own data.
     """
 
     def __init__(self, network: Network, snapshot: Snapshot, *, swarm: SwarmConfig, peer_index: int, data: str) -> None:
@@ -51,10 +51,10 @@ class Joining:
         self._has_entered = False
 
     def found(self, *, founders: int, local_step: int, has_taken_over: bool = False) -> View:
-        """Begin a swarm with all `founders`; wait for those that are not lost, at most `swarm.start_s`.
+        """Starts a swarm together with the other initial peers. Waits at most `swarm.start_s` for them.
 
         Args:
-            has_taken_over: this peer begins with the model of one that is there: it need not compare its own.
+            has_taken_over: this peer already holds the swarm's model, so it skips the comparison with the first peer.
         """
         deadline = self._deadline()
         self._snapshot.take(local_step)
@@ -62,15 +62,15 @@ class Joining:
         began_as = self._snapshot.state.digest()
         view: View = self._ask(lambda: self._network.declare(from_round=0, is_founder=True, began_as=began_as))
         while self._num_missing(view, founders) and time.monotonic() < deadline:
-            self._network.signals.stepped(0.0)  # who waits is not busy: one that has seen all may call it
-            self._snapshot.share(local_step, within_s=_POLL_S)  # other founders may begin with this peer's model
+            self._network.signals.stepped(0.0)  # not busy: a peer that has seen everybody may call this one
+            self._snapshot.share(local_step, within_s=_POLL_S)  # other initial peers may ask for this peer's model
             view = self._ask(self._network.read_members)
         if self._num_missing(view, founders):
             self._notify(
-                f"{len(view.members)} of {founders} founders came within swarm.start_s={self._swarm.start_s:g} s: "
-                "this peer begins without the others"
+                f"only {len(view.members)} of {founders} initial peers arrived within "
+                f"swarm.start_s={self._swarm.start_s:g} s: starting without the others"
             )
-            # before the first round nothing else tells those that it has begun
+            # Until the first round, this is the only sign for late peers that the swarm has started.
             self._ask(lambda: self._network.tell_members(local_step=max(1, local_step)))
         self._check_data(view)
         view = view if has_taken_over else self._as_the_first(view, began_as, deadline)
@@ -83,7 +83,7 @@ class Joining:
         return max(0, founders - len(known))
 
     def _as_the_first(self, view: View, began_as: str, deadline: float) -> View:
-        """Begin with the model of the first of those that are there; where that one dies over it, of the next."""
+        """Downloads the first peer's model if this peer's differs. If that peer dies, the next one takes its place."""
         while (first := _first_founder(view)).began_as != began_as and first.peer_index != self._peer_index:
             answer = self._take_over(donor=first.peer_id)
             if isinstance(answer, int):
@@ -95,7 +95,7 @@ class Joining:
         return view
 
     def _tell_began_apart(self, first: str) -> None:
-        """Loops of users need no seed: a small model is the first one's at once. To download a large one takes long."""
+        """Warns that this peer built a different model. A user's loop needs no seed if its model is small."""
         megabytes = self._snapshot.values.nbytes / 1e6
         if self._data:
             fix = "let the random numbers of model.factory come from torch, which is seeded"
@@ -107,13 +107,13 @@ class Joining:
         self._notify(text, code="began_apart")
 
     def join_running(self, *, own_step: int | None = None) -> Entered:
-        """Come into a swarm that runs: with the model of one of its peers, from a round that is still ahead.
+        """Joins a running swarm: downloads a peer's model and takes part from a future round on.
 
         Args:
-            own_step: local step of the swarm's model that this peer brings along; None: it takes over another's.
+            own_step: the local step of the swarm's model that this peer already holds. None: download one.
 
         Raises:
-            SwarmError: nobody answers, or nobody shares its model, within `swarm.start_s`.
+            SwarmError: no peer answered or shared its model within `swarm.start_s`.
         """
         deadline = self._deadline()
         view: View = self._ask(self._network.read_members)
@@ -127,10 +127,10 @@ class Joining:
         if own_step is None:
             local_step = self._load_state(deadline)
         else:
-            local_step = max(own_step, view.local_step)  # others declare theirs only when they begin a round
+            local_step = max(own_step, view.local_step)  # the others declare their step only when they begin a round
             self._snapshot.take(local_step)
         self._ask(self._network.share_state)
-        time.sleep(max(0.0, REFRESH_S - (time.monotonic() - started)))  # members declare their rounds as often
+        time.sleep(max(0.0, REFRESH_S - (time.monotonic() - started)))  # members declare their round this often
         view = self._ask(self._network.read_members)
         rounds_per_s = (view.latest_round - first) / (time.monotonic() - started)
         from_round = view.latest_round + 2 + math.ceil(2 * REFRESH_S * rounds_per_s)
@@ -144,19 +144,19 @@ class Joining:
         return view.latest_round >= 0 or view.local_step > 0
 
     def state_of_one_that_has_not_begun(self) -> int | None:
-        """Take over the model of a swarm that is about to begin; returns its local step. None: it runs already."""
+        """Loads the model of a swarm that has not started yet and returns its local step. Returns None if it has."""
         view: View = self._ask(self._network.read_members)
         return self._load_state(self._deadline()) if view.latest_round < 0 else None
 
     def restore(self) -> str:
-        """Go on with a neighbour's model; returns whose.
+        """Replaces this peer's model by that of the most advanced peer, and returns the name of that peer.
 
         Raises:
-            SwarmError: nobody has one to give.
+            SwarmError: no peer could provide a model.
         """
         deadline = time.monotonic() + _RESTORE_S
         if self._snapshot.state.optimizer is not None:
-            forget(self._snapshot.state.optimizer)  # a donor may have nothing to give in its place
+            forget(self._snapshot.state.optimizer)  # the donor may send no optimizer state to replace it
         while True:
             view: View = self._ask(self._network.read_members)
             others = [member for member in view.present if member.peer_index != self._peer_index]
@@ -173,22 +173,24 @@ class Joining:
             time.sleep(_POLL_S)
 
     def look_back(self, local_step: int) -> None:
-        """Before the final rounds: say so if this peer stopped before the others had done half of their training, as by
-        early stopping. Parameters so far apart may have no mean that is of use, and nobody measures that of a loop."""
+        """Warns if this peer stopped before half of the others' training, for example by early stopping.
+
+        The mean of such distant models may be useless, and nothing evaluates it in a user's loop.
+        """
         view: View = self._ask(self._network.read_members)
         own = next(member for member in view.members if member.peer_index == self._peer_index)
-        # slower ones have taken fewer local steps, but were in as many rounds
+        # A peer that is only slower has fewer local steps, but just as many rounds.
         if 2 * local_step < view.local_step and 2 * (own.round + 1) <= view.latest_round:
             self._notify(
-                f"it stopped at local step {local_step}, and others went on to {view.local_step}: its model counts in "
-                "the mean as theirs do, and may spoil it; let all peers stop together"
+                f"it stopped at local step {local_step}, while others went on to {view.local_step}: its model has the "
+                "same weight in the final average and may spoil it; let all peers stop together"
             )
 
     def _check_data(self, view: View, *, all_of_them: bool = True) -> None:
-        """Raise ConfigError when a peer numbers other samples than this one: their shards would overlap.
+        """Raises ConfigError if another peer has different samples or a different order, since shards would overlap.
 
         Args:
-            all_of_them: else most of those that are there: one that says what is not true keeps no joining peer out.
+            all_of_them: if False, a majority is enough, so that one lying member cannot lock out joining peers.
         """
         with_data = [each for each in view.present if self._data and each.data and each.peer_index != self._peer_index]
         others = [member for member in with_data if member.data != self._data]
@@ -200,28 +202,28 @@ class Joining:
         self._notify(text)
 
     def _load_state(self, deadline: float) -> int:
-        """Begin with the model of any peer; returns the local step at which that one is."""
-        rest_id = self._snapshot.rest_id()  # once: of a large model it takes seconds
+        """Downloads the model of any peer, and returns its local step."""
+        rest_id = self._snapshot.rest_id()  # computed once, because it takes seconds for a large model
         while not isinstance(answer := self._take_over(rest_id=rest_id), int):
             self._check_time(deadline, answer)
         return answer
 
     def _take_over(self, *, donor: str = "", rest_id: str = "") -> int | str:
-        """Takes over the model of this peer, or of any. Returns its local step, or why there is none."""
+        """Loads the model of `donor`, or of any peer. Returns its local step, or the reason for the failure."""
         rest_id = rest_id or self._snapshot.rest_id()
         state_transfer: StateTransfer | str = self._ask(
             lambda: self._network.call("download", donor=donor, rest_id=rest_id), within_s=math.inf
         )
         if isinstance(state_transfer, str):
             return state_transfer
-        if not donor:  # it is coming in, and has not declared itself
-            self._network.goes_on = False  # from what it kept itself, if it was away: a donor may have nothing to give
+        if not donor:  # this peer is joining and has not declared itself yet
+            self._network.goes_on = False  # drop what it kept before an absence, even if the donor sends nothing
             self._network.keep(state_transfer.kept)
         if self._has_entered and self._snapshot.state.optimizer is not None:
-            forget(self._snapshot.state.optimizer)  # the same
+            forget(self._snapshot.state.optimizer)  # the donor may send no optimizer state to replace it
         if frozen := self._snapshot.take_over(state_transfer):
             self._notify(
-                f"frozen parameters were others here than in the swarm, and are the swarm's now: "
+                f"frozen parameters differed from the swarm's and were overwritten: "
                 f"{', '.join(frozen[:_NAMED])}{', ...' if len(frozen) > _NAMED else ''}"
             )
         return state_transfer.local_step
@@ -230,7 +232,7 @@ class Joining:
         """Pauses before the next attempt. Raises SwarmError if it is too late for one."""
         if time.monotonic() > deadline:
             raise SwarmError(
-                f"no peer gave its model within swarm.start_s={self._swarm.start_s:g} s; the last one: {latest}"
+                f"no peer sent its model within swarm.start_s={self._swarm.start_s:g} s; the last one: {latest}"
             )
         time.sleep(_POLL_S)
 
@@ -241,8 +243,10 @@ class Joining:
         return time.monotonic() + self._swarm.start_s
 
     def _ask(self, command: Callable[[], Future[Any]], *, within_s: float | None = None) -> Any:
-        """Returns the result of a command, which is repeated if the network process dies. Each attempt may take
-        `within_s`, by default `swarm.start_s`."""
+        """Returns the result of a command, and repeats it if the network process dies.
+
+        Each attempt may take `within_s`, by default `swarm.start_s`.
+        """
         deadline, within_s = self._deadline(), self._swarm.start_s if within_s is None else within_s
         while True:
             try:
@@ -259,13 +263,13 @@ def _first_founder(view: View) -> Member:
 
 
 class Guard:
-    """Restores a diverged peer from a neighbour, a limited number of times.
+    """Restores a diverged peer from another peer's model, a limited number of times.
 
     Args:
-        restore: takes over a neighbour's model; returns whose.
-        most: how often, before this peer ends with the cause; counted anew after an hour of sound rounds.
-        notices: gets one for each restore.
-        clock: seconds, from any moment.
+        restore: downloads a model and returns the donor's name.
+        most: the number of restores allowed. The count resets after an hour without one.
+        notices: receives a notice for each restore.
+        clock: returns seconds.
     """
 
     def __init__(
@@ -278,18 +282,18 @@ class Guard:
     ) -> None:
         self._restore, self._most, self._notices, self._clock = restore, most, notices, clock
         self.count = self._num_lately = 0
-        self._latest = -math.inf  # when it was last restored
+        self._latest = -math.inf  # time of the last restore
 
     def is_sound(self) -> None:
-        """A round of this peer has averaged."""
+        """Records a successful round, and resets the count if the last restore was long ago."""
         if self._clock() - self._latest >= _SOUND_S:
             self._num_lately = 0
 
     def restore(self, why: str) -> None:
-        """Takes over a neighbour's model.
+        """Replaces this peer's model by another peer's.
 
         Raises:
-            DivergedError: it was restored too often, or nobody has a model to give.
+            DivergedError: it was restored too often, or no peer could provide a model.
         """
         if self._num_lately == self._most:
             raise DivergedError(f"{why}, after train.max_restores={self._most}: {_DIVERGED}: lower optimizer.lr")

@@ -1,9 +1,9 @@
-"""Where a scheduled group meets: a meeting collects its members and closes as soon as nobody is missing.
+"""A meeting collects the members of a scheduled group, and closes as soon as nobody is missing.
 
-hivemind's matchmaking searches for *anyone* with the same key, through the DHT, and a short group waits its whole
-window. A scheduled group knows its members, so one of them leads the meeting and the others call it: one round trip
-and no DHT traffic. The leader is only the place: its own local steps may be late, and a leader that is gone is replaced
-by the next member in the group's order.
+hivemind's matchmaking searches the DHT for any peers with the same key, and an incomplete group waits for the whole
+window. A scheduled group knows its members, so one of them leads the meeting and the others call it. That takes one
+round trip and no DHT traffic. The leader only provides the meeting point: it may arrive late itself, and if it is gone,
+the next member of the group leads.
 """
 
 from __future__ import annotations
@@ -17,62 +17,61 @@ from dataclasses import dataclass, field
 from ray_gossip.causes import Cause, Code, of_peers
 from ray_gossip.gossip.round_types import Behind, NoRound, Stage
 
-PROBE_S = 0.25  # a meeting asks after missing members this often: the price of a dead groupmate
+PROBE_S = 0.25  # how often a meeting probes missing members, and so the cost of a dead groupmate
 _LONGEST_PAUSE_S = 5.0
-_SELDOM = 0.05  # and more seldom where it lasts: after so much of the time that it has lasted
+_SELDOM = 0.05  # in a long meeting, the pause between probes grows to this share of its age
 _MAY_BE_BACK = (Cause(Code.UNREACHABLE), Cause(Code.SILENT))
-CALL_S = 0.05  # a groupmate that comes a moment later by itself need not be called
+CALL_S = 0.05  # delay before calling groupmates, who may be about to arrive anyway
 
 
 @dataclass(frozen=True, kw_only=True)
 class Arrival:
-    """What a peer brings to a meeting."""
+    """The information with which a peer arrives at a meeting."""
 
-    excuse: Cause | None = None  # why it does not take part, so that nobody waits for it
+    excuse: Cause | None = None  # set if the peer cannot take part, so that nobody waits for it
     anchor: int = 0
-    due_in_s: float = 0.0  # until then it calls nobody: it is ahead of the others, and waits for them to begin
-    wait_s: float  # how long it waits for those that it has called
+    due_in_s: float = 0.0  # the peer is ahead of the others and calls nobody for this long
+    wait_s: float  # how long it waits for the members that it has called
 
 
 @dataclass(frozen=True)
 class Answer:
-    """What a missing member says when it is asked whether it is coming."""
+    """The answer of a missing member to the question whether it is coming."""
 
-    cause: Cause | None = None  # why not; None: it is
-    round: int = -1  # where it is instead, if that is why
-    leads: bool = False  # it has a meeting of this group open itself
+    cause: Cause | None = None  # why it is not coming; None if it is
+    round: int = -1  # its current round, if that is the cause
+    leads: bool = False  # it leads an open meeting of the same group
 
 
 Probe = Callable[[str, bool], Coroutine[None, None, Answer]]
-"""Asks a member whether it is still coming; and calls it, if the second argument says so."""
+"""Asks a member whether it is still coming. If the second argument is true, it also calls it to the round."""
 
 
 @dataclass(frozen=True)
 class Gathering:
-    """How a meeting ended: the peers that average together, in the order of their parts."""
+    """The result of a meeting: the peers that average together, in the order of their slices."""
 
     group_id: bytes
     present: tuple[str, ...]  # peer ids
     absent: dict[str, Cause]  # by peer id
-    anchors: frozenset[int] = frozenset()  # ids of the anchors from which those present can take differences
-    ahead: int = -1  # the latest round in which an absent member is
-    moved_to: str = ""  # not empty: nobody averages here, the group meets at this member
+    anchors: frozenset[int] = frozenset()  # of the present members
+    ahead: int = -1  # the latest round of any absent member
+    moved_to: str = ""  # if set, nobody averages here and the group meets at this member instead
 
 
 @dataclass
 class Meeting:
     """One group's meeting, in the leader's network process.
 
-    It ends when everybody is there or excused; or when the first of those that have come and called can wait no longer.
+    It ends when every member is present or excused, or when the first present member can wait no longer.
 
     Args:
         expected: peer ids of the group.
-        wait_s: the longest that anybody waits from when the first caller is due.
-        earlier: members that come before this one as leaders; this one leads because they could not be reached. Where
-            one of them turns out to lead the same meeting, the two would wait for each other: this one moves there. So
-            they are asked again, for as long as the meeting lasts.
-        back_s: how long it waits for one that cannot be reached, or is silent: its network process may be back by then.
-        opened_by: who came first; empty: the leader.
+        wait_s: the longest wait, counted from when the first arrival is due.
+        earlier: members that precede this peer as leader but could not be reached. They are probed throughout the
+            meeting. If one of them leads the same meeting, this one moves there, or the two would wait for each other.
+        back_s: how long to wait for an unreachable or silent member, whose network process may be restarting.
+        opened_by: the peer id of the first arrival, or empty for the leader itself.
     """
 
     expected: frozenset[str]
@@ -81,7 +80,7 @@ class Meeting:
     earlier: frozenset[str] = frozenset()
     back_s: float = 0.0
     opened_by: str = ""
-    arrived: dict[str, int] = field(default_factory=dict)  # peer id -> anchor
+    arrived: dict[str, int] = field(default_factory=dict)  # peer id -> reference id
     absent: dict[str, Cause] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -91,16 +90,16 @@ class Meeting:
         self._calls_at = self._ends_at = float("inf")
         self._ask_at = self.opened + PROBE_S
         self._has_called = False
-        self.is_deserted = False  # all that had come have gone: whoever comes opens another
-        self._answered: set[str] = set()  # of those that are missing
-        self._gone_at: dict[str, float] = {}  # members that cannot be reached, and since when
+        self.is_deserted = False  # everybody who arrived has left; the next arrival opens a new meeting
+        self._answered: set[str] = set()  # missing members that answered their last probe
+        self._gone_at: dict[str, float] = {}  # unreachable members, and since when
         self._ahead = -1
         self._news = asyncio.Event()
         self._ended: asyncio.Future[Gathering] = loop.create_future()
         self._watch: asyncio.Task[None] | None = asyncio.create_task(self._watch_for_missing())
 
     async def attend(self, peer_id: str, arrival: Arrival) -> Gathering:
-        """Come (or excuse oneself) and wait until the meeting has ended. A peer that is cancelled meanwhile has gone.
+        """Registers an arrival or an excuse, and waits until the meeting ends. Cancelling the call leaves it.
 
         Raises:
             ValueError: this peer is not expected here.
@@ -120,7 +119,7 @@ class Meeting:
         except asyncio.CancelledError:
             if not self._ended.done():
                 if self.back_s:
-                    self.arrived.pop(peer_id, None)  # missing again: it is asked
+                    self.arrived.pop(peer_id, None)  # missing again, so it is probed
                 else:
                     self._set(peer_id, Cause(Code.DID_NOT_WAIT))
                     self._end_if_deserted()
@@ -170,7 +169,7 @@ class Meeting:
             self._ended.set_result(gathering)
             if self._watch is not None:
                 self._watch.cancel()
-                self._watch = None  # ended meetings are kept for latecomers, their tasks need not be
+                self._watch = None  # ended meetings are kept for late peers, but their tasks need not be
 
     async def _watch_for_missing(self) -> None:
         asked: dict[str, asyncio.Task[Answer]] = {}
@@ -188,7 +187,7 @@ class Meeting:
                 answer.cancel()
 
     async def _something_happens(self) -> None:
-        """Somebody comes, calls for the first time, or answers; or it is time to ask again."""
+        """Waits for an arrival, an answer, the time to call, or the time to probe again."""
         now = self._now()
         rest_s = min(self._ask_at, self._ends_at, *((self._calls_at,) if self._calls_at > now else ())) - now
         alarm = asyncio.get_running_loop().call_later(max(0.001, rest_s), self._news.set)
@@ -221,13 +220,13 @@ class Meeting:
         self._end_if_complete()
 
     def _ask_the_missing(self, asked: dict[str, asyncio.Task[Answer]]) -> None:
-        """Ask those that have not been asked for a while, and call all as soon as the first caller has come."""
+        """Probes the missing members periodically, and calls them all as soon as the first arrival is due."""
         now = self._now()
         calls = now >= self._calls_at
         if calls and not self._has_called:
             self._has_called = True
             for answer in asked.values():
-                answer.cancel()  # it was asked, but not called
+                answer.cancel()  # that probe did not call the member
             asked.clear()
         elif now < self._ask_at:
             return
@@ -240,16 +239,16 @@ class Meeting:
 
 
 def check_quorum(gathering: Gathering, stage: Stage, *, own: str, smallest: int, indices: Mapping[str, int]) -> None:
-    """Whether this peer averages with those that have met.
+    """Raises an exception unless this peer can average with the members that have met.
 
     Args:
         own: this peer's id.
-        smallest: a group of fewer does not average.
+        smallest: the minimum group size.
         indices: peer id -> peer index.
 
     Raises:
-        Behind: it came too late, and the others are at another round.
-        NoRound: it does not average in this one.
+        Behind: this peer came too late, and the others are in a later round.
+        NoRound: this peer does not average in this round.
     """
     if not stage.is_final and stage.position == 0:
         came_late = own not in gathering.present

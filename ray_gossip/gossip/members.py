@@ -12,41 +12,43 @@ from pydantic import dataclasses as checked
 
 from ray_gossip.gossip.consensus import SUMMARY_BYTES, Distance, relative_distance
 
-MOST_AHEAD = 2**20  # rounds, twelve days of one a second: who says that it is farther ahead is not believed
-_LAST = 2**52  # a round beyond that is none; of one's own there is room for more
-MOST_INDEX = 10**7  # no swarm has had so many peers, one after the other
-MOST_NOTE_BYTES = 48 * 1024  # a record of the DHT has 64 KB at most
+MOST_AHEAD = 2**20  # rounds (twelve days at one per second); a member that claims a larger lead is ignored
+_LAST = 2**52  # larger rounds are invalid, which leaves this peer room to count on
+MOST_INDEX = 10**7  # more peers than any swarm has in its lifetime
+MOST_NOTE_BYTES = 48 * 1024  # a DHT record is limited to 64 KB
 _Number = Annotated[int, Field(ge=-1, lt=2**53)]
 _Stretch = Annotated[int, Field(ge=1, le=1000)]
 _Word = Annotated[str, Field(max_length=300)]
-REFRESH_S = 2.0  # a view of the members younger than this is not read again, unless somebody is missing or new
+REFRESH_S = 2.0  # a younger view is not read again, unless a member is missing or new
 
 
 def _is_whole(summary: bytes) -> bytes:
     if len(summary) not in (0, SUMMARY_BYTES):
-        raise ValueError("a summary of another length")
+        raise ValueError("the summary has the wrong length")
     return summary
 
 
 @checked.dataclass(frozen=True, kw_only=True, config=ConfigDict(strict=True, extra="forbid"))
 class Member:
-    """One peer as the swarm sees it."""
+    """The declaration of one peer: the record that it stores in the DHT."""
 
     peer_id: Annotated[str, Field(min_length=1, max_length=100)]  # libp2p, base58
     peer_index: Annotated[int, Field(ge=0, le=MOST_INDEX)]
-    incarnation: _Number = 0  # of those that have this index one after the other, only the latest counts
+    incarnation: _Number = 0  # among peers with the same index, only the highest incarnation counts
     node: _Word = ""  # peers with the same node share a machine
-    from_round: _Number = 0  # first round in which it counts
-    round: _Number = -1  # the last one that it began
+    from_round: _Number = 0  # the first round in which it takes part
+    round: _Number = -1  # the last round that it began
     local_step: _Number = 0  # at which it began that round
-    summary: Annotated[bytes, AfterValidator(_is_whole)] = b""  # consensus control: of its parameters as it began that
-    stretch: _Stretch = 1  # consensus control: the intervals that it would let pass between two rounds
-    is_done: bool = False  # it trains no more, and counts in final rounds only
+    # consensus control: norm and sketch of its parameters at that round
+    summary: Annotated[bytes, AfterValidator(_is_whole)] = b""
+    stretch: _Stretch = 1  # consensus control: the proposed interval multiplier; the name is part of the protocol
+    is_done: bool = False  # it has finished training and takes part only in final rounds
     left: bool = False
-    has_own_data: bool = False  # samples are dealt to the others only
-    began_as: _Word = ""  # a digest of the model with which it began
-    data: _Word = ""  # a digest of the samples that it knows; empty: it has its own
-    note: Annotated[bytes, Field(max_length=MOST_NOTE_BYTES)] = b""  # what its samplers tell those of others
+    has_own_data: bool = False  # it gets no shard of the swarm's data
+    began_as: _Word = ""  # a digest of its initial model
+    data: _Word = ""  # a digest of its copy of the data set; empty if it brings its own data
+    # the message of its samplers to those of other peers
+    note: Annotated[bytes, Field(max_length=MOST_NOTE_BYTES)] = b""
 
     @property
     def name(self) -> str:
@@ -57,14 +59,14 @@ class Member:
         return not (self.left or self.is_done)
 
     def to_wire(self) -> dict[str, Any]:
-        """For the DHT, which keeps it under the peer's id."""
+        """Returns the value to store in the DHT, without the peer id, which is the subkey."""
         fields = asdict(self)
         del fields["peer_id"]
         return fields
 
     @classmethod
     def from_wire(cls, peer_id: str, wire: Any) -> Member | None:
-        """None when the record was not written by this program: the DHT takes records from anyone."""
+        """Parses a value from the DHT. Returns None if it is invalid, since any peer can store anything."""
         try:
             return cls(**{**wire, "peer_id": peer_id})
         except (TypeError, ValidationError):
@@ -78,7 +80,7 @@ class View:
     members: tuple[Member, ...] = ()
 
     def at(self, round: int, *, is_final: bool = False) -> tuple[Member, ...]:
-        """The members that count in this round: in a final one, all."""
+        """Returns the members that take part in this round. A final round includes all present members."""
         return tuple(member for member in self.present if is_final or member.from_round <= round)
 
     @property
@@ -92,12 +94,12 @@ class View:
 
     @property
     def local_step(self) -> int:
-        """How far the swarm's training has come."""
+        """The highest local step of any present member."""
         return max((member.local_step for member in self.present), default=0)
 
     @property
     def distance(self) -> Distance | None:
-        """How far the swarm was apart as the latest round began of which at least half of the members say."""
+        """The consensus distance at the latest round for which at least half of the members declared a summary."""
         for round in sorted({member.round for member in self.present if member.summary}, reverse=True):
             members = self.at(round)
             summaries = [member.summary for member in members if member.round == round and member.summary]
@@ -107,41 +109,41 @@ class View:
 
     @property
     def stretch(self) -> int:
-        """The median of what the members propose: those that differ for a moment find back to the others."""
+        """The median of the members' proposals, so that a few outliers have no effect."""
         values = sorted(member.stretch for member in self.present)
         return values[len(values) // 2] if values else 1
 
 
 @dataclass(frozen=True)
 class Neighbours:
-    """What a peer knows of the others, for whoever takes the place of its network process."""
+    """What a restarted network process needs to find the other peers."""
 
-    addresses: tuple[str, ...]  # multiaddrs at which some of those listen that are connected
+    addresses: tuple[str, ...]  # multiaddrs of some of the connected peers
     members: tuple[Member, ...]
-    refused: tuple[str, ...] = ()  # requests that were refused lately, as sentences
+    refused: tuple[str, ...] = ()  # one message for each recently refused request
 
 
 def median_round(members: Iterable[Member]) -> int:
-    """Where at least half of those are that have begun a round, and not left; 0: nobody has."""
+    """Returns the median round of the present members that have begun one, or 0 if there are none."""
     rounds = sorted(member.round for member in members if member.round >= 0 and not member.left)
     return rounds[(len(rounds) - 1) // 2] if rounds else 0
 
 
 def believable(members: Iterable[Member], *, furthest: int) -> list[Member]:
-    """Those that are in a round in which a swarm can be: whoever is farther ahead would take all the others along.
+    """Returns the members whose round is plausible. One that claims a later round would drag the swarm along.
 
     Args:
-        furthest: the latest round in which the swarm can be. It is not for its members to say: one peer can declare as
-            many as it likes.
+        furthest: the latest round that the swarm can have reached. It must not depend on the members' claims, because
+            one peer can declare any number of members.
     """
     return [member for member in members if max(member.round, member.from_round) <= min(furthest, _LAST)]
 
 
 class Roster(NamedTuple):
-    """Peer indices, in order."""
+    """The sorted peer indices of a round."""
 
-    present: tuple[int, ...] = ()  # of all members that count
-    takers: tuple[int, ...] = ()  # of those of them to which the swarm's samples are dealt
+    present: tuple[int, ...] = ()  # all members
+    takers: tuple[int, ...] = ()  # the members that get a shard of the swarm's data
 
     @classmethod
     def of(cls, members: Iterable[Member]) -> Roster:
@@ -153,9 +155,11 @@ class Roster(NamedTuple):
 
 
 def donors(view: View, own: str) -> list[str]:
-    """Peer ids of the members to ask for a model, one after the other: first, in any order, the half that has come
-    furthest, because one that stands still may have nothing but an old one; and one that says what is not true is not
-    always the first. Then the others."""
+    """Returns the peer ids to ask for a model, in order.
+
+    The more advanced half comes first, because a stalled peer may have only an old model. That half is shuffled, so
+    that a peer that lies about its step is not always first.
+    """
     others = [member for member in view.present if member.peer_id != own]
     random.shuffle(others)
     middle = sorted(member.local_step for member in others)[len(others) // 2] if others else 0

@@ -1,5 +1,7 @@
-"""What peers say to each other, as bytes. Whatever comes is one of these messages, or `Malformed`: types, sizes and
-numbers are looked at, and nothing is built from it but plain values."""
+"""The messages between peers, and their serialization.
+
+Parsing checks types, sizes and ranges, builds only plain values, and raises `Malformed` for anything else.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,7 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from ray_gossip.causes import Cause
 
-_LARGEST = 2**63  # beyond any number that is meant; TensorBoard takes no larger ones
+_LARGEST = 2**63  # TensorBoard accepts no larger integers
 _MOST_LETTERS, _MOST_ITEMS = 2**20, 100_000
 
 _Words = Annotated[str, Field(max_length=1000)]
@@ -23,11 +25,11 @@ _Stage = tuple[bool, _Round, Annotated[int, Field(ge=0, le=1000)]]
 
 
 class Malformed(ValueError):
-    """What came is no such message."""
+    """The received bytes are not a valid message of the expected type."""
 
 
 class Arriving(NamedTuple):
-    """I come to the meeting of this group, which you lead."""
+    """A member arrives at a meeting. Sent to the group leader."""
 
     stage: _Stage
     group: _Group
@@ -38,7 +40,7 @@ class Arriving(NamedTuple):
 
 
 class Gathered(NamedTuple):
-    """These average together."""
+    """The leader's answer to `Arriving`: the members that average together."""
 
     present: _Group
     absent: dict[_PeerId, Cause]
@@ -48,14 +50,14 @@ class Gathered(NamedTuple):
 
 
 class Asking(NamedTuple):
-    """Are you coming to this stage? I may call you to it."""
+    """Asks whether a peer is coming to a stage, and calls it there if `calls` is set."""
 
     stage: _Stage
     calls: bool
 
 
 class Answering(NamedTuple):
-    """Why I am not coming, where I am instead, and whether I lead your group myself."""
+    """The answer to `Asking`; see `meeting.Answer`."""
 
     cause: Cause | None
     round: _Round
@@ -63,29 +65,29 @@ class Answering(NamedTuple):
 
 
 class Ready(NamedTuple):
-    """I am ready to average with this group; or not, or not any more."""
+    """The sender is ready to average with this group, or withdraws."""
 
     stage: _Stage
-    group: Annotated[bytes, Field(min_length=16, max_length=16)]  # a digest of it, and the id of its all-reduce
+    group: Annotated[bytes, Field(min_length=16, max_length=16)]  # a digest of the group, and its all-reduce id
     anchor: int
     is_ready: bool = True
 
 
 class Connecting(NamedTuple):
-    """I see you at this IP address, and would open a direct connection to it."""
+    """Requests a direct connection to the IP address at which the sender sees the receiver."""
 
     address: _Words
 
 
 class Listening(NamedTuple):
-    """I listen there, at this port, for somebody with this key. Port 0: I cannot."""
+    """The answer to `Connecting`: the port and the key of the connection. Port 0 means that none is possible."""
 
     port: Annotated[int, Field(ge=0, le=65535)]
     key: Annotated[bytes, Field(min_length=16, max_length=16)]
 
 
 class Beginning(NamedTuple):
-    """This is my part of the all-reduce of this group."""
+    """The header that a member sends before its parts of an all-reduce."""
 
     group_id: bytes
     size: _Size  # elements of the state
@@ -93,31 +95,31 @@ class Beginning(NamedTuple):
 
 
 class Voided(NamedTuple):
-    """I give up the all-reduce, because of this peer."""
+    """The sender gives up the all-reduce and names the peer that caused it."""
 
-    blamed: Annotated[str, Field(max_length=100)]  # empty: I do not know of whom
+    blamed: Annotated[str, Field(max_length=100)]  # empty if unknown
     cause: Cause | None
 
 
 class Described(NamedTuple):
-    """A tensor that comes."""
+    """The name, type and shape of a tensor in a state transfer."""
 
     name: _Words
-    dtype: Annotated[str, Field(max_length=50)]  # as torch calls it
+    dtype: Annotated[str, Field(max_length=50)]  # torch's name, such as float32
     shape: Annotated[tuple[_Size, ...], Field(max_length=64)]
 
 
 class Offered(NamedTuple):
-    """The model that I give you, which comes in chunks behind this."""
+    """The header of a state transfer. The tensors follow in chunks."""
 
     local_step: _Size
     is_current: bool
     layout: _Words
     num_elements: _Size
-    rest: tuple[Described, ...] | None  # None: it does not come
+    rest: tuple[Described, ...] | None  # None if the donor cannot send them
     memory: tuple[Described, ...]
-    rest_id: _Words  # of the rest: who has the same goes after the memory
-    num_kept: _Size  # elements of what averaging keeps, between state and memory
+    rest_id: _Words  # a digest of the rest; a receiver with the same digest stops before it
+    num_kept: _Size  # elements of the averaging state, sent between the state and the optimizer's memory
 
 
 Message = TypeVar(
@@ -132,7 +134,7 @@ def to_wire(message: Any) -> bytes:
 
 
 def from_wire(form: type[Message], wire: bytes) -> Message:
-    """Raises Malformed."""
+    """Parses a message of the type `form`. Raises Malformed."""
     try:
         message: Message = _FORMS[form].validate_python(plain(wire), strict=True)
     except ValidationError as error:
@@ -141,8 +143,10 @@ def from_wire(form: type[Message], wire: bytes) -> Message:
 
 
 def plain(wire: bytes) -> Any:
-    """Numbers, words, bytes, tuples and dictionaries of them: nothing else is made of what comes. In words, what a
-    terminal would obey is a question mark. Raises Malformed."""
+    """Unpacks numbers, strings, bytes, tuples and dicts, and raises Malformed for anything else.
+
+    Control characters in strings become question marks, because the strings may reach a terminal.
+    """
     try:
         value = msgpack.unpackb(
             wire,

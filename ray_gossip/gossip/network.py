@@ -44,16 +44,16 @@ from ray_gossip.records import Notice
 Result = TypeVar("Result")
 TIMEOUTS = (FutureTimeoutError, TimeoutError)  # two classes before Python 3.11
 
-_HUNG_S = 15.0  # without a sign of life
-_SUMS_PER_S = 1e8  # elements: arithmetic on a large state delays the signs of life
+_HUNG_S = 15.0  # without a heartbeat
+_SUMS_PER_S = 1e8  # elements per second: arithmetic on a large state delays heartbeats
 _PAUSES_S = (0.0, 1.0, 2.0, 4.0, 8.0)  # before each attempt to start a process
 _FIRST_ATTEMPTS = 3
-_DIAL_OTHERS_S = 8.0  # for a restart that dials the others: a peer that is cut off never answers
-_RESTART_S = 30.0  # for a restart that does not
-_NOTIFY_S = 5.0  # a restart that takes longer is reported while it goes on
+_DIAL_OTHERS_S = 8.0  # timeout of a restart that dials the others, who may be unreachable
+_RESTART_S = 30.0  # timeout of a restart that starts alone
+_NOTIFY_S = 5.0  # a restart that takes longer is reported before it ends
 _BUDGET, _BUDGET_S = 10, 300.0  # more restarts in this time mean a fault that no restart fixes
-_LOOK_S = 5.0  # how often to ask for the addresses of the others
-_DIAL_S = 2.0  # how often to dial them while nobody is connected
+_LOOK_S = 5.0  # how often to refresh the addresses of the other peers
+_DIAL_S = 2.0  # how often to dial them while none is connected
 _IMPORT_S = 60.0  # for the imports of the fork server, on busy cores
 _END_S = 5.0
 
@@ -63,12 +63,12 @@ class Interrupted(SwarmError):
 
 
 class Network:
-    """The network process of a peer, seen from its training process. Creating it joins the DHT.
+    """The network process of a peer, as seen from its training process. Creating it joins the DHT.
 
     Args:
-        initial_peers: multiaddrs to dial; empty: start a swarm.
-        place: given by a driver, or chosen by the first peer; None: take the swarm's settings and a free index.
-        shared: prefixes of the keys in which the config must equal the swarm's.
+        initial_peers: multiaddrs to dial. Empty to start a new swarm.
+        place: assigned by a driver, or chosen by the first peer. None: read the swarm settings and claim a free index.
+        shared: prefixes of the config keys that must equal the swarm's.
 
     Raises:
         ConfigError: the config does not fit the swarm.
@@ -77,8 +77,8 @@ class Network:
 
     # Shared with the network process, from `open` on.
     snapshot: Tensor  # float32 [size], the state before a round
-    delta: Tensor  # float32 [size], what a round adds to it
-    kept: Tensor  # float32 [num_kept], reference parameters and outer momentum that belong to the model as it is
+    delta: Tensor  # float32 [size], the change that a round computes
+    kept: Tensor  # float32 [num_kept], the reference parameters and outer momentum of the current model
     signals: Signals
 
     def __init__(
@@ -90,23 +90,23 @@ class Network:
         place: Place | None = None,
         shared: tuple[str, ...] = ("",),
     ) -> None:
-        self.notices: list[Notice] = []  # for the user; whoever passes them on removes them
-        self.first_round = -1  # after a restart or in a resumed run; -1: neither
-        self.goes_on = False  # from `kept`, which `keep` has filled
+        self.notices: list[Notice] = []  # for the user; the caller removes those that it has shown
+        self.first_round = -1  # set after a restart and in a resumed run, else -1
+        self.goes_on = False  # `keep` has filled `kept`, and averaging continues from it
         self.lost_founders: frozenset[int] = frozenset()  # indices of initial peers that will not come
-        self.is_leaving = False  # local steps then wait for no round, unless `gossip.overlap` is off
+        self.is_leaving = False  # if set, local steps wait for no round, unless `gossip.overlap` is off
 
         self._config, self._listen, self._ports = config, listen.absolute(), Ports(config.swarm.port_range)
         self._key_file = memory_file("ray_gossip identity")  # keeps the peer id through restarts
         self._close_key_file = weakref.finalize(self, os.close, self._key_file)
-        self._lock = threading.Lock()  # of `_process` and `_is_ending`
+        self._lock = threading.Lock()  # guards `_process` and `_is_ending`
         self._is_restarting, self._is_ending = threading.Event(), False
         self._restarts: deque[float] = deque(maxlen=_BUDGET)
-        self._given_up = ""  # why no process can be started any more
+        self._given_up = ""  # the reason why restarts have stopped
 
-        # What the next process needs to take over.
+        # The state that a restarted process takes over.
         self._addresses = tuple(initial_peers)
-        self._members: tuple[Member, ...] = ()  # the others
+        self._members: tuple[Member, ...] = ()  # without this peer
         self._hand_over: Callable[[], StateTransfer] | None = None
         self._began_as: str | None = None  # None until this peer is declared
         self._shares_state, self._kept_in = False, 0
@@ -122,7 +122,7 @@ class Network:
 
     @property
     def round(self) -> int:
-        """The latest round that this peer has begun, also in earlier parts of the run; -1: none."""
+        """The latest round that this peer has begun, including earlier parts of a resumed run; -1 if none."""
         return max(self.signals.begun, self.first_round - 1)
 
     def open(self, shape: StateShape, *, node: str = "", data: str = "") -> None:
@@ -130,7 +130,7 @@ class Network:
 
         Args:
             node: peers with the same node share a machine.
-            data: a digest of the swarm's samples as this peer has them; empty: it brings its own.
+            data: a digest of this peer's copy of the swarm's data set. Empty if the peer brings its own data.
         """
         self._shape, self._heartbeat = shape, Heartbeat()
         self._memory = memory = Memory(shape.size, num_kept=num_kept(self._config.gossip, shape.num_parameters))
@@ -147,18 +147,17 @@ class Network:
             self.check()
 
     def hand_over_by(self, hand_over: Callable[[], StateTransfer]) -> None:
-        """Sets the function that gives this peer's model to a joining peer. It is called in a thread of its own."""
+        """Sets the function that copies this peer's model for a joining peer. It runs in a separate thread."""
         self._hand_over = self._process.hand_over = hand_over
 
     def keep(self, kept: Tensor) -> None:
-        """Goes on from saved reference parameters and outer momentum, if they fit the config. Call it before
-        `declare`."""
+        """Loads saved reference parameters and outer momentum, if they fit the config. Call it before `declare`."""
         if kept.shape == self.kept.shape:
             self.kept.copy_(kept)
             self.goes_on = True
 
     def applied(self, result: RoundResult) -> None:
-        """Notes that the delta of this round is in the model."""
+        """Records that the delta of this round was added to the model."""
         self.kept = self._memory.kept[result.kept_in]
 
     def end(self) -> None:
@@ -167,7 +166,7 @@ class Network:
             self._is_ending = True
         self._process.end()
         self._ports.release()
-        if not self._is_restarting.is_set():  # else a thread may be about to pass the file on
+        if not self._is_restarting.is_set():  # otherwise the restart thread may still need the file
             self._close_key_file()
 
     # ---- calls ----------------------------------------------------------------------------------------------------
@@ -175,7 +174,7 @@ class Network:
     def call(self, command: str, **arguments: Any) -> Future[Any]:
         """Calls a method of `NetworkServer`. The future fails with `Interrupted` if the process dies first."""
         if self._is_restarting.is_set():
-            return interrupted("the network process of this peer is being started again")
+            return interrupted("the network process of this peer is restarting")
         return self._process.call(command, **arguments)
 
     def wait(self, future: Future[Result], *, within_s: float = math.inf) -> Result:
@@ -228,7 +227,7 @@ class Network:
     # ---- start and restart ----------------------------------------------------------------------------------------
 
     def check(self) -> None:
-        """Restarts the process in the background if it has died or hangs. Cheap enough for every local step.
+        """Restarts the process in the background if it is dead or hung. Cheap enough for every local step.
 
         Raises:
             SwarmError: restarts have failed, or were needed too often.
@@ -285,14 +284,14 @@ class Network:
         for attempt, pause_s in enumerate(_PAUSES_S):
             if not has_notified and time.monotonic() - started > _NOTIFY_S:
                 has_notified = True
-                self.notices.append(Notice.now(f"{why}; no other one could take its place so far: {latest}"))
+                self.notices.append(Notice.now(f"{why}; it could not be restarted yet: {latest}"))
             time.sleep(pause_s)
             if self._is_ending:
                 return
             try:
                 # If the others are gone or restart too, later attempts start alone; `_refresh_neighbours` dials on.
                 process, identity = self._start_replacement(self._addresses if attempt == 0 else ())
-            except Exception as error:  # if this thread ended, the training process would never hear why
+            except Exception as error:  # an exception in this thread would never reach the training thread
                 latest = str(error) or type(error).__name__
                 continue
             with self._lock:
@@ -307,11 +306,11 @@ class Network:
             self.notices.append(Notice.now(text, code="restarted", took_s=took_s))
             break
         else:
-            self._given_up = f"{why}, and no other one could take its place" + (f": {latest}" if latest != why else "")
+            self._given_up = f"{why}, and it could not be restarted" + (f": {latest}" if latest != why else "")
         self._is_restarting.clear()
 
     def _start_replacement(self, initial_peers: Sequence[str]) -> tuple[NetworkProcess, PeerIdentity]:
-        """Starts a process with the id, port and index of the last one, and brings it to where that one was."""
+        """Starts a process with the peer id, port and index of the previous one, and restores its state."""
         process, within_s = NetworkProcess(), self._config.swarm.start_s
         try:
             process.hand_over = self._hand_over
@@ -362,9 +361,9 @@ class Network:
                 found = self._neighbours.result()
                 self._is_connected, self._members = bool(found.addresses), found.members
                 self._addresses = found.addresses or self._addresses
-                if found.refused and not self._has_told_refusal:  # a stranger may try a thousand times
+                if found.refused and not self._has_told_refusal:  # a stranger may retry many times
                     self._has_told_refusal = True
-                    self.notices.append(Notice.now(f"{found.refused[0]}; later refusals are not shown"))
+                    self.notices.append(Notice.now(f"{found.refused[0]}; further refusals are not shown"))
             self._neighbours = None
         every_s = 0.5 if not self._addresses else _LOOK_S if self._is_connected else _DIAL_S
         if self._neighbours is None and time.monotonic() - self._asked_at > every_s:
@@ -384,7 +383,7 @@ class NetworkProcess:
 
     def __init__(self) -> None:
         self._numbers, self._futures = itertools.count(), dict[int, Future[Any]]()
-        self._lock = threading.Lock()  # of `_futures`, `why_dead` and `_pidfd`
+        self._lock = threading.Lock()  # guards `_futures`, `why_dead` and `_pidfd`
         self.why_dead = ""
         self.hand_over: Callable[[], StateTransfer] | None = None
         self._wire, self.pid, self._folder = _connect()
@@ -398,7 +397,7 @@ class NetworkProcess:
             if self.why_dead:
                 return interrupted(self.why_dead)
             self._futures[number] = future
-        with contextlib.suppress(OSError):  # the receiving thread sees the end too
+        with contextlib.suppress(OSError):  # the receiving thread notices the closed socket
             self._wire.send(Request(number, command, arguments), file=file)
         return future
 
@@ -443,7 +442,7 @@ class NetworkProcess:
                         why = message.why
         except EOFError:
             pass
-        finally:  # an unreadable message also ends this thread, and nobody may wait for it then
+        finally:  # also after an unreadable message, or callers would wait forever
             with self._lock:
                 self.why_dead = why
                 left, self._futures = self._futures, {}
@@ -458,8 +457,8 @@ class NetworkProcess:
             return
         try:
             value = reply.value if file is None else opened(file)
-        except Exception as error:  # the caller must hear of it, and later replies must still arrive
-            future.set_exception(SwarmError(f"there is no room for the model that came: {error}"))
+        except Exception as error:  # the caller gets the error, and later replies must still arrive
+            future.set_exception(SwarmError(f"not enough memory for the downloaded model: {error}"))
         else:
             future.set_result(value)
 
@@ -469,9 +468,9 @@ class NetworkProcess:
             self._wire.send(ModelPromise(number))
             try:
                 file = packed(self.hand_over())
-            except BaseException as error:  # also a Ctrl-C that the training thread gets while it copies
+            except BaseException as error:  # includes a Ctrl-C that hits the training thread during the copy
                 self._wire.send(ModelAnswer(number, str(error) or type(error).__name__))
-                if isinstance(error, SwarmError) or not isinstance(error, Exception):  # it has nothing to give
+                if isinstance(error, SwarmError) or not isinstance(error, Exception):  # expected: no model is available
                     return
                 raise
             try:
@@ -482,28 +481,28 @@ class NetworkProcess:
 
 def _connect() -> tuple[Wire, int, str | None]:
     """Has the fork server fork a network process. Returns the wire to it, its id, and its temporary folder."""
-    name, why = address(), "its fork server ended again and again"
+    name, why = address(), "its fork server kept exiting"
     for _ in range(5):
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             connection.connect(name)
         except OSError:
             connection.close()
-            if why := _start_fork_server(name):  # the next one would fail alike
+            if why := _start_fork_server(name):  # another attempt would fail in the same way
                 break
             continue
         wire = Wire(connection)
         if wire.other[1] != os.getuid():
-            raise SwarmError("another user of this machine listens where the network processes of this one should")
+            raise SwarmError("another user is listening on the socket of this user's fork server")
         connection.settimeout(_IMPORT_S)
         try:
             wire.send(None, file=2 if connection.fileno() > 2 else None)  # standard error, unless that is closed
             (pid, folder), _ = wire.receive()
-        except TimeoutError:  # the fork server hangs; the processes that it has forked live on
+        except TimeoutError:  # the fork server hangs; its children survive the kill
             os.kill(wire.other[0], signal.SIGKILL)
             wire.close()
             continue
-        except (EOFError, OSError):  # it has just ended, because nobody needed it
+        except (EOFError, OSError):  # it has just exited because it was idle
             wire.close()
             continue
         connection.settimeout(None)
@@ -514,7 +513,7 @@ def _connect() -> tuple[Wire, int, str | None]:
 
 
 def _start_fork_server(name: str) -> str:
-    """Returns why it did not start, or an empty text."""
+    """Starts the fork server. Returns the reason for a failure, or an empty string."""
     # A module beside the user's script may shadow one that the server needs, so that folder is left out.
     users = {"", str(Path.cwd()), str(Path(sys.argv[0]).absolute().parent)}
     path = [each for each in map(str, sys.path) if each not in users or Path(each, "hivemind/__init__.py").is_file()]

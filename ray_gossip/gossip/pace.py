@@ -1,4 +1,4 @@
-"""The pace of a swarm: when a peer begins a round, which one, what rounds cost it, and how long it waits for others."""
+"""Decides when a peer begins a round, and how long it waits for groupmates and for the mean."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ import psutil
 
 from ray_gossip.config import GossipConfig
 
-BUDGET = 0.02  # of the time of its local steps for which they may stand still
-_PROCESSOR = 0.1  # of the processor time of its local steps that rounds may take, where there are too few cores
-_LEAST_S = 0.05  # between two rounds: each is a line in the run's log
-_KEPT = 16  # rounds, of which the median counts
-_SATURATED = 0.1  # of its time a thread waits for a core: then every second of processor is taken from somebody
-_PROMPT = 0.1  # of the time of its local steps that a peer may lose by waiting for means
-_LONGEST = 0.2  # of a local step that one wait may cost
-_TRIED = 16  # rounds, after which waiting has to be worth its time
-_PAUSE = 64  # rounds without waiting after it was not; twice as many the next time
-_SCHEDULED = Path("/proc/thread-self/schedstat")  # nanoseconds on a core, and waiting for one
+BUDGET = 0.02  # share of the training time for which rounds may block local steps
+_PROCESSOR = 0.1  # CPU time of rounds relative to that of local steps, if cores are scarce
+_LEAST_S = 0.05  # between two rounds, because each round adds a line to the run's log
+_KEPT = 16  # recent rounds over which the median is taken
+_SATURATED = 0.1  # a thread that waits for a core for this share of its time is on a saturated machine
+_PROMPT = 0.1  # share of the training time that a peer may lose by waiting for means
+_LONGEST = 0.2  # share of a local step that one wait may cost
+_TRIED = 16  # rounds over which the cost of waiting is judged
+_PAUSE = 64  # rounds without waiting after it proved too costly; doubles each time
+_SCHEDULED = Path("/proc/thread-self/schedstat")  # nanoseconds spent on a core, and waiting for one
 
 
 class _Look(NamedTuple):
@@ -33,19 +33,19 @@ class _Look(NamedTuple):
 
 
 class Cost:
-    """Of the rounds of one peer. In its training thread."""
+    """Derives the interval for `gossip.steps=auto` from the measured cost of rounds. Runs in the training thread."""
 
     def __init__(self) -> None:
-        self._wanted: deque[float] = deque(maxlen=_KEPT)  # intervals that would have kept to the budgets
+        self._wanted: deque[float] = deque(maxlen=_KEPT)  # the intervals that would have met the budgets
         self._last = _look(0)
         self.interval = 1  # local steps between two rounds
 
     def took(self, *, blocked_s: float, processor_s: float, local_step: int, usual_step_s: float) -> None:
-        """A round has ended.
+        """Records the cost of a finished round and updates `interval`.
 
         Args:
-            blocked_s: for which local steps stood still.
-            processor_s: of the network process. It costs local steps only where there are more threads than cores.
+            blocked_s: how long the round blocked local steps.
+            processor_s: CPU time of the network process. It slows local steps only if threads outnumber cores.
         """
         last, self._last = self._last, _look(local_step)
         steps, ran_ns = self._last.local_step - last.local_step, self._last.ran_ns - last.ran_ns
@@ -57,16 +57,16 @@ class Cost:
             is_saturated = min(1.0, waited_ns / (ran_ns + waited_ns) / _SATURATED)
             wanted = max(wanted, is_saturated * processor_s / own_s / _PROCESSOR)
         self._wanted.append(max(wanted, _LEAST_S / usual_step_s))
-        # the first rounds take longer than those that follow: one alone makes the interval no more than twice as long
+        # The first rounds are the slowest, so a single round may at most double the interval.
         self.interval = max(1, min(round(statistics.median(self._wanted)), 2 * self.interval))
 
 
 class Waiting:
-    """Whether local steps wait for the mean of the round that has just begun. In the training thread.
+    """Decides whether local steps wait for the mean of the round that has just begun. Runs in the training thread.
 
-    A mean that is applied one local step later halves the largest learning rate at which peers stay together: each has
-    answered only to its own gradient in the meantime. So a peer waits where that takes little of its time. What counts
-    is the time in which the machine's processors were idle: on a full machine other peers use it.
+    Applying the mean one step late halves the largest learning rate at which peers stay together, because each peer has
+    followed only its own gradient in between. So a peer waits if that is cheap. Only idle CPU time counts as a cost: on
+    a saturated machine, other peers use the time.
     """
 
     def __init__(self) -> None:
@@ -74,17 +74,17 @@ class Waiting:
         self._pause, self._next_pause = 0, _PAUSE
 
     def wait(self, result: Future[Any], *, usual_step_s: float, interval_s: float) -> float:
-        """Wait until the round has ended, or it is not worth the time. Returns the seconds that were lost by it.
+        """Waits until the round has ended or waiting becomes too costly. Returns the seconds lost.
 
         Args:
-            interval_s: from one round to the next.
+            interval_s: the time from one round to the next.
         """
         if self._pause:
             self._pause -= 1
             return 0.0
         longest_s, started, idle_s, lost_s = _LONGEST * usual_step_s, time.monotonic(), _idle_s(), 0.0
         while not result.done() and lost_s < longest_s and time.monotonic() < started + usual_step_s:
-            wait([result], timeout=max(longest_s - lost_s, longest_s / 4))  # else it would look ever more often
+            wait([result], timeout=max(longest_s - lost_s, longest_s / 4))  # the floor limits the polling rate
             lost_s = min(time.monotonic() - started, _idle_s() - idle_s)
         self._recent_s.append(lost_s)
         if len(self._recent_s) == _TRIED and sum(self._recent_s) > _PROMPT * _TRIED * interval_s:
@@ -94,12 +94,12 @@ class Waiting:
 
 
 def _idle_s() -> float:
-    """For which this machine's processors have been idle, mean."""
+    """Returns the machine's idle time per core, in seconds."""
     return float(psutil.cpu_times().idle) / (psutil.cpu_count() or 1)
 
 
 def clock() -> float:
-    """Seconds, without those for which this thread has waited for a core: it does so in a local step as well."""
+    """Returns seconds without this thread's waits for a core, which would delay a local step just as much."""
     _, waited_ns = _scheduled()
     return time.monotonic() - waited_ns / 1e9
 
@@ -109,42 +109,42 @@ def _look(local_step: int) -> _Look:
 
 
 def _scheduled() -> tuple[int, int]:
-    """Nanoseconds that this thread has run, and waited for a core."""
-    if not _SCHEDULED.exists():  # some kernels are built without
+    """Returns the nanoseconds that this thread has run, and has waited for a core."""
+    if not _SCHEDULED.exists():  # some kernels lack schedstat
         return 0, 0
     ran_ns, waited_ns, _ = map(int, _SCHEDULED.read_text().split())
     return ran_ns, waited_ns
 
 
-MAX_STRETCH = 8  # consensus control makes an interval at most this many times longer
-MIN_WAIT_S = 1.0  # a call takes up to this long on busy cores, however short the interval
-_SYNCHRONOUS_S = 5.0  # without overlap, nothing but this and a local step ends the wait for one that does not come
-_STEPS_KEPT = 16  # of which the median is the usual duration of a local step
+MAX_STRETCH = 8  # the most by which consensus control lengthens an interval
+MIN_WAIT_S = 1.0  # an RPC can take this long on busy cores, however short the interval is
+_SYNCHRONOUS_S = 5.0  # without overlap, the wait for a missing groupmate is this plus one local step
+_STEPS_KEPT = 16  # recent local steps over which the median duration is taken
 
 
 class Pace:
-    """One peer's place in the swarm's pace.
+    """Tracks when one peer's next round is due.
 
     Args:
-        position: where it is now: local steps, or seconds by any clock of its own.
-        round: the first round that it may begin.
+        position: the current position, in local steps or in seconds of any clock.
+        round: the first round that the peer may begin.
     """
 
     def __init__(self, gossip: GossipConfig, *, position: float, round: int = 0) -> None:
         self._gossip = gossip
-        self._began = position  # when it began its last round, or entered the swarm
-        self.round = round  # the next one
-        self.stretch = 1  # consensus control: how many intervals there are between two rounds
+        self._began = position  # when the peer began its last round, or joined
+        self.round = round  # the next round
+        self.stretch = 1  # set by consensus control
         self._step_s: deque[float] = deque(maxlen=_STEPS_KEPT)
         self.cost = Cost()
 
     @property
     def is_in_steps(self) -> bool:
-        """Whether positions are local steps; else they are seconds."""
+        """Whether positions are local steps rather than seconds."""
         return self._gossip.seconds is None
 
     def interval(self, round: int) -> float:
-        """How far the position moves between the beginnings of two rounds, the second of which is this one.
+        """Returns the distance between the beginning of `round` and that of the previous round.
 
         During warm-up the intervals grow linearly up to the configured one: early on, when gradients are large and
         peers drift apart fast, rounds are frequent.
@@ -154,23 +154,23 @@ class Pace:
         if gossip.seconds is not None:
             return self.stretch * gossip.seconds * share
         steps = self.cost.interval if gossip.is_auto else gossip.fixed_steps
-        return self.stretch * max(1, int(steps * share + 0.5))  # unlike `round`: halves go up, always
+        return self.stretch * max(1, int(steps * share + 0.5))  # unlike `round`, this always rounds halves up
 
     def is_due(self, position: float) -> bool:
         """Whether the next round is due by this peer's own count."""
         return position - self._began >= self.interval(self.round)
 
     def begin(self, position: float, *, called: int) -> int:
-        """Begin a round: the next one, or the one to which this peer was called, if that is later."""
+        """Begins the next round, or the one to which this peer was called if that is later. Returns its number."""
         round = max(self.round, called)
         self._began, self.round = position, round + 1
         return round
 
     def end(self, round: int, *, stretch: int, position: float, is_early: bool = False) -> None:
-        """Notes that a round has ended. It is later than the one that was begun if this peer had to catch up.
+        """Records the end of a round, which is later than the one that was begun if this peer had to catch up.
 
         Args:
-            is_early: the others have not begun it yet; they will, within an interval.
+            is_early: the others have not begun this round yet, and will within one interval.
         """
         if round >= self.round:
             self._began = position + (self.interval(round) if is_early else 0.0)
@@ -178,34 +178,38 @@ class Pace:
         self.stretch = stretch
 
     def took(self, step_s: float) -> None:
-        """A local step took so long."""
+        """Records the duration of a local step."""
         self._step_s.append(step_s)
 
     @property
     def usual_step_s(self) -> float:
-        """How long a local step usually takes; 0 before the first one."""
+        """The median duration of recent local steps, or 0 before the first one."""
         return statistics.median(self._step_s) if self._step_s else 0.0
 
     @property
     def interval_s(self) -> float:
-        """How long it takes from the beginning of the round in flight until the next one is due."""
+        """The seconds from the beginning of the round in flight until the next one is due."""
         interval = self.interval(self.round)
         return interval * self.usual_step_s if self.is_in_steps else interval
 
     @property
     def wait_s(self) -> float:
-        """How long this peer waits for groupmates that are late. In the background, as long as its interval: nothing is
-        lost by it. Without overlap its local steps stand still meanwhile: it waits no longer than until one that is
-        called has ended its present local step, and a little more."""
+        """How long this peer waits for late groupmates.
+
+        With overlap the wait is free, so it lasts one interval. Without overlap it blocks local steps, so it lasts only
+        until a called peer has finished its current step, plus a margin.
+        """
         if not self._gossip.overlap:
             return self._gossip.matchmaking_s or _SYNCHRONOUS_S + self.usual_step_s
         return min(self._gossip.matchmaking_s or float("inf"), max(MIN_WAIT_S, self.interval_s))
 
 
 def resumed(gossip: GossipConfig, local_step: int) -> Pace:
-    """The pace of a swarm that goes on at this local step: the rounds before count as done. On a clock in seconds, and
-    where peers decide how often they average, a checkpoint says how many they were (`Network.first_round`), and the
-    first interval begins now."""
+    """Returns the pace of a swarm that starts at `local_step`, with all earlier rounds counted as done.
+
+    With an interval in seconds or `gossip.steps=auto`, the first interval begins now, and the round number comes from
+    the checkpoint (`Network.first_round`).
+    """
     pace = Pace(gossip, position=0.0)
     if not pace.is_in_steps:
         return Pace(gossip, position=time.monotonic())
@@ -219,12 +223,12 @@ def resumed(gossip: GossipConfig, local_step: int) -> Pace:
 
 
 class Stopwatch:
-    """Times between calls."""
+    """Measures the time between calls."""
 
     def __init__(self) -> None:
         self._last = time.monotonic()
 
     def lap(self) -> float:
-        """Seconds since the last call."""
+        """Returns the seconds since the previous call."""
         last, self._last = self._last, time.monotonic()
         return self._last - last

@@ -1,4 +1,4 @@
-"""What a peer needs from an engine, and an engine from a trainer. Neither knows more of the other."""
+"""The interfaces between a peer, its averaging engine and the model that it trains."""
 
 from __future__ import annotations
 
@@ -16,114 +16,116 @@ from ray_gossip.training.averaged import ModelState
 
 @dataclass(frozen=True, kw_only=True)
 class StateShape:
-    """What peers must have in common to average their states."""
+    """The properties that must be equal for two states to be averaged."""
 
     size: int  # elements
-    num_parameters: int  # the first so many are parameters that train
+    num_parameters: int  # the leading elements that are trainable parameters
     layout: str = ""  # a digest of names, shapes and types
 
     @classmethod
     def of(cls, averaged: ModelState) -> StateShape:
-        """The shape of a model's averaged part."""
+        """Returns the shape of the averaged part of a model."""
         return cls(size=averaged.size, num_parameters=averaged.num_parameters, layout=averaged.layout)
 
 
 class TrainingState(Protocol):
-    """A model: the part that is averaged, seen as one flat float32 vector [size], and the rest."""
+    """A model, split into the averaged part (a flat float32 vector [size]) and the rest."""
 
-    optimizer: Any  # None: it keeps that to itself
+    optimizer: Any  # None if the engine has no access to it
 
     @property
     def samples(self) -> int:
-        """Seen so far in training."""
+        """The number of samples trained on so far."""
 
     def synchronize(self) -> None:
-        """Wait for what a GPU has yet to do of the local steps so far: no round takes this time."""
+        """Waits for queued GPU work, so that its time is not attributed to a round."""
 
     def read_state(self, out: torch.Tensor) -> None:
-        """Copy the state into `out`, float32 [size] in host memory."""
+        """Copies the state into `out`, float32 [size] in host memory."""
 
     def add_to_state(self, delta: torch.Tensor) -> None:
-        """Add `delta`, float32 [size] in host memory, in place."""
+        """Adds `delta`, float32 [size] in host memory, in place."""
 
     def write_state(self, flat: torch.Tensor) -> None:
-        """Replace the state by `flat`, float32 [size] in host memory."""
+        """Replaces the state by `flat`, float32 [size] in host memory."""
 
     def rest(self) -> dict[str, torch.Tensor]:
-        """What else belongs to the model, where it lies. From any thread."""
+        """Returns the tensors that are not averaged, without copying them. Safe in any thread."""
 
     def take_rest(self, rest: Mapping[str, torch.Tensor]) -> list[str]:
-        """Take over the rest of another peer's model; returns the frozen parameters that were others here."""
+        """Loads another peer's non-averaged tensors. Returns the names of frozen parameters that differed."""
 
     def drifting(self) -> list[str]:
-        """Names of what training changes though it is not averaged, and is no constant therefore."""
+        """Returns the names of tensors that training changes although they are not averaged."""
 
     def digest(self) -> str:
-        """Peers with the same digest have begun with the same model."""
+        """Returns a digest that is equal on peers that start from the same model."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class FinalResult:
-    """How the final rounds ended, and the reports of rounds that were still in flight before."""
+    """The result of the final rounds, and the reports of rounds that were still in flight before them."""
 
     reports: list[RoundReport]
     outcome: Outcome
     causes: Causes
-    agreed: bool  # all that were there hold the same parameters now
-    silent: tuple[str, ...]  # names of peers that vanished lately without a goodbye: they are not in it
+    agreed: bool  # all present peers now hold the same parameters
+    silent: tuple[str, ...]  # names of peers that vanished recently without leaving; the mean lacks them
     bytes_sent: int
     sketch: tuple[float, ...]
 
     @property
     def cause(self) -> str:
-        """`causes` in words."""
+        """`causes` as one line of text."""
         return describe(self.causes)
 
     @property
     def lacking(self) -> str:
-        """A sentence about the `silent` peers, which may be dead or about to be back."""
-        return f"the final average lacks {', '.join(self.silent)}, lately there and gone without a goodbye"
+        """A sentence about the `silent` peers, which may be dead or about to return."""
+        return f"the final average lacks {', '.join(self.silent)}, which vanished shortly before it"
 
 
 class Engine(Protocol):
-    """Averaging with other peers."""
+    """Averages a model with other peers."""
 
     def attach(self, state: TrainingState) -> None:
-        """Take the state to average, after the model is on its device. With engine=hivemind, on the main thread."""
+        """Sets the state to average, once the model is on its device. `engine=hivemind` needs the main thread."""
 
-    notices: list[Notice]  # for a person; once passed on, they are taken out
+    notices: list[Notice]  # for the user; the caller removes those that it has shown
 
     @property
     def members(self) -> tuple[int, ...] | None:
-        """Peer indices to which samples are dealt as of late; None: not known."""
+        """The indices of the peers that currently get a shard of the data, or None if unknown."""
 
     def join(self, *, founders: int, local_step: int = 0, has_taken_over: bool = False) -> object:
-        """Enter a swarm that begins, at this local step; wait for the other founders, with a deadline."""
+        """Joins a swarm that starts at `local_step`, and waits for the other initial peers, with a deadline."""
 
     def join_running(self, *, own_step: int | None = None) -> int:
-        """Enter a swarm that runs, with its state, unless this peer has that, at `own_step`; returns the local step."""
+        """Joins a running swarm and returns its local step. Downloads its model unless `own_step` is given."""
 
     def after_step(self, local_step: int) -> list[RoundReport]:
-        """To be called after every local step; returns the rounds that have ended."""
+        """Advances averaging; call it after every local step. Returns reports of the rounds that have ended."""
 
     def finish_round(self, local_step: int, *, within_s: float) -> list[RoundReport]:
-        """The end of the round in flight, if it ends so soon."""
+        """Returns the report of the round in flight, if that ends within `within_s`."""
 
     def restore(self, local_step: int, why: str) -> list[RoundReport]:
-        """Go on with a neighbour's model, because this peer's training has diverged."""
+        """Replaces this peer's diverged model by another peer's."""
 
     def rest(self, local_step: int, over: threading.Event) -> Iterator[None]:
-        """After the last local step, of a peer that a driver has started: take part in no more rounds but the final
-        ones, and wait for this event. Yields now and then; nothing changes this peer's state meanwhile."""
+        """Waits for `over` after the last local step, without taking part in regular rounds.
+
+        Only peers that a driver started wait. The generator yields periodically, and the state does not change.
+        """
 
     def finish(self, local_step: int) -> FinalResult:
-        """Mix to agreement with all peers, with a deadline."""
+        """Averages with all peers until they agree, with a deadline."""
 
     def tell_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
-        """Pass on the records of a peer that has joined by itself, as far as a driver listens."""
+        """Forwards the records of an external peer to the driver, if the swarm has one."""
 
     def external_records(self) -> list[Record]:
-        """What such peers have told this one for the driver."""
+        """Returns the records that external peers have sent to this peer for the driver."""
 
     def shutdown(self) -> None:
-        """Leave the swarm and end the engine's processes."""
+        """Leaves the swarm and ends the engine's processes."""

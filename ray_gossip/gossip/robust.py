@@ -1,15 +1,15 @@
-"""The mean of a group of which one peer may be wrong: a broken GPU, a wrong build, a liar.
+"""Robust means, for groups in which one peer may be wrong because of a broken GPU, a bad build or malice.
 
-The plain mean goes wherever a single peer pulls it. Two rules bound that (`gossip.robust`):
+A single peer can move the plain mean arbitrarily far. Two rules bound its influence (`gossip.robust`):
 
-clip     centred clipping: each peer's difference from the median is cut to `REACH` times the usual length, so that one
-         peer of M moves the mean by no more than REACH / M of it. Where nobody is farther, this is the plain mean.
-         S. P. Karimireddy, L. He, M. Jaggi, "Learning from History for Byzantine Robust Optimization", ICML 2021; the
-         median as centre takes the place of their momentum, which peers of changing groups do not share.
-trimmed  of each element the largest and the smallest quarter are left out, at least one of each. It is never the plain
-         mean. D. Yin et al., "Byzantine-Robust Distributed Learning", ICML 2018.
+clip     Centred clipping: each peer's difference from the median is clipped to `REACH` times the median distance, so
+         one of M peers moves the mean by at most REACH / M of that distance. Without outliers it is the plain mean.
+         S. P. Karimireddy, L. He, M. Jaggi, "Learning from History for Byzantine Robust Optimization", ICML 2021. The
+         median replaces their momentum as the centre, because peers in changing groups share no momentum.
+trimmed  Trimmed mean: drops the largest and the smallest quarter of each element, at least one value on each side. It
+         is never the plain mean. D. Yin et al., "Byzantine-Robust Distributed Learning", ICML 2018.
 
-Both need a majority: in a group that is wrong by half, there is no telling which half.
+Both need an honest majority in the group.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from torch import Tensor
 
 from ray_gossip.config.gossip import OUTVOTED
 
-REACH = 2.0  # times the usual distance from the median
-FAR = 5.0  # the same, of one who is named
+REACH = 2.0  # clipping radius, in median distances from the median
+FAR = 5.0  # in the same unit; a peer beyond it is reported as an outlier
 
 
 class RobustMean(NamedTuple):
@@ -31,7 +31,7 @@ class RobustMean(NamedTuple):
 
 
 def robust_mean(rule: str, parts: Tensor) -> RobustMean:
-    """Of parts that are not finite nothing counts; where too few are left, neither is the mean.
+    """Returns the robust mean of the finite rows. The result is NaN if too few rows are finite.
 
     Args:
         rule: clip or trimmed.

@@ -1,4 +1,4 @@
-"""The values of one round: its result, and how it ends early."""
+"""The types that describe one round: its stages, its progress, its result and the ways it ends early."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ from ray_gossip.causes import MOST_LETTERS, Cause, Causes, Code, codes_of, descr
 from ray_gossip.gossip.members import Roster
 from ray_gossip.records import Outcome, RoundReport
 
-_FAILED_ATTEMPTS = 3  # at a final round
-_MOVES = 3  # a peer that finds its round over moves on to a later one at most so often
+_FAILED_ATTEMPTS = 3  # allowed for a final round
+_MOVES = 3  # how often a late peer may skip to a later round
 
 
 class Stage(NamedTuple):
-    """One all-reduce of a swarm: most rounds have one, exact rounds several. Later ones are greater."""
+    """One all-reduce within a round. Most rounds have one stage, exact rounds have several. Stages sort by time."""
 
-    is_final: bool  # final rounds, of everybody in one group, come after all others
-    round: int  # final ones count from 0 again
-    position: int = 0  # in its round
+    is_final: bool  # final rounds, with all peers in one group, follow all other rounds
+    round: int  # final rounds count from 0 again
+    position: int = 0  # within the round
 
     def key_of(self, group: Iterable[str]) -> str:
-        """Names the meeting of a group at this stage."""
+        """Returns the key that identifies the meeting of this group at this stage."""
         return f"{self.is_final:d}.{self.round}.{self.position}:{'.'.join(sorted(group))}"
 
 
 @dataclass(frozen=True, kw_only=True)
 class RoundResult:
-    """What the network process says about a round. The delta, if any, is in shared memory."""
+    """The result of a round, as the network process reports it. The delta is in shared memory."""
 
-    round: int  # in which this peer took part: a later one than it began, if that was over
+    round: int  # later than the round that was begun if this peer had to catch up
     outcome: Outcome
     causes: Causes
     group: tuple[int, ...]  # peer indices
@@ -41,18 +41,18 @@ class RoundResult:
     moved: float
     sketch_before: tuple[float, ...]
     sketch_after: tuple[float, ...]
-    stretch: int  # consensus control: how many intervals to let pass until the next round
-    is_early: bool  # it was alone by schedule in a round to which it had moved on before the others
-    is_isolated: bool  # it sees nobody where several were
-    roster: Roster  # of this round, this peer included
-    is_diverged: bool = False  # this peer's parameters, before it, are not finite
-    silent: tuple[str, ...] = ()  # names of those whose declaration has expired lately, without a goodbye
-    processor_s: float = 0.0  # of the network process, for this round
-    kept_in: int = 0  # which half of `Memory.kept` holds what counts in later rounds, if this one is applied
+    stretch: int  # set by consensus control; it applies to the next interval
+    is_early: bool  # the peer skipped ahead to this round and was scheduled alone in it
+    is_isolated: bool  # the peer has lost sight of all other members, of which there were several
+    roster: Roster  # the members in this round, including this peer
+    is_diverged: bool = False  # this peer's parameters were not finite before the round
+    silent: tuple[str, ...] = ()  # names of peers whose declaration expired recently although they had not left
+    processor_s: float = 0.0  # CPU time that the network process spent on this round
+    kept_in: int = 0  # the half of `Memory.kept` that becomes current when this round is applied
 
     @classmethod
     def interrupted(cls, round: int, why: str) -> RoundResult:
-        """Of a round whose end nobody can tell, because the network process has died: as if it had failed."""
+        """Returns the result of a round during which the network process died. It counts as failed."""
         return cls(
             round=round,
             outcome="failed",
@@ -72,8 +72,11 @@ class RoundResult:
 
     @property
     def is_worth_another(self) -> bool:
-        """Whether a final round after this final one may agree better: it failed, or met somebody that counted other
-        members (a dead peer expires for one a moment earlier than for the other), or that is a final round ahead."""
+        """Whether to repeat this final round.
+
+        A repeat helps if the round failed, if a groupmate had a different view (the declaration of a dead peer expires
+        at slightly different times), or if the others are one final round ahead.
+        """
         if self.outcome in ("failed", "partial"):
             return self.round + 1 < _FAILED_ATTEMPTS
         codes = codes_of(self.causes)
@@ -82,12 +85,12 @@ class RoundResult:
     def report(
         self, *, peer_index: int, began_at: int, ended_at: int, interval_steps: int | None, blocked_s: float
     ) -> RoundReport:
-        """What the training process tells of it.
+        """Returns the report of this round for the driver.
 
         Args:
-            began_at, ended_at: its local steps.
-            interval_steps: local steps since it began the round before; None: there was none.
-            blocked_s: how long local steps stood still for it.
+            began_at, ended_at: the local steps at which the round began and ended.
+            interval_steps: local steps since the previous round began, or None for the first round.
+            blocked_s: how long the round blocked local steps.
         """
         return RoundReport(
             peer_index=peer_index,
@@ -111,7 +114,7 @@ class RoundResult:
 
 
 class NoRound(Exception):
-    """This round has ended without averaging, with this outcome and these causes."""
+    """The round has ended without averaging."""
 
     def __init__(self, outcome: Outcome, *causes: Cause) -> None:
         super().__init__(describe(causes))
@@ -119,7 +122,7 @@ class NoRound(Exception):
 
 
 class Behind(Exception):
-    """This round is over, or its group has gone on; the swarm is at a later one."""
+    """The round is over for this peer's group, and the swarm is at a later round."""
 
     def __init__(self, round: int) -> None:
         super().__init__(round)
@@ -127,7 +130,7 @@ class Behind(Exception):
 
 
 class RoundSoFar:
-    """What has become of one round so far.
+    """The mutable state of a round while it runs.
 
     Args:
         wait_s: how long this peer waits for groupmates that are late.
@@ -136,22 +139,25 @@ class RoundSoFar:
     def __init__(self, peer_index: int, *, round: int, wait_s: float, is_final: bool = False) -> None:
         self.round, self.wait_s, self.is_final = round, wait_s, is_final
         self._moves = 0
-        self.resting: list[Cause] = []  # members that are left out because they are done
-        self.due_in_s = 0.0  # until then it calls nobody to the round to which it has moved on
-        self.is_lone = False  # by schedule
+        self.resting: list[Cause] = []  # members that are left out because they have finished training
+        self.due_in_s = 0.0  # after skipping ahead, the peer calls nobody for this long
+        self.is_lone = False  # the schedule gave this peer no groupmate
         self.group = {peer_index}
-        self.causes: list[Cause] = []  # also of groupmates that were missing, although the round went on
+        self.causes: list[Cause] = []  # includes missing groupmates of a round that went on without them
         self.matchmaking_s = self.allreduce_s = 0.0
 
     def move_on(self, behind: Behind, *, interval_s: float, overlap: bool) -> None:
-        """This round is over: wait for the others at a later one, and call them to it when they leave it out. After a
-        whole interval: one that finds every round over, because the others do not see it, would drive them on.
+        """Skips to a later round and waits there for the others.
+
+        The peer calls them only after a whole interval. Otherwise a peer that the others do not see would find every
+        round over and make them run rounds back to back.
 
         Args:
-            overlap: local steps go on meanwhile. Else they would stand still for as long: the others will call.
+            overlap: whether local steps continue meanwhile. If not, the peer ends the round and trains until it is
+                called.
 
         Raises:
-            NoRound: it waits for no later one.
+            NoRound: the peer does not wait for a later round.
         """
         if self._moves == _MOVES or not overlap:
             raise NoRound("alone", behind.cause)
@@ -160,5 +166,5 @@ class RoundSoFar:
 
     @property
     def is_early(self) -> bool:
-        """It has moved on to this round before the others, and waits for nobody when it is alone by schedule."""
+        """Whether this peer skipped ahead to a round in which it is scheduled alone."""
         return self.due_in_s > 0 and self.is_lone

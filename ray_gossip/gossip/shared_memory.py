@@ -1,4 +1,4 @@
-"""Memory that a training process and its network process share: snapshot, delta, signals, what averaging keeps."""
+"""The memory that a training process shares with its network process: snapshot, delta, signals, averaging state."""
 
 from __future__ import annotations
 
@@ -17,32 +17,34 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.linux import memory_file
 from ray_gossip.usage import check_memory
 
-_BUSY_S = 2.0  # a trainer that has not stepped for this long, and for several usual steps, does something else
+_BUSY_S = 2.0  # a trainer is busy if it has taken no step for this long, and for _BUSY_STEPS usual steps
 _BUSY_STEPS = 4
-_GLANCE_S = 5.0  # silence between two looks counts as so much at most
+_GLANCE_S = 5.0  # the gap between two checks counts as at most this much silence
 
 
 class _At(IntEnum):
-    STEPPED_NS = 0  # when the trainer took its last local step, CLOCK_MONOTONIC, which all processes share
-    USUAL_STEP_NS = 1  # how long its local steps usually take
+    STEPPED_NS = 0  # time of the last local step on CLOCK_MONOTONIC, which all processes share
+    USUAL_STEP_NS = 1  # the usual duration of a local step
     CALLED = 2  # the latest round to which a groupmate has called this peer
-    IS_REDUCING = 3  # 1 in the all-reduce of a round, 0 before and after
-    TICKED_NS = 4  # when the network process's event loop last went round
+    IS_REDUCING = 3  # 1 during an all-reduce, else 0
+    TICKED_NS = 4  # time of the last heartbeat of the network process
     BEGUN = 5  # the latest round that the trainer has begun
 
 
 class Heartbeat:
-    """How long another process has given no sign of life, as far as this one was there to see it. One that wakes after
-    a minute in which all of its machine stood still knows nothing of the others yet."""
+    """Measures how long another process has been silent.
+
+    Time in which this process was suspended hardly counts, because the whole machine may have been suspended.
+    """
 
     def __init__(self) -> None:
         self._beat, self._silent_s, self._felt_at = -1, 0.0, time.monotonic()
 
     def feel(self, beat: int) -> float:
-        """Seconds since the beat last changed.
+        """Returns the seconds since `beat` last changed.
 
         Args:
-            beat: any number that changes with each sign of life.
+            beat: any number that changes with each heartbeat.
         """
         now = time.monotonic()
         self._silent_s = 0.0 if beat != self._beat else self._silent_s + min(now - self._felt_at, _GLANCE_S)
@@ -51,7 +53,7 @@ class Heartbeat:
 
 
 class Signals:
-    """Numbers in shared memory; each is written by one side only.
+    """Integers in shared memory. Only one of the two processes writes each of them.
 
     Args:
         values: int64, at least as many as there are signals.
@@ -61,65 +63,65 @@ class Signals:
         self._values = values  # read and written at every local step: as a tensor it would take longer
 
     def begin(self) -> None:
-        """By the training process, before the network process has this."""
+        """Initializes the signals. The training process calls this before it shares them."""
         self._values[_At.CALLED] = self._values[_At.BEGUN] = -1
         self._values[_At.STEPPED_NS] = self._values[_At.TICKED_NS] = time.monotonic_ns()
 
-    # ---- the training process says --------------------------------------------------------------------------------
+    # ---- used by the training process -----------------------------------------------------------------------------
 
     def stepped(self, usual_step_s: float) -> None:
-        """A local step is done."""
+        """Records that a local step has finished."""
         self._values[_At.STEPPED_NS] = time.monotonic_ns()
         self._values[_At.USUAL_STEP_NS] = int(usual_step_s * 1e9)
 
     def begins(self, round: int) -> None:
-        """A round, for which it copies the state out before the network process hears of it."""
+        """Records that a round begins. The network process gets the command only after the state is copied."""
         self._values[_At.BEGUN] = round
 
     @property
     def called(self) -> int:
-        """The latest round to which this peer was called; -1: none yet."""
+        """The latest round to which this peer was called, or -1."""
         return int(self._values[_At.CALLED])
 
     @property
     def is_reducing(self) -> bool:
-        """Whether the round in flight has its group, and averages."""
+        """Whether the round in flight is in its all-reduce."""
         return bool(self._values[_At.IS_REDUCING])
 
     @property
     def ticked_ns(self) -> int:
-        """When the network process last gave a sign of life, CLOCK_MONOTONIC."""
+        """The time of the last heartbeat of the network process, on CLOCK_MONOTONIC."""
         return int(self._values[_At.TICKED_NS])
 
-    # ---- the network process says
-    # ------------------------------------------------------------------------------------------
+    # ---- used by the network process ------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """The network process is alive."""
+        """Records a heartbeat."""
         self._values[_At.TICKED_NS] = time.monotonic_ns()
 
     def call(self, round: int) -> None:
-        """A groupmate has begun this round."""
+        """Records that a groupmate has begun this round."""
         self._values[_At.CALLED] = max(round, self.called)
 
     def reduce(self, begins: bool) -> None:
-        """An all-reduce begins, or has ended."""
+        """Records the beginning or the end of an all-reduce."""
         self._values[_At.IS_REDUCING] = int(begins)
 
     @property
     def begun(self) -> int:
-        """The latest round that the trainer has begun; -1: none yet."""
+        """The latest round that the trainer has begun, or -1."""
         return int(self._values[_At.BEGUN])
 
     @property
     def busy_s(self) -> float:
-        """For how long the trainer has taken no local step, if it does something else: an evaluation, say. Else 0."""
+        """The seconds since the last local step if the trainer is busy with something else, such as evaluation, or
+        0."""
         silent_s = (time.monotonic_ns() - int(self._values[_At.STEPPED_NS])) / 1e9
         return silent_s if silent_s > max(_BUSY_S, _BUSY_STEPS * self.usual_step_s) else 0.0
 
     @property
     def usual_step_s(self) -> float:
-        """How long the trainer's local steps usually take."""
+        """The usual duration of a local step."""
         return int(self._values[_At.USUAL_STEP_NS]) / 1e9
 
 
@@ -127,29 +129,30 @@ _SIGNALS = 64  # int64 numbers
 
 
 def num_kept(gossip: GossipConfig, num_parameters: int) -> int:
-    """Elements of what averaging keeps from round to round beside the parameters: anchors and outer momentum."""
+    """Returns the size of the state that averaging keeps between rounds: reference parameters and outer momentum."""
     arrays = (gossip.compression == "int8") + 2 * (gossip.outer != "none")
     return 1 + arrays * num_parameters if arrays else 0
 
 
 class Memory:
-    """Made by the training process, opened by the network process from the same file.
+    """The shared memory. The training process creates it, and the network process maps the same file.
 
     Args:
-        size: elements of snapshot and of delta.
-        num_kept: elements of what averaging keeps, see `num_kept`.
-        file: descriptor of memory that is there already; None: new memory, all zeros.
+        size: elements of the snapshot, and of the delta.
+        num_kept: elements of the averaging state; see `num_kept`.
+        file: the descriptor of existing memory. None creates new memory filled with zeros.
 
     Raises:
-        ResourceError: this machine has too little left for new memory.
+        ResourceError: the machine has too little free memory.
     """
 
     def __init__(self, size: int, *, num_kept: int, file: int | None = None) -> None:
         num_bytes = 8 * _SIGNALS + 2 * 4 * size + 2 * 4 * num_kept
         self.file = memory_file("ray_gossip") if file is None else file
-        weakref.finalize(self, os.close, self.file)  # which holds the memory as much as the mapping does
+        weakref.finalize(self, os.close, self.file)  # an open descriptor keeps the memory alive, like the mapping
         if file is None:
-            check_memory(2 * num_bytes, what=f"averaging {4 * size / 1e6:,.0f} MB")  # its network process has as much
+            # the network process needs as much again
+            check_memory(2 * num_bytes, what=f"averaging {4 * size / 1e6:,.0f} MB")
             os.ftruncate(self.file, num_bytes)
         whole = torch.frombuffer(mmap.mmap(self.file, num_bytes), dtype=torch.uint8)  # keeps the mapping alive
         sizes = [8 * _SIGNALS, 4 * size, 4 * size, 4 * num_kept, 4 * num_kept]
@@ -157,5 +160,5 @@ class Memory:
         self.signals: NDArray[np.int64] = signals.numpy().view(np.int64)
         self.snapshot: Tensor = snapshot.view(torch.float32)
         self.delta: Tensor = delta.view(torch.float32)
-        # one as it was before a round, one as it is after it: a network process may die at any moment
+        # Two copies, for before and after a round, because the network process may die at any moment.
         self.kept: list[Tensor] = [each.view(torch.float32) for each in kept]

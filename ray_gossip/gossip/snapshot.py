@@ -1,4 +1,4 @@
-"""The model of a peer, copied out between two local steps: for a round, and for joining peers."""
+"""Copies of a peer's model, taken between two local steps for rounds and for joining peers."""
 
 from __future__ import annotations
 
@@ -22,24 +22,26 @@ from ray_gossip.training.optimizer_state import forget_divergence, memory_of, nu
 
 @dataclass(frozen=True, kw_only=True)
 class StateTransfer:
-    """The model of a peer at one moment."""
+    """A copy of a peer's model, as a joining peer receives it."""
 
     local_step: int
     state: Tensor  # [state_size] float32
-    # of the model, which no round touches; None: the joining peer has the same, or the donor no memory for a copy
+    # The tensors that are not averaged. None if the receiver has the same, or the donor has no memory to copy them.
     rest: Mapping[str, Tensor] | None = field(default_factory=dict)
     rest_id: str = ""  # see `digest_of`
-    memory: Mapping[str, Tensor] = field(default_factory=dict)  # of the optimizer, see `training.optimizer_state`
-    kept: Tensor = field(
-        default_factory=lambda: torch.empty(0, device="cpu")
-    )  # float32, by averaging: anchors and outer momentum
+    memory: Mapping[str, Tensor] = field(default_factory=dict)  # the optimizer's state; see `training.optimizer_state`
+    # float32: reference parameters and outer momentum
+    kept: Tensor = field(default_factory=lambda: torch.empty(0, device="cpu"))
     layout: str = ""  # of the state
-    is_current: bool = True  # False: its trainer stands still, and this is what it was at the last round
+    is_current: bool = True  # False if the donor's trainer has stalled and this is its last snapshot
 
 
 def digest_of(rest: Mapping[str, Tensor]) -> str:
-    """By which a joining peer sees that it has the same, such as the frozen base of a LoRA, and need not download it.
-    The batches that BatchNorm layers have counted are left out: they differ between any two peers."""
+    """Returns a digest of the non-averaged tensors, such as the frozen base of a LoRA.
+
+    A joining peer with the same digest skips their download. BatchNorm's batch counters are left out, because they
+    differ between any two peers.
+    """
     digest = hashlib.blake2b(digest_size=16)
     for name, tensor in sorted(rest.items()):
         if name.rpartition(".")[2] == "num_batches_tracked":
@@ -50,26 +52,26 @@ def digest_of(rest: Mapping[str, Tensor]) -> str:
 
 
 class Damaged(Exception):
-    """What came is not what the donor sent."""
+    """A downloaded model is corrupt or unusable."""
 
 
 class StandsStill(Exception):
-    """This donor has an old model only; another may have a current one."""
+    """The donor has only an old model. Another peer may have a current one."""
 
 
 class Sharing:
-    """Between the threads that serve joining peers and the training thread."""
+    """Passes requests for the model from serving threads to the training thread."""
 
     def __init__(self) -> None:
-        self.lock = threading.Lock()  # around the snapshot: a reader must not see half of a new one
+        self.lock = threading.Lock()  # guards the snapshot, so that no reader sees a half-written one
         self._asked, self._news = deque[Future[StateTransfer]](), threading.Event()
 
     def is_asked_for(self, *, within_s: float = 0.0) -> bool:
-        """Whether somebody waits for the model, now or before this time is over."""
+        """Returns whether a request is pending, or arrives within `within_s`."""
         return bool(self._asked) or (within_s > 0 and self._news.wait(within_s))
 
     def answer(self, copy: Callable[[], StateTransfer]) -> None:
-        """To all that still wait; without any, nothing is copied. In the training thread, between two local steps."""
+        """Answers all pending requests with one copy. Call it in the training thread, between two local steps."""
         self._news.clear()
         asked = [self._asked.popleft() for _ in range(len(self._asked))]
         if waiting := [each for each in asked if each.set_running_or_notify_cancel()]:
@@ -83,7 +85,7 @@ class Sharing:
                 each.set_result(state_transfer)
 
     def ask(self, *, within_s: float) -> StateTransfer | None:
-        """The model after the present local step, however long it takes to copy; None: no step has ended in time."""
+        """Returns the model after the current local step, or None if no step ends in time. Copying may take longer."""
         model = Future[StateTransfer]()
         self._asked.append(model)
         self._news.set()
@@ -93,16 +95,16 @@ class Sharing:
             return None if model.cancel() else model.result()
 
 
-_SHARE_S = 2.0  # a joining peer waits this long for the end of the donor's local step; else it gets the last snapshot
+_SHARE_S = 2.0  # a joining peer waits this long for the donor's current step, and then gets the last snapshot
 
 
 class Snapshot:
-    """The averaged part as it was when a round began.
+    """A copy of the averaged part of the model, taken when a round begins.
 
     Args:
-        values: float32 [size], in memory that the network process shares.
-        kept: what averaging keeps from round to round, as it belongs to the model now.
-        usual_step_s: how long a local step usually takes.
+        values: float32 [size], in the memory that is shared with the network process.
+        kept: returns the averaging state that belongs to the current model.
+        usual_step_s: returns the usual duration of a local step.
     """
 
     def __init__(
@@ -115,28 +117,28 @@ class Snapshot:
 
     @property
     def state(self) -> TrainingState:
-        """What is copied. Not before `of`."""
+        """The live state that is copied. Available after `attach`."""
         assert self._state is not None
         return self._state
 
     @property
     def is_finite(self) -> bool:
-        """All of its values are."""
+        """Whether all values are finite."""
         return is_finite(self.values)
 
-    def of(self, state: TrainingState) -> None:
-        """From now on, of this one."""
+    def attach(self, state: TrainingState) -> None:
+        """Sets the live state and takes a first snapshot."""
         self._state = state
         self.take(local_step=0)
 
     def take(self, local_step: int) -> None:
-        """Copy the state out, for a round and for joining peers that come while this peer takes no local steps."""
+        """Copies the live state into the snapshot, which serves rounds, and joining peers while training is paused."""
         with self._sharing.lock:
             self.state.read_state(self.values)
             self._local_step = local_step
 
     def take_over(self, state_transfer: StateTransfer) -> list[str]:
-        """Go on from another peer's model; returns the frozen parameters that were others here."""
+        """Loads another peer's model. Returns the names of frozen parameters that differed."""
         frozen = [] if state_transfer.rest is None else self.state.take_rest(state_transfer.rest)
         if self.state.optimizer is not None:
             take_memory(self.state.optimizer, state_transfer.memory)
@@ -146,19 +148,23 @@ class Snapshot:
         return frozen
 
     def share(self, local_step: int, *, within_s: float = 0.0) -> None:
-        """Give this peer's model to a joining peer that waits for it, or comes within this time. In the training
-        thread, between two local steps."""
+        """Copies the model for joining peers that are waiting or ask within `within_s`.
+
+        Call it in the training thread, between two local steps.
+        """
         if self._sharing.is_asked_for(within_s=within_s):
             self._sharing.answer(lambda: self._copy(local_step))
 
     def hand_over(self) -> StateTransfer:
-        """This peer's model, for a joining peer: as it is after the present local step; when none ends soon, as it was
-        at the last snapshot, without what its optimizer remembers by now. In any other thread.
+        """Returns a copy of the model for a joining peer. Call it outside the training thread.
+
+        The copy is taken after the current local step. If none ends soon, it is the last snapshot, without the
+        optimizer's state.
 
         Raises:
-            SwarmError: it is of no use to others, or there is no memory for a copy.
+            SwarmError: the parameters are not finite, or there is no memory for a copy.
         """
-        if (room := _Room(self.values)).num_bytes < 0:  # it would die, and the joining peer ask the next one
+        if (room := _Room(self.values)).num_bytes < 0:  # running out of memory would kill one donor after another
             raise SwarmError("its machine has no memory left for a copy of its model")
         state_transfer = self._sharing.ask(within_s=max(_SHARE_S, 2 * self._usual_step_s()))
         if state_transfer is None:
@@ -173,7 +179,7 @@ class Snapshot:
         )
 
     def rest_id(self) -> str:
-        """Of what of this peer's model no round touches."""
+        """Returns the digest of this peer's non-averaged tensors."""
         return digest_of(self.state.rest())
 
     def _copy(self, local_step: int) -> StateTransfer:
@@ -189,21 +195,23 @@ class Snapshot:
         )
 
     def _rest(self, room: _Room) -> dict[str, torch.Tensor] | None:
-        """A copy, where there is room for that. Most joining peers have the same, as the frozen base of a LoRA."""
+        """Returns a copy of the non-averaged tensors, or None if memory is short. Most joining peers have them."""
         rest = self.state.rest()
         has_room = room.has(sum(tensor.numel() * tensor.element_size() for tensor in rest.values()))
         return {name: copy_of(tensor) for name, tensor in rest.items()} if has_room else None
 
 
 class _Room:
-    """In this machine's memory, for what a joining peer gets beside the state. All is there twice: as a copy, and on
-    its way to the network process. As much as the state takes is left free."""
+    """The memory available for the optional parts of a state transfer.
+
+    Each part exists twice, as a copy and in transit to the network process. The size of the state stays free.
+    """
 
     def __init__(self, state: torch.Tensor) -> None:
         self.num_bytes = (usage.memory()[0] - state.nbytes) // 2 - state.nbytes
 
     def has(self, num_bytes: int) -> bool:
-        """Whether there is room for so much more; then it is taken."""
+        """Reserves `num_bytes` if they are available, and returns whether they were."""
         has_room = num_bytes <= self.num_bytes
         self.num_bytes -= num_bytes if has_room else 0
         return has_room

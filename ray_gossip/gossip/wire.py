@@ -17,7 +17,7 @@ from ray_gossip.forking.launcher import other_end
 from ray_gossip.gossip.snapshot import StateTransfer
 from ray_gossip.linux import memory_file
 
-_HEAD = struct.Struct("!Q?")  # bytes that follow; whether a file comes along
+_HEAD = struct.Struct("!Q?")  # payload bytes, and whether a file descriptor is attached
 
 
 class Request(NamedTuple):
@@ -37,7 +37,7 @@ class Reply(NamedTuple):
 
 
 class Exit(NamedTuple):
-    """The server says why it ends."""
+    """The server gives the reason why it exits."""
 
     why: str
 
@@ -62,7 +62,7 @@ class ModelAnswer(NamedTuple):
 
 
 class Wire:
-    """One end of a connected Unix stream socket. Any thread may send, one receives."""
+    """One end of a connected Unix stream socket. Any thread may send, but only one may receive."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket, self._sending = connection, threading.Lock()
@@ -76,7 +76,7 @@ class Wire:
         return self._socket.fileno()
 
     def send(self, message: Any, *, file: int | None = None) -> None:
-        """Blocks while the other side does not read.
+        """Sends a message. Blocks while the other side does not read.
 
         Args:
             file: a descriptor, of which the other side gets a copy.
@@ -90,15 +90,15 @@ class Wire:
             if file is None:
                 self._socket.sendall(head)
             else:
-                socket.send_fds(self._socket, [head], [file])  # so short a message goes at once or not at all
+                socket.send_fds(self._socket, [head], [file])  # a message this short is sent atomically
             self._socket.sendall(payload)
 
     def receive(self) -> tuple[Any, int | None]:
-        """The next message, and the descriptor that came along.
+        """Returns the next message and its attached file descriptor, if any.
 
         Raises:
             EOFError: the other side is gone.
-            TimeoutError: the socket has a time-out.
+            TimeoutError: the socket's timeout has expired.
         """
         try:
             head, files, _, _ = socket.recv_fds(self._socket, _HEAD.size, 1)
@@ -114,8 +114,8 @@ class Wire:
         return message, files[0] if has_file else None
 
     def close(self) -> None:
-        """The other side sees the end, whichever process else holds this socket."""
-        with contextlib.suppress(OSError):  # it is gone already
+        """Closes the connection, even if other processes have inherited this socket."""
+        with contextlib.suppress(OSError):  # already closed
             self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
 
@@ -131,7 +131,7 @@ class Wire:
 
 
 def packed(state_transfer: StateTransfer) -> int:
-    """A descriptor to send; close it then."""
+    """Writes a model to a memory file and returns its descriptor, which the caller must close."""
     file = memory_file("ray_gossip model")
     fields = {field.name: getattr(state_transfer, field.name) for field in dataclasses.fields(state_transfer)}
     try:
@@ -144,12 +144,12 @@ def packed(state_transfer: StateTransfer) -> int:
 
 
 def opened(file: int, *, is_read_only: bool = False) -> StateTransfer:
-    """What was packed. Closes the descriptor.
+    """Reads a model from a memory file, and closes the descriptor.
 
     Args:
-        is_read_only: nobody changes or keeps it: no second copy is made of a large model.
+        is_read_only: map the file instead of copying it. The caller must neither change nor keep the tensors.
     """
-    if not is_read_only:  # else what an optimizer keeps of it would hold all of it in memory
+    if not is_read_only:  # with mmap, one tensor kept by an optimizer would hold the whole file in memory
         with os.fdopen(file, "rb") as stream:
             stream.seek(0)
             return StateTransfer(**torch.load(stream, weights_only=True))

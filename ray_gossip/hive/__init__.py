@@ -1,4 +1,4 @@
-"""The only home of hivemind: DHT, averager, membership; hivemind's own optimizer."""
+"""The network process and `engine=hivemind`. No other package imports hivemind."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import warnings
 import torch
 
 with warnings.catch_warnings():
-    # hivemind compiles two small functions at import, which torch calls deprecated and, from 2.16 on, cannot do: they
-    # stay plain Python then. The stand-in is taken away again, because user code may test for torch.jit.script.
+    # hivemind applies torch.jit.script to two small functions at import. torch deprecates it and removes it in 2.16, so
+    # a stand-in leaves them plain Python. It is deleted afterwards, because user code may test for it.
     warnings.filterwarnings("ignore", message=r"`torch\.jit", category=Warning)
     if hasattr(torch.jit, "script"):
         import hivemind as hivemind

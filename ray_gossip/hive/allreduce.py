@@ -1,11 +1,11 @@
-"""A strict all-reduce: a group of peers averages its states, and every part counts or the round is void.
+"""A strict all-reduce: a group averages its states, and the round is void unless every part arrives.
 
-The state is cut into one slice for each member. A member sends each of the others its values of that one's slice,
-averages its own slice, and sends the mean back, block by block. Sending and receiving block, so each channel has a
-thread for either; the event loop that answers other peers stays free.
+The state is cut into one slice per member. Each member sends every other member that member's slice, averages its own
+slice, and sends the mean back, block by block. Sending and receiving block, so each channel has two threads, and the
+event loop stays free to answer other peers.
 
-A member that misses something gives up: it tells the others which member is the cause, and they give up as well. So
-everybody knows within one round trip, and nobody waits for a timeout.
+A member that misses anything gives up and tells the others which member caused it. They give up too, so the whole group
+knows within one round trip and nobody waits for a timeout.
 """
 
 from __future__ import annotations
@@ -31,25 +31,25 @@ from ray_gossip.hive.channel import Channel, Kind
 from ray_gossip.hive.compression import Codec
 
 _BLOCK = 2**16  # elements: a core's cache holds a few such blocks
-_LOOK_S = 0.25  # how often to look whether an all-reduce moves
-_FAREWELL_S = 0.5  # for telling the others that the round is void, and hearing what they say
+_LOOK_S = 0.25  # how often to check for progress
+_FAREWELL_S = 0.5  # to exchange verdicts after the round has become void
 
 Array = NDArray[np.float32]
 
 
 class Segment(NamedTuple):
-    """Neighbouring values of a state that travel alike."""
+    """A contiguous part of a state that is encoded with one codec."""
 
     values: Array
     codec: Codec
 
 
 class _BadPart(Exception):
-    """A member sends what nobody can average."""
+    """A member sent data that cannot be averaged."""
 
 
 class _NotReady(Exception):
-    """A member has not waited until this peer knew that all are ready."""
+    """A member withdrew from the ready check after this peer had completed it."""
 
 
 class _GivenUp(Exception):
@@ -61,11 +61,11 @@ class _GivenUp(Exception):
 
 class _Block(NamedTuple):
     values: Array
-    difference: Array  # where the group's mean minus the values is written
+    difference: Array  # receives the group's mean minus the values
     codec: Codec
 
     def decode(self, payload: bytes) -> Array:
-        """As many values as the block has. Raises _BadPart."""
+        """Returns the decoded values. Raises _BadPart unless there are as many as the block has."""
         try:
             values = self.codec.decode(payload)
         except ValueError:
@@ -76,23 +76,23 @@ class _Block(NamedTuple):
 
 
 class _Reduction:
-    """The mean of a block, which this peer computes for the group.
+    """Accumulates the mean of one block of this peer's slice.
 
     Args:
         members: in the order of the group.
-        weights: by member; known as soon as its first part is there.
-        robust: as `gossip.robust`.
+        weights: by member. A member's weight is known before its first part arrives.
+        robust: the value of `gossip.robust`.
     """
 
     def __init__(self, block: _Block, members: Sequence[str], own: str, weights: Mapping[str, float], robust: str):
         self.block, self._members, self._own, self._weights, self._robust = block, members, own, weights, robust
         self.missing = {*members} - {own}
         self.far: list[str] = []  # members that are far from the others
-        self.is_ready = Event()  # the mean is there, or the round is void
-        self.is_done = False  # all members have it, and the difference is written
-        self._mean = block.difference  # until every member has it
+        self.is_ready = Event()  # set when the mean is complete or the round is void
+        self.is_done = False  # all members have the mean, and the difference is written
+        self._mean = block.difference  # holds the mean until every member has it
         self._num_unanswered = len(self.missing)
-        self._parts: dict[str, Array] = {}  # by member, where their sum is not enough
+        self._parts: dict[str, Array] = {}  # by member; kept only if their sum is not enough
         self._lock = Lock()
 
     def add(self, member: str, part: Array) -> None:
@@ -109,14 +109,17 @@ class _Reduction:
                 self.is_ready.set()
 
     def answer(self, member: str) -> Any:
-        """The mean, encoded for a member. Compressed, it is the difference from what the member has sent: then the
-        loss concerns what the round changes, and not the parameters."""
+        """Returns the encoded mean for a member.
+
+        With compression it returns the difference from the member's own part, so that the rounding error is relative to
+        the change and not to the parameters.
+        """
         if self.block.codec.is_lossless:
             return self.block.codec.encode(self._mean)
         return self.block.codec.encode(self._mean - self._parts[member])
 
     def was_answered(self) -> None:
-        """A member has the mean. When the last one has, the difference takes its place."""
+        """Records that a member was sent the mean. After the last one, the buffer is turned into the difference."""
         with self._lock:
             self._num_unanswered -= 1
             if not self._num_unanswered:
@@ -141,15 +144,15 @@ class AllReduce:
     """One all-reduce, seen from one peer.
 
     Args:
-        members: peer ids, in the order of their slices; the same everywhere.
+        members: peer ids in the order of their slices, which is the same on all members.
         own: this peer's id.
-        channels: to the other members; one to which there is none counts as lost.
+        channels: by peer id. A member without a channel counts as lost.
         segments: this peer's state.
-        difference: float32 of the same size, where the group's mean minus the state is written. Valid only if the
-            all-reduce is complete.
+        difference: float32 of the state's size; receives the group's mean minus the state. Valid only if the all-reduce
+            is complete.
         weight: of this peer in the mean.
-        all_alike: the others must have the same weight.
-        robust: as `gossip.robust`.
+        all_alike: reject members whose weight differs from this peer's.
+        robust: the value of `gossip.robust`.
     """
 
     def __init__(
@@ -170,12 +173,12 @@ class AllReduce:
         self._blocks = _cut(members, segments, difference)
         self._reductions = [_Reduction(block, members, own, self._weights, robust) for block in self._blocks[own]]
         self._size = len(difference)
-        self._served: set[str] = set()  # members that have all that this peer sends
-        self._num_received = Counter[str]()  # elements whose mean has come, by the member that averages them
+        self._served: set[str] = set()  # members to which everything was sent
+        self._num_received = Counter[str]()  # averaged elements received, by sender
         self._has_ended = Event()  # complete or void
         self._void_at, self._is_over = 0.0, False
-        self._seen: dict[str, Cause] = {}  # member -> what went wrong with it
-        self._told: dict[str, Voided] = {}  # by members that have given up
+        self._seen: dict[str, Cause] = {}  # failures that this peer observed, by member
+        self._told: dict[str, Voided] = {}  # verdicts of members that gave up
         self._sent_before = sum(channel.bytes_sent for channel in channels.values())
 
     # ---- the result -----------------------------------------------------------------------------------------------
@@ -200,13 +203,13 @@ class AllReduce:
 
     @property
     def far(self) -> list[str]:
-        """Members whose states are far from the others', as most blocks of this peer's slice show."""
+        """The members that are outliers in most blocks of this peer's slice."""
         counts = Counter(member for reduction in self._reductions for member in reduction.far)
         return [member for member, count in counts.items() if 2 * count > len(self._reductions)]
 
     @property
     def failures(self) -> dict[str, Cause]:
-        """Member -> why the round is void. One that gave up because of another is not named; that other is."""
+        """The causes of a void round, by member. A member that gave up because of another one is not blamed."""
         believed = {
             teller: said for teller, said in self._told.items() if self._seen.get(teller) != Cause(Code.BAD_PART)
         }
@@ -219,12 +222,12 @@ class AllReduce:
     # ---- running --------------------------------------------------------------------------------------------------
 
     async def run(self, threads: Executor, *, silent_s: float, longest_s: float) -> None:
-        """Run to the end; `is_complete` says whether it succeeded.
+        """Runs the all-reduce to its end. `is_complete` then says whether it succeeded.
 
         Args:
-            threads: two for each channel, at the same time.
-            silent_s: give up when nothing has moved for so long.
-            longest_s: give up after so long.
+            threads: must be able to run two threads per channel at once.
+            silent_s: give up after this long without progress.
+            longest_s: give up after this long in total.
         """
         for member in {*self._members} - {self._own} - self._channels.keys():
             self._blame(member, Cause(Code.LOST))
@@ -234,7 +237,7 @@ class AllReduce:
 
         def run(work: Callable[[str, Channel], None], member: str, channel: Channel) -> None:
             self._guard(work, member, channel)
-            if next(left) == 0:  # one word to the event loop for all of them
+            if next(left) == 0:  # only the last thread wakes the event loop
                 loop.call_soon_threadsafe(ended.set)
 
         for work in works:
@@ -255,7 +258,7 @@ class AllReduce:
                     self._blame_late_ones()
         except asyncio.CancelledError:
             self._blame(self._own, Cause(Code.GAVE_UP))
-            with contextlib.suppress(asyncio.TimeoutError):  # the others hear why
+            with contextlib.suppress(asyncio.TimeoutError):  # time to send the verdict
                 await asyncio.wait_for(ended.wait(), _FAREWELL_S)
             self._abort()
             raise
@@ -275,13 +278,13 @@ class AllReduce:
             self._has_ended.set()
 
     def _blame(self, member: str, why: Cause) -> None:
-        """Give up, because of this member."""
+        """Gives up because of this member."""
         if not self._is_over:
             self._seen.setdefault(member, why)
             self._give_up()
 
     def _blame_late_ones(self) -> None:
-        """Those whose part of this peer's slice is missing; if none is, those whose mean is, or that take nothing."""
+        """Blames members whose parts are missing, or else those whose means are, or else those that do not read."""
         expected = {member: sum(len(block.values) for block in blocks) for member, blocks in self._blocks.items()}
         missing = {member for reduction in self._reductions for member in reduction.missing}
         unanswered = {member for member in self._channels if self._num_received[member] < expected[member]}
@@ -290,11 +293,11 @@ class AllReduce:
         self._give_up()
 
     def _verdict(self) -> Voided:
-        """What this peer tells the others."""
+        """Returns the reason that this peer gives the others for a void round."""
         if self._own in self._seen:
             return Voided(self._own, Cause(Code.GAVE_UP))
         found = self.failures
-        if len(found) > 1 and {*found.values()} == {Cause(Code.NO_ANSWER)}:  # some of them wait as this peer does
+        if len(found) > 1 and {*found.values()} == {Cause(Code.NO_ANSWER)}:  # some may only be waiting, like this peer
             return Voided("", None)
         return Voided(*next(iter(found.items()), ("", None)))
 
@@ -311,7 +314,7 @@ class AllReduce:
             self._blame(member, Cause(Code.GAVE_UP))
         except _GivenUp:
             raise
-        except Exception as error:  # whatever it is, the others must hear that this peer cannot go on
+        except Exception as error:  # the others must learn that this peer cannot continue
             self._blame(self._own, Cause(Code.DECODING_FAILED, f"{type(error).__name__}: {error}"[:MOST_LETTERS]))
 
     def _send(self, member: str, channel: Channel) -> None:
@@ -329,7 +332,7 @@ class AllReduce:
         else:
             self._served.add(member)
         self._end_if_complete()
-        self._has_ended.wait()  # a member that knows why the round is void must always say so
+        self._has_ended.wait()  # stay, so that a verdict can still be sent
         if self._void_at:
             channel.send(Kind.VOID, to_wire(self._verdict()))
             channel.end_sending()
@@ -338,8 +341,8 @@ class AllReduce:
         try:
             self._guard(self._receive_all, member, channel)
             self._end_if_complete()
-            with contextlib.suppress(OSError):  # it has sent all, or is blamed already
-                while self._void_at:  # the member hears of it, and tells what it has seen itself
+            with contextlib.suppress(OSError):  # it has sent everything, or is already blamed
+                while self._void_at:  # read on until its verdict arrives
                     _next(channel)
         except _GivenUp as given_up:
             self._told[member] = said = given_up.verdict
@@ -358,7 +361,7 @@ class AllReduce:
             self._num_received[member] += len(answer)
 
     def _beginning(self, channel: Channel) -> Beginning:
-        """What a member says before its first part. Raises _NotReady."""
+        """Returns the header that a member sends before its first part. Raises _NotReady."""
         begun, channel.begun = channel.begun, None
         if begun is not None:
             return cast(Beginning, begun)
@@ -383,7 +386,7 @@ class AllReduce:
 
 
 def _cut(members: Sequence[str], segments: Sequence[Segment], difference: Array) -> dict[str, list[_Block]]:
-    """The blocks that each member averages: those of its slice, none across two segments."""
+    """Returns the blocks of each member's slice. No block spans two segments."""
     blocks: dict[str, list[_Block]] = {member: [] for member in members}
     size, start = len(difference), 0
     for values, codec in segments:
@@ -399,7 +402,7 @@ def _cut(members: Sequence[str], segments: Sequence[Segment], difference: Array)
 
 
 def _next(channel: Channel) -> tuple[Kind, bytes]:
-    """The next message. Raises _GivenUp where the member says that the round is void."""
+    """Returns the next message. Raises _GivenUp if it is a verdict."""
     kind, payload = channel.receive()
     if kind == Kind.VOID:
         verdict = Voided("", None)
@@ -410,7 +413,7 @@ def _next(channel: Channel) -> tuple[Kind, bytes]:
 
 
 def _payload(channel: Channel, wanted: Kind) -> bytes:
-    """Of the next message, which must be of this kind. Raises _GivenUp, _BadPart."""
+    """Returns the payload of the next message. Raises _BadPart if it is of another kind, or _GivenUp."""
     kind, payload = _next(channel)
     if kind != wanted:
         raise _BadPart

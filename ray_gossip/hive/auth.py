@@ -1,6 +1,7 @@
-"""Every request of other peers comes through here, and every request to them: of the DHT, of the averager, and the
-streams of a round and of a joining peer. Whoever does not know the run's secret gets one refusal.
-hivemind's own authorizer covers calls of the DHT only."""
+"""Adds tokens to all outgoing requests and checks those of all incoming ones: DHT, RPC endpoints and streams.
+
+A caller that does not know the run's secret gets only a refusal. hivemind's own authorizer covers only the DHT.
+"""
 
 from __future__ import annotations
 
@@ -15,24 +16,26 @@ from hivemind.p2p import P2P, P2PHandlerError, PeerID
 
 from ray_gossip.gossip.tokens import TOKEN_BYTES, VERSION, Refused, Secret, Tokens
 
-_TOKEN_S = 10.0  # for the token of a stream to come
+_TOKEN_S = 10.0  # timeout for the token of a stream
 
 _GIVE = (
     "copy the file with the swarm's secret, which its first peer or ray-gossip train names at its start, and give it "
     "by --secret_file, or by RAY_GOSSIP_SECRET_FILE with RAY_GOSSIP_SECRET unset"
 )
 
-_MOST_STREAMS = 32  # of one other peer at the same time: its part of a round, and a model
-_LINE = 400  # bytes: a pipe takes so many at once
+_MOST_STREAMS = 32  # open at once per caller; it needs one for a round and one for a model
+_LINE = 400  # bytes; a pipe writes this many atomically
 _LINES = 100
 
-_open_to_all = P2P._ping_daemon  # hivemind calls it once, when it has reached the daemon
-_heard, _told = -1, -1  # the ends of a pipe, of one network process and of what it forks
+_open_to_all = P2P._ping_daemon  # hivemind calls it once, after it has connected to the daemon
+_heard, _told = -1, -1  # the ends of a pipe that a network process shares with its children
 
 
 def require_tokens(secret: Secret | None) -> None:
-    """From now on every connection of this process, and of those that it forks, to its libp2p daemon asks others for
-    the secret, and shows it. None: it asks for none, and has none to show."""
+    """Makes all later daemon connections of this process and its children require and send tokens.
+
+    With None, they do neither.
+    """
 
     async def closed(p2p: P2P) -> None:
         await _open_to_all(p2p)
@@ -46,8 +49,7 @@ def require_tokens(secret: Secret | None) -> None:
 
 
 def refusals() -> tuple[str, ...]:
-    """Returns the requests that this peer has refused, or others have refused it, since this was last asked; the first
-    hundred, and each as a sentence."""
+    """Returns a message for each refusal by or of this peer since the last call, up to about a hundred."""
     content = b""
     with contextlib.suppress(BlockingIOError):
         content = os.read(_heard, _LINE * _LINES)
@@ -55,15 +57,15 @@ def refusals() -> tuple[str, ...]:
 
 
 def _tell(sentence: str) -> None:
-    with contextlib.suppress(BlockingIOError):  # nobody has asked for long: there are enough
+    with contextlib.suppress(BlockingIOError):  # the pipe is full, so there are enough messages
         os.write(_told, sentence.encode()[: _LINE - 1] + b"\n")
 
 
 class OpenClient:
-    """hivemind's connection to its daemon. Tells when another peer asks for a secret.
+    """Wraps hivemind's daemon client in an open swarm, and reports when another peer requires a secret.
 
     Args:
-        client: hivemind's own. What is not a request goes through unchanged.
+        client: hivemind's client. Everything except requests passes through unchanged.
     """
 
     _advice = f"{_GIVE} (swarm.open=true is for open swarms)"
@@ -90,8 +92,7 @@ class OpenClient:
 
 
 class _BeginsWith:
-    """A stream's writer that says something before the first thing that it is given: a packet of its own would have to
-    go through two daemons."""
+    """A stream writer that prepends a prefix to the first write, which saves a packet through two daemons."""
 
     def __init__(self, writer: asyncio.StreamWriter, begin: bytes) -> None:
         self._writer, self._begin = writer, begin
@@ -105,25 +106,25 @@ class _BeginsWith:
 
 
 async def _token_of(reader: asyncio.StreamReader) -> bytes:
-    """Who has none is not waited for: what else comes may be shorter than a token."""
+    """Reads a token. Returns early if the first byte is wrong, because the stream may be shorter than a token."""
     begin = await reader.readexactly(1)
     return begin if begin != VERSION else begin + await reader.readexactly(TOKEN_BYTES - 1)
 
 
 def _quoted(error: str) -> str:
-    """Of the other peer's `Refused('why')` the why."""
+    """Extracts the reason from another peer's `Refused('reason')`."""
     return "".join(error.partition(Refused.__name__)[2].splitlines()).strip("()'\"")[:200]
 
 
 class ClosedClient(OpenClient):
-    """With a token before each request."""
+    """Wraps hivemind's daemon client so that every request carries a token."""
 
     _advice = _GIVE
 
     def __init__(self, client: Any, tokens: Tokens) -> None:
         super().__init__(client)
         self._tokens = tokens
-        self._streams = Counter[PeerID]()  # that are open, by who has opened them
+        self._streams = Counter[PeerID]()  # open streams by caller
 
     async def add_unary_handler(
         self, proto: str, handler: Callable[[bytes, PeerID], Awaitable[bytes]], balanced: bool = False
@@ -142,18 +143,18 @@ class ClosedClient(OpenClient):
         try:
             return self._tokens.check(callee.to_bytes(), proto, token, answer)
         except Refused as why:
-            _tell(f"peer {callee.to_base58()} was asked and not believed: {why}")
+            _tell(f"peer {callee.to_base58()} gave an answer that was rejected: {why}")
             raise
 
     async def stream_handler(self, proto: str, handler: Callable[..., Awaitable[None]], balanced: bool = False) -> None:
         async def closed(stream: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            # by a timer of its own: `wait_for` makes a task, which costs a round more than the token does
+            # A timer, because `wait_for` creates a task, which costs more than checking the token.
             late = asyncio.get_running_loop().call_later(_TOKEN_S, reader.set_exception, asyncio.TimeoutError())
             try:
                 token = await _token_of(reader)
                 self._admit(stream.peer_id, proto, token)
                 if self._streams[stream.peer_id] >= _MOST_STREAMS:
-                    raise Refused(f"it has opened {_MOST_STREAMS} streams, and closed none of them")
+                    raise Refused(f"it has opened {_MOST_STREAMS} streams without closing any")
             except (Refused, asyncio.IncompleteReadError, asyncio.TimeoutError, ConnectionError):
                 writer.close()
                 return
@@ -163,7 +164,7 @@ class ClosedClient(OpenClient):
             try:
                 await handler(stream, reader, writer)
             finally:
-                self._streams -= Counter({stream.peer_id: 1})  # without those that have none left
+                self._streams -= Counter({stream.peer_id: 1})  # also drops callers without streams
 
         await self._daemon.stream_handler(proto, closed, balanced)
 

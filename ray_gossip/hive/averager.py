@@ -19,7 +19,7 @@ from ray_gossip.hive.state_transfer import send
 
 
 class GossipAverager(ServicerBase):
-    """hivemind's protobufs serve as envelopes: their bytes fields carry the messages of `gossip/messages.py`.
+    """The RPC endpoints. hivemind's protobufs only wrap the messages of `gossip/messages.py`.
 
     Args:
         layout: a digest of the tensors that this peer averages.
@@ -43,31 +43,31 @@ class GossipAverager(ServicerBase):
         self.shares_state = False  # not before this peer holds the swarm's model
 
     async def rpc_meet(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
-        """A groupmate comes to a meeting that this peer leads."""
+        """Adds a groupmate to a meeting that this peer leads."""
         return await self._rendezvous.answer_meet(request, context.remote_id.to_base58())
 
     async def rpc_coming(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
-        """A group leader asks whether this peer is still coming."""
+        """Tells a group leader whether this peer is still coming."""
         self._membership.called_by(caller := context.remote_id.to_base58())
         return self._rendezvous.answer_coming(request, caller, has_left=self._membership.own.left)
 
     async def rpc_connect(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
-        """A groupmate asks for a direct connection."""
+        """Offers a direct connection to a groupmate."""
         return await self._connections.answer_connect(request, context.remote_id.to_base58())
 
     async def rpc_join_group(self, request: JoinRequest, context: P2PContext) -> AsyncIterator[MessageFromLeader]:
-        """A peer looks for a group, with `gossip.schedule=hivemind`."""
+        """Serves hivemind's matchmaking, for `gossip.schedule=hivemind`."""
         async for message in self._matchmaking.rpc_join_group(request, context):
             yield message
 
     async def rpc_download_state(self, request: DownloadRequest, context: P2PContext) -> AsyncIterator[DownloadData]:
-        """A joining peer asks for this peer's model."""
+        """Streams this peer's model to a joining peer."""
         if self.shares_state:
             async for message in send(self._request_model(), layout=self._layout):
                 yield message
 
     async def rpc_tell(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
-        """An external peer has records for the driver."""
+        """Accepts records of an external peer for the driver."""
         if self._membership.swarm_settings.has_driver:
             self._external.write(context.remote_id.to_base58(), unpack_all(request.gather))
         return MessageFromLeader(code=NO_CODE)

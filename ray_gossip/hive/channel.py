@@ -18,29 +18,29 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 KEY_BYTES = 16
-MOST_BYTES = 2**20  # of a message
+MOST_BYTES = 2**20  # per message
 _HEAD = struct.Struct("!BI")  # kind, number of encrypted bytes that follow
-_TAG_BYTES = 16  # by which an encrypted message is longer
-_KEEPALIVE_S = 30  # routers forget connections on which nothing moves
+_TAG_BYTES = 16  # the authentication tag that encryption adds
+_KEEPALIVE_S = 30  # routers drop idle connections
 
 
 class Kind(IntEnum):
-    """What a message is."""
+    """The type of a message."""
 
     HELLO = 0  # proves that the sender has the key
-    BEGIN = 1  # of an all-reduce
-    PART = 2  # of the sender's values
-    MEAN = 3  # of a part
+    BEGIN = 1  # the header of an all-reduce
+    PART = 2  # a block of the sender's values
+    MEAN = 3  # the mean of a block
     VOID = 4  # the sender gives up the all-reduce, and says why
     READY = 5  # whether the sender is ready for an all-reduce
 
 
 class Channel:
-    """One end. One thread may send while another receives.
+    """One end of a channel. One thread may send while another receives.
 
     Args:
-        connection: a connected stream socket, which this channel owns from now on.
-        is_dialer: whether this end has opened the connection; the other end has not.
+        connection: a connected stream socket. The channel takes ownership.
+        is_dialer: true on the end that opened the connection, and false on the other.
     """
 
     def __init__(self, connection: socket.socket, key: bytes, *, is_dialer: bool) -> None:
@@ -48,8 +48,8 @@ class Channel:
         self._directions = bytes([is_dialer]), bytes([not is_dialer])
         self._num_sent = self._num_received = 0  # messages
         self.bytes_sent = 0
-        self.begun: Any = None  # what the other end has said of an all-reduce that this end has not begun
-        self._incoming = memoryview(b"")  # reused: page faults of fresh memory take longer than the copy into it
+        self.begun: Any = None  # the header of an all-reduce that the other end has begun before this end
+        self._incoming = memoryview(b"")  # reused, because page faults in fresh memory cost more than the copy
         if connection.family != socket.AF_UNIX:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -57,14 +57,14 @@ class Channel:
 
     @property
     def num_moved(self) -> int:
-        """Messages so far, in both directions."""
+        """The number of messages so far, in both directions."""
         return self._num_sent + self._num_received
 
     def fileno(self) -> int:
         return self._socket.fileno()
 
     def send(self, kind: Kind, payload: Any = b"") -> None:
-        """Send a message, any contiguous buffer. Blocks while the other end does not read.
+        """Sends any contiguous buffer. Blocks while the other end does not read.
 
         Raises:
             OSError: the connection is lost.
@@ -80,13 +80,13 @@ class Channel:
         """Returns the next message.
 
         Raises:
-            OSError: the connection is lost, or what came is not from the other end.
+            OSError: the connection is lost, or a message fails authentication.
         """
         head = bytearray(_HEAD.size)
         self._read(memoryview(head))
         number, num_bytes = _HEAD.unpack(head)
         if not _TAG_BYTES <= num_bytes <= MOST_BYTES + _TAG_BYTES:
-            raise ConnectionError(f"a message of {num_bytes:,} bytes is announced, and {MOST_BYTES:,} are the most")
+            raise ConnectionError(f"a message of {num_bytes:,} bytes exceeds the limit of {MOST_BYTES:,}")
         if len(self._incoming) < num_bytes:
             self._incoming = memoryview(bytearray(num_bytes))
         encrypted = self._incoming[:num_bytes]
@@ -96,13 +96,12 @@ class Channel:
             payload = self._cipher.decrypt(nonce, encrypted, head)
             kind = Kind(number)
         except (InvalidTag, ValueError):
-            raise ConnectionError("a message is not from the other end, or damaged") from None
+            raise ConnectionError("a message failed authentication") from None
         self._num_received += 1
         return kind, payload
 
     def next_kind(self) -> int | None:
-        """The kind of a message that has begun to arrive; None: nothing has. Raises OSError where the connection has
-        ended."""
+        """Returns the kind of the message that has begun to arrive, or None. Raises OSError if the connection ended."""
         try:
             begin = self._socket.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         except BlockingIOError:
@@ -112,7 +111,7 @@ class Channel:
         return begin[0]
 
     def has_whole(self, most_bytes: int) -> bool:
-        """Whether all of the next message has arrived. Raises OSError where it is of more than so many bytes."""
+        """Returns whether the next message has fully arrived. Raises OSError if it exceeds the given size."""
         found = self._socket.recv(_HEAD.size + most_bytes, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         if len(found) < _HEAD.size:
             return False
@@ -122,12 +121,12 @@ class Channel:
         return len(found) >= _HEAD.size + num_bytes
 
     def end_sending(self) -> None:
-        """The other end receives what was sent, and then that the connection has ended."""
+        """Closes the sending direction. The other end still receives everything that was sent."""
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_WR)
 
     def abort(self) -> None:
-        """End the connection, also for a thread that waits in `send` or `receive`."""
+        """Shuts the connection down, which wakes threads that are blocked in `send` or `receive`."""
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
 
@@ -150,32 +149,34 @@ class Channel:
 
 
 def dial(address: str, port: int, key: bytes, within_s: float) -> Channel:
-    """Connect to a peer that listens there for this one. Raises OSError where it cannot be reached."""
+    """Connects to a peer that is listening for this one. Raises OSError if it cannot be reached."""
     return greet(socket.create_connection((address, port), timeout=within_s), key, is_dialer=True)
 
 
 def accept(listening: socket.socket, key: bytes, within_s: float) -> Channel:
-    """Wait for the peer that has the key, and then listen no longer. Raises OSError when it does not come in time."""
+    """Waits for the peer that has the key, and closes the listening socket. Raises OSError on a timeout."""
     deadline = time.monotonic() + within_s
     with listening:
         while True:
             listening.settimeout(max(0.001, deadline - time.monotonic()))
             connection, _ = listening.accept()
             connection.settimeout(within_s)
-            with contextlib.suppress(OSError):  # somebody else has found the port
+            with contextlib.suppress(OSError):  # a connection without the key
                 return greet(connection, key, is_dialer=False)
 
 
 def greet(connection: socket.socket, key: bytes, is_dialer: bool) -> Channel:
-    """Make sure that the other end has the key, within the socket's timeout. The end that was dialed speaks first: so
-    nothing arrives at the dialer before it listens. Raises OSError."""
+    """Verifies that the other end has the key, within the socket's timeout. Raises OSError otherwise.
+
+    The accepting end sends first, so that no data reaches the dialer before it has taken over the socket.
+    """
     channel = Channel(connection, key, is_dialer=is_dialer)
     try:
         for sends in (not is_dialer, is_dialer):
             if sends:
                 channel.send(Kind.HELLO)
             elif channel.receive()[0] != Kind.HELLO:
-                raise ConnectionError("the other end does not greet")
+                raise ConnectionError("the other end sent no greeting")
     except BaseException:
         channel.close()
         raise

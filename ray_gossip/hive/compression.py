@@ -1,4 +1,4 @@
-"""How float32 values travel in an all-reduce: as they are, in 16 bits, or in 8 bits."""
+"""The codecs for float32 values in an all-reduce: unchanged, float16, or 8 bits."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-LARGEST_HALF = 65504.0  # that 16 bits hold
+LARGEST_HALF = 65504.0  # the largest float16
 _NUM_CODES = 256
 
 
 class Codec(NamedTuple):
-    """Encodes arrays of float32 as bytes, and decodes them. Decoding raises ValueError where the bytes cannot be."""
+    """Encodes float32 arrays as bytes and decodes them. Decoding raises ValueError for invalid bytes."""
 
     bytes_each: int  # per value
     encode: Callable[[NDArray[np.float32]], Any]  # returns a contiguous buffer
-    decode: Callable[[Any], NDArray[np.float32]]  # of a buffer, which the values may share
+    decode: Callable[[Any], NDArray[np.float32]]  # the result may share memory with the buffer
 
     @property
     def is_lossless(self) -> bool:
@@ -35,15 +35,16 @@ def _decode_half(payload: Any) -> NDArray[np.float32]:
 
 
 def _encode_8bit(values: NDArray[np.float32]) -> bytes:
-    """One code of 256 for each value, and what each code stands for. Of the differences between peers it loses 1 % of
-    the norm; hivemind's 8 bits, which clip at three standard deviations, lose 20 to 27 %. Sending the error with the
-    next values would double it: a peer subtracts its own encoded value, so that the error stays in its parameters
-    anyway.
+    """Returns a table of 256 values, followed by one code per input value.
 
-    The steps between codes grow with the distance from the mean (arsinh): the largest value has a code of its own, and
-    the many small ones still have most of them. Equal steps over a few standard deviations would clip, and differences
-    between peers have heavy tails. A code stands for the mean of its values, so the sum of all is kept; the code of
-    zero stands for exactly zero, so what no gradient moves stays as it is.
+    On differences between peers the error is 1 % of the norm. hivemind's 8-bit codec clips at three standard deviations
+    and loses 20 to 27 %. Error feedback would double the error: a peer subtracts its own encoded value, so the error
+    already stays in its parameters.
+
+    Codes are spaced by arsinh around the mean, so the largest value has its own code while the many small values get
+    most codes. Uniform steps would have to clip, because differences between peers have heavy tails. Each code decodes
+    to the mean of its values, which preserves the sum. Zero decodes to exactly zero, so parameters without gradients
+    stay unchanged.
     """
     whole = values.astype(np.float64)
     from_mean = whole - whole.mean()

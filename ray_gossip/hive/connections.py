@@ -1,8 +1,8 @@
-"""The direct connections of a peer to its groupmates, on which averaging rounds send their data.
+"""The direct connections between groupmates, which carry the data of averaging rounds.
 
-Two peers open one when they first average together, and keep it. The peer with the smaller id asks the other over
-libp2p, which answers with a port at which it listens for a moment, and with a fresh key. Where no direct connection can
-be made (a NAT, a firewall, `swarm.port_range` is used up), a libp2p stream takes its place.
+Two peers open a connection when they first average together, and keep it. The peer with the smaller id asks over
+libp2p. The other answers with a fresh key and a port on which it listens briefly. If no direct connection is possible
+(NAT, firewall, `swarm.port_range` used up), a libp2p stream takes its place.
 """
 
 from __future__ import annotations
@@ -27,25 +27,25 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.messages import Beginning, Connecting, Listening, Malformed, Ready, Voided, from_wire, to_wire
 from ray_gossip.hive.channel import KEY_BYTES, Channel, Kind, accept, dial, greet
 
-_DIAL_S = 2.0  # a firewall may leave a call unanswered
-_CONNECT_S = 10.0  # for all that it takes
-_RETRY_S = 600.0  # after which a direct connection is tried again
+_DIAL_S = 2.0  # a firewall may drop the attempt silently
+_CONNECT_S = 10.0  # for the whole setup
+_RETRY_S = 600.0  # until a failed direct connection is tried again
 _MOST_BYTES = 200  # of a message between two rounds
-_REST_S = 0.02  # until the rest of such a message has come
-_MOST_IDLE = 256  # connections that are kept; in a large swarm with random groups, each peer meets all others
+_REST_S = 0.02  # pause before reading on when a message is incomplete
+_MOST_IDLE = 256  # connections to keep; with random groups, each peer eventually meets all others
 _ERRORS = (P2PDaemonError, P2PHandlerError, OSError, EOFError, Malformed, SwarmError, asyncio.TimeoutError)
 
 
 class Connections:
-    """Opens, keeps and closes them. In the event loop of the network process.
+    """Opens, keeps and closes the connections of one peer. Runs in the event loop of the network process.
 
     Args:
-        p2p: this peer's libp2p.
-        name: of the libp2p streams; the same in the whole swarm, and used for nothing else.
-        stub: how to call another peer.
-        ports: those at which this peer may listen, `swarm.port_range`.
-        threads: in which connections are opened.
-        hear: told what a connected peer says between two rounds, and None once the connection to it is lost.
+        p2p: this peer's libp2p client.
+        name: the protocol name of the fallback streams, shared by the swarm and used for nothing else.
+        stub: returns the RPC stub of a peer.
+        ports: the value of `swarm.port_range`.
+        threads: run the blocking parts of opening a connection.
+        hear: called with each message of a connected peer between rounds, and with None when its connection is lost.
     """
 
     def __init__(
@@ -61,21 +61,23 @@ class Connections:
         self._hear = hear
         self._p2p, self._own, self._name, self._stub = p2p, p2p.peer_id.to_base58(), name, stub
         self._ports, self._threads, self._loop = ports, threads, asyncio.get_running_loop()
-        self._idle: dict[str, Channel] = {}  # by peer id, the latest used at the end
+        self._idle: dict[str, Channel] = {}  # by peer id, most recently used last
         self._awaited: dict[str, asyncio.Future[Channel]] = {}
-        self._keys: dict[str, bytes] = {}  # by peer that wants to connect
-        self._listening: dict[str, socket.socket] = {}  # the same, as long as nobody has come
-        self._unreachable: dict[str, float] = {}  # peers behind a firewall, and since when they are known to be
+        self._keys: dict[str, bytes] = {}  # by the id of the peer that asked to connect
+        self._listening: dict[str, socket.socket] = {}  # by the same id, until that peer connects
+        self._unreachable: dict[str, float] = {}  # peers behind a firewall, and when that was found
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_expecting = False
 
     async def start(self) -> None:
-        """Take streams of others."""
+        """Starts accepting fallback streams."""
         await self._p2p.add_binary_stream_handler(self._name, self._take_stream)
 
     def expect(self, is_expected: bool) -> None:
-        """Whether groupmates may begin to send before this peer knows that its group is complete. Else they are told
-        that it takes no part."""
+        """Sets whether groupmates may begin an all-reduce before this peer knows that its group is complete.
+
+        If not, those that do are told that this peer has ended the round.
+        """
         self._is_expecting = is_expected
         if not is_expected:
             for peer_id, channel in list(self._idle.items()):
@@ -83,11 +85,11 @@ class Connections:
                     self._lose(peer_id, Code.HAD_ENDED)
 
     def is_open(self, peer_id: str) -> bool:
-        """Whether there is a connection to this peer, as far as this one has heard."""
+        """Returns whether an idle connection to this peer is open, as far as is known."""
         return peer_id in self._idle
 
     def tell(self, peer_id: str, message: Ready) -> None:
-        """Say something to a connected peer between two rounds; where the connection is lost, `hear` is told."""
+        """Sends a message to a connected peer between rounds. A lost connection is reported to `hear`."""
         if peer_id in self._idle:
             try:
                 self._idle[peer_id].send(Kind.READY, to_wire(message))
@@ -95,12 +97,12 @@ class Connections:
                 self._lose(peer_id)
 
     async def take(self, peer_ids: Collection[str], group_id: bytes) -> dict[str, Channel]:
-        """Channels to these peers, for the all-reduce of this group; those that cannot be reached are left out."""
+        """Returns channels to these peers for one all-reduce. Unreachable peers are left out."""
         found = await asyncio.gather(*(self._take(peer_id, group_id) for peer_id in peer_ids))
         return {peer_id: channel for peer_id, channel in zip(peer_ids, found, strict=True) if channel is not None}
 
     def give_back(self, peer_id: str, channel: Channel) -> None:
-        """Keep a channel on which everything has arrived."""
+        """Keeps a channel for later rounds. It must have no unread data."""
         if peer_id in self._idle:
             self._forget(peer_id).close()
         self._idle[peer_id] = channel
@@ -115,11 +117,11 @@ class Connections:
     def _forget(self, peer_id: str) -> Channel:
         channel = self._idle.pop(peer_id)
         self._loop.remove_reader(channel.fileno())
-        os.set_blocking(channel.fileno(), True)  # libuv does not leave it so
+        os.set_blocking(channel.fileno(), True)  # libuv leaves it non-blocking
         return channel
 
     def _has_come(self, peer_id: str) -> None:
-        """Something has come on an idle channel: a message, the begin of an all-reduce, or the channel's end."""
+        """Handles an event on an idle channel: a message, the beginning of an all-reduce, or the end of the stream."""
         channel = self._idle[peer_id]
         try:
             said = _read(channel)
@@ -130,7 +132,7 @@ class Connections:
             self._hear(peer_id, said)
         elif channel.begun is not None and not self._is_expecting:
             self._lose(peer_id, Code.HAD_ENDED)
-        else:  # what follows is for the all-reduce; or the rest of a message will come
+        else:  # the all-reduce reads what follows, or the message is still incomplete
             self._loop.remove_reader(channel.fileno())
             if channel.begun is None:
                 self._loop.call_later(_REST_S, self._listen_to, peer_id, channel)
@@ -140,7 +142,7 @@ class Connections:
             self._loop.add_reader(channel.fileno(), self._has_come, peer_id)
 
     def _lose(self, peer_id: str, why: Code | None = None) -> None:
-        """Close a connection; the other end hears why, if there is a reason."""
+        """Closes a connection, and sends the other end the reason if there is one."""
         self._end(self._forget(peer_id), why)
         self._hear(peer_id, None)
 
@@ -156,7 +158,7 @@ class Connections:
             with contextlib.suppress(OSError, Malformed):
                 while channel.begun is None and (said := _read(channel)) is not None:
                     if said.group == group_id and not said.is_ready:
-                        raise ConnectionError("it is not ready any more")
+                        raise ConnectionError("the peer is no longer ready")
                 if channel.begun is None or channel.begun.group_id == group_id:
                     return channel
             self._end(channel, Code.HAD_ENDED)
@@ -170,7 +172,7 @@ class Connections:
                 del self._awaited[peer_id]
         return None
 
-    # ---- the peer that opens a connection -------------------------------------------------------------------------
+    # ---- the dialing side -----------------------------------------------------------------------------------------
 
     async def _open(self, peer_id: str) -> Channel:
         address = ""
@@ -183,12 +185,12 @@ class Connections:
                 return await self._run(dial, address, said.port, said.key, _DIAL_S)
         self._unreachable[peer_id] = time.monotonic()
         *_, writer = await self._p2p.call_binary_stream_handler(PeerID.from_base58(peer_id), self._name)
-        writer.transport.pause_reading()  # what comes next is for the channel
-        writer.write(b"\0")  # with which the token of the swarm's secret goes
+        writer.transport.pause_reading()  # the channel reads from here on
+        writer.write(b"\0")  # the first write carries the token
         return await self._run(greet, await _detached(writer), said.key, True)
 
     async def _address_of(self, peer_id: str) -> str:
-        """The IP address under which this peer sees another one; empty: none."""
+        """Returns the IP address at which this peer sees another one, or an empty string."""
         for peer in await self._p2p.list_peers():
             if peer.peer_id.to_base58() == peer_id:
                 for address in peer.addrs:
@@ -197,13 +199,13 @@ class Connections:
                         return rest.partition("/")[0]
         return ""
 
-    # ---- the peer to which it is opened ---------------------------------------------------------------------------
+    # ---- the accepting side ---------------------------------------------------------------------------------------
 
     async def answer_connect(self, request: JoinRequest, peer_id: str) -> MessageFromLeader:
-        """Listen for a peer where it sees this one. Behind a NAT that is no address of this machine: nobody listens."""
+        """Listens on the address at which the caller sees this peer. Behind a NAT that fails, and the port is 0."""
         address, key = from_wire(Connecting, request.gather).address, secrets.token_bytes(KEY_BYTES)
         self._keys[peer_id], port = key, 0
-        if (before := self._listening.pop(peer_id, None)) is not None:  # it asks again: nobody waits for it there
+        if (before := self._listening.pop(peer_id, None)) is not None:  # a repeated request replaces the earlier one
             with contextlib.suppress(OSError):
                 before.shutdown(socket.SHUT_RDWR)
         with contextlib.suppress(OSError, ValueError, SwarmError):
@@ -215,7 +217,7 @@ class Connections:
         return MessageFromLeader(code=NO_CODE, gathered=[to_wire(Listening(port, key))])
 
     def _listen(self, address: str) -> tuple[socket.socket, Ports]:
-        is_v6, ports = ipaddress.ip_address(address).version == 6, Ports(self._ports)  # a name would be looked up
+        is_v6, ports = ipaddress.ip_address(address).version == 6, Ports(self._ports)  # rejects host names
         port = int(ports.take(f"/ip{6 if is_v6 else 4}/{address}/tcp/0").rpartition("/")[2])
         try:
             family = socket.AF_INET6 if is_v6 else socket.AF_INET
@@ -252,15 +254,15 @@ class Connections:
 
 
 def _read(channel: Channel) -> Ready | None:
-    """The next message, if all of it has come; that of an all-reduce becomes `channel.begun`.
+    """Returns the next `Ready` message if it is complete. The header of an all-reduce goes to `channel.begun`.
 
     Raises:
         OSError: the channel has ended, or is about to.
-        Malformed: it is none.
+        Malformed: the message is invalid.
     """
     kind = channel.next_kind()
     if kind not in (None, Kind.READY, Kind.BEGIN):
-        raise ConnectionError("what comes belongs to no round")
+        raise ConnectionError("unexpected message between two rounds")
     if kind is None or not channel.has_whole(_MOST_BYTES):
         return None
     _, payload = channel.receive()
@@ -271,7 +273,7 @@ def _read(channel: Channel) -> Ready | None:
 
 
 async def _detached(writer: asyncio.StreamWriter) -> socket.socket:
-    """The socket of a stream, which its event loop leaves alone from now on."""
+    """Takes the socket of a stream away from the event loop and returns it."""
     connection = socket.socket(fileno=os.dup(writer.get_extra_info("socket").fileno()))
     connection.settimeout(_CONNECT_S)  # until both ends have greeted
     writer.close()

@@ -1,4 +1,4 @@
-"""hivemind's DHT in a process of its own: the fork guard, its start and stop, and a cheaper and safer way to it."""
+"""Starts and stops hivemind's DHT process, ties forked children to their parent, and makes DHT calls cheaper."""
 
 from __future__ import annotations
 
@@ -41,11 +41,14 @@ from ray_gossip.hive.auth import refusals, require_tokens
 from ray_gossip.hive.dht_records import BoundedRecords, ReadableRecords, SignedRecords
 from ray_gossip.linux import end_of
 
-_Command = tuple[str, list[Any], dict[str, Any]]  # method, arguments, named arguments; one may be a future
+_Command = tuple[str, list[Any], dict[str, Any]]  # method, arguments, keyword arguments (which may hold a future)
 
 
 class OwnDHT(DHT):
-    """For a process that does not pass it on: `start` and all calls happen there."""
+    """A DHT that sends its process only the id of each future, which is cheaper than pickling the future.
+
+    The shortcut applies to calls from the process that started the DHT.
+    """
 
     _inner_pipe: Any
     _outer_pipe: Any
@@ -61,16 +64,16 @@ class OwnDHT(DHT):
 
 
 class _Question(NamedTuple):
-    """What is sent of a future."""
+    """Stands for a future in a command."""
 
     uid: int
 
 
 class _Asking:
-    """The writing end of the pipe.
+    """The writing end of the command pipe.
 
     Args:
-        inherited: a future that the DHT process has from its parent.
+        inherited: a future that the DHT process has inherited from its parent.
     """
 
     def __init__(self, pipe: Connection, inherited: MPFuture[None]) -> None:
@@ -82,13 +85,14 @@ class _Asking:
     def send(self, command: _Command) -> None:
         method, arguments, named = command
         future = named.get("future")
-        if future is not None and future._sender_pipe is self._inherited._sender_pipe:  # else another process asks
+        # else the caller is another process
+        if future is not None and future._sender_pipe is self._inherited._sender_pipe:
             named = {**named, "future": _Question(future._uid)}
         self._pipe.send((method, arguments, named))
 
 
 class _Asked:
-    """The reading end of the pipe, which waits for the rest of a command that has begun to come."""
+    """The reading end of the command pipe. It blocks until a partly received command is complete."""
 
     def __init__(self, pipe: Connection, inherited: MPFuture[None]) -> None:
         self._pipe, self._inherited = pipe, inherited
@@ -105,8 +109,7 @@ class _Asked:
 
 
 class _Answer:
-    """A future of the process that asks, as far as the DHT process needs one. Whether it has been cancelled there, it
-    does not know: then nobody hears the answer."""
+    """Stands for the caller's future in the DHT process. If the caller has cancelled it, the answer is dropped."""
 
     def __init__(self, question: _Question, inherited: MPFuture[None]) -> None:
         self._question, self._inherited, self._is_given = question, inherited, False
@@ -121,7 +124,7 @@ class _Answer:
         self._give(UpdateType.EXCEPTION, exception)
 
     def _give(self, kind: UpdateType, value: Any) -> None:
-        with contextlib.suppress(ConnectionError), MPFuture._update_lock:  # the one that has asked may be gone
+        with contextlib.suppress(ConnectionError), MPFuture._update_lock:  # the caller may be gone
             self._inherited._sender_pipe.send((self._question.uid, kind, value))
         self._is_given = True
 
@@ -135,8 +138,9 @@ _guarded = False
 
 
 def guard_forks() -> None:
-    """From now on every forked child dies with this process and gives up the sockets that were open at this moment,
-    and memory that they share ends with the last of them.
+    """Makes every child that is forked later die with this process and close the sockets that are open now.
+
+    Shared memory is then freed with the last process that uses it.
 
     Call it on the main thread before hivemind starts: the kernel ties the death signal to the forking *thread*.
     """
@@ -144,43 +148,43 @@ def guard_forks() -> None:
     if _guarded:
         return
     _guarded = True
-    # torch's default on Linux, which hivemind changes when it is imported: memory without a name ...
+    # Restore torch's default of unnamed shared memory, which importing hivemind changes.
     torch.multiprocessing.set_sharing_strategy("file_descriptor")
     _shorten_sockets()
-    _allow_open_files(_OPEN_FILES)  # ... but with an open file for each tensor: engine=hivemind shares all of a model's
+    _allow_open_files(_OPEN_FILES)  # that takes one file per tensor, and engine=hivemind shares a whole model
     parent = os.getpid()
     inherited = _open_sockets()
     libc = ctypes.CDLL(None, use_errno=True)
 
     def in_child() -> None:
         libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # not the parent's handler, which is Ray's and raises
-        for number in (signal.SIGINT, signal.SIGHUP):  # a terminal sends them to all of its processes: the parent
-            signal.signal(number, signal.SIG_IGN)  # answers, and ends its children in order
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the parent's handler is Ray's, which raises
+        # A terminal sends these to all its processes. The parent handles them and shuts its children down.
+        for number in (signal.SIGINT, signal.SIGHUP):
+            signal.signal(number, signal.SIG_IGN)
         if os.getppid() != parent and os.getppid() == 1:
-            os._exit(1)  # the parent died before the line above
+            os._exit(1)  # the parent died before the prctl call
         for descriptor, identity in inherited.items():
             if _socket_identity(descriptor) == identity:
                 os.close(descriptor)
-        gc.freeze()  # else its first full collection writes into every inherited page: a copy of 60 MB
+        gc.freeze()  # otherwise the first full collection writes to every inherited page and copies 60 MB
 
     os.register_at_fork(after_in_child=in_child)
 
 
 def _shorten_sockets() -> None:
-    """Have multiprocessing keep its sockets in /tmp, as libp2p's daemon does, if their paths would be too long below
-    TMPDIR. Python 3.15 does so itself."""
+    """Moves the sockets of multiprocessing to /tmp if their paths would be too long. Python 3.15 does this itself."""
     usual = tempfile.gettempdir()
     if len(os.fsencode(usual)) > _LONGEST_FOLDER:
         tempfile.tempdir = "/tmp"
         try:
-            multiprocessing.util.get_temp_dir()  # makes one, for this process and those that it forks
+            multiprocessing.util.get_temp_dir()  # creates the folder for this process and its children
         finally:
             tempfile.tempdir = usual
 
 
 def _allow_open_files(number: int) -> None:
-    """Raise this process's own limit, as far as the system lets it: shells give 1,024."""
+    """Raises the soft limit on open files, often 1,024, as far as the hard limit allows."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = number if hard == resource.RLIM_INFINITY else min(number, hard)
     if soft != resource.RLIM_INFINITY and soft < allowed:
@@ -188,25 +192,27 @@ def _allow_open_files(number: int) -> None:
 
 
 def renew_locks() -> None:
-    """Give this process hivemind's locks of its own, when it was forked from one that had imported hivemind.
+    """Replaces the hivemind locks that this process has inherited. Call it before starting any part of hivemind.
 
-    Before anything of hivemind is started. Else the locks are shared with all such processes, and one that is killed
-    while it holds one stops the others for ever.
+    Otherwise all children of the fork server share the locks, and one that is killed while holding a lock blocks the
+    others forever.
     """
     MPFuture.reset_backend()
 
 
 def go_to_background() -> None:
-    """From now on this thread, and the threads and processes that it starts, get their share of the cores, but do not
-    take one from a process that has just woken, such as a trainer whose GPU is done. A higher niceness does that as
-    well, and starves them beside other load."""
-    if os.sched_getscheduler(0) == os.SCHED_OTHER:  # else somebody has decided otherwise
+    """Switches this thread, and the threads and processes that it starts, to SCHED_BATCH.
+
+    They keep their share of the cores, but never preempt a process that has just woken, such as a trainer whose GPU has
+    finished. A higher niceness would do that too, but would starve them under load.
+    """
+    if os.sched_getscheduler(0) == os.SCHED_OTHER:  # respect a policy that the user has chosen
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_getparam(0))
 
 
 @contextlib.contextmanager
 def in_background() -> Iterator[None]:
-    """As `go_to_background`, for what this thread starts meanwhile."""
+    """Applies `go_to_background` to the threads and processes that start inside the block."""
     usual, parameters = os.sched_getscheduler(0), os.sched_getparam(0)
     go_to_background()
     try:
@@ -216,7 +222,7 @@ def in_background() -> Iterator[None]:
 
 
 class AlwaysForked:
-    """Mix-in for hivemind's averagers: fork, whatever start method the program has chosen.
+    """A mix-in that makes hivemind's averagers fork, whatever start method the program has chosen.
 
     Their futures and tensors are inherited; pickling them to a spawned process is impossible.
     """
@@ -225,7 +231,7 @@ class AlwaysForked:
     _after_fork = staticmethod(BaseProcess._after_fork)  # type: ignore[attr-defined]
 
     def run_in_background(self, await_ready: bool = True, timeout: float | None = None) -> None:
-        """As hivemind's, which would also have this process ignore Ctrl-C from now on."""
+        """Starts the process like hivemind's method, but without making the parent ignore Ctrl-C."""
         process: Any = self
         process.start()
         if await_ready:
@@ -233,7 +239,7 @@ class AlwaysForked:
 
 
 def _open_sockets() -> dict[int, tuple[int, int]]:
-    """Descriptor -> identity of each open socket, but for those that lead to a child of this process."""
+    """Returns the identity of each open socket by descriptor, except for sockets that lead to a child process."""
     sockets = {}
     for entry in Path("/proc/self/fd").iterdir():
         identity = _socket_identity(int(entry.name))
@@ -243,7 +249,7 @@ def _open_sockets() -> dict[int, tuple[int, int]]:
 
 
 def _leads_to_child(descriptor: int) -> bool:
-    """True for the socket to torch's shared-memory manager: forked children share tensors through it too."""
+    """Returns whether a socket leads to a child, such as torch's shared-memory manager, which forks still need."""
     with socket.socket(fileno=os.dup(descriptor)) as duplicate:
         if duplicate.family != socket.AF_UNIX:
             return False
@@ -256,7 +262,7 @@ def _leads_to_child(descriptor: int) -> bool:
 
 
 def _socket_identity(descriptor: int) -> tuple[int, int] | None:
-    """Device and inode, or None when the descriptor is no socket: numbers are reused, identities are not."""
+    """Returns device and inode, or None if this is not a socket. Descriptors are reused, but identities are not."""
     try:
         status = os.fstat(descriptor)
     except OSError:
@@ -265,7 +271,7 @@ def _socket_identity(descriptor: int) -> tuple[int, int] | None:
 
 
 def quiet_hivemind() -> None:
-    """Keep hivemind's and its event loops' log lines from users: what matters is in our reports."""
+    """Silences the logs of hivemind and asyncio. Round reports and notices carry what users need to know."""
     logging.getLogger("hivemind").setLevel(logging.CRITICAL)
     logging.getLogger("asyncio").setLevel(logging.CRITICAL)
     warnings.filterwarnings("ignore", module="hivemind")  # deprecations that only its authors can fix
@@ -274,18 +280,18 @@ def quiet_hivemind() -> None:
 def start_dht(
     *, initial_peers: Sequence[str], listen: Listen, start_s: float, may_be_taken: bool = True, signs: bool = True
 ) -> hivemind.DHT:
-    """Start this process's DHT node and libp2p daemon; without initial peers, of a new swarm. Waits at most `start_s`.
+    """Starts this process's DHT node and libp2p daemon within `start_s`. Without initial peers, it starts a new DHT.
 
     Args:
-        signs: its records, and takes only those of others that are signed: not with hivemind's own optimizer, whose
-            records have other names and signatures.
-        may_be_taken: another peer may have the same identity. hivemind looks with another daemon first: half a second.
+        signs: sign records and accept only signed ones. Must be off for `hivemind.Optimizer`, whose records have their
+            own keys and signatures.
+        may_be_taken: check whether another peer has the same identity, which takes a second daemon and half a second.
 
     Raises:
-        SwarmError: it cannot listen there, or nobody answers at the initial peers.
+        SwarmError: the node cannot listen, or no initial peer answers.
     """
     require_tokens(listen.secret)
-    refusals()  # of an earlier try
+    refusals()  # discard those of an earlier attempt
     dht = OwnDHT(
         initial_peers=list(initial_peers),
         host_maddrs=list(listen.host_maddrs),
@@ -295,11 +301,11 @@ def start_dht(
         startup_timeout=start_s,
         use_auto_relay=False,
         use_relay=False,
-        nat_port_map=False,  # else it has a router open a port to the internet, unasked
-        auto_nat=False,  # which looks for relays, and others are asked to dial back
+        nat_port_map=False,  # otherwise the daemon asks the router to open a port to the internet
+        auto_nat=False,  # otherwise it searches for relays and asks other peers to dial back
         check_if_identity_free=may_be_taken,
-        cache_on_store=False,  # else each peer reads all declarations again when it has renewed its own
-        cache_nearest=0,  # else all members' declarations go to one more node with each look at them
+        cache_on_store=False,  # otherwise each peer reads all declarations again after renewing its own
+        cache_nearest=0,  # otherwise each read copies all declarations to one more node
         record_validators=[BoundedRecords(), ReadableRecords(), *(_signed(listen.identity_path) if signs else [])],
     )
     try:
@@ -314,14 +320,14 @@ def start_dht(
 
 
 def _signed(identity: Path | None) -> list[SignedRecords]:
-    """Where this peer's key is known. Of a file that is missing, hivemind makes the key."""
+    """Returns the signature validator if the peer has a key file, and creates the file if it is missing."""
     if identity is not None and not identity.exists():
         P2P.generate_identity(str(identity))
     return [SignedRecords(identity.read_bytes())] if identity is not None else []
 
 
 def _wait_until_ready(dht: hivemind.DHT, within_s: float) -> None:
-    """As hivemind's, which would wait for a process that has died."""
+    """Waits like hivemind's method, but raises OSError if the DHT process dies."""
     deadline = time.monotonic() + within_s
     while True:
         try:
@@ -334,14 +340,13 @@ def _wait_until_ready(dht: hivemind.DHT, within_s: float) -> None:
 
 
 def keep_files_in(folder: str) -> None:
-    """Sockets and temporary files of this process and of what it forks; it removes none when it is killed."""
+    """Puts the sockets and temporary files of this process and its children into one folder, for later removal."""
     tempfile.tempdir = folder
     P2P._UNIX_SOCKET_PREFIX = f"/unix{folder}/hivemind-"
 
 
 class NetworkProcesses:
-    """The DHT process and its libp2p daemon, watched from the training process that they belong to: without them its
-    peer would train alone and take itself for the last one alive."""
+    """Watches the DHT process and its libp2p daemon. Without them, a peer would believe that it is the last one."""
 
     def __init__(self, dht: hivemind.DHT) -> None:
         daemons = [child.pid for child in psutil.Process(dht.pid).children() if child.name() == "p2pd"]
@@ -349,11 +354,11 @@ class NetworkProcesses:
 
     @property
     def dead(self) -> str:
-        """The name of one that has died; empty: both live."""
+        """The name of a dead process, or an empty string if both are alive."""
         return self._first(0)
 
     def wait(self, other: int) -> str:
-        """Wait until one of them has died, and return its name; or until `other` can be read: then it is empty."""
+        """Waits until one of them dies and returns its name. Returns an empty string if `other` becomes readable."""
         return self._first(None, other)
 
     def _first(self, within_ms: int | None, *others: int) -> str:
@@ -364,9 +369,9 @@ class NetworkProcesses:
 
 
 def _reason(error: Exception) -> str:
-    """What others have against this peer, or the operating system."""
+    """Returns a readable reason why the DHT did not start."""
     text = str(error).strip() or type(error).__name__
-    if "bootstrap" in text:  # nobody was reached, or nobody has answered
+    if "bootstrap" in text:  # no initial peer was reached, or none answered
         nobody = "nobody answers there: does that peer still run, and is its port open? 127.0.0.1 is this machine"
         return next(iter(refusals()), nobody)
     clocks = _CLOCKS.search(text)
@@ -381,7 +386,7 @@ def _reason(error: Exception) -> str:
 
 
 def stop_dht(dht: hivemind.DHT) -> None:
-    """Stop the DHT process and its libp2p daemon, the hard way after hivemind's own grace period."""
+    """Stops the DHT process and its libp2p daemon, and kills them if hivemind's grace period is not enough."""
     if dht.is_alive():
         dht.shutdown()
     dht.join(timeout=1.0)

@@ -19,15 +19,15 @@ from hivemind.utils import MSGPackSerializer, get_dht_time
 
 from ray_gossip.gossip.messages import Malformed, plain
 
-SOON_S = 600.0  # a record that expires later than that holds for long: of ours, a claim to a peer index
-_MOST_SOON, _MOST_LONG = 2**26, 2**22  # bytes: of 10,000 declarations, and of 4,000 claims
-_OVERHEAD = 1024  # bytes that hivemind keeps beside a record's own
-_TO_GROW = 2048  # bytes: a declaration that grows by a few finds room where there is none for others
-_PAUSE_S = 1.0  # between two looks for what has expired
+SOON_S = 600.0  # records that expire later are long-lived; ours are the claims to peer indices
+_MOST_SOON, _MOST_LONG = 2**26, 2**22  # bytes: enough for 10,000 declarations and 4,000 claims
+_OVERHEAD = 1024  # bytes that hivemind needs per record
+_TO_GROW = 2048  # bytes reserved per record, so that a declaration can grow even when the quota is used up
+_PAUSE_S = 1.0  # between two scans for expired records
 
 
 class _Room:
-    """The records in it, by name, and what is reserved for each. What has expired goes when the room is full."""
+    """A byte quota for records. Expired records are dropped when it is used up."""
 
     def __init__(self, most_bytes: int, to_grow: int = 0) -> None:
         self._most, self._to_grow = most_bytes, to_grow
@@ -38,7 +38,7 @@ class _Room:
     def takes(self, name: tuple[bytes, bytes], num_bytes: int, expires: float) -> bool:
         before, until = self._held.get(name, (0, 0.0))
         if expires <= until:
-            return True  # the one that is held stays
+            return True  # the stored record is newer and stays
         if num_bytes > before and self._bytes + num_bytes + self._to_grow - before > self._most:
             self._tidy()
             before, _ = self._held.get(name, (0, 0.0))
@@ -58,7 +58,7 @@ class _Room:
 
 
 class BoundedRecords(RecordValidatorBase):
-    """Refuses what there is no room for. A record that is renewed takes the place of the one before."""
+    """Rejects records that exceed the quota. A renewed record replaces its previous version."""
 
     def __init__(self, *, most_soon: int = _MOST_SOON, most_long: int = _MOST_LONG) -> None:
         self._soon, self._long = _Room(most_soon, _TO_GROW), _Room(most_long)
@@ -70,17 +70,19 @@ class BoundedRecords(RecordValidatorBase):
 
     @property
     def priority(self) -> int:
-        """The last to look: only what all others let pass takes room."""
+        """The lowest priority, so that only records that pass all other validators use the quota."""
         return -1
 
 
-_MOST_BYTES = 64 * 1024  # the longest of ours, a declaration with a sketch, has a few thousand
-_MOST_S = 8 * 24 * 3600.0  # a claim to a peer index holds a week
+_MOST_BYTES = 64 * 1024  # our largest record, a declaration with a sketch, has a few thousand
+_MOST_S = 8 * 24 * 3600.0  # a claim to a peer index lasts a week
 
 
 class ReadableRecords(RecordValidatorBase):
+    """Rejects records that are too large, expire too late, or cannot be unpacked."""
+
     def validate(self, record: DHTRecord) -> bool:
-        if len(record.value) > _MOST_BYTES or not record.expiration_time - get_dht_time() <= _MOST_S:  # nor NaN
+        if len(record.value) > _MOST_BYTES or not record.expiration_time - get_dht_time() <= _MOST_S:  # also for NaN
             return False
         try:
             plain(record.value)
@@ -91,21 +93,21 @@ class ReadableRecords(RecordValidatorBase):
 
 _LENGTHS = struct.Struct("!HH")  # of the signature and of the public key, at the end of an entry
 _ED25519_KEY = b"\x08\x01\x12\x40"  # libp2p's protobuf of a private key: its type, then seed and public key
-_ED25519_ID = b"\x00\x24\x08\x01\x12\x20"  # a peer id that holds the public key itself
-_SHA256_ID = b"\x12\x20"  # one that is the digest of a public key
-_RSA_EXPONENT, _RSA_BITS = 65537, 4096  # what hivemind makes, and at most; others' checks may take seconds
+_ED25519_ID = b"\x00\x24\x08\x01\x12\x20"  # prefix of a peer id that contains the public key
+_SHA256_ID = b"\x12\x20"  # prefix of a peer id that is the digest of a public key
+_RSA_EXPONENT, _RSA_BITS = 65537, 4096  # hivemind's exponent and our size limit; other keys can take seconds to verify
 _MOST_KNOWN = 10_000
 _PADDING = padding.PSS(mgf=padding.MGF1(hashes.SHA256()), salt_length=padding.PSS.DIGEST_LENGTH)
 
 
 def make_identity(path: Path) -> None:
-    """Write the key of a new peer id into a file."""
+    """Writes the key of a new peer id to a file."""
     key = Ed25519PrivateKey.generate()
     path.write_bytes(_ED25519_KEY + key.private_bytes_raw() + key.public_key().public_bytes_raw())
 
 
 class SignedRecords(RecordValidatorBase):
-    """Signs this peer's entries, and checks those of all.
+    """Signs this peer's records, and verifies that each record is signed by the peer in its subkey.
 
     Args:
         identity: the key of this peer's id, as libp2p writes it: Ed25519 or RSA.
@@ -113,7 +115,7 @@ class SignedRecords(RecordValidatorBase):
 
     def __init__(self, identity: bytes) -> None:
         self._identity = identity
-        self._sound = set[bytes]()  # digests of entries whose signatures were checked
+        self._sound = set[bytes]()  # digests of verified records
         if identity.startswith(_ED25519_KEY):
             key = Ed25519PrivateKey.from_private_bytes(identity[4:36])
             self._public, self._own = b"", _ED25519_ID + key.public_key().public_bytes_raw()
@@ -126,7 +128,7 @@ class SignedRecords(RecordValidatorBase):
 
     def sign_value(self, record: DHTRecord) -> bytes:
         if _owner(record) != self._own:
-            return record.value  # it will not pass, here or elsewhere
+            return record.value  # unsigned, so every node rejects it
         content = _content(record, record.value)
         if self._public:
             signature = self._rsa().sign(content, _PADDING, hashes.SHA256())
@@ -135,7 +137,7 @@ class SignedRecords(RecordValidatorBase):
         return record.value + signature + self._public + _LENGTHS.pack(len(signature), len(self._public))
 
     def validate(self, record: DHTRecord) -> bool:
-        # each look at the members brings the same entries from some twenty nodes
+        # Each read of the members returns the same records from about twenty nodes.
         digest = hashlib.blake2b(_content(record, record.value), digest_size=16).digest()
         if digest in self._sound:
             return True
@@ -172,7 +174,7 @@ class SignedRecords(RecordValidatorBase):
 
     @property
     def priority(self) -> int:
-        """The last to sign, so the first to look."""
+        """The highest priority, so that this validator signs last and validates first."""
         return 10
 
     def _rsa(self) -> Any:
@@ -181,24 +183,24 @@ class SignedRecords(RecordValidatorBase):
 
 
 def _public_key(public: bytes) -> Any:
-    """Raises ValueError for what is none."""
+    """Parses a DER public key. Raises ValueError if it is invalid."""
     try:
         return serialization.load_der_public_key(public)
-    except Exception as error:  # whatever cryptography makes of bytes that others have sent
+    except Exception as error:  # cryptography raises various errors for untrusted bytes
         raise ValueError("no public key") from error
 
 
 def _owner(record: DHTRecord) -> bytes | None:
-    """The peer id under which an entry stands."""
+    """Returns the peer id in the subkey of a record, or None."""
     try:
         name = MSGPackSerializer.loads(record.subkey)
-    except Exception:  # whatever msgpack raises for bytes that are none of its own
+    except Exception:  # msgpack raises various errors for untrusted bytes
         return None
     return name if isinstance(name, bytes) else None
 
 
 def _parts(value: bytes) -> tuple[bytes, bytes, bytes] | None:
-    """What was stored, its signature, and the public key that goes with it."""
+    """Splits a signed value into content, signature and public key. Returns None if it is too short."""
     if len(value) < _LENGTHS.size:
         return None
     of_signature, of_public = _LENGTHS.unpack(value[-_LENGTHS.size :])
@@ -209,12 +211,12 @@ def _parts(value: bytes) -> tuple[bytes, bytes, bytes] | None:
 
 
 def _content(record: DHTRecord, value: bytes) -> bytes:
-    """What is signed: the entry, where it stands, and for how long."""
+    """Returns the bytes that are signed: key, subkey, value and expiration time."""
     content: bytes = MSGPackSerializer.dumps([record.key, record.subkey, value, record.expiration_time])
     return content
 
 
 def _id_of(public: bytes) -> bytes:
-    """The peer id of an RSA key."""
+    """Returns the peer id of an RSA key."""
     wrapped = crypto_pb2.PublicKey(key_type=crypto_pb2.RSA, data=public).SerializeToString()
     return _SHA256_ID + hashlib.sha256(wrapped).digest()

@@ -1,4 +1,4 @@
-"""Whether the processes that an averager needs still answer: one that is stopped or hung lives, and is of no use."""
+"""Detects a DHT process or libp2p daemon that is alive but no longer answers."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from hivemind.p2p import P2P
 
 from ray_gossip.gossip.shared_memory import Heartbeat
 
-_EVERY_S = 3.0  # each question takes processor time, of three processes
+_EVERY_S = 3.0  # each check costs CPU time in three processes
 
 
 async def first_silent(dht: DHT, daemon: P2P, *, silent_s: float) -> str:
-    """Asks both again and again; returns the name of the first that has not answered for so long.
+    """Pings both processes repeatedly, and returns the name of the first that is silent for `silent_s`.
 
     Args:
-        silent_s: time in which this process stood still itself does not count.
+        silent_s: excludes time in which this process was suspended itself.
     """
     questions: dict[str, Callable[[], Awaitable[Any]]] = {
         "DHT process": lambda: dht.run_coroutine(_answer, return_future=True),
@@ -29,7 +29,7 @@ async def first_silent(dht: DHT, daemon: P2P, *, silent_s: float) -> str:
 
     async def ask(name: str) -> None:
         while True:
-            with contextlib.suppress(Exception):  # one question that fails is no answer, and no death
+            with contextlib.suppress(Exception):  # a failed ping only counts as silence
                 await questions[name]()
                 answers[name] += 1
             await asyncio.sleep(_EVERY_S)
@@ -48,4 +48,4 @@ async def first_silent(dht: DHT, daemon: P2P, *, silent_s: float) -> str:
 
 
 async def _answer(dht: DHT, node: Any) -> None:
-    """In the DHT process."""
+    """Does nothing. It runs in the DHT process, to show that the process responds."""

@@ -1,8 +1,11 @@
-"""Peer indices of those that join a running swarm: claimed in the DHT, so that no two peers have the same, not even one
-after the other. A peer that comes back with the same identity keeps its index.
+"""Assigns indices to external peers through claims in the DHT.
 
-Of two that claim the same, the one with the lower peer id has it. So a member could copy each claim of others: who has
-lost several takes the one index that nobody else can have, far away from those that are claimed one after the other.
+No two peers get the same index, not even one after the other, and a peer that returns with the same identity keeps its
+index.
+
+If two peers claim the same index, the lower peer id wins. A malicious member could therefore copy every claim. So a
+peer that has lost several claims takes its reserved index, which is derived from its id and lies far above the
+consecutive ones.
 """
 
 from __future__ import annotations
@@ -24,15 +27,15 @@ from ray_gossip.hive.dht_records import SOON_S
 from ray_gossip.hive.membership import declarations, members_key
 from ray_gossip.hive.swarm_settings import look_up
 
-_HOLDS_S = 7 * 24 * 3600.0  # a claim outlives its peer, whose curves and folder are there still
-_GAP = 1000  # between two indices of a swarm
-_SETTLE_S = 1.0  # two that claim at the same moment have seen each other's claims by then
-_LOST = 3  # claims: that many joining peers seldom come at the same moment
-_REFUGES = MOST_INDEX // 2  # the indices from there on
+_HOLDS_S = 7 * 24 * 3600.0  # a claim outlives its peer, because the peer's curves and folder remain
+_GAP = 1000  # the largest gap between two consecutive indices
+_SETTLE_S = 1.0  # simultaneous claims are visible to each other after this time
+_LOST = 3  # lost claims before the reserved index is taken; so many peers rarely join at once
+_REFUGES = MOST_INDEX // 2  # the first reserved index
 
 
 def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: float) -> int:
-    """A peer index that is this peer's alone. Takes a second.
+    """Returns an index that no other peer has. Takes about a second.
 
     Raises:
         SwarmError: the DHT does not answer in time.
@@ -40,7 +43,7 @@ def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: f
     deadline = time.monotonic() + within_s
     key, own = f"{swarm_settings.run_id}.indices", dht.peer_id.to_bytes()
 
-    # a claim is over after a week, and its peer may be there still
+    # A claim expires after a week, but its peer may still be a member.
     there = declarations(look_up(dht, members_key(swarm_settings.run_id), within_s=within_s))
     living = {PeerID.from_base58(member.peer_id).to_bytes(): member.peer_index for member, _ in there}
 
@@ -51,7 +54,7 @@ def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: f
         looked_at = time.monotonic()
         record = look_up(dht, key, within_s=max(1.0, deadline - time.monotonic()))
         values = record.value if record is not None and isinstance(record.value, dict) else {}
-        least = get_dht_time() + SOON_S  # others have more room for what holds for less, and would keep too many
+        least = get_dht_time() + SOON_S  # short-lived records have a larger quota, which would allow too many claims
         return living | {
             peer: entry.value
             for peer, entry in values.items()
@@ -72,20 +75,22 @@ def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: f
 
 
 def _pause(deadline: float, within_s: float, *, took_s: float = 0.0) -> None:
-    """Until others have seen the claim for which this peer has taken so long."""
+    """Waits until other peers can see this peer's claim. Raises SwarmError after the deadline."""
     if time.monotonic() > deadline:
         raise SwarmError(f"no peer index was free within {within_s:g} s: others claim each that this peer claims")
     time.sleep(max(_SETTLE_S, took_s))
 
 
 def _is_index(peer: Any, value: Any) -> bool:
-    """Whether this is a claim, and one that leaves room for others."""
+    """Returns whether a DHT entry is a valid claim."""
     return isinstance(peer, bytes) and type(value) is int and 0 <= value <= MOST_INDEX
 
 
 def refuge(peer: bytes) -> int:
-    """The index that is this peer's before all others'. Of five million: two peers with the same are not to be found in
-    the seconds that it takes to claim one."""
+    """Returns the index for which this peer has priority.
+
+    There are five million of them, so a colliding peer id cannot be found in the seconds that a claim takes.
+    """
     return _REFUGES + int.from_bytes(hashlib.sha256(peer).digest()[:8], "big") % (MOST_INDEX - _REFUGES)
 
 
@@ -97,11 +102,11 @@ def choose_index(
     first: int,
     pause: Callable[[], None],
 ) -> int:
-    """Claim an index until no peer that goes before this one claims the same: its own refuge is no other's.
+    """Claims indices until no peer with priority claims the same one, and returns that index.
 
     Args:
-        claims: what everybody claims now, by peer.
-        claim: claim an index for this peer, instead of an earlier one.
+        claims: returns the current claims, by peer.
+        claim: replaces this peer's claim.
         first: the lowest index that may be claimed.
     """
     known = claims()
@@ -119,8 +124,11 @@ def choose_index(
 
 
 def next_index(claimed: Iterable[int], *, first: int) -> int:
-    """After those that are claimed one after the other, with gaps that peers may leave whose claims are over: one that
-    claims the last index of all leaves no room behind it."""
+    """Returns the index after the consecutive claims.
+
+    Small gaps from expired claims are skipped. Claims beyond a large gap are ignored, so that a claim to the highest
+    index cannot exhaust the range.
+    """
     last = first - 1
     for index in sorted(claimed):
         if index > last + _GAP:
@@ -130,7 +138,7 @@ def next_index(claimed: Iterable[int], *, first: int) -> int:
 
 
 def exchange_names(dht: hivemind.DHT, run_id: str, peer_index: int, *, count: int, within_s: float) -> dict[str, int]:
-    """Peer ids in this DHT -> peer indices, of so many peers that all ask at the same time."""
+    """Publishes this peer's index, and returns the index of each peer id once `count` peers have done the same."""
     deadline, key = time.monotonic() + within_s, f"{run_id}.names"
     expires = get_dht_time() + _HOLDS_S
     dht.store(key, subkey=dht.peer_id.to_base58(), value=peer_index, expiration_time=expires, return_future=True)

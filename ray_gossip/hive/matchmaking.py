@@ -1,4 +1,4 @@
-"""hivemind's own matchmaking, for `gossip.schedule=hivemind`: a group of peers that look for one at the same time."""
+"""`gossip.schedule=hivemind`: hivemind's matchmaking groups the peers that search at the same time."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from ray_gossip.gossip.round_types import NoRound, Stage
 from ray_gossip.hive.mixer import NO_ANCHOR, Mixer
 from ray_gossip.hive.rendezvous import Rendezvous
 
-WINDOW_S = 5.0  # it looks for so long, unless `gossip.matchmaking_s` says otherwise
+WINDOW_S = 5.0  # the default of `gossip.matchmaking_s`
 
 
 async def match(
@@ -27,13 +27,13 @@ async def match(
     rendezvous: Rendezvous,
     window_s: float,
 ) -> Gathering:
-    """Find a group for a stage of a round.
+    """Finds a group for one stage of a round.
 
     Args:
-        excuse: why this peer cannot take part, if it cannot.
+        excuse: set if this peer cannot take part.
 
     Raises:
-        NoRound: it cannot, or there is nobody.
+        NoRound: this peer cannot take part, or found no group.
     """
     if excuse:
         raise NoRound("failed", Cause(Code.NOT_SENT), excuse)

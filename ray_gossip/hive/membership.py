@@ -1,7 +1,8 @@
-"""The members of the swarm, without a coordinator: each peer declares itself in the DHT under `<run_id>.members`.
+"""Tracks the members of the swarm without a coordinator.
 
-A declaration expires unless renewed: dying needs no announcement, leaving has one. A joining peer states the round from
-which it counts, far enough ahead that everybody has seen it by then. All peers with the same view compute the same
+Each peer stores a *declaration*, its `Member` record, in the DHT under `<run_id>.members`. A declaration expires unless
+it is renewed, so a dead peer disappears by itself, while a leaving peer announces its departure. A joining peer
+declares a first round far enough ahead that all others have seen it by then. Peers with the same view compute the same
 groups.
 """
 
@@ -25,19 +26,19 @@ from ray_gossip.gossip.members import MOST_AHEAD, REFRESH_S, Member, View, belie
 from ray_gossip.hive.reconnect import Reunion
 from ray_gossip.hive.swarm_settings import declare_swarm_settings, renew_swarm_settings
 
-MEMBER_TTL_S = 15.0  # a dead peer counts as a member for this long; for twice that where declaring took 5 s
+MEMBER_TTL_S = 15.0  # a dead peer stays a member this long, or twice as long if declaring took 5 s
 REDECLARE_S = 5.0
-_SETTINGS_TURNS = 4  # the swarm settings are stored again when so many declarations were due; they hold for a minute
-_LATELY_S, _SEVERAL = 120.0, 2  # when all of at least so many vanish, this peer is cut off
-_LATER_S = 1e-3  # a DHT keeps the declaration that expires last, which has to be the newest
-_CHANCES = 3  # to renew a declaration before it expires
-_LONGEST_S = 8 * MEMBER_TTL_S  # that a declaration may hold: who dies is a member no longer than that
-_OWN_LONGEST_S = _LONGEST_S - MAX_DHT_TIME_DISCREPANCY_SECONDS  # as those take it whose clock is behind
-_AHEAD = 2  # rounds; by then all others have seen a new declaration
-_MOST_PER_S = 100.0  # rounds of a swarm
-_ANEW_S = 600.0  # from one round from which `furthest` is reckoned to the next
-_DOUBTED_S = 0.5  # as REFRESH_S, for a view that is doubted
-_READ_S = 1.0  # a round waits this long for a fresh view: the DHT takes 3 s when it asks a peer that hangs
+_SETTINGS_TURNS = 4  # renewals between two stores of the swarm settings, which expire after a minute
+_LATELY_S, _SEVERAL = 120.0, 2  # a peer is isolated if all others, at least two, vanished within this time
+_LATER_S = 1e-3  # the DHT keeps the declaration that expires last, so a newer one must expire later
+_CHANCES = 3  # attempts to renew a declaration before it expires
+_LONGEST_S = 8 * MEMBER_TTL_S  # declarations with a longer lifetime are ignored
+_OWN_LONGEST_S = _LONGEST_S - MAX_DHT_TIME_DISCREPANCY_SECONDS  # stays valid for peers whose clock is behind
+_AHEAD = 2  # rounds until all peers have seen a new declaration
+_MOST_PER_S = 100.0  # the most rounds per second that a swarm can run
+_ANEW_S = 600.0  # how often the base round of `furthest` moves forward
+_DOUBTED_S = 0.5  # replaces REFRESH_S after a round that lacked a member
+_READ_S = 1.0  # a round waits this long for a fresh view; the DHT takes 3 s if one of its nodes hangs
 
 
 def members_key(run_id: str) -> str:
@@ -45,7 +46,7 @@ def members_key(run_id: str) -> str:
 
 
 def declarations(record: ValueWithExpiration[Any] | None) -> Iterator[tuple[Member, float]]:
-    """The members that a record of the DHT names, each with the DHT time at which its declaration expires."""
+    """Yields the valid members in a DHT record, each with the DHT time at which its declaration expires."""
     latest = get_dht_time() + _LONGEST_S
     values = record.value if record is not None and isinstance(record.value, dict) else {}
     for key, entry in values.items():
@@ -57,12 +58,14 @@ def declarations(record: ValueWithExpiration[Any] | None) -> Iterator[tuple[Memb
 def view_of(
     declared: Iterable[tuple[Member, float]], own: Member, *, furthest: int = MOST_AHEAD, has_driver: bool = True
 ) -> View:
-    """From the members' declarations, plus this peer's own, which may not have spread yet. A peer that is lost leaves a
-    declaration, which counts no more once its replacement has declared itself.
+    """Returns the view that results from the declarations and from `own`, which may not have spread yet.
+
+    The declaration of a lost peer is dropped once its replacement has declared itself.
 
     Args:
-        furthest: who says that it is in a later round than this is not believed.
-        has_driver: who else would start replacements? Without one, nobody is believed to be another's.
+        furthest: members that claim a later round are ignored.
+        has_driver: only a driver starts replacements, so without one, members that claim to be replacements are
+            ignored.
     """
     others = [member for member, _ in declared if member.peer_id != own.peer_id]
     others = believable(others, furthest=furthest)
@@ -75,10 +78,10 @@ def view_of(
 
 
 class Membership:
-    """This peer's declaration and its view of the others. Lives in the network process.
+    """Maintains this peer's declaration and its view of the others. Runs in the network process.
 
     Args:
-        control: if rounds are held only when they are needed.
+        control: consensus control, if it is enabled.
     """
 
     def __init__(
@@ -88,25 +91,28 @@ class Membership:
         self._key = members_key(swarm_settings.run_id)
         self._subkey = PeerID.from_base58(own.peer_id).to_bytes()
         self.view = View()
-        self._declared: dict[str, tuple[Member, float]] = {}  # by peer id: what the view is made of
-        self._assumed = set[str]()  # of those, what stands there until the DHT tells more
-        self._was_at: tuple[int, float] | None = None  # a round of this peer, and when; None: none yet
-        self._is_at = (-1, 0.0)  # the same, later
+        # by peer id: the declarations in the view, and their expiry
+        self._declared: dict[str, tuple[Member, float]] = {}
+        self._assumed = set[str]()  # those taken over from the previous process, until the DHT confirms them
+        self._was_at: tuple[int, float] | None = None  # the base of `furthest`: a round and its time
+        self._is_at = (-1, 0.0)  # the next base
         self._read_at = float("-inf")
-        self.is_doubted = False  # a round has lacked somebody: the view may be older than what others see
-        self._vanished: dict[str, tuple[Member, float]] = {}  # by peer id; when its declaration has expired
+        self.is_doubted = False  # a round lacked a member, so the view may be outdated
+        self._vanished: dict[str, tuple[Member, float]] = {}  # by peer id, with the time of expiry
         self._reunion = Reunion(dht)
         self._declared_at = float("-inf")
-        self._took_s = 0.0  # to declare this peer
-        self._expires_at = 0.0  # DHT time; of the last declaration
-        self._held_until = 0.0  # the same, of the last one that the DHT holds
+        self._took_s = 0.0  # duration of the last store
+        self._expires_at = 0.0  # DHT time at which the last declaration expires
+        self._held_until = 0.0  # the same for the last declaration that the DHT accepted
         self._renewing: asyncio.Task[None] | None = None
         self._declaring: asyncio.Task[None] | None = None
         self._reading: asyncio.Task[View] | None = None
 
     async def join(self, from_round: int, *, began_as: str = "") -> View:
-        """Declare this peer, and go on doing so every few seconds for as long as this process lives: it ends with the
-        training process, however long that evaluates or saves between two local steps."""
+        """Declares this peer, and renews the declaration every few seconds.
+
+        The renewal does not depend on local steps, so a peer stays a member during a long evaluation or save.
+        """
         self.own = replace(self.own, from_round=from_round, round=from_round - 1, began_as=began_as)
         self._was_at = self._is_at = (from_round, monotonic())
         await self._declare()
@@ -116,14 +122,14 @@ class Membership:
         return await self.read()
 
     async def join_again(self, *, called: int, began_as: str, before: Sequence[Member] = ()) -> int:
-        """Declare a peer that was declared by another process, which has died.
+        """Declares this peer again after its previous network process has died.
 
         Args:
             called: the latest round to which this peer was called.
-            before: the members that the other process saw.
+            before: the members that the previous process knew.
 
         Returns:
-            The first round in which it counts. While what was declared for it holds, the others have never left it out.
+            The first round in which the peer takes part. That is the next round if its old declaration is still valid.
         """
         expires_at = get_dht_time() + MEMBER_TTL_S
         self._declared = {member.peer_id: (member, expires_at) for member in before}
@@ -137,27 +143,30 @@ class Membership:
         return from_round
 
     async def leave(self) -> None:
-        """Announce the departure."""
+        """Announces the departure."""
         self.own = replace(self.own, left=True)
         if self._renewing is not None:
             self._renewing.cancel()
         await self._declare()
 
     async def tell(self, **told: Any) -> View:
-        """Declare what this peer has to tell the others, fields of a `Member`, and read what they have told."""
+        """Declares new values for these fields of `Member`, and returns a fresh view."""
         self.own = replace(self.own, **told)
         await self._declare()
         return await self.read()
 
     async def reunite(self, peer_ids: Sequence[str]) -> None:
-        """Let these nodes of the DHT know this one, and what it declares."""
+        """Reconnects to these DHT nodes and stores this peer's declaration again."""
         await self._reunion.meet(peer_ids)
         if self._renewing is not None:
             await self._declare()
 
     async def read(self) -> View:
-        """Ask the DHT for the members. Its answer lacks one, or has an earlier declaration, when a node of it has not
-        answered in time; so the latest that was seen of a member stays until it expires."""
+        """Reads the members from the DHT.
+
+        If a node times out, the answer may lack a member or hold an old declaration. So the newest declaration seen of
+        each member stays in the view until it expires.
+        """
         record = await self._dht.get(self._key, latest=True, return_future=True)
         now = get_dht_time()
         answered = {each[0].peer_id: each for each in declarations(record)}
@@ -187,44 +196,45 @@ class Membership:
         return self.view
 
     def called_by(self, peer_id: str) -> None:
-        """Who calls and is not in the view has come since: the next round reads it anew, and counts the joining
-        peer."""
+        """Marks the view as outdated if the caller is unknown, so that the next round includes the new member."""
         if peer_id not in self._declared:
             self._read_at = float("-inf")
 
     @property
     def furthest(self) -> int:
-        """The latest round in which the swarm can be. Since this peer joined, by where it was itself some minutes ago,
-        and by its own clock: nobody has gone on faster than `_MOST_PER_S` from there. All peers reckon
-        nearly alike, so that wherever one of them is taken, the others follow it. A joining peer goes by the
-        members."""
+        """The latest round that the swarm can plausibly have reached.
+
+        It is extrapolated by this peer's own clock, at the highest possible rate, from its own round some minutes ago.
+        All peers get similar limits, so they can follow any peer that was led ahead. A peer that has not joined yet
+        uses the median round of the members.
+        """
         if self._was_at is None:
             return median_round(member for member, _ in self._declared.values()) + MOST_AHEAD
         return _furthest_from(*self._was_at)
 
     def _reckon_anew(self) -> None:
-        """From a later round, but not while somebody says that it is farther than this peer would believe then: an
-        honest one that was taken there is followed as soon as this peer's clock allows it."""
+        """Moves the base of `furthest` forward, unless that would exclude a member.
+
+        An honest member that was led far ahead is thus followed as soon as this peer's clock allows it.
+        """
         is_over = self._was_at is not None and monotonic() > self._is_at[1] + _ANEW_S
         if is_over and all(member.round <= _furthest_from(*self._is_at) for member, _ in self._declared.values()):
             self._was_at, self._is_at = self._is_at, (self.own.round, monotonic())
 
     @property
     def is_isolated(self) -> bool:
-        """Whether this peer sees nobody, where several were lately that have not said goodbye: then this peer was cut
-        off, not they."""
+        """Whether all other members, at least two, vanished recently. Then this peer is probably the one cut off."""
         return len(self.view.present) <= 1 and len(self._vanished) >= _SEVERAL
 
     @property
     def silent(self) -> tuple[str, ...]:
-        """Names of the members whose declaration has expired lately without a goodbye: dead, or about to be back. An
-        index may be another peer's by now."""
+        """The names of members that vanished recently without leaving, unless another peer has their index now."""
         names = {member.name for member, _ in self._vanished.values()}
         return tuple(sorted(names - {member.name for member in self.view.present}))
 
     @property
     def is_superseded(self) -> bool:
-        """Whether another process is this peer by now: this one was taken for dead."""
+        """Whether a replacement has taken this peer's index, because this peer was considered dead."""
         return any(
             member.peer_index == self.own.peer_index and member.incarnation > self.own.incarnation
             for member in self.view.members
@@ -232,20 +242,20 @@ class Membership:
 
     @property
     def has_expired(self) -> bool:
-        """Whether the others leave this peer out, because the DHT has not taken its declaration for too long."""
+        """Whether the DHT has accepted no declaration for so long that the others leave this peer out."""
         return self._held_until < get_dht_time()
 
     async def at_round(self, round: int, *, local_step: int, summary: bytes = b"") -> View:
-        """The view for a round that begins now; the last one if the DHT is slow.
+        """Returns the view for a round that begins now, or the previous view if the DHT is slow.
 
         This peer's own progress is declared in the background.
 
         Args:
-            summary: of this peer's parameters; for consensus control, which sees nothing in an old view.
+            summary: of this peer's parameters, for consensus control, which needs a fresh view in every round.
         """
         if self._renewing is not None and self._renewing.done():
-            self._renewing.result()  # raises what has ended it: the others would take this peer for dead
-        if self.own.round < self.own.from_round and round > self.furthest:  # in a run that goes on; no call leads there
+            self._renewing.result()  # raises the error that stopped the renewals
+        if self.own.round < self.own.from_round and round > self.furthest:  # only a resumed run starts there
             self._was_at = self._is_at = (round, monotonic())
         self.own = replace(self.own, round=round, local_step=local_step, summary=summary)
         age_s = monotonic() - self._read_at
@@ -262,12 +272,12 @@ class Membership:
 
     @property
     def stretch(self) -> int:
-        """Consensus control: how many intervals the swarm lets pass between two rounds."""
+        """The interval multiplier that the swarm's consensus control has chosen."""
         others = (member for member in self.view.present if member.peer_id != self.own.peer_id)
         return View((*others, self.own)).stretch
 
     def control_consensus(self) -> None:
-        """Once a round: adapt what this peer proposes."""
+        """Updates this peer's proposal. Call it once per round."""
         if self._control is not None:
             self._control.begin(self.view.distance, present=self.stretch)
             self.own = replace(self.own, stretch=self._control.proposal)
@@ -282,20 +292,20 @@ class Membership:
             expiration_time=expires_at,
             return_future=True,
         )
-        if was_taken:  # as the last node to answer says: one that refuses hides nobody, see `read`
+        if was_taken:  # only the last node's answer; `read` finds out whether another node stored it
             self._held_until = max(self._held_until, expires_at)
         self._declared_at, self._took_s = started, monotonic() - started
 
     @property
     def _ttl_s(self) -> float:
-        """Slow is not dead: where it takes long to declare oneself, a declaration holds longer."""
+        """The lifetime of a declaration. It grows with the time that a store takes, so that slow peers stay members."""
         return min(MEMBER_TTL_S + _CHANCES * self._took_s, _OWN_LONGEST_S)
 
     async def _renew(self) -> None:
         for turn in itertools.count(1):
             await asyncio.sleep(REDECLARE_S)
             self._reunion.call_some()
-            if monotonic() - self._declared_at > REDECLARE_S / 2:  # else a round has done so
+            if monotonic() - self._declared_at > REDECLARE_S / 2:  # otherwise a round has just declared it
                 await self._declare()
             if turn % _SETTINGS_TURNS == 0:
                 every_s, num_members = _SETTINGS_TURNS * REDECLARE_S, len(self.view.present)
@@ -303,5 +313,5 @@ class Membership:
 
 
 def _furthest_from(round: int, at: float) -> int:
-    """The latest round in which a swarm can be that was in this one then, by the monotonic clock."""
+    """Returns the latest round that a swarm can have reached if it was in `round` at the monotonic time `at`."""
     return round + MOST_AHEAD + int(_MOST_PER_S * (monotonic() - at))

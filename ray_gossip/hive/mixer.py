@@ -1,4 +1,4 @@
-"""What a round sends, and what it makes of the group's mean. No network here."""
+"""Prepares a state for the all-reduce, and turns the group's mean into an update. Uses no network."""
 
 from __future__ import annotations
 
@@ -14,17 +14,20 @@ from ray_gossip.hive.compression import CODECS, LARGEST_HALF
 from ray_gossip.mixing import OuterMomentum, Sketch
 
 NO_ANCHOR = -1
-# Of an anchor's norm. An exact round leaves peers apart by 1e-11 to 2e-8 of it, for x + (mean - x) is rounded otherwise
-# in each; what differs by more is another anchor.
+# Relative to the norm. After an exact round, peers differ by 1e-11 to 2e-8 of it, because each rounds x + (mean - x)
+# differently. A larger difference means different reference parameters.
 _SAME_ANCHOR = 1e-5
 
 
 class Mixer:
-    """Codec, anchor, outer momentum: the state that averaging keeps from round to round, one per peer.
+    """Holds the averaging state that one peer keeps between rounds: reference parameters and outer momentum.
+
+    Reference parameters are parameters on which the whole swarm once agreed. int8 compression sends the difference from
+    them.
 
     Args:
-        num_parameters: the first so many elements of a state are parameters that train. Only these get an outer step,
-            and only these travel compressed: eight or sixteen bits do not hold every running variance.
+        num_parameters: the leading elements of a state that are trainable parameters. Only these get an outer step and
+            are compressed, because 8 or 16 bits cannot hold every running variance.
     """
 
     def __init__(self, gossip: GossipConfig, *, num_parameters: int) -> None:
@@ -34,7 +37,7 @@ class Mixer:
         self.anchor_id = NO_ANCHOR
 
     def start(self, state: torch.Tensor, *, is_founder: bool) -> None:
-        """Remember where the swarm starts. Founders start from the same parameters, so these are a shared anchor."""
+        """Starts outer momentum at `state`. Initial peers share this state, so it also becomes their reference."""
         if self._gossip.outer != "none":
             self._outer = OuterMomentum(
                 state[: self._num_parameters].numpy(),
@@ -46,14 +49,14 @@ class Mixer:
             self.set_anchor(state)
 
     def keep(self, out: torch.Tensor) -> None:
-        """Copy all that counts in later rounds into `out`, float32 [num_kept]."""
+        """Copies the state that later rounds depend on into `out`, float32 [num_kept]."""
         if out.numel():
             out[0] = float(self._anchor is not None)
             for there, here in zip(self._split(out), self._arrays(), strict=True):
                 there.copy_(here)
 
     def restore(self, kept: torch.Tensor) -> None:
-        """Go on as the one did that has kept this. After `start`."""
+        """Loads the state that `keep` has written. Call it after `start`."""
         if kept.numel():
             if kept[0] and self._anchor is None:
                 self._anchor = torch.empty(self._num_parameters)
@@ -66,19 +69,21 @@ class Mixer:
         return [*([] if self._anchor is None else [self._anchor]), *outer]
 
     def _split(self, kept: torch.Tensor) -> list[torch.Tensor]:
-        """One for each of the arrays: an anchor, when there is one, has its place at the end."""
+        """Returns the views into `kept` that correspond to `_arrays`. The reference parameters are stored last."""
         arrays = kept[1:].split(self._num_parameters) if self._num_parameters else []
         num_outer = 0 if self._outer is None else 2
         return [*([] if self._anchor is None else [arrays[-1]]), *arrays[:num_outer]]
 
     @property
     def takes_anchors(self) -> bool:
-        """The states on which the swarm agrees count in later rounds."""
+        """Whether later rounds depend on the last state on which the swarm agreed."""
         return self._outer is not None or self._gossip.compression == "int8"
 
     def set_anchor(self, state: torch.Tensor) -> None:
-        """From now on differences are taken from this state, which the whole swarm has just agreed on. Its id follows
-        from its values, so that peers that did not agree do not share it."""
+        """Makes `state`, on which the swarm has just agreed, the new reference.
+
+        The id is derived from the values, so peers that did not agree get different ids.
+        """
         if self._gossip.compression == "int8":
             self._anchor = state[: self._num_parameters].clone()
             self.anchor_id = anchor_id(self._anchor)
@@ -86,8 +91,7 @@ class Mixer:
             self._outer.restart(state[: self._num_parameters].numpy())
 
     def refusal(self, state: torch.Tensor) -> Cause | None:
-        """Why this state cannot travel, if it cannot: 16 bits would clip it, and 8 bits need those while there is no
-        common anchor."""
+        """Returns a cause if float16 would clip the parameters. int8 falls back on float16, so the same applies."""
         if self._gossip.compression == "none" or not self._num_parameters:
             return None
         low, high = torch.aminmax(state[: self._num_parameters])
@@ -95,12 +99,13 @@ class Mixer:
         return Cause(Code.OUT_OF_RANGE, f"{LARGEST_HALF:g}: {largest:.3g}") if largest > LARGEST_HALF else None
 
     def outgoing(self, state: torch.Tensor, *, exact: bool, anchors: frozenset[int], begin: int = 0) -> list[Segment]:
-        """What to put into the all-reduce, one after the other, and how each travels; none is empty.
+        """Returns the non-empty segments to send, each with its codec.
 
         Args:
-            state: or a piece of it, which begins at `begin`.
-            exact: this round becomes the next anchor, so nothing may be lost.
-            anchors: ids of the groupmates' anchors. Without a common one, 8 bits would be on raw parameters: 16 then.
+            state: the state, or the fragment of it that starts at `begin`.
+            exact: disables compression, because the result becomes the next reference.
+            anchors: the reference ids of the group. Unless all are equal, int8 falls back on float16, because 8 bits
+                are too coarse for raw parameters.
         """
         num_parameters = self._num_parameters_of(state, begin)
         parameters, others = state[:num_parameters], state[num_parameters:]
@@ -118,12 +123,14 @@ class Mixer:
     def change(
         self, state: torch.Tensor, difference: torch.Tensor, *, alpha: float, plain: bool, begin: int = 0
     ) -> None:
-        """Turn a group's mean minus the state, or minus the piece of it that begins at `begin`, into what to add to it.
-        `plain`: no outer step."""
+        """Turns `difference`, the group's mean minus `state`, into the update of the state, in place.
+
+        Both may be fragments that start at `begin`. `plain` skips the outer step.
+        """
         if self._outer is None or plain:
             if alpha != 1.0:
                 difference *= alpha
-        elif np.isfinite(difference.numpy()).all():  # else anchor and velocity stay as they were
+        elif np.isfinite(difference.numpy()).all():  # a non-finite mean must not enter the outer momentum
             num_parameters = self._num_parameters_of(state, begin)
             own, change = state[:num_parameters].numpy(), difference[:num_parameters].numpy()
             change[:] = self._outer.step(own + change, begin=begin) - own
@@ -133,8 +140,11 @@ class Mixer:
 
 
 def anchor_id(anchor: torch.Tensor) -> int:
-    """The same on peers whose anchors differ by rounding only, and on no others: four random projections, rounded. One
-    in a hundred times or less, rounding makes a difference: then 16 bits serve until the next anchor."""
+    """Returns an id that is equal for reference parameters that differ only by rounding.
+
+    It hashes four rounded random projections. In at most 1 % of cases, rounding still changes the id, and the peers
+    then use float16 until the next reference.
+    """
     sketch = Sketch(anchor.numel(), dim=4)(anchor.numpy())
     step = _SAME_ANCHOR * 2.0 ** np.rint(np.log2(max(float(np.linalg.norm(sketch)), 1e-30)))
     rounded = np.rint(sketch / step).astype(np.int64)

@@ -1,12 +1,12 @@
-"""The engine `hivemind`: `hivemind.Optimizer(use_local_updates=True)` as shipped, only observed.
+"""`engine=hivemind`: runs an unmodified `hivemind.Optimizer(use_local_updates=True)` and observes its rounds.
 
-What hivemind does is left as it is; the subclasses here write down what a round really received, which hivemind itself
-only logs. The founders' barrier and the final rounds are those of the engine `gossip`: hivemind has neither.
-An averager that is killed in an all-reduce leaves a lock held, for which its peer then waits.
+The subclasses here only record what each round received, which hivemind merely logs. The start barrier and the final
+rounds come from the `gossip` engine, because hivemind has neither. An averager that is killed during an all-reduce
+leaves a lock held, which blocks its peer.
 
-Its options are those that its documentation and its own tests have for small swarms on a fast network, but for one:
-`delay_state_averaging` is off. A local update waits for a round in the background anyway, and the progress tracker
-takes that wait for progress of the others: the next round is then due at once, and so on after every local step.
+The options follow hivemind's documentation and tests for small swarms on a fast network, except that
+`delay_state_averaging` is off. A local update waits for a background round anyway, and the progress tracker mistakes
+that wait for progress of the others, which makes a round due after every local step.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import multiprocessing
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, AsyncIterator, ClassVar  # noqa: UP035 - hivemind knows an RPC's stream by this one only
+from typing import Any, AsyncIterator, ClassVar  # noqa: UP035 - hivemind recognizes streaming RPCs by this type
 
 import hivemind
 from hivemind.averaging.control import StepControl
@@ -40,15 +40,15 @@ from ray_gossip.hive.patches import EndsItsRounds
 from ray_gossip.records import Outcome, Record, RoundReport
 
 _MATCHMAKING_S = 3.0  # as in hivemind's quickstart
-_BYTES_PER_S = 100e6 / 8  # of a network, as in hivemind's example
-# hivemind is made for intervals of minutes, and by default looks at the swarm's progress every 0.5 to 10 s, for the
-# first time after 3 s. These are the values of its own tests of short runs.
+_BYTES_PER_S = 100e6 / 8  # network speed, as in hivemind's example
+# hivemind's defaults suit intervals of minutes: it reads the swarm's progress every 0.5 to 10 s, first after 3 s. These
+# values come from its own tests of short runs.
 _REFRESH_S = {"min_refresh_period": 0.1, "default_refresh_period": 0.2, "max_refresh_period": 0.5}
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Observed:
-    """One round, written down in the averager process."""
+    """The measurements of one round, taken in the averager process."""
 
     wall_time: float
     peer_ids: tuple[str, ...]
@@ -61,18 +61,18 @@ class _Observed:
 
 @dataclass
 class _Traffic:
-    """Counts what a peer sends."""
+    """Counts the bytes that a peer sends."""
 
     bytes_sent: int = 0
 
     def take(self) -> int:
-        """Bytes since the last take."""
+        """Returns the bytes since the previous call."""
         taken, self.bytes_sent = self.bytes_sent, 0
         return taken
 
 
 class _CountedStub:
-    """A groupmate's stub; counts the parts that it is sent."""
+    """Wraps a groupmate's stub and counts the bytes of the parts sent to it."""
 
     def __init__(self, stub: Any, traffic: _Traffic) -> None:
         self._stub, self._traffic = stub, traffic
@@ -93,11 +93,11 @@ async def _counted(
 
 
 class _ObservedAverager(AlwaysForked, EndsItsRounds, TrainingStateAverager):
-    """hivemind's averager, which also says what each round received, and sent."""
+    """hivemind's averager, extended to report what each round received and sent."""
 
     _rpc_handlers = None
     _stub_type = None
-    _traffic: ClassVar = _Traffic()  # of this process, which has one averager
+    _traffic: ClassVar = _Traffic()  # per process; each has one averager
 
     @classmethod
     def get_stub(cls, p2p: P2P, peer: PeerID, *, namespace: str | None = None) -> Any:
@@ -114,7 +114,7 @@ class _ObservedAverager(AlwaysForked, EndsItsRounds, TrainingStateAverager):
         await super()._step(step=step, future_for_init=future_for_init)
         error = None if step.cancelled() else step.exception()
         if step.weight == 0 or (step.cancelled() and self._group is None):
-            return  # a round scheduled ahead, of which hivemind takes nothing: it gave it up, or keeps others company
+            return  # a pre-scheduled round that hivemind cancelled or joined only to assist others
         peer_ids = self._group.peer_ids if self._group is not None else (self.peer_id,)
         self.observed.put(
             _Observed(
@@ -142,7 +142,7 @@ class _ObservedAverager(AlwaysForked, EndsItsRounds, TrainingStateAverager):
 
 
 class _ObservedOptimizer(hivemind.Optimizer):
-    """hivemind's optimizer with that averager, which also says how long local steps stood still."""
+    """hivemind's optimizer with the observed averager. It also measures how long a round blocks local steps."""
 
     blocked_s = 0.0  # in the last round
 
@@ -174,7 +174,7 @@ class HivemindEngine:
 
     def __init__(self, config: Config, ends: GossipEngine, identity: PeerIdentity) -> None:
         self.config, self._ends, self._identity, self.peer_index = config, ends, identity, identity.peer_index
-        self.members: tuple[int, ...] | None = None  # hivemind says nothing of them
+        self.members: tuple[int, ...] | None = None  # hivemind does not expose them
         guard_forks()
         quiet_hivemind()
         self._ports = Ports(config.swarm.port_range)
@@ -193,10 +193,10 @@ class HivemindEngine:
         self._optimizer: _ObservedOptimizer | None = None
 
     def attach(self, state: TrainingState) -> None:
-        """Wrap the trainer's optimizer. hivemind runs one optimizer step with zero gradients here, as shipped."""
+        """Wraps the trainer's optimizer. hivemind runs one optimizer step with zero gradients here."""
         gossip, batch_size = self.config.gossip, self.config.data.batch_size * self.config.train.accumulate
         matchmaking_s = gossip.matchmaking_s or _MATCHMAKING_S
-        round_s = matchmaking_s + 2 * self._averaged_bytes / _BYTES_PER_S  # which hivemind advises to double
+        round_s = matchmaking_s + 2 * self._averaged_bytes / _BYTES_PER_S  # hivemind advises a timeout of twice this
         if gossip.group_size > 1:
             self._optimizer = state.optimizer = _ObservedOptimizer(
                 dht=self.dht,
@@ -208,12 +208,12 @@ class HivemindEngine:
                 # hivemind counts the swarm's samples: this is `steps` local steps of every peer
                 target_batch_size=batch_size * gossip.fixed_steps * self.config.swarm.num_peers,
                 matchmaking_time=matchmaking_s,
-                # also how long the last peer stands still in a round from which all others have left
+                # This also limits how long the last peer blocks in a round after all others have left.
                 averaging_timeout=min(gossip.allreduce_s, 2 * round_s),
                 shutdown_timeout=1.0,
                 tracker_opts=_REFRESH_S,
                 averager_opts={
-                    # else a peer that is late by a round stays so, and takes the next one for due after every step
+                    # Otherwise a peer that is one round late stays late, and finds a round due after every step.
                     "sync_epoch_when_averaging": True,
                     "target_group_size": gossip.group_size,
                     "min_group_size": gossip.min_group_size,
@@ -224,33 +224,33 @@ class HivemindEngine:
         self._ends.attach(state)
 
     def join(self, *, founders: int, local_step: int = 0, has_taken_over: bool = False) -> None:
-        """As GossipEngine.join; the rounds are hivemind's own, which count from 0."""
+        """Joins like `GossipEngine.join`. hivemind's own rounds always count from 0."""
         view = self._ends.join(founders=founders, local_step=local_step, has_taken_over=has_taken_over)
         self._names = exchange_names(self.dht, self.run_id, self.peer_index, count=len(view.members), within_s=5.0)
-        if self._optimizer is not None:  # its clock has run since `attach`: the wait for others is no slow local step
+        if self._optimizer is not None:  # restart its clock, so that the wait for others is not taken for a slow step
             self._optimizer.tracker.report_local_progress(self._optimizer.local_epoch, samples_accumulated=0)
 
     def join_running(self, *, own_step: int | None = None) -> int:
-        """hivemind's own way to join is by its progress tracker, and knows no rounds."""
+        """Raises UserError: hivemind joins through its progress tracker, which has no round numbers."""
         raise UserError("engine=hivemind cannot join a running swarm here; use engine=gossip")
 
     def finish_round(self, local_step: int, *, within_s: float) -> list[RoundReport]:
-        """Leave hivemind's rounds as it does itself: they end within a local step."""
+        """Shuts hivemind's optimizer down and returns its last reports. Its rounds end within a local step."""
         return [*self.after_step(local_step), *self._end_rounds(local_step, cancels=within_s < float("inf"))]
 
     def restore(self, local_step: int, why: str) -> list[RoundReport]:
-        """hivemind's own way to take over a model is by its progress tracker."""
-        raise UserError("engine=hivemind takes over nobody's model here; use engine=gossip")
+        """Raises UserError: hivemind downloads models only through its progress tracker."""
+        raise UserError("engine=hivemind cannot restore a diverged peer; use engine=gossip")
 
     def tell_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
-        """There are no external peers."""
+        """Does nothing, because this engine has no external peers."""
 
     def external_records(self) -> list[Record]:
-        """There are no external peers."""
+        """Returns no records, because this engine has no external peers."""
         return []
 
     def after_step(self, local_step: int) -> list[RoundReport]:
-        """The rounds that hivemind has ended since the last call."""
+        """Returns reports of the rounds that hivemind has ended since the last call."""
         self._ends.network.signals.stepped(0.0)
         self._ends.network.check()
         if dead := self._network.dead:
@@ -262,12 +262,12 @@ class HivemindEngine:
         return self._reports(self._optimizer, local_step)
 
     def finish(self, local_step: int) -> FinalResult:
-        """Mix to agreement as the engine `gossip` does."""
+        """Runs the final rounds of the `gossip` engine."""
         reports = self.finish_round(local_step, within_s=float("inf"))
         return dataclasses.replace(self._ends.finish(local_step), reports=reports)
 
     def shutdown(self) -> None:
-        """Leave the swarm and end both averager processes."""
+        """Leaves the swarm and ends the processes of both engines."""
         self._end_rounds(0, cancels=True)
         self._ends.shutdown()
         stop_dht(self.dht)
@@ -278,7 +278,7 @@ class HivemindEngine:
         if optimizer is None or not optimizer.is_alive():
             return []
         if cancels and optimizer.scheduled_state is not None:
-            optimizer.scheduled_state.cancel()  # or its shutdown waits for the round, as long as averaging_timeout
+            optimizer.scheduled_state.cancel()  # otherwise the shutdown waits up to averaging_timeout for the round
             optimizer.scheduled_state = None
         optimizer.shutdown()
         return self._reports(optimizer, local_step)

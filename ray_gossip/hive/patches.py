@@ -1,36 +1,6 @@
-"""Defects of hivemind 1.1, fixed.
+"""Workarounds for defects of hivemind 1.1. Each public function or class describes the defect that it fixes.
 
-`ControlClient` reads all answers of the libp2p daemon in one task. An answer that comes in the moment in which its call
-is given up (a time-out on a busy machine) finds a cancelled future: the task dies of `InvalidStateError`, unseen, and
-from then on the process neither gets an answer nor hears a request, for ever. No subclass of ours can reach it: it is
-fixed where hivemind is imported. It also keeps the task of each request that was given up while it was answered, or
-that nobody answers, for as long as the process lives.
-
-`use_relay=False` is not heard by libp2p's daemon: `-relay=0` changes none of its defaults, by which each peer relays
-streams between strangers, and spends 0.3 s of CPU and 30 MB on a table of the world's networks. A file of settings is
-heard.
-
-The daemon dials from the port at which it listens. Two peers that dial each other at once then have one connection that
-both have begun (TCP's simultaneous open), in which no handshake succeeds, and neither dials again for 5 s. On one
-machine that hardly happens; with 20 ms between the peers it cost up to a sixth of the rounds.
-
-A peer may name a new id in each of its requests to the DHT, or that of another. All are kept: some hundreds of one
-peer's crowd out all others, and what is stored goes nowhere.
-
-An answer of the DHT may name any number of nodes near a key: all are read and sorted, at every question. A question may
-name one record any number of times: the answer has it as often.
-
-A store of the DHT keeps a line for every time that something is sent to it, until that would have expired: a record
-that comes again and again fills the memory. And who sends a peer's last declaration but one once more has the last one
-forgotten when that expires. What has expired under a key is kept until somebody asks for that key.
-
-The message of a stream may be as long as its sender says, and take as long: it is kept in memory until it is whole.
-
-An averager that is shut down in the middle of an all-reduce takes the future of that all-reduce for the all-reduce: it
-ends with a traceback, and its groupmates hear nothing. With a traceback ends one, too, whose daemon has died.
-
-A part whose group is unknown waits until the next group is complete: it may be of that one. If its group has ended, its
-sender waits for a peer that already waits for this sender, in the next round, until the patience of one is over.
+They patch hivemind when `ray_gossip.hive` is imported, because subclasses cannot reach these places.
 """
 
 from __future__ import annotations
@@ -43,7 +13,7 @@ from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
 from time import monotonic
-from typing import Any, AsyncIterator  # noqa: UP035 - hivemind knows an RPC's stream by this one only
+from typing import Any, AsyncIterator  # noqa: UP035 - hivemind recognizes streaming RPCs by this type
 from uuid import UUID
 
 from hivemind.averaging.group_info import GroupInfo
@@ -57,23 +27,23 @@ from hivemind.utils.timed_storage import TimedStorage
 
 from ray_gossip.hive.streams import until_closed
 
-_MOST_BYTES = 2**22  # of a message; a part has 512 KB
-_MESSAGE_S = 60.0  # from its first byte to its last
-_MOST_FOUND, _MOST_STORED = 64, 1000  # keys of a request to the DHT; a peer of ours has one, and four for a new node
-_FEW = 100  # lines of a store that need no clearing
+_MOST_BYTES = 2**22  # per message; a part has 512 KB
+_MESSAGE_S = 60.0  # timeout from the first byte of a message to its last
+_MOST_FOUND, _MOST_STORED = 64, 1000  # keys per DHT request; our peers send one, or four to a new node
+_FEW = 100  # stale heap entries that are tolerated in a store
 _TIDY_S = 5.0
-_MOST_ENDED = 200  # groups that are remembered; of the last one, or the one before, a part may still come
+_MOST_ENDED = 200  # ended groups to remember; parts may still arrive for the last two
 
 
 class _AwaitedCalls(dict[UUID, "asyncio.Future[bytes]"]):
-    """Calls by id, in which only those are found that still wait for an answer."""
+    """Pending calls by id. `in` finds only those that still wait for an answer."""
 
     def __contains__(self, call_id: object) -> bool:
         return super().__contains__(call_id) and not self[call_id].done()  # type: ignore[index]
 
 
 class _HandlerTasks(dict[UUID, "asyncio.Task[None]"]):
-    """Tasks that answer requests, by id of the call; each goes when it is done, however it has ended."""
+    """Request handlers by call id. Each task is removed when it ends, however it ends."""
 
     def __setitem__(self, call_id: UUID, task: asyncio.Task[None]) -> None:
         super().__setitem__(call_id, task)
@@ -81,36 +51,60 @@ class _HandlerTasks(dict[UUID, "asyncio.Task[None]"]):
 
 
 def patch_late_answers() -> None:
-    """From now on an answer that nobody waits for is passed over, as hivemind meant it to be, and a request that was
-    given up is forgotten."""
+    """Makes `ControlClient` ignore answers to cancelled calls, and forget cancelled requests.
+
+    It reads all answers of the libp2p daemon in one task. An answer that arrives just as its call times out finds a
+    cancelled future. The task then dies silently of `InvalidStateError`, and the process never receives another answer
+    or request. The client also leaks the task of every request that is cancelled or never answered.
+    """
     if ControlClient.__init__ is not _init:
         ControlClient.__init__ = _init
 
 
 def patch_daemons() -> None:
-    """From now on a daemon that is told to be no relay is none, and each dials from any free port."""
+    """Makes `use_relay=False` effective, and makes daemons dial from a free port.
+
+    The daemon ignores `-relay=0`, so each peer relays streams between strangers, and spends 0.3 s of CPU and 30 MB on a
+    table of the world's networks. It does obey a settings file.
+
+    By default it also dials from its listening port. Two peers that dial each other at once then get a single
+    connection (TCP simultaneous open) whose handshake fails, and neither retries for 5 s. That is rare on one machine,
+    but cost up to a sixth of the rounds at a latency of 20 ms.
+    """
     if P2P._make_process_args is not _arguments:
         P2P._make_process_args = staticmethod(_arguments)
 
 
 def bound_messages() -> None:
-    """From now on a stream ends whose next message is longer than any of hivemind's or ours, or does not end."""
+    """Ends a stream whose next message is too long or too slow. hivemind buffers any length for any time."""
     P2P.receive_raw_data = staticmethod(_receive)
 
 
 def keep_one_id_of_a_peer() -> None:
-    """From now on the DHT knows each peer by one id, its latest, and nobody by that of another."""
+    """Makes the DHT keep only the latest node id of each peer, and reject the id of another peer.
+
+    A peer can name a new id in each request, and hivemind keeps them all. A few hundred of them crowd out all other
+    nodes, so that records are stored nowhere.
+    """
     DHTProtocol.update_routing_table = _update_routing_table
 
 
 def bound_answers() -> None:
-    """From now on an answer of the DHT names no more nodes than were asked for, and no record twice."""
+    """Limits the size of DHT requests and answers.
+
+    hivemind reads and sorts any number of nodes in an answer, and returns a record as often as a request names it.
+    """
     DHTProtocol.get_stub = _get_stub
     DHTProtocol.rpc_find, DHTProtocol.rpc_store = _answer_find, _answer_store
 
 
 def keep_records_until_they_expire() -> None:
-    """From now on a store of the DHT forgets each record when that expires, and the lines of earlier ones before."""
+    """Makes DHT stores drop each record exactly when it expires.
+
+    hivemind keeps a heap entry for every store until it would have expired, so a repeated record fills the memory.
+    Resending a peer's older declaration makes it drop the newer one early. And expired subkeys stay until their key is
+    read.
+    """
     TimedStorage.store = _store
     DHTLocalStorage.store_subkey = _store_subkey
 
@@ -130,7 +124,7 @@ def _store_subkey(self: DHTLocalStorage, key: Any, subkey: Any, value: bytes, ex
     if monotonic() > self.__dict__.get("tidied_at", 0.0) + _TIDY_S:
         self.tidied_at = monotonic()
         for held, _ in list(self.data.values()):
-            len(held)  # which takes out of a dictionary what has expired
+            len(held)  # drops the expired entries of a dictionary value
     was_stored: bool = _original_store_subkey(self, key, subkey, value, expiration_time)
     return was_stored
 
@@ -148,13 +142,13 @@ async def _update_routing_table(self: DHTProtocol, node_id: Any, peer_id: PeerID
 
 async def _answer_find(self: DHTProtocol, request: dht_pb2.FindRequest, context: P2PContext) -> dht_pb2.FindResponse:
     if len(request.keys) > _MOST_FOUND or len({*request.keys}) < len(request.keys):
-        raise ValueError(f"a question names at most {_MOST_FOUND} records, and each once")
+        raise ValueError(f"a request may name at most {_MOST_FOUND} keys, each only once")
     return await _original_find(self, request, context)
 
 
 async def _answer_store(self: DHTProtocol, request: dht_pb2.StoreRequest, context: P2PContext) -> dht_pb2.StoreResponse:
     if len(request.keys) > _MOST_STORED:
-        raise ValueError(f"{len(request.keys):,} records at once, and {_MOST_STORED:,} are the most")
+        raise ValueError(f"{len(request.keys):,} records in one request exceed the limit of {_MOST_STORED:,}")
     return await _original_store_all(self, request, context)
 
 
@@ -163,7 +157,7 @@ def _get_stub(self: DHTProtocol, peer: PeerID) -> _Asks:
 
 
 class _Asks:
-    """What is asked of one node."""
+    """Wraps the stub of a DHT node and truncates the node lists in its answers."""
 
     def __init__(self, stub: Any, most_nodes: int) -> None:
         self._stub, self._most_nodes = stub, most_nodes
@@ -181,13 +175,18 @@ class _Asks:
 async def _receive(reader: asyncio.StreamReader) -> bytes:
     num_bytes = int.from_bytes(await reader.readexactly(P2P.HEADER_LEN), P2P.BYTEORDER)
     if num_bytes > _MOST_BYTES:
-        raise ValueError(f"a message of {num_bytes:,} bytes is announced, and {_MOST_BYTES:,} are the most")
+        raise ValueError(f"a message of {num_bytes:,} bytes exceeds the limit of {_MOST_BYTES:,}")
     return await asyncio.wait_for(reader.readexactly(num_bytes), _MESSAGE_S)
 
 
 class EndsItsRounds:
-    """Mix-in for hivemind's averagers: a shutdown cancels the all-reduces that run, and parts for one that has ended
-    are refused at once."""
+    """A mix-in for hivemind's averagers: a shutdown cancels running all-reduces, and late parts are refused at once.
+
+    Without it, a shutdown during an all-reduce mistakes the future of the all-reduce for the all-reduce, so it ends
+    with a traceback and the groupmates are not told. A shutdown after the daemon has died also ends with a traceback.
+    And a part for an ended group waits for the next group, whose members are waiting for its sender, until one side
+    times out.
+    """
 
     def __init__(self, *args: Any, **options: Any) -> None:
         self._ended_groups: deque[bytes] = deque(maxlen=_MOST_ENDED)
@@ -219,7 +218,7 @@ class EndsItsRounds:
         for future in list(averager._running_groups.values()):
             if future.done() and not future.cancelled():
                 future.result().finalize(cancel=True)
-        with contextlib.suppress(OSError, P2PDaemonError, asyncio.TimeoutError):  # a daemon that is gone calls nobody
+        with contextlib.suppress(OSError, P2PDaemonError, asyncio.TimeoutError):  # the daemon may be dead
             await asyncio.wait_for(averager.remove_p2p_handlers(averager._p2p, namespace=averager.prefix), timeout)
 
 
@@ -236,15 +235,14 @@ def _init(self: Any, *args: Any, **options: Any) -> None:
     self._pending_calls, self._handler_tasks = _AwaitedCalls(), _HandlerTasks()
 
 
-# go-libp2p's. Off, because two peers that dial each other from the ports at which they listen share one connection that
-# both began, and fail. That rules out hole punching through home routers.
+# A setting of go-libp2p; see `patch_daemons`. Turning it off rules out hole punching through home routers.
 _SAME_PORT = "LIBP2P_TCP_REUSEPORT"
 _NO_RELAY = Path(__file__).with_name("p2pd.json")
 _original_arguments = P2P._make_process_args
 
 
 def _arguments(*words: Any, relay: bool, **options: Any) -> list[str]:
-    os.environ.setdefault(_SAME_PORT, "false")  # the daemon is about to be started, with this environment
+    os.environ.setdefault(_SAME_PORT, "false")  # the daemon is about to start and inherits this
     settings = {} if relay else {"f": _NO_RELAY}
     found: list[str] = _original_arguments(*words, relay=relay, **settings, **options)
     return found

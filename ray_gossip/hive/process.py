@@ -62,10 +62,10 @@ from ray_gossip.linux import end_of
 from ray_gossip.records import Record
 from ray_gossip.secret_file import keep_for_neighbours
 
-SILENT_S = 15.0  # a DHT process or daemon that does not answer for so long hangs; others see this peer expire by then
-_TICK_S = 0.5  # between two signs of life
-_LONGEST_MEETING_S = 600.0  # mostly the interval of the first member ends a meeting
-_SHUTDOWN_S = 1.0  # a killed process leaves nothing behind either
+SILENT_S = 15.0  # a DHT process or daemon that is silent this long is hung; the declaration expires by then
+_TICK_S = 0.5  # between two heartbeats
+_LONGEST_MEETING_S = 600.0  # usually the first member's interval ends a meeting earlier
+_SHUTDOWN_S = 1.0  # may be short, because a kill cleans up just as well
 _DYING_S = 0.2  # a dying child loses its sockets a moment before it is seen dead
 _MOST_THREADS = 20_000  # two for each groupmate; they are started as needed
 
@@ -76,7 +76,7 @@ def serve(wire: Wire, *, folder: str | None = None) -> None:
     """Serves the training process at the other end of the wire until one of the two ends. Never returns.
 
     Args:
-        folder: for sockets and temporary files. Whoever has forked this process removes it.
+        folder: for sockets and temporary files. The fork server removes it.
     """
     if folder is not None:
         keep_files_in(folder)
@@ -86,7 +86,7 @@ def serve(wire: Wire, *, folder: str | None = None) -> None:
         os.dup2(stderr, 2)
         os.close(stderr)
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
-        signal.signal(number, signal.SIG_IGN)  # the training process handles them, and ends this one in order
+        signal.signal(number, signal.SIG_IGN)  # the training process handles them and shuts this one down
     sys.excepthook = _ignore_lost_connections
     go_to_background()
     torch.set_num_threads(1)  # more would spin on the cores that training needs
@@ -96,17 +96,17 @@ def serve(wire: Wire, *, folder: str | None = None) -> None:
     with contextlib.suppress(EOFError, OSError):  # the training process is gone
         wire.send((os.getpid(), folder))
         NetworkServer(wire, folder=folder).run()
-    os._exit(0)  # the kernel ends what this process has forked
+    os._exit(0)  # the kernel kills the children of this process
 
 
 def _ignore_lost_connections(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-    """multiprocessing prints a trace when a child dies while it is passed a file. `_watch` reports that death."""
+    """Hides the trace that multiprocessing prints when a child dies while receiving a file. `_watch` reports it."""
     if not issubclass(kind, (ConnectionError, EOFError)):
         sys.__excepthook__(kind, error, trace)
 
 
 class NetworkServer:
-    """Its public methods below `run` are the commands that `Network.call` names.
+    """Executes the commands of `Network.call`, which are the public methods below `run`.
 
     A command that runs in the event loop returns a value or raises `SwarmError`. Any other error ends this process,
     and the client starts a new one.
@@ -117,7 +117,7 @@ class NetworkServer:
         self._dht: Any = None
         self._children: NetworkProcesses | None = None
         self._averager: GossipAverager | None = None
-        # The loop holds tasks, and hivemind its futures, by weak references: a waiting command would be collected.
+        # asyncio and hivemind hold only weak references, so a waiting command would be garbage collected.
         self._running: set[Future[None]] = set()
         self._model_requests: dict[int, Future[StateTransfer]] = {}
         self._numbers = itertools.count()
@@ -186,7 +186,7 @@ class NetworkServer:
         return PeerIdentity(peer_id=peer_id, place=place, secret=listen.secret, multiaddrs=multiaddrs)
 
     def open(self, memory_file: int, *, shape: StateShape, own: Member) -> None:
-        """Maps the shared memory, starts the event loop, and answers other peers from now on."""
+        """Maps the shared memory, starts the event loop, and begins to answer other peers."""
         gossip = self._config.gossip
         self._shape, self._mixer = shape, Mixer(gossip, num_parameters=shape.num_parameters)
         self._memory = Memory(shape.size, num_kept=num_kept(gossip, shape.num_parameters), file=memory_file)
@@ -228,7 +228,7 @@ class NetworkServer:
         return await self._membership.join_again(called=called, began_as=began_as, before=before)
 
     async def start_anew(self, is_founder: bool) -> None:
-        """Restarts outer momentum at the snapshot, which now holds another peer's model.
+        """Restarts outer momentum from the snapshot, which now holds another peer's model.
 
         Args:
             is_founder: the whole swarm starts from this model, so it also serves as reference parameters.
@@ -263,7 +263,7 @@ class NetworkServer:
         return await fetch(asked, stub=self._stub, size=self._shape.size, layout=self._shape.layout, rest_id=rest_id)
 
     async def neighbours(self, known: tuple[str, ...]) -> Neighbours:
-        """Returns the other members and the addresses of those that are connected. Dials `known` if none is."""
+        """Returns the other members and the addresses of the connected ones. Dials `known` if none is connected."""
         others = [member for member in self._membership.view.present if member.peer_id != self._membership.own.peer_id]
         found = await where_listen(self._p2p, {member.peer_id for member in others})
         if not found and (there := await dial(self._p2p, known)):
@@ -273,7 +273,7 @@ class NetworkServer:
     async def tell_driver(self, record: bytes) -> None:
         """Sends a record of this external peer to one of the driver's peers. It is lost if none can be reached."""
         self._untold.append(record)
-        async with self._telling:  # keeps the order; an earlier call may have taken this record along
+        async with self._telling:  # keeps the order; an earlier call may already have sent this record
             told, self._untold = self._untold, []
             for member in self._membership.view.present:
                 if told and member.peer_index < self._settings.num_peers:
@@ -282,7 +282,7 @@ class NetworkServer:
                         return
 
     async def take_external_records(self) -> list[Record]:
-        """Returns what external peers have sent this one for the driver since the last call."""
+        """Returns the records that external peers have sent for the driver since the last call."""
         return self._external.take(self._membership.view)
 
     # ---- the event loop -------------------------------------------------------------------------------------------
@@ -372,7 +372,7 @@ class NetworkServer:
     async def _stop_answering(self, averager: GossipAverager) -> None:
         for command in list(self._running):
             command.cancel()
-        with contextlib.suppress(OSError, P2PDaemonError):  # a dead daemon calls nobody
+        with contextlib.suppress(OSError, P2PDaemonError):  # a dead daemon delivers no requests anyway
             await averager.remove_p2p_handlers(self._p2p, namespace=self._settings.run_id)
         self._connections.close()
         self._ended.set()
@@ -397,7 +397,7 @@ class NetworkServer:
             try:
                 file, reply = packed(reply.value), Reply(reply.number)
             except (OSError, RuntimeError) as error:
-                reply = Reply(reply.number, error=SwarmError(f"there is no room for a copy of the model: {error}"))
+                reply = Reply(reply.number, error=SwarmError(f"not enough memory for a copy of the model: {error}"))
         with contextlib.suppress(OSError):  # the client is gone, and this process is about to end
             self._wire.send(reply, file=file)
         if file is not None:
@@ -415,7 +415,7 @@ class NetworkServer:
         return GossipAverager.get_stub(self._p2p, _parse_peer_id(peer_id), namespace=self._settings.run_id)
 
     def _on_call(self, stage: Stage) -> Cause | None:
-        """Tells the training process that a groupmate has begun a round. Returns why it cannot come soon, if so."""
+        """Passes a groupmate's call on to the training process. Returns a cause if this peer cannot come soon."""
         if stage.is_final or stage.round in (self._rendezvous.round, self._signals.begun):
             return None
         self._signals.call(stage.round)
@@ -425,7 +425,7 @@ class NetworkServer:
     # ---- this peer's model, for joining peers ---------------------------------------------------------------------
 
     def _request_model(self) -> Future[StateTransfer]:
-        """One request serves all who ask until it is answered: initial peers may all ask the first one at once."""
+        """Asks the training process for its model. Concurrent downloads share one request, and so one copy."""
         if (pending := next(iter([*self._model_requests.values()]), None)) is not None:
             return pending
         number, future = next(self._numbers), Future[StateTransfer]()
@@ -441,7 +441,7 @@ class NetworkServer:
         try:
             future.set_result(opened(file, is_read_only=True))
         except pickle.UnpicklingError:  # tensors of a library that this process does not have
-            future.set_exception(SwarmError("its model or its optimizer holds what is no plain tensor"))
+            future.set_exception(SwarmError("its model or optimizer holds objects that are not plain tensors"))
 
     # ---- health ---------------------------------------------------------------------------------------------------
 
@@ -456,7 +456,7 @@ class NetworkServer:
 
     def _watch(self, children: NetworkProcesses) -> None:
         """Ends this process when the DHT process, the daemon or the training process dies."""
-        try:  # the wire does not show it: children of the training process may hold the other end
+        try:  # the socket may stay open, because children of the training process inherit it
             trainer = end_of(self._wire.other[0])
         except ProcessLookupError:
             os._exit(0)

@@ -1,4 +1,4 @@
-"""How a group meets for a round: over the connections of its members, or in a meeting that one of them leads."""
+"""How a group forms for a round: by a ready check over open connections, or in a meeting at its leader."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from ray_gossip.gossip.round_types import Stage
 
 
 class ReadyCheck:
-    """Of one peer, at one stage after the other.
+    """Forms a group without a leader: each member tells the others over its open connections that it is ready.
 
     Args:
         own: this peer's id.
-        at: the latest stage at which this peer is, or was.
-        tell: sends a connected peer a message.
-        on_call: told the later stage for which another peer is ready; says why this one cannot come soon, if it cannot.
+        at: returns this peer's current or latest stage.
+        tell: sends a message to a connected peer.
+        on_call: called when another peer is ready for a later stage. Returns a cause if this peer cannot come soon.
     """
 
     def __init__(
@@ -37,14 +37,13 @@ class ReadyCheck:
         on_call: Callable[[Stage], Cause | None],
     ) -> None:
         self._own, self._at, self._tell, self._on_call = own, at, tell, on_call
-        self._ready: dict[str, Ready] = {}  # by peer: what it said last
-        self._wanted: Ready | None = None  # what this peer waits for now
-        self._others: frozenset[str] = frozenset()  # of whom
+        self._ready: dict[str, Ready] = {}  # the latest message of each peer
+        self._wanted: Ready | None = None  # the message that this peer is waiting for
+        self._others: frozenset[str] = frozenset()  # the peers that must send it
         self._ended: asyncio.Future[bool] | None = None
 
     async def all_ready(self, stage: Stage, group: Sequence[str], *, anchor: int, within_s: float) -> Gathering | None:
-        """Tell the group, whose members are all connected, that this peer is ready, and wait until they are; None: one
-        of them is not."""
+        """Announces that this peer is ready and waits for its groupmates. Returns None if one of them is not ready."""
         digest = hashlib.blake2b(stage.key_of(group).encode(), digest_size=16).digest()
         self._wanted = wanted = Ready(stage, digest, anchor)
         self._others = frozenset(group) - {self._own}
@@ -70,7 +69,7 @@ class ReadyCheck:
         return Gathering(digest, tuple(order), {}, frozenset({anchor, *(each.anchor for each in said if each)}))
 
     def hear(self, peer: str, said: Ready | None) -> None:
-        """What a connected peer tells; None: the connection to it is lost."""
+        """Handles a message from a connected peer. None means that the connection was lost."""
         wanted = self._wanted if peer in self._others else None
         if said is None or not said.is_ready:
             if peer in self._ready and (said is None or said.group == self._ready[peer].group):
@@ -90,7 +89,7 @@ class ReadyCheck:
             self._tell(peer, said._replace(is_ready=False))
 
     def _compare(self) -> None:
-        """End the wait where all are ready, or one is for something else."""
+        """Ends the wait if all groupmates are ready, or if one is ready for another stage or group."""
         if self._wanted is None:
             return
         said = [self._ready[other] for other in self._others if other in self._ready]
@@ -104,24 +103,24 @@ class ReadyCheck:
             self._ended.set_result(is_complete)
 
 
-ANSWER_S = 5.0  # a living peer answers a call that needs no waiting within this time, on busy cores too
-_PROBE_ANSWER_S = 1.0  # a missing member that does not answer so soon is asked again: it may be busy
-_SILENT_ANSWER_S = 0.5  # of one that was silent the last time: it need not be waited for again
-_LEADER_ANSWER_S = 2.0  # a leader that does not answer so soon is replaced
-_READY_S = 1.0  # connected groupmates wait so long for each other before they look who is missing
-_TOLD = 2  # others, picked at random, that a peer tells of a round when it first hears of it
-_BACK_S = 8.0  # for which a final round waits for a member whose network process has died: another takes its place
-_MOST_LED, _MOST_OF_ONE = 100, 8  # open meetings that callers have opened, and one caller, who is at one of them
-_MOST_KEPT = 4000  # with those that have ended
-_MORE = 64  # of a group may be twice as many as this peer knows of, and so many more: views differ
-_ID_BYTES = 64  # of a group
-_NEVER = 2**60  # a round, or a stage of one, that nobody reaches
-_KEPT_S = 60.0  # an ended meeting is remembered for latecomers this much longer than it takes
+ANSWER_S = 5.0  # a live peer answers a non-blocking RPC within this time, even on busy cores
+_PROBE_ANSWER_S = 1.0  # a missing member that takes longer may be busy, and is asked again
+_SILENT_ANSWER_S = 0.5  # shorter timeout for a peer that was silent last time
+_LEADER_ANSWER_S = 2.0  # a leader that takes longer is replaced
+_READY_S = 1.0  # timeout of the ready check, after which the group meets at its leader
+_TOLD = 2  # random peers to notify when this peer first hears of a round
+_BACK_S = 8.0  # how long a final round waits for a member whose network process restarts
+_MOST_LED, _MOST_OF_ONE = 100, 8  # open meetings: in total, and opened by one caller
+_MOST_KEPT = 4000  # ended meetings that are remembered
+_MORE = 64  # views differ, so a group may have twice the known members plus this many
+_ID_BYTES = 64  # maximum length of a group id
+_NEVER = 2**60  # a round or stage that no peer reaches
+_KEPT_S = 60.0  # an ended meeting is remembered this long for late peers
 GONE = (P2PDaemonError, P2PHandlerError, ConnectionError)
 
 
 class Stub(Protocol):
-    """What another peer's averager answers to."""
+    """The RPCs of another peer that a rendezvous calls."""
 
     async def rpc_meet(self, request: JoinRequest, timeout: float | None = None) -> MessageFromLeader: ...
 
@@ -132,7 +131,7 @@ class NoMeeting(Exception):
     """This peer's group could not meet.
 
     Args:
-        causes: by the peer id of the member that prevented it.
+        causes: keyed by the peer id of the member that prevented the meeting.
     """
 
     def __init__(self, causes: dict[str, Cause]) -> None:
@@ -141,18 +140,18 @@ class NoMeeting(Exception):
 
 
 class Rendezvous:
-    """The meetings that one peer attends and leads.
+    """Attends and leads the meetings of one peer.
 
     Args:
-        peer_id: this peer's, base58.
-        schema_hash: of the tensors that are averaged; nobody waits for peers that average others.
-        cap_s: the longest that a meeting of this stage waits for those that it has called.
-        stub: how to call another peer.
-        others: peer ids of the swarm, this peer's among them or not.
-        on_call: told the stage to which a groupmate calls this peer; says why it cannot come soon, if it cannot.
-        furthest: the latest round to which one peer can call this one.
-        is_connected: whether there is a connection to this peer: then it is there, as far as anybody can tell.
-        tell: sends such a peer a message of the ready check.
+        peer_id: this peer's id, in base58.
+        schema_hash: identifies the averaged tensors. Peers with another hash are not waited for.
+        cap_s: returns how long a meeting of this stage may wait for called members.
+        stub: returns the RPC stub of a peer.
+        others: returns the peer ids of the swarm, with or without this peer.
+        on_call: called when a groupmate calls this peer to a stage. Returns a cause if this peer cannot come soon.
+        furthest: returns the latest round to which this peer accepts a call.
+        is_connected: returns whether a direct connection to a peer is open, in which case it is presumed alive.
+        tell: sends a message of the ready check to a connected peer.
     """
 
     def __init__(
@@ -174,29 +173,29 @@ class Rendezvous:
         self._ready_check = ReadyCheck(peer_id, at=lambda: self._stage, tell=tell, on_call=self._is_called)
         self.hear = self._ready_check.hear
         self._key = ""
-        self._has_met = False  # the meeting at this stage is over for this peer
-        self._open: dict[str, Meeting] = {}  # led here, by key; some of them may have ended
-        self._ended: dict[str, Meeting] = {}  # the first at the front
+        self._has_met = False  # this peer's meeting at the current stage is over
+        self._open: dict[str, Meeting] = {}  # meetings that this peer leads, by key; some may have ended
+        self._ended: dict[str, Meeting] = {}  # oldest first
         self._heard_of = -1  # the latest round that is known to have begun
         self._spreading: set[asyncio.Task[None]] = set()
-        self._silent: set[str] = set()  # peers that have let a call go unanswered, and have not been heard of since
+        self._silent: set[str] = set()  # peers that left a call unanswered and have sent nothing since
 
     @property
     def round(self) -> int:
-        """The round at which this peer is."""
+        """This peer's current round."""
         return self._stage.round
 
     def go_to(self, stage: Stage, group: Sequence[str]) -> None:
-        """From now on others hear that this peer is at this stage, in this group."""
+        """Sets the stage and the group that this peer reports when others ask."""
         self._stage, self._key, self._has_met = stage, stage.key_of(group), False
 
     def has_ended(self, *, is_last: bool = False) -> None:
-        """This peer comes to no later stage of the round at which it is; if that is its last, to none at all."""
-        if is_last or not self._stage.is_final:  # else those who count other members must hear that, and try again
+        """Marks the current round as over for this peer. With `is_last`, it will come to no further round."""
+        if is_last or not self._stage.is_final:  # else peers with another view must learn that, and retry
             self.go_to(Stage(is_final=True, round=_NEVER) if is_last else self._stage._replace(position=_NEVER), ())
 
     async def attend(self, stage: Stage, group: Sequence[str], arrival: Arrival) -> Gathering:
-        """Meet at the first leader in the group's order that answers; waits as long as the meeting does.
+        """Forms the group, by a ready check if possible, else at the first leader that answers.
 
         Args:
             group: peer ids, in the order in which they serve as leader.
@@ -250,7 +249,7 @@ class Rendezvous:
         try:
             ended, _ = await asyncio.wait({answering}, timeout=_LEADER_ANSWER_S)
             if not ended and self._is_connected(leader) and not await self._can_lead(leader, stage, request.group_key):
-                raise ConnectionError("the leader is connected, and stands still")
+                raise ConnectionError("the leader is connected but does not answer")
             return _gathering(await answering, group)
         except Malformed:
             raise NoMeeting({leader: Cause(Code.BAD_ANSWER)}) from None
@@ -261,10 +260,10 @@ class Rendezvous:
             answering.cancel()
 
     async def answer_meet(self, request: JoinRequest, caller: str) -> MessageFromLeader:
-        """A groupmate comes to a meeting that this peer leads; the answer names those that average together.
+        """Adds a groupmate to a meeting that this peer leads, and answers with the members that will average.
 
         Raises:
-            ValueError: it averages another model, is not expected here, or says nothing that can be understood.
+            ValueError: the caller has another model, is not in the group, or sent a malformed request.
         """
         if request.schema_hash != self._schema_hash:
             raise ValueError(f"{caller} {Code.OTHER_MODEL}")
@@ -280,10 +279,10 @@ class Rendezvous:
         return MessageFromLeader(code=BEGIN_ALLREDUCE, group_id=found.group_id, gathered=[to_wire(told)])
 
     def answer_coming(self, request: JoinRequest, caller: str, *, has_left: bool) -> MessageFromLeader:
-        """Whether this peer is still coming to the meeting `group_key`; it may be called to it."""
+        """Answers whether this peer is still coming to the meeting `group_key`. The request may also call it there."""
         self._silent.discard(caller)
         said = from_wire(Asking, request.gather)
-        leads = False  # for this caller
+        leads = False
         if has_left:
             answer = Answer(Cause(Code.HAS_LEFT))
         elif request.schema_hash != self._schema_hash:
@@ -296,7 +295,7 @@ class Rendezvous:
     def _own_answer(self, stage: Stage, key: str, calls: bool) -> Answer:
         if self._stage > stage:
             if self._stage.is_final:
-                if calls and stage.round <= self._furthest():  # others whom this peer can tell may train
+                if calls and stage.round <= self._furthest():  # other peers may still be training, so spread the call
                     self._hear_of(stage)
                 return Answer(Cause(Code.IS_DONE))
             return Answer(Cause(Code.AHEAD), self._stage.round)
@@ -310,15 +309,17 @@ class Rendezvous:
         return Answer()
 
     def _is_called(self, stage: Stage) -> Cause | None:
-        """A connected groupmate is ready for this later stage."""
+        """Handles a connected groupmate that is ready for a later stage."""
         return self._on_call(stage) if stage.round <= self._furthest() else Cause(Code.OTHER_VIEW)
 
     def _hear_of(self, stage: Stage, *, but: Collection[str] = ()) -> None:
-        """A round has begun: the meeting calls this peer's group to it, and this peer a few others, who do the same.
-        Else groups of slow peers would never be called, and meet so seldom that the swarm falls apart.
+        """Notifies a few random peers that a round has begun. They do the same, so the news spreads by gossip.
+
+        A meeting calls only its own group. Without this, groups of slow peers would never be called, and would average
+        so rarely that the swarm drifts apart.
 
         Args:
-            but: peers that hear of it anyway.
+            but: peers that learn of the round anyway.
         """
         if not stage.is_final and self._heard_of < stage.round:
             self._heard_of = stage.round
@@ -329,14 +330,14 @@ class Rendezvous:
                 task.add_done_callback(self._spreading.discard)
 
     async def _tell(self, peer_id: str, stage: Stage) -> None:
-        with contextlib.suppress(asyncio.TimeoutError):  # an epidemic needs no single one of its messages
+        with contextlib.suppress(asyncio.TimeoutError):  # gossip tolerates lost messages
             await self._ask(peer_id, stage, "", within_s=_PROBE_ANSWER_S, calls=True)
 
     def _leads(self, key: str) -> bool:
         return key in self._open and not self._open[key].has_ended
 
     def _make_room(self, caller: str) -> None:
-        """For a meeting that a caller opens, or this peer itself, for which there is always room. Raises ValueError."""
+        """Drops old meetings. Raises ValueError if a remote caller would exceed the limits on open meetings."""
         for key in [key for key, meeting in self._open.items() if meeting.has_ended]:
             self._ended[key] = self._open.pop(key)
         while self._ended:
@@ -349,7 +350,7 @@ class Rendezvous:
             raise ValueError("too many meetings are open here")
 
     def _meeting(self, stage: Stage, group: Sequence[str], *, caller: str = "") -> Meeting:
-        """The meeting of this group, opened by the first to come; ended ones stay a while for latecomers."""
+        """Returns the meeting of this group, and opens it for the first arrival. Late peers get the ended meeting."""
         key = stage.key_of(group)
         meeting = self._open.get(key) or self._ended.get(key)
         if meeting is None or meeting.is_deserted:
@@ -364,7 +365,7 @@ class Rendezvous:
                 except asyncio.TimeoutError:
                     if was_silent:
                         return Answer(Cause(Code.SILENT))
-                    raise  # frozen or only busy: to a peer that waits for it there is no difference
+                    raise  # it may be hung or only busy, so the meeting asks again
 
             earlier = frozenset(group[: group.index(self._peer_id)])
             back_s = _BACK_S if stage.is_final else 0.0
@@ -381,10 +382,10 @@ class Rendezvous:
         return answer.cause is None or answer.cause.code not in (Code.UNREACHABLE, Code.OTHER_MODEL, Code.BAD_ANSWER)
 
     async def _ask(self, peer_id: str, stage: Stage, key: str, *, within_s: float, calls: bool = False) -> Answer:
-        """Whether this peer is coming.
+        """Asks a peer whether it is coming.
 
         Raises:
-            asyncio.TimeoutError: no answer, though its machine did not refuse the call.
+            asyncio.TimeoutError: the peer did not answer, although its machine accepted the connection.
         """
         if peer_id == self._peer_id:
             return self._own_answer(stage, key, calls)
@@ -406,9 +407,9 @@ def _only(answer: MessageFromLeader) -> bytes:
 
 
 def _gathering(answer: MessageFromLeader, group: Sequence[str]) -> Gathering:
-    """What the leader of a meeting of this group answers. Raises Malformed."""
+    """Parses the leader's answer. Raises Malformed if it does not fit the group."""
     said = from_wire(Gathered, _only(answer))
     named = {*said.present, *said.absent} | ({said.moved_to} if said.moved_to else set())
     if not named <= {*group} or len({*said.present}) < len(said.present) or len(answer.group_id) > _ID_BYTES:
-        raise Malformed("it names others than the group")
+        raise Malformed("the answer names peers outside the group")
     return Gathering(answer.group_id, said.present, said.absent, frozenset(said.anchors), said.ahead, said.moved_to)

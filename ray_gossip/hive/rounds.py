@@ -30,9 +30,9 @@ from ray_gossip.mixing.schedule import group_of, radices
 from ray_gossip.records import Outcome
 from ray_gossip.tensor_memory import is_finite
 
-_LEAST_S = 5.0  # a machine may stand still for a second or two
-_SLACK = 4.0  # times the slowest of the recent ones
-_ENOUGH = 3  # of which a deadline is learned
+_LEAST_S = 5.0  # a machine may stall for a second or two
+_SLACK = 4.0  # times the slowest recent all-reduce
+_ENOUGH = 3  # all-reduces needed to learn a deadline
 _KEPT = 16
 
 
@@ -41,8 +41,8 @@ class Rounds:
 
     Args:
         snapshot: float32 [size], the state before a round.
-        delta: float32 [size], where what a round adds is left.
-        num_parameters: the first so many elements are parameters.
+        delta: float32 [size], receives the change that a round computes.
+        num_parameters: the leading elements that are parameters.
         match: hivemind's own matchmaking, for `gossip.schedule=hivemind`.
     """
 
@@ -83,10 +83,10 @@ class Rounds:
         """Runs one round on the snapshot. If the outcome is `averaged`, `delta` holds what to add to the model.
 
         Args:
-            round: its number; final rounds count from 0 again.
+            round: final rounds count from 0 again.
             wait_s: how long to wait for groupmates that are late.
-            interval_s: until this peer's next round is due. If this round is already over, the peer waits so long for
-                the swarm's next one before it calls others to it.
+            interval_s: the time until this peer's next round is due. If this round is already over, the peer waits that
+                long in the swarm's next round before it calls the others.
         """
         sent_before, processor_s = self._group_mean.bytes_sent, time.process_time()
         snapshot = self._snapshot
@@ -96,7 +96,7 @@ class Rounds:
             declared = summary(snapshot[: self._num_parameters].numpy(), before)
         run = RoundSoFar(self._membership.own.peer_index, round=round, wait_s=wait_s, is_final=is_final)
         outcome: Outcome = "averaged"
-        change: NDArray[np.float64] | None = None  # a sketch of it
+        change: NDArray[np.float64] | None = None  # a sketch of the delta
         try:
             while change is None:
                 try:
@@ -144,8 +144,7 @@ class Rounds:
         )
 
     async def _view(self, run: RoundSoFar, local_step: int, summary: bytes) -> View:
-        """Returns the members that count in this round. A peer that the swarm has left behind by rounds catches up
-        first."""
+        """Returns the members for this round. A peer that is several rounds behind skips to the swarm's round."""
         if run.is_final:
             return self._membership.view
         view = await self._membership.at_round(run.round, local_step=local_step, summary=summary)
@@ -157,21 +156,22 @@ class Rounds:
     async def _change(
         self, view: View, snapshot: torch.Tensor, sketch: NDArray[np.float64], weight: float, run: RoundSoFar
     ) -> NDArray[np.float64]:
-        """Run all stages of a round, and write what to add to the parameters into `delta`; returns a sketch of that.
+        """Runs all stages of a round, writes the change of the state into `delta`, and returns a sketch of it.
 
         Args:
             sketch: of the snapshot.
 
         Raises:
-            NoRound: it has ended without averaging.
+            NoRound: the round ended without averaging.
             Behind: this peer came too late.
         """
-        if self._membership.has_expired and not run.is_final:  # they would hear its calls all the same, and begin
+        # the others do not see this peer, but would follow its calls
+        if self._membership.has_expired and not run.is_final:
             raise NoRound("alone", Cause(Code.EXPIRED))
         members = [each for each in view.at(run.round, is_final=run.is_final) if run.is_final or not each.is_done]
         resting = [each for each in view.at(run.round) if each.is_done and not run.is_final]
         run.resting = [Cause(Code.IS_DONE, peer_index=each.peer_index) for each in resting]
-        if self._membership.own.left:  # as this round began
+        if self._membership.own.left:  # it left just as this round began
             raise NoRound("alone", Cause(Code.HAS_LEFT, peer_index=self._membership.own.peer_index))
         indices = {member.peer_id: member.peer_index for member in members}
         is_exact = run.is_final or self._is_exact(run.round)
@@ -201,7 +201,7 @@ class Rounds:
             out = total if index == 0 else torch.empty_like(total)
             self._signals.reduce(begins=True)
             try:
-                # of several all-reduces each but the first would need the weights of whole groups
+                # Exact rounds are unweighted: later stages would need the weights of whole groups.
                 run.causes += await self._group_mean.difference(
                     gathering, state, 1.0 if is_exact else weight, indices, out=out, exact=is_exact, begin=begin
                 )
@@ -209,7 +209,7 @@ class Rounds:
                 run.allreduce_s += time.monotonic() - started
             if index > 0:
                 total += out
-            if needs_state:  # of a large model, each copy counts
+            if needs_state:  # avoids a needless copy of a large model
                 state = own + total
         self._mixer.change(own, total, alpha=1.0 if is_exact else self._gossip.alpha, plain=is_exact, begin=begin)
         change = self._sketch_of(self._delta)
@@ -222,7 +222,8 @@ class Rounds:
     def _sketch_of(self, state: torch.Tensor) -> NDArray[np.float64]:
         """Returns a sketch of the parameters, which is finite only if the whole state is.
 
-        Statistics are left out because they have any scale, and momentum because it stays noisy when peers are near.
+        Running statistics are left out because their scale is arbitrary, and momentum because it stays noisy even when
+        peers agree.
         """
         found = self._sketch(state[: self._num_parameters].numpy())
         return found if is_finite(state[self._num_parameters :]) else np.full_like(found, np.nan)
@@ -236,7 +237,7 @@ class Rounds:
         return self._gossip.exact_every > 0 and (round + 1) % self._gossip.exact_every == 0
 
     def _schedules(self, run: RoundSoFar, num_members: int) -> list[tuple[str, int]]:
-        """Returns the schedule of each stage, and the round number to ask it for."""
+        """Returns the schedule of each stage, and the round number to pass to it."""
         if run.is_final:
             return [("all", run.round)]
         if self._is_exact(run.round):
@@ -292,16 +293,16 @@ class Rounds:
             cross_every=self._gossip.cross_every,
         )
         group = [members[i].peer_id for i in chosen]
-        first = turn % len(group)  # so that no peer leads every meeting
+        first = turn % len(group)  # the leader rotates
         return group[first:] + group[:first]
 
 
 class GroupMean:
-    """Computes the mean of a group that has met, or the causes why there is none.
+    """Runs the all-reduce of a group that has met, and turns its failures into causes.
 
     Args:
         own: this peer's id.
-        gossip: `robust`, `weight_by_samples`, and the longest that an all-reduce may take.
+        gossip: provides `robust`, `weight_by_samples` and the time limits.
         threads: for the all-reduce, two for each groupmate.
     """
 
@@ -323,13 +324,15 @@ class GroupMean:
         exact: bool,
         begin: int = 0,
     ) -> Causes:
-        """Write the difference between the group's mean and `state` into `out`. Returns the groupmates whose
-        states are far from the others. Raises NoRound.
+        """Writes the group's mean minus `state` into `out`. Returns a cause for each outlier in the group.
 
         Args:
-            state: [size], or a piece of it, which begins at `begin`.
+            state: [size], or the fragment of it that starts at `begin`.
             indices: peer id -> peer index.
-            exact: nothing is compressed.
+            exact: disables compression.
+
+        Raises:
+            NoRound: the all-reduce did not complete.
         """
         segments = self._mixer.outgoing(state, exact=exact, anchors=gathering.anchors, begin=begin)
         num_bytes = sum(len(values) * codec.bytes_each for values, codec in segments)
@@ -373,17 +376,17 @@ class GroupMean:
 
     def _longest_s(self, sent_bytes: float, *, exact: bool) -> float:
         longest_s = self._gossip.longest_s(sent_bytes)
-        if exact:  # the whole state, uncompressed; and in a group of all each sends up to twice as much as in a pair
+        if exact:  # the whole state travels uncompressed, and a large group sends up to twice as much as a pair
             times = 2 * self._gossip.fragments * SMALLER[self._gossip.compression]
             longest_s = max(longest_s, times * self._gossip.allreduce_s)
         return longest_s
 
 
 class Deadline:
-    """Learns from earlier all-reduces how long one may stand still.
+    """Learns from recent all-reduces how long one may go without progress.
 
     Args:
-        cap_s: the longest, and the one that counts until enough all-reduces have ended.
+        cap_s: the upper limit, which also applies until enough all-reduces have finished.
     """
 
     def __init__(self, cap_s: float) -> None:
@@ -391,16 +394,16 @@ class Deadline:
         self._recent: deque[tuple[float, int]] = deque(maxlen=_KEPT)  # seconds, bytes
 
     def of(self, num_bytes: int) -> float:
-        """In seconds, for an all-reduce of so many bytes: more bytes than before take longer."""
+        """Returns the deadline in seconds for an all-reduce of `num_bytes`."""
         if len(self._recent) < _ENOUGH:
             return self._cap_s
         slowest_s = max(seconds * max(1.0, num_bytes / before) for seconds, before in self._recent)
         return min(self._cap_s, max(_LEAST_S, _SLACK * slowest_s))
 
     def met(self, seconds: float, num_bytes: int) -> None:
-        """An all-reduce of so many bytes has ended after so long."""
+        """Records a finished all-reduce."""
         self._recent.append((seconds, max(1, num_bytes)))
 
     def missed(self) -> None:
-        """The deadline has passed: what was learned is no longer true, it may be the network that became slower."""
+        """Forgets the recent durations after a timeout, because the network may have become slower."""
         self._recent.clear()

@@ -1,8 +1,10 @@
-"""What a joining peer downloads: the averaged state of a peer, the rest of its model, and what its averaging and its
-optimizer remember, in chunks, and a digest of it all. The rest comes last, and goes to those alone that have another.
+"""Transfers a model to a joining peer, in chunks with a checksum.
 
-hivemind serialises everything before it sends the first byte, and gives that 2.5 s. Here the first message goes out at
-once, and what counts is progress: however large a model is, a joining peer waits as long as chunks go on coming.
+The order is: the averaged state, the averaging state, the optimizer's state, and last the non-averaged tensors, which
+the receiver skips if it has the same.
+
+hivemind serializes everything before it sends the first byte, and allows 2.5 s for that. Here the first message goes
+out at once, and the receiver waits as long as chunks keep arriving, however large the model is.
 """
 
 from __future__ import annotations
@@ -32,18 +34,20 @@ from ray_gossip.tensor_memory import bytes_of
 
 _CHUNK_BYTES = 2**19
 _DIGEST_BYTES = 16
-_COPIES = b"copies"  # what a donor says until it has a copy of its model
-_CURRENT = 3  # donors that are asked for a current model before one that stands still will do
-_PROGRESS_S = 30.0  # from chunk to chunk: a donor that is silent for longer is given up
-_LONGEST_S = 600.0  # for a donor to have its model copied
-_LEAST_PER_S = 20_000.0  # bytes, after that: one that is slower is given up, too
-_QUANTIZED = ("quint8", "qint8", "qint32", "quint4x2", "quint2x4")  # no plain numbers
+_COPIES = b"copies"  # keep-alive message while the donor copies its model
+_CURRENT = 3  # donors to ask for a current model before an old one is accepted
+_PROGRESS_S = 30.0  # timeout between two chunks
+_LONGEST_S = 600.0  # timeout for the donor's copy
+_LEAST_PER_S = 20_000.0  # bytes per second; a slower donor is dropped
+_QUANTIZED = ("quint8", "qint8", "qint32", "quint4x2", "quint2x4")  # not plain numbers
 
 
 async def send(model: Future[StateTransfer], *, layout: str) -> AsyncIterator[averaging_pb2.DownloadData]:
-    """The messages of a donor; that it is at it until it has its model, for which its trainer must end a local step and
-    copy all of it. Nothing is said while the future is not running: its training process has not heard of it, and may
-    be stopped."""
+    """Yields the messages of a donor.
+
+    While the training process finishes its step and copies the model, it yields keep-alive messages. It yields none
+    until the future is running, because the training process may be stopped.
+    """
     copied = asyncio.wrap_future(model)
     while not (await asyncio.wait({copied}, timeout=_PROGRESS_S / 6))[0]:
         if model.running():
@@ -75,15 +79,15 @@ async def send(model: Future[StateTransfer], *, layout: str) -> AsyncIterator[av
 async def fetch(
     asked: Sequence[str], *, stub: Callable[[str], Any], size: int, layout: str, rest_id: str = ""
 ) -> StateTransfer | str:
-    """The model of one of these peers, of one that trains if possible; else why nobody gave any.
+    """Returns the model of one of these peers, preferably a current one, or the reason why none sent any.
 
     Args:
-        rest_id: of the rest that this peer has: the same need not come.
+        rest_id: the digest of this peer's non-averaged tensors, which are skipped if the donor's are the same.
 
     Raises:
-        SwarmError: all of them average other tensors.
+        SwarmError: all of the peers average different tensors.
     """
-    why, others = "nobody is there", dict[str, SwarmError]()
+    why, others = "no other peer was found", dict[str, SwarmError]()
     tries = [(peer_id, False) for peer_id in asked[:_CURRENT]] if len(asked) > 1 else []
     for peer_id, takes_old in [*tries, *((peer_id, True) for peer_id in asked)]:
         try:
@@ -98,7 +102,7 @@ async def fetch(
             continue
         if state_transfer is not None:
             return state_transfer
-        why = "it shares none yet"
+        why = "it does not share its model yet"
     if others and others.keys() == {*asked}:
         raise next(iter(others.values()))
     return why
@@ -107,7 +111,7 @@ async def fetch(
 def _in_words(error: BaseException) -> str:
     text = str(error) or type(error).__name__
     if isinstance(error, P2PHandlerError):
-        return text.partition(": ")[2] or text  # before it, who was asked
+        return text.partition(": ")[2] or text  # drops the prefix that names the callee
     return "could not be reached" if isinstance(error, GONE) else text
 
 
@@ -119,17 +123,17 @@ async def receive(
     rest_id: str = "",
     takes_old: bool = False,
 ) -> StateTransfer | None:
-    """What a donor sends; None when it shares nothing.
+    """Reads a model from a donor's messages. Returns None if the donor shares none.
 
     Args:
-        takes_old: an old model is better than none.
+        takes_old: accept the last snapshot of a stalled donor.
 
     Raises:
-        StandsStill: its model is an old one.
-        SwarmError: it averages other tensors.
-        Damaged: what came is not what it sent.
-        EOFError: it ended in the middle.
-        asyncio.TimeoutError: it has fallen silent, or is too slow to be waited for.
+        StandsStill: the model is old.
+        SwarmError: the donor averages different tensors.
+        Damaged: the data is corrupt or cannot be held.
+        EOFError: the stream ended early.
+        asyncio.TimeoutError: the donor is silent or too slow.
     """
     try:
         head = await _first(messages)
@@ -138,17 +142,17 @@ async def receive(
     try:
         offered = from_wire(Offered, head.metadata)
     except Malformed as error:
-        raise Damaged(f"what came of its model is none: {error}") from None
+        raise Damaged(f"the header of its model is invalid: {error}") from None
     if (offered.num_elements, offered.layout) != (size, layout):
         theirs = offered.num_elements
         other = f"{theirs:,} elements, this peer has {size:,}" if theirs != size else "other tensors"
         raise SwarmError(f"the swarm averages {other}: use the same model, with the same parts frozen")
     if not (offered.is_current or takes_old):
-        raise StandsStill(f"its trainer stands still, at local step {offered.local_step}")
+        raise StandsStill(f"its training has stalled at local step {offered.local_step}")
     is_known = bool(rest_id) and offered.rest_id == rest_id
     coming = () if is_known else offered.rest
     if coming is None:
-        raise Damaged("its machine has no memory left for a copy of what is frozen in its model, and is other here")
+        raise Damaged("its machine has no memory left for a copy of its frozen tensors, which differ from this peer's")
     _check_room([*offered.memory, *coming], more_bytes=4 * (size + offered.num_kept))
     state, kept, memory, rest = torch.empty(size), torch.empty(offered.num_kept), _empty(offered.memory), _empty(coming)
     digest, began, num_bytes = hashlib.blake2b(digest_size=_DIGEST_BYTES), monotonic(), 0
@@ -159,11 +163,11 @@ async def receive(
                 raise Damaged(f"a part of its model has {len(payload)} bytes, not {chunk.nbytes}")
             num_bytes += len(payload)
             if monotonic() - began > _PROGRESS_S + num_bytes / _LEAST_PER_S:
-                raise asyncio.TimeoutError("its model comes too slowly")
+                raise asyncio.TimeoutError("its model arrives too slowly")
             digest.update(payload)
             chunk.copy_(torch.frombuffer(payload, dtype=chunk.dtype))
         if (await _next(messages)).metadata != digest.digest():
-            raise Damaged("what came of its model is not what it sent")
+            raise Damaged("the checksum of its model does not match")
     return StateTransfer(
         local_step=offered.local_step,
         state=state,
@@ -176,8 +180,8 @@ async def receive(
 
 
 async def _first(messages: AsyncIterator[averaging_pb2.DownloadData]) -> averaging_pb2.DownloadData:
-    """That says more than that the donor is at it."""
-    began = monotonic()  # no `wait_for` around the others: before Python 3.12, they forget now and then that it is over
+    """Returns the first message that is not a keep-alive."""
+    began = monotonic()  # no outer `wait_for`: before Python 3.12, nested ones can lose a timeout
     while (message := await asyncio.wait_for(anext(messages), _PROGRESS_S)).metadata == _COPIES:
         if monotonic() - began > _LONGEST_S:
             raise asyncio.TimeoutError("it has not copied its model in time")
@@ -188,7 +192,7 @@ async def _next(messages: AsyncIterator[averaging_pb2.DownloadData]) -> averagin
     try:
         return await asyncio.wait_for(anext(messages), _PROGRESS_S)
     except StopAsyncIteration:
-        raise EOFError("it ended in the middle") from None
+        raise EOFError("the transfer ended early") from None
 
 
 def _described(tensors: Mapping[str, Tensor]) -> tuple[Described, ...]:
@@ -198,12 +202,12 @@ def _described(tensors: Mapping[str, Tensor]) -> tuple[Described, ...]:
 
 
 def _check_room(described: Sequence[Described], *, more_bytes: int) -> None:
-    """A donor may say that anything comes. Raises Damaged."""
+    """Raises Damaged if the announced tensors have unknown types or do not fit into memory."""
     num_bytes = more_bytes
     for each in described:
         dtype = getattr(torch, each.dtype, None)
         if not isinstance(dtype, torch.dtype) or each.dtype in _QUANTIZED:
-            raise Damaged("what came of its model names types that torch does not know")
+            raise Damaged("its model has tensors of an unsupported type")
         num_bytes += math.prod(each.shape) * dtype.itemsize
     if num_bytes > (room := usage.memory()[0]):
         raise Damaged(f"its model takes {num_bytes:,} bytes, and this machine has {room:,} left")
@@ -214,5 +218,5 @@ def _empty(described: Sequence[Described]) -> dict[str, Tensor]:
 
 
 def _chunks(tensor: Tensor) -> Iterator[Tensor]:
-    """Pieces of a contiguous tensor, in order."""
+    """Returns the chunks of a contiguous tensor, in order."""
     return iter(tensor.reshape(-1).split(max(1, _CHUNK_BYTES // tensor.element_size()))) if tensor.numel() else iter(())

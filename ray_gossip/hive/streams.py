@@ -1,8 +1,8 @@
-"""How this peer answers the streams of others: parts of a round, a joining peer that asks for a model.
+"""Replaces hivemind's handler of streaming RPCs.
 
-hivemind's own way reads ahead of whoever answers, and stands still for ever where that one ends before everything has
-been read: of each round that a groupmate spoils, streams of the others stayed open, with some megabytes each, until a
-peer of which 32 were open was heard no more. It also makes a task for each message.
+hivemind reads ahead of the handler, and blocks forever if the handler ends before everything was read. Each failed
+round then left streams open, with several megabytes each, until the caller reached its limit of 32 streams and was
+refused. hivemind also creates a task per message.
 """
 
 from __future__ import annotations
@@ -21,13 +21,16 @@ _AGAIN_S = 0.1
 
 
 def end_streams_with_their_answers() -> None:
-    """From now on a stream ends when its answer does, whatever of it has not been read."""
+    """Makes each stream end with its answer, even if requests remain unread."""
     P2P._add_protobuf_stream_handler = _add_handler
 
 
 async def until_closed() -> None:
-    """For who answers, after its last word: let the caller close the stream. When the one that answers does, libp2p's
-    daemon sometimes drops what is still in flight (once in about 2,000 streams of 48 KB)."""
+    """Waits after the last answer until the caller closes the stream.
+
+    If the answering side closes it, libp2p's daemon sometimes drops data in flight (about one in 2,000 streams of 48
+    KB).
+    """
     await asyncio.sleep(_LINGER_S)  # cancelled as soon as the stream is closed
 
 
@@ -39,11 +42,11 @@ async def _add_handler(
     max_prefetch: int = 5,
     balanced: bool = False,
 ) -> None:
-    """Takes what hivemind's takes. `handler` may raise anything: its caller is told."""
+    """Registers a stream handler, with hivemind's signature. Errors of `handler` are sent to the caller."""
 
     async def answer(info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         context = P2PContext(handle_name=name, local_id=self.peer_id, remote_id=info.peer_id)
-        requests = asyncio.Queue[Any](max_prefetch)  # None: the caller has said all
+        requests = asyncio.Queue[Any](max_prefetch)  # None marks the end of the requests
         reading = asyncio.create_task(_read(reader, requests, input_protobuf_type))
         answering = asyncio.create_task(_write(handler(_until_none(requests), context), writer))
         try:
@@ -56,18 +59,18 @@ async def _add_handler(
 
 
 async def _end(*tasks: asyncio.Task[None]) -> None:
-    """Cancel them until they have ended: before Python 3.12, `wait_for` forgets a cancellation now and then."""
+    """Cancels the tasks until they have ended. Before Python 3.12, `wait_for` can swallow a cancellation."""
     left = set(tasks)
     while left:
         for task in left:
             task.cancel()
         ended, left = await asyncio.wait(left, timeout=_AGAIN_S)
         for task in ended:
-            _ = task.cancelled() or task.exception()  # whatever it is, the stream is over
+            _ = task.cancelled() or task.exception()  # marks the exception as retrieved
 
 
 async def _read(reader: asyncio.StreamReader, requests: asyncio.Queue[Any], kind: type[Any]) -> None:
-    """Until the caller closes the stream, which raises."""
+    """Reads requests until the caller closes the stream, which raises an exception."""
     while True:
         request, _ = await P2P.receive_protobuf(kind, reader)
         await requests.put(request)
@@ -84,5 +87,5 @@ async def _write(answers: AsyncGenerator[Any, None], writer: asyncio.StreamWrite
             async for answer in answers:
                 await P2P.send_protobuf(answer, writer)
     except Exception as error:
-        with contextlib.suppress(Exception):  # the stream itself may be what has failed
+        with contextlib.suppress(Exception):  # the stream itself may have failed
             await P2P.send_protobuf(RPCError(message=str(error)), writer)

@@ -1,6 +1,8 @@
-"""The swarm settings in the DHT: each member stores a copy of its own, and joining peers go by what most of them say.
-Of a record that all write, the copy that lasts longest would count: a single member could keep joining peers out for
-days."""
+"""Stores and reads the swarm settings in the DHT.
+
+Each member stores its own copy, and joining peers follow the majority. With one shared record the copy that expires
+last would win, so a single member could lock out joining peers for days.
+"""
 
 from __future__ import annotations
 
@@ -20,15 +22,15 @@ from hivemind.utils import MAX_DHT_TIME_DISCREPANCY_SECONDS, ValueWithExpiration
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import SwarmSettings
 
-SWARM_SETTINGS_KEY = "ray_gossip.swarm_settings"  # one DHT, one swarm
+SWARM_SETTINGS_KEY = "ray_gossip.swarm_settings"  # a DHT serves one swarm
 _TTL_S = 60.0
-_COPIES = 64  # of a large swarm; all that hold would be too long for one message
+_COPIES = 64  # in a large swarm; copies from all members would not fit into one message
 _POLL_S = 0.2
-_RUN_ID = re.compile(r"[\w.-]{1,200}", re.ASCII)  # which becomes the name of a folder
+_RUN_ID = re.compile(r"[\w.-]{1,200}", re.ASCII)  # restricted, because it becomes a folder name
 
 
 async def declare_swarm_settings(dht: hivemind.DHT, swarm_settings: SwarmSettings) -> None:
-    """Store this member's copy for the next minute."""
+    """Stores this member's copy for one minute."""
     await dht.store(
         SWARM_SETTINGS_KEY,
         subkey=dht.peer_id.to_bytes(),
@@ -41,16 +43,16 @@ async def declare_swarm_settings(dht: hivemind.DHT, swarm_settings: SwarmSetting
 async def renew_swarm_settings(
     dht: hivemind.DHT, swarm_settings: SwarmSettings, *, num_members: int, every_s: float
 ) -> None:
-    """Store it again, which each of so many members does so often: in a large swarm not every time."""
+    """Renews this member's copy, with a probability that keeps about `_COPIES` copies alive in a large swarm."""
     if random.random() * num_members * _TTL_S < _COPIES * every_s:
         await declare_swarm_settings(dht, swarm_settings)
 
 
 def read_swarm_settings(dht: hivemind.DHT, *, within_s: float) -> SwarmSettings:
-    """The settings of the swarm that this DHT belongs to, as most of its members have them.
+    """Returns the settings that most members of this DHT's swarm have stored.
 
     Raises:
-        SwarmError: there is none, the DHT does not answer, or it was not written by this program.
+        SwarmError: there are none, the DHT does not answer, or they are from another version.
     """
     deadline = time.monotonic() + within_s
     while not (
@@ -67,7 +69,7 @@ def read_swarm_settings(dht: hivemind.DHT, *, within_s: float) -> SwarmSettings:
 
 
 def _copies(record: ValueWithExpiration[Any] | None) -> Iterator[str]:
-    """Those that their members still renew."""
+    """Yields the stored copies, except for those with an implausibly long lifetime."""
     latest = get_dht_time() + _TTL_S + MAX_DHT_TIME_DISCREPANCY_SECONDS
     values = record.value if record is not None and isinstance(record.value, dict) else {}
     for entry in values.values():
@@ -86,10 +88,10 @@ def _read(wire: str) -> SwarmSettings | None:
 
 
 def look_up(dht: hivemind.DHT, key: str, *, within_s: float) -> ValueWithExpiration[Any] | None:
-    """What the DHT holds under a key, from any process but the averager's.
+    """Returns the DHT's record for a key. It blocks, so do not call it in the event loop.
 
     Raises:
-        SwarmError: the DHT does not answer in time; hivemind itself would wait for ever.
+        SwarmError: the DHT does not answer in time. hivemind itself would wait forever.
     """
     try:
         found: ValueWithExpiration[Any] | None = dht.get(key, latest=True, return_future=True).result(timeout=within_s)

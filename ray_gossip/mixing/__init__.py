@@ -1,4 +1,4 @@
-"""The maths of gossip rounds without a network: closed forms, spread, outer momentum, a swarm on arrays."""
+"""The maths of gossip rounds, without a network: closed forms, spread, outer momentum and simulation."""
 
 from ray_gossip.mixing.closed_form import (
     FailureMode,

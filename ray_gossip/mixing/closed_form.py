@@ -1,13 +1,13 @@
-"""What a round does to the squared spread Xi^2 = (1/N) sum ||x_i - mean||^2, in closed form.
+"""Closed forms for the effect of a round on the squared spread Xi^2 = (1/N) sum ||x_i - mean||^2.
 
 N peers (2 or more) meet in groups of M and move by alpha to their group's mean. A *contraction* is the factor of
 E[Xi^2] per round: 0 is agreement, 1 no progress, above 1 divergence. It holds for groups drawn afresh each round,
 independent of the values, every peer with the same chances: the schedule `random` when M divides N, any schedule in
 its first round.
 
-One argument covers it all. Let Q x = x - W x be what averaging takes away from the swarm (W: each peer's
-group mean). Around the swarm mean E[Q] = c I with c = (N - K) / (N - 1) for K groups, and Q Q = Q. A round
-z' = (F + G Q) z of a peer's state z (parameters, momentum, ...) therefore maps its second moments S to
+All formulas follow from one argument. Let Q x = x - W x be the part that averaging removes, where W maps each peer to
+its group mean. Around the swarm mean, E[Q] = c I with c = (N - K) / (N - 1) for K groups, and Q Q = Q. A round z' = (F
++ G Q) z of a peer's state z (parameters, momentum, ...) therefore maps its second moments S to
 
     S' = F S F^T + c (F S G^T + G S F^T + G S G^T),
 
@@ -27,11 +27,11 @@ from typing import Literal, NamedTuple
 import numpy as np
 
 FailureMode = Literal["regroup", "rest", "void", "slice"]
-"""What becomes of a round in which members fail, each independently with the same probability.
+"""How a round handles members that fail, each independently with the same probability.
 
-regroup: the survivors form new random groups of at least M. rest: the rest of each group goes on. void: a
-group with a failure averages nothing. slice: the part of the vector that a failed member was to reduce stays
-as it was; the others are averaged over the survivors.
+regroup: the survivors form new random groups of at least M. rest: the rest of each group continues. void: a group with
+a failure averages nothing. slice: the slice that a failed member should reduce stays unchanged, and the other slices
+are averaged over the survivors.
 """
 
 _Matrix = Sequence[Sequence[float]]
@@ -45,12 +45,12 @@ class SteadySpread(NamedTuple):
 
 
 def contraction(num_peers: int, num_groups: float, alpha: float = 1.0) -> float:
-    """lambda = 1 - alpha (2 - alpha) (N - K) / (N - 1). Lone peers count in K; a mean number will do."""
+    """Returns lambda = 1 - alpha (2 - alpha) (N - K) / (N - 1). K includes lone peers and may be a mean."""
     return 1 - alpha * (2 - alpha) * _taken_away(num_peers, num_groups)
 
 
 def grid_contraction(radices: Sequence[int], num_rounds: int) -> float:
-    """Factor of E[Xi^2] over k rounds of a full grid: (N / (r_1 ... r_k) - 1) / (N - 1), 0 when k = d.
+    """Returns the factor of E[Xi^2] over k rounds of a full grid: (N / (r_1 ... r_k) - 1) / (N - 1), 0 when k = d.
 
     An upper bound where the schedule joins lines, i.e. where a side is at most half of group_size.
     """
@@ -59,7 +59,7 @@ def grid_contraction(radices: Sequence[int], num_rounds: int) -> float:
 
 
 def ring_contraction(num_peers: int) -> float:
-    """A fixed ring with weights 1/3, for comparison: the square of its second eigenvalue, 1 - O(1/N^2).
+    """Returns the contraction of a fixed ring with weights 1/3: its squared second eigenvalue, 1 - O(1/N^2).
 
     References:
         Lian et al., D-PSGD, https://arxiv.org/abs/1705.09056.
@@ -70,7 +70,7 @@ def ring_contraction(num_peers: int) -> float:
 def contraction_with_failures(
     num_peers: int, group_size: int, failure_p: float, mode: FailureMode, alpha: float = 1.0
 ) -> float:
-    """Contraction when members fail with probability p: 1 - alpha (2 - alpha) B N / (N - 1); M divides N.
+    """Returns the contraction if members fail with probability p: 1 - alpha (2 - alpha) B N / (N - 1). M divides N.
 
     Failed members keep their values and count in the spread. With q = 1 - p and A ~ Binomial(N, q):
 
@@ -93,9 +93,9 @@ def contraction_with_failures(
 
 
 def pipelined_contraction(num_peers: int, num_groups: float, alpha: float = 1.0) -> float:
-    """Contraction when a round's snapshot is taken before the delta of the round before is added.
+    """Returns the contraction if each snapshot is taken before the delta of the previous round is added.
 
-    x_{r+1} = x_r - alpha Q x_{r-1}. With alpha = 1 and one group nothing is ever contracted: 1.
+    x_{r+1} = x_r - alpha Q x_{r-1}. With alpha = 1 and one group the result is 1, so the spread never shrinks.
     """
     # The state is x_r and x_{r-1}.
     stay: _Matrix = [[1, 0], [1, 0]]
@@ -104,7 +104,7 @@ def pipelined_contraction(num_peers: int, num_groups: float, alpha: float = 1.0)
 
 
 def outer_contraction(num_peers: int, num_groups: float, *, lr: float, momentum: float, nesterov: bool = True) -> float:
-    """Contraction of `OuterMomentum` on group means, without local steps.
+    """Returns the contraction of `OuterMomentum` on group means, without local steps.
 
     Heavy ball diverges in pairs (1.086 for N = 16, lr 0.7, momentum 0.9).
 
@@ -113,39 +113,39 @@ def outer_contraction(num_peers: int, num_groups: float, *, lr: float, momentum:
         Kolehmainen et al., NoLoCo, https://arxiv.org/abs/2506.10911 (pairs).
     """
     of_gradient, of_velocity = (1 + momentum, momentum**2) if nesterov else (1, momentum)
-    # The state is anchor and velocity; the gradient is Q anchor.
+    # The state is the reference parameters r and the velocity. The gradient is Q r.
     stay: _Matrix = [[1, -lr * of_velocity], [0, momentum]]
     leave: _Matrix = [[-lr * of_gradient, 0], [1, 0]]
     return _spectral_radius(stay, leave, _taken_away(num_peers, num_groups))
 
 
 def injected_spread(num_peers: int, local_steps: int, lr: float, noise_variance: float) -> float:
-    """Squared spread S = H eta^2 s^2 (1 - 1/N) that H local SGD steps add on a flat loss.
+    """Returns the squared spread S = H eta^2 s^2 (1 - 1/N) that H local SGD steps add on a flat loss.
 
     Args:
-        noise_variance: s^2, of one stochastic gradient as a whole vector.
+        noise_variance: s^2, the total variance of one stochastic gradient.
     """
     return local_steps * lr**2 * noise_variance * (1 - 1 / num_peers)
 
 
 def steady_spread(injected: float, contraction: float) -> SteadySpread:
-    """S / (1 - lambda) before a round, lambda S / (1 - lambda) after it; `before` throughout with overlap."""
+    """Returns S / (1 - lambda) before a round and lambda times that after it. With overlap, `before` always holds."""
     before = injected / (1 - contraction)
     return SteadySpread(before=before, after=contraction * before)
 
 
 def bytes_per_round(model_bytes: float, group_size: int) -> float:
-    """What a peer sends in one all-reduce of its group, 2 (M - 1) / M P; it receives as much."""
+    """Returns the bytes that a peer sends, and receives, in one all-reduce: 2 (M - 1) / M times the model."""
     return 2 * (group_size - 1) / group_size * model_bytes
 
 
 def _taken_away(num_peers: int, num_groups: float) -> float:
-    """c: the part of the squared spread that lies within groups."""
+    """Returns c, the share of the squared spread that lies within groups."""
     return (num_peers - num_groups) / (num_peers - 1)
 
 
 def _binomial(successes: int, trials: int, p: float) -> float:
-    """The binomial distribution, by logarithms so that it holds for thousands of trials."""
+    """Returns the binomial probability, computed with logarithms so that it works for thousands of trials."""
     if p in (0, 1):
         return float(successes == trials * p)
     failures = trials - successes

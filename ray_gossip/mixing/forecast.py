@@ -1,4 +1,4 @@
-"""What a schedule will make of a swarm, told by a simulation before there is one."""
+"""Predicts by simulation how well a schedule will mix a swarm."""
 
 from __future__ import annotations
 
@@ -15,39 +15,39 @@ from ray_gossip.mixing.outer import OuterMomentum
 from ray_gossip.mixing.schedule import groups
 from ray_gossip.mixing.simulation import Simulation, simulate
 
-MOST_SIMULATED = 512  # peers; in a larger swarm each peer fares the same, except on a ring
-_MOST_WITH_OUTER = 128  # each peer has an outer momentum of its own, which takes time
-_MOST_TO_AGREE = 1 << 14  # peers without local steps: more of them agree at most a round later
-_MOST_ROUNDS = 100  # until they agree
-_FEWER_ROUNDS = (16, 32, _MOST_ROUNDS)  # most agree in the first of these
-_AGREED = 1e-4  # of the squared spread: a hundredth of the distance
-_SETTLING = 40  # rounds until the spread is steady, at least: an outer momentum of 0.9 has 0.015 of a step left then
-_VALUES = 1 << 12  # of all peers in a simulated round; with _STEADY rounds of them, distances are known to 0.01
-_STEADY = 100  # rounds; more in small swarms, where it matters who meets whom
+MOST_SIMULATED = 512  # peers; larger swarms behave the same per peer, unless the schedule mixes slowly
+_MOST_WITH_OUTER = 128  # fewer, because each peer's outer momentum takes time to simulate
+_MOST_TO_AGREE = 1 << 14  # peers for the simulation without local steps; more need at most one more round
+_MOST_ROUNDS = 100  # limit for reaching agreement
+_FEWER_ROUNDS = (16, 32, _MOST_ROUNDS)  # tried in turn; most swarms agree within the first
+_AGREED = 1e-4  # of the initial squared spread, which is a hundredth of the distance
+_SETTLING = 40  # minimum rounds until the steady state; an outer momentum of 0.9 has decayed to 0.015 by then
+_VALUES = 1 << 12  # simulated values over all peers; _STEADY rounds then give distances to within 0.01
+_STEADY = 100  # rounds; small swarms get more, because their grouping varies more
 _MEETINGS = 1 << 12
-_DIRECTIONS = 9  # in which data move peers apart: samples of ten classes, dealt by chance
+_DIRECTIONS = 9  # in which data pulls peers apart, assuming ten randomly sharded classes
 _NINE_IN_TEN = 1.645  # standard deviations to each side
 _ALL = slice(None)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Steady:
-    """A swarm that trains, in the long run."""
+    """The steady state of a training swarm."""
 
-    distance: float  # before a round, where local steps make it 1 between two rounds; inf: it grows without end
-    contraction: float  # of the squared spread by a round, on average
+    distance: float  # before a round, in units of the distance that one interval adds; inf if it diverges
+    contraction: float  # mean factor of the squared spread per round
 
 
 @dataclass(frozen=True, kw_only=True)
 class Forecast:
-    """How a swarm mixes."""
+    """The predicted mixing of a swarm."""
 
-    rounds_to_agree: int | None  # until the distance is a hundredth, without local steps; None: not in 100
-    fresh: Steady  # local steps move a peer another way each time, as its batches do
-    lasting: Steady  # the same way each time, as data of its own does; training is between the two
-    contraction: tuple[float, float]  # of nine swarms in ten; on a grid the same peers meet again: whose data differ?
-    num_groupmates: float  # that a peer meets in a round, on average; who is alone in one meets none
-    part_sent: float  # of what is averaged, by a peer in a round that it is not alone in: 2 (1 - K / N) in K groups
+    rounds_to_agree: int | None  # until the distance is a hundredth, without local steps; None if over 100
+    fresh: Steady  # if local steps move a peer in a new direction each time, as batch noise does
+    lasting: Steady  # if they move it in the same direction, as skewed data does; real training lies between
+    contraction: tuple[float, float]  # range for nine in ten swarms; on a grid it depends on whose data differ
+    num_groupmates: float  # mean per peer and round, counting 0 for a lone peer
+    part_sent: float  # share of the state that a peer sends in a round with groupmates: 2 (1 - K / N) for K groups
 
 
 def forecast(
@@ -61,19 +61,19 @@ def forecast(
     outer: partial[OuterMomentum] | None = None,
     fragments: int = 1,
 ) -> Forecast:
-    """Simulate rounds of at most 512 peers that train, and of more that do not.
+    """Simulates a swarm with local steps (at most 512 peers) and without them (more peers).
 
     Args:
         num_peers: 2 or more.
         peers_per_node: for the schedule `local`.
-        outer: makes a peer's outer momentum from its first values.
-        fragments: pieces in which the state travels, one a round.
+        outer: creates a peer's outer momentum from its initial values.
+        fragments: the number of pieces in which the state is averaged, one per round.
     """
 
     nodes = [peer // peers_per_node for peer in range(min(num_peers, max(_MOST_TO_AGREE, 4 * group_size)))]
 
     def swarm_of(most: int) -> tuple[NDArray[np.float64], Callable[..., Simulation]]:
-        """Peers that are apart, and what simulates them."""
+        """Returns random initial values and a function that simulates rounds on them."""
         simulated = min(num_peers, max(most, 4 * group_size) if schedule != "all" else most)
         apart = np.random.default_rng(0).standard_normal((simulated, max(1, _VALUES // simulated)))
         return apart, partial(
@@ -98,9 +98,9 @@ def forecast(
         met = [num_peers]
     num_groupmates = sum(size**2 for size in met) / sum(met) - 1
     with_others = [size for size in met if size > 1]
-    with np.errstate(all="ignore"):  # what diverges may leave all numbers behind
+    with np.errstate(all="ignore"):  # a diverging swarm may overflow
         num_rounds = _rounds_to_agree(*(swarm_of(_MOST_TO_AGREE) if outer is None else (apart, rounds)))
-        if num_rounds is not None and outer is None and schedule != "all":  # so many were not simulated
+        if num_rounds is not None and outer is None and schedule != "all":  # correct for peers that were not simulated
             # k rounds of groups of M leave 1 / M^k - 1 / N of the squared spread at least
             num_rounds = max(num_rounds, math.ceil(-math.log(_AGREED + 1 / num_peers, group_size)))
         last = float(rounds(apart, num_rounds=_MOST_ROUNDS).after[-1]) if num_rounds is None else 0.0
@@ -152,12 +152,12 @@ def _steady(
     is_lasting: bool,
     coordinates: slice = _ALL,
 ) -> Steady:
-    """Of the whole state, of which each fragment meets in every n-th round: they are 0 to n - 1 rounds behind.
+    """Returns the steady state of a state with n fragments, each of which was last averaged 0 to n - 1 rounds ago.
 
     Args:
         unit: [size], squared spread that local steps add between two rounds.
-        is_lasting: they add the same each time, and so to what is left, too.
-        coordinates: that are looked at.
+        is_lasting: local steps add the same drift each time, so it also correlates with the remaining spread.
+        coordinates: the coordinates to include.
     """
     added = float(unit[coordinates].sum())
     before, after = (

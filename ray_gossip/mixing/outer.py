@@ -9,11 +9,11 @@ from numpy.typing import NDArray
 
 
 class OuterMomentum:
-    """SGD with momentum on the pseudo-gradient anchor - group mean, one per peer.
+    """SGD with momentum on the pseudo-gradient `anchor - group mean`. Each peer has its own.
 
-    The anchor is where the peer stood after its last averaged round. A round that was not averaged takes no
-    step: the anchor stays, and the next pseudo-gradient holds the progress since. Same arithmetic as
-    `torch.optim.SGD(momentum=..., nesterov=...)`, in the anchor's dtype.
+    `anchor` holds the reference parameters: the peer's parameters after its last averaged round. A round that did not
+    average takes no step, so the next pseudo-gradient includes all progress since then. The arithmetic is that of
+    `torch.optim.SGD(momentum=..., nesterov=...)`, in the dtype of `anchor`.
 
     With small groups use Nesterov: heavy ball diverges in pairs (`outer_contraction`).
 
@@ -23,25 +23,24 @@ class OuterMomentum:
     """
 
     def __init__(self, anchor: NDArray[Any], *, lr: float = 0.7, momentum: float = 0.9, nesterov: bool = True) -> None:
-        """anchor: the parameters before the first local step, float [size]; copied."""
+        """Copies `anchor`, float [size], the parameters before the first local step."""
         self._anchor = anchor.copy()
         self._velocity = np.zeros_like(anchor)
         self._lr, self._momentum, self._nesterov = lr, momentum, nesterov
 
     def restart(self, anchor: NDArray[Any]) -> None:
-        """Go on from here [size], where the swarm has just agreed; the velocity stays."""
+        """Continues from parameters [size] on which the swarm has just agreed, and keeps the velocity."""
         self._anchor[:] = anchor
 
     @property
     def kept(self) -> tuple[NDArray[Any], NDArray[Any]]:
-        """Anchor and velocity, each [size]: all that is kept between two steps. What is written into them counts."""
+        """The reference parameters and the velocity, each [size]. They are the whole state, and may be written to."""
         return self._anchor, self._velocity
 
     def step(self, mean: NDArray[Any], *, begin: int = 0) -> NDArray[Any]:
-        """Take one step with the mean of the group's parameters [size], or of those from `begin` on [some].
+        """Takes one step with the group's mean [size], or with the fragment of it that starts at `begin`.
 
-        Returns their target [some], which is the new anchor: a peer at `snapshot` moves by target - snapshot.
-        Two more arrays of all parameters are kept between steps.
+        Returns the target, which becomes the new reference: a peer at `snapshot` moves by target - snapshot.
         """
         piece = slice(begin, begin + len(mean))
         anchor, velocity = self._anchor[piece], self._velocity[piece]

@@ -1,13 +1,14 @@
-"""Who meets whom in a round: pure functions that every peer computes by itself, without a message.
+"""Group schedules: pure functions from which every peer computes the same groups, without any message.
 
-A schedule splits the positions 0..num_members-1 of the sorted member list into disjoint groups. How well
-random groups mix in one round depends on their number alone, not on their sizes (`mixing.contraction`). So
-groups are as few as `group_size` allows and then as equal as possible: 5 members with group_size 4 meet as
-3+2, not as 4+1, and no peer is left alone that need not be.
+A schedule splits the positions 0..num_members-1 of the sorted member list into disjoint groups. How well random groups
+mix depends only on their number, not on their sizes (`mixing.contraction`). So groups are as few as `group_size`
+allows, and then as equal as possible: 5 members with group_size 4 meet as 3+2, not as 4+1.
 
-Peers on different machines and Python versions must agree. Shuffling therefore uses neither `random.shuffle`
-nor `Generator.permutation`, whose algorithms may change between versions, but sorts the raw 64-bit words of
-PCG64: numpy guarantees that a fixed seed will always give the same ones.
+Peers on different machines and Python versions must agree. The algorithms of `random.shuffle` and
+`Generator.permutation` may change between versions, so shuffling sorts the raw 64-bit words of PCG64, which numpy
+guarantees for a fixed seed.
+
+To add a schedule, write its function, add it to `_SCHEDULES`, and add its name to `config/gossip.py`.
 """
 
 from __future__ import annotations
@@ -24,12 +25,12 @@ from numpy.typing import NDArray
 Groups = tuple[tuple[int, ...], ...]
 _Order = NDArray[np.intp]  # [num_members], positions
 
-_DEALS = 64  # rounds after which a ragged grid starts over; bounds the work of a late round
+_DEALS = 64  # a ragged grid repeats after this many rounds, which bounds the work per round
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Meeting:
-    """What a schedule is asked."""
+    """The input of a schedule; see `groups`."""
 
     round: int
     num_members: int
@@ -37,6 +38,14 @@ class _Meeting:
     seed: int
     nodes: Sequence[Hashable] | None
     cross_every: int
+
+
+@dataclass(frozen=True)
+class _Schedule:
+    """A schedule and the properties that `ray-gossip plan` needs to know."""
+
+    split: Callable[[_Meeting], Iterable[NDArray[Any]]]
+    mixes_slowly: bool = False  # the contraction per round approaches 1 as the swarm grows
 
 
 def groups(
@@ -49,7 +58,7 @@ def groups(
     nodes: Sequence[Hashable] | None = None,
     cross_every: int = 4,
 ) -> Groups:
-    """All groups of a round: a partition of range(num_members) into sorted groups of at most `group_size`.
+    """Returns all groups of a round: a partition of range(num_members) into sorted groups of at most `group_size`.
 
     Args:
         schedule: one of SCHEDULES.
@@ -57,7 +66,7 @@ def groups(
         group_size: `all` ignores it.
         seed: shared by the swarm.
         nodes: the node of each member; `local` needs it, the others ignore it.
-        cross_every: `local` meets across nodes in every such round.
+        cross_every: `local` forms groups across nodes once in this many rounds.
 
     Raises:
         ValueError: unknown schedule, a number out of range, or `local` without the node of each member.
@@ -78,7 +87,7 @@ def groups(
         nodes=nodes,
         cross_every=cross_every,
     )
-    return tuple(sorted(tuple(sorted(group.tolist())) for group in _SCHEDULES[schedule](meeting)))
+    return tuple(sorted(tuple(sorted(group.tolist())) for group in _SCHEDULES[schedule].split(meeting)))
 
 
 def group_of(
@@ -92,7 +101,7 @@ def group_of(
     nodes: Sequence[Hashable] | None = None,
     cross_every: int = 4,
 ) -> tuple[int, ...]:
-    """The group in which the member at `position` meets, itself included. The rest as in `groups`."""
+    """Returns the group of the member at `position`, including that member. See `groups` for the arguments."""
     if not 0 <= position < num_members:
         raise ValueError(f"position {position} is not in a swarm of {num_members}")
     everyone = groups(
@@ -107,14 +116,19 @@ def group_of(
     return next(group for group in everyone if position in group)
 
 
+def mixes_slowly(schedule: str) -> bool:
+    """Returns whether the schedule mixes ever more slowly as the swarm grows."""
+    return schedule in _SCHEDULES and _SCHEDULES[schedule].mixes_slowly
+
+
 @functools.cache
 def radices(num_members: int, group_size: int) -> tuple[int, ...] | None:
-    """The sides, each at most `group_size`, of the grid that holds exactly `num_members`, if there is one.
+    """Returns the sides, each at most `group_size`, of a grid with exactly `num_members` cells, or None.
 
-    As few sides as possible, then as equal as possible, largest first: 8 by 2 is (2, 2, 2), 6 by 4 is (3, 2).
-    There is none when num_members has a prime factor above group_size. No schedule whatever is exact then:
-    after any number of rounds, a member's share in another is a fraction whose denominator divides a product
-    of group sizes; that prime divides none of them, so the share cannot be 1/num_members.
+    The sides are as few as possible, then as equal as possible, largest first: 8 by 2 is (2, 2, 2), 6 by 4 is (3, 2).
+    No grid exists if num_members has a prime factor above group_size, and then no schedule at all is exact. After any
+    number of rounds, one member's weight in another is a fraction whose denominator divides a product of group sizes.
+    That prime divides none of them, so the weight cannot be 1/num_members.
     """
     if num_members <= group_size:
         return (num_members,)
@@ -130,8 +144,7 @@ def radices(num_members: int, group_size: int) -> tuple[int, ...] | None:
 def _random(meeting: _Meeting) -> Iterable[_Order]:
     """Fresh random groups each round: best under churn, since nothing depends on who was there before.
 
-    Where one member must stay alone (an odd number in pairs), the lone place goes round: nobody is left out
-    twice in a row.
+    If one member must stay alone (an odd number in pairs), that role rotates, so nobody is left out twice in a row.
     """
     order = _shuffled(meeting.num_members, meeting.seed, meeting.round)
     num_groups = _num_groups(meeting)
@@ -167,12 +180,11 @@ def _grid(meeting: _Meeting) -> Iterable[_Order]:
 
 
 def _ragged_grid(meeting: _Meeting) -> Iterable[_Order]:
-    """The grid for a number that has none: equal groups, each of which the next round deals out like cards.
+    """Approximates a grid for a number of members that has none, by dealing each round's groups out like cards.
 
-    Groups are cut from a row of all members; the next row is this one dealt out, last card first, to as many
-    hands as there are groups, so that groupmates of one round part in the next. With M^d members this would
-    be the full grid; with others it is nearly one, and unlike a grid with empty cells it never makes needless
-    small groups.
+    Groups are cut from a row of all members. The next row is this one dealt out, last card first, to as many hands as
+    there are groups, so groupmates are separated in the next round. With M^d members this is the full grid. With other
+    numbers it comes close, and unlike a grid with empty cells it never makes needlessly small groups.
 
     Measured without failures on 1,002 pairs N < 264, M <= 32 that have no full grid: the logarithm of the
     squared spread falls 1.76 times as fast as with `random` (mean), and slower for two pairs only, 7 by 3
@@ -183,7 +195,7 @@ def _ragged_grid(meeting: _Meeting) -> Iterable[_Order]:
     return np.array_split(_dealt(meeting.num_members, num_groups, meeting.round % _DEALS), num_groups)
 
 
-@functools.lru_cache(2 * _DEALS)  # a round goes on from the one before
+@functools.lru_cache(2 * _DEALS)  # each round builds on the previous one
 def _dealt(num_members: int, num_groups: int, times: int) -> _Order:
     if times == 0:
         return np.arange(num_members)
@@ -191,9 +203,9 @@ def _dealt(num_members: int, num_groups: int, times: int) -> _Order:
 
 
 def _ring(meeting: _Meeting) -> Iterable[_Order]:
-    """Neighbours on a ring; the cuts move on by half a group each round, so that values travel round it.
+    """Groups of neighbours on a ring. The cuts move by half a group each round, so values travel around the ring.
 
-    For comparison: it mixes ever more slowly as the swarm grows, random groups do not.
+    It serves as a baseline: unlike random groups, it mixes more slowly as the swarm grows.
     """
     num_groups = _num_groups(meeting)
     largest = math.ceil(meeting.num_members / num_groups)  # may be much less than group_size
@@ -229,21 +241,21 @@ def _num_groups(meeting: _Meeting) -> int:
 
 
 def _deal(order: _Order, num_groups: int) -> list[_Order]:
-    """Deal out like cards. Hand j has as many as group j of `np.array_split`."""
+    """Deals the members out like cards. Hand j has the size of group j of `np.array_split`."""
     return [order[hand::num_groups] for hand in range(num_groups)]
 
 
 def _shuffled(num_members: int, *seed: int) -> _Order:
-    """range(num_members) in an order that depends on the seed alone, see the top of the file."""
+    """Returns range(num_members) in an order that depends only on the seed; see the module docstring."""
     words = np.random.PCG64(seed).random_raw(num_members)
     return np.argsort(words, kind="stable")
 
 
-_SCHEDULES: dict[str, Callable[[_Meeting], Iterable[NDArray[Any]]]] = {
-    "random": _random,
-    "grid": _grid,
-    "ring": _ring,
-    "all": _all,
-    "local": _local,
+_SCHEDULES = {
+    "random": _Schedule(_random),
+    "grid": _Schedule(_grid),
+    "ring": _Schedule(_ring, mixes_slowly=True),
+    "all": _Schedule(_all),
+    "local": _Schedule(_local),
 }
 SCHEDULES: tuple[str, ...] = tuple(_SCHEDULES)

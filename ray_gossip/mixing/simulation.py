@@ -1,7 +1,7 @@
-"""A simulation without a network: the arithmetic of rounds on arrays, for swarms of thousands of peers.
+"""Simulates rounds on arrays, without a network, for swarms of thousands of peers.
 
-Real rounds are compared with `average_round`; `simulate` answers what a schedule, failures, overlap, momentum
-or a codec do to the spread before any GPU is asked.
+Tests compare real rounds with `average_round`. `simulate` shows how a schedule, failures, overlap, momentum or a codec
+affect the spread.
 """
 
 from __future__ import annotations
@@ -19,11 +19,14 @@ from ray_gossip.mixing.outer import OuterMomentum
 from ray_gossip.mixing.schedule import Groups, groups
 
 Codec = Callable[[NDArray[Any]], NDArray[Any]]
-"""What is left of an array [num_peers, size] after being compressed and decompressed, row by row."""
+"""Compresses and decompresses each row of an array [num_peers, size]."""
 
 Overlap = Literal["none", "serial", "pipelined"]
-"""none: local steps wait for the round. serial: they go on, the delta is added when the round ends, then
-comes the next snapshot. pipelined: the next snapshot is taken before that, which hardly mixes at alpha 1."""
+""" none: local steps wait for the round.
+
+serial: they continue, and the delta is added before the next snapshot. pipelined: the next snapshot is taken before the
+delta is added, which hardly mixes at alpha 1.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,7 +39,7 @@ class Failures:
 
 @dataclass(frozen=True, kw_only=True)
 class Simulation:
-    """What became of the swarm."""
+    """The result of `simulate`."""
 
     snapshots: NDArray[np.float64]  # [num_rounds, size], squared spread of each coordinate before the round
     arrived: NDArray[np.float64]  # [num_rounds, size], the same when the next local steps begin
@@ -56,14 +59,14 @@ class Simulation:
 
 
 def lossless(values: NDArray[Any]) -> NDArray[Any]:
-    """The codec that loses nothing."""
+    """Returns the values unchanged. This is the default codec."""
     return values
 
 
 def average_round(values: NDArray[Any], groups: Groups, alpha: float = 1.0, *, codec: Codec = lossless) -> NDArray[Any]:
-    """One round: x + alpha (group mean - x) for values [num_peers, size]; a peer in no group keeps its own.
+    """Returns x + alpha (group mean - x) for values [num_peers, size]. A peer in no group keeps its values.
 
-    With a codec, what peers send and the deltas they get back have both passed through it, as in hivemind.
+    The codec applies both to the values that peers send and to the deltas that they get back, as in hivemind.
     """
     sent = codec(values)
     return values + alpha * codec(_means(sent, groups) - sent)
@@ -86,14 +89,14 @@ def simulate(
     cross_every: int = 4,
     seed: int = 0,
 ) -> Simulation:
-    """A swarm that starts at values [num_peers, size] and goes through `num_rounds`.
+    """Simulates `num_rounds` rounds of a swarm that starts at values [num_peers, size].
 
     Args:
-        noise: standard deviation per coordinate of what local steps add between two rounds.
-        drift: what they add each time, as data of its own moves a peer [num_peers, size].
-        outer: makes a peer's outer momentum from its first values; leave alpha at 1 then.
+        noise: standard deviation per coordinate of the change that local steps make between two rounds.
+        drift: the constant part of that change [num_peers, size], as caused by skewed data.
+        outer: creates a peer's outer momentum from its initial values. Leave alpha at 1 with it.
         nodes: the node of each peer, for the schedule `local`.
-        cross_every: `local` meets across nodes in every such round.
+        cross_every: `local` forms groups across nodes once in this many rounds.
         seed: of schedule, noise and failures.
     """
     rng = np.random.default_rng(seed)
@@ -133,7 +136,7 @@ def simulate(
 def _surviving(
     met: Groups, alive: NDArray[np.bool_], mode: FailureMode, group_size: int, rng: np.random.Generator
 ) -> Groups:
-    """The groups that go on when only some members are alive."""
+    """Returns the groups that average when only some members are alive."""
     if mode == "regroup":
         survivors = rng.permutation(np.flatnonzero(alive))
         num_groups = len(survivors) // group_size
@@ -145,7 +148,7 @@ def _surviving(
 
 
 def _means(values: NDArray[Any], met: Groups) -> NDArray[Any]:
-    """Each peer's group mean [num_peers, size]; its own values where it is in no group."""
+    """Returns each peer's group mean [num_peers, size], or its own values if it is in no group."""
     means = values.copy()
     if met:
         peers = np.concatenate(met)
@@ -156,7 +159,7 @@ def _means(values: NDArray[Any], met: Groups) -> NDArray[Any]:
 
 
 def _sliced_means(values: NDArray[Any], met: Groups, alive: NDArray[np.bool_]) -> NDArray[Any]:
-    """As `_means` over the living of each group, but a slice whose reducer is dead stays as it was."""
+    """Returns the means over the survivors of each group. A slice whose reducer has failed stays unchanged."""
     means = values.copy()
     for group in met:
         survivors = [peer for peer in group if alive[peer]]

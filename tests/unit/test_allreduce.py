@@ -60,11 +60,11 @@ def group(states, *, codecs=("none",), cuts=(), weights=None, **options):
 
 
 def run(allreduces, *, silent_s=CAP_S, longest_s=CAP_S):
-    async def all_of_them():
+    async def run_all():
         running = (each.run(THREADS, silent_s=silent_s, longest_s=longest_s) for each in allreduces)
         await asyncio.wait_for(asyncio.gather(*running), 2 * SOON_S)
 
-    asyncio.run(all_of_them())
+    asyncio.run(run_all())
 
 
 def random_states(num_members, size, seed=0):
