@@ -13,7 +13,7 @@ from typing import Annotated, Any, NamedTuple
 
 from pydantic import BeforeValidator, Field
 
-MOST_LETTERS = 1000  # maximum length of a detail
+MAX_DETAIL_CHARS = 1000  # maximum length of a detail
 
 
 class Row(NamedTuple):
@@ -30,9 +30,9 @@ class Row(NamedTuple):
 
 _DIVERGED = "the training has diverged: lower optimizer.lr"
 _SLOW_NETWORK = "the network is slow, or a groupmate stalls: {compress}{interval} or gossip.allreduce_s"
-_OVERLOADED = "machines are overloaded, or peers stand still: start fewer on each machine, or {interval}"
+_OVERLOADED = "machines are overloaded, or peers stall: start fewer on each machine, or {interval}"
 _OTHER_RELEASE = "give all peers the same release of ray_gossip, and the same gossip.*"
-CHECK_NETWORK = "look at the network between their machines"
+CHECK_NETWORK = "check the network between their machines"
 
 
 class Code(str, Enum):
@@ -93,15 +93,17 @@ class Code(str, Enum):
         "raise gossip.group_size or swarm.num_peers, or set gossip.robust=none",
         is_lasting=True,
     )
-    BAD_PART = Row("sent a part that nobody can average", advice=_OTHER_RELEASE, is_lasting=True)
-    BAD_ANSWER = Row("gives an answer that nobody understands", advice=_OTHER_RELEASE, is_lasting=True)
+    BAD_PART = Row("sent a part that nobody can average", "sent invalid data", _OTHER_RELEASE, is_lasting=True)
+    BAD_ANSWER = Row(
+        "gives an answer that nobody understands", "sent an invalid answer", _OTHER_RELEASE, is_lasting=True
+    )
     NOBODY_FOUND = Row(
         "hivemind's matchmaking found nobody",
         "hivemind's matchmaking found nobody within {} s",
         "set gossip.schedule=grid, or raise gossip.matchmaking_s",
     )
     TOO_LATE = Row("did not come within", "did not come within {} s", "{late}")
-    GAVE_UP = Row("could not average and said so")
+    GAVE_UP = Row("could not average and said so", "gave up the round")
     DECODING_FAILED = Row("could not decode what it received", "could not decode what it received ({})")
     FAR_OUT = Row("is far from the others, and held back by gossip.robust")
 
@@ -121,6 +123,7 @@ class Code(str, Enum):
     NO_OTHERS = Row("no other member in the swarm", final_advice=CHECK_NETWORK, is_expected=True)
     CUT_OFF = Row(
         "sees no other member, where several were lately that have not left",
+        "sees no other member: several vanished without leaving",
         final_advice=CHECK_NETWORK,
         is_expected=True,
     )
@@ -142,7 +145,7 @@ class Cause(NamedTuple):
     """One reason. Between peers it travels without `peer_index`, because they identify each other by peer id."""
 
     code: Annotated[Code, BeforeValidator(lambda name: Code(name))]
-    detail: Annotated[str, Field(max_length=MOST_LETTERS)] = ""
+    detail: Annotated[str, Field(max_length=MAX_DETAIL_CHARS)] = ""
     peer_index: int | None = None  # the peer that it concerns; None: the peer that reports it, or the round
 
 

@@ -15,7 +15,7 @@ from ray_gossip.errors import UserError
 from ray_gossip.gossip.tokens import PEER_FOLDERS, Secret
 
 OPTION, TEXT, FILE = "--secret_file", "RAY_GOSSIP_SECRET", "RAY_GOSSIP_SECRET_FILE"
-_LONGEST = 1000
+_MAX_FILE_BYTES = 1000
 
 
 def given(
@@ -35,7 +35,7 @@ def given(
         return None
     try:
         with Path(path).open(encoding="ascii", errors="replace") as file:
-            return _parsed(file.read(_LONGEST), f"{source} {path}")
+            return _parsed(file.read(_MAX_FILE_BYTES), f"{source} {path}")
     except (OSError, ValueError) as error:
         raise UserError(f"cannot read {source} {path}: {getattr(error, 'strerror', None) or error}") from None
 
@@ -77,7 +77,7 @@ def keep(secret: Secret, *, run_id: str, run_dir: Path | None = None) -> Path:
     raise UserError(why)
 
 
-def keep_for_neighbours(secret: Secret, *, folder: Path, peer_id: str) -> None:
+def share_with_local_peers(secret: Secret, *, folder: Path, peer_id: str) -> None:
     """Writes the secret where other processes of this user find it by the peer id.
 
     Args:
@@ -94,7 +94,7 @@ def forget(path: Path) -> None:
 
 
 def _of_peers(multiaddrs: Iterable[str]) -> Secret | None:
-    """Returns the newest secret that `keep_for_neighbours` wrote for one of these peers.
+    """Returns the newest secret that `share_with_local_peers` wrote for one of these peers.
 
     Older ones may exist if a peer kept its id from another swarm and a power failure prevented the cleanup.
     """

@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from ray_gossip.gossip.protocols import Engine
 
 LONG_S = 120.0  # a shorter pause may be an evaluation, and leaves the parameters usable
-_MISSED = 10  # rounds
-_LITTLE = 0.1  # share of the time; a peer that trained more than this on its own keeps its model
-_TRIES_S = 60.0  # a peer that gets no model within this time continues with its own
+_MIN_MISSED_ROUNDS = 10  # rounds
+_MAX_TRAINED_SHARE = 0.1  # share of the time; a peer that trained more than this on its own keeps its model
+_RETRY_S = 60.0  # a peer that gets no model within this time continues with its own
 
 
 class Absence:
@@ -37,12 +37,12 @@ class Absence:
         self._num_driven, self._clock = swarm_settings.num_peers if swarm_settings.has_driver else 0, clock
         self._from_round = -1
 
-    def ends(self, round: int, own: Member) -> None:
+    def reset(self, round: int, own: Member) -> None:
         """Resets the tracking, after this peer has averaged or joined."""
         self._round, self._from_round, self._step = round, own.from_round, own.local_step
         self._at, self._back_at, self._num_missed = self._clock(), math.inf, 0
 
-    def is_over(self, round: int, own: Member, *, step_s: float) -> bool:
+    def is_stale(self, round: int, own: Member, *, step_s: float) -> bool:
         """Returns whether this peer comes to `round` with stale parameters, after missing many rounds entirely.
 
         Args:
@@ -51,12 +51,12 @@ class Absence:
         if own.peer_index < self._num_driven:
             return False
         now = self._clock()
-        if own.from_round > self._from_round or now - self._back_at > _TRIES_S:
-            self.ends(round, own)
+        if own.from_round > self._from_round or now - self._back_at > _RETRY_S:
+            self.reset(round, own)
         self._num_missed += max(0, round - self._round - 1)  # a peer that wakes may catch up in several jumps
         self._round = max(round, self._round)
         away_s, trained_s = now - self._at, (own.local_step - self._step) * step_s
-        if self._num_missed >= _MISSED and away_s >= LONG_S and trained_s < _LITTLE * away_s:
+        if self._num_missed >= _MIN_MISSED_ROUNDS and away_s >= LONG_S and trained_s < _MAX_TRAINED_SHARE * away_s:
             self._back_at = min(self._back_at, now)
         return self._back_at <= now
 
@@ -73,8 +73,10 @@ def caught_up(engine: Engine, local_step: int, reports: list[RoundReport]) -> in
     try:
         reached = engine.join_running()
     except SwarmError as error:
-        engine.notices.append(Notice.now(f"this peer was away, and goes on with its own model: {error}"))
+        engine.notices.append(
+            Notice.now(f"this peer was suspended for long, and continues with its own model: {error}")
+        )
         return local_step
-    text = f"this peer was away, and goes on with the swarm's model, which is at local step {reached}"
+    text = f"this peer was suspended for long, and continues with the swarm's model at local step {reached}"
     engine.notices.append(Notice.now(text))
     return max(local_step, reached)

@@ -16,12 +16,12 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from ray_gossip.gossip.pace import MAX_STRETCH
+from ray_gossip.gossip.pace import MAX_INTERVAL_MULTIPLIER
 from ray_gossip.mixing import folded, spread_of_sketches
 
 _SKETCH_DIM = 32  # estimates a distance with a standard deviation of at most 13 %
 SUMMARY_BYTES = 4 * (1 + _SKETCH_DIM)
-_ENOUGH = 4  # rounds to wait before a change; without the wait, the distance reached 1.76 times the target
+_PATIENCE_ROUNDS = 4  # rounds to wait before a change; without the wait, the distance reached 1.76 times the target
 
 
 def summary(state: NDArray[np.float32], sketch: NDArray[np.float64]) -> bytes:
@@ -43,8 +43,8 @@ def relative_distance(summaries: Sequence[bytes], *, num_peers: int) -> float:
     """Estimates the swarm's consensus distance relative to the parameter norm, from two or more summaries."""
     values = np.array([np.frombuffer(each, dtype="<f4") for each in summaries], dtype=np.float64)
     norms, sketches = values[:, 0], values[:, 1:]
-    unseen = len(values) / (len(values) - 1) * (num_peers - 1) / num_peers  # corrects the bias of a sample variance
-    return math.sqrt(unseen * spread_of_sketches(sketches)) / max(float(norms.mean()), 1e-12)
+    correction = len(values) / (len(values) - 1) * (num_peers - 1) / num_peers  # corrects the bias of a sample variance
+    return math.sqrt(correction * spread_of_sketches(sketches)) / max(float(norms.mean()), 1e-12)
 
 
 class Distance(NamedTuple):
@@ -66,12 +66,12 @@ class ConsensusControl:
     def __init__(self, target: float) -> None:
         self._target = target
         self.proposal = 1
-        self._present = 1  # the multiplier that the swarm uses
+        self._current = 1  # the multiplier that the swarm uses
         self._seen = -1  # the latest round whose distance is known
-        self._blind = 0  # consecutive rounds without a new distance
-        self._apart = 0  # consecutive rounds in which the swarm's multiplier differed from the proposal
-        self._highest = 0.0  # maximum distance since the multiplier changed or the distance exceeded target / 4
-        self._calm = 0  # rounds since that maximum
+        self._rounds_without_distance = 0  # consecutive rounds without a new distance
+        self._rounds_disagreeing = 0  # consecutive rounds in which the swarm's multiplier differed from the proposal
+        self._peak = 0.0  # maximum distance since the multiplier changed or the distance exceeded target / 4
+        self._rounds_since_peak = 0  # rounds since that maximum
 
     def begin(self, distance: Distance | None, *, present: int) -> None:
         """Updates the proposal. Call it once per round.
@@ -80,26 +80,26 @@ class ConsensusControl:
             distance: the latest known distance.
             present: the multiplier that the swarm uses now.
         """
-        self._apart = 0 if present == self.proposal else self._apart + 1
-        if present != self._present:
-            self._present, self._highest, self._calm = present, 0.0, 0
+        self._rounds_disagreeing = 0 if present == self.proposal else self._rounds_disagreeing + 1
+        if present != self._current:
+            self._current, self._peak, self._rounds_since_peak = present, 0.0, 0
         if distance is None or distance.round <= self._seen or not math.isfinite(distance.value):
-            self._blind += 1
-            if self._blind >= _ENOUGH:
+            self._rounds_without_distance += 1
+            if self._rounds_without_distance >= _PATIENCE_ROUNDS:
                 self.proposal = 1
             return
-        self._blind, self._seen = 0, distance.round
-        self._judge(distance.value)
+        self._rounds_without_distance, self._seen = 0, distance.round
+        self._update_proposal(distance.value)
 
-    def _judge(self, distance: float) -> None:
+    def _update_proposal(self, distance: float) -> None:
         far = distance >= self._target / 4
-        if far or distance > self._highest:
-            self._highest, self._calm = 0.0 if far else distance, 0
+        if far or distance > self._peak:
+            self._peak, self._rounds_since_peak = 0.0 if far else distance, 0
         else:
-            self._calm += 1
+            self._rounds_since_peak += 1
         if distance > self._target:
-            self.proposal = max(1, min(self.proposal, self._present) // 2)
-        elif self._apart >= _ENOUGH:
-            self.proposal = self._present
-        elif self._calm >= _ENOUGH and self._apart == 0:
-            self.proposal = min(MAX_STRETCH, 2 * self._present)
+            self.proposal = max(1, min(self.proposal, self._current) // 2)
+        elif self._rounds_disagreeing >= _PATIENCE_ROUNDS:
+            self.proposal = self._current
+        elif self._rounds_since_peak >= _PATIENCE_ROUNDS and self._rounds_disagreeing == 0:
+            self.proposal = min(MAX_INTERVAL_MULTIPLIER, 2 * self._current)

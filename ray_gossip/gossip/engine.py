@@ -25,12 +25,12 @@ from ray_gossip.gossip.round_types import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
 from ray_gossip.records import Notice, Record, RoundReport
 
-_TIMES = 2.0  # times the median duration of recent all-reduces
-_FIRST_S = 5.0  # until the first all-reduce has finished
-LOOK_S = 0.5  # how often a waiting peer checks for a stop request or a dead network process
+_ALLREDUCE_WAIT_FACTOR = 2.0  # times the median duration of recent all-reduces
+_FIRST_ALLREDUCE_WAIT_S = 5.0  # until the first all-reduce has finished
+_POLL_S = 0.5  # how often a waiting peer checks for a stop request or a dead network process
 
 
-class Patience:
+class AllReduceWait:
     """Limits how long local steps wait for an all-reduce.
 
     Waiting keeps the interval at H local steps on a slow network. The limit is needed because an all-reduce may hang.
@@ -42,7 +42,7 @@ class Patience:
     def __init__(self, network: Network) -> None:
         self._network, self._recent_s = network, deque[float](maxlen=16)
 
-    def took(self, allreduce_s: float) -> None:
+    def record(self, allreduce_s: float) -> None:
         """Records the duration of a finished all-reduce."""
         self._recent_s.append(allreduce_s)
 
@@ -51,10 +51,10 @@ class Patience:
         """The longest wait for the current all-reduce."""
         if self._network.is_leaving:
             return 0.0
-        return _TIMES * statistics.median(self._recent_s) if self._recent_s else _FIRST_S
+        return _ALLREDUCE_WAIT_FACTOR * statistics.median(self._recent_s) if self._recent_s else _FIRST_ALLREDUCE_WAIT_S
 
 
-_MEETING_S = 0.05  # a groupmate that has not arrived by then counts as late
+_LATE_AFTER_S = 0.05  # a groupmate that has not arrived by then counts as late
 
 
 @dataclass
@@ -87,15 +87,15 @@ class GossipEngine:
         self.snapshot = Snapshot(
             network.snapshot, kept=lambda: network.kept, usual_step_s=lambda: self.pace.usual_step_s
         )
-        network.hand_over_by(self.snapshot.hand_over)
+        network.set_state_provider(self.snapshot.copy_for_transfer)
         self.roster: Roster | None = None  # confirmed by two rounds in a row; None until the peer has joined
         self.notices = network.notices
-        self._swarm_settings, self._latest = identity.swarm_settings, Roster()
-        self._is_external = self._has_looked = False
+        self._swarm_settings, self._last_roster = identity.swarm_settings, Roster()
+        self._is_external = self._has_checked_drift = False
         self._external_records: Future[list[Record]] | None = None
         self._pending: _Pending | None = None
         self._began_at: int | None = None  # local step of the latest round
-        self._between_steps, self._patience, self._waiting = Stopwatch(), Patience(network), Waiting()
+        self._between_steps, self._allreduce_wait, self._waiting = Stopwatch(), AllReduceWait(network), Waiting()
         self._snapshot_samples = 0
         self._leaving = Leaving(network, self.snapshot, identity.place, final_s=config.swarm.final_s)
         self.rest = self._leaving.rest
@@ -138,11 +138,11 @@ class GossipEngine:
         Raises:
             SwarmError: no peer answered or shared its model within `swarm.start_s`.
         """
-        entered = self._joining.join_running(own_step=own_step)
+        joined = self._joining.join_running(own_step=own_step)
         self._is_external = True
-        pace = Pace(self.gossip, position=self._position(entered.local_step), round=entered.from_round)
-        self._start(pace, entered.view)
-        return entered.local_step
+        pace = Pace(self.gossip, position=self._position(joined.local_step), round=joined.from_round)
+        self._start(pace, joined.view)
+        return joined.local_step
 
     def enter(self, *, founders: int) -> int:
         """Joins a swarm that is running or about to start, and loads its model in both cases.
@@ -153,7 +153,7 @@ class GossipEngine:
         Raises:
             SwarmError: see `join_running`.
         """
-        local_step = self._joining.state_of_one_that_has_not_begun()
+        local_step = self._joining.load_state_before_start()
         if local_step is None:
             return self.join_running()
         self.join(founders=founders, local_step=local_step, has_taken_over=True)
@@ -161,16 +161,16 @@ class GossipEngine:
 
     def after_step(self, local_step: int) -> list[RoundReport]:
         """Advances averaging after a local step. Returns reports of the rounds that have ended, usually none."""
-        self.pace.took(self._between_steps.lap())
+        self.pace.record(self._between_steps.lap())
         self.network.signals.stepped(self.pace.usual_step_s)
         self.network.check()
         self.snapshot.share(local_step)
         reports = []
         if self._pending is not None and self._has_ended(self._pending, local_step):
             reports.append(self._complete(local_step))
-        if self._pending is None and self._begins(local_step):
+        if self._pending is None and self._should_begin(local_step):
             self._begin(local_step)
-            if not self.gossip.overlap or self._ends_at_once():
+            if not self.gossip.overlap or self._wait_if_cheap():
                 reports.append(self._complete(local_step))
         self._between_steps.lap()
         return reports
@@ -179,7 +179,7 @@ class GossipEngine:
         """Runs final rounds with all peers in one group, until they agree or `swarm.final_s` has passed."""
         reports = self.finish_round(local_step)
         if self._leaving.has_rested:
-            self._joining.look_back(local_step)
+            self._joining.warn_if_stopped_early(local_step)
         self.snapshot.take(local_step)
         if self.gossip.group_size > 1 and not self.snapshot.is_finite:
             self._guard.restore(f"at local step {local_step}, its last, its parameters are not finite")
@@ -228,7 +228,7 @@ class GossipEngine:
     def _start(self, pace: Pace, view: View) -> None:
         """Starts counting intervals, once this peer has joined."""
         self.pace, self._snapshot_samples = pace, self.snapshot.state.samples
-        self.roster = self._latest = Roster.of(view.present)
+        self.roster = self._last_roster = Roster.of(view.present)
         self._between_steps.lap()
         self.network.signals.stepped(0.0)  # waiting for the others must not count as being busy
 
@@ -236,7 +236,7 @@ class GossipEngine:
         """Returns this peer's position on its clock: local steps or seconds."""
         return float(local_step) if self.pace.is_in_steps else time.monotonic()
 
-    def _begins(self, local_step: int) -> bool:
+    def _should_begin(self, local_step: int) -> bool:
         """Returns whether a round is due, or a groupmate has called this peer to one."""
         if self.gossip.group_size == 1:
             return False
@@ -250,18 +250,18 @@ class GossipEngine:
         """
         if self.gossip.is_auto or not self.pace.is_due(self._position(local_step)):
             return bool(pending.result.done())
-        while not pending.result.done() and pending.blocked_s < self._patience.seconds:
+        while not pending.result.done() and pending.blocked_s < self._allreduce_wait.seconds:
             started = time.monotonic()
-            if not self.network.signals.is_reducing and started - pending.began_at_s > _MEETING_S:
+            if not self.network.signals.is_reducing and started - pending.began_at_s > _LATE_AFTER_S:
                 pending.has_late_groupmates = True
             if pending.has_late_groupmates:
                 break
-            wait([pending.result], timeout=min(LOOK_S, self._patience.seconds - pending.blocked_s))
+            wait([pending.result], timeout=min(_POLL_S, self._allreduce_wait.seconds - pending.blocked_s))
             pending.blocked_s += time.monotonic() - started
             self.network.check()
         return bool(pending.result.done())
 
-    def _ends_at_once(self) -> bool:
+    def _wait_if_cheap(self) -> bool:
         """With `gossip.steps=auto`, waits briefly for the new round. Returns whether it has ended."""
         assert self._pending is not None
         if not self.gossip.is_auto:
@@ -304,15 +304,17 @@ class GossipEngine:
         if result.is_diverged:
             self._guard.restore(f"at local step {pending.local_step} its parameters are not finite")
         if result.allreduce_s and result.outcome == "averaged":  # a failed all-reduce says nothing about durations
-            self._patience.took(result.allreduce_s)
+            self._allreduce_wait.record(result.allreduce_s)
             self._guard.is_sound()
-            self._look_for_drift()
+            self._check_drift()
         position = self._position(local_step)
-        self.pace.end(result.round, stretch=result.stretch, position=position, is_early=result.is_early)
+        self.pace.end(
+            result.round, interval_multiplier=result.interval_multiplier, position=position, is_early=result.is_early
+        )
         if result.roster.present:  # empty if the network process died
-            self._note_members(result)
+            self._update_roster(result)
         blocked_s = pending.blocked_s + clock() - started
-        self.pace.cost.took(
+        self.pace.cost.record(
             blocked_s=blocked_s,
             processor_s=result.processor_s,
             local_step=local_step,
@@ -326,22 +328,22 @@ class GossipEngine:
             blocked_s=blocked_s + pending.waited_s,
         )
 
-    def _look_for_drift(self) -> None:
+    def _check_drift(self) -> None:
         """Warns once if training changes tensors that are not averaged."""
-        has_looked, self._has_looked = self._has_looked, True
-        if not has_looked and (names := self.snapshot.state.drifting()):
+        has_checked, self._has_checked_drift = self._has_checked_drift, True
+        if not has_checked and (names := self.snapshot.state.drifting()):
             text = (
                 f"training changes {', '.join(names)}, which is not averaged: each peer has its own, and the "
-                "merged model has the first one's; what is averaged: ray_gossip/training/averaged.py"
+                "averaged model gets the first peer's; see ray_gossip/training/averaged.py for what is averaged"
             )
             self.notices.append(Notice.now(text))
 
-    def _note_members(self, result: RoundResult) -> None:
+    def _update_roster(self, result: RoundResult) -> None:
         """Accepts a change of members once two rounds in a row show it, because one view may be incomplete.
 
         An isolated peer keeps its roster, so its shard stays the same.
         """
         if not result.is_isolated and self.roster is not None:
-            views = zip(result.roster, self._latest, self.roster, strict=True)
+            views = zip(result.roster, self._last_roster, self.roster, strict=True)
             self.roster = Roster(*(now if now == before else known for now, before, known in views))
-        self._latest = result.roster
+        self._last_roster = result.roster

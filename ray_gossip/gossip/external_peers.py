@@ -12,14 +12,14 @@ from collections.abc import Sequence
 import msgpack
 import numpy as np
 
-from ray_gossip.gossip.members import MOST_INDEX, View
+from ray_gossip.gossip.members import MAX_PEER_INDEX, View
 from ray_gossip.gossip.messages import Malformed, plain
 from ray_gossip.mixing import SKETCH_SIZE
 from ray_gossip.records import PeerFinished, PeerLeft, PeerLost, Record, from_json, to_json
 
 _MAX_KEPT = 4096  # records; bounds the memory if the driver fetches none
-_MOST_BYTES = 64 * 1024  # per record; a round report has 12,000
-_MOST_LETTERS = 2000  # per string, because the driver prints them
+_MAX_RECORD_BYTES = 64 * 1024  # per record; a round report has 12,000
+_MAX_STRING_CHARS = 2000  # per string, because the driver prints them
 
 
 def pack(record: Record) -> bytes:
@@ -49,7 +49,7 @@ def unpack_all(wire: bytes) -> list[Record]:
 def unpack(wire: bytes) -> Record:
     """Deserializes a record and truncates long strings. Raises Malformed."""
     try:
-        if len(wire) > _MOST_BYTES:
+        if len(wire) > _MAX_RECORD_BYTES:
             raise ValueError(f"it has {len(wire):,} bytes")
         fields = plain(wire)
         for key in fields:
@@ -58,11 +58,11 @@ def unpack(wire: bytes) -> Record:
                 if len(fields[key]) not in (0, SKETCH_SIZE):
                     raise ValueError(f"a sketch has {SKETCH_SIZE} numbers")
             elif isinstance(fields[key], str):
-                fields[key] = fields[key][:_MOST_LETTERS]
+                fields[key] = fields[key][:_MAX_STRING_CHARS]
         record = from_json(fields)
     except (TypeError, ValueError, AttributeError) as error:
         raise Malformed(f"invalid record: {error}") from None
-    if not 0 <= record.peer_index <= MOST_INDEX:
+    if not 0 <= record.peer_index <= MAX_PEER_INDEX:
         raise Malformed(f"invalid record: no peer has the index {record.peer_index}")
     return record
 
@@ -108,7 +108,7 @@ class ExternalRecords:
                     PeerLost(
                         peer_index=self._present.pop(peer_id),
                         wall_time=time.time(),
-                        cause="it did not renew its declaration: it died, or cannot be reached",
+                        cause="it did not renew its declaration: it died or is unreachable",
                     )
                 )
         records, self._records = self._records, []

@@ -1,4 +1,4 @@
-"""How a peer leaves its swarm: it waits for slower peers, averages with all of them, and announces its departure."""
+"""The end of a peer's training: it waits for slower peers, averages with all of them, and announces its departure."""
 
 from __future__ import annotations
 
@@ -47,13 +47,13 @@ class Leaving:
         if not self._is_driven:
             return
         self._snapshot.take(local_step)
-        self.has_rested, has_told = True, False
+        self.has_rested, has_declared = True, False
         while not over.is_set():
             self._network.check()
             with contextlib.suppress(Interrupted):  # the next iteration tries again
-                if not has_told:
+                if not has_declared:
                     self._network.wait(self._network.tell_members(is_done=True, local_step=local_step))
-                    has_told = True
+                    has_declared = True
             self._snapshot.share(local_step)
             yield
             over.wait(_REST_S)
@@ -83,7 +83,7 @@ class Leaving:
             if result.outcome == "averaged":
                 self._snapshot.state.add_to_state(self._network.delta)
                 self._network.applied(result)
-            if not result.is_worth_another or time.monotonic() > deadline:
+            if not result.should_repeat or time.monotonic() > deadline:
                 break
             attempt += 1
             if Code.OTHER_VIEW in codes_of(result.causes):

@@ -52,7 +52,7 @@ def title(parent: int) -> str:
     return f"sidecar {parent}"
 
 
-class Leftovers:
+class FolderCleanup:
     """Removes the folders of ended network processes, whose DHT process and daemon may still write for a moment."""
 
     def __init__(self) -> None:
@@ -82,7 +82,7 @@ class NetworkForkServer(ForkServer):
         super().__init__(listener, idle_s=_IDLE_S)
         self._serve = serve
         self._folders: dict[int, str] = {}  # temporary folders by process id
-        self._leftovers = Leftovers()
+        self._leftovers = FolderCleanup()
 
     def _fork(self, connection: socket.socket) -> Child | None:
         with connection:
@@ -124,7 +124,7 @@ class NetworkForkServer(ForkServer):
         return _AGAIN_S if self._leftovers.remove() else None
 
 
-def import_when_used(name: str) -> None:
+def import_lazily(name: str) -> None:
     """Installs a placeholder for a module, which imports the real one at the first attribute access."""
     module = ModuleType(name)
 
@@ -142,7 +142,7 @@ def import_when_used(name: str) -> None:
 def main(name: str, report: int) -> None:
     """Runs the fork server at the socket `name`. `prepared` reports the start to the descriptor `report`."""
     allow_many_files()  # each connection needs a descriptor
-    import_when_used("scipy.optimize")  # a sixth of the import time; only hivemind's load balancing uses it
+    import_lazily("scipy.optimize")  # a sixth of the import time; only hivemind's load balancing uses it
     # This imports hivemind and torch. Their OpenBLAS threads are recreated after a fork.
     listener = prepared(name, report, [_SERVER], kind=socket.SOCK_STREAM, has_threads=True)
     if listener is not None:

@@ -97,8 +97,10 @@ class Listen:
 
         def known(host: str) -> str:
             kind = host.split("/")[1]  # ip4 or ip6
-            told = [each.split("/tcp/")[1] for each in multiaddrs if each.startswith(f"/{kind}/") and "/tcp/" in each]
-            ports = {address.split("/")[0] for address in told}
+            addresses = [
+                each.split("/tcp/")[1] for each in multiaddrs if each.startswith(f"/{kind}/") and "/tcp/" in each
+            ]
+            ports = {address.split("/")[0] for address in addresses}
             return f"{host.removesuffix('0')}{ports.pop()}" if host.endswith("/tcp/0") and len(ports) == 1 else host
 
         return replace(self, host_maddrs=tuple(map(known, self.host_maddrs)))

@@ -1,4 +1,4 @@
-"""How a peer gets the swarm's model: when the swarm starts, when it joins a running one, and after it diverged."""
+"""Gives a peer the swarm's model: when the swarm starts, when the peer joins later, and after it has diverged."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from ray_gossip.records import Notice, NoticeCode
 from ray_gossip.training.optimizer_state import forget
 
 _POLL_S = 0.2  # how often to read the members while waiting for others
-_NAMED = 5  # parameter names in a notice
+_MAX_NAMES = 5  # parameter names in a notice
 _LARGE_MB = 100.0  # a model of this size takes noticeable time to download
 _RESTORE_S = 10.0  # how long a diverged peer tries to download a model
-_SOUND_S = 3600.0  # restores are forgotten after this time, or one per week would end a long run
+_FORGET_RESTORES_S = 3600.0  # restores are forgotten after this time, or one per week would end a long run
 _DIVERGED = "the training has diverged"
 _NO_OPTIMIZER = (
     "the optimizer of this loop may still hold diverged state: call join(model, optimizer=optimizer) so that it is "
@@ -30,7 +30,7 @@ _NO_OPTIMIZER = (
 
 
 @dataclass(frozen=True, kw_only=True)
-class Entered:
+class JoinResult:
     """The point at which a joining peer enters the swarm."""
 
     view: View
@@ -48,7 +48,7 @@ class Joining:
     def __init__(self, network: Network, snapshot: Snapshot, *, swarm: SwarmConfig, peer_index: int, data: str) -> None:
         self._network, self._snapshot, self._swarm = network, snapshot, swarm
         self._peer_index, self._data = peer_index, data
-        self._has_entered = False
+        self._has_joined = False
 
     def found(self, *, founders: int, local_step: int, has_taken_over: bool = False) -> View:
         """Starts a swarm together with the other initial peers. Waits at most `swarm.start_s` for them.
@@ -58,23 +58,23 @@ class Joining:
         """
         deadline = self._deadline()
         self._snapshot.take(local_step)
-        self._ask(self._network.share_state)
+        self._call(self._network.share_state)
         began_as = self._snapshot.state.digest()
-        view: View = self._ask(lambda: self._network.declare(from_round=0, is_founder=True, began_as=began_as))
+        view: View = self._call(lambda: self._network.declare(from_round=0, is_founder=True, began_as=began_as))
         while self._num_missing(view, founders) and time.monotonic() < deadline:
             self._network.signals.stepped(0.0)  # not busy: a peer that has seen everybody may call this one
             self._snapshot.share(local_step, within_s=_POLL_S)  # other initial peers may ask for this peer's model
-            view = self._ask(self._network.read_members)
+            view = self._call(self._network.read_members)
         if self._num_missing(view, founders):
             self._notify(
                 f"only {len(view.members)} of {founders} initial peers arrived within "
                 f"swarm.start_s={self._swarm.start_s:g} s: starting without the others"
             )
             # Until the first round, this is the only sign for late peers that the swarm has started.
-            self._ask(lambda: self._network.tell_members(local_step=max(1, local_step)))
+            self._call(lambda: self._network.tell_members(local_step=max(1, local_step)))
         self._check_data(view)
-        view = view if has_taken_over else self._as_the_first(view, began_as, deadline)
-        self._has_entered = True
+        view = view if has_taken_over else self._adopt_first_model(view, began_as, deadline)
+        self._has_joined = True
         return view
 
     def _num_missing(self, view: View, founders: int) -> int:
@@ -82,19 +82,19 @@ class Joining:
         known = {member.peer_index for member in view.members} | self._network.lost_founders
         return max(0, founders - len(known))
 
-    def _as_the_first(self, view: View, began_as: str, deadline: float) -> View:
+    def _adopt_first_model(self, view: View, began_as: str, deadline: float) -> View:
         """Downloads the first peer's model if this peer's differs. If that peer dies, the next one takes its place."""
-        while (first := _first_founder(view)).began_as != began_as and first.peer_index != self._peer_index:
-            answer = self._take_over(donor=first.peer_id)
+        while (first := _first_initial_peer(view)).began_as != began_as and first.peer_index != self._peer_index:
+            answer = self._download(donor=first.peer_id)
             if isinstance(answer, int):
-                self._ask(lambda: self._network.call("start_anew", is_founder=True))
-                self._tell_began_apart(first.name)
+                self._call(lambda: self._network.call("restart_mixer", is_founder=True))
+                self._warn_of_different_start(first.name)
                 break
-            self._check_time(deadline, answer)
-            view = self._ask(self._network.read_members)
+            self._pause_or_time_out(deadline, answer)
+            view = self._call(self._network.read_members)
         return view
 
-    def _tell_began_apart(self, first: str) -> None:
+    def _warn_of_different_start(self, first: str) -> None:
         """Warns that this peer built a different model. A user's loop needs no seed if its model is small."""
         megabytes = self._snapshot.values.nbytes / 1e6
         if self._data:
@@ -106,7 +106,7 @@ class Joining:
         text = f"this peer began with another model than {first}, and has taken over that one's: {fix}"
         self._notify(text, code="began_apart")
 
-    def join_running(self, *, own_step: int | None = None) -> Entered:
+    def join_running(self, *, own_step: int | None = None) -> JoinResult:
         """Joins a running swarm: downloads a peer's model and takes part from a future round on.
 
         Args:
@@ -116,36 +116,36 @@ class Joining:
             SwarmError: no peer answered or shared its model within `swarm.start_s`.
         """
         deadline = self._deadline()
-        view: View = self._ask(self._network.read_members)
+        view: View = self._call(self._network.read_members)
         while not any(member.peer_index != self._peer_index for member in view.present):
             if time.monotonic() > deadline:
                 raise SwarmError("no running swarm was found: is the run id the same, and has it begun?")
             time.sleep(_POLL_S)
-            view = self._ask(self._network.read_members)
-        self._check_data(view, all_of_them=False)
+            view = self._call(self._network.read_members)
+        self._check_data(view, unanimous=False)
         started, first = time.monotonic(), view.latest_round
         if own_step is None:
             local_step = self._load_state(deadline)
         else:
             local_step = max(own_step, view.local_step)  # the others declare their step only when they begin a round
             self._snapshot.take(local_step)
-        self._ask(self._network.share_state)
+        self._call(self._network.share_state)
         time.sleep(max(0.0, REFRESH_S - (time.monotonic() - started)))  # members declare their round this often
-        view = self._ask(self._network.read_members)
+        view = self._call(self._network.read_members)
         rounds_per_s = (view.latest_round - first) / (time.monotonic() - started)
         from_round = view.latest_round + 2 + math.ceil(2 * REFRESH_S * rounds_per_s)
-        declared: View = self._ask(lambda: self._network.declare(from_round, is_founder=False))
-        self._has_entered = True
-        return Entered(view=declared, local_step=local_step, from_round=from_round)
+        declared: View = self._call(lambda: self._network.declare(from_round, is_founder=False))
+        self._has_joined = True
+        return JoinResult(view=declared, local_step=local_step, from_round=from_round)
 
     def is_late(self) -> bool:
         """Returns whether the others have started without this initial peer."""
-        view: View = self._ask(self._network.read_members)
+        view: View = self._call(self._network.read_members)
         return view.latest_round >= 0 or view.local_step > 0
 
-    def state_of_one_that_has_not_begun(self) -> int | None:
+    def load_state_before_start(self) -> int | None:
         """Loads the model of a swarm that has not started yet and returns its local step. Returns None if it has."""
-        view: View = self._ask(self._network.read_members)
+        view: View = self._call(self._network.read_members)
         return self._load_state(self._deadline()) if view.latest_round < 0 else None
 
     def restore(self) -> str:
@@ -158,12 +158,12 @@ class Joining:
         if self._snapshot.state.optimizer is not None:
             forget(self._snapshot.state.optimizer)  # the donor may send no optimizer state to replace it
         while True:
-            view: View = self._ask(self._network.read_members)
+            view: View = self._call(self._network.read_members)
             others = [member for member in view.present if member.peer_index != self._peer_index]
             why = "there is no other peer"
             for member in sorted(others, key=lambda member: -member.local_step):
-                if isinstance(answer := self._take_over(donor=member.peer_id), int):
-                    self._ask(lambda: self._network.call("start_anew", is_founder=False))
+                if isinstance(answer := self._download(donor=member.peer_id), int):
+                    self._call(lambda: self._network.call("restart_mixer", is_founder=False))
                     if self._snapshot.state.optimizer is None:
                         self._notify(_NO_OPTIMIZER)
                     return member.name
@@ -172,12 +172,12 @@ class Joining:
                 raise SwarmError(why)
             time.sleep(_POLL_S)
 
-    def look_back(self, local_step: int) -> None:
+    def warn_if_stopped_early(self, local_step: int) -> None:
         """Warns if this peer stopped before half of the others' training, for example by early stopping.
 
         The mean of such distant models may be useless, and nothing evaluates it in a user's loop.
         """
-        view: View = self._ask(self._network.read_members)
+        view: View = self._call(self._network.read_members)
         own = next(member for member in view.members if member.peer_index == self._peer_index)
         # A peer that is only slower has fewer local steps, but just as many rounds.
         if 2 * local_step < view.local_step and 2 * (own.round + 1) <= view.latest_round:
@@ -186,32 +186,32 @@ class Joining:
                 "same weight in the final average and may spoil it; let all peers stop together"
             )
 
-    def _check_data(self, view: View, *, all_of_them: bool = True) -> None:
+    def _check_data(self, view: View, *, unanimous: bool = True) -> None:
         """Raises ConfigError if another peer has different samples or a different order, since shards would overlap.
 
         Args:
-            all_of_them: if False, a majority is enough, so that one lying member cannot lock out joining peers.
+            unanimous: if False, a majority is enough, so that one lying member cannot lock out joining peers.
         """
         with_data = [each for each in view.present if self._data and each.data and each.peer_index != self._peer_index]
         others = [member for member in with_data if member.data != self._data]
         if not others:
             return
         text = f"{others[0].name} has other samples, or in another order: every peer must read the same"
-        if all_of_them or 2 * len(others) >= len(with_data):
+        if unanimous or 2 * len(others) >= len(with_data):
             raise ConfigError(f"data: {text}")
         self._notify(text)
 
     def _load_state(self, deadline: float) -> int:
         """Downloads the model of any peer, and returns its local step."""
         rest_id = self._snapshot.rest_id()  # computed once, because it takes seconds for a large model
-        while not isinstance(answer := self._take_over(rest_id=rest_id), int):
-            self._check_time(deadline, answer)
+        while not isinstance(answer := self._download(rest_id=rest_id), int):
+            self._pause_or_time_out(deadline, answer)
         return answer
 
-    def _take_over(self, *, donor: str = "", rest_id: str = "") -> int | str:
+    def _download(self, *, donor: str = "", rest_id: str = "") -> int | str:
         """Loads the model of `donor`, or of any peer. Returns its local step, or the reason for the failure."""
         rest_id = rest_id or self._snapshot.rest_id()
-        state_transfer: StateTransfer | str = self._ask(
+        state_transfer: StateTransfer | str = self._call(
             lambda: self._network.call("download", donor=donor, rest_id=rest_id), within_s=math.inf
         )
         if isinstance(state_transfer, str):
@@ -219,16 +219,16 @@ class Joining:
         if not donor:  # this peer is joining and has not declared itself yet
             self._network.goes_on = False  # drop what it kept before an absence, even if the donor sends nothing
             self._network.keep(state_transfer.kept)
-        if self._has_entered and self._snapshot.state.optimizer is not None:
+        if self._has_joined and self._snapshot.state.optimizer is not None:
             forget(self._snapshot.state.optimizer)  # the donor may send no optimizer state to replace it
         if frozen := self._snapshot.take_over(state_transfer):
             self._notify(
                 f"frozen parameters differed from the swarm's and were overwritten: "
-                f"{', '.join(frozen[:_NAMED])}{', ...' if len(frozen) > _NAMED else ''}"
+                f"{', '.join(frozen[:_MAX_NAMES])}{', ...' if len(frozen) > _MAX_NAMES else ''}"
             )
         return state_transfer.local_step
 
-    def _check_time(self, deadline: float, latest: str) -> None:
+    def _pause_or_time_out(self, deadline: float, latest: str) -> None:
         """Pauses before the next attempt. Raises SwarmError if it is too late for one."""
         if time.monotonic() > deadline:
             raise SwarmError(
@@ -242,7 +242,7 @@ class Joining:
     def _deadline(self) -> float:
         return time.monotonic() + self._swarm.start_s
 
-    def _ask(self, command: Callable[[], Future[Any]], *, within_s: float | None = None) -> Any:
+    def _call(self, command: Callable[[], Future[Any]], *, within_s: float | None = None) -> Any:
         """Returns the result of a command, and repeats it if the network process dies.
 
         Each attempt may take `within_s`, by default `swarm.start_s`.
@@ -257,7 +257,7 @@ class Joining:
                 self._network.wait_until_back(deadline - time.monotonic())
 
 
-def _first_founder(view: View) -> Member:
+def _first_initial_peer(view: View) -> Member:
     """Returns the first peer that built its own model. A joining peer may be here before the swarm has started."""
     return next((member for member in view.present if member.began_as), view.present[0])
 
@@ -280,14 +280,14 @@ class Guard:
         notices: list[Notice],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._restore, self._most, self._notices, self._clock = restore, most, notices, clock
-        self.count = self._num_lately = 0
-        self._latest = -math.inf  # time of the last restore
+        self._restore, self._max_restores, self._notices, self._clock = restore, most, notices, clock
+        self.count = self._num_recent = 0
+        self._restored_at = -math.inf  # time of the last restore
 
     def is_sound(self) -> None:
         """Records a successful round, and resets the count if the last restore was long ago."""
-        if self._clock() - self._latest >= _SOUND_S:
-            self._num_lately = 0
+        if self._clock() - self._restored_at >= _FORGET_RESTORES_S:
+            self._num_recent = 0
 
     def restore(self, why: str) -> None:
         """Replaces this peer's model by another peer's.
@@ -295,15 +295,17 @@ class Guard:
         Raises:
             DivergedError: it was restored too often, or no peer could provide a model.
         """
-        if self._num_lately == self._most:
-            raise DivergedError(f"{why}, after train.max_restores={self._most}: {_DIVERGED}: lower optimizer.lr")
+        if self._num_recent == self._max_restores:
+            raise DivergedError(
+                f"{why}, after train.max_restores={self._max_restores}: {_DIVERGED}: lower optimizer.lr"
+            )
         self.count += 1
-        self._num_lately += 1
+        self._num_recent += 1
         try:
             donor = self._restore()
         except SwarmError as error:
             raise DivergedError(f"{why}, and {error}: {_DIVERGED}: lower optimizer.lr") from None
-        self._latest = self._clock()
-        count = f"{self._num_lately} of train.max_restores={self._most}"
+        self._restored_at = self._clock()
+        count = f"{self._num_recent} of train.max_restores={self._max_restores}"
         text = f"{_DIVERGED}: {why}; it goes on with the model of {donor}, {count}"
         self._notices.append(Notice.now(text, code="restored"))

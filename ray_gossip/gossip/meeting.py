@@ -18,8 +18,8 @@ from ray_gossip.causes import Cause, Code, of_peers
 from ray_gossip.gossip.round_types import Behind, NoRound, Stage
 
 PROBE_S = 0.25  # how often a meeting probes missing members, and so the cost of a dead groupmate
-_LONGEST_PAUSE_S = 5.0
-_SELDOM = 0.05  # in a long meeting, the pause between probes grows to this share of its age
+_MAX_PAUSE_S = 5.0
+_PAUSE_SHARE = 0.05  # in a long meeting, the pause between probes grows to this share of its age
 _MAY_BE_BACK = (Cause(Code.UNREACHABLE), Cause(Code.SILENT))
 CALL_S = 0.05  # delay before calling groupmates, who may be about to arrive anyway
 
@@ -29,7 +29,7 @@ class Arrival:
     """The information with which a peer arrives at a meeting."""
 
     excuse: Cause | None = None  # set if the peer cannot take part, so that nobody waits for it
-    anchor: int = 0
+    reference_id: int = 0
     due_in_s: float = 0.0  # the peer is ahead of the others and calls nobody for this long
     wait_s: float  # how long it waits for the members that it has called
 
@@ -48,13 +48,13 @@ Probe = Callable[[str, bool], Coroutine[None, None, Answer]]
 
 
 @dataclass(frozen=True)
-class Gathering:
+class MeetingResult:
     """The result of a meeting: the peers that average together, in the order of their slices."""
 
     group_id: bytes
     present: tuple[str, ...]  # peer ids
     absent: dict[str, Cause]  # by peer id
-    anchors: frozenset[int] = frozenset()  # of the present members
+    reference_ids: frozenset[int] = frozenset()  # of the present members
     ahead: int = -1  # the latest round of any absent member
     moved_to: str = ""  # if set, nobody averages here and the group meets at this member instead
 
@@ -94,11 +94,11 @@ class Meeting:
         self._answered: set[str] = set()  # missing members that answered their last probe
         self._gone_at: dict[str, float] = {}  # unreachable members, and since when
         self._ahead = -1
-        self._news = asyncio.Event()
-        self._ended: asyncio.Future[Gathering] = loop.create_future()
+        self._wakeup = asyncio.Event()
+        self._ended: asyncio.Future[MeetingResult] = loop.create_future()
         self._watch: asyncio.Task[None] | None = asyncio.create_task(self._watch_for_missing())
 
-    async def attend(self, peer_id: str, arrival: Arrival) -> Gathering:
+    async def attend(self, peer_id: str, arrival: Arrival) -> MeetingResult:
         """Registers an arrival or an excuse, and waits until the meeting ends. Cancelling the call leaves it.
 
         Raises:
@@ -112,8 +112,8 @@ class Meeting:
                 self._calls_at = min(self._calls_at, due_at)
                 wait_s = min(wait_s, arrival.wait_s)
             self._ends_at = min(self._ends_at, due_at + wait_s)
-            self._set(peer_id, arrival.excuse, arrival.anchor)
-            self._news.set()
+            self._set(peer_id, arrival.excuse, arrival.reference_id)
+            self._wakeup.set()
         try:
             return await asyncio.shield(self._ended)
         except asyncio.CancelledError:
@@ -133,13 +133,13 @@ class Meeting:
     def age_s(self) -> float:
         return self._now() - self.opened
 
-    def _set(self, peer_id: str, absent_because: Cause | None, anchor: int = 0) -> None:
+    def _set(self, peer_id: str, absent_because: Cause | None, reference_id: int = 0) -> None:
         if absent_because:
             self.arrived.pop(peer_id, None)
             self.absent[peer_id] = absent_because
         else:
             self.absent.pop(peer_id, None)
-            self.arrived[peer_id] = anchor
+            self.arrived[peer_id] = reference_id
         self._end_if_complete()
 
     def _missing(self) -> frozenset[str]:
@@ -150,11 +150,11 @@ class Meeting:
             order = sorted(self.arrived)
             random.shuffle(order)  # the part that a peer reduces changes from round to round
             self._end(
-                Gathering(
+                MeetingResult(
                     group_id=secrets.token_bytes(20),
                     present=tuple(order),
                     absent=dict(self.absent),
-                    anchors=frozenset(self.arrived.values()),
+                    reference_ids=frozenset(self.arrived.values()),
                     ahead=self._ahead,
                 )
             )
@@ -162,11 +162,11 @@ class Meeting:
     def _end_if_deserted(self) -> None:
         if not self.arrived:
             self.is_deserted = True
-            self._end(Gathering(b"", (), dict(self.absent)))
+            self._end(MeetingResult(b"", (), dict(self.absent)))
 
-    def _end(self, gathering: Gathering) -> None:
+    def _end(self, result: MeetingResult) -> None:
         if not self._ended.done():
-            self._ended.set_result(gathering)
+            self._ended.set_result(result)
             if self._watch is not None:
                 self._watch.cancel()
                 self._watch = None  # ended meetings are kept for late peers, but their tasks need not be
@@ -175,29 +175,29 @@ class Meeting:
         asked: dict[str, asyncio.Task[Answer]] = {}
         try:
             while self._now() < self._ends_at:
-                await self._something_happens()
-                self._hear(asked)
-                self._ask_the_missing(asked)
+                await self._wait_for_event()
+                self._collect_answers(asked)
+                self._probe_missing(asked)
             for peer_id in self._missing():
-                came_not = Cause(Code.TOO_LATE, f"{self.age_s:.2g}")
-                self.absent[peer_id] = came_not if peer_id in self._answered else Cause(Code.SILENT)
+                too_late = Cause(Code.TOO_LATE, f"{self.age_s:.2g}")
+                self.absent[peer_id] = too_late if peer_id in self._answered else Cause(Code.SILENT)
             self._end_if_complete()
         finally:
             for answer in asked.values():
                 answer.cancel()
 
-    async def _something_happens(self) -> None:
+    async def _wait_for_event(self) -> None:
         """Waits for an arrival, an answer, the time to call, or the time to probe again."""
         now = self._now()
         rest_s = min(self._ask_at, self._ends_at, *((self._calls_at,) if self._calls_at > now else ())) - now
-        alarm = asyncio.get_running_loop().call_later(max(0.001, rest_s), self._news.set)
+        alarm = asyncio.get_running_loop().call_later(max(0.001, rest_s), self._wakeup.set)
         try:
-            await self._news.wait()
+            await self._wakeup.wait()
         finally:
             alarm.cancel()
-        self._news.clear()
+        self._wakeup.clear()
 
-    def _hear(self, asked: dict[str, asyncio.Task[Answer]]) -> None:
+    def _collect_answers(self, asked: dict[str, asyncio.Task[Answer]]) -> None:
         for peer_id in [peer_id for peer_id, answer in asked.items() if answer.done()]:
             task = asked.pop(peer_id)
             if task.cancelled() or task.exception() is not None:
@@ -206,7 +206,7 @@ class Meeting:
             self._answered.add(peer_id)
             answer = task.result()
             if answer.leads and peer_id in self.earlier:
-                self._end(Gathering(b"", (), {}, moved_to=peer_id))
+                self._end(MeetingResult(b"", (), {}, moved_to=peer_id))
             now = self._now()
             if answer.cause not in _MAY_BE_BACK:
                 self._gone_at.pop(peer_id, None)
@@ -219,7 +219,7 @@ class Meeting:
                 self._ahead = max(self._ahead, answer.round)
         self._end_if_complete()
 
-    def _ask_the_missing(self, asked: dict[str, asyncio.Task[Answer]]) -> None:
+    def _probe_missing(self, asked: dict[str, asyncio.Task[Answer]]) -> None:
         """Probes the missing members periodically, and calls them all as soon as the first arrival is due."""
         now = self._now()
         calls = now >= self._calls_at
@@ -231,14 +231,14 @@ class Meeting:
         elif now < self._ask_at:
             return
         since = self._calls_at if self._has_called else self.opened
-        self._ask_at = now + min(_LONGEST_PAUSE_S, max(PROBE_S, _SELDOM * (now - since)))
+        self._ask_at = now + min(_MAX_PAUSE_S, max(PROBE_S, _PAUSE_SHARE * (now - since)))
         gone = {peer_id for peer_id in self.earlier if self.absent.get(peer_id) in _MAY_BE_BACK}  # it may lead by now
         for peer_id in (self._missing() | gone) - asked.keys():
             asked[peer_id] = asyncio.create_task(self.probe(peer_id, calls))
-            asked[peer_id].add_done_callback(lambda _: self._news.set())
+            asked[peer_id].add_done_callback(lambda _: self._wakeup.set())
 
 
-def check_quorum(gathering: Gathering, stage: Stage, *, own: str, smallest: int, indices: Mapping[str, int]) -> None:
+def check_quorum(result: MeetingResult, stage: Stage, *, own: str, smallest: int, indices: Mapping[str, int]) -> None:
     """Raises an exception unless this peer can average with the members that have met.
 
     Args:
@@ -251,10 +251,10 @@ def check_quorum(gathering: Gathering, stage: Stage, *, own: str, smallest: int,
         NoRound: this peer does not average in this round.
     """
     if not stage.is_final and stage.position == 0:
-        came_late = own not in gathering.present
-        if came_late or (gathering.present == (own,) and gathering.ahead >= stage.round):
-            raise Behind(max(gathering.ahead, stage.round + 1))
-    if own not in gathering.present:
+        came_late = own not in result.present
+        if came_late or (result.present == (own,) and result.ahead >= stage.round):
+            raise Behind(max(result.ahead, stage.round + 1))
+    if own not in result.present:
         raise NoRound("alone", Cause(Code.MISSED_GROUP))
-    if gathering.absent and len(gathering.present) < smallest:
-        raise NoRound("alone", Cause(Code.NO_GROUP, str(smallest)), *of_peers(gathering.absent, indices))
+    if result.absent and len(result.present) < smallest:
+        raise NoRound("alone", Cause(Code.NO_GROUP, str(smallest)), *of_peers(result.absent, indices))

@@ -12,17 +12,17 @@ from pydantic import dataclasses as checked
 
 from ray_gossip.gossip.consensus import SUMMARY_BYTES, Distance, relative_distance
 
-MOST_AHEAD = 2**20  # rounds (twelve days at one per second); a member that claims a larger lead is ignored
-_LAST = 2**52  # larger rounds are invalid, which leaves this peer room to count on
-MOST_INDEX = 10**7  # more peers than any swarm has in its lifetime
+MAX_ROUNDS_AHEAD = 2**20  # rounds (twelve days at one per second); a member that claims a larger lead is ignored
+_MAX_ROUND = 2**52  # larger rounds are invalid, which leaves this peer room to count on
+MAX_PEER_INDEX = 10**7  # more peers than any swarm has in its lifetime
 MOST_NOTE_BYTES = 48 * 1024  # a DHT record is limited to 64 KB
 _Number = Annotated[int, Field(ge=-1, lt=2**53)]
-_Stretch = Annotated[int, Field(ge=1, le=1000)]
-_Word = Annotated[str, Field(max_length=300)]
+_Multiplier = Annotated[int, Field(ge=1, le=1000)]
+_Text = Annotated[str, Field(max_length=300)]
 REFRESH_S = 2.0  # a younger view is not read again, unless a member is missing or new
 
 
-def _is_whole(summary: bytes) -> bytes:
+def _check_summary(summary: bytes) -> bytes:
     if len(summary) not in (0, SUMMARY_BYTES):
         raise ValueError("the summary has the wrong length")
     return summary
@@ -33,20 +33,20 @@ class Member:
     """The declaration of one peer: the record that it stores in the DHT."""
 
     peer_id: Annotated[str, Field(min_length=1, max_length=100)]  # libp2p, base58
-    peer_index: Annotated[int, Field(ge=0, le=MOST_INDEX)]
+    peer_index: Annotated[int, Field(ge=0, le=MAX_PEER_INDEX)]
     incarnation: _Number = 0  # among peers with the same index, only the highest incarnation counts
-    node: _Word = ""  # peers with the same node share a machine
+    node: _Text = ""  # peers with the same node share a machine
     from_round: _Number = 0  # the first round in which it takes part
     round: _Number = -1  # the last round that it began
     local_step: _Number = 0  # at which it began that round
     # consensus control: norm and sketch of its parameters at that round
-    summary: Annotated[bytes, AfterValidator(_is_whole)] = b""
-    stretch: _Stretch = 1  # consensus control: the proposed interval multiplier; the name is part of the protocol
+    summary: Annotated[bytes, AfterValidator(_check_summary)] = b""
+    stretch: _Multiplier = 1  # consensus control: the proposed interval multiplier; the name is part of the protocol
     is_done: bool = False  # it has finished training and takes part only in final rounds
     left: bool = False
     has_own_data: bool = False  # it gets no shard of the swarm's data
-    began_as: _Word = ""  # a digest of its initial model
-    data: _Word = ""  # a digest of its copy of the data set; empty if it brings its own data
+    began_as: _Text = ""  # a digest of its initial model
+    data: _Text = ""  # a digest of its copy of the data set; empty if it brings its own data
     # the message of its samplers to those of other peers
     note: Annotated[bytes, Field(max_length=MOST_NOTE_BYTES)] = b""
 
@@ -108,7 +108,7 @@ class View:
         return None
 
     @property
-    def stretch(self) -> int:
+    def interval_multiplier(self) -> int:
         """The median of the members' proposals, so that a few outliers have no effect."""
         values = sorted(member.stretch for member in self.present)
         return values[len(values) // 2] if values else 1
@@ -116,7 +116,7 @@ class View:
 
 @dataclass(frozen=True)
 class Neighbours:
-    """What a restarted network process needs to find the other peers."""
+    """The information that a restarted network process needs to find the other peers."""
 
     addresses: tuple[str, ...]  # multiaddrs of some of the connected peers
     members: tuple[Member, ...]
@@ -129,14 +129,14 @@ def median_round(members: Iterable[Member]) -> int:
     return rounds[(len(rounds) - 1) // 2] if rounds else 0
 
 
-def believable(members: Iterable[Member], *, furthest: int) -> list[Member]:
+def plausible(members: Iterable[Member], *, max_round: int) -> list[Member]:
     """Returns the members whose round is plausible. One that claims a later round would drag the swarm along.
 
     Args:
-        furthest: the latest round that the swarm can have reached. It must not depend on the members' claims, because
+        max_round: the latest round that the swarm can have reached. It must not depend on the members' claims, because
             one peer can declare any number of members.
     """
-    return [member for member in members if max(member.round, member.from_round) <= min(furthest, _LAST)]
+    return [member for member in members if max(member.round, member.from_round) <= min(max_round, _MAX_ROUND)]
 
 
 class Roster(NamedTuple):

@@ -12,10 +12,10 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from ray_gossip.causes import Cause
 
-_LARGEST = 2**63  # TensorBoard accepts no larger integers
-_MOST_LETTERS, _MOST_ITEMS = 2**20, 100_000
+_MAX_INT = 2**63  # TensorBoard accepts no larger integers
+_MAX_STRING_CHARS, _MAX_ITEMS = 2**20, 100_000
 
-_Words = Annotated[str, Field(max_length=1000)]
+_Text = Annotated[str, Field(max_length=1000)]
 _PeerId = Annotated[str, Field(min_length=1, max_length=100)]
 _Size = Annotated[int, Field(ge=0)]
 _Round = Annotated[int, Field(ge=-1)]
@@ -28,36 +28,36 @@ class Malformed(ValueError):
     """The received bytes are not a valid message of the expected type."""
 
 
-class Arriving(NamedTuple):
+class MeetRequest(NamedTuple):
     """A member arrives at a meeting. Sent to the group leader."""
 
     stage: _Stage
     group: _Group
     excuse: Cause | None
-    anchor: int
+    reference_id: int
     due_in_s: _Wait
     wait_s: _Wait
 
 
-class Gathered(NamedTuple):
-    """The leader's answer to `Arriving`: the members that average together."""
+class MeetReply(NamedTuple):
+    """The leader's answer to `MeetRequest`: the members that average together."""
 
     present: _Group
     absent: dict[_PeerId, Cause]
-    anchors: tuple[int, ...]
+    reference_ids: tuple[int, ...]
     ahead: _Round
     moved_to: Annotated[str, Field(max_length=100)]
 
 
-class Asking(NamedTuple):
+class ProbeRequest(NamedTuple):
     """Asks whether a peer is coming to a stage, and calls it there if `calls` is set."""
 
     stage: _Stage
     calls: bool
 
 
-class Answering(NamedTuple):
-    """The answer to `Asking`; see `meeting.Answer`."""
+class ProbeReply(NamedTuple):
+    """The answer to `ProbeRequest`; see `meeting.Answer`."""
 
     cause: Cause | None
     round: _Round
@@ -69,24 +69,24 @@ class Ready(NamedTuple):
 
     stage: _Stage
     group: Annotated[bytes, Field(min_length=16, max_length=16)]  # a digest of the group, and its all-reduce id
-    anchor: int
+    reference_id: int
     is_ready: bool = True
 
 
-class Connecting(NamedTuple):
+class ConnectRequest(NamedTuple):
     """Requests a direct connection to the IP address at which the sender sees the receiver."""
 
-    address: _Words
+    address: _Text
 
 
-class Listening(NamedTuple):
-    """The answer to `Connecting`: the port and the key of the connection. Port 0 means that none is possible."""
+class ConnectReply(NamedTuple):
+    """The answer to `ConnectRequest`: the port and the key of the connection. Port 0 means that none is possible."""
 
     port: Annotated[int, Field(ge=0, le=65535)]
     key: Annotated[bytes, Field(min_length=16, max_length=16)]
 
 
-class Beginning(NamedTuple):
+class AllReduceHeader(NamedTuple):
     """The header that a member sends before its parts of an all-reduce."""
 
     group_id: bytes
@@ -94,36 +94,46 @@ class Beginning(NamedTuple):
     weight: Annotated[float, Field(ge=0, allow_inf_nan=False)]
 
 
-class Voided(NamedTuple):
+class Verdict(NamedTuple):
     """The sender gives up the all-reduce and names the peer that caused it."""
 
     blamed: Annotated[str, Field(max_length=100)]  # empty if unknown
     cause: Cause | None
 
 
-class Described(NamedTuple):
+class TensorInfo(NamedTuple):
     """The name, type and shape of a tensor in a state transfer."""
 
-    name: _Words
+    name: _Text
     dtype: Annotated[str, Field(max_length=50)]  # torch's name, such as float32
     shape: Annotated[tuple[_Size, ...], Field(max_length=64)]
 
 
-class Offered(NamedTuple):
+class TransferHeader(NamedTuple):
     """The header of a state transfer. The tensors follow in chunks."""
 
     local_step: _Size
     is_current: bool
-    layout: _Words
+    layout: _Text
     num_elements: _Size
-    rest: tuple[Described, ...] | None  # None if the donor cannot send them
-    memory: tuple[Described, ...]
-    rest_id: _Words  # a digest of the rest; a receiver with the same digest stops before it
+    rest: tuple[TensorInfo, ...] | None  # None if the donor cannot send them
+    memory: tuple[TensorInfo, ...]
+    rest_id: _Text  # a digest of the rest; a receiver with the same digest stops before it
     num_kept: _Size  # elements of the averaging state, sent between the state and the optimizer's memory
 
 
 Message = TypeVar(
-    "Message", Arriving, Gathered, Asking, Answering, Ready, Connecting, Listening, Beginning, Voided, Offered
+    "Message",
+    MeetRequest,
+    MeetReply,
+    ProbeRequest,
+    ProbeReply,
+    Ready,
+    ConnectRequest,
+    ConnectReply,
+    AllReduceHeader,
+    Verdict,
+    TransferHeader,
 )
 _FORMS: dict[Any, TypeAdapter[Any]] = {form: TypeAdapter(form) for form in Message.__constraints__}
 
@@ -151,9 +161,9 @@ def plain(wire: bytes) -> Any:
         value = msgpack.unpackb(
             wire,
             use_list=False,
-            max_str_len=_MOST_LETTERS,
-            max_array_len=_MOST_ITEMS,
-            max_map_len=_MOST_ITEMS,
+            max_str_len=_MAX_STRING_CHARS,
+            max_array_len=_MAX_ITEMS,
+            max_map_len=_MAX_ITEMS,
             max_ext_len=0,
         )
     except (ValueError, TypeError, msgpack.UnpackException) as error:
@@ -165,7 +175,7 @@ def _plain(value: Any) -> Any:
     match value:
         case str():
             return value if value.isprintable() else "".join(map(_readable, value))
-        case int() if not -_LARGEST <= value < _LARGEST:
+        case int() if not -_MAX_INT <= value < _MAX_INT:
             raise Malformed("a number is too large")
         case dict():
             return {_plain(key): _plain(item) for key, item in value.items()}
@@ -174,5 +184,5 @@ def _plain(value: Any) -> Any:
     return value
 
 
-def _readable(letter: str) -> str:
-    return letter if letter.isprintable() or letter in "\n\t" else "?"
+def _readable(character: str) -> str:
+    return character if character.isprintable() or character in "\n\t" else "?"

@@ -30,7 +30,7 @@ from ray_gossip.addresses import Ports
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.forking.launcher import is_ready, send_signal, start_server
-from ray_gossip.gossip.fork_server import Leftovers, address
+from ray_gossip.gossip.fork_server import FolderCleanup, address
 from ray_gossip.gossip.identity import Listen, PeerIdentity, Place
 from ray_gossip.gossip.members import Member, Neighbours, View
 from ray_gossip.gossip.protocols import StateShape
@@ -45,14 +45,14 @@ Result = TypeVar("Result")
 TIMEOUTS = (FutureTimeoutError, TimeoutError)  # two classes before Python 3.11
 
 _HUNG_S = 15.0  # without a heartbeat
-_SUMS_PER_S = 1e8  # elements per second: arithmetic on a large state delays heartbeats
+_ELEMENTS_PER_S = 1e8  # elements per second: arithmetic on a large state delays heartbeats
 _PAUSES_S = (0.0, 1.0, 2.0, 4.0, 8.0)  # before each attempt to start a process
 _FIRST_ATTEMPTS = 3
 _DIAL_OTHERS_S = 8.0  # timeout of a restart that dials the others, who may be unreachable
 _RESTART_S = 30.0  # timeout of a restart that starts alone
 _NOTIFY_S = 5.0  # a restart that takes longer is reported before it ends
-_BUDGET, _BUDGET_S = 10, 300.0  # more restarts in this time mean a fault that no restart fixes
-_LOOK_S = 5.0  # how often to refresh the addresses of the other peers
+_MAX_RESTARTS, _RESTART_WINDOW_S = 10, 300.0  # more restarts in this time mean a fault that no restart fixes
+_REFRESH_ADDRESSES_S = 5.0  # how often to refresh the addresses of the other peers
 _DIAL_S = 2.0  # how often to dial them while none is connected
 _IMPORT_S = 60.0  # for the imports of the fork server, on busy cores
 _END_S = 5.0
@@ -101,18 +101,18 @@ class Network:
         self._close_key_file = weakref.finalize(self, os.close, self._key_file)
         self._lock = threading.Lock()  # guards `_process` and `_is_ending`
         self._is_restarting, self._is_ending = threading.Event(), False
-        self._restarts: deque[float] = deque(maxlen=_BUDGET)
+        self._restarts: deque[float] = deque(maxlen=_MAX_RESTARTS)
         self._given_up = ""  # the reason why restarts have stopped
 
         # The state that a restarted process takes over.
         self._addresses = tuple(initial_peers)
         self._members: tuple[Member, ...] = ()  # without this peer
-        self._hand_over: Callable[[], StateTransfer] | None = None
+        self._copy_for_transfer: Callable[[], StateTransfer] | None = None
         self._began_as: str | None = None  # None until this peer is declared
         self._shares_state, self._kept_in = False, 0
 
         self._neighbours: Future[Neighbours] | None = None
-        self._asked_at, self._is_connected, self._has_told_refusal = time.monotonic(), True, False
+        self._asked_at, self._is_connected, self._has_reported_refusal = time.monotonic(), True, False
         self._process, self.identity = self._start_first(place, shared)
 
     @property
@@ -146,9 +146,9 @@ class Network:
             self._restart(str(died))
             self.check()
 
-    def hand_over_by(self, hand_over: Callable[[], StateTransfer]) -> None:
+    def set_state_provider(self, copy_for_transfer: Callable[[], StateTransfer]) -> None:
         """Sets the function that copies this peer's model for a joining peer. It runs in a separate thread."""
-        self._hand_over = self._process.hand_over = hand_over
+        self._copy_for_transfer = self._process.copy_for_transfer = copy_for_transfer
 
     def keep(self, kept: Tensor) -> None:
         """Loads saved reference parameters and outer momentum, if they fit the config. Call it before `declare`."""
@@ -236,7 +236,7 @@ class Network:
             raise SwarmError(self._given_up)
         if self._is_restarting.is_set() or self._is_ending:
             return
-        hung_s = _HUNG_S + self._shape.size / _SUMS_PER_S
+        hung_s = _HUNG_S + self._shape.size / _ELEMENTS_PER_S
         if self._process.why_dead:
             self._begin_restart(self._process.why_dead)
         elif self._heartbeat.feel(self.signals.ticked_ns) > hung_s:
@@ -252,6 +252,7 @@ class Network:
             time.sleep(0.05)
 
     def _start_first(self, place: Place | None, shared: tuple[str, ...]) -> tuple[NetworkProcess, PeerIdentity]:
+        """Starts the first process. Unlike a restart, this blocks, raises its error, and has no state to restore."""
         start_s = self._config.swarm.start_s
         deadline = time.monotonic() + start_s
         for pause_s in _PAUSES_S[:_FIRST_ATTEMPTS]:
@@ -271,8 +272,8 @@ class Network:
 
     def _begin_restart(self, why: str) -> None:
         now = time.monotonic()
-        if len(self._restarts) == _BUDGET and now - self._restarts[0] < _BUDGET_S:
-            self._given_up = f"{why}, for the {_BUDGET + 1}th time in {_BUDGET_S:g} s"
+        if len(self._restarts) == _MAX_RESTARTS and now - self._restarts[0] < _RESTART_WINDOW_S:
+            self._given_up = f"{why}, for the {_MAX_RESTARTS + 1}th time in {_RESTART_WINDOW_S:g} s"
             raise SwarmError(self._given_up)
         self._restarts.append(now)
         self._is_restarting.set()
@@ -313,7 +314,7 @@ class Network:
         """Starts a process with the peer id, port and index of the previous one, and restores its state."""
         process, within_s = NetworkProcess(), self._config.swarm.start_s
         try:
-            process.hand_over = self._hand_over
+            process.copy_for_transfer = self._copy_for_transfer
             self._listen = self._listen.at_port_of(self.identity.multiaddrs)
             start_s = _DIAL_OTHERS_S if initial_peers else _RESTART_S
             identity = self._join_dht(process, initial_peers, place=self.identity.place, shared=(), start_s=start_s)
@@ -361,11 +362,11 @@ class Network:
                 found = self._neighbours.result()
                 self._is_connected, self._members = bool(found.addresses), found.members
                 self._addresses = found.addresses or self._addresses
-                if found.refused and not self._has_told_refusal:  # a stranger may retry many times
-                    self._has_told_refusal = True
+                if found.refused and not self._has_reported_refusal:  # a stranger may retry many times
+                    self._has_reported_refusal = True
                     self.notices.append(Notice.now(f"{found.refused[0]}; further refusals are not shown"))
             self._neighbours = None
-        every_s = 0.5 if not self._addresses else _LOOK_S if self._is_connected else _DIAL_S
+        every_s = 0.5 if not self._addresses else _REFRESH_ADDRESSES_S if self._is_connected else _DIAL_S
         if self._neighbours is None and time.monotonic() - self._asked_at > every_s:
             self._asked_at = time.monotonic()
             self._neighbours = self.call("neighbours", known=self._addresses)
@@ -385,7 +386,7 @@ class NetworkProcess:
         self._numbers, self._futures = itertools.count(), dict[int, Future[Any]]()
         self._lock = threading.Lock()  # guards `_futures`, `why_dead` and `_pidfd`
         self.why_dead = ""
-        self.hand_over: Callable[[], StateTransfer] | None = None
+        self.copy_for_transfer: Callable[[], StateTransfer] | None = None
         self._wire, self.pid, self._folder = _connect()
         self._pidfd: int | None = end_of(self.pid)
         threading.Thread(target=self._receive, name="network client", daemon=True).start()
@@ -425,7 +426,7 @@ class NetworkProcess:
             is_ready(pidfd, within_s=_END_S)
             os.close(pidfd)
             if self._folder is not None:  # the fork server removes it too, but may be gone
-                leftovers = Leftovers()
+                leftovers = FolderCleanup()
                 leftovers.add(self._folder)
                 leftovers.remove_all()
 
@@ -437,7 +438,7 @@ class NetworkProcess:
                     case Reply() as reply, file:
                         self._resolve(reply, file)
                     case ModelRequest(number), _:
-                        threading.Thread(target=self._give_model, args=[number], daemon=True).start()
+                        threading.Thread(target=self._send_model, args=[number], daemon=True).start()
                     case Exit() as message, _:
                         why = message.why
         except EOFError:
@@ -462,12 +463,12 @@ class NetworkProcess:
         else:
             future.set_result(value)
 
-    def _give_model(self, number: int) -> None:
-        assert self.hand_over is not None
+    def _send_model(self, number: int) -> None:
+        assert self.copy_for_transfer is not None
         with contextlib.suppress(OSError):  # the process may end meanwhile
             self._wire.send(ModelPromise(number))
             try:
-                file = packed(self.hand_over())
+                file = packed(self.copy_for_transfer())
             except BaseException as error:  # includes a Ctrl-C that hits the training thread during the copy
                 self._wire.send(ModelAnswer(number, str(error) or type(error).__name__))
                 if isinstance(error, SwarmError) or not isinstance(error, Exception):  # expected: no model is available

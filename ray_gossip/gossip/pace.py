@@ -14,18 +14,18 @@ import psutil
 from ray_gossip.config import GossipConfig
 
 BUDGET = 0.02  # share of the training time for which rounds may block local steps
-_PROCESSOR = 0.1  # CPU time of rounds relative to that of local steps, if cores are scarce
-_LEAST_S = 0.05  # between two rounds, because each round adds a line to the run's log
-_KEPT = 16  # recent rounds over which the median is taken
+_CPU_BUDGET = 0.1  # CPU time of rounds relative to that of local steps, if cores are scarce
+_MIN_INTERVAL_S = 0.05  # between two rounds, because each round adds a line to the run's log
+_RECENT_ROUNDS = 16  # recent rounds over which the median is taken
 _SATURATED = 0.1  # a thread that waits for a core for this share of its time is on a saturated machine
-_PROMPT = 0.1  # share of the training time that a peer may lose by waiting for means
-_LONGEST = 0.2  # share of a local step that one wait may cost
-_TRIED = 16  # rounds over which the cost of waiting is judged
-_PAUSE = 64  # rounds without waiting after it proved too costly; doubles each time
+_WAIT_BUDGET = 0.1  # share of the training time that a peer may lose by waiting for means
+_MAX_WAIT_SHARE = 0.2  # share of a local step that one wait may cost
+_TRIAL_ROUNDS = 16  # rounds over which the cost of waiting is judged
+_PAUSE_ROUNDS = 64  # rounds without waiting after it proved too costly; doubles each time
 _SCHEDULED = Path("/proc/thread-self/schedstat")  # nanoseconds spent on a core, and waiting for one
 
 
-class _Look(NamedTuple):
+class _CpuSample(NamedTuple):
     local_step: int
     processor_s: float  # of all threads of the training process
     ran_ns: int  # of this thread
@@ -36,27 +36,27 @@ class Cost:
     """Derives the interval for `gossip.steps=auto` from the measured cost of rounds. Runs in the training thread."""
 
     def __init__(self) -> None:
-        self._wanted: deque[float] = deque(maxlen=_KEPT)  # the intervals that would have met the budgets
-        self._last = _look(0)
+        self._wanted: deque[float] = deque(maxlen=_RECENT_ROUNDS)  # the intervals that would have met the budgets
+        self._last = _sample_cpu(0)
         self.interval = 1  # local steps between two rounds
 
-    def took(self, *, blocked_s: float, processor_s: float, local_step: int, usual_step_s: float) -> None:
+    def record(self, *, blocked_s: float, processor_s: float, local_step: int, usual_step_s: float) -> None:
         """Records the cost of a finished round and updates `interval`.
 
         Args:
             blocked_s: how long the round blocked local steps.
             processor_s: CPU time of the network process. It slows local steps only if threads outnumber cores.
         """
-        last, self._last = self._last, _look(local_step)
+        last, self._last = self._last, _sample_cpu(local_step)
         steps, ran_ns = self._last.local_step - last.local_step, self._last.ran_ns - last.ran_ns
         if steps <= 0 or usual_step_s <= 0.0:
             return
         wanted = blocked_s / usual_step_s / BUDGET
         waited_ns, own_s = self._last.waited_ns - last.waited_ns, (self._last.processor_s - last.processor_s) / steps
         if waited_ns > 0 and own_s > 0.0:
-            is_saturated = min(1.0, waited_ns / (ran_ns + waited_ns) / _SATURATED)
-            wanted = max(wanted, is_saturated * processor_s / own_s / _PROCESSOR)
-        self._wanted.append(max(wanted, _LEAST_S / usual_step_s))
+            saturation = min(1.0, waited_ns / (ran_ns + waited_ns) / _SATURATED)
+            wanted = max(wanted, saturation * processor_s / own_s / _CPU_BUDGET)
+        self._wanted.append(max(wanted, _MIN_INTERVAL_S / usual_step_s))
         # The first rounds are the slowest, so a single round may at most double the interval.
         self.interval = max(1, min(round(statistics.median(self._wanted)), 2 * self.interval))
 
@@ -70,8 +70,8 @@ class Waiting:
     """
 
     def __init__(self) -> None:
-        self._recent_s: deque[float] = deque(maxlen=_TRIED)
-        self._pause, self._next_pause = 0, _PAUSE
+        self._recent_s: deque[float] = deque(maxlen=_TRIAL_ROUNDS)
+        self._pause, self._next_pause = 0, _PAUSE_ROUNDS
 
     def wait(self, result: Future[Any], *, usual_step_s: float, interval_s: float) -> float:
         """Waits until the round has ended or waiting becomes too costly. Returns the seconds lost.
@@ -82,12 +82,12 @@ class Waiting:
         if self._pause:
             self._pause -= 1
             return 0.0
-        longest_s, started, idle_s, lost_s = _LONGEST * usual_step_s, time.monotonic(), _idle_s(), 0.0
+        longest_s, started, idle_s, lost_s = _MAX_WAIT_SHARE * usual_step_s, time.monotonic(), _idle_s(), 0.0
         while not result.done() and lost_s < longest_s and time.monotonic() < started + usual_step_s:
             wait([result], timeout=max(longest_s - lost_s, longest_s / 4))  # the floor limits the polling rate
             lost_s = min(time.monotonic() - started, _idle_s() - idle_s)
         self._recent_s.append(lost_s)
-        if len(self._recent_s) == _TRIED and sum(self._recent_s) > _PROMPT * _TRIED * interval_s:
+        if len(self._recent_s) == _TRIAL_ROUNDS and sum(self._recent_s) > _WAIT_BUDGET * _TRIAL_ROUNDS * interval_s:
             self._pause, self._next_pause = self._next_pause, 2 * self._next_pause
             self._recent_s.clear()
         return lost_s
@@ -104,8 +104,8 @@ def clock() -> float:
     return time.monotonic() - waited_ns / 1e9
 
 
-def _look(local_step: int) -> _Look:
-    return _Look(local_step, time.process_time(), *_scheduled())
+def _sample_cpu(local_step: int) -> _CpuSample:
+    return _CpuSample(local_step, time.process_time(), *_scheduled())
 
 
 def _scheduled() -> tuple[int, int]:
@@ -116,10 +116,10 @@ def _scheduled() -> tuple[int, int]:
     return ran_ns, waited_ns
 
 
-MAX_STRETCH = 8  # the most by which consensus control lengthens an interval
+MAX_INTERVAL_MULTIPLIER = 8  # the most by which consensus control lengthens an interval
 MIN_WAIT_S = 1.0  # an RPC can take this long on busy cores, however short the interval is
 _SYNCHRONOUS_S = 5.0  # without overlap, the wait for a missing groupmate is this plus one local step
-_STEPS_KEPT = 16  # recent local steps over which the median duration is taken
+_RECENT_STEPS = 16  # recent local steps over which the median duration is taken
 
 
 class Pace:
@@ -134,8 +134,8 @@ class Pace:
         self._gossip = gossip
         self._began = position  # when the peer began its last round, or joined
         self.round = round  # the next round
-        self.stretch = 1  # set by consensus control
-        self._step_s: deque[float] = deque(maxlen=_STEPS_KEPT)
+        self.interval_multiplier = 1  # set by consensus control
+        self._step_s: deque[float] = deque(maxlen=_RECENT_STEPS)
         self.cost = Cost()
 
     @property
@@ -152,9 +152,11 @@ class Pace:
         gossip = self._gossip
         share = min(1.0, (round + 1) / (gossip.warmup_rounds + 1))
         if gossip.seconds is not None:
-            return self.stretch * gossip.seconds * share
+            return self.interval_multiplier * gossip.seconds * share
         steps = self.cost.interval if gossip.is_auto else gossip.fixed_steps
-        return self.stretch * max(1, int(steps * share + 0.5))  # unlike `round`, this always rounds halves up
+        return self.interval_multiplier * max(
+            1, int(steps * share + 0.5)
+        )  # unlike `round`, this always rounds halves up
 
     def is_due(self, position: float) -> bool:
         """Whether the next round is due by this peer's own count."""
@@ -166,7 +168,7 @@ class Pace:
         self._began, self.round = position, round + 1
         return round
 
-    def end(self, round: int, *, stretch: int, position: float, is_early: bool = False) -> None:
+    def end(self, round: int, *, interval_multiplier: int, position: float, is_early: bool = False) -> None:
         """Records the end of a round, which is later than the one that was begun if this peer had to catch up.
 
         Args:
@@ -175,9 +177,9 @@ class Pace:
         if round >= self.round:
             self._began = position + (self.interval(round) if is_early else 0.0)
             self.round = round + 1
-        self.stretch = stretch
+        self.interval_multiplier = interval_multiplier
 
-    def took(self, step_s: float) -> None:
+    def record(self, step_s: float) -> None:
         """Records the duration of a local step."""
         self._step_s.append(step_s)
 

@@ -2,8 +2,8 @@
 
 A single peer can move the plain mean arbitrarily far. Two rules bound its influence (`gossip.robust`):
 
-clip     Centred clipping: each peer's difference from the median is clipped to `REACH` times the median distance, so
-         one of M peers moves the mean by at most REACH / M of that distance. Without outliers it is the plain mean.
+clip     Centred clipping: each peer's difference from the median is clipped to R = `CLIP_RADIUS` median distances, so
+         one of M peers moves the mean by at most R / M of that distance. Without outliers it is the plain mean.
          S. P. Karimireddy, L. He, M. Jaggi, "Learning from History for Byzantine Robust Optimization", ICML 2021. The
          median replaces their momentum as the centre, because peers in changing groups share no momentum.
 trimmed  Trimmed mean: drops the largest and the smallest quarter of each element, at least one value on each side. It
@@ -21,13 +21,13 @@ from torch import Tensor
 
 from ray_gossip.config.gossip import OUTVOTED
 
-REACH = 2.0  # clipping radius, in median distances from the median
-FAR = 5.0  # in the same unit; a peer beyond it is reported as an outlier
+CLIP_RADIUS = 2.0  # clipping radius, in median distances from the median
+OUTLIER_RADIUS = 5.0  # in the same unit; a peer beyond it is reported as an outlier
 
 
 class RobustMean(NamedTuple):
     values: Tensor  # float32 [size]
-    far: tuple[int, ...]  # the rows that are far from the others, or not finite
+    outliers: tuple[int, ...]  # the rows that are far from the others, or not finite
 
 
 def robust_mean(rule: str, parts: Tensor) -> RobustMean:
@@ -46,15 +46,15 @@ def robust_mean(rule: str, parts: Tensor) -> RobustMean:
     centre = (ranked[(len(rows) - 1) // 2] + ranked[len(rows) // 2]) / 2
     distances = torch.linalg.vector_norm(whole - centre, dim=1)
     usual = distances.sort().values[(len(rows) - 1) // 2]
-    far = sorted([*rows[distances > FAR * usual].tolist(), *broken.tolist()])
+    outliers = sorted([*rows[distances > OUTLIER_RADIUS * usual].tolist(), *broken.tolist()])
     values = _trimmed(ranked) if rule == "trimmed" else _clipped(whole, centre, distances, usual)
-    return RobustMean(values, tuple(far))
+    return RobustMean(values, tuple(outliers))
 
 
 def _clipped(whole: Tensor, centre: Tensor, distances: Tensor, usual: Tensor) -> Tensor:
-    if bool((distances <= REACH * usual).all()):
+    if bool((distances <= CLIP_RADIUS * usual).all()):
         return whole.mean(dim=0)
-    kept = (REACH * usual / distances).clamp(max=1.0).nan_to_num(nan=1.0)  # 0 / 0: it is at the centre
+    kept = (CLIP_RADIUS * usual / distances).clamp(max=1.0).nan_to_num(nan=1.0)  # 0 / 0: it is at the centre
     return centre + (kept[:, None] * (whole - centre)).mean(dim=0)
 
 

@@ -7,12 +7,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ray_gossip.causes import MOST_LETTERS, Cause, Causes, Code, codes_of, describe
+from ray_gossip.causes import MAX_DETAIL_CHARS, Cause, Causes, Code, codes_of, describe
 from ray_gossip.gossip.members import Roster
 from ray_gossip.records import Outcome, RoundReport
 
-_FAILED_ATTEMPTS = 3  # allowed for a final round
-_MOVES = 3  # how often a late peer may skip to a later round
+_MAX_FAILED_ATTEMPTS = 3  # allowed for a final round
+_MAX_SKIPS = 3  # how often a late peer may skip to a later round
 
 
 class Stage(NamedTuple):
@@ -41,7 +41,7 @@ class RoundResult:
     moved: float
     sketch_before: tuple[float, ...]
     sketch_after: tuple[float, ...]
-    stretch: int  # set by consensus control; it applies to the next interval
+    interval_multiplier: int  # set by consensus control; it applies to the next interval
     is_early: bool  # the peer skipped ahead to this round and was scheduled alone in it
     is_isolated: bool  # the peer has lost sight of all other members, of which there were several
     roster: Roster  # the members in this round, including this peer
@@ -56,7 +56,7 @@ class RoundResult:
         return cls(
             round=round,
             outcome="failed",
-            causes=(Cause(Code.RESTARTS, why[:MOST_LETTERS]),),
+            causes=(Cause(Code.RESTARTS, why[:MAX_DETAIL_CHARS]),),
             group=(),
             matchmaking_s=0.0,
             allreduce_s=0.0,
@@ -64,21 +64,21 @@ class RoundResult:
             moved=0.0,
             sketch_before=(),
             sketch_after=(),
-            stretch=1,
+            interval_multiplier=1,
             is_early=False,
             is_isolated=False,
             roster=Roster(),
         )
 
     @property
-    def is_worth_another(self) -> bool:
+    def should_repeat(self) -> bool:
         """Whether to repeat this final round.
 
         A repeat helps if the round failed, if a groupmate had a different view (the declaration of a dead peer expires
         at slightly different times), or if the others are one final round ahead.
         """
         if self.outcome in ("failed", "partial"):
-            return self.round + 1 < _FAILED_ATTEMPTS
+            return self.round + 1 < _MAX_FAILED_ATTEMPTS
         codes = codes_of(self.causes)
         return Code.OTHER_VIEW in codes or (self.outcome == "alone" and Code.IS_DONE in codes)
 
@@ -129,7 +129,7 @@ class Behind(Exception):
         self.round, self.cause = round, Cause(Code.CAME_LATE, str(round))
 
 
-class RoundSoFar:
+class RoundState:
     """The mutable state of a round while it runs.
 
     Args:
@@ -138,10 +138,10 @@ class RoundSoFar:
 
     def __init__(self, peer_index: int, *, round: int, wait_s: float, is_final: bool = False) -> None:
         self.round, self.wait_s, self.is_final = round, wait_s, is_final
-        self._moves = 0
+        self._num_skips = 0
         self.resting: list[Cause] = []  # members that are left out because they have finished training
         self.due_in_s = 0.0  # after skipping ahead, the peer calls nobody for this long
-        self.is_lone = False  # the schedule gave this peer no groupmate
+        self.is_scheduled_alone = False  # the schedule gave this peer no groupmate
         self.group = {peer_index}
         self.causes: list[Cause] = []  # includes missing groupmates of a round that went on without them
         self.matchmaking_s = self.allreduce_s = 0.0
@@ -159,12 +159,12 @@ class RoundSoFar:
         Raises:
             NoRound: the peer does not wait for a later round.
         """
-        if self._moves == _MOVES or not overlap:
+        if self._num_skips == _MAX_SKIPS or not overlap:
             raise NoRound("alone", behind.cause)
-        self._moves += 1
+        self._num_skips += 1
         self.round, self.due_in_s = behind.round, interval_s
 
     @property
     def is_early(self) -> bool:
         """Whether this peer skipped ahead to a round in which it is scheduled alone."""
-        return self.due_in_s > 0 and self.is_lone
+        return self.due_in_s > 0 and self.is_scheduled_alone

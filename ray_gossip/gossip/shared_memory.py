@@ -19,10 +19,10 @@ from ray_gossip.usage import check_memory
 
 _BUSY_S = 2.0  # a trainer is busy if it has taken no step for this long, and for _BUSY_STEPS usual steps
 _BUSY_STEPS = 4
-_GLANCE_S = 5.0  # the gap between two checks counts as at most this much silence
+_MAX_GAP_S = 5.0  # the gap between two checks counts as at most this much silence
 
 
-class _At(IntEnum):
+class _Slot(IntEnum):
     STEPPED_NS = 0  # time of the last local step on CLOCK_MONOTONIC, which all processes share
     USUAL_STEP_NS = 1  # the usual duration of a local step
     CALLED = 2  # the latest round to which a groupmate has called this peer
@@ -38,7 +38,7 @@ class Heartbeat:
     """
 
     def __init__(self) -> None:
-        self._beat, self._silent_s, self._felt_at = -1, 0.0, time.monotonic()
+        self._beat, self._silent_s, self._checked_at = -1, 0.0, time.monotonic()
 
     def feel(self, beat: int) -> float:
         """Returns the seconds since `beat` last changed.
@@ -47,8 +47,8 @@ class Heartbeat:
             beat: any number that changes with each heartbeat.
         """
         now = time.monotonic()
-        self._silent_s = 0.0 if beat != self._beat else self._silent_s + min(now - self._felt_at, _GLANCE_S)
-        self._beat, self._felt_at = beat, now
+        self._silent_s = 0.0 if beat != self._beat else self._silent_s + min(now - self._checked_at, _MAX_GAP_S)
+        self._beat, self._checked_at = beat, now
         return self._silent_s
 
 
@@ -64,65 +64,65 @@ class Signals:
 
     def begin(self) -> None:
         """Initializes the signals. The training process calls this before it shares them."""
-        self._values[_At.CALLED] = self._values[_At.BEGUN] = -1
-        self._values[_At.STEPPED_NS] = self._values[_At.TICKED_NS] = time.monotonic_ns()
+        self._values[_Slot.CALLED] = self._values[_Slot.BEGUN] = -1
+        self._values[_Slot.STEPPED_NS] = self._values[_Slot.TICKED_NS] = time.monotonic_ns()
 
     # ---- used by the training process -----------------------------------------------------------------------------
 
     def stepped(self, usual_step_s: float) -> None:
         """Records that a local step has finished."""
-        self._values[_At.STEPPED_NS] = time.monotonic_ns()
-        self._values[_At.USUAL_STEP_NS] = int(usual_step_s * 1e9)
+        self._values[_Slot.STEPPED_NS] = time.monotonic_ns()
+        self._values[_Slot.USUAL_STEP_NS] = int(usual_step_s * 1e9)
 
     def begins(self, round: int) -> None:
         """Records that a round begins. The network process gets the command only after the state is copied."""
-        self._values[_At.BEGUN] = round
+        self._values[_Slot.BEGUN] = round
 
     @property
     def called(self) -> int:
         """The latest round to which this peer was called, or -1."""
-        return int(self._values[_At.CALLED])
+        return int(self._values[_Slot.CALLED])
 
     @property
     def is_reducing(self) -> bool:
         """Whether the round in flight is in its all-reduce."""
-        return bool(self._values[_At.IS_REDUCING])
+        return bool(self._values[_Slot.IS_REDUCING])
 
     @property
     def ticked_ns(self) -> int:
         """The time of the last heartbeat of the network process, on CLOCK_MONOTONIC."""
-        return int(self._values[_At.TICKED_NS])
+        return int(self._values[_Slot.TICKED_NS])
 
     # ---- used by the network process ------------------------------------------------------------------------------
 
     def tick(self) -> None:
         """Records a heartbeat."""
-        self._values[_At.TICKED_NS] = time.monotonic_ns()
+        self._values[_Slot.TICKED_NS] = time.monotonic_ns()
 
     def call(self, round: int) -> None:
         """Records that a groupmate has begun this round."""
-        self._values[_At.CALLED] = max(round, self.called)
+        self._values[_Slot.CALLED] = max(round, self.called)
 
     def reduce(self, begins: bool) -> None:
         """Records the beginning or the end of an all-reduce."""
-        self._values[_At.IS_REDUCING] = int(begins)
+        self._values[_Slot.IS_REDUCING] = int(begins)
 
     @property
     def begun(self) -> int:
         """The latest round that the trainer has begun, or -1."""
-        return int(self._values[_At.BEGUN])
+        return int(self._values[_Slot.BEGUN])
 
     @property
     def busy_s(self) -> float:
         """The seconds since the last local step if the trainer is busy with something else, such as evaluation, or
         0."""
-        silent_s = (time.monotonic_ns() - int(self._values[_At.STEPPED_NS])) / 1e9
+        silent_s = (time.monotonic_ns() - int(self._values[_Slot.STEPPED_NS])) / 1e9
         return silent_s if silent_s > max(_BUSY_S, _BUSY_STEPS * self.usual_step_s) else 0.0
 
     @property
     def usual_step_s(self) -> float:
         """The usual duration of a local step."""
-        return int(self._values[_At.USUAL_STEP_NS]) / 1e9
+        return int(self._values[_Slot.USUAL_STEP_NS]) / 1e9
 
 
 _SIGNALS = 64  # int64 numbers

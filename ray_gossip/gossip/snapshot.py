@@ -51,11 +51,11 @@ def digest_of(rest: Mapping[str, Tensor]) -> str:
     return digest.hexdigest()
 
 
-class Damaged(Exception):
+class BadTransfer(Exception):
     """A downloaded model is corrupt or unusable."""
 
 
-class StandsStill(Exception):
+class StaleModel(Exception):
     """The donor has only an old model. Another peer may have a current one."""
 
 
@@ -64,16 +64,16 @@ class Sharing:
 
     def __init__(self) -> None:
         self.lock = threading.Lock()  # guards the snapshot, so that no reader sees a half-written one
-        self._asked, self._news = deque[Future[StateTransfer]](), threading.Event()
+        self._requests, self._wakeup = deque[Future[StateTransfer]](), threading.Event()
 
     def is_asked_for(self, *, within_s: float = 0.0) -> bool:
         """Returns whether a request is pending, or arrives within `within_s`."""
-        return bool(self._asked) or (within_s > 0 and self._news.wait(within_s))
+        return bool(self._requests) or (within_s > 0 and self._wakeup.wait(within_s))
 
     def answer(self, copy: Callable[[], StateTransfer]) -> None:
         """Answers all pending requests with one copy. Call it in the training thread, between two local steps."""
-        self._news.clear()
-        asked = [self._asked.popleft() for _ in range(len(self._asked))]
+        self._wakeup.clear()
+        asked = [self._requests.popleft() for _ in range(len(self._requests))]
         if waiting := [each for each in asked if each.set_running_or_notify_cancel()]:
             try:
                 state_transfer = copy()
@@ -87,8 +87,8 @@ class Sharing:
     def ask(self, *, within_s: float) -> StateTransfer | None:
         """Returns the model after the current local step, or None if no step ends in time. Copying may take longer."""
         model = Future[StateTransfer]()
-        self._asked.append(model)
-        self._news.set()
+        self._requests.append(model)
+        self._wakeup.set()
         try:
             return model.result(within_s)
         except (FutureTimeoutError, TimeoutError):
@@ -155,7 +155,7 @@ class Snapshot:
         if self._sharing.is_asked_for(within_s=within_s):
             self._sharing.answer(lambda: self._copy(local_step))
 
-    def hand_over(self) -> StateTransfer:
+    def copy_for_transfer(self) -> StateTransfer:
         """Returns a copy of the model for a joining peer. Call it outside the training thread.
 
         The copy is taken after the current local step. If none ends soon, it is the last snapshot, without the
@@ -164,11 +164,13 @@ class Snapshot:
         Raises:
             SwarmError: the parameters are not finite, or there is no memory for a copy.
         """
-        if (room := _Room(self.values)).num_bytes < 0:  # running out of memory would kill one donor after another
+        if (
+            budget := _MemoryBudget(self.values)
+        ).num_bytes < 0:  # running out of memory would kill one donor after another
             raise SwarmError("its machine has no memory left for a copy of its model")
         state_transfer = self._sharing.ask(within_s=max(_SHARE_S, 2 * self._usual_step_s()))
         if state_transfer is None:
-            rest = self._rest(room)
+            rest = self._rest(budget)
             with self._sharing.lock:
                 state = self.values.clone()
                 state_transfer = StateTransfer(local_step=self._local_step, state=state, rest=rest, is_current=False)
@@ -183,25 +185,25 @@ class Snapshot:
         return digest_of(self.state.rest())
 
     def _copy(self, local_step: int) -> StateTransfer:
-        room, kept, optimizer = _Room(self.values), self._kept(), self.state.optimizer
+        budget, kept, optimizer = _MemoryBudget(self.values), self._kept(), self.state.optimizer
         fresh = torch.empty_like(self.values)
         self.state.read_state(fresh)
         return StateTransfer(
             local_step=local_step,
             state=fresh,
-            rest=self._rest(room),
-            kept=kept.clone() if room.has(kept.nbytes) else torch.empty(0, device="cpu"),
-            memory=memory_of(optimizer) if optimizer is not None and room.has(num_bytes_of(optimizer)) else {},
+            rest=self._rest(budget),
+            kept=kept.clone() if budget.reserve(kept.nbytes) else torch.empty(0, device="cpu"),
+            memory=memory_of(optimizer) if optimizer is not None and budget.reserve(num_bytes_of(optimizer)) else {},
         )
 
-    def _rest(self, room: _Room) -> dict[str, torch.Tensor] | None:
+    def _rest(self, budget: _MemoryBudget) -> dict[str, torch.Tensor] | None:
         """Returns a copy of the non-averaged tensors, or None if memory is short. Most joining peers have them."""
         rest = self.state.rest()
-        has_room = room.has(sum(tensor.numel() * tensor.element_size() for tensor in rest.values()))
+        has_room = budget.reserve(sum(tensor.numel() * tensor.element_size() for tensor in rest.values()))
         return {name: copy_of(tensor) for name, tensor in rest.items()} if has_room else None
 
 
-class _Room:
+class _MemoryBudget:
     """The memory available for the optional parts of a state transfer.
 
     Each part exists twice, as a copy and in transit to the network process. The size of the state stays free.
@@ -210,7 +212,7 @@ class _Room:
     def __init__(self, state: torch.Tensor) -> None:
         self.num_bytes = (usage.memory()[0] - state.nbytes) // 2 - state.nbytes
 
-    def has(self, num_bytes: int) -> bool:
+    def reserve(self, num_bytes: int) -> bool:
         """Reserves `num_bytes` if they are available, and returns whether they were."""
         has_room = num_bytes <= self.num_bytes
         self.num_bytes -= num_bytes if has_room else 0

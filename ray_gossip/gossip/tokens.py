@@ -27,9 +27,9 @@ VERSION = b"\x02"  # the first byte of a token
 _HEAD = struct.Struct("!1s d 16s")  # VERSION, seconds since 1970, nonce
 TOKEN_BYTES = _HEAD.size + _BYTES
 WINDOW_S = 60.0  # allowed clock difference; the DHT is stricter
-_AT_ONCE, _PER_S = 1000, 200.0  # burst and rate per caller; a round needs about ten requests per groupmate
+_BURST, _PER_S = 1000, 200.0  # burst and rate per caller; a round needs about ten requests per groupmate
 _REQUEST_BYTES = 32 * 1024  # this many bytes count as one more request; the length of streams is not counted
-_MOST_CALLERS = 10_000
+_MAX_CALLERS = 10_000
 
 
 OPEN = "swarm.open: anybody who can reach a peer can join, read the model and change it"
@@ -72,20 +72,20 @@ class Secret:
         return self.value.hex()
 
 
-class Rates:
+class RateLimiter:
     """Limits the request rate of each caller with a token bucket. Long requests and answers count as several."""
 
-    def __init__(self, *, at_once: int = _AT_ONCE, per_s: float = _PER_S, clock: Callable[[], float] = time.monotonic):
-        self._at_once, self._per_s, self._clock = at_once, per_s, clock
+    def __init__(self, *, burst: int = _BURST, per_s: float = _PER_S, clock: Callable[[], float] = time.monotonic):
+        self._burst, self._per_s, self._clock = burst, per_s, clock
         self._left: OrderedDict[bytes, tuple[float, float]] = OrderedDict()  # balance and its time; latest caller last
 
     def admit(self, caller: bytes, num_bytes: int = 0) -> None:
         """Counts a request. Raises Refused if the caller has exceeded its rate."""
         now = self._clock()
-        left, before = self._left.pop(caller, (float(self._at_once), now))
-        left = min(self._at_once, left + (now - before) * self._per_s)
+        left, before = self._left.pop(caller, (float(self._burst), now))
+        left = min(self._burst, left + (now - before) * self._per_s)
         self._left[caller] = (left - 1 - num_bytes / _REQUEST_BYTES if left >= 1 else left), now
-        while len(self._left) > _MOST_CALLERS:
+        while len(self._left) > _MAX_CALLERS:
             self._left.popitem(last=False)
         if left < 1:
             raise Refused(
@@ -111,7 +111,7 @@ class Tokens:
     def __init__(self, secret: Secret, *, own: bytes, clock: Callable[[], float] = time.time) -> None:
         self._keyed = hashlib.blake2b(key=secret.value, digest_size=_BYTES)
         self._own, self._clock = own, clock
-        self._rates = Rates()
+        self._rates = RateLimiter()
         self._seen: OrderedDict[bytes, float] = OrderedDict()  # accepted nonces, and when they may be forgotten
 
     def ask(self, callee: bytes, endpoint: str, content: bytes = b"") -> bytes:

@@ -21,22 +21,22 @@ with warnings.catch_warnings():
 from ray_gossip.hive.dht import guard_forks, quiet_hivemind, start_dht, stop_dht
 from ray_gossip.hive.indices import claim_index
 from ray_gossip.hive.patches import (
-    bound_answers,
-    bound_messages,
-    keep_one_id_of_a_peer,
-    keep_records_until_they_expire,
+    limit_dht_requests,
+    limit_message_size,
     patch_daemons,
     patch_late_answers,
+    patch_routing_table,
+    patch_storage,
 )
-from ray_gossip.hive.streams import end_streams_with_their_answers
+from ray_gossip.hive.streams import patch_streams
 from ray_gossip.hive.swarm_settings import read_swarm_settings
 
 __all__ = ["claim_index", "guard_forks", "quiet_hivemind", "read_swarm_settings", "start_dht", "stop_dht"]
 
 patch_late_answers()
-bound_messages()
-end_streams_with_their_answers()
-bound_answers()
+limit_message_size()
+patch_streams()
+limit_dht_requests()
 patch_daemons()
-keep_one_id_of_a_peer()
-keep_records_until_they_expire()
+patch_routing_table()
+patch_storage()

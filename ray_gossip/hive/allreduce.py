@@ -24,15 +24,15 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from ray_gossip.causes import MOST_LETTERS, Cause, Code
-from ray_gossip.gossip.messages import Beginning, Malformed, Ready, Voided, from_wire, to_wire
+from ray_gossip.causes import MAX_DETAIL_CHARS, Cause, Code
+from ray_gossip.gossip.messages import AllReduceHeader, Malformed, Ready, Verdict, from_wire, to_wire
 from ray_gossip.gossip.robust import robust_mean
 from ray_gossip.hive.channel import Channel, Kind
 from ray_gossip.hive.compression import Codec
 
 _BLOCK = 2**16  # elements: a core's cache holds a few such blocks
-_LOOK_S = 0.25  # how often to check for progress
-_FAREWELL_S = 0.5  # to exchange verdicts after the round has become void
+_POLL_S = 0.25  # how often to check for progress
+_VERDICT_S = 0.5  # to exchange verdicts after the round has become void
 
 Array = NDArray[np.float32]
 
@@ -55,7 +55,7 @@ class _NotReady(Exception):
 class _GivenUp(Exception):
     """A member has given up."""
 
-    def __init__(self, verdict: Voided) -> None:
+    def __init__(self, verdict: Verdict) -> None:
         self.verdict = verdict
 
 
@@ -87,7 +87,7 @@ class _Reduction:
     def __init__(self, block: _Block, members: Sequence[str], own: str, weights: Mapping[str, float], robust: str):
         self.block, self._members, self._own, self._weights, self._robust = block, members, own, weights, robust
         self.missing = {*members} - {own}
-        self.far: list[str] = []  # members that are far from the others
+        self.outliers: list[str] = []  # members that are far from the others
         self.is_ready = Event()  # set when the mean is complete or the round is void
         self.is_done = False  # all members have the mean, and the difference is written
         self._mean = block.difference  # holds the mean until every member has it
@@ -137,7 +137,7 @@ class _Reduction:
         parts = [self._parts.get(member, self.block.values) for member in self._members]
         found = robust_mean(self._robust, torch.from_numpy(np.stack(parts)))
         self._mean[:] = found.values.numpy()
-        self.far = [self._members[row] for row in found.far]
+        self.outliers = [self._members[row] for row in found.outliers]
 
 
 class AllReduce:
@@ -151,7 +151,7 @@ class AllReduce:
         difference: float32 of the state's size; receives the group's mean minus the state. Valid only if the all-reduce
             is complete.
         weight: of this peer in the mean.
-        all_alike: reject members whose weight differs from this peer's.
+        equal_weights: reject members whose weight differs from this peer's.
         robust: the value of `gossip.robust`.
     """
 
@@ -165,11 +165,11 @@ class AllReduce:
         segments: Sequence[Segment],
         difference: Array,
         weight: float = 1.0,
-        all_alike: bool = False,
+        equal_weights: bool = False,
         robust: str = "none",
     ) -> None:
         self._group_id, self._members, self._own, self._channels = group_id, members, own, channels
-        self._weights, self._all_alike = {own: weight}, all_alike
+        self._weights, self._equal_weights = {own: weight}, equal_weights
         self._blocks = _cut(members, segments, difference)
         self._reductions = [_Reduction(block, members, own, self._weights, robust) for block in self._blocks[own]]
         self._size = len(difference)
@@ -177,8 +177,8 @@ class AllReduce:
         self._num_received = Counter[str]()  # averaged elements received, by sender
         self._has_ended = Event()  # complete or void
         self._void_at, self._is_over = 0.0, False
-        self._seen: dict[str, Cause] = {}  # failures that this peer observed, by member
-        self._told: dict[str, Voided] = {}  # verdicts of members that gave up
+        self._observed: dict[str, Cause] = {}  # failures that this peer observed, by member
+        self._verdicts: dict[str, Verdict] = {}  # verdicts of members that gave up
         self._sent_before = sum(channel.bytes_sent for channel in channels.values())
 
     # ---- the result -----------------------------------------------------------------------------------------------
@@ -202,22 +202,28 @@ class AllReduce:
         return sum(channel.bytes_sent for channel in self._channels.values()) - self._sent_before
 
     @property
-    def far(self) -> list[str]:
+    def outliers(self) -> list[str]:
         """The members that are outliers in most blocks of this peer's slice."""
-        counts = Counter(member for reduction in self._reductions for member in reduction.far)
+        counts = Counter(member for reduction in self._reductions for member in reduction.outliers)
         return [member for member, count in counts.items() if 2 * count > len(self._reductions)]
 
     @property
     def failures(self) -> dict[str, Cause]:
         """The causes of a void round, by member. A member that gave up because of another one is not blamed."""
-        believed = {
-            teller: said for teller, said in self._told.items() if self._seen.get(teller) != Cause(Code.BAD_PART)
+        trusted = {
+            sender: message
+            for sender, message in self._verdicts.items()
+            if self._observed.get(sender) != Cause(Code.BAD_PART)
         }
-        innocent = {teller for teller, said in believed.items() if said.blamed != teller}
-        seen = {member: why for member, why in self._seen.items() if member not in innocent}
-        told = {said.blamed: said.cause for said in believed.values() if said.cause and said.blamed in self._members}
-        others = {member: why for member, why in told.items() if member != self._own}
-        return {**others, **seen} or told or self._seen
+        innocent = {sender for sender, message in trusted.items() if message.blamed != sender}
+        seen = {member: why for member, why in self._observed.items() if member not in innocent}
+        reported = {
+            message.blamed: message.cause
+            for message in trusted.values()
+            if message.cause and message.blamed in self._members
+        }
+        others = {member: why for member, why in reported.items() if member != self._own}
+        return {**others, **seen} or reported or self._observed
 
     # ---- running --------------------------------------------------------------------------------------------------
 
@@ -247,19 +253,19 @@ class AllReduce:
             while works and not ended.is_set():
                 left_s = min(moved_at + silent_s, began + longest_s) - time.monotonic()
                 with contextlib.suppress(asyncio.TimeoutError):
-                    await asyncio.wait_for(ended.wait(), _LOOK_S if self._void_at else min(_LOOK_S, max(0.0, left_s)))
+                    await asyncio.wait_for(ended.wait(), _POLL_S if self._void_at else min(_POLL_S, max(0.0, left_s)))
                 now, before = time.monotonic(), num_moved
                 num_moved = sum(channel.num_moved for channel in self._channels.values())
                 moved_at = now if num_moved > before else moved_at
                 if self._void_at:
-                    if now > self._void_at + _FAREWELL_S:
+                    if now > self._void_at + _VERDICT_S:
                         self._abort()
                 elif now > min(moved_at + silent_s, began + longest_s):
                     self._blame_late_ones()
         except asyncio.CancelledError:
             self._blame(self._own, Cause(Code.GAVE_UP))
             with contextlib.suppress(asyncio.TimeoutError):  # time to send the verdict
-                await asyncio.wait_for(ended.wait(), _FAREWELL_S)
+                await asyncio.wait_for(ended.wait(), _VERDICT_S)
             self._abort()
             raise
 
@@ -280,7 +286,7 @@ class AllReduce:
     def _blame(self, member: str, why: Cause) -> None:
         """Gives up because of this member."""
         if not self._is_over:
-            self._seen.setdefault(member, why)
+            self._observed.setdefault(member, why)
             self._give_up()
 
     def _blame_late_ones(self) -> None:
@@ -292,14 +298,14 @@ class AllReduce:
             self._blame(member, Cause(Code.NO_ANSWER))
         self._give_up()
 
-    def _verdict(self) -> Voided:
+    def _verdict(self) -> Verdict:
         """Returns the reason that this peer gives the others for a void round."""
-        if self._own in self._seen:
-            return Voided(self._own, Cause(Code.GAVE_UP))
+        if self._own in self._observed:
+            return Verdict(self._own, Cause(Code.GAVE_UP))
         found = self.failures
         if len(found) > 1 and {*found.values()} == {Cause(Code.NO_ANSWER)}:  # some may only be waiting, like this peer
-            return Voided("", None)
-        return Voided(*next(iter(found.items()), ("", None)))
+            return Verdict("", None)
+        return Verdict(*next(iter(found.items()), ("", None)))
 
     # ---- in threads: two for each channel -------------------------------------------------------------------------
 
@@ -315,10 +321,10 @@ class AllReduce:
         except _GivenUp:
             raise
         except Exception as error:  # the others must learn that this peer cannot continue
-            self._blame(self._own, Cause(Code.DECODING_FAILED, f"{type(error).__name__}: {error}"[:MOST_LETTERS]))
+            self._blame(self._own, Cause(Code.DECODING_FAILED, f"{type(error).__name__}: {error}"[:MAX_DETAIL_CHARS]))
 
     def _send(self, member: str, channel: Channel) -> None:
-        channel.send(Kind.BEGIN, to_wire(Beginning(self._group_id, self._size, self._weights[self._own])))
+        channel.send(Kind.BEGIN, to_wire(AllReduceHeader(self._group_id, self._size, self._weights[self._own])))
         for block in self._blocks[member]:
             if self._void_at:
                 break
@@ -345,14 +351,14 @@ class AllReduce:
                 while self._void_at:  # read on until its verdict arrives
                     _next(channel)
         except _GivenUp as given_up:
-            self._told[member] = said = given_up.verdict
-            if said.cause and said.blamed == member:
-                self._seen.pop(member, None)  # it was not lost
-                self._blame(member, said.cause)
+            self._verdicts[member] = message = given_up.verdict
+            if message.cause and message.blamed == member:
+                self._observed.pop(member, None)  # it was not lost
+                self._blame(member, message.cause)
             self._give_up()
 
     def _receive_all(self, member: str, channel: Channel) -> None:
-        self._check(member, self._beginning(channel))
+        self._check(member, self._read_header(channel))
         for reduction in self._reductions:
             reduction.add(member, reduction.block.decode(_payload(channel, Kind.PART)))
         for block in self._blocks[member]:
@@ -360,29 +366,29 @@ class AllReduce:
             np.subtract(answer, block.values if block.codec.is_lossless else np.float32(0), out=block.difference)
             self._num_received[member] += len(answer)
 
-    def _beginning(self, channel: Channel) -> Beginning:
+    def _read_header(self, channel: Channel) -> AllReduceHeader:
         """Returns the header that a member sends before its first part. Raises _NotReady."""
         begun, channel.begun = channel.begun, None
         if begun is not None:
-            return cast(Beginning, begun)
+            return cast(AllReduceHeader, begun)
         while True:
             kind, payload = _next(channel)
             try:
                 if kind == Kind.BEGIN:
-                    return from_wire(Beginning, payload)
-                said = from_wire(Ready, payload) if kind == Kind.READY else None
+                    return from_wire(AllReduceHeader, payload)
+                message = from_wire(Ready, payload) if kind == Kind.READY else None
             except Malformed:
                 raise _BadPart from None
-            if said is None:
+            if message is None:
                 raise _BadPart
-            if said.group == self._group_id and not said.is_ready:
+            if message.group == self._group_id and not message.is_ready:
                 raise _NotReady
 
-    def _check(self, member: str, said: Beginning) -> None:
-        is_allowed = said.weight == self._weights[self._own] if self._all_alike else said.weight > 0
-        if (said.group_id, said.size) != (self._group_id, self._size) or not is_allowed:
+    def _check(self, member: str, message: AllReduceHeader) -> None:
+        is_allowed = message.weight == self._weights[self._own] if self._equal_weights else message.weight > 0
+        if (message.group_id, message.size) != (self._group_id, self._size) or not is_allowed:
             raise _BadPart
-        self._weights[member] = said.weight
+        self._weights[member] = message.weight
 
 
 def _cut(members: Sequence[str], segments: Sequence[Segment], difference: Array) -> dict[str, list[_Block]]:
@@ -405,9 +411,9 @@ def _next(channel: Channel) -> tuple[Kind, bytes]:
     """Returns the next message. Raises _GivenUp if it is a verdict."""
     kind, payload = channel.receive()
     if kind == Kind.VOID:
-        verdict = Voided("", None)
+        verdict = Verdict("", None)
         with contextlib.suppress(Malformed):
-            verdict = from_wire(Voided, payload)
+            verdict = from_wire(Verdict, payload)
         raise _GivenUp(verdict)
     return kind, payload
 

@@ -18,17 +18,17 @@ from ray_gossip.gossip.tokens import TOKEN_BYTES, VERSION, Refused, Secret, Toke
 
 _TOKEN_S = 10.0  # timeout for the token of a stream
 
-_GIVE = (
+_SECRET_ADVICE = (
     "copy the file with the swarm's secret, which its first peer or ray-gossip train names at its start, and give it "
     "by --secret_file, or by RAY_GOSSIP_SECRET_FILE with RAY_GOSSIP_SECRET unset"
 )
 
-_MOST_STREAMS = 32  # open at once per caller; it needs one for a round and one for a model
+_MAX_STREAMS = 32  # open at once per caller; it needs one for a round and one for a model
 _LINE = 400  # bytes; a pipe writes this many atomically
 _LINES = 100
 
-_open_to_all = P2P._ping_daemon  # hivemind calls it once, after it has connected to the daemon
-_heard, _told = -1, -1  # the ends of a pipe that a network process shares with its children
+_original_ping = P2P._ping_daemon  # hivemind calls it once, after it has connected to the daemon
+_refusals_in, _refusals_out = -1, -1  # the ends of a pipe that a network process shares with its children
 
 
 def require_tokens(secret: Secret | None) -> None:
@@ -38,13 +38,13 @@ def require_tokens(secret: Secret | None) -> None:
     """
 
     async def closed(p2p: P2P) -> None:
-        await _open_to_all(p2p)
+        await _original_ping(p2p)
         tokens = Tokens(secret, own=p2p.peer_id.to_bytes()) if secret is not None else None
         p2p._client = OpenClient(p2p._client) if tokens is None else ClosedClient(p2p._client, tokens)
 
-    global _heard, _told
-    if _heard < 0:
-        _heard, _told = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    global _refusals_in, _refusals_out
+    if _refusals_in < 0:
+        _refusals_in, _refusals_out = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     P2P._ping_daemon = closed
 
 
@@ -52,13 +52,13 @@ def refusals() -> tuple[str, ...]:
     """Returns a message for each refusal by or of this peer since the last call, up to about a hundred."""
     content = b""
     with contextlib.suppress(BlockingIOError):
-        content = os.read(_heard, _LINE * _LINES)
+        content = os.read(_refusals_in, _LINE * _LINES)
     return tuple(line.decode(errors="replace") for line in content.splitlines())
 
 
-def _tell(sentence: str) -> None:
+def _report(sentence: str) -> None:
     with contextlib.suppress(BlockingIOError):  # the pipe is full, so there are enough messages
-        os.write(_told, sentence.encode()[: _LINE - 1] + b"\n")
+        os.write(_refusals_out, sentence.encode()[: _LINE - 1] + b"\n")
 
 
 class OpenClient:
@@ -68,7 +68,7 @@ class OpenClient:
         client: hivemind's client. Everything except requests passes through unchanged.
     """
 
-    _advice = f"{_GIVE} (swarm.open=true is for open swarms)"
+    _advice = f"{_SECRET_ADVICE} (swarm.open=true is for open swarms)"
 
     def __init__(self, client: Any) -> None:
         self._daemon = client
@@ -81,17 +81,17 @@ class OpenClient:
             answer: bytes = await self._daemon.call_unary_handler(callee, proto, content)
         except P2PHandlerError as error:
             if Refused.__name__ in str(error):
-                why = _quoted(str(error))
+                why = _reason_in(str(error))
                 advice = "set both clocks by NTP" if "clock" in why else self._advice
-                _tell(f"peer {callee.to_base58()} refused this one, {why}; {advice}")
+                _report(f"peer {callee.to_base58()} refused this one, {why}; {advice}")
             elif "DecodeError" in str(error):
                 advice = "set swarm.open=true, and give no secret"
-                _tell(f"peer {callee.to_base58()} knows of no secret: its swarm is open; {advice}")
+                _report(f"peer {callee.to_base58()} knows of no secret: its swarm is open; {advice}")
             raise
         return answer
 
 
-class _BeginsWith:
+class _PrefixedWriter:
     """A stream writer that prepends a prefix to the first write, which saves a packet through two daemons."""
 
     def __init__(self, writer: asyncio.StreamWriter, begin: bytes) -> None:
@@ -105,13 +105,13 @@ class _BeginsWith:
         self._begin = b""
 
 
-async def _token_of(reader: asyncio.StreamReader) -> bytes:
+async def _read_token(reader: asyncio.StreamReader) -> bytes:
     """Reads a token. Returns early if the first byte is wrong, because the stream may be shorter than a token."""
     begin = await reader.readexactly(1)
     return begin if begin != VERSION else begin + await reader.readexactly(TOKEN_BYTES - 1)
 
 
-def _quoted(error: str) -> str:
+def _reason_in(error: str) -> str:
     """Extracts the reason from another peer's `Refused('reason')`."""
     return "".join(error.partition(Refused.__name__)[2].splitlines()).strip("()'\"")[:200]
 
@@ -119,7 +119,7 @@ def _quoted(error: str) -> str:
 class ClosedClient(OpenClient):
     """Wraps hivemind's daemon client so that every request carries a token."""
 
-    _advice = _GIVE
+    _advice = _SECRET_ADVICE
 
     def __init__(self, client: Any, tokens: Tokens) -> None:
         super().__init__(client)
@@ -143,7 +143,7 @@ class ClosedClient(OpenClient):
         try:
             return self._tokens.check(callee.to_bytes(), proto, token, answer)
         except Refused as why:
-            _tell(f"peer {callee.to_base58()} gave an answer that was rejected: {why}")
+            _report(f"peer {callee.to_base58()} gave an answer that was rejected: {why}")
             raise
 
     async def stream_handler(self, proto: str, handler: Callable[..., Awaitable[None]], balanced: bool = False) -> None:
@@ -151,10 +151,10 @@ class ClosedClient(OpenClient):
             # A timer, because `wait_for` creates a task, which costs more than checking the token.
             late = asyncio.get_running_loop().call_later(_TOKEN_S, reader.set_exception, asyncio.TimeoutError())
             try:
-                token = await _token_of(reader)
+                token = await _read_token(reader)
                 self._admit(stream.peer_id, proto, token)
-                if self._streams[stream.peer_id] >= _MOST_STREAMS:
-                    raise Refused(f"it has opened {_MOST_STREAMS} streams without closing any")
+                if self._streams[stream.peer_id] >= _MAX_STREAMS:
+                    raise Refused(f"it has opened {_MAX_STREAMS} streams without closing any")
             except (Refused, asyncio.IncompleteReadError, asyncio.TimeoutError, ConnectionError):
                 writer.close()
                 return
@@ -170,11 +170,11 @@ class ClosedClient(OpenClient):
 
     async def stream_open(self, callee: PeerID, protocols: Any) -> Any:
         stream, reader, writer = await self._daemon.stream_open(callee, protocols)
-        return stream, reader, _BeginsWith(writer, self._tokens.ask(callee.to_bytes(), stream.proto))
+        return stream, reader, _PrefixedWriter(writer, self._tokens.ask(callee.to_bytes(), stream.proto))
 
     def _admit(self, caller: PeerID, proto: str, token: bytes, content: bytes = b"") -> None:
         try:
             self._tokens.admit(caller.to_bytes(), proto, token, content)
         except Refused as why:
-            _tell(f"peer {caller.to_base58()} was refused: {why}")
+            _report(f"peer {caller.to_base58()} was refused: {why}")
             raise

@@ -18,7 +18,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 KEY_BYTES = 16
-MOST_BYTES = 2**20  # per message
+MAX_MESSAGE_BYTES = 2**20  # per message
 _HEAD = struct.Struct("!BI")  # kind, number of encrypted bytes that follow
 _TAG_BYTES = 16  # the authentication tag that encryption adds
 _KEEPALIVE_S = 30  # routers drop idle connections
@@ -85,8 +85,8 @@ class Channel:
         head = bytearray(_HEAD.size)
         self._read(memoryview(head))
         number, num_bytes = _HEAD.unpack(head)
-        if not _TAG_BYTES <= num_bytes <= MOST_BYTES + _TAG_BYTES:
-            raise ConnectionError(f"a message of {num_bytes:,} bytes exceeds the limit of {MOST_BYTES:,}")
+        if not _TAG_BYTES <= num_bytes <= MAX_MESSAGE_BYTES + _TAG_BYTES:
+            raise ConnectionError(f"a message of {num_bytes:,} bytes exceeds the limit of {MAX_MESSAGE_BYTES:,}")
         if len(self._incoming) < num_bytes:
             self._incoming = memoryview(bytearray(num_bytes))
         encrypted = self._incoming[:num_bytes]
@@ -110,13 +110,13 @@ class Channel:
             raise ConnectionError("the other end has closed the connection")
         return begin[0]
 
-    def has_whole(self, most_bytes: int) -> bool:
+    def has_whole(self, max_bytes: int) -> bool:
         """Returns whether the next message has fully arrived. Raises OSError if it exceeds the given size."""
-        found = self._socket.recv(_HEAD.size + most_bytes, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+        found = self._socket.recv(_HEAD.size + max_bytes, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         if len(found) < _HEAD.size:
             return False
         _, num_bytes = _HEAD.unpack_from(found)
-        if num_bytes > most_bytes:
+        if num_bytes > max_bytes:
             raise ConnectionError(f"a message of {num_bytes:,} bytes between two rounds")
         return len(found) >= _HEAD.size + num_bytes
 

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-LARGEST_HALF = 65504.0  # the largest float16
+MAX_FLOAT16 = 65504.0  # the largest float16
 _NUM_CODES = 256
 
 
@@ -26,7 +26,7 @@ class Codec(NamedTuple):
 
 
 def _encode_half(values: NDArray[np.float32]) -> Any:
-    clipped = torch.from_numpy(values).clamp(-LARGEST_HALF, LARGEST_HALF)
+    clipped = torch.from_numpy(values).clamp(-MAX_FLOAT16, MAX_FLOAT16)
     return clipped.half().numpy()
 
 

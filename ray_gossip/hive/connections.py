@@ -24,15 +24,24 @@ from hivemind.proto.averaging_pb2 import NO_CODE, JoinRequest, MessageFromLeader
 from ray_gossip.addresses import Ports
 from ray_gossip.causes import Cause, Code
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.messages import Beginning, Connecting, Listening, Malformed, Ready, Voided, from_wire, to_wire
+from ray_gossip.gossip.messages import (
+    AllReduceHeader,
+    ConnectReply,
+    ConnectRequest,
+    Malformed,
+    Ready,
+    Verdict,
+    from_wire,
+    to_wire,
+)
 from ray_gossip.hive.channel import KEY_BYTES, Channel, Kind, accept, dial, greet
 
 _DIAL_S = 2.0  # a firewall may drop the attempt silently
 _CONNECT_S = 10.0  # for the whole setup
 _RETRY_S = 600.0  # until a failed direct connection is tried again
-_MOST_BYTES = 200  # of a message between two rounds
-_REST_S = 0.02  # pause before reading on when a message is incomplete
-_MOST_IDLE = 256  # connections to keep; with random groups, each peer eventually meets all others
+_MAX_CONTROL_BYTES = 200  # of a message between two rounds
+_REREAD_S = 0.02  # pause before reading on when a message is incomplete
+_MAX_IDLE = 256  # connections to keep; with random groups, each peer eventually meets all others
 _ERRORS = (P2PDaemonError, P2PHandlerError, OSError, EOFError, Malformed, SwarmError, asyncio.TimeoutError)
 
 
@@ -107,7 +116,7 @@ class Connections:
             self._forget(peer_id).close()
         self._idle[peer_id] = channel
         self._listen_to(peer_id, channel)
-        if len(self._idle) > _MOST_IDLE:
+        if len(self._idle) > _MAX_IDLE:
             self._forget(next(iter(self._idle))).close()
 
     def close(self) -> None:
@@ -120,26 +129,26 @@ class Connections:
         os.set_blocking(channel.fileno(), True)  # libuv leaves it non-blocking
         return channel
 
-    def _has_come(self, peer_id: str) -> None:
+    def _on_readable(self, peer_id: str) -> None:
         """Handles an event on an idle channel: a message, the beginning of an all-reduce, or the end of the stream."""
         channel = self._idle[peer_id]
         try:
-            said = _read(channel)
+            message = _read(channel)
         except (OSError, Malformed):
             self._lose(peer_id)
             return
-        if isinstance(said, Ready):
-            self._hear(peer_id, said)
+        if isinstance(message, Ready):
+            self._hear(peer_id, message)
         elif channel.begun is not None and not self._is_expecting:
             self._lose(peer_id, Code.HAD_ENDED)
         else:  # the all-reduce reads what follows, or the message is still incomplete
             self._loop.remove_reader(channel.fileno())
             if channel.begun is None:
-                self._loop.call_later(_REST_S, self._listen_to, peer_id, channel)
+                self._loop.call_later(_REREAD_S, self._listen_to, peer_id, channel)
 
     def _listen_to(self, peer_id: str, channel: Channel) -> None:
         if self._idle.get(peer_id) is channel:
-            self._loop.add_reader(channel.fileno(), self._has_come, peer_id)
+            self._loop.add_reader(channel.fileno(), self._on_readable, peer_id)
 
     def _lose(self, peer_id: str, why: Code | None = None) -> None:
         """Closes a connection, and sends the other end the reason if there is one."""
@@ -149,15 +158,15 @@ class Connections:
     def _end(self, channel: Channel, why: Code | None) -> None:
         if why is not None:
             with contextlib.suppress(OSError):  # the other end may have closed it
-                channel.send(Kind.VOID, to_wire(Voided(self._own, Cause(why))))
+                channel.send(Kind.VOID, to_wire(Verdict(self._own, Cause(why))))
         channel.close()
 
     async def _take(self, peer_id: str, group_id: bytes) -> Channel | None:
         if peer_id in self._idle:
             channel = self._forget(peer_id)
             with contextlib.suppress(OSError, Malformed):
-                while channel.begun is None and (said := _read(channel)) is not None:
-                    if said.group == group_id and not said.is_ready:
+                while channel.begun is None and (message := _read(channel)) is not None:
+                    if message.group == group_id and not message.is_ready:
                         raise ConnectionError("the peer is no longer ready")
                 if channel.begun is None or channel.begun.group_id == group_id:
                     return channel
@@ -178,16 +187,16 @@ class Connections:
         address = ""
         if time.monotonic() - self._unreachable.get(peer_id, -_RETRY_S) >= _RETRY_S:
             address = await self._address_of(peer_id)
-        answer = await self._stub(peer_id).rpc_connect(JoinRequest(gather=to_wire(Connecting(address))))
-        said = from_wire(Listening, b"".join(answer.gathered))
-        if said.port:
+        answer = await self._stub(peer_id).rpc_connect(JoinRequest(gather=to_wire(ConnectRequest(address))))
+        message = from_wire(ConnectReply, b"".join(answer.gathered))
+        if message.port:
             with contextlib.suppress(OSError):
-                return await self._run(dial, address, said.port, said.key, _DIAL_S)
+                return await self._run(dial, address, message.port, message.key, _DIAL_S)
         self._unreachable[peer_id] = time.monotonic()
         *_, writer = await self._p2p.call_binary_stream_handler(PeerID.from_base58(peer_id), self._name)
         writer.transport.pause_reading()  # the channel reads from here on
         writer.write(b"\0")  # the first write carries the token
-        return await self._run(greet, await _detached(writer), said.key, True)
+        return await self._run(greet, await _detached(writer), message.key, True)
 
     async def _address_of(self, peer_id: str) -> str:
         """Returns the IP address at which this peer sees another one, or an empty string."""
@@ -203,7 +212,7 @@ class Connections:
 
     async def answer_connect(self, request: JoinRequest, peer_id: str) -> MessageFromLeader:
         """Listens on the address at which the caller sees this peer. Behind a NAT that fails, and the port is 0."""
-        address, key = from_wire(Connecting, request.gather).address, secrets.token_bytes(KEY_BYTES)
+        address, key = from_wire(ConnectRequest, request.gather).address, secrets.token_bytes(KEY_BYTES)
         self._keys[peer_id], port = key, 0
         if (before := self._listening.pop(peer_id, None)) is not None:  # a repeated request replaces the earlier one
             with contextlib.suppress(OSError):
@@ -214,7 +223,7 @@ class Connections:
             task = asyncio.create_task(self._accept(peer_id, listening, ports, key))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
-        return MessageFromLeader(code=NO_CODE, gathered=[to_wire(Listening(port, key))])
+        return MessageFromLeader(code=NO_CODE, gathered=[to_wire(ConnectReply(port, key))])
 
     def _listen(self, address: str) -> tuple[socket.socket, Ports]:
         is_v6, ports = ipaddress.ip_address(address).version == 6, Ports(self._ports)  # rejects host names
@@ -263,12 +272,12 @@ def _read(channel: Channel) -> Ready | None:
     kind = channel.next_kind()
     if kind not in (None, Kind.READY, Kind.BEGIN):
         raise ConnectionError("unexpected message between two rounds")
-    if kind is None or not channel.has_whole(_MOST_BYTES):
+    if kind is None or not channel.has_whole(_MAX_CONTROL_BYTES):
         return None
     _, payload = channel.receive()
     if kind == Kind.READY:
         return from_wire(Ready, payload)
-    channel.begun = from_wire(Beginning, payload)
+    channel.begun = from_wire(AllReduceHeader, payload)
     return None
 
 

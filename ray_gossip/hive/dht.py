@@ -56,20 +56,20 @@ class OwnDHT(DHT):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self._outer_pipe = _Asking(self._outer_pipe, self._ready)
+        self._outer_pipe = _CommandWriter(self._outer_pipe, self._ready)
 
     def run(self) -> None:
-        self._inner_pipe = _Asked(self._inner_pipe, self._ready)
+        self._inner_pipe = _CommandReader(self._inner_pipe, self._ready)
         super().run()
 
 
-class _Question(NamedTuple):
+class _FutureId(NamedTuple):
     """Stands for a future in a command."""
 
     uid: int
 
 
-class _Asking:
+class _CommandWriter:
     """The writing end of the command pipe.
 
     Args:
@@ -87,11 +87,11 @@ class _Asking:
         future = named.get("future")
         # else the caller is another process
         if future is not None and future._sender_pipe is self._inherited._sender_pipe:
-            named = {**named, "future": _Question(future._uid)}
+            named = {**named, "future": _FutureId(future._uid)}
         self._pipe.send((method, arguments, named))
 
 
-class _Asked:
+class _CommandReader:
     """The reading end of the command pipe. It blocks until a partly received command is complete."""
 
     def __init__(self, pipe: Connection, inherited: MPFuture[None]) -> None:
@@ -103,36 +103,36 @@ class _Asked:
     def recv(self) -> _Command:
         os.set_blocking(self._pipe.fileno(), True)
         method, arguments, named = self._pipe.recv()
-        if isinstance(question := named.get("future"), _Question):
-            named["future"] = _Answer(question, self._inherited)
+        if isinstance(future_id := named.get("future"), _FutureId):
+            named["future"] = _RemoteFuture(future_id, self._inherited)
         return method, arguments, named
 
 
-class _Answer:
+class _RemoteFuture:
     """Stands for the caller's future in the DHT process. If the caller has cancelled it, the answer is dropped."""
 
-    def __init__(self, question: _Question, inherited: MPFuture[None]) -> None:
-        self._question, self._inherited, self._is_given = question, inherited, False
+    def __init__(self, future_id: _FutureId, inherited: MPFuture[None]) -> None:
+        self._future_id, self._inherited, self._is_done = future_id, inherited, False
 
     def done(self) -> bool:
-        return self._is_given
+        return self._is_done
 
     def set_result(self, result: Any) -> None:
-        self._give(UpdateType.RESULT, result)
+        self._send(UpdateType.RESULT, result)
 
     def set_exception(self, exception: BaseException) -> None:
-        self._give(UpdateType.EXCEPTION, exception)
+        self._send(UpdateType.EXCEPTION, exception)
 
-    def _give(self, kind: UpdateType, value: Any) -> None:
+    def _send(self, kind: UpdateType, value: Any) -> None:
         with contextlib.suppress(ConnectionError), MPFuture._update_lock:  # the caller may be gone
-            self._inherited._sender_pipe.send((self._question.uid, kind, value))
-        self._is_given = True
+            self._inherited._sender_pipe.send((self._future_id.uid, kind, value))
+        self._is_done = True
 
 
 _PR_SET_PDEATHSIG = 1  # linux/prctl.h
 _CREDENTIALS = struct.Struct("3i")  # struct ucred: pid, uid, gid
 _OPEN_FILES = 65_536
-_LONGEST_FOLDER = 107 - len("/pymp-12345678/listener-12345678")  # a socket's path holds 107 bytes
+_MAX_FOLDER_BYTES = 107 - len("/pymp-12345678/listener-12345678")  # a socket's path holds 107 bytes
 _CLOCKS = re.compile(r"local: (?P<local>[\d.]+), peer: (?P<peer>[\d.]+)")  # in hivemind's message, seconds since 1970
 _guarded = False
 
@@ -175,7 +175,7 @@ def guard_forks() -> None:
 def _shorten_sockets() -> None:
     """Moves the sockets of multiprocessing to /tmp if their paths would be too long. Python 3.15 does this itself."""
     usual = tempfile.gettempdir()
-    if len(os.fsencode(usual)) > _LONGEST_FOLDER:
+    if len(os.fsencode(usual)) > _MAX_FOLDER_BYTES:
         tempfile.tempdir = "/tmp"
         try:
             multiprocessing.util.get_temp_dir()  # creates the folder for this process and its children
@@ -345,7 +345,7 @@ def keep_files_in(folder: str) -> None:
     P2P._UNIX_SOCKET_PREFIX = f"/unix{folder}/hivemind-"
 
 
-class NetworkProcesses:
+class DHTWatcher:
     """Watches the DHT process and its libp2p daemon. Without them, a peer would believe that it is the last one."""
 
     def __init__(self, dht: hivemind.DHT) -> None:

@@ -19,40 +19,40 @@ from hivemind.utils import MSGPackSerializer, get_dht_time
 
 from ray_gossip.gossip.messages import Malformed, plain
 
-SOON_S = 600.0  # records that expire later are long-lived; ours are the claims to peer indices
-_MOST_SOON, _MOST_LONG = 2**26, 2**22  # bytes: enough for 10,000 declarations and 4,000 claims
+SHORT_LIVED_S = 600.0  # records that expire later are long-lived; ours are the claims to peer indices
+_MAX_SHORT_LIVED, _MAX_LONG_LIVED = 2**26, 2**22  # bytes: enough for 10,000 declarations and 4,000 claims
 _OVERHEAD = 1024  # bytes that hivemind needs per record
-_TO_GROW = 2048  # bytes reserved per record, so that a declaration can grow even when the quota is used up
+_HEADROOM = 2048  # bytes reserved per record, so that a declaration can grow even when the quota is used up
 _PAUSE_S = 1.0  # between two scans for expired records
 
 
-class _Room:
+class _Quota:
     """A byte quota for records. Expired records are dropped when it is used up."""
 
-    def __init__(self, most_bytes: int, to_grow: int = 0) -> None:
-        self._most, self._to_grow = most_bytes, to_grow
+    def __init__(self, max_bytes: int, headroom: int = 0) -> None:
+        self._max_bytes, self._headroom = max_bytes, headroom
         self._held: dict[tuple[bytes, bytes], tuple[int, float]] = {}
         self._bytes = 0
-        self._tidied_at = -_PAUSE_S
+        self._scanned_at = -_PAUSE_S
 
-    def takes(self, name: tuple[bytes, bytes], num_bytes: int, expires: float) -> bool:
+    def reserve(self, name: tuple[bytes, bytes], num_bytes: int, expires: float) -> bool:
         before, until = self._held.get(name, (0, 0.0))
         if expires <= until:
             return True  # the stored record is newer and stays
-        if num_bytes > before and self._bytes + num_bytes + self._to_grow - before > self._most:
-            self._tidy()
+        if num_bytes > before and self._bytes + num_bytes + self._headroom - before > self._max_bytes:
+            self._drop_expired()
             before, _ = self._held.get(name, (0, 0.0))
-        reserved = before if num_bytes <= before else num_bytes + self._to_grow
-        if reserved > before and self._bytes + reserved - before > self._most:
+        reserved = before if num_bytes <= before else num_bytes + self._headroom
+        if reserved > before and self._bytes + reserved - before > self._max_bytes:
             return False
         self._held[name] = (reserved, expires)
         self._bytes += reserved - before
         return True
 
-    def _tidy(self) -> None:
-        if monotonic() < self._tidied_at + _PAUSE_S:
+    def _drop_expired(self) -> None:
+        if monotonic() < self._scanned_at + _PAUSE_S:
             return
-        now, self._tidied_at = get_dht_time(), monotonic()
+        now, self._scanned_at = get_dht_time(), monotonic()
         self._held = {name: held for name, held in self._held.items() if held[1] > now}
         self._bytes = sum(num_bytes for num_bytes, _ in self._held.values())
 
@@ -60,13 +60,15 @@ class _Room:
 class BoundedRecords(RecordValidatorBase):
     """Rejects records that exceed the quota. A renewed record replaces its previous version."""
 
-    def __init__(self, *, most_soon: int = _MOST_SOON, most_long: int = _MOST_LONG) -> None:
-        self._soon, self._long = _Room(most_soon, _TO_GROW), _Room(most_long)
+    def __init__(
+        self, *, max_short_lived_bytes: int = _MAX_SHORT_LIVED, max_long_lived_bytes: int = _MAX_LONG_LIVED
+    ) -> None:
+        self._short_lived, self._long_lived = _Quota(max_short_lived_bytes, _HEADROOM), _Quota(max_long_lived_bytes)
 
     def validate(self, record: DHTRecord) -> bool:
-        room = self._long if record.expiration_time - get_dht_time() > SOON_S else self._soon
+        quota = self._long_lived if record.expiration_time - get_dht_time() > SHORT_LIVED_S else self._short_lived
         num_bytes = len(record.value) + _OVERHEAD
-        return room.takes((record.key, record.subkey), num_bytes, record.expiration_time)
+        return quota.reserve((record.key, record.subkey), num_bytes, record.expiration_time)
 
     @property
     def priority(self) -> int:
@@ -74,15 +76,17 @@ class BoundedRecords(RecordValidatorBase):
         return -1
 
 
-_MOST_BYTES = 64 * 1024  # our largest record, a declaration with a sketch, has a few thousand
-_MOST_S = 8 * 24 * 3600.0  # a claim to a peer index lasts a week
+_MAX_RECORD_BYTES = 64 * 1024  # our largest record, a declaration with a sketch, has a few thousand
+_MAX_LIFETIME_S = 8 * 24 * 3600.0  # a claim to a peer index lasts a week
 
 
 class ReadableRecords(RecordValidatorBase):
     """Rejects records that are too large, expire too late, or cannot be unpacked."""
 
     def validate(self, record: DHTRecord) -> bool:
-        if len(record.value) > _MOST_BYTES or not record.expiration_time - get_dht_time() <= _MOST_S:  # also for NaN
+        if (
+            len(record.value) > _MAX_RECORD_BYTES or not record.expiration_time - get_dht_time() <= _MAX_LIFETIME_S
+        ):  # also for NaN
             return False
         try:
             plain(record.value)
@@ -96,7 +100,7 @@ _ED25519_KEY = b"\x08\x01\x12\x40"  # libp2p's protobuf of a private key: its ty
 _ED25519_ID = b"\x00\x24\x08\x01\x12\x20"  # prefix of a peer id that contains the public key
 _SHA256_ID = b"\x12\x20"  # prefix of a peer id that is the digest of a public key
 _RSA_EXPONENT, _RSA_BITS = 65537, 4096  # hivemind's exponent and our size limit; other keys can take seconds to verify
-_MOST_KNOWN = 10_000
+_MAX_VERIFIED = 10_000
 _PADDING = padding.PSS(mgf=padding.MGF1(hashes.SHA256()), salt_length=padding.PSS.DIGEST_LENGTH)
 
 
@@ -115,7 +119,7 @@ class SignedRecords(RecordValidatorBase):
 
     def __init__(self, identity: bytes) -> None:
         self._identity = identity
-        self._sound = set[bytes]()  # digests of verified records
+        self._verified = set[bytes]()  # digests of verified records
         if identity.startswith(_ED25519_KEY):
             key = Ed25519PrivateKey.from_private_bytes(identity[4:36])
             self._public, self._own = b"", _ED25519_ID + key.public_key().public_bytes_raw()
@@ -139,16 +143,16 @@ class SignedRecords(RecordValidatorBase):
     def validate(self, record: DHTRecord) -> bool:
         # Each read of the members returns the same records from about twenty nodes.
         digest = hashlib.blake2b(_content(record, record.value), digest_size=16).digest()
-        if digest in self._sound:
+        if digest in self._verified:
             return True
-        is_sound = self._is_sound(record)
-        if is_sound:
-            if len(self._sound) >= _MOST_KNOWN:
-                self._sound.clear()
-            self._sound.add(digest)
-        return is_sound
+        is_valid = self._verify(record)
+        if is_valid:
+            if len(self._verified) >= _MAX_VERIFIED:
+                self._verified.clear()
+            self._verified.add(digest)
+        return is_valid
 
-    def _is_sound(self, record: DHTRecord) -> bool:
+    def _verify(self, record: DHTRecord) -> bool:
         owner, parts = _owner(record), _parts(record.value)
         if owner is None or parts is None:
             return False

@@ -22,16 +22,16 @@ from hivemind.utils import get_dht_time
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import SwarmSettings
-from ray_gossip.gossip.members import MOST_INDEX
-from ray_gossip.hive.dht_records import SOON_S
+from ray_gossip.gossip.members import MAX_PEER_INDEX
+from ray_gossip.hive.dht_records import SHORT_LIVED_S
 from ray_gossip.hive.membership import declarations, members_key
 from ray_gossip.hive.swarm_settings import look_up
 
-_HOLDS_S = 7 * 24 * 3600.0  # a claim outlives its peer, because the peer's curves and folder remain
+_CLAIM_TTL_S = 7 * 24 * 3600.0  # a claim outlives its peer, because the peer's curves and folder remain
 _GAP = 1000  # the largest gap between two consecutive indices
 _SETTLE_S = 1.0  # simultaneous claims are visible to each other after this time
-_LOST = 3  # lost claims before the reserved index is taken; so many peers rarely join at once
-_REFUGES = MOST_INDEX // 2  # the first reserved index
+_MAX_LOST_CLAIMS = 3  # lost claims before the reserved index is taken; so many peers rarely join at once
+_FIRST_RESERVED = MAX_PEER_INDEX // 2  # the first reserved index
 
 
 def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: float) -> int:
@@ -54,7 +54,9 @@ def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: f
         looked_at = time.monotonic()
         record = look_up(dht, key, within_s=max(1.0, deadline - time.monotonic()))
         values = record.value if record is not None and isinstance(record.value, dict) else {}
-        least = get_dht_time() + SOON_S  # short-lived records have a larger quota, which would allow too many claims
+        least = (
+            get_dht_time() + SHORT_LIVED_S
+        )  # short-lived records have a larger quota, which would allow too many claims
         return living | {
             peer: entry.value
             for peer, entry in values.items()
@@ -62,7 +64,9 @@ def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: f
         }
 
     def claim(index: int) -> None:
-        stored = dht.store(key, subkey=own, value=index, expiration_time=get_dht_time() + _HOLDS_S, return_future=True)
+        stored = dht.store(
+            key, subkey=own, value=index, expiration_time=get_dht_time() + _CLAIM_TTL_S, return_future=True
+        )
         try:
             stored.result(timeout=max(1.0, deadline - time.monotonic()))
         except (FutureTimeoutError, TimeoutError):
@@ -83,15 +87,17 @@ def _pause(deadline: float, within_s: float, *, took_s: float = 0.0) -> None:
 
 def _is_index(peer: Any, value: Any) -> bool:
     """Returns whether a DHT entry is a valid claim."""
-    return isinstance(peer, bytes) and type(value) is int and 0 <= value <= MOST_INDEX
+    return isinstance(peer, bytes) and type(value) is int and 0 <= value <= MAX_PEER_INDEX
 
 
-def refuge(peer: bytes) -> int:
+def reserved_index(peer: bytes) -> int:
     """Returns the index for which this peer has priority.
 
     There are five million of them, so a colliding peer id cannot be found in the seconds that a claim takes.
     """
-    return _REFUGES + int.from_bytes(hashlib.sha256(peer).digest()[:8], "big") % (MOST_INDEX - _REFUGES)
+    return _FIRST_RESERVED + int.from_bytes(hashlib.sha256(peer).digest()[:8], "big") % (
+        MAX_PEER_INDEX - _FIRST_RESERVED
+    )
 
 
 def choose_index(
@@ -113,12 +119,12 @@ def choose_index(
     index, num_lost = known.get(own, -1), 0
     while True:
         if index < first:
-            index = next_index(known.values(), first=first) if num_lost < _LOST else refuge(own)
+            index = next_index(known.values(), first=first) if num_lost < _MAX_LOST_CLAIMS else reserved_index(own)
         claim(index)
         pause()
         known = claims()
         rivals = [peer for peer, claimed in known.items() if claimed == index]
-        if own == min([own, *rivals], key=lambda peer: (refuge(peer) != index, peer)):
+        if own == min([own, *rivals], key=lambda peer: (reserved_index(peer) != index, peer)):
             return index
         index, num_lost = -1, num_lost + 1
 
@@ -140,7 +146,7 @@ def next_index(claimed: Iterable[int], *, first: int) -> int:
 def exchange_names(dht: hivemind.DHT, run_id: str, peer_index: int, *, count: int, within_s: float) -> dict[str, int]:
     """Publishes this peer's index, and returns the index of each peer id once `count` peers have done the same."""
     deadline, key = time.monotonic() + within_s, f"{run_id}.names"
-    expires = get_dht_time() + _HOLDS_S
+    expires = get_dht_time() + _CLAIM_TTL_S
     dht.store(key, subkey=dht.peer_id.to_base58(), value=peer_index, expiration_time=expires, return_future=True)
     while True:
         record = look_up(dht, key, within_s=within_s)

@@ -9,10 +9,10 @@ from hivemind.averaging.matchmaking import Matchmaking
 from hivemind.utils import MPFuture, get_dht_time
 
 from ray_gossip.causes import Cause, Code
-from ray_gossip.gossip.meeting import Gathering
+from ray_gossip.gossip.meeting import MeetingResult
 from ray_gossip.gossip.messages import Malformed, plain, to_wire
 from ray_gossip.gossip.round_types import NoRound, Stage
-from ray_gossip.hive.mixer import NO_ANCHOR, Mixer
+from ray_gossip.hive.mixer import NO_REFERENCE, Mixer
 from ray_gossip.hive.rendezvous import Rendezvous
 
 WINDOW_S = 5.0  # the default of `gossip.matchmaking_s`
@@ -26,7 +26,7 @@ async def match(
     mixer: Mixer,
     rendezvous: Rendezvous,
     window_s: float,
-) -> Gathering:
+) -> MeetingResult:
     """Finds a group for one stage of a round.
 
     Args:
@@ -43,7 +43,7 @@ async def match(
         deadline=deadline,
         allow_retries=False,
         weight=1.0,
-        data_for_gather=to_wire(mixer.anchor_id),
+        data_for_gather=to_wire(mixer.reference_id),
     )
     step.attach(MPFuture(), MPFuture())
     step.allow_allreduce()
@@ -52,11 +52,11 @@ async def match(
     if found is None:
         raise NoRound("alone", Cause(Code.NOBODY_FOUND, f"{2 * window_s:g}"))
     present = tuple(peer_id.to_base58() for peer_id in found.peer_ids)
-    return Gathering(found.group_id, present, {}, frozenset(map(_anchor, found.gathered)))
+    return MeetingResult(found.group_id, present, {}, frozenset(map(_parse_reference_id, found.gathered)))
 
 
-def _anchor(wire: bytes) -> int:
+def _parse_reference_id(wire: bytes) -> int:
     with contextlib.suppress(Malformed):
-        anchor = plain(wire)
-        return anchor if type(anchor) is int else NO_ANCHOR
-    return NO_ANCHOR
+        reference_id = plain(wire)
+        return reference_id if type(reference_id) is int else NO_REFERENCE
+    return NO_REFERENCE

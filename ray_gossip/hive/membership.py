@@ -22,22 +22,22 @@ from hivemind.utils import MAX_DHT_TIME_DISCREPANCY_SECONDS, ValueWithExpiration
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.consensus import ConsensusControl
 from ray_gossip.gossip.identity import SwarmSettings
-from ray_gossip.gossip.members import MOST_AHEAD, REFRESH_S, Member, View, believable, median_round
-from ray_gossip.hive.reconnect import Reunion
+from ray_gossip.gossip.members import MAX_ROUNDS_AHEAD, REFRESH_S, Member, View, median_round, plausible
+from ray_gossip.hive.reconnect import Reconnector
 from ray_gossip.hive.swarm_settings import declare_swarm_settings, renew_swarm_settings
 
 MEMBER_TTL_S = 15.0  # a dead peer stays a member this long, or twice as long if declaring took 5 s
 REDECLARE_S = 5.0
 _SETTINGS_TURNS = 4  # renewals between two stores of the swarm settings, which expire after a minute
-_LATELY_S, _SEVERAL = 120.0, 2  # a peer is isolated if all others, at least two, vanished within this time
+_RECENT_S, _SEVERAL = 120.0, 2  # a peer is isolated if all others, at least two, vanished within this time
 _LATER_S = 1e-3  # the DHT keeps the declaration that expires last, so a newer one must expire later
-_CHANCES = 3  # attempts to renew a declaration before it expires
-_LONGEST_S = 8 * MEMBER_TTL_S  # declarations with a longer lifetime are ignored
-_OWN_LONGEST_S = _LONGEST_S - MAX_DHT_TIME_DISCREPANCY_SECONDS  # stays valid for peers whose clock is behind
+_RENEWAL_ATTEMPTS = 3  # attempts to renew a declaration before it expires
+_MAX_TTL_S = 8 * MEMBER_TTL_S  # declarations with a longer lifetime are ignored
+_MAX_OWN_TTL_S = _MAX_TTL_S - MAX_DHT_TIME_DISCREPANCY_SECONDS  # stays valid for peers whose clock is behind
 _AHEAD = 2  # rounds until all peers have seen a new declaration
-_MOST_PER_S = 100.0  # the most rounds per second that a swarm can run
-_ANEW_S = 600.0  # how often the base round of `furthest` moves forward
-_DOUBTED_S = 0.5  # replaces REFRESH_S after a round that lacked a member
+_MAX_ROUNDS_PER_S = 100.0  # the most rounds per second that a swarm can run
+_REBASE_S = 600.0  # how often the base round of `max_round` moves forward
+_SUSPECT_REFRESH_S = 0.5  # replaces REFRESH_S after a round that lacked a member
 _READ_S = 1.0  # a round waits this long for a fresh view; the DHT takes 3 s if one of its nodes hangs
 
 
@@ -47,7 +47,7 @@ def members_key(run_id: str) -> str:
 
 def declarations(record: ValueWithExpiration[Any] | None) -> Iterator[tuple[Member, float]]:
     """Yields the valid members in a DHT record, each with the DHT time at which its declaration expires."""
-    latest = get_dht_time() + _LONGEST_S
+    latest = get_dht_time() + _MAX_TTL_S
     values = record.value if record is not None and isinstance(record.value, dict) else {}
     for key, entry in values.items():
         member = Member.from_wire(PeerID(key).to_base58() if isinstance(key, bytes) else "", entry.value)
@@ -56,19 +56,19 @@ def declarations(record: ValueWithExpiration[Any] | None) -> Iterator[tuple[Memb
 
 
 def view_of(
-    declared: Iterable[tuple[Member, float]], own: Member, *, furthest: int = MOST_AHEAD, has_driver: bool = True
+    declared: Iterable[tuple[Member, float]], own: Member, *, max_round: int = MAX_ROUNDS_AHEAD, has_driver: bool = True
 ) -> View:
     """Returns the view that results from the declarations and from `own`, which may not have spread yet.
 
     The declaration of a lost peer is dropped once its replacement has declared itself.
 
     Args:
-        furthest: members that claim a later round are ignored.
+        max_round: members that claim a later round are ignored.
         has_driver: only a driver starts replacements, so without one, members that claim to be replacements are
             ignored.
     """
     others = [member for member, _ in declared if member.peer_id != own.peer_id]
-    others = believable(others, furthest=furthest)
+    others = plausible(others, max_round=max_round)
     members = [own, *(each for each in others if has_driver or not each.incarnation)]
     latest: dict[int, int] = {}
     for member in members:
@@ -94,12 +94,12 @@ class Membership:
         # by peer id: the declarations in the view, and their expiry
         self._declared: dict[str, tuple[Member, float]] = {}
         self._assumed = set[str]()  # those taken over from the previous process, until the DHT confirms them
-        self._was_at: tuple[int, float] | None = None  # the base of `furthest`: a round and its time
-        self._is_at = (-1, 0.0)  # the next base
+        self._base: tuple[int, float] | None = None  # the base of `max_round`: a round and its time
+        self._next_base = (-1, 0.0)  # the next base
         self._read_at = float("-inf")
-        self.is_doubted = False  # a round lacked a member, so the view may be outdated
+        self.is_view_suspect = False  # a round lacked a member, so the view may be outdated
         self._vanished: dict[str, tuple[Member, float]] = {}  # by peer id, with the time of expiry
-        self._reunion = Reunion(dht)
+        self._reconnector = Reconnector(dht)
         self._declared_at = float("-inf")
         self._took_s = 0.0  # duration of the last store
         self._expires_at = 0.0  # DHT time at which the last declaration expires
@@ -114,7 +114,7 @@ class Membership:
         The renewal does not depend on local steps, so a peer stays a member during a long evaluation or save.
         """
         self.own = replace(self.own, from_round=from_round, round=from_round - 1, began_as=began_as)
-        self._was_at = self._is_at = (from_round, monotonic())
+        self._base = self._next_base = (from_round, monotonic())
         await self._declare()
         await declare_swarm_settings(self._dht, self.swarm_settings)
         if self._renewing is None:
@@ -149,15 +149,15 @@ class Membership:
             self._renewing.cancel()
         await self._declare()
 
-    async def tell(self, **told: Any) -> View:
+    async def tell(self, **fields: Any) -> View:
         """Declares new values for these fields of `Member`, and returns a fresh view."""
-        self.own = replace(self.own, **told)
+        self.own = replace(self.own, **fields)
         await self._declare()
         return await self.read()
 
-    async def reunite(self, peer_ids: Sequence[str]) -> None:
+    async def reconnect(self, peer_ids: Sequence[str]) -> None:
         """Reconnects to these DHT nodes and stores this peer's declaration again."""
-        await self._reunion.meet(peer_ids)
+        await self._reconnector.meet(peer_ids)
         if self._renewing is not None:
             await self._declare()
 
@@ -182,17 +182,17 @@ class Membership:
         expired = known.keys() - self._declared.keys() - {self.own.peer_id}
         vanished = [peer_id for peer_id in expired if not known[peer_id][0].left]
         self._vanished |= {peer_id: (known[peer_id][0], now) for peer_id in vanished}
-        self._reunion.note(present=self._declared, vanished=vanished)
-        self._reunion.call([*(self._declared.keys() - answered.keys() - {self.own.peer_id}), *vanished])
+        self._reconnector.note(present=self._declared, vanished=vanished)
+        self._reconnector.call([*(self._declared.keys() - answered.keys() - {self.own.peer_id}), *vanished])
         self._vanished = {
             peer_id: (member, at)
             for peer_id, (member, at) in self._vanished.items()
-            if now - at < _LATELY_S and peer_id not in self._declared
+            if now - at < _RECENT_S and peer_id not in self._declared
         }
-        self._reckon_anew()
+        self._advance_base()
         has_driver = self.swarm_settings.has_driver
-        self.view = view_of(self._declared.values(), self.own, furthest=self.furthest, has_driver=has_driver)
-        self._read_at, self.is_doubted = monotonic(), False
+        self.view = view_of(self._declared.values(), self.own, max_round=self.max_round, has_driver=has_driver)
+        self._read_at, self.is_view_suspect = monotonic(), False
         return self.view
 
     def called_by(self, peer_id: str) -> None:
@@ -201,25 +201,25 @@ class Membership:
             self._read_at = float("-inf")
 
     @property
-    def furthest(self) -> int:
+    def max_round(self) -> int:
         """The latest round that the swarm can plausibly have reached.
 
         It is extrapolated by this peer's own clock, at the highest possible rate, from its own round some minutes ago.
         All peers get similar limits, so they can follow any peer that was led ahead. A peer that has not joined yet
         uses the median round of the members.
         """
-        if self._was_at is None:
-            return median_round(member for member, _ in self._declared.values()) + MOST_AHEAD
-        return _furthest_from(*self._was_at)
+        if self._base is None:
+            return median_round(member for member, _ in self._declared.values()) + MAX_ROUNDS_AHEAD
+        return _max_round_from(*self._base)
 
-    def _reckon_anew(self) -> None:
-        """Moves the base of `furthest` forward, unless that would exclude a member.
+    def _advance_base(self) -> None:
+        """Moves the base of `max_round` forward, unless that would exclude a member.
 
         An honest member that was led far ahead is thus followed as soon as this peer's clock allows it.
         """
-        is_over = self._was_at is not None and monotonic() > self._is_at[1] + _ANEW_S
-        if is_over and all(member.round <= _furthest_from(*self._is_at) for member, _ in self._declared.values()):
-            self._was_at, self._is_at = self._is_at, (self.own.round, monotonic())
+        is_over = self._base is not None and monotonic() > self._next_base[1] + _REBASE_S
+        if is_over and all(member.round <= _max_round_from(*self._next_base) for member, _ in self._declared.values()):
+            self._base, self._next_base = self._next_base, (self.own.round, monotonic())
 
     @property
     def is_isolated(self) -> bool:
@@ -255,11 +255,11 @@ class Membership:
         """
         if self._renewing is not None and self._renewing.done():
             self._renewing.result()  # raises the error that stopped the renewals
-        if self.own.round < self.own.from_round and round > self.furthest:  # only a resumed run starts there
-            self._was_at = self._is_at = (round, monotonic())
+        if self.own.round < self.own.from_round and round > self.max_round:  # only a resumed run starts there
+            self._base = self._next_base = (round, monotonic())
         self.own = replace(self.own, round=round, local_step=local_step, summary=summary)
         age_s = monotonic() - self._read_at
-        if self._control is not None or age_s > (_DOUBTED_S if self.is_doubted else REFRESH_S):
+        if self._control is not None or age_s > (_SUSPECT_REFRESH_S if self.is_view_suspect else REFRESH_S):
             if self._declaring is None or self._declaring.done():
                 self._declaring = asyncio.create_task(self._declare())
             if self._reading is None or self._reading.done():
@@ -267,19 +267,19 @@ class Membership:
                 awaited = {self._reading, self._declaring} if self.has_expired else {self._reading}
                 await asyncio.wait(awaited, timeout=_READ_S)
         if self.is_superseded:
-            raise SwarmError("the swarm took this peer for dead, and another process has taken its place")
+            raise SwarmError("the swarm considered this peer dead, and has replaced it")
         return self.view
 
     @property
-    def stretch(self) -> int:
+    def interval_multiplier(self) -> int:
         """The interval multiplier that the swarm's consensus control has chosen."""
         others = (member for member in self.view.present if member.peer_id != self.own.peer_id)
-        return View((*others, self.own)).stretch
+        return View((*others, self.own)).interval_multiplier
 
     def control_consensus(self) -> None:
         """Updates this peer's proposal. Call it once per round."""
         if self._control is not None:
-            self._control.begin(self.view.distance, present=self.stretch)
+            self._control.begin(self.view.distance, present=self.interval_multiplier)
             self.own = replace(self.own, stretch=self._control.proposal)
 
     async def _declare(self) -> None:
@@ -299,12 +299,12 @@ class Membership:
     @property
     def _ttl_s(self) -> float:
         """The lifetime of a declaration. It grows with the time that a store takes, so that slow peers stay members."""
-        return min(MEMBER_TTL_S + _CHANCES * self._took_s, _OWN_LONGEST_S)
+        return min(MEMBER_TTL_S + _RENEWAL_ATTEMPTS * self._took_s, _MAX_OWN_TTL_S)
 
     async def _renew(self) -> None:
         for turn in itertools.count(1):
             await asyncio.sleep(REDECLARE_S)
-            self._reunion.call_some()
+            self._reconnector.ping_some()
             if monotonic() - self._declared_at > REDECLARE_S / 2:  # otherwise a round has just declared it
                 await self._declare()
             if turn % _SETTINGS_TURNS == 0:
@@ -312,6 +312,6 @@ class Membership:
                 await renew_swarm_settings(self._dht, self.swarm_settings, num_members=num_members, every_s=every_s)
 
 
-def _furthest_from(round: int, at: float) -> int:
+def _max_round_from(round: int, at: float) -> int:
     """Returns the latest round that a swarm can have reached if it was in `round` at the monotonic time `at`."""
-    return round + MOST_AHEAD + int(_MOST_PER_S * (monotonic() - at))
+    return round + MAX_ROUNDS_AHEAD + int(_MAX_ROUNDS_PER_S * (monotonic() - at))

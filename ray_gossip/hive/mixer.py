@@ -10,13 +10,13 @@ import torch
 from ray_gossip.causes import Cause, Code
 from ray_gossip.config import GossipConfig
 from ray_gossip.hive.allreduce import Segment
-from ray_gossip.hive.compression import CODECS, LARGEST_HALF
+from ray_gossip.hive.compression import CODECS, MAX_FLOAT16
 from ray_gossip.mixing import OuterMomentum, Sketch
 
-NO_ANCHOR = -1
+NO_REFERENCE = -1
 # Relative to the norm. After an exact round, peers differ by 1e-11 to 2e-8 of it, because each rounds x + (mean - x)
 # differently. A larger difference means different reference parameters.
-_SAME_ANCHOR = 1e-5
+_REFERENCE_TOLERANCE = 1e-5
 
 
 class Mixer:
@@ -32,9 +32,9 @@ class Mixer:
 
     def __init__(self, gossip: GossipConfig, *, num_parameters: int) -> None:
         self._gossip, self._num_parameters = gossip, num_parameters
-        self._anchor: torch.Tensor | None = None
+        self._reference: torch.Tensor | None = None
         self._outer: OuterMomentum | None = None
-        self.anchor_id = NO_ANCHOR
+        self.reference_id = NO_REFERENCE
 
     def start(self, state: torch.Tensor, *, is_founder: bool) -> None:
         """Starts outer momentum at `state`. Initial peers share this state, so it also becomes their reference."""
@@ -46,47 +46,47 @@ class Mixer:
                 nesterov=self._gossip.outer == "nesterov",
             )
         if is_founder:
-            self.set_anchor(state)
+            self.set_reference(state)
 
     def keep(self, out: torch.Tensor) -> None:
         """Copies the state that later rounds depend on into `out`, float32 [num_kept]."""
         if out.numel():
-            out[0] = float(self._anchor is not None)
+            out[0] = float(self._reference is not None)
             for there, here in zip(self._split(out), self._arrays(), strict=True):
                 there.copy_(here)
 
     def restore(self, kept: torch.Tensor) -> None:
         """Loads the state that `keep` has written. Call it after `start`."""
         if kept.numel():
-            if kept[0] and self._anchor is None:
-                self._anchor = torch.empty(self._num_parameters)
+            if kept[0] and self._reference is None:
+                self._reference = torch.empty(self._num_parameters)
             for there, here in zip(self._split(kept), self._arrays(), strict=True):
                 here.copy_(there)
-            self.anchor_id = NO_ANCHOR if self._anchor is None else anchor_id(self._anchor)
+            self.reference_id = NO_REFERENCE if self._reference is None else reference_id(self._reference)
 
     def _arrays(self) -> list[torch.Tensor]:
         outer = () if self._outer is None else map(torch.from_numpy, self._outer.kept)
-        return [*([] if self._anchor is None else [self._anchor]), *outer]
+        return [*([] if self._reference is None else [self._reference]), *outer]
 
     def _split(self, kept: torch.Tensor) -> list[torch.Tensor]:
         """Returns the views into `kept` that correspond to `_arrays`. The reference parameters are stored last."""
         arrays = kept[1:].split(self._num_parameters) if self._num_parameters else []
         num_outer = 0 if self._outer is None else 2
-        return [*([] if self._anchor is None else [arrays[-1]]), *arrays[:num_outer]]
+        return [*([] if self._reference is None else [arrays[-1]]), *arrays[:num_outer]]
 
     @property
-    def takes_anchors(self) -> bool:
+    def uses_reference(self) -> bool:
         """Whether later rounds depend on the last state on which the swarm agreed."""
         return self._outer is not None or self._gossip.compression == "int8"
 
-    def set_anchor(self, state: torch.Tensor) -> None:
+    def set_reference(self, state: torch.Tensor) -> None:
         """Makes `state`, on which the swarm has just agreed, the new reference.
 
         The id is derived from the values, so peers that did not agree get different ids.
         """
         if self._gossip.compression == "int8":
-            self._anchor = state[: self._num_parameters].clone()
-            self.anchor_id = anchor_id(self._anchor)
+            self._reference = state[: self._num_parameters].clone()
+            self.reference_id = reference_id(self._reference)
         if self._outer is not None:
             self._outer.restart(state[: self._num_parameters].numpy())
 
@@ -96,15 +96,17 @@ class Mixer:
             return None
         low, high = torch.aminmax(state[: self._num_parameters])
         largest = max(-float(low), float(high))
-        return Cause(Code.OUT_OF_RANGE, f"{LARGEST_HALF:g}: {largest:.3g}") if largest > LARGEST_HALF else None
+        return Cause(Code.OUT_OF_RANGE, f"{MAX_FLOAT16:g}: {largest:.3g}") if largest > MAX_FLOAT16 else None
 
-    def outgoing(self, state: torch.Tensor, *, exact: bool, anchors: frozenset[int], begin: int = 0) -> list[Segment]:
+    def outgoing(
+        self, state: torch.Tensor, *, exact: bool, reference_ids: frozenset[int], begin: int = 0
+    ) -> list[Segment]:
         """Returns the non-empty segments to send, each with its codec.
 
         Args:
             state: the state, or the fragment of it that starts at `begin`.
             exact: disables compression, because the result becomes the next reference.
-            anchors: the reference ids of the group. Unless all are equal, int8 falls back on float16, because 8 bits
+            reference_ids: those of the group. Unless all are equal, int8 falls back on float16, because 8 bits
                 are too coarse for raw parameters.
         """
         num_parameters = self._num_parameters_of(state, begin)
@@ -113,8 +115,8 @@ class Mixer:
         if compression == "none":
             return [Segment(state.numpy(), CODECS["none"])]
         if compression == "int8":
-            if self._anchor is not None and anchors == {self.anchor_id}:
-                parameters = parameters - self._anchor[begin : begin + num_parameters]
+            if self._reference is not None and reference_ids == {self.reference_id}:
+                parameters = parameters - self._reference[begin : begin + num_parameters]
             else:
                 compression = "fp16"
         sent = [Segment(parameters.numpy(), CODECS[compression]), Segment(others.numpy(), CODECS["none"])]
@@ -139,13 +141,13 @@ class Mixer:
         return min(max(0, self._num_parameters - begin), len(piece))
 
 
-def anchor_id(anchor: torch.Tensor) -> int:
+def reference_id(reference: torch.Tensor) -> int:
     """Returns an id that is equal for reference parameters that differ only by rounding.
 
     It hashes four rounded random projections. In at most 1 % of cases, rounding still changes the id, and the peers
     then use float16 until the next reference.
     """
-    sketch = Sketch(anchor.numel(), dim=4)(anchor.numpy())
-    step = _SAME_ANCHOR * 2.0 ** np.rint(np.log2(max(float(np.linalg.norm(sketch)), 1e-30)))
+    sketch = Sketch(reference.numel(), dim=4)(reference.numpy())
+    step = _REFERENCE_TOLERANCE * 2.0 ** np.rint(np.log2(max(float(np.linalg.norm(sketch)), 1e-30)))
     rounded = np.rint(sketch / step).astype(np.int64)
     return int.from_bytes(hashlib.blake2b(rounded.tobytes(), digest_size=7).digest(), "big")

@@ -28,15 +28,15 @@ from hivemind.proto import averaging_pb2
 from hivemind.utils import MPFuture
 
 from ray_gossip.addresses import Ports
-from ray_gossip.causes import MOST_LETTERS, Cause, Code, describe
+from ray_gossip.causes import MAX_DETAIL_CHARS, Cause, Code, describe
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, UserError
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.identity import Listen, PeerIdentity
 from ray_gossip.gossip.protocols import FinalResult, TrainingState
-from ray_gossip.hive.dht import AlwaysForked, NetworkProcesses, guard_forks, quiet_hivemind, start_dht, stop_dht
+from ray_gossip.hive.dht import AlwaysForked, DHTWatcher, guard_forks, quiet_hivemind, start_dht, stop_dht
 from ray_gossip.hive.indices import exchange_names
-from ray_gossip.hive.patches import EndsItsRounds
+from ray_gossip.hive.patches import CleanShutdown
 from ray_gossip.records import Outcome, Record, RoundReport
 
 _MATCHMAKING_S = 3.0  # as in hivemind's quickstart
@@ -92,7 +92,7 @@ async def _counted(
         yield message
 
 
-class _ObservedAverager(AlwaysForked, EndsItsRounds, TrainingStateAverager):
+class _ObservedAverager(AlwaysForked, CleanShutdown, TrainingStateAverager):
     """hivemind's averager, extended to report what each round received and sent."""
 
     _rpc_handlers = None
@@ -172,8 +172,13 @@ class _ObservedOptimizer(hivemind.Optimizer):
 class HivemindEngine:
     """hivemind's own local updates, with `GossipEngine` for joining and for the final rounds."""
 
-    def __init__(self, config: Config, ends: GossipEngine, identity: PeerIdentity) -> None:
-        self.config, self._ends, self._identity, self.peer_index = config, ends, identity, identity.peer_index
+    def __init__(self, config: Config, gossip_engine: GossipEngine, identity: PeerIdentity) -> None:
+        self.config, self._gossip_engine, self._identity, self.peer_index = (
+            config,
+            gossip_engine,
+            identity,
+            identity.peer_index,
+        )
         self.members: tuple[int, ...] | None = None  # hivemind does not expose them
         guard_forks()
         quiet_hivemind()
@@ -184,10 +189,10 @@ class HivemindEngine:
         self.dht = start_dht(
             initial_peers=identity.multiaddrs, listen=listen, start_s=config.swarm.start_s, signs=False
         )
-        self._network = NetworkProcesses(self.dht)
+        self._watcher = DHTWatcher(self.dht)
         self.run_id = identity.swarm_settings.run_id
-        self.notices, self.rest = ends.notices, ends.rest
-        self._averaged_bytes = 4 * ends.network.snapshot.numel()
+        self.notices, self.rest = gossip_engine.notices, gossip_engine.rest
+        self._averaged_bytes = 4 * gossip_engine.network.snapshot.numel()
         self._names: dict[str, int] = {}  # peer id -> peer index
         self._rounds = 0
         self._optimizer: _ObservedOptimizer | None = None
@@ -221,11 +226,11 @@ class HivemindEngine:
                     "request_timeout": min(3.0, matchmaking_s / 2),
                 },
             )
-        self._ends.attach(state)
+        self._gossip_engine.attach(state)
 
     def join(self, *, founders: int, local_step: int = 0, has_taken_over: bool = False) -> None:
         """Joins like `GossipEngine.join`. hivemind's own rounds always count from 0."""
-        view = self._ends.join(founders=founders, local_step=local_step, has_taken_over=has_taken_over)
+        view = self._gossip_engine.join(founders=founders, local_step=local_step, has_taken_over=has_taken_over)
         self._names = exchange_names(self.dht, self.run_id, self.peer_index, count=len(view.members), within_s=5.0)
         if self._optimizer is not None:  # restart its clock, so that the wait for others is not taken for a slow step
             self._optimizer.tracker.report_local_progress(self._optimizer.local_epoch, samples_accumulated=0)
@@ -251,9 +256,9 @@ class HivemindEngine:
 
     def after_step(self, local_step: int) -> list[RoundReport]:
         """Returns reports of the rounds that hivemind has ended since the last call."""
-        self._ends.network.signals.stepped(0.0)
-        self._ends.network.check()
-        if dead := self._network.dead:
+        self._gossip_engine.network.signals.stepped(0.0)
+        self._gossip_engine.network.check()
+        if dead := self._watcher.dead:
             raise SwarmError(f"the {dead} of this peer died")
         if self._optimizer is None:
             return []
@@ -264,12 +269,12 @@ class HivemindEngine:
     def finish(self, local_step: int) -> FinalResult:
         """Runs the final rounds of the `gossip` engine."""
         reports = self.finish_round(local_step, within_s=float("inf"))
-        return dataclasses.replace(self._ends.finish(local_step), reports=reports)
+        return dataclasses.replace(self._gossip_engine.finish(local_step), reports=reports)
 
     def shutdown(self) -> None:
         """Leaves the swarm and ends the processes of both engines."""
         self._end_rounds(0, cancels=True)
-        self._ends.shutdown()
+        self._gossip_engine.shutdown()
         stop_dht(self.dht)
         self._ports.release()
 
@@ -299,7 +304,7 @@ class HivemindEngine:
             outcome = "failed"
         else:
             outcome = "averaged" if observed.received_share == 1.0 else "partial"
-        causes = [Cause(Code.OTHER, observed.cause[:MOST_LETTERS])] if observed.cause else []
+        causes = [Cause(Code.OTHER, observed.cause[:MAX_DETAIL_CHARS])] if observed.cause else []
         if outcome != "averaged" and not causes:
             causes = [Cause(Code.INCOMPLETE, f"{observed.received_share:.0%}")]
         self._rounds += 1

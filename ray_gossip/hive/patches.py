@@ -27,12 +27,12 @@ from hivemind.utils.timed_storage import TimedStorage
 
 from ray_gossip.hive.streams import until_closed
 
-_MOST_BYTES = 2**22  # per message; a part has 512 KB
+_MAX_MESSAGE_BYTES = 2**22  # per message; a part has 512 KB
 _MESSAGE_S = 60.0  # timeout from the first byte of a message to its last
-_MOST_FOUND, _MOST_STORED = 64, 1000  # keys per DHT request; our peers send one, or four to a new node
-_FEW = 100  # stale heap entries that are tolerated in a store
+_MAX_FIND_KEYS, _MAX_STORE_KEYS = 64, 1000  # keys per DHT request; our peers send one, or four to a new node
+_MAX_STALE_ENTRIES = 100  # stale heap entries that are tolerated in a store
 _TIDY_S = 5.0
-_MOST_ENDED = 200  # ended groups to remember; parts may still arrive for the last two
+_MAX_ENDED_GROUPS = 200  # ended groups to remember; parts may still arrive for the last two
 
 
 class _AwaitedCalls(dict[UUID, "asyncio.Future[bytes]"]):
@@ -75,12 +75,12 @@ def patch_daemons() -> None:
         P2P._make_process_args = staticmethod(_arguments)
 
 
-def bound_messages() -> None:
+def limit_message_size() -> None:
     """Ends a stream whose next message is too long or too slow. hivemind buffers any length for any time."""
     P2P.receive_raw_data = staticmethod(_receive)
 
 
-def keep_one_id_of_a_peer() -> None:
+def patch_routing_table() -> None:
     """Makes the DHT keep only the latest node id of each peer, and reject the id of another peer.
 
     A peer can name a new id in each request, and hivemind keeps them all. A few hundred of them crowd out all other
@@ -89,7 +89,7 @@ def keep_one_id_of_a_peer() -> None:
     DHTProtocol.update_routing_table = _update_routing_table
 
 
-def bound_answers() -> None:
+def limit_dht_requests() -> None:
     """Limits the size of DHT requests and answers.
 
     hivemind reads and sorts any number of nodes in an answer, and returns a record as often as a request names it.
@@ -98,7 +98,7 @@ def bound_answers() -> None:
     DHTProtocol.rpc_find, DHTProtocol.rpc_store = _answer_find, _answer_store
 
 
-def keep_records_until_they_expire() -> None:
+def patch_storage() -> None:
     """Makes DHT stores drop each record exactly when it expires.
 
     hivemind keeps a heap entry for every store until it would have expired, so a repeated record fills the memory.
@@ -114,7 +114,7 @@ def _store(self: TimedStorage[Any, Any], key: Any, value: Any, expiration_time: 
     if held is not None and held.expiration_time >= expiration_time:
         return False
     was_stored: bool = _original_store(self, key, value, expiration_time)
-    if len(self.expiration_heap) > 2 * len(self.key_to_heap) + _FEW:
+    if len(self.expiration_heap) > 2 * len(self.key_to_heap) + _MAX_STALE_ENTRIES:
         self.expiration_heap = list(self.key_to_heap.values())
         heapq.heapify(self.expiration_heap)
     return was_stored
@@ -141,26 +141,26 @@ async def _update_routing_table(self: DHTProtocol, node_id: Any, peer_id: PeerID
 
 
 async def _answer_find(self: DHTProtocol, request: dht_pb2.FindRequest, context: P2PContext) -> dht_pb2.FindResponse:
-    if len(request.keys) > _MOST_FOUND or len({*request.keys}) < len(request.keys):
-        raise ValueError(f"a request may name at most {_MOST_FOUND} keys, each only once")
+    if len(request.keys) > _MAX_FIND_KEYS or len({*request.keys}) < len(request.keys):
+        raise ValueError(f"a request may name at most {_MAX_FIND_KEYS} keys, each only once")
     return await _original_find(self, request, context)
 
 
 async def _answer_store(self: DHTProtocol, request: dht_pb2.StoreRequest, context: P2PContext) -> dht_pb2.StoreResponse:
-    if len(request.keys) > _MOST_STORED:
-        raise ValueError(f"{len(request.keys):,} records in one request exceed the limit of {_MOST_STORED:,}")
+    if len(request.keys) > _MAX_STORE_KEYS:
+        raise ValueError(f"{len(request.keys):,} records in one request exceed the limit of {_MAX_STORE_KEYS:,}")
     return await _original_store_all(self, request, context)
 
 
-def _get_stub(self: DHTProtocol, peer: PeerID) -> _Asks:
-    return _Asks(_original_stub(self, peer), self.bucket_size)
+def _get_stub(self: DHTProtocol, peer: PeerID) -> _LimitedStub:
+    return _LimitedStub(_original_stub(self, peer), self.bucket_size)
 
 
-class _Asks:
+class _LimitedStub:
     """Wraps the stub of a DHT node and truncates the node lists in its answers."""
 
-    def __init__(self, stub: Any, most_nodes: int) -> None:
-        self._stub, self._most_nodes = stub, most_nodes
+    def __init__(self, stub: Any, max_nodes: int) -> None:
+        self._stub, self._max_nodes = stub, max_nodes
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stub, name)
@@ -168,18 +168,18 @@ class _Asks:
     async def rpc_find(self, request: dht_pb2.FindRequest, timeout: float) -> dht_pb2.FindResponse:
         response = await self._stub.rpc_find(request, timeout=timeout)
         for result in response.results:
-            del result.nearest_node_ids[self._most_nodes :], result.nearest_peer_ids[self._most_nodes :]
+            del result.nearest_node_ids[self._max_nodes :], result.nearest_peer_ids[self._max_nodes :]
         return response
 
 
 async def _receive(reader: asyncio.StreamReader) -> bytes:
     num_bytes = int.from_bytes(await reader.readexactly(P2P.HEADER_LEN), P2P.BYTEORDER)
-    if num_bytes > _MOST_BYTES:
-        raise ValueError(f"a message of {num_bytes:,} bytes exceeds the limit of {_MOST_BYTES:,}")
+    if num_bytes > _MAX_MESSAGE_BYTES:
+        raise ValueError(f"a message of {num_bytes:,} bytes exceeds the limit of {_MAX_MESSAGE_BYTES:,}")
     return await asyncio.wait_for(reader.readexactly(num_bytes), _MESSAGE_S)
 
 
-class EndsItsRounds:
+class CleanShutdown:
     """A mix-in for hivemind's averagers: a shutdown cancels running all-reduces, and late parts are refused at once.
 
     Without it, a shutdown during an all-reduce mistakes the future of the all-reduce for the all-reduce, so it ends
@@ -189,7 +189,7 @@ class EndsItsRounds:
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:
-        self._ended_groups: deque[bytes] = deque(maxlen=_MOST_ENDED)
+        self._ended_groups: deque[bytes] = deque(maxlen=_MAX_ENDED_GROUPS)
         super().__init__(*args, **options)
 
     @contextlib.contextmanager

@@ -48,26 +48,26 @@ from ray_gossip.hive import claim_index, guard_forks, quiet_hivemind, read_swarm
 from ray_gossip.hive.auth import refusals
 from ray_gossip.hive.averager import GossipAverager
 from ray_gossip.hive.connections import Connections
-from ray_gossip.hive.dht import NetworkProcesses, go_to_background, keep_files_in, renew_locks
+from ray_gossip.hive.dht import DHTWatcher, go_to_background, keep_files_in, renew_locks
 from ray_gossip.hive.dht_records import make_identity
 from ray_gossip.hive.health import first_silent
 from ray_gossip.hive.matchmaking import WINDOW_S, match
 from ray_gossip.hive.membership import Membership
 from ray_gossip.hive.mixer import Mixer
-from ray_gossip.hive.reconnect import dial, where_listen
+from ray_gossip.hive.reconnect import dial, listening_addresses
 from ray_gossip.hive.rendezvous import ANSWER_S, GONE, Rendezvous
 from ray_gossip.hive.rounds import GroupMean, Rounds
 from ray_gossip.hive.state_transfer import fetch
 from ray_gossip.linux import end_of
 from ray_gossip.records import Record
-from ray_gossip.secret_file import keep_for_neighbours
+from ray_gossip.secret_file import share_with_local_peers
 
 SILENT_S = 15.0  # a DHT process or daemon that is silent this long is hung; the declaration expires by then
 _TICK_S = 0.5  # between two heartbeats
-_LONGEST_MEETING_S = 600.0  # usually the first member's interval ends a meeting earlier
+_MAX_MEETING_S = 600.0  # usually the first member's interval ends a meeting earlier
 _SHUTDOWN_S = 1.0  # may be short, because a kill cleans up just as well
 _DYING_S = 0.2  # a dying child loses its sockets a moment before it is seen dead
-_MOST_THREADS = 20_000  # two for each groupmate; they are started as needed
+_MAX_THREADS = 20_000  # two for each groupmate; they are started as needed
 
 _parse_peer_id = lru_cache(1024)(PeerID.from_base58)  # each call takes 20 us
 
@@ -115,13 +115,13 @@ class NetworkServer:
     def __init__(self, wire: Wire, *, folder: str | None) -> None:
         self._wire, self._folder = wire, folder
         self._dht: Any = None
-        self._children: NetworkProcesses | None = None
+        self._children: DHTWatcher | None = None
         self._averager: GossipAverager | None = None
         # asyncio and hivemind hold only weak references, so a waiting command would be garbage collected.
         self._running: set[Future[None]] = set()
         self._model_requests: dict[int, Future[StateTransfer]] = {}
         self._numbers = itertools.count()
-        self._untold: list[bytes] = []  # records for the driver
+        self._unsent: list[bytes] = []  # records for the driver
         self._kept_in = 0  # the half of `Memory.kept` that is current
 
     def run(self) -> None:
@@ -172,7 +172,7 @@ class NetworkServer:
             may_be_taken=has_users_key and place is None,
             signs=config.engine == "gossip",
         )
-        self._children = NetworkProcesses(self._dht)
+        self._children = DHTWatcher(self._dht)
         threading.Thread(target=self._watch, args=[self._children], daemon=True).start()
         if place is None:
             swarm_settings = read_swarm_settings(self._dht, within_s=start_s)
@@ -181,7 +181,7 @@ class NetworkServer:
         self._config, self._settings = config, place.swarm_settings
         peer_id = self._dht.peer_id.to_base58()
         if listen.secret is not None and self._folder is not None:
-            keep_for_neighbours(listen.secret, folder=Path(self._folder), peer_id=peer_id)
+            share_with_local_peers(listen.secret, folder=Path(self._folder), peer_id=peer_id)
         multiaddrs = tuple(str(address) for address in self._dht.get_visible_maddrs())
         return PeerIdentity(peer_id=peer_id, place=place, secret=listen.secret, multiaddrs=multiaddrs)
 
@@ -211,7 +211,7 @@ class NetworkServer:
     async def gossip_round(self, round: int, *, is_final: bool = False, **arguments: Any) -> RoundResult:
         """Runs one round on the snapshot; see `Rounds.run`."""
         result = await self._rounds.run(round, is_final=is_final, **arguments)
-        self._rendezvous.has_ended(is_last=is_final and not result.is_worth_another)
+        self._rendezvous.has_ended(is_last=is_final and not result.should_repeat)
         if result.outcome == "averaged":
             self._kept_in = 1 - self._kept_in
             self._mixer.keep(self._memory.kept[self._kept_in])
@@ -227,7 +227,7 @@ class NetworkServer:
         self._start_mixer(is_founder=False, kept_in=kept_in)
         return await self._membership.join_again(called=called, began_as=began_as, before=before)
 
-    async def start_anew(self, is_founder: bool) -> None:
+    async def restart_mixer(self, is_founder: bool) -> None:
         """Restarts outer momentum from the snapshot, which now holds another peer's model.
 
         Args:
@@ -265,20 +265,22 @@ class NetworkServer:
     async def neighbours(self, known: tuple[str, ...]) -> Neighbours:
         """Returns the other members and the addresses of the connected ones. Dials `known` if none is connected."""
         others = [member for member in self._membership.view.present if member.peer_id != self._membership.own.peer_id]
-        found = await where_listen(self._p2p, {member.peer_id for member in others})
+        found = await listening_addresses(self._p2p, {member.peer_id for member in others})
         if not found and (there := await dial(self._p2p, known)):
-            await self._membership.reunite(there)
+            await self._membership.reconnect(there)
         return Neighbours(tuple(found), tuple(others), refusals())
 
     async def tell_driver(self, record: bytes) -> None:
         """Sends a record of this external peer to one of the driver's peers. It is lost if none can be reached."""
-        self._untold.append(record)
-        async with self._telling:  # keeps the order; an earlier call may already have sent this record
-            told, self._untold = self._untold, []
+        self._unsent.append(record)
+        async with self._sending:  # keeps the order; an earlier call may already have sent this record
+            records, self._unsent = self._unsent, []
             for member in self._membership.view.present:
-                if told and member.peer_index < self._settings.num_peers:
+                if records and member.peer_index < self._settings.num_peers:
                     with contextlib.suppress(*GONE, asyncio.TimeoutError):
-                        await self._stub(member.peer_id).rpc_tell(JoinRequest(gather=pack_all(told)), timeout=ANSWER_S)
+                        await self._stub(member.peer_id).rpc_tell(
+                            JoinRequest(gather=pack_all(records)), timeout=ANSWER_S
+                        )
                         return
 
     async def take_external_records(self) -> list[Record]:
@@ -292,7 +294,7 @@ class NetworkServer:
         self._loop.run_until_complete(self._serve(started))
 
     async def _serve(self, started: Future[None]) -> None:
-        self._ended, self._telling, self._replying = asyncio.Event(), asyncio.Lock(), asyncio.Lock()
+        self._ended, self._sending, self._replying = asyncio.Event(), asyncio.Lock(), asyncio.Lock()
         try:
             await self._start_answering()
         except Exception as error:
@@ -308,23 +310,23 @@ class NetworkServer:
         self._p2p = await self._dht.replicate_p2p()
         config, gossip, membership, run_id = self._config, self._config.gossip, self._membership, self._settings.run_id
         schema = f"{self._shape.size}.{self._shape.layout}".encode()
-        threads = ThreadPoolExecutor(_MOST_THREADS, "all-reduce")
+        threads = ThreadPoolExecutor(_MAX_THREADS, "all-reduce")
         self._connections = connections = Connections(
             self._p2p,
             name=f"{run_id}::rounds",
             stub=self._stub,
             ports=config.swarm.port_range,
             threads=threads,
-            hear=lambda peer_id, said: self._rendezvous.hear(peer_id, said),
+            hear=lambda peer_id, message: self._rendezvous.hear(peer_id, message),
         )
         self._rendezvous = rendezvous = Rendezvous(
             peer_id=membership.own.peer_id,
             schema_hash=schema,
-            cap_s=lambda stage: config.swarm.final_s if stage.is_final else gossip.matchmaking_s or _LONGEST_MEETING_S,
+            cap_s=lambda stage: config.swarm.final_s if stage.is_final else gossip.matchmaking_s or _MAX_MEETING_S,
             stub=self._stub,
             others=lambda: [member.peer_id for member in membership.view.present],
             on_call=self._on_call,
-            furthest=lambda: membership.furthest,
+            max_round=lambda: membership.max_round,
             is_connected=connections.is_open,
             tell=connections.tell,
         )
@@ -454,7 +456,7 @@ class NetworkServer:
         silent = await first_silent(self._dht, self._p2p, silent_s=SILENT_S)
         self._give_up(f"the {silent} of this peer has been hung for {SILENT_S:g} s")
 
-    def _watch(self, children: NetworkProcesses) -> None:
+    def _watch(self, children: DHTWatcher) -> None:
         """Ends this process when the DHT process, the daemon or the training process dies."""
         try:  # the socket may stay open, because children of the training process inherit it
             trainer = end_of(self._wire.other[0])

@@ -23,13 +23,13 @@ from hivemind.utils.multiaddr import Multiaddr
 from ray_gossip.addresses import check_multiaddr
 from ray_gossip.errors import ConfigError
 
-_KEPT = 64  # the most recently vanished peers that are remembered
+_MAX_VANISHED = 64  # the most recently vanished peers that are remembered
 _CALL_S = 15.0  # a node gives up on each ping after 3 s
 _DIAL_S = 3.0
-_NEAR = 16  # peers whose addresses are kept, which is enough to find the others
-_MOST_TOLD = 16  # addresses per peer; the next daemon gets them all in one argument
+_MAX_PEERS = 16  # peers whose addresses are kept, which is enough to find the others
+_MAX_ADDRESSES = 16  # addresses per peer; the next daemon gets them all in one argument
 _FIND_S = 1  # timeout, because the daemon would search for a peer that has just left
-_AT_ONCE = 4  # vanished peers that are pinged every few seconds
+_PINGS_AT_ONCE = 4  # vanished peers that are pinged every few seconds
 
 
 async def dial(daemon: P2P, addresses: Sequence[str]) -> list[str]:
@@ -49,20 +49,20 @@ async def dial(daemon: P2P, addresses: Sequence[str]) -> list[str]:
     return [peer_id for peer_id, is_there in zip(by_peer, connected, strict=True) if is_there]
 
 
-async def where_listen(daemon: P2P, peer_ids: Collection[str]) -> list[str]:
+async def listening_addresses(daemon: P2P, peer_ids: Collection[str]) -> list[str]:
     """Returns the listening multiaddrs of a sample of the connected peers among `peer_ids`.
 
     The connections do not show them, because peers dial from arbitrary ports.
     """
     connected = [each for each in await daemon.list_peers() if each.peer_id.to_base58() in peer_ids]
     found = list[str]()
-    for peer in random.sample(connected, min(_NEAR, len(connected))):
-        told = [_whole(address, peer.peer_id) for address in await _told_by(daemon, peer.peer_id)]
-        found += [address for address in told if address][:_MOST_TOLD]
+    for peer in random.sample(connected, min(_MAX_PEERS, len(connected))):
+        announced = [_full_address(address, peer.peer_id) for address in await _announced_by(daemon, peer.peer_id)]
+        found += [address for address in announced if address][:_MAX_ADDRESSES]
     return found
 
 
-def _whole(address: bytes, peer_id: PeerID) -> str:
+def _full_address(address: bytes, peer_id: PeerID) -> str:
     """Returns the full multiaddr, or an empty string if hivemind cannot parse or dial it."""
     with contextlib.suppress(ValueError, LookupError, ConfigError):
         whole = f"{Multiaddr(address)}/p2p/{peer_id}"
@@ -71,7 +71,7 @@ def _whole(address: bytes, peer_id: PeerID) -> str:
     return ""
 
 
-async def _told_by(daemon: P2P, peer_id: PeerID) -> list[bytes]:
+async def _announced_by(daemon: P2P, peer_id: PeerID) -> list[bytes]:
     """Returns the addresses that a connected peer has announced. FIND_PEER reads them from the daemon's cache."""
     reader, writer = await daemon._client.control.daemon_connector.open_connection()
     try:
@@ -84,7 +84,7 @@ async def _told_by(daemon: P2P, peer_id: PeerID) -> list[bytes]:
     return list(answer.dht.peer.addrs)  # empty if the peer has just left
 
 
-class Reunion:
+class Reconnector:
     """Pings the members that one peer has lost, so that their DHT nodes learn of each other again."""
 
     def __init__(self, dht: hivemind.DHT) -> None:
@@ -97,12 +97,12 @@ class Reunion:
         for peer_id in present:
             self._vanished.pop(peer_id, None)
         self._vanished |= dict.fromkeys(vanished)
-        for peer_id in list(self._vanished)[:-_KEPT]:
+        for peer_id in list(self._vanished)[:-_MAX_VANISHED]:
             del self._vanished[peer_id]
 
-    def call_some(self) -> None:
+    def ping_some(self) -> None:
         """Pings a few vanished peers. They may be back, or this peer may have been the absent one."""
-        self.call(random.sample(list(self._vanished), min(_AT_ONCE, len(self._vanished))))
+        self.call(random.sample(list(self._vanished), min(_PINGS_AT_ONCE, len(self._vanished))))
 
     def call(self, peer_ids: Sequence[str]) -> None:
         """Pings these peers in the background, unless earlier pings are still running."""
@@ -113,11 +113,11 @@ class Reunion:
         """Pings these peers and waits for the result."""
         # A dead DHT process is detected elsewhere, and a stalled one gets another try later.
         with contextlib.suppress(OSError, asyncio.TimeoutError):
-            called = self._dht.run_coroutine(partial(_call_by_name, peer_ids=peer_ids), return_future=True)
+            called = self._dht.run_coroutine(partial(_ping_peers, peer_ids=peer_ids), return_future=True)
             await asyncio.wait_for(called, _CALL_S)
 
 
-async def _call_by_name(dht: hivemind.DHT, node: DHTNode, *, peer_ids: Sequence[str]) -> None:
+async def _ping_peers(dht: hivemind.DHT, node: DHTNode, *, peer_ids: Sequence[str]) -> None:
     """Runs in the DHT process. An answered ping puts each of the two nodes back into the other's routing table."""
 
     async def call(peer_id: PeerID) -> None:

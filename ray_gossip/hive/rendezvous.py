@@ -1,4 +1,4 @@
-"""How a group forms for a round: by a ready check over open connections, or in a meeting at its leader."""
+"""Forms the group of a round: by a ready check over open connections, or in a meeting at its leader."""
 
 from __future__ import annotations
 
@@ -13,8 +13,17 @@ from hivemind.p2p import P2PDaemonError, P2PHandlerError
 from hivemind.proto.averaging_pb2 import BEGIN_ALLREDUCE, NO_CODE, JoinRequest, MessageFromLeader
 
 from ray_gossip.causes import Cause, Code
-from ray_gossip.gossip.meeting import Answer, Arrival, Gathering, Meeting
-from ray_gossip.gossip.messages import Answering, Arriving, Asking, Gathered, Malformed, Ready, from_wire, to_wire
+from ray_gossip.gossip.meeting import Answer, Arrival, Meeting, MeetingResult
+from ray_gossip.gossip.messages import (
+    Malformed,
+    MeetReply,
+    MeetRequest,
+    ProbeReply,
+    ProbeRequest,
+    Ready,
+    from_wire,
+    to_wire,
+)
 from ray_gossip.gossip.round_types import Stage
 
 
@@ -42,10 +51,12 @@ class ReadyCheck:
         self._others: frozenset[str] = frozenset()  # the peers that must send it
         self._ended: asyncio.Future[bool] | None = None
 
-    async def all_ready(self, stage: Stage, group: Sequence[str], *, anchor: int, within_s: float) -> Gathering | None:
+    async def all_ready(
+        self, stage: Stage, group: Sequence[str], *, reference_id: int, within_s: float
+    ) -> MeetingResult | None:
         """Announces that this peer is ready and waits for its groupmates. Returns None if one of them is not ready."""
         digest = hashlib.blake2b(stage.key_of(group).encode(), digest_size=16).digest()
-        self._wanted = wanted = Ready(stage, digest, anchor)
+        self._wanted = wanted = Ready(stage, digest, reference_id)
         self._others = frozenset(group) - {self._own}
         self._ended = asyncio.get_running_loop().create_future()
         is_complete = False
@@ -58,7 +69,7 @@ class ReadyCheck:
             pass
         finally:
             self._wanted = None
-            said = [self._ready.pop(other, None) for other in self._others]
+            received = [self._ready.pop(other, None) for other in self._others]
             if not is_complete:
                 for other in self._others:
                     self._tell(other, wanted._replace(is_ready=False))
@@ -66,36 +77,38 @@ class ReadyCheck:
             return None
         order = sorted(group)
         random.Random(digest).shuffle(order)  # the part that a peer reduces changes from round to round
-        return Gathering(digest, tuple(order), {}, frozenset({anchor, *(each.anchor for each in said if each)}))
+        return MeetingResult(
+            digest, tuple(order), {}, frozenset({reference_id, *(each.reference_id for each in received if each)})
+        )
 
-    def hear(self, peer: str, said: Ready | None) -> None:
+    def hear(self, peer: str, message: Ready | None) -> None:
         """Handles a message from a connected peer. None means that the connection was lost."""
         wanted = self._wanted if peer in self._others else None
-        if said is None or not said.is_ready:
-            if peer in self._ready and (said is None or said.group == self._ready[peer].group):
+        if message is None or not message.is_ready:
+            if peer in self._ready and (message is None or message.group == self._ready[peer].group):
                 del self._ready[peer]
-            if wanted is not None and (said is None or said.group == wanted.group):
+            if wanted is not None and (message is None or message.group == wanted.group):
                 self._end(False)
             return
-        stage = Stage(*said.stage)
+        stage = Stage(*message.stage)
         if stage > self._at():
             is_coming = not self._on_call(stage)
         else:
-            is_coming = wanted is not None and said.group == wanted.group
+            is_coming = wanted is not None and message.group == wanted.group
         if is_coming:
-            self._ready[peer] = said
+            self._ready[peer] = message
             self._compare()
         else:
-            self._tell(peer, said._replace(is_ready=False))
+            self._tell(peer, message._replace(is_ready=False))
 
     def _compare(self) -> None:
         """Ends the wait if all groupmates are ready, or if one is ready for another stage or group."""
         if self._wanted is None:
             return
-        said = [self._ready[other] for other in self._others if other in self._ready]
-        if any(each[:2] != self._wanted[:2] for each in said):
+        received = [self._ready[other] for other in self._others if other in self._ready]
+        if any(each[:2] != self._wanted[:2] for each in received):
             self._end(False)
-        elif len(said) == len(self._others):
+        elif len(received) == len(self._others):
             self._end(True)
 
     def _end(self, is_complete: bool) -> None:
@@ -108,11 +121,11 @@ _PROBE_ANSWER_S = 1.0  # a missing member that takes longer may be busy, and is 
 _SILENT_ANSWER_S = 0.5  # shorter timeout for a peer that was silent last time
 _LEADER_ANSWER_S = 2.0  # a leader that takes longer is replaced
 _READY_S = 1.0  # timeout of the ready check, after which the group meets at its leader
-_TOLD = 2  # random peers to notify when this peer first hears of a round
-_BACK_S = 8.0  # how long a final round waits for a member whose network process restarts
-_MOST_LED, _MOST_OF_ONE = 100, 8  # open meetings: in total, and opened by one caller
-_MOST_KEPT = 4000  # ended meetings that are remembered
-_MORE = 64  # views differ, so a group may have twice the known members plus this many
+_FANOUT = 2  # random peers to notify when this peer first hears of a round
+_RESTART_WAIT_S = 8.0  # how long a final round waits for a member whose network process restarts
+_MAX_OPEN, _MAX_OPEN_PER_CALLER = 100, 8  # open meetings: in total, and opened by one caller
+_MAX_ENDED = 4000  # ended meetings that are remembered
+_GROUP_MARGIN = 64  # views differ, so a group may have twice the known members plus this many
 _ID_BYTES = 64  # maximum length of a group id
 _NEVER = 2**60  # a round or stage that no peer reaches
 _KEPT_S = 60.0  # an ended meeting is remembered this long for late peers
@@ -149,7 +162,7 @@ class Rendezvous:
         stub: returns the RPC stub of a peer.
         others: returns the peer ids of the swarm, with or without this peer.
         on_call: called when a groupmate calls this peer to a stage. Returns a cause if this peer cannot come soon.
-        furthest: returns the latest round to which this peer accepts a call.
+        max_round: returns the latest round to which this peer accepts a call.
         is_connected: returns whether a direct connection to a peer is open, in which case it is presumed alive.
         tell: sends a message of the ready check to a connected peer.
     """
@@ -163,12 +176,12 @@ class Rendezvous:
         stub: Callable[[str], Stub],
         others: Callable[[], Sequence[str]],
         on_call: Callable[[Stage], Cause | None],
-        furthest: Callable[[], int],
+        max_round: Callable[[], int],
         is_connected: Callable[[str], bool] = lambda _: False,
         tell: Callable[[str, Ready], None] = lambda *_: None,
     ) -> None:
         self._peer_id, self._schema_hash, self._cap_s, self._stub = peer_id, schema_hash, cap_s, stub
-        self._others, self._on_call, self._furthest, self._is_connected = others, on_call, furthest, is_connected
+        self._others, self._on_call, self._max_round, self._is_connected = others, on_call, max_round, is_connected
         self._stage = Stage(is_final=False, round=-1)
         self._ready_check = ReadyCheck(peer_id, at=lambda: self._stage, tell=tell, on_call=self._is_called)
         self.hear = self._ready_check.hear
@@ -176,7 +189,7 @@ class Rendezvous:
         self._has_met = False  # this peer's meeting at the current stage is over
         self._open: dict[str, Meeting] = {}  # meetings that this peer leads, by key; some may have ended
         self._ended: dict[str, Meeting] = {}  # oldest first
-        self._heard_of = -1  # the latest round that is known to have begun
+        self._spread_round = -1  # the latest round that is known to have begun
         self._spreading: set[asyncio.Task[None]] = set()
         self._silent: set[str] = set()  # peers that left a call unanswered and have sent nothing since
 
@@ -194,7 +207,7 @@ class Rendezvous:
         if is_last or not self._stage.is_final:  # else peers with another view must learn that, and retry
             self.go_to(Stage(is_final=True, round=_NEVER) if is_last else self._stage._replace(position=_NEVER), ())
 
-    async def attend(self, stage: Stage, group: Sequence[str], arrival: Arrival) -> Gathering:
+    async def attend(self, stage: Stage, group: Sequence[str], arrival: Arrival) -> MeetingResult:
         """Forms the group, by a ready check if possible, else at the first leader that answers.
 
         Args:
@@ -204,44 +217,46 @@ class Rendezvous:
             NoMeeting: nobody could be reached, or the leader does not answer.
         """
         others = {*group} - {self._peer_id}
-        is_quick = not (stage.is_final or arrival.excuse or arrival.due_in_s or others & self._silent)
-        is_quick = is_quick and all(map(self._is_connected, others))
+        can_check_ready = not (stage.is_final or arrival.excuse or arrival.due_in_s or others & self._silent)
+        can_check_ready = can_check_ready and all(map(self._is_connected, others))
         if arrival.due_in_s == 0:
-            self._hear_of(stage, but=others if is_quick else frozenset())
-        gathering = None
-        if is_quick:
+            self._spread(stage, skip=others if can_check_ready else frozenset())
+        result = None
+        if can_check_ready:
             within_s = min(arrival.wait_s, _READY_S)
-            gathering = await self._ready_check.all_ready(stage, group, anchor=arrival.anchor, within_s=within_s)
-        if gathering is None:
-            gathering = await self._attend(stage, group, arrival)
+            result = await self._ready_check.all_ready(
+                stage, group, reference_id=arrival.reference_id, within_s=within_s
+            )
+        if result is None:
+            result = await self._attend(stage, group, arrival)
         self._has_met = True
-        self._silent |= {peer_id for peer_id, why in gathering.absent.items() if why.code is Code.SILENT}
-        return gathering
+        self._silent |= {peer_id for peer_id, why in result.absent.items() if why.code is Code.SILENT}
+        return result
 
-    async def _attend(self, stage: Stage, group: Sequence[str], arrival: Arrival) -> Gathering:
-        told = Arriving(
-            stage, tuple(group), arrival.excuse, arrival.anchor, float(arrival.due_in_s), float(arrival.wait_s)
+    async def _attend(self, stage: Stage, group: Sequence[str], arrival: Arrival) -> MeetingResult:
+        outgoing = MeetRequest(
+            stage, tuple(group), arrival.excuse, arrival.reference_id, float(arrival.due_in_s), float(arrival.wait_s)
         )
-        request = JoinRequest(schema_hash=self._schema_hash, group_key=stage.key_of(group), gather=to_wire(told))
+        request = JoinRequest(schema_hash=self._schema_hash, group_key=stage.key_of(group), gather=to_wire(outgoing))
         last = self._peer_id
         for leader in group:
             is_there = leader == self._peer_id or self._is_connected(leader)
             if not is_there and not await self._can_lead(leader, stage, request.group_key):
                 continue
             try:
-                gathering = await self._attend_at(leader, stage, group, arrival, request)
+                result = await self._attend_at(leader, stage, group, arrival, request)
                 for _ in group:
-                    if not gathering.moved_to:
-                        return gathering
-                    last = gathering.moved_to
-                    gathering = await self._attend_at(last, stage, group, arrival, request)
+                    if not result.moved_to:
+                        return result
+                    last = result.moved_to
+                    result = await self._attend_at(last, stage, group, arrival, request)
             except GONE:
                 continue
         raise NoMeeting({last: Cause(Code.SILENT)})
 
     async def _attend_at(
         self, leader: str, stage: Stage, group: Sequence[str], arrival: Arrival, request: JoinRequest
-    ) -> Gathering:
+    ) -> MeetingResult:
         if leader == self._peer_id:
             return await self._meeting(stage, group).attend(leader, arrival)
         limit_s = arrival.due_in_s + min(self._cap_s(stage), arrival.wait_s) + ANSWER_S
@@ -250,7 +265,7 @@ class Rendezvous:
             ended, _ = await asyncio.wait({answering}, timeout=_LEADER_ANSWER_S)
             if not ended and self._is_connected(leader) and not await self._can_lead(leader, stage, request.group_key):
                 raise ConnectionError("the leader is connected but does not answer")
-            return _gathering(await answering, group)
+            return _parse_reply(await answering, group)
         except Malformed:
             raise NoMeeting({leader: Cause(Code.BAD_ANSWER)}) from None
         except asyncio.TimeoutError:
@@ -267,64 +282,66 @@ class Rendezvous:
         """
         if request.schema_hash != self._schema_hash:
             raise ValueError(f"{caller} {Code.OTHER_MODEL}")
-        said = from_wire(Arriving, request.gather)
-        if not {caller, self._peer_id} <= {*said.group}:
+        message = from_wire(MeetRequest, request.gather)
+        if not {caller, self._peer_id} <= {*message.group}:
             raise ValueError(f"{caller} is not in this group")
         self._silent.discard(caller)
-        arrival = Arrival(excuse=said.excuse, anchor=said.anchor, due_in_s=said.due_in_s, wait_s=said.wait_s)
-        if len(said.group) > 2 * len(self._others()) + _MORE:
-            raise ValueError(f"a group of {len(said.group)} is larger than this swarm")
-        found = await self._meeting(Stage(*said.stage), said.group, caller=caller).attend(caller, arrival)
-        told = Gathered(found.present, found.absent, tuple(found.anchors), found.ahead, found.moved_to)
-        return MessageFromLeader(code=BEGIN_ALLREDUCE, group_id=found.group_id, gathered=[to_wire(told)])
+        arrival = Arrival(
+            excuse=message.excuse, reference_id=message.reference_id, due_in_s=message.due_in_s, wait_s=message.wait_s
+        )
+        if len(message.group) > 2 * len(self._others()) + _GROUP_MARGIN:
+            raise ValueError(f"a group of {len(message.group)} is larger than this swarm")
+        found = await self._meeting(Stage(*message.stage), message.group, caller=caller).attend(caller, arrival)
+        outgoing = MeetReply(found.present, found.absent, tuple(found.reference_ids), found.ahead, found.moved_to)
+        return MessageFromLeader(code=BEGIN_ALLREDUCE, group_id=found.group_id, gathered=[to_wire(outgoing)])
 
     def answer_coming(self, request: JoinRequest, caller: str, *, has_left: bool) -> MessageFromLeader:
         """Answers whether this peer is still coming to the meeting `group_key`. The request may also call it there."""
         self._silent.discard(caller)
-        said = from_wire(Asking, request.gather)
+        message = from_wire(ProbeRequest, request.gather)
         leads = False
         if has_left:
             answer = Answer(Cause(Code.HAS_LEFT))
         elif request.schema_hash != self._schema_hash:
             answer = Answer(Cause(Code.OTHER_MODEL))
         else:
-            answer = self._own_answer(Stage(*said.stage), request.group_key, said.calls)
+            answer = self._own_answer(Stage(*message.stage), request.group_key, message.calls)
             leads = self._leads(request.group_key)
-        return MessageFromLeader(code=NO_CODE, gathered=[to_wire(Answering(answer.cause, answer.round, leads))])
+        return MessageFromLeader(code=NO_CODE, gathered=[to_wire(ProbeReply(answer.cause, answer.round, leads))])
 
     def _own_answer(self, stage: Stage, key: str, calls: bool) -> Answer:
         if self._stage > stage:
             if self._stage.is_final:
-                if calls and stage.round <= self._furthest():  # other peers may still be training, so spread the call
-                    self._hear_of(stage)
+                if calls and stage.round <= self._max_round():  # other peers may still be training, so spread the call
+                    self._spread(stage)
                 return Answer(Cause(Code.IS_DONE))
             return Answer(Cause(Code.AHEAD), self._stage.round)
         if self._stage == stage and key not in ("", self._key):
             return Answer(Cause(Code.OTHER_VIEW), stage.round)
         if self._stage == stage and self._has_met:
             return Answer(Cause(Code.HAS_MET), stage.round)
-        if calls and self._stage < stage and stage.round <= self._furthest():
-            self._hear_of(stage)
+        if calls and self._stage < stage and stage.round <= self._max_round():
+            self._spread(stage)
             return Answer(self._on_call(stage))
         return Answer()
 
     def _is_called(self, stage: Stage) -> Cause | None:
         """Handles a connected groupmate that is ready for a later stage."""
-        return self._on_call(stage) if stage.round <= self._furthest() else Cause(Code.OTHER_VIEW)
+        return self._on_call(stage) if stage.round <= self._max_round() else Cause(Code.OTHER_VIEW)
 
-    def _hear_of(self, stage: Stage, *, but: Collection[str] = ()) -> None:
+    def _spread(self, stage: Stage, *, skip: Collection[str] = ()) -> None:
         """Notifies a few random peers that a round has begun. They do the same, so the news spreads by gossip.
 
         A meeting calls only its own group. Without this, groups of slow peers would never be called, and would average
         so rarely that the swarm drifts apart.
 
         Args:
-            but: peers that learn of the round anyway.
+            skip: peers that learn of the round anyway.
         """
-        if not stage.is_final and self._heard_of < stage.round:
-            self._heard_of = stage.round
-            others = [peer_id for peer_id in self._others() if peer_id != self._peer_id and peer_id not in but]
-            for peer_id in random.sample(others, min(_TOLD, len(others))):
+        if not stage.is_final and self._spread_round < stage.round:
+            self._spread_round = stage.round
+            others = [peer_id for peer_id in self._others() if peer_id != self._peer_id and peer_id not in skip]
+            for peer_id in random.sample(others, min(_FANOUT, len(others))):
                 task = asyncio.create_task(self._tell(peer_id, stage))
                 self._spreading.add(task)
                 task.add_done_callback(self._spreading.discard)
@@ -342,11 +359,11 @@ class Rendezvous:
             self._ended[key] = self._open.pop(key)
         while self._ended:
             key, oldest = next(iter(self._ended.items()))
-            if oldest.age_s <= _KEPT_S and len(self._ended) <= _MOST_KEPT:
+            if oldest.age_s <= _KEPT_S and len(self._ended) <= _MAX_ENDED:
                 break
             del self._ended[key]
         openers = [meeting.opened_by for meeting in self._open.values()]
-        if caller and (len(openers) >= _MOST_LED or openers.count(caller) >= _MOST_OF_ONE):
+        if caller and (len(openers) >= _MAX_OPEN or openers.count(caller) >= _MAX_OPEN_PER_CALLER):
             raise ValueError("too many meetings are open here")
 
     def _meeting(self, stage: Stage, group: Sequence[str], *, caller: str = "") -> Meeting:
@@ -368,7 +385,7 @@ class Rendezvous:
                     raise  # it may be hung or only busy, so the meeting asks again
 
             earlier = frozenset(group[: group.index(self._peer_id)])
-            back_s = _BACK_S if stage.is_final else 0.0
+            back_s = _RESTART_WAIT_S if stage.is_final else 0.0
             meeting = self._open[key] = Meeting(frozenset(group), probe, self._cap_s(stage), earlier, back_s, caller)
         return meeting
 
@@ -389,27 +406,34 @@ class Rendezvous:
         """
         if peer_id == self._peer_id:
             return self._own_answer(stage, key, calls)
-        request = JoinRequest(schema_hash=self._schema_hash, group_key=key, gather=to_wire(Asking(stage, calls)))
+        request = JoinRequest(schema_hash=self._schema_hash, group_key=key, gather=to_wire(ProbeRequest(stage, calls)))
         try:
             answer = await self._stub(peer_id).rpc_coming(request, timeout=within_s)
         except GONE:
             return Answer(Cause(Code.UNREACHABLE))
         self._silent.discard(peer_id)
         try:
-            said = from_wire(Answering, _only(answer))
+            message = from_wire(ProbeReply, _payload_of(answer))
         except Malformed:
             return Answer(Cause(Code.BAD_ANSWER))
-        return Answer(said.cause, said.round, said.leads)
+        return Answer(message.cause, message.round, message.leads)
 
 
-def _only(answer: MessageFromLeader) -> bytes:
+def _payload_of(answer: MessageFromLeader) -> bytes:
     return bytes(answer.gathered[0]) if len(answer.gathered) == 1 else b""
 
 
-def _gathering(answer: MessageFromLeader, group: Sequence[str]) -> Gathering:
+def _parse_reply(answer: MessageFromLeader, group: Sequence[str]) -> MeetingResult:
     """Parses the leader's answer. Raises Malformed if it does not fit the group."""
-    said = from_wire(Gathered, _only(answer))
-    named = {*said.present, *said.absent} | ({said.moved_to} if said.moved_to else set())
-    if not named <= {*group} or len({*said.present}) < len(said.present) or len(answer.group_id) > _ID_BYTES:
+    message = from_wire(MeetReply, _payload_of(answer))
+    named = {*message.present, *message.absent} | ({message.moved_to} if message.moved_to else set())
+    if not named <= {*group} or len({*message.present}) < len(message.present) or len(answer.group_id) > _ID_BYTES:
         raise Malformed("the answer names peers outside the group")
-    return Gathering(answer.group_id, said.present, said.absent, frozenset(said.anchors), said.ahead, said.moved_to)
+    return MeetingResult(
+        answer.group_id,
+        message.present,
+        message.absent,
+        frozenset(message.reference_ids),
+        message.ahead,
+        message.moved_to,
+    )

@@ -16,9 +16,9 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import OUTVOTED, SMALLER
 from ray_gossip.gossip.absence import Absence
 from ray_gossip.gossip.consensus import summary
-from ray_gossip.gossip.meeting import Arrival, Gathering, check_quorum
+from ray_gossip.gossip.meeting import Arrival, MeetingResult, check_quorum
 from ray_gossip.gossip.members import Member, Roster, View
-from ray_gossip.gossip.round_types import Behind, NoRound, RoundResult, RoundSoFar, Stage
+from ray_gossip.gossip.round_types import Behind, NoRound, RoundResult, RoundState, Stage
 from ray_gossip.gossip.shared_memory import Signals
 from ray_gossip.hive.allreduce import AllReduce
 from ray_gossip.hive.connections import Connections
@@ -30,10 +30,10 @@ from ray_gossip.mixing.schedule import group_of, radices
 from ray_gossip.records import Outcome
 from ray_gossip.tensor_memory import is_finite
 
-_LEAST_S = 5.0  # a machine may stall for a second or two
-_SLACK = 4.0  # times the slowest recent all-reduce
-_ENOUGH = 3  # all-reduces needed to learn a deadline
-_KEPT = 16
+_MIN_DEADLINE_S = 5.0  # a machine may stall for a second or two
+_DEADLINE_FACTOR = 4.0  # times the slowest recent all-reduce
+_MIN_SAMPLES = 3  # all-reduces needed to learn a deadline
+_RECENT_SAMPLES = 16
 
 
 class Rounds:
@@ -60,13 +60,13 @@ class Rounds:
         connections: Connections,
         mixer: Mixer,
         group_mean: GroupMean,
-        match: Callable[[Stage, Cause | None], Awaitable[Gathering]],
+        match: Callable[[Stage, Cause | None], Awaitable[MeetingResult]],
     ) -> None:
         self._gossip, self._seed, self._num_parameters = gossip, seed, num_parameters
         self._snapshot, self._delta, self._signals = snapshot, delta, signals
         self._membership, self._rendezvous, self._mixer = membership, rendezvous, mixer
         self._connections, self._group_mean, self._match = connections, group_mean, match
-        self._num_pieces = min(gossip.fragments, len(snapshot))
+        self._num_fragments = min(gossip.fragments, len(snapshot))
         self._sketch = Sketch(num_parameters)
         self._absence = Absence(membership.swarm_settings)
 
@@ -94,7 +94,7 @@ class Rounds:
         declared = b""
         if self._gossip.consensus_target is not None:
             declared = summary(snapshot[: self._num_parameters].numpy(), before)
-        run = RoundSoFar(self._membership.own.peer_index, round=round, wait_s=wait_s, is_final=is_final)
+        run = RoundState(self._membership.own.peer_index, round=round, wait_s=wait_s, is_final=is_final)
         outcome: Outcome = "averaged"
         change: NDArray[np.float64] | None = None  # a sketch of the delta
         try:
@@ -102,11 +102,11 @@ class Rounds:
                 try:
                     view = await self._view(run, local_step, declared)
                     own, step_s = self._membership.own, self._signals.usual_step_s
-                    if not run.is_final and self._absence.is_over(run.round, own, step_s=step_s):
+                    if not run.is_final and self._absence.is_stale(run.round, own, step_s=step_s):
                         raise NoRound("alone", Cause(Code.WAS_AWAY))
-                    change = await self._change(view, snapshot, before, weight, run)
+                    change = await self._run_stages(view, snapshot, before, weight, run)
                 except Behind as behind:
-                    if behind.round > self._membership.furthest:
+                    if behind.round > self._membership.max_round:
                         raise NoRound("alone", behind.cause) from None
                     run.move_on(behind, interval_s=interval_s, overlap=self._gossip.overlap)
         except NoRound as ended:
@@ -115,12 +115,12 @@ class Rounds:
         finally:
             self._signals.reduce(begins=False)
             self._connections.expect(False)
-        self._membership.is_doubted |= bool(run.causes)
+        self._membership.is_view_suspect |= bool(run.causes)
         if not run.is_final:
             self._membership.control_consensus()
         moved, after = 0.0, before
         if change is not None:
-            self._absence.ends(run.round, self._membership.own)
+            self._absence.reset(run.round, self._membership.own)
             moved, after = float(torch.linalg.vector_norm(self._delta)), before + change
         members = view.at(run.round, is_final=is_final)
         return RoundResult(
@@ -134,7 +134,7 @@ class Rounds:
             moved=moved,
             sketch_before=tuple(before.tolist()),
             sketch_after=tuple(after.tolist()),
-            stretch=self._membership.stretch,
+            interval_multiplier=self._membership.interval_multiplier,
             is_early=run.is_early,
             is_isolated=self._membership.is_isolated,
             is_diverged=not np.isfinite(before).all(),
@@ -143,7 +143,7 @@ class Rounds:
             processor_s=time.process_time() - processor_s,
         )
 
-    async def _view(self, run: RoundSoFar, local_step: int, summary: bytes) -> View:
+    async def _view(self, run: RoundState, local_step: int, summary: bytes) -> View:
         """Returns the members for this round. A peer that is several rounds behind skips to the swarm's round."""
         if run.is_final:
             return self._membership.view
@@ -153,8 +153,8 @@ class Rounds:
             view = await self._membership.at_round(run.round, local_step=local_step, summary=summary)
         return view
 
-    async def _change(
-        self, view: View, snapshot: torch.Tensor, sketch: NDArray[np.float64], weight: float, run: RoundSoFar
+    async def _run_stages(
+        self, view: View, snapshot: torch.Tensor, sketch: NDArray[np.float64], weight: float, run: RoundState
     ) -> NDArray[np.float64]:
         """Runs all stages of a round, writes the change of the state into `delta`, and returns a sketch of it.
 
@@ -178,24 +178,24 @@ class Rounds:
         excuse = None if is_exact else self._mixer.refusal(snapshot)
         if not np.isfinite(sketch).all():
             excuse = Cause(Code.NOT_FINITE)
-        begin, end = (0, len(snapshot)) if is_exact else self._piece(run.round)
+        begin, end = (0, len(snapshot)) if is_exact else self._fragment(run.round)
         own = state = snapshot[begin:end]
         total = self._delta[begin:end]
         self._delta[:begin] = self._delta[end:] = 0.0
         stages = self._schedules(run, len(members))
-        needs_state = len(stages) > 1 or (is_exact and self._mixer.takes_anchors)
+        needs_state = len(stages) > 1 or (is_exact and self._mixer.uses_reference)
         for index, (schedule, turn) in enumerate(stages):
             started = time.monotonic()
             self._connections.expect(True)
             try:
                 stage = Stage(run.is_final, run.round, index)
-                gathering = await self._meet(stage, members, schedule, turn, excuse, run)
+                result = await self._meet(stage, members, schedule, turn, excuse, run)
             finally:
                 run.matchmaking_s += time.monotonic() - started
-            absent = of_peers(gathering.absent, indices)
-            if self._gossip.robust != "none" and len(gathering.present) < OUTVOTED:
-                raise NoRound("alone", Cause(Code.TOO_FEW, str(len(gathering.present))), *absent, *run.resting)
-            run.group |= {member.peer_index for member in members if member.peer_id in gathering.present}
+            absent = of_peers(result.absent, indices)
+            if self._gossip.robust != "none" and len(result.present) < OUTVOTED:
+                raise NoRound("alone", Cause(Code.TOO_FEW, str(len(result.present))), *absent, *run.resting)
+            run.group |= {member.peer_index for member in members if member.peer_id in result.present}
             run.causes += absent
             started = time.monotonic()
             out = total if index == 0 else torch.empty_like(total)
@@ -203,7 +203,7 @@ class Rounds:
             try:
                 # Exact rounds are unweighted: later stages would need the weights of whole groups.
                 run.causes += await self._group_mean.difference(
-                    gathering, state, 1.0 if is_exact else weight, indices, out=out, exact=is_exact, begin=begin
+                    result, state, 1.0 if is_exact else weight, indices, out=out, exact=is_exact, begin=begin
                 )
             finally:
                 run.allreduce_s += time.monotonic() - started
@@ -216,7 +216,7 @@ class Rounds:
         if not np.isfinite(change).all():
             raise NoRound("failed", Cause(Code.MEAN_NOT_FINITE))
         if is_exact and needs_state:
-            self._mixer.set_anchor(state)
+            self._mixer.set_reference(state)
         return change
 
     def _sketch_of(self, state: torch.Tensor) -> NDArray[np.float64]:
@@ -228,15 +228,15 @@ class Rounds:
         found = self._sketch(state[: self._num_parameters].numpy())
         return found if is_finite(state[self._num_parameters :]) else np.full_like(found, np.nan)
 
-    def _piece(self, round: int) -> tuple[int, int]:
+    def _fragment(self, round: int) -> tuple[int, int]:
         """Returns where the fragment of this round begins and ends."""
-        size, at = len(self._snapshot), round % self._num_pieces
-        return at * size // self._num_pieces, (at + 1) * size // self._num_pieces
+        size, at = len(self._snapshot), round % self._num_fragments
+        return at * size // self._num_fragments, (at + 1) * size // self._num_fragments
 
     def _is_exact(self, round: int) -> bool:
         return self._gossip.exact_every > 0 and (round + 1) % self._gossip.exact_every == 0
 
-    def _schedules(self, run: RoundSoFar, num_members: int) -> list[tuple[str, int]]:
+    def _schedules(self, run: RoundState, num_members: int) -> list[tuple[str, int]]:
         """Returns the schedule of each stage, and the round number to pass to it."""
         if run.is_final:
             return [("all", run.round)]
@@ -245,7 +245,7 @@ class Rounds:
             if sides and (self._gossip.robust == "none" or min(sides) >= OUTVOTED):
                 return [("grid", turn) for turn in range(len(sides))]
             return [("all", run.round)]
-        return [(self._gossip.schedule, run.round // self._num_pieces)]
+        return [(self._gossip.schedule, run.round // self._num_fragments)]
 
     async def _meet(
         self,
@@ -254,30 +254,32 @@ class Rounds:
         schedule: str,
         turn: int,
         excuse: Cause | None,
-        run: RoundSoFar,
-    ) -> Gathering:
+        run: RoundState,
+    ) -> MeetingResult:
         if schedule == "hivemind":
             return await self._match(stage, excuse)
         group = self._scheduled_group(members, schedule, turn)
         self._rendezvous.go_to(stage, group)
-        run.is_lone = len(group) == 1
-        if run.is_lone:
+        run.is_scheduled_alone = len(group) == 1
+        if run.is_scheduled_alone:
             if len(members) > 1:
                 raise NoRound("alone", Cause(Code.SCHEDULED_ALONE))
             nobody = Cause(Code.CUT_OFF if self._membership.is_isolated else Code.NO_OTHERS)
             raise NoRound("alone", *(run.resting or [nobody]))
         indices = {member.peer_id: member.peer_index for member in members}
-        arrival = Arrival(excuse=excuse, anchor=self._mixer.anchor_id, due_in_s=run.due_in_s, wait_s=run.wait_s)
+        arrival = Arrival(
+            excuse=excuse, reference_id=self._mixer.reference_id, due_in_s=run.due_in_s, wait_s=run.wait_s
+        )
         try:
-            gathering = await self._rendezvous.attend(stage, group, arrival)
+            result = await self._rendezvous.attend(stage, group, arrival)
         except NoMeeting as error:
             raise NoRound("failed", *of_peers(error.causes, indices)) from None
         if excuse:
             raise NoRound("failed", Cause(Code.NOT_SENT), excuse)
         # An incomplete stage would weigh its members more than those of other groups: the mean would move.
         smallest = 2 if run.is_final else len(group) if self._is_exact(run.round) else self._gossip.min_group_size
-        check_quorum(gathering, stage, own=self._membership.own.peer_id, smallest=smallest, indices=indices)
-        return gathering
+        check_quorum(result, stage, own=self._membership.own.peer_id, smallest=smallest, indices=indices)
+        return result
 
     def _scheduled_group(self, members: Sequence[Member], schedule: str, turn: int) -> list[str]:
         """Returns the peer ids of this stage's group, in the order in which they serve as its leader."""
@@ -315,7 +317,7 @@ class GroupMean:
 
     async def difference(
         self,
-        gathering: Gathering,
+        result: MeetingResult,
         state: torch.Tensor,
         weight: float,
         indices: Mapping[str, int],
@@ -334,26 +336,26 @@ class GroupMean:
         Raises:
             NoRound: the all-reduce did not complete.
         """
-        segments = self._mixer.outgoing(state, exact=exact, anchors=gathering.anchors, begin=begin)
+        segments = self._mixer.outgoing(state, exact=exact, reference_ids=result.reference_ids, begin=begin)
         num_bytes = sum(len(values) * codec.bytes_each for values, codec in segments)
-        started, members = time.monotonic(), gathering.present
+        started, members = time.monotonic(), result.present
         others = [member for member in members if member != self._own]
-        channels = await self._connections.take(others, gathering.group_id)
+        channels = await self._connections.take(others, result.group_id)
         allreduce = AllReduce(
-            group_id=gathering.group_id,
+            group_id=result.group_id,
             members=members,
             own=self._own,
             channels=channels,
             segments=segments,
             difference=out.numpy(),
             weight=weight,
-            all_alike=exact or not self._gossip.weight_by_samples,
+            equal_weights=exact or not self._gossip.weight_by_samples,
             robust=self._gossip.robust,
         )
         try:
             await allreduce.run(
                 self._threads,
-                silent_s=self._deadline.of(num_bytes),
+                silent_s=self._deadline.seconds_for(num_bytes),
                 longest_s=self._longest_s(2 * num_bytes * (len(members) - 1) / len(members), exact=exact),
             )
         finally:
@@ -365,8 +367,8 @@ class GroupMean:
                     channel.close()
         took_s = time.monotonic() - started
         if allreduce.is_complete:
-            self._deadline.met(took_s, num_bytes)
-            return of_peers(dict.fromkeys(allreduce.far, Cause(Code.FAR_OUT)), indices)
+            self._deadline.record(took_s, num_bytes)
+            return of_peers(dict.fromkeys(allreduce.outliers, Cause(Code.FAR_OUT)), indices)
         causes = of_peers(allreduce.failures, indices)
         if Code.NO_ANSWER in codes_of(causes):
             self._deadline.missed()
@@ -391,16 +393,16 @@ class Deadline:
 
     def __init__(self, cap_s: float) -> None:
         self._cap_s = cap_s
-        self._recent: deque[tuple[float, int]] = deque(maxlen=_KEPT)  # seconds, bytes
+        self._recent: deque[tuple[float, int]] = deque(maxlen=_RECENT_SAMPLES)  # seconds, bytes
 
-    def of(self, num_bytes: int) -> float:
+    def seconds_for(self, num_bytes: int) -> float:
         """Returns the deadline in seconds for an all-reduce of `num_bytes`."""
-        if len(self._recent) < _ENOUGH:
+        if len(self._recent) < _MIN_SAMPLES:
             return self._cap_s
         slowest_s = max(seconds * max(1.0, num_bytes / before) for seconds, before in self._recent)
-        return min(self._cap_s, max(_LEAST_S, _SLACK * slowest_s))
+        return min(self._cap_s, max(_MIN_DEADLINE_S, _DEADLINE_FACTOR * slowest_s))
 
-    def met(self, seconds: float, num_bytes: int) -> None:
+    def record(self, seconds: float, num_bytes: int) -> None:
         """Records a finished all-reduce."""
         self._recent.append((seconds, max(1, num_bytes)))
 

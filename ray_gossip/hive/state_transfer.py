@@ -27,18 +27,18 @@ from torch import Tensor
 
 from ray_gossip import usage
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.messages import Described, Malformed, Offered, from_wire, to_wire
-from ray_gossip.gossip.snapshot import Damaged, StandsStill, StateTransfer
+from ray_gossip.gossip.messages import Malformed, TensorInfo, TransferHeader, from_wire, to_wire
+from ray_gossip.gossip.snapshot import BadTransfer, StaleModel, StateTransfer
 from ray_gossip.hive.rendezvous import GONE
 from ray_gossip.tensor_memory import bytes_of
 
 _CHUNK_BYTES = 2**19
 _DIGEST_BYTES = 16
-_COPIES = b"copies"  # keep-alive message while the donor copies its model
-_CURRENT = 3  # donors to ask for a current model before an old one is accepted
+_KEEP_ALIVE = b"copies"  # keep-alive message while the donor copies its model
+_CURRENT_ATTEMPTS = 3  # donors to ask for a current model before an old one is accepted
 _PROGRESS_S = 30.0  # timeout between two chunks
-_LONGEST_S = 600.0  # timeout for the donor's copy
-_LEAST_PER_S = 20_000.0  # bytes per second; a slower donor is dropped
+_MAX_COPY_S = 600.0  # timeout for the donor's copy
+_MIN_BYTES_PER_S = 20_000.0  # bytes per second; a slower donor is dropped
 _QUANTIZED = ("quint8", "qint8", "qint32", "quint4x2", "quint2x4")  # not plain numbers
 
 
@@ -51,9 +51,9 @@ async def send(model: Future[StateTransfer], *, layout: str) -> AsyncIterator[av
     copied = asyncio.wrap_future(model)
     while not (await asyncio.wait({copied}, timeout=_PROGRESS_S / 6))[0]:
         if model.running():
-            yield averaging_pb2.DownloadData(metadata=_COPIES)
+            yield averaging_pb2.DownloadData(metadata=_KEEP_ALIVE)
     state_transfer = replace(copied.result(), layout=layout)
-    head = Offered(
+    head = TransferHeader(
         state_transfer.local_step,
         state_transfer.is_current,
         state_transfer.layout,
@@ -88,7 +88,7 @@ async def fetch(
         SwarmError: all of the peers average different tensors.
     """
     why, others = "no other peer was found", dict[str, SwarmError]()
-    tries = [(peer_id, False) for peer_id in asked[:_CURRENT]] if len(asked) > 1 else []
+    tries = [(peer_id, False) for peer_id in asked[:_CURRENT_ATTEMPTS]] if len(asked) > 1 else []
     for peer_id, takes_old in [*tries, *((peer_id, True) for peer_id in asked)]:
         try:
             stream = await stub(peer_id).rpc_download_state(averaging_pb2.DownloadRequest())
@@ -97,8 +97,8 @@ async def fetch(
         except SwarmError as error:
             why, others[peer_id] = str(error), error
             continue
-        except (*GONE, asyncio.TimeoutError, EOFError, Damaged, StandsStill) as error:
-            why = _in_words(error)
+        except (*GONE, asyncio.TimeoutError, EOFError, BadTransfer, StaleModel) as error:
+            why = _describe_error(error)
             continue
         if state_transfer is not None:
             return state_transfer
@@ -108,7 +108,7 @@ async def fetch(
     return why
 
 
-def _in_words(error: BaseException) -> str:
+def _describe_error(error: BaseException) -> str:
     text = str(error) or type(error).__name__
     if isinstance(error, P2PHandlerError):
         return text.partition(": ")[2] or text  # drops the prefix that names the callee
@@ -129,9 +129,9 @@ async def receive(
         takes_old: accept the last snapshot of a stalled donor.
 
     Raises:
-        StandsStill: the model is old.
+        StaleModel: the model is old.
         SwarmError: the donor averages different tensors.
-        Damaged: the data is corrupt or cannot be held.
+        BadTransfer: the data is corrupt or cannot be held.
         EOFError: the stream ended early.
         asyncio.TimeoutError: the donor is silent or too slow.
     """
@@ -140,34 +140,36 @@ async def receive(
     except StopAsyncIteration:
         return None
     try:
-        offered = from_wire(Offered, head.metadata)
+        offered = from_wire(TransferHeader, head.metadata)
     except Malformed as error:
-        raise Damaged(f"the header of its model is invalid: {error}") from None
+        raise BadTransfer(f"the header of its model is invalid: {error}") from None
     if (offered.num_elements, offered.layout) != (size, layout):
         theirs = offered.num_elements
         other = f"{theirs:,} elements, this peer has {size:,}" if theirs != size else "other tensors"
         raise SwarmError(f"the swarm averages {other}: use the same model, with the same parts frozen")
     if not (offered.is_current or takes_old):
-        raise StandsStill(f"its training has stalled at local step {offered.local_step}")
+        raise StaleModel(f"its training has stalled at local step {offered.local_step}")
     is_known = bool(rest_id) and offered.rest_id == rest_id
     coming = () if is_known else offered.rest
     if coming is None:
-        raise Damaged("its machine has no memory left for a copy of its frozen tensors, which differ from this peer's")
-    _check_room([*offered.memory, *coming], more_bytes=4 * (size + offered.num_kept))
+        raise BadTransfer(
+            "its machine has no memory left for a copy of its frozen tensors, which differ from this peer's"
+        )
+    _check_memory([*offered.memory, *coming], more_bytes=4 * (size + offered.num_kept))
     state, kept, memory, rest = torch.empty(size), torch.empty(offered.num_kept), _empty(offered.memory), _empty(coming)
     digest, began, num_bytes = hashlib.blake2b(digest_size=_DIGEST_BYTES), monotonic(), 0
     for tensors in ([state, kept, *memory.values()], *([] if is_known else [[*rest.values()]])):
         for chunk in itertools.chain.from_iterable(map(_chunks, tensors)):
             payload = bytearray((await _next(messages)).tensor_part.buffer)
             if len(payload) != chunk.nbytes:
-                raise Damaged(f"a part of its model has {len(payload)} bytes, not {chunk.nbytes}")
+                raise BadTransfer(f"a part of its model has {len(payload)} bytes, not {chunk.nbytes}")
             num_bytes += len(payload)
-            if monotonic() - began > _PROGRESS_S + num_bytes / _LEAST_PER_S:
+            if monotonic() - began > _PROGRESS_S + num_bytes / _MIN_BYTES_PER_S:
                 raise asyncio.TimeoutError("its model arrives too slowly")
             digest.update(payload)
             chunk.copy_(torch.frombuffer(payload, dtype=chunk.dtype))
         if (await _next(messages)).metadata != digest.digest():
-            raise Damaged("the checksum of its model does not match")
+            raise BadTransfer("the checksum of its model does not match")
     return StateTransfer(
         local_step=offered.local_step,
         state=state,
@@ -182,8 +184,8 @@ async def receive(
 async def _first(messages: AsyncIterator[averaging_pb2.DownloadData]) -> averaging_pb2.DownloadData:
     """Returns the first message that is not a keep-alive."""
     began = monotonic()  # no outer `wait_for`: before Python 3.12, nested ones can lose a timeout
-    while (message := await asyncio.wait_for(anext(messages), _PROGRESS_S)).metadata == _COPIES:
-        if monotonic() - began > _LONGEST_S:
+    while (message := await asyncio.wait_for(anext(messages), _PROGRESS_S)).metadata == _KEEP_ALIVE:
+        if monotonic() - began > _MAX_COPY_S:
             raise asyncio.TimeoutError("it has not copied its model in time")
     return message
 
@@ -195,25 +197,25 @@ async def _next(messages: AsyncIterator[averaging_pb2.DownloadData]) -> averagin
         raise EOFError("the transfer ended early") from None
 
 
-def _described(tensors: Mapping[str, Tensor]) -> tuple[Described, ...]:
+def _described(tensors: Mapping[str, Tensor]) -> tuple[TensorInfo, ...]:
     return tuple(
-        Described(name, str(each.dtype).removeprefix("torch."), tuple(each.shape)) for name, each in tensors.items()
+        TensorInfo(name, str(each.dtype).removeprefix("torch."), tuple(each.shape)) for name, each in tensors.items()
     )
 
 
-def _check_room(described: Sequence[Described], *, more_bytes: int) -> None:
-    """Raises Damaged if the announced tensors have unknown types or do not fit into memory."""
+def _check_memory(described: Sequence[TensorInfo], *, more_bytes: int) -> None:
+    """Raises BadTransfer if the announced tensors have unknown types or do not fit into memory."""
     num_bytes = more_bytes
     for each in described:
         dtype = getattr(torch, each.dtype, None)
         if not isinstance(dtype, torch.dtype) or each.dtype in _QUANTIZED:
-            raise Damaged("its model has tensors of an unsupported type")
+            raise BadTransfer("its model has tensors of an unsupported type")
         num_bytes += math.prod(each.shape) * dtype.itemsize
     if num_bytes > (room := usage.memory()[0]):
-        raise Damaged(f"its model takes {num_bytes:,} bytes, and this machine has {room:,} left")
+        raise BadTransfer(f"its model takes {num_bytes:,} bytes, and this machine has {room:,} left")
 
 
-def _empty(described: Sequence[Described]) -> dict[str, Tensor]:
+def _empty(described: Sequence[TensorInfo]) -> dict[str, Tensor]:
     return {each.name: torch.empty(each.shape, dtype=getattr(torch, each.dtype)) for each in described}
 
 

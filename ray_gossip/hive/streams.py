@@ -20,7 +20,7 @@ _LINGER_S = 5.0  # a caller that has not closed its stream by then is gone
 _AGAIN_S = 0.1
 
 
-def end_streams_with_their_answers() -> None:
+def patch_streams() -> None:
     """Makes each stream end with its answer, even if requests remain unread."""
     P2P._add_protobuf_stream_handler = _add_handler
 

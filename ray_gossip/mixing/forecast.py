@@ -16,10 +16,10 @@ from ray_gossip.mixing.schedule import groups
 from ray_gossip.mixing.simulation import Simulation, simulate
 
 MOST_SIMULATED = 512  # peers; larger swarms behave the same per peer, unless the schedule mixes slowly
-_MOST_WITH_OUTER = 128  # fewer, because each peer's outer momentum takes time to simulate
-_MOST_TO_AGREE = 1 << 14  # peers for the simulation without local steps; more need at most one more round
-_MOST_ROUNDS = 100  # limit for reaching agreement
-_FEWER_ROUNDS = (16, 32, _MOST_ROUNDS)  # tried in turn; most swarms agree within the first
+_MAX_WITH_OUTER = 128  # fewer, because each peer's outer momentum takes time to simulate
+_MAX_WITHOUT_STEPS = 1 << 14  # peers for the simulation without local steps; more need at most one more round
+_MAX_ROUNDS = 100  # limit for reaching agreement
+_ROUND_LIMITS = (16, 32, _MAX_ROUNDS)  # tried in turn; most swarms agree within the first
 _AGREED = 1e-4  # of the initial squared spread, which is a hundredth of the distance
 _SETTLING = 40  # minimum rounds until the steady state; an outer momentum of 0.9 has decayed to 0.015 by then
 _VALUES = 1 << 12  # simulated values over all peers; _STEADY rounds then give distances to within 0.01
@@ -70,7 +70,7 @@ def forecast(
         fragments: the number of pieces in which the state is averaged, one per round.
     """
 
-    nodes = [peer // peers_per_node for peer in range(min(num_peers, max(_MOST_TO_AGREE, 4 * group_size)))]
+    nodes = [peer // peers_per_node for peer in range(min(num_peers, max(_MAX_WITHOUT_STEPS, 4 * group_size)))]
 
     def swarm_of(most: int) -> tuple[NDArray[np.float64], Callable[..., Simulation]]:
         """Returns random initial values and a function that simulates rounds on them."""
@@ -86,7 +86,7 @@ def forecast(
             cross_every=cross_every,
         )
 
-    apart, rounds = swarm_of(MOST_SIMULATED if outer is None else _MOST_WITH_OUTER)
+    apart, rounds = swarm_of(MOST_SIMULATED if outer is None else _MAX_WITH_OUTER)
     simulated, size = apart.shape
     meet = partial(groups, schedule, group_size=group_size, nodes=nodes[:simulated], cross_every=cross_every)
     met = [
@@ -99,18 +99,18 @@ def forecast(
     num_groupmates = sum(size**2 for size in met) / sum(met) - 1
     with_others = [size for size in met if size > 1]
     with np.errstate(all="ignore"):  # a diverging swarm may overflow
-        num_rounds = _rounds_to_agree(*(swarm_of(_MOST_TO_AGREE) if outer is None else (apart, rounds)))
+        num_rounds = _rounds_to_agree(*(swarm_of(_MAX_WITHOUT_STEPS) if outer is None else (apart, rounds)))
         if num_rounds is not None and outer is None and schedule != "all":  # correct for peers that were not simulated
             # k rounds of groups of M leave 1 / M^k - 1 / N of the squared spread at least
             num_rounds = max(num_rounds, math.ceil(-math.log(_AGREED + 1 / num_peers, group_size)))
-        last = float(rounds(apart, num_rounds=_MOST_ROUNDS).after[-1]) if num_rounds is None else 0.0
+        last = float(rounds(apart, num_rounds=_MAX_ROUNDS).after[-1]) if num_rounds is None else 0.0
     unit = apart.var(axis=0)  # of each coordinate
     if not last <= unit.sum():
-        growth = (last / float(unit.sum())) ** (1 / _MOST_ROUNDS) if math.isfinite(last) else math.inf
+        growth = (last / float(unit.sum())) ** (1 / _MAX_ROUNDS) if math.isfinite(last) else math.inf
         fresh = lasting = Steady(distance=math.inf, contraction=growth)
         of_swarms = [growth]
     else:
-        settling = max(_SETTLING, num_rounds or _MOST_ROUNDS)
+        settling = max(_SETTLING, num_rounds or _MAX_ROUNDS)
         steady = settling + max(_STEADY, _MEETINGS // simulated)
         train = partial(rounds, np.zeros_like(apart), num_rounds=steady)
         of_noise = np.full(size, 1 - 1 / simulated)
@@ -135,7 +135,7 @@ def forecast(
 
 
 def _rounds_to_agree(apart: NDArray[np.float64], rounds: Callable[..., Simulation]) -> int | None:
-    for num_rounds in _FEWER_ROUNDS:
+    for num_rounds in _ROUND_LIMITS:
         fading = rounds(apart, num_rounds=num_rounds)
         agreed = np.flatnonzero(fading.after <= _AGREED * fading.before[0])
         if len(agreed):

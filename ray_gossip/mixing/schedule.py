@@ -29,7 +29,7 @@ _DEALS = 64  # a ragged grid repeats after this many rounds, which bounds the wo
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Meeting:
+class _Request:
     """The input of a schedule; see `groups`."""
 
     round: int
@@ -44,7 +44,7 @@ class _Meeting:
 class _Schedule:
     """A schedule and the properties that `ray-gossip plan` needs to know."""
 
-    split: Callable[[_Meeting], Iterable[NDArray[Any]]]
+    split: Callable[[_Request], Iterable[NDArray[Any]]]
     mixes_slowly: bool = False  # the contraction per round approaches 1 as the swarm grows
 
 
@@ -79,7 +79,7 @@ def groups(
         )
     if num_members == 0:
         return ()
-    meeting = _Meeting(
+    request = _Request(
         round=round,
         num_members=num_members,
         group_size=group_size,
@@ -87,7 +87,7 @@ def groups(
         nodes=nodes,
         cross_every=cross_every,
     )
-    return tuple(sorted(tuple(sorted(group.tolist())) for group in _SCHEDULES[schedule].split(meeting)))
+    return tuple(sorted(tuple(sorted(group.tolist())) for group in _SCHEDULES[schedule].split(request)))
 
 
 def group_of(
@@ -141,20 +141,20 @@ def radices(num_members: int, group_size: int) -> tuple[int, ...] | None:
     return min(found, key=lambda sides: (len(sides), sum(sides)), default=None)
 
 
-def _random(meeting: _Meeting) -> Iterable[_Order]:
+def _random(request: _Request) -> Iterable[_Order]:
     """Fresh random groups each round: best under churn, since nothing depends on who was there before.
 
     If one member must stay alone (an odd number in pairs), that role rotates, so nobody is left out twice in a row.
     """
-    order = _shuffled(meeting.num_members, meeting.seed, meeting.round)
-    num_groups = _num_groups(meeting)
-    if meeting.num_members // num_groups == 1:
-        lone = meeting.round % meeting.num_members
+    order = _shuffled(request.num_members, request.seed, request.round)
+    num_groups = _num_groups(request)
+    if request.num_members // num_groups == 1:
+        lone = request.round % request.num_members
         order = np.append(order[order != lone], lone)
     return np.array_split(order, num_groups)  # the smaller groups come last
 
 
-def _grid(meeting: _Meeting) -> Iterable[_Order]:
+def _grid(request: _Request) -> Iterable[_Order]:
     """A mixed-radix hypercube: round r averages along axis r mod d, so any d consecutive rounds are exact.
 
     An axis of at most half of group_size would make needlessly many groups, and mix worse than `random` in
@@ -165,21 +165,21 @@ def _grid(meeting: _Meeting) -> Iterable[_Order]:
     References:
         Ryabinin et al., Moshpit SGD, https://arxiv.org/abs/2103.03239: grids whose sides are all M.
     """
-    sides = radices(meeting.num_members, meeting.group_size)
+    sides = radices(request.num_members, request.group_size)
     if sides is None:
-        return _ragged_grid(meeting)
-    cells = np.arange(meeting.num_members).reshape(sides)
+        return _ragged_grid(request)
+    cells = np.arange(request.num_members).reshape(sides)
     if len(sides) == 1:
         return [cells]
-    axis = meeting.round % len(sides)
+    axis = request.round % len(sides)
     neighbour = (axis + 1) % len(sides)
     lines = np.moveaxis(cells, (neighbour, axis), (-2, -1))
-    num_blocks = math.ceil(sides[neighbour] / (meeting.group_size // sides[axis]))
+    num_blocks = math.ceil(sides[neighbour] / (request.group_size // sides[axis]))
     blocks = np.array_split(lines, num_blocks, axis=-2)
     return [group for block in blocks for group in block.reshape(-1, block.shape[-2] * block.shape[-1])]
 
 
-def _ragged_grid(meeting: _Meeting) -> Iterable[_Order]:
+def _ragged_grid(request: _Request) -> Iterable[_Order]:
     """Approximates a grid for a number of members that has none, by dealing each round's groups out like cards.
 
     Groups are cut from a row of all members. The next row is this one dealt out, last card first, to as many hands as
@@ -191,8 +191,8 @@ def _ragged_grid(meeting: _Meeting) -> Iterable[_Order]:
     (0.95) and 3 by 2 (0.99). The first ceil(log_M N) rounds leave 0.16 times as much (mean, N < 72). Factor
     per round for 31 by 8: a grid of side 8 with empty cells 0.27, `random` 0.08, this 0.013.
     """
-    num_groups = _num_groups(meeting)
-    return np.array_split(_dealt(meeting.num_members, num_groups, meeting.round % _DEALS), num_groups)
+    num_groups = _num_groups(request)
+    return np.array_split(_dealt(request.num_members, num_groups, request.round % _DEALS), num_groups)
 
 
 @functools.lru_cache(2 * _DEALS)  # each round builds on the previous one
@@ -202,42 +202,42 @@ def _dealt(num_members: int, num_groups: int, times: int) -> _Order:
     return np.concatenate(_deal(_dealt(num_members, num_groups, times - 1)[::-1], num_groups))
 
 
-def _ring(meeting: _Meeting) -> Iterable[_Order]:
+def _ring(request: _Request) -> Iterable[_Order]:
     """Groups of neighbours on a ring. The cuts move by half a group each round, so values travel around the ring.
 
     It serves as a baseline: unlike random groups, it mixes more slowly as the swarm grows.
     """
-    num_groups = _num_groups(meeting)
-    largest = math.ceil(meeting.num_members / num_groups)  # may be much less than group_size
-    shift = meeting.round * (largest // 2)
-    ring = np.roll(np.arange(meeting.num_members), -(shift % meeting.num_members))
+    num_groups = _num_groups(request)
+    largest = math.ceil(request.num_members / num_groups)  # may be much less than group_size
+    shift = request.round * (largest // 2)
+    ring = np.roll(np.arange(request.num_members), -(shift % request.num_members))
     return np.array_split(ring, num_groups)
 
 
-def _all(meeting: _Meeting) -> Iterable[_Order]:
+def _all(request: _Request) -> Iterable[_Order]:
     """One group: local SGD with an all-reduce."""
-    return [np.arange(meeting.num_members)]
+    return [np.arange(request.num_members)]
 
 
-def _local(meeting: _Meeting) -> Iterable[_Order]:
+def _local(request: _Request) -> Iterable[_Order]:
     """Random groups within each node, where the network is fast; every `cross_every`-th round, across nodes.
 
     A cross round lines members up node after node and deals them out, so that a group holds as few members of
     one node as possible: at most one if no node has more members than there are groups.
     """
-    if meeting.nodes is None or len(meeting.nodes) != meeting.num_members:
-        raise ValueError(f"schedule 'local' needs the node of each of the {meeting.num_members} members")
+    if request.nodes is None or len(request.nodes) != request.num_members:
+        raise ValueError(f"schedule 'local' needs the node of each of the {request.num_members} members")
     by_node: dict[Hashable, list[int]] = {}  # in shuffled order, nodes and their members alike
-    for position in _shuffled(meeting.num_members, meeting.seed, meeting.round).tolist():
-        by_node.setdefault(meeting.nodes[position], []).append(position)
+    for position in _shuffled(request.num_members, request.seed, request.round).tolist():
+        by_node.setdefault(request.nodes[position], []).append(position)
     members = [np.array(positions) for positions in by_node.values()]
-    if meeting.round % meeting.cross_every == meeting.cross_every - 1:
-        return _deal(np.concatenate(members), _num_groups(meeting))
-    return [group for node in members for group in np.array_split(node, math.ceil(len(node) / meeting.group_size))]
+    if request.round % request.cross_every == request.cross_every - 1:
+        return _deal(np.concatenate(members), _num_groups(request))
+    return [group for node in members for group in np.array_split(node, math.ceil(len(node) / request.group_size))]
 
 
-def _num_groups(meeting: _Meeting) -> int:
-    return math.ceil(meeting.num_members / meeting.group_size)
+def _num_groups(request: _Request) -> int:
+    return math.ceil(request.num_members / request.group_size)
 
 
 def _deal(order: _Order, num_groups: int) -> list[_Order]:

@@ -14,7 +14,7 @@ import torch
 
 import ray_gossip.hive.rounds
 from ray_gossip.config import Config
-from ray_gossip.gossip.messages import Beginning, from_wire, to_wire
+from ray_gossip.gossip.messages import AllReduceHeader, from_wire, to_wire
 from ray_gossip.hive import allreduce
 from ray_gossip.hive.allreduce import AllReduce
 from ray_gossip.hive.channel import Channel, Kind
@@ -123,7 +123,7 @@ def _install(plan: FaultPlan, peer_pid: int) -> None:
                 if strike(moment, self._num_sent[kind], num_parts) == Fault.SENDS_ONE_NUMBER:
                     payload = np.zeros(1, np.float32)
             if kind == Kind.BEGIN and plan.fault == Fault.COUNTS_DOUBLE:
-                payload = to_wire(from_wire(Beginning, payload)._replace(weight=2.0))
+                payload = to_wire(from_wire(AllReduceHeader, payload)._replace(weight=2.0))
             self._num_sent[kind] += 1
             self._channel.send(kind, payload)
 

@@ -64,7 +64,7 @@ def next_round(peer: GossipPeer) -> int:
 
 
 def _go_on_at(peer: GossipPeer, round: int) -> None:
-    peer.engine.pace.end(round - 1, stretch=1, position=float(peer.step))
+    peer.engine.pace.end(round - 1, interval_multiplier=1, position=float(peer.step))
 
 
 def at_one_round(peers: Peers) -> Peers:

@@ -121,7 +121,7 @@ def test_a_folder_to_which_processes_still_write_while_it_is_removed_is_removed_
         folder.mkdir()
         writer = threading.Thread(target=write)
         writer.start()
-        leftovers = fork_server.Leftovers()
+        leftovers = fork_server.FolderCleanup()
         leftovers.add(str(folder))
         leftovers.remove_all()
         assert not folder.exists()

@@ -27,7 +27,7 @@ from hivemind.utils import MPFuture
 from ray_gossip.hive.averager import GossipAverager
 from ray_gossip.hive.dht import AlwaysForked
 from ray_gossip.hive.optimizer_engine import _ObservedAverager
-from ray_gossip.hive.reconnect import _whole, where_listen
+from ray_gossip.hive.reconnect import _full_address, listening_addresses
 
 PEER = PeerID.from_base58("12D3KooWHjDpymx2Sj3YqEZyjYRofk28uMUHUY5TZAvUr1a26Vhz")
 RELAY = "/libp2p/circuit/relay/0.2.0/hop"
@@ -157,8 +157,8 @@ def test_a_daemon_relays_for_strangers_only_where_it_is_told_to(is_relay: bool) 
 )
 def test_where_nobody_can_listen_is_no_address(address: bytes) -> None:
     """A member may announce what it likes."""
-    assert _whole(address, PEER) == ""
-    assert _whole(bytes([4, 8, 8, 8, 8, 6, 0, 9]), PEER) == f"/ip4/8.8.8.8/tcp/9/p2p/{PEER}"
+    assert _full_address(address, PEER) == ""
+    assert _full_address(bytes([4, 8, 8, 8, 8, 6, 0, 9]), PEER) == f"/ip4/8.8.8.8/tcp/9/p2p/{PEER}"
 
 
 @pytest.mark.filterwarnings("ignore:path is deprecated:DeprecationWarning")
@@ -176,8 +176,10 @@ def test_a_daemon_does_not_dial_from_the_port_at_which_it_listens() -> None:
             (listens,) = await caller.get_visible_maddrs()
             assert seen.peer_id == caller.peer_id
             assert [each["tcp"] for each in seen.addrs] != [listens["tcp"]]
-            assert await where_listen(called, {caller.peer_id.to_base58()}) == [str(listens)], "it can be found again"
-            assert await where_listen(called, {called.peer_id.to_base58()}) == []
+            assert await listening_addresses(called, {caller.peer_id.to_base58()}) == [str(listens)], (
+                "it can be found again"
+            )
+            assert await listening_addresses(called, {called.peer_id.to_base58()}) == []
         finally:
             for daemon in daemons:
                 await daemon.shutdown()

@@ -18,7 +18,7 @@ from ray_gossip.gossip.network import Network
 from ray_gossip.hive import guard_forks, indices, quiet_hivemind, start_dht
 from ray_gossip.hive.dht import renew_locks
 from ray_gossip.hive.dht_records import make_identity
-from ray_gossip.hive.indices import refuge
+from ray_gossip.hive.indices import reserved_index
 from ray_gossip.hive.swarm_settings import SWARM_SETTINGS_KEY, look_up
 from ray_gossip.secret_file import given
 from ray_gossip.testing import GossipPeer, Peers, RemotePeer, start_swarm
@@ -76,7 +76,7 @@ class JoiningPeer:
     def place(self) -> tuple[str, int, int]:
         """Run, peer index, and the index that nobody else can have."""
         identity = self.network.identity
-        own_index = refuge(PeerID.from_base58(identity.peer_id).to_bytes())
+        own_index = reserved_index(PeerID.from_base58(identity.peer_id).to_bytes())
         return identity.place.swarm_settings.run_id, identity.peer_index, own_index
 
 

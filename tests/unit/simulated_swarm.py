@@ -16,9 +16,9 @@ from hivemind.proto.averaging_pb2 import JoinRequest, MessageFromLeader
 from ray_gossip.causes import Cause, Code
 from ray_gossip.config import GossipConfig
 from ray_gossip.gossip.meeting import Arrival, check_quorum
-from ray_gossip.gossip.members import MOST_AHEAD
+from ray_gossip.gossip.members import MAX_ROUNDS_AHEAD
 from ray_gossip.gossip.pace import Pace
-from ray_gossip.gossip.round_types import Behind, NoRound, RoundSoFar, Stage
+from ray_gossip.gossip.round_types import Behind, NoRound, RoundState, Stage
 from ray_gossip.hive.rendezvous import NoMeeting, Rendezvous
 from ray_gossip.mixing.schedule import group_of
 
@@ -144,7 +144,7 @@ class SimulatedPeer:
             stub=lambda name: _Stub(network, self, network.peers[name]),
             others=lambda: [peer.name for peer in network.members(self.rendezvous.round, seen_by=self)],
             on_call=self._on_call,
-            furthest=lambda: MOST_AHEAD,
+            max_round=lambda: MAX_ROUNDS_AHEAD,
         )
         network.peers[self.name] = self
 
@@ -157,7 +157,7 @@ class SimulatedPeer:
             await asyncio.sleep(self.step_s(began))
             await self.is_running.wait()
             self.local_step += 1
-            self._pace.took(self._now() - began)
+            self._pace.record(self._now() - began)
             self._stepped_at = self._now()
             self._after_step()
             if self._pending is not None and not self.network.gossip.overlap:
@@ -174,7 +174,7 @@ class SimulatedPeer:
     def _end_round(self) -> None:
         assert self._pending is not None
         self.ended.append(ended := self._pending.result())
-        self._pace.end(ended.round, stretch=1, position=self._position, is_early=ended.is_early)
+        self._pace.end(ended.round, interval_multiplier=1, position=self._position, is_early=ended.is_early)
         self._pending = None
 
     @property
@@ -182,7 +182,7 @@ class SimulatedPeer:
         return self._now() if self.network.gossip.seconds is not None else float(self.local_step)
 
     async def _round(self, round: int, wait_s: float, interval_s: float) -> Ended:
-        run, outcome, cause = RoundSoFar(self.index, round=round, wait_s=wait_s), "averaged", ""
+        run, outcome, cause = RoundState(self.index, round=round, wait_s=wait_s), "averaged", ""
         group: tuple[int, ...] = (self.index,)
         try:
             while len(group) == 1:
@@ -200,7 +200,7 @@ class SimulatedPeer:
             at_s=self._now(), round=run.round, outcome=outcome, group=group, cause=cause, is_early=run.is_early
         )
 
-    async def _meet(self, run: RoundSoFar) -> tuple[int, ...]:
+    async def _meet(self, run: RoundState) -> tuple[int, ...]:
         members, gossip = self.network.members(run.round, seen_by=self), self.network.gossip
         chosen = group_of(
             members.index(self),
@@ -213,8 +213,8 @@ class SimulatedPeer:
         group = [members[i].name for i in (*chosen[first:], *chosen[:first])]
         stage = Stage(is_final=False, round=run.round)
         self.rendezvous.go_to(stage, group)
-        run.is_lone = len(group) == 1
-        if run.is_lone:
+        run.is_scheduled_alone = len(group) == 1
+        if run.is_scheduled_alone:
             raise NoRound("alone", Cause(Code.SCHEDULED_ALONE))
         try:
             arrival = Arrival(due_in_s=run.due_in_s, wait_s=run.wait_s)

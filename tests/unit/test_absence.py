@@ -23,10 +23,10 @@ class Peer:
     def comes_to(self, round):
         """Whether it was away."""
         self.round = round
-        return self.absence.is_over(round, self._member, step_s=STEP_S)
+        return self.absence.is_stale(round, self._member, step_s=STEP_S)
 
     def averages(self):
-        self.absence.ends(self.round, self._member)
+        self.absence.reset(self.round, self._member)
 
     def trains_alone(self, for_s, *, slowness=1.0):
         for _ in range(int(for_s / (STEPS * STEP_S * slowness))):
@@ -40,14 +40,14 @@ class Peer:
 
 
 @pytest.mark.parametrize(
-    ("away_s", "rounds", "is_over"),
+    ("away_s", "rounds", "is_stale"),
     [(8 * HOUR, 14_400, True), (8 * HOUR, 9, False), (100, 50, False), (2, 1, False)],
     ids=["a laptop", "the others have hardly gone on", "an evaluation", "a usual round"],
 )
-def test_whoever_has_missed_much_of_the_training_was_away(away_s, rounds, is_over):
+def test_whoever_has_missed_much_of_the_training_was_away(away_s, rounds, is_stale):
     peer = Peer(round=7)
     peer.now += away_s
-    assert peer.comes_to(7 + rounds) == is_over
+    assert peer.comes_to(7 + rounds) == is_stale
     peer.averages()
     assert not peer.comes_to(8 + rounds)
 
@@ -81,11 +81,11 @@ def test_a_peer_that_trained_alone_and_paused_was_not_away():
     assert not peer.comes_to(peer.round + 3)
 
 
-@pytest.mark.parametrize(("peer_index", "is_over"), [(3, False), (4, True)])
-def test_a_driver_replaces_its_own_peers_and_no_guests(peer_index, is_over):
+@pytest.mark.parametrize(("peer_index", "is_stale"), [(3, False), (4, True)])
+def test_a_driver_replaces_its_own_peers_and_no_guests(peer_index, is_stale):
     peer = Peer(peer_index=peer_index, has_driver=True)
     peer.now += HOUR
-    assert peer.comes_to(1000) == is_over
+    assert peer.comes_to(1000) == is_stale
 
 
 def test_one_that_gets_no_other_model_goes_on_with_its_own_after_a_while():

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ray_gossip.causes import Cause, Code
-from ray_gossip.gossip.messages import Beginning, Voided, to_wire
+from ray_gossip.gossip.messages import AllReduceHeader, Verdict, to_wire
 from ray_gossip.hive.allreduce import AllReduce, Segment
 from ray_gossip.hive.channel import Channel, Kind
 from ray_gossip.hive.compression import CODECS
@@ -113,7 +113,7 @@ def test_a_member_that_is_far_from_the_others_is_named_and_held_back(rule):
     with group(states, robust=rule) as members:
         run(members.values())
         for name, allreduce in members.items():
-            assert allreduce.far == ["peer-3"]
+            assert allreduce.outliers == ["peer-3"]
             mean = states[name][:1000] + in_order(allreduce)[0].difference[:1000]
             assert np.abs(mean).max() < 10
 
@@ -136,7 +136,7 @@ def with_a_faulty_second(fault):
 
 
 def begin(channel, weight=1.0):
-    channel.send(Kind.BEGIN, to_wire(Beginning(b"group", SIZE, weight)))
+    channel.send(Kind.BEGIN, to_wire(AllReduceHeader(b"group", SIZE, weight)))
 
 
 def dies_at_once(channel):
@@ -168,7 +168,7 @@ def weighs_nothing(channel):
 
 
 def is_in_another_group(channel):
-    channel.send(Kind.BEGIN, to_wire(Beginning(b"another", SIZE, 1.0)))
+    channel.send(Kind.BEGIN, to_wire(AllReduceHeader(b"another", SIZE, 1.0)))
 
 
 def speaks_out_of_turn(channel):
@@ -182,7 +182,7 @@ def stands_still(channel):
 
 def gives_up(channel):
     begin(channel)
-    channel.send(Kind.VOID, to_wire(Voided(SECOND, Cause(Code.GAVE_UP))))
+    channel.send(Kind.VOID, to_wire(Verdict(SECOND, Cause(Code.GAVE_UP))))
 
 
 def talks_nonsense(channel):
@@ -215,7 +215,7 @@ def test_a_liar_that_blames_another_is_not_believed():
     def lies(channel):
         begin(channel)
         channel.send(Kind.PART, np.zeros(1, np.float32))
-        channel.send(Kind.VOID, to_wire(Voided(FIRST, Cause(Code.LOST))))
+        channel.send(Kind.VOID, to_wire(Verdict(FIRST, Cause(Code.LOST))))
 
     with with_a_faulty_second(lies) as others:
         for allreduce in others:
@@ -236,20 +236,20 @@ def test_a_member_that_cannot_be_reached_is_named_by_all():
 def learned(seconds, num_bytes=1000):
     deadline = Deadline(CAP_S)
     for _ in range(3):
-        assert deadline.of(num_bytes) == CAP_S
-        deadline.met(seconds, num_bytes)
+        assert deadline.seconds_for(num_bytes) == CAP_S
+        deadline.record(seconds, num_bytes)
     return deadline
 
 
 def test_a_deadline_is_learned_from_rounds_before():
-    assert [learned(seconds).of(1000) for seconds in (0.01, 3.0, 30.0)] == [5.0, 12.0, CAP_S]
-    assert [learned(2.0).of(num_bytes) for num_bytes in (10, 4000)] == [8.0, 32.0]
+    assert [learned(seconds).seconds_for(1000) for seconds in (0.01, 3.0, 30.0)] == [5.0, 12.0, CAP_S]
+    assert [learned(2.0).seconds_for(num_bytes) for num_bytes in (10, 4000)] == [8.0, 32.0]
 
 
 def test_after_a_missed_deadline_the_cap_counts_until_it_is_learned_anew():
     deadline = learned(2.0)
     deadline.missed()
     for _ in range(3):
-        assert deadline.of(1000) == CAP_S
-        deadline.met(10.0, 1000)
-    assert deadline.of(1000) == 40.0
+        assert deadline.seconds_for(1000) == CAP_S
+        deadline.record(10.0, 1000)
+    assert deadline.seconds_for(1000) == 40.0

@@ -7,7 +7,7 @@ import threading
 import numpy as np
 import pytest
 
-from ray_gossip.hive.channel import MOST_BYTES, Channel, Kind, accept, dial
+from ray_gossip.hive.channel import MAX_MESSAGE_BYTES, Channel, Kind, accept, dial
 
 KEY, WITHIN_S = b"k" * 16, 5.0
 
@@ -47,7 +47,7 @@ def test_what_is_not_from_the_other_end_ends_the_channel(tamper):
     here, wire = socket.socketpair()
     with contextlib.closing(Channel(here, KEY, is_dialer=True)) as sender, wire:
         sender.send(Kind.PART, b"content")
-        pieces = tamper(wire.recv(MOST_BYTES))
+        pieces = tamper(wire.recv(MAX_MESSAGE_BYTES))
     far, there = socket.socketpair()
     with contextlib.closing(Channel(there, KEY, is_dialer=False)) as receiver, far:
         for piece in pieces:

@@ -9,7 +9,7 @@ import pytest
 
 from ray_gossip.gossip.consensus import ConsensusControl, Distance, relative_distance, summary
 from ray_gossip.gossip.members import Member, View
-from ray_gossip.gossip.pace import MAX_STRETCH
+from ray_gossip.gossip.pace import MAX_INTERVAL_MULTIPLIER
 from ray_gossip.mixing import Sketch, average_round, consensus_distance, folded
 from ray_gossip.mixing.schedule import groups
 
@@ -50,9 +50,9 @@ class Peer:
         self.declared = replace(self.declared, round=round, summary=told, stretch=self.control.proposal)
 
     def look(self, seen):
-        self.control.begin(View(tuple(seen)).distance, present=View(tuple(seen)).stretch)
+        self.control.begin(View(tuple(seen)).distance, present=View(tuple(seen)).interval_multiplier)
         others = [member for member in seen if member.peer_id != self.declared.peer_id]
-        self.stretch = View((*others, replace(self.declared, stretch=self.control.proposal))).stretch
+        self.stretch = View((*others, replace(self.declared, stretch=self.control.proposal))).interval_multiplier
 
 
 @functools.cache
@@ -100,7 +100,7 @@ def test_fewer_rounds_are_held_and_the_true_distance_stays_below_the_target(sche
     distances, stretches = train(schedule, drift, scale=scale, target=TARGET)
     assert len(distances) <= 0.75 * NUM_INTERVALS
     assert max(distances) < TARGET
-    assert max(stretches) == MAX_STRETCH
+    assert max(stretches) == MAX_INTERVAL_MULTIPLIER
 
 
 @pytest.mark.slow
@@ -145,7 +145,7 @@ def test_a_peer_that_hears_nothing_new_for_several_rounds_meets_in_every_interva
     proposals(control, CALM)
     seen = []
     for _ in range(6):
-        control.begin(nothing, present=MAX_STRETCH)
+        control.begin(nothing, present=MAX_INTERVAL_MULTIPLIER)
         seen.append(control.proposal)
     assert seen == [8, 8, 8, 1, 1, 1]
 

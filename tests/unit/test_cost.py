@@ -13,12 +13,12 @@ from ray_gossip.gossip.pace import Cost, Pace, Waiting, resumed
 STEP_S = 0.1
 
 
-def after(num_rounds, **took):
+def after(num_rounds, **record):
     """The interval after so many rounds that took so long."""
     cost, local_step = Cost(), 0
     for _ in range(num_rounds):
         local_step += cost.interval
-        cost.took(**{"processor_s": 0.0, "local_step": local_step, "usual_step_s": STEP_S, **took})
+        cost.record(**{"processor_s": 0.0, "local_step": local_step, "usual_step_s": STEP_S, **record})
     return cost.interval
 
 
@@ -48,7 +48,7 @@ def test_processor_time_counts_where_there_are_more_threads_than_cores(monkeypat
             while time.process_time() < until:
                 pass
             scheduled.write_text(f"{step * 1_000_000} {int(step * 1_000_000 * waited_share)} {step}\n")
-            cost.took(blocked_s=0.0, processor_s=0.002, local_step=step, usual_step_s=STEP_S)
+            cost.record(blocked_s=0.0, processor_s=0.002, local_step=step, usual_step_s=STEP_S)
         return cost.interval
 
     assert interval(0.0) == 1

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from hivemind.utils import ValueWithExpiration
 
-from ray_gossip.gossip.members import MOST_AHEAD
+from ray_gossip.gossip.members import MAX_ROUNDS_AHEAD
 from ray_gossip.hive import membership
 from ray_gossip.hive.membership import members_key
 from tests.unit.dictionary_dht import DictionaryDHT, enter, member, stop_renewing
@@ -80,15 +80,15 @@ def test_a_peer_believes_no_round_that_a_swarm_cannot_have_reached(monkeypatch):
         own, other, far = enter(dht, "A", 0), enter(dht, "B", 1), enter(dht, "C", 2)
         for each in (own, other, far):
             await each.join(0)
-        began = own.furthest
-        assert MOST_AHEAD <= began < MOST_AHEAD + 1000
+        began = own.max_round
+        assert MAX_ROUNDS_AHEAD <= began < MAX_ROUNDS_AHEAD + 1000
         clock[0] += 5000.0
-        assert own.furthest > 400_000 + began  # half a day apart with one round in ten seconds, or ten in one
+        assert own.max_round > 400_000 + began  # half a day apart with one round in ten seconds, or ten in one
         for round in range(1, 20):
             clock[0] += 1000.0
             await own.at_round(round, local_step=0)
             await own.read()
-            assert round == 1 or own.furthest < MOST_AHEAD + 100 * 2100, "it grows no more than in some minutes"
+            assert round == 1 or own.max_round < MAX_ROUNDS_AHEAD + 100 * 2100, "it grows no more than in some minutes"
         far.own = replace(far.own, round=2**40)
         await far._declare()
         assert {member.peer_index for member in (await own.read()).members} == {0, 1}
@@ -117,12 +117,14 @@ def test_a_peer_that_was_led_too_far_ahead_is_followed_within_minutes(began, mon
         await taken.join(0)
         clock[0] = float(began)
         await other.join(began)
-        while clock[0] < 6000.0 or taken._is_at[1] + membership._ANEW_S > clock[0] + 10.0:  # it believes most just then
+        while (
+            clock[0] < 6000.0 or taken._next_base[1] + membership._REBASE_S > clock[0] + 10.0
+        ):  # it believes most just then
             clock[0] += 10.0
             await go_to(other, int(clock[0]))
             if clock[0] % 100.0 == 0:  # it reads more rarely, and so reckons from an earlier round
                 await go_to(taken, int(clock[0]))
-        ahead = taken.furthest - int(clock[0])
+        ahead = taken.max_round - int(clock[0])
         for _ in range(150):
             clock[0] += 10.0
             await go_to(taken, int(clock[0]) + ahead)

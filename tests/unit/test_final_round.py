@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.gossip.engine import GossipEngine, Patience, _Pending
+from ray_gossip.gossip.engine import AllReduceWait, GossipEngine, _Pending
 from ray_gossip.gossip.final_round import Leaving
 from ray_gossip.gossip.identity import Place, SwarmSettings
 from ray_gossip.gossip.network import interrupted
@@ -88,12 +88,12 @@ class Reducing(Network):
 @pytest.mark.parametrize("is_told_to_stop", [True, False])
 def test_local_steps_wait_for_an_all_reduce_unless_the_peer_is_to_stop(is_told_to_stop):
     network = Reducing()
-    patience = Patience(network)
-    patience.took(60.0 if is_told_to_stop else 0.5)  # twice as long is waited for
+    patience = AllReduceWait(network)
+    patience.record(60.0 if is_told_to_stop else 0.5)  # twice as long is waited for
     engine = SimpleNamespace(
         gossip=GossipConfig(steps=20),
         network=network,
-        _patience=patience,
+        _allreduce_wait=patience,
         _position=float,
         pace=SimpleNamespace(is_due=lambda _: True),
     )

@@ -11,9 +11,9 @@ from hivemind.proto.averaging_pb2 import JoinRequest
 from ray_gossip.causes import Cause, Code
 from ray_gossip.errors import ConfigError
 from ray_gossip.gossip.members import View
-from ray_gossip.gossip.messages import Arriving, to_wire
+from ray_gossip.gossip.messages import MeetRequest, to_wire
 from ray_gossip.gossip.round_types import Stage
-from ray_gossip.gossip.tokens import Rates, Refused, Secret, Tokens
+from ray_gossip.gossip.tokens import RateLimiter, Refused, Secret, Tokens
 from ray_gossip.hive import patches
 from ray_gossip.hive.auth import ClosedClient
 from tests.unit.dictionary_dht import member
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.timeout(30)
 
 def come(host, guest, round, group):
     """A guest opens a meeting that lasts: one who is expected there does not come."""
-    said = Arriving((False, round, 0), tuple(group), Cause(Code.NOT_FINITE), -1, 0.0, 600.0)
+    said = MeetRequest((False, round, 0), tuple(group), Cause(Code.NOT_FINITE), -1, 0.0, 600.0)
     return asyncio.create_task(host.answer_meet(JoinRequest(gather=to_wire(said)), guest))
 
 
@@ -80,7 +80,7 @@ async def test_a_message_that_does_not_end_is_not_waited_for(monkeypatch):
 
 
 def test_long_requests_and_long_answers_count_as_several():
-    rates = Rates(at_once=10, per_s=1.0, clock=lambda: 0.0)
+    rates = RateLimiter(burst=10, per_s=1.0, clock=lambda: 0.0)
     for _ in range(5):
         rates.admit(b"one", 32 * 1024)
     with pytest.raises(Refused, match="more than"):
@@ -137,19 +137,19 @@ def data_view(*digests):
     return View(tuple(member(f"P{number}", number + 1, data=digest) for number, digest in enumerate(digests)))
 
 
-def checked(digests, *, all_of_them):
+def checked(digests, *, unanimous):
     peer = entry(ScriptedNetwork())
     peer._data = "mine"
-    peer._check_data(data_view(*digests), all_of_them=all_of_them)
+    peer._check_data(data_view(*digests), unanimous=unanimous)
     return [notice.text for notice in peer._network.notices]
 
 
 def test_a_joining_peer_believes_most_of_those_that_are_there_about_the_samples():
-    assert checked(["mine", "mine", ""], all_of_them=True) == checked(["mine", "mine"], all_of_them=False) == []
-    (notice,) = checked(["mine", "lie", "mine"], all_of_them=False)
+    assert checked(["mine", "mine", ""], unanimous=True) == checked(["mine", "mine"], unanimous=False) == []
+    (notice,) = checked(["mine", "lie", "mine"], unanimous=False)
     assert notice.startswith("peer-02 has other samples")
     for digests in (["mine", "lie"], ["lie"], ["lie", "lie", "mine"]):
         with pytest.raises(ConfigError, match="other samples"):
-            checked(digests, all_of_them=False)
+            checked(digests, unanimous=False)
     with pytest.raises(ConfigError, match="other samples"):
-        checked(["mine", "lie", "mine"], all_of_them=True)
+        checked(["mine", "lie", "mine"], unanimous=True)

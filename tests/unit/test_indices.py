@@ -9,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.members import MOST_INDEX
+from ray_gossip.gossip.members import MAX_PEER_INDEX
 from ray_gossip.hive import indices
-from ray_gossip.hive.indices import choose_index, next_index, refuge
+from ray_gossip.hive.indices import choose_index, next_index, reserved_index
 
 
 def name(peer):
@@ -69,14 +69,14 @@ def test_one_that_copies_every_claim_keeps_nobody_out(peers, first):
         for peer in honest
     ]
     assert len(set(ended)) == len(honest)
-    assert ended == [refuge(peer) for peer in honest]
-    assert max(ended) <= MOST_INDEX
+    assert ended == [reserved_index(peer) for peer in honest]
+    assert max(ended) <= MAX_PEER_INDEX
 
 
 def test_nobody_waits_longer_for_an_index_than_asked(monkeypatch):
     """Another one has the same refuge, and goes before this one."""
     monkeypatch.setattr(indices, "_SETTLE_S", 0.01)
-    monkeypatch.setattr(indices, "refuge", lambda _: MOST_INDEX)
+    monkeypatch.setattr(indices, "refuge", lambda _: MAX_PEER_INDEX)
     claimed = {}
     deadline = time.monotonic() + 0.2
     with pytest.raises(SwarmError, match=r"no peer index was free within 0\.2 s"):
@@ -90,7 +90,7 @@ def test_nobody_waits_longer_for_an_index_than_asked(monkeypatch):
 
 
 def test_whoever_claims_the_last_index_of_all_leaves_room_for_others():
-    ended = claim_all([1, 2, 3], {8: 4, 9: MOST_INDEX - 1}, first=4)
+    ended = claim_all([1, 2, 3], {8: 4, 9: MAX_PEER_INDEX - 1}, first=4)
     assert sorted(ended.values()) == [5, 6, 7]
     assert next_index([4, 5, 900, 2000], first=4) == 901
 

@@ -41,7 +41,7 @@ def entry(network):
 
 def test_a_question_that_its_dead_network_side_left_open_is_asked_again():
     running = View((member("A", 1, round=4),))
-    assert entry(ScriptedNetwork(Interrupted("it died"), running)).state_of_one_that_has_not_begun() is None
+    assert entry(ScriptedNetwork(Interrupted("it died"), running)).load_state_before_start() is None
 
 
 class Models:
@@ -86,7 +86,7 @@ def test_a_founder_whose_first_has_died_begins_with_the_model_of_the_next(others
 def test_a_peer_that_comes_in_waits_for_its_network_side_for_start_s(answers, error):
     started = time.monotonic()
     with pytest.raises(SwarmError, match=error):
-        entry(ScriptedNetwork(*answers)).state_of_one_that_has_not_begun()
+        entry(ScriptedNetwork(*answers)).load_state_before_start()
     assert START_S <= time.monotonic() - started < START_S + 5.0
 
 
@@ -122,7 +122,7 @@ def test_a_restored_peer_forgets_the_state_of_its_optimizer(gives_memory):
     restored = entry(ScriptedNetwork(View((member("B", 1),)), given, "begun anew"))
     values, kept = torch.empty(sick.averaged.size), torch.empty(0)
     restored._snapshot = Snapshot(values, kept=lambda: kept, usual_step_s=lambda: 0.0)
-    restored._snapshot.of(sick)
+    restored._snapshot.attach(sick)
     assert restored.restore() == "peer-01"
     assert torch.equal(state_of(sick), state_of(donor))
     found = memory_of(sick.optimizer)
@@ -138,7 +138,7 @@ def test_a_restored_peer_forgets_the_state_of_its_optimizer(gives_memory):
 def test_a_peer_that_stopped_long_before_the_others_says_so(others_step, others_round, is_told):
     own = member("A", 0, round=9, local_step=100, is_done=True)
     ending = entry(ScriptedNetwork(View((own, member("B", 1, round=others_round, local_step=others_step)))))
-    ending.look_back(100)
+    ending.warn_if_stopped_early(100)
     assert any("1000" in notice.text for notice in ending._network.notices) == is_told
 
 

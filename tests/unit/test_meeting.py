@@ -140,13 +140,13 @@ async def test_a_member_that_comes_while_it_is_asked_for_is_present():
 @simulated
 async def test_an_excused_member_is_not_waited_for():
     meeting = Meeting(GROUP, coming, NEVER)
-    tasks = [asyncio.create_task(meeting.attend(name, Arrival(anchor=ord(name), wait_s=NEVER))) for name in "AB"]
-    excused = await meeting.attend("C", Arrival(excuse=DISK_FULL, anchor=11, wait_s=NEVER))
+    tasks = [asyncio.create_task(meeting.attend(name, Arrival(reference_id=ord(name), wait_s=NEVER))) for name in "AB"]
+    excused = await meeting.attend("C", Arrival(excuse=DISK_FULL, reference_id=11, wait_s=NEVER))
     assert meeting.age_s < PROBE_S
     for gathering in (excused, *await asyncio.gather(*tasks)):
         assert sorted(gathering.present) == ["A", "B"]
         assert gathering.absent == {"C": DISK_FULL}
-        assert gathering.anchors == {ord("A"), ord("B")}
+        assert gathering.reference_ids == {ord("A"), ord("B")}
 
 
 @simulated

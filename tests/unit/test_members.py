@@ -61,10 +61,10 @@ def test_a_member_that_claims_an_impossible_round_is_left_out(key):
     own, other = member("A", 0, round=70), member("B", 1, round=71)
     for ahead in (101, 2**40, 2**53 - 1):
         liars = [member(f"liar{i}", 10 + i, **{key: ahead}) for i in range(9)]  # one peer declares as many as it likes
-        view = view_of([(each, 9.0) for each in (own, other, *liars)], own, furthest=100)
+        view = view_of([(each, 9.0) for each in (own, other, *liars)], own, max_round=100)
         assert view.members == (own, other)
-    assert len(view_of([(member("C", 2, **{key: 100}), 9.0)], own, furthest=100).members) == 2
-    assert view_of([(member("C", 2, **{key: 2**53 - 1}), 9.0)], own, furthest=2**60).members == (own,)
+    assert len(view_of([(member("C", 2, **{key: 100}), 9.0)], own, max_round=100).members) == 2
+    assert view_of([(member("C", 2, **{key: 2**53 - 1}), 9.0)], own, max_round=2**60).members == (own,)
 
 
 def test_where_no_driver_starts_replacements_nobody_is_one():

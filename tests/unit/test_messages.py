@@ -19,18 +19,18 @@ from ray_gossip.gossip.external_peers import ExternalRecords, pack, pack_all, un
 from ray_gossip.gossip.identity import SwarmSettings
 from ray_gossip.gossip.members import Member
 from ray_gossip.gossip.messages import (
-    Answering,
-    Arriving,
-    Asking,
-    Described,
-    Gathered,
     Malformed,
-    Offered,
+    MeetReply,
+    MeetRequest,
+    ProbeReply,
+    ProbeRequest,
+    TensorInfo,
+    TransferHeader,
     from_wire,
     plain,
     to_wire,
 )
-from ray_gossip.gossip.snapshot import Damaged
+from ray_gossip.gossip.snapshot import BadTransfer
 from ray_gossip.hive import indices, swarm_settings
 from ray_gossip.hive.membership import declarations
 from ray_gossip.hive.state_transfer import receive
@@ -39,11 +39,11 @@ from ray_gossip.records import KINDS, Notice, RoundReport
 PROTOCOL = SwarmSettings.protocol
 STAGE = (False, 7, 0)
 MESSAGES = [
-    Arriving(STAGE, ("A", "B"), Cause(Code.NOT_FINITE), 2**55, 0.0, 1.5),
-    Gathered(("A", "B"), {"C": Cause(Code.BUSY, "5")}, (-1, 5), 6, ""),
-    Asking(STAGE, True),
-    Answering(Cause(Code.AHEAD), 9, False),
-    Offered(3, True, "abc", 100, (Described("mask", "float32", (3, 4)),), (), "id", 7),
+    MeetRequest(STAGE, ("A", "B"), Cause(Code.NOT_FINITE), 2**55, 0.0, 1.5),
+    MeetReply(("A", "B"), {"C": Cause(Code.BUSY, "5")}, (-1, 5), 6, ""),
+    ProbeRequest(STAGE, True),
+    ProbeReply(Cause(Code.AHEAD), 9, False),
+    TransferHeader(3, True, "abc", 100, (TensorInfo("mask", "float32", (3, 4)),), (), "id", 7),
 ]
 LEAVES = st.one_of(
     st.none(),
@@ -57,7 +57,7 @@ ANYTHING = st.recursive(
     LEAVES, lambda each: st.lists(each, max_size=6) | st.dictionaries(st.text(max_size=5), each, max_size=4)
 )
 WIRE = st.one_of(st.binary(max_size=300), ANYTHING.map(msgpack.packb))
-FORMS = st.sampled_from([Arriving, Gathered, Asking, Answering, Offered])
+FORMS = st.sampled_from([MeetRequest, MeetReply, ProbeRequest, ProbeReply, TransferHeader])
 
 
 def altered(message):
@@ -90,7 +90,7 @@ def test_what_is_no_message_is_malformed(form, wire):
         MESSAGES[0]._replace(excuse=("no such code", "", None)),
         MESSAGES[0]._replace(stage=(0, 7, 0)),
         MESSAGES[1]._replace(ahead=2**63),
-        MESSAGES[4]._replace(rest=(Described("mask", "float32", (-3,)),)),
+        MESSAGES[4]._replace(rest=(TensorInfo("mask", "float32", (-3,)),)),
     ],
 )
 def test_values_out_of_bounds_are_malformed(message):
@@ -199,12 +199,12 @@ async def messages_of(*sent):
 
 @given(WIRE | altered(MESSAGES[4]))
 def test_what_is_no_model_is_damaged_or_another(wire):
-    with contextlib.suppress(Damaged, SwarmError, EOFError):
+    with contextlib.suppress(BadTransfer, SwarmError, EOFError):
         asyncio.run(receive(messages_of(wire), size=100, layout="abc", takes_old=True))
 
 
-@pytest.mark.parametrize("described", [Described("mask", "load", ()), Described("mask", "float32", (2**40,))])
+@pytest.mark.parametrize("described", [TensorInfo("mask", "load", ()), TensorInfo("mask", "float32", (2**40,))])
 def test_a_model_that_cannot_be_held_is_not_begun(described):
     offered = MESSAGES[4]._replace(rest=(described,))
-    with pytest.raises(Damaged):
+    with pytest.raises(BadTransfer):
         asyncio.run(receive(messages_of(to_wire(offered)), size=100, layout="abc"))

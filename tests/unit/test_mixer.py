@@ -10,7 +10,7 @@ import torch
 from ray_gossip.config import GossipConfig
 from ray_gossip.gossip.shared_memory import num_kept
 from ray_gossip.hive.compression import CODECS
-from ray_gossip.hive.mixer import NO_ANCHOR, Mixer, anchor_id
+from ray_gossip.hive.mixer import NO_REFERENCE, Mixer, reference_id
 
 NUM_PARAMETERS, NUM_OTHERS = 1000, 8
 START = torch.linspace(-5, 5, NUM_PARAMETERS + NUM_OTHERS)
@@ -24,7 +24,7 @@ def mixer(start=START, *, is_founder=True, **gossip):
 
 
 def sent_by(made, state=STATE, *, exact=False):
-    return made.outgoing(state, exact=exact, anchors=frozenset({made.anchor_id}))
+    return made.outgoing(state, exact=exact, reference_ids=frozenset({made.reference_id}))
 
 
 def through(codec, values):
@@ -65,7 +65,7 @@ def test_a_parameter_that_a_codec_would_clip_is_refused_and_a_statistic_is_not(c
 def test_the_outer_step_begins_anew_at_a_new_anchor():
     """A founder that took over another's model, or an exact round: nobody moves for where it stood before."""
     made = mixer(outer="nesterov")
-    made.set_anchor(STATE)
+    made.set_reference(STATE)
     still = changed(made, STATE, torch.zeros_like(STATE))
     assert not still.any()
 
@@ -97,11 +97,11 @@ def test_identical_peers_that_average_in_eight_bits_hardly_move():
         assert (end - state).abs().max() < 0.01 * 0.3
 
 
-@pytest.mark.parametrize("anchors", [{7}, {NO_ANCHOR}, {7, 0}])
-def test_without_a_common_anchor_eight_bits_are_never_on_parameters(anchors):
+@pytest.mark.parametrize("reference_ids", [{7}, {NO_REFERENCE}, {7, 0}])
+def test_without_a_common_anchor_eight_bits_are_never_on_parameters(reference_ids):
     made = mixer(compression="int8")
-    for given in (anchors, {*anchors, made.anchor_id}):
-        (sent, codec), _ = made.outgoing(STATE, exact=False, anchors=frozenset(given))
+    for given in (reference_ids, {*reference_ids, made.reference_id}):
+        (sent, codec), _ = made.outgoing(STATE, exact=False, reference_ids=frozenset(given))
         assert np.array_equal(sent, STATE[:NUM_PARAMETERS])
         assert codec is CODECS["fp16"]
 
@@ -112,7 +112,7 @@ def test_pieces_travel_as_the_whole_does(compression, cuts):
     made = mixer(compression=compression)
     whole = sent_by(made)
     pieces = [
-        made.outgoing(STATE[begin:end], exact=False, anchors=frozenset({made.anchor_id}), begin=begin)
+        made.outgoing(STATE[begin:end], exact=False, reference_ids=frozenset({made.reference_id}), begin=begin)
         for begin, end in itertools.pairwise(cuts)
     ]
     assert np.array_equal(
@@ -146,11 +146,11 @@ def test_peers_share_an_anchor_if_their_states_differ_by_rounding_only():
         mean = torch.stack(peers).mean(0)
         ends = [peer + (mean - peer) for peer in peers]
         assert not ends[0].equal(ends[1])
-        ids = set(map(anchor_id, ends))
+        ids = set(map(reference_id, ends))
         shared += len(ids) == 1
         distinct.add(min(ids))
         away = mean + 1e-3 * torch.randn(2000, generator=generator)
-        assert anchor_id(away) not in ids
+        assert reference_id(away) not in ids
     assert shared >= 98
     assert len(distinct) == 100
 
@@ -159,9 +159,9 @@ def test_an_exact_round_loses_nothing_and_becomes_the_next_anchor():
     mixing = mixer(compression="int8")
     ((sent, codec),) = sent_by(mixing, exact=True)
     assert torch.equal(through(codec, sent), STATE)
-    before = mixing.anchor_id
-    mixing.set_anchor(STATE)
-    assert mixing.anchor_id != before
+    before = mixing.reference_id
+    mixing.set_reference(STATE)
+    assert mixing.reference_id != before
     (later, _), _ = sent_by(mixing, STATE + 1)
     np.testing.assert_allclose(later, 1.0, rtol=1e-5)
 
@@ -179,7 +179,7 @@ def test_one_that_is_started_again_goes_on_with_what_was_kept(compression, outer
     assert torch.isfinite(kept).all() or not is_founder  # there may be no anchor yet
     second = mixer(torch.zeros_like(START), is_founder=False, **gossip.model_dump())
     second.restore(kept)
-    assert second.anchor_id == first.anchor_id
+    assert second.reference_id == first.reference_id
     for (sent, codec), (again, same_codec) in zip(sent_by(first), sent_by(second), strict=True):
         assert np.array_equal(sent, again)
         assert codec is same_codec

@@ -22,7 +22,7 @@ def beginnings(gossip, num_rounds):
     for _ in range(num_rounds):
         position += pace.interval(pace.round)
         assert pace.is_due(position)
-        pace.end(pace.begin(position, called=-1), stretch=1, position=position)
+        pace.end(pace.begin(position, called=-1), interval_multiplier=1, position=position)
         found.append(position)
     return found
 
@@ -43,7 +43,7 @@ def test_when_rounds_are_due(gossip, positions):
 @pytest.mark.parametrize(
     ("round", "ended", "due", "next_round"),
     [
-        (0, {"position": 10, "stretch": 4}, 50, 1),
+        (0, {"position": 10, "interval_multiplier": 4}, 50, 1),
         (5, {"position": 17}, 27, 6),  # it began meanwhile
         (1, {"position": 12, "is_early": True}, 32, 2),  # the others have not begun it
     ],
@@ -51,7 +51,7 @@ def test_when_rounds_are_due(gossip, positions):
 def test_when_the_next_round_is_due(round, ended, due, next_round):
     pace = Pace(GossipConfig(steps=10), position=0.0)
     assert pace.begin(10, called=-1) == 0
-    pace.end(round, **({"stretch": 1} | ended))
+    pace.end(round, **({"interval_multiplier": 1} | ended))
     assert not pace.is_due(due - 1)
     assert pace.is_due(due)
     assert pace.begin(due, called=-1) == next_round
@@ -71,10 +71,10 @@ def test_a_swarm_that_goes_on_counts_the_rounds_before_as_done(steps, warmup_rou
 def test_a_peer_waits_as_long_as_its_interval_and_not_much_less_than_a_call_takes():
     pace = Pace(GossipConfig(steps=10), position=0.0)
     for step_s in (0.5, 0.5, 9.0, 0.5):  # one evaluation does not count
-        pace.took(step_s)
+        pace.record(step_s)
     assert pace.wait_s == 5.0
     for _ in range(16):
-        pace.took(0.01)
+        pace.record(0.01)
     assert pace.wait_s == MIN_WAIT_S
 
 

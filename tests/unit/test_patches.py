@@ -17,7 +17,7 @@ from hivemind.proto import averaging_pb2, dht_pb2, p2pd_pb2
 from hivemind.utils import get_dht_time, timed_storage
 
 from ray_gossip.hive import patches
-from ray_gossip.hive.patches import EndsItsRounds
+from ray_gossip.hive.patches import CleanShutdown
 from tests.unit.simulated_swarm import asynchronous
 
 
@@ -90,7 +90,7 @@ class Met:
         self._running_groups, self._pending_groups_registered = {}, asyncio.Event()
 
 
-class MendedMet(EndsItsRounds, Met):
+class MendedMet(CleanShutdown, Met):
     pass
 
 
@@ -195,7 +195,7 @@ async def test_an_answer_that_names_too_many_nodes_is_cut():
         return dht_pb2.FindResponse(results=[many])
 
     asking = SimpleNamespace(rpc_semaphore=asyncio.Semaphore(), wait_timeout=3.0, node_info=dht_pb2.NodeInfo())
-    asking.get_stub = lambda peer: patches._Asks(SimpleNamespace(rpc_find=rpc_find), 20)
+    asking.get_stub = lambda peer: patches._LimitedStub(SimpleNamespace(rpc_find=rpc_find), 20)
     assert await DHTProtocol.call_find(asking, PeerID(b"other"), [key]) == {key: (None, dict(names[:20]))}
 
 

@@ -43,7 +43,7 @@ class Peers:
     async def come(self, name, stage, group, *, after_s=0.0, within_s=1.0):
         await asyncio.sleep(after_s)
         self.at[name] = stage
-        return await self.checks[name].all_ready(stage, group, anchor=7, within_s=within_s)
+        return await self.checks[name].all_ready(stage, group, reference_id=7, within_s=within_s)
 
 
 @simulated
@@ -56,7 +56,7 @@ async def test_all_that_are_ready_see_the_same_group_again_and_again():
         found = await asyncio.gather(*comings)
         assert all(each == found[0] for each in found)
         assert sorted(found[0].present) == [*"ABCD"]
-        assert found[0].anchors == {7}
+        assert found[0].reference_ids == {7}
         orders.add(found[0].present)
     assert len(orders) > 10, "the part that each reduces changes"
 

@@ -50,7 +50,7 @@ class Network:
             stub=lambda other: Stub(self, name, other),
             others=list,
             on_call=lambda _: None,
-            furthest=lambda: 100,
+            max_round=lambda: 100,
         )
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from ray_gossip.config import GossipConfig, parse
 from ray_gossip.config.gossip import OUTVOTED
 from ray_gossip.errors import ConfigError
-from ray_gossip.gossip.robust import REACH, robust_mean
+from ray_gossip.gossip.robust import CLIP_RADIUS, robust_mean
 from ray_gossip.hive.rounds import Rounds
 from ray_gossip.mixing.schedule import groups
 
@@ -52,7 +52,7 @@ def test_one_liar_moves_the_mean_by_no_more_than_honest_peers_are_apart(rule, gr
         assert (found <= high + slack).all()
     # the centre is between the honest ones, in each element; from there it is clipped to REACH times the usual distance
     apart = torch.linalg.vector_norm(width)
-    assert torch.linalg.vector_norm(found - honest.mean(dim=0)) <= (1 + REACH) * apart + slack * len(width)
+    assert torch.linalg.vector_norm(found - honest.mean(dim=0)) <= (1 + CLIP_RADIUS) * apart + slack * len(width)
 
 
 @pytest.mark.parametrize("rule", RULES)
@@ -75,7 +75,7 @@ def test_where_nobody_is_far_clipping_is_the_plain_mean(num_peers, seed):
     parts = torch.randn(num_peers, 2000, generator=torch.Generator().manual_seed(seed))
     found = robust_mean("clip", parts)
     assert torch.equal(found.values, parts.mean(dim=0))
-    assert found.far == ()
+    assert found.outliers == ()
 
 
 @pytest.mark.parametrize("rule", RULES)
@@ -83,7 +83,7 @@ def test_who_is_far_is_named(rule):
     parts = torch.randn(5, 2000, generator=torch.Generator().manual_seed(0))
     parts[1] *= 100
     parts[3, 7] = math.nan
-    assert robust_mean(rule, parts).far == (1, 3)
+    assert robust_mean(rule, parts).outliers == (1, 3)
 
 
 @pytest.mark.parametrize("rule", RULES)
@@ -93,7 +93,7 @@ def test_peers_that_are_all_alike_stay_where_they_are(rule):
     parts[2] = 5.0
     found = robust_mean(rule, parts)
     assert torch.equal(found.values, torch.ones(10))
-    assert found.far == (2,)
+    assert found.outliers == (2,)
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ import pytest
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import UserError
 from ray_gossip.gossip.tokens import PEER_FOLDERS, Secret
-from ray_gossip.secret_file import TEXT, forget, given_for, keep, keep_for_neighbours
+from ray_gossip.secret_file import TEXT, forget, given_for, keep, share_with_local_peers
 
 
 @pytest.fixture
@@ -60,8 +60,8 @@ def test_a_peer_finds_it_by_the_address_of_another_of_its_user_on_its_machine(mo
         before, folder = (
             Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=PEER_FOLDERS, dir="/tmp"))) for _ in range(2)
         )
-        keep_for_neighbours(secret, folder=folder, peer_id="b")
-        keep_for_neighbours(Secret.new(), folder=before, peer_id="b")  # by the same peer, in an earlier swarm
+        share_with_local_peers(secret, folder=folder, peer_id="b")
+        share_with_local_peers(Secret.new(), folder=before, peer_id="b")  # by the same peer, in an earlier swarm
         os.utime(before / "b.secret", (0, 0))
         assert given_for(SwarmConfig(), None, initial_peers=[stranger, neighbour]) == secret
         assert given_for(SwarmConfig(), None, initial_peers=[stranger]) is None

@@ -9,7 +9,7 @@ from torch import nn
 
 from ray_gossip import usage
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.snapshot import Damaged, Snapshot
+from ray_gossip.gossip.snapshot import BadTransfer, Snapshot
 from ray_gossip.hive.state_transfer import receive
 from ray_gossip.loop.loop_peer import LoopState
 from ray_gossip.tensor_memory import is_finite
@@ -27,14 +27,14 @@ def model():
 def snapshot_of(own):
     averaged, kept = ModelState(own), torch.empty(0)
     snapshot = Snapshot(torch.empty(averaged.size), kept=lambda: kept, usual_step_s=lambda: 30.0)
-    snapshot.of(LoopState(own, averaged))
+    snapshot.attach(LoopState(own, averaged))
     return snapshot
 
 
 def given_by(snapshot):
     """To a joining peer that asks while the peer trains."""
     with ThreadPoolExecutor(1) as pool:
-        asked = pool.submit(snapshot.hand_over)
+        asked = pool.submit(snapshot.copy_for_transfer)
         while not asked.done():
             snapshot.share(7, within_s=0.1)
         return asked.result()
@@ -61,7 +61,7 @@ def test_a_donor_without_memory_for_its_frozen_base_serves_peers_that_have_it(mo
         assert same.take_over(arrived) == []
     arrived = received(whole, another)
     assert another.take_over(arrived) == ["0.weight"]
-    with pytest.raises(Damaged, match="no memory left"):
+    with pytest.raises(BadTransfer, match="no memory left"):
         received(without, snapshot_of(model()))
 
 

@@ -15,8 +15,8 @@ import torch
 from hivemind.proto import averaging_pb2
 
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.messages import Described, Offered, to_wire
-from ray_gossip.gossip.snapshot import Damaged, Sharing, StateTransfer, digest_of
+from ray_gossip.gossip.messages import TensorInfo, TransferHeader, to_wire
+from ray_gossip.gossip.snapshot import BadTransfer, Sharing, StateTransfer, digest_of
 from ray_gossip.hive import state_transfer as transfer
 from ray_gossip.hive.state_transfer import fetch, receive, send
 
@@ -91,7 +91,7 @@ def test_what_was_changed_on_its_way_is_not_taken_over() -> None:
         for message in messages:
             yield message
 
-    with pytest.raises(Damaged, match="is not what it sent"):
+    with pytest.raises(BadTransfer, match="is not what it sent"):
         asyncio.run(receive(changed(), size=100, layout="abc"))
 
 
@@ -264,10 +264,10 @@ def test_a_donor_of_another_model_is_passed_over_unless_all_are_of_another() -> 
 
 def test_tensors_that_are_no_plain_numbers_are_refused() -> None:
     for dtype in ("quint8", "qint32", "Tensor", "nothing"):
-        head = Offered(1, True, "", 1, (Described("x", dtype, (3,)),), (), "", 0)
+        head = TransferHeader(1, True, "", 1, (TensorInfo("x", dtype, (3,)),), (), "", 0)
 
-        async def offered(head: Offered = head) -> AsyncIterator[averaging_pb2.DownloadData]:
+        async def offered(head: TransferHeader = head) -> AsyncIterator[averaging_pb2.DownloadData]:
             yield averaging_pb2.DownloadData(metadata=to_wire(head))
 
-        with pytest.raises(Damaged, match="types that torch does not know"):
+        with pytest.raises(BadTransfer, match="types that torch does not know"):
             asyncio.run(receive(offered(), size=1, layout=""))

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ray_gossip.errors import UserError
-from ray_gossip.gossip.tokens import TOKEN_BYTES, WINDOW_S, Rates, Refused, Secret, Tokens
+from ray_gossip.gossip.tokens import TOKEN_BYTES, WINDOW_S, RateLimiter, Refused, Secret, Tokens
 from ray_gossip.hive.auth import ClosedClient, refusals, require_tokens
 
 SECRET, OTHER = Secret(bytes(32)), Secret(bytes(31) + b"\x01")
@@ -64,7 +64,7 @@ def test_a_token_is_of_its_time(late_s):
 @given(st.lists(st.tuples(st.integers(0, 400), st.sampled_from([b"one", b"other"])), max_size=200))
 def test_nobody_asks_more_often_than_allowed_and_nobody_for_another(asked):
     clock = Clock()
-    rates = Rates(at_once=5, per_s=2.0, clock=clock)
+    rates = RateLimiter(burst=5, per_s=2.0, clock=clock)
     let_in = {b"one": [], b"other": []}
     for pause_ms, caller in asked:
         clock.now += pause_ms / 1000
