@@ -1,4 +1,4 @@
-"""Sidecars that a test has changed."""
+"""Network processes whose code a test has patched."""
 
 from __future__ import annotations
 
@@ -13,9 +13,8 @@ from ray_gossip.gossip.wire import Wire
 from ray_gossip.hive import process
 
 
-def fork_sidecars(change: Callable[[], None]) -> None:
-    """From now on, sidecars of this process are forked here, not in the fork server, and begin with a change of their
-    own code."""
+def patch_network_processes(change: Callable[[], None]) -> None:
+    """Makes this process fork its network processes itself, and apply `change` in each before it serves."""
 
     def connect() -> tuple[Wire, int, str | None]:
         ours, theirs = socket.socketpair()
@@ -34,12 +33,12 @@ def fork_sidecars(change: Callable[[], None]) -> None:
 
 
 def fail_in(*commands: str, by: Callable[[], None]) -> None:
-    """From now on, each sidecar of this process fails in one of these commands, in this order; then none does."""
+    """Makes the next network processes fail, each in the next of these commands. Later ones work."""
     left = iter(commands)
 
     def connect() -> tuple[Wire, int, str | None]:
         command = next(left, None)
-        fork_sidecars(lambda: _change(command, by) if command else None)
+        patch_network_processes(lambda: _change(command, by) if command else None)
         begun = network._connect()
         network._connect = connect
         return begun

@@ -20,8 +20,10 @@ def fork_server() -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def server_of_peers() -> None:
-    """The process from which peers are forked has imported the tests, too, and what the first optimizer of a user's own
-    loop imports: 1.4 s and 2 s for each peer else."""
+    """Preloads the tests, and the imports of the first optimizer, into the process that forks peers.
+
+    That saves 1.4 s and 2 s per peer.
+    """
     modules = sorted(f"{__package__}.{path.stem}" for path in Path(__file__).parent.glob("[st]*.py"))
     multiprocessing.get_context("forkserver").set_forkserver_preload(["ray_gossip.testing", "torch._dynamo", *modules])
     forkserver.ensure_running()

@@ -1,4 +1,4 @@
-"""Faults that a test switches on inside a living peer's averager, at an exact part of an all-reduce."""
+"""Faults that a test can trigger in a peer's network process, at an exact part of an all-reduce."""
 
 from __future__ import annotations
 
@@ -19,28 +19,28 @@ from ray_gossip.hive import allreduce
 from ray_gossip.hive.allreduce import AllReduce
 from ray_gossip.hive.channel import Channel, Kind
 from ray_gossip.testing import GossipPeer
-from tests.swarm.changed import fork_sidecars
+from tests.swarm.changed import patch_network_processes
 
 
 class Fault(IntEnum):
     NONE = 0
     KILL_PEER = 1  # the training process and all its children
-    KILL_AVERAGER = 2  # only the process that averages
-    STOP_AVERAGER = 3  # as a process does that the kernel gives no time; ended by SIGCONT
+    KILL_AVERAGER = 2  # only the network process
+    STOP_AVERAGER = 3  # suspended until SIGCONT
     DECODER_RAISES = 4
     SENDS_ONE_NUMBER = 5  # instead of a part
-    COUNTS_DOUBLE = 6  # it gives its part another weight than agreed
+    COUNTS_DOUBLE = 6  # it sends a weight other than the agreed one
 
 
 class Moment(IntEnum):
-    """When it strikes: before a part is sent to its reducer, or before the mean of a part is answered."""
+    """When a fault occurs: before a part is sent to its reducer, or before the mean of a part is returned."""
 
     SENDING = 0
     ANSWERING = 1
 
 
 class Part(IntEnum):
-    """Which part of a stream it strikes at."""
+    """The part of the stream at which a fault occurs."""
 
     FIRST = 0
     MIDDLE = 1
@@ -51,7 +51,7 @@ class Part(IntEnum):
 
 
 class FaultPlan:
-    """Shared by a peer's processes: the training process switches, the averager obeys."""
+    """The planned fault, in shared memory. The training process sets it, and the network process executes it."""
 
     def __init__(self) -> None:
         self._shared = torch.zeros(3, dtype=torch.int64).share_memory_()  # fault, moment, part
@@ -74,12 +74,12 @@ class FaultPlan:
 
 
 class FaultyPeer(GossipPeer):
-    """A peer with a fault plan, empty at first."""
+    """A peer with a fault plan, which is empty at first."""
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
         self.plan = FaultPlan()
         peer_pid = os.getpid()
-        fork_sidecars(lambda: _install(self.plan, peer_pid))
+        patch_network_processes(lambda: _install(self.plan, peer_pid))
         super().__init__(config, peer_index, size, initial_peers)
 
     def fail_at(self, fault: Fault, moment: Moment = Moment.SENDING, part: Part = Part.FIRST) -> None:
@@ -102,12 +102,12 @@ def _install(plan: FaultPlan, peer_pid: int) -> None:
             os.kill(os.getpid(), signal.SIGKILL)
         if fault == Fault.STOP_AVERAGER:
             plan.clear()
-            # to this thread, which stops before it goes on: of a process, any thread takes it, when it gets a core
+            # Signal this thread, so that it stops right here. Any other thread would take the signal too late.
             signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
         return fault
 
     class FaultyChannel:
-        """To one groupmate, for one all-reduce."""
+        """Wraps the channel to one groupmate for one all-reduce."""
 
         def __init__(self, channel: Channel, num_parts: int, num_means: int) -> None:
             self._channel = channel

@@ -1,4 +1,4 @@
-"""What tests run on real peers: functions that travel to a peer's process, and configs for blocking rounds."""
+"""Functions that tests run in the process of a real peer, and helpers to start and disturb peers."""
 
 from __future__ import annotations
 
@@ -6,40 +6,73 @@ import contextlib
 import os
 import signal
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import psutil
 import torch
+from hivemind import DHT
 from hivemind.p2p import P2P
 
 from ray_gossip import config
 from ray_gossip.config import Config
+from ray_gossip.gossip.identity import Listen
 from ray_gossip.gossip.tokens import Secret, Tokens
+from ray_gossip.hive import guard_forks, quiet_hivemind, start_dht
 from ray_gossip.hive.auth import ClosedClient
+from ray_gossip.hive.dht import renew_locks
 from ray_gossip.records import RoundReport
 from ray_gossip.testing import GossipPeer, Peers, RemotePeer
 
 
 @dataclass(frozen=True)
 class Ended:
-    """A round as a test sees it."""
+    """The result of a round, as a test sees it."""
 
     report: RoundReport
-    unchanged: bool  # the parameters are bitwise what they were
+    unchanged: bool  # the parameters are bitwise the same as before
     seconds: float
 
 
 def blocking(num_peers: int, *overrides: str) -> Config:
-    """Rounds at every step, without overlap, so that a test counts rounds and nothing else."""
+    """Returns a config with a round at every step and no overlap, so that a test counts only rounds."""
     fixed = ("gossip.steps=1", "gossip.overlap=false", f"swarm.num_peers={num_peers}", "swarm.final_s=20")
     return config.load(overrides=[*fixed, *overrides])
 
 
+def without(peers: Sequence[RemotePeer], *indices: int) -> Peers:
+    return Peers([peer for index, peer in enumerate(peers) if index not in indices])
+
+
+def wait_until(condition: Callable[[], bool], within_s: float = 60.0) -> None:
+    deadline = time.monotonic() + within_s
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+def start_node(initial_peers: Sequence[str], listen: Listen, *, may_be_taken: bool = True) -> DHT:
+    """Starts a bare DHT node in this process."""
+    guard_forks()
+    renew_locks()  # a killed peer of another test may hold an inherited lock
+    quiet_hivemind()
+    return start_dht(initial_peers=initial_peers, listen=listen, start_s=30.0, may_be_taken=may_be_taken)
+
+
+async def start_daemon(**options: Any) -> P2P:
+    """Starts a bare libp2p daemon on 127.0.0.1, which does not search for a router."""
+    return await P2P.create(host_maddrs=["/ip4/127.0.0.1/tcp/0"], nat_port_map=False, auto_nat=False, **options)
+
+
 def let_in(p2p: P2P, secret: str) -> None:
-    """From now on this node of a test's own shows a secret: as tests have it, `os.environ[TEXT]`."""
+    """Makes a bare daemon send tokens for this secret. The swarms of the tests use `os.environ[TEXT]`."""
     p2p._client = ClosedClient(p2p._client, Tokens(Secret.parse(secret), own=p2p.peer_id.to_bytes()))
+
+
+def notices(peer: GossipPeer) -> list[str]:
+    return [notice.text for notice in peer.engine.notices]
 
 
 def values_of(seed: int, size: int) -> torch.Tensor:
@@ -47,12 +80,12 @@ def values_of(seed: int, size: int) -> torch.Tensor:
 
 
 def fill(peer: GossipPeer, seed: int) -> None:
-    """Random values that a test can make again."""
+    """Sets the peer's state to reproducible random values."""
     peer.set(values_of(seed, peer.state.values.numel()))
 
 
 def gossip(peer: GossipPeer) -> Ended:
-    """One round, and what became of the parameters."""
+    """Runs one round."""
     before, started = peer.get(), time.monotonic()
     report = peer.round()
     seconds = time.monotonic() - started
@@ -68,48 +101,43 @@ def _go_on_at(peer: GossipPeer, round: int) -> None:
 
 
 def at_one_round(peers: Peers) -> Peers:
-    """These peers, before the same round, whatever was before. Without overlap one that finds its round over ends it
-    alone."""
+    """Moves the peers to the same round. Without overlap, a peer that is behind would end its next round alone."""
     peers.all(_go_on_at, max(peers.all(next_round)))
     return peers
 
 
 def distance_from_mean(peer: GossipPeer, seeds: list[int]) -> float:
-    """The largest difference from the mean of these seeds' values."""
+    """Returns the largest difference from the mean of these seeds' values."""
     size = peer.state.values.numel()
     mean = torch.stack([values_of(seed, size) for seed in seeds]).mean(dim=0)
     return float((peer.state.values - mean).abs().max())
 
 
-def sidecar(peer: GossipPeer) -> int:
-    """The process id of the present one."""
+def network_pid(peer: GossipPeer) -> int:
+    """Returns the id of the peer's current network process."""
     return peer.network.pid
 
 
 def network_processes(peer: RemotePeer) -> list[psutil.Process]:
-    """Sidecar, DHT and libp2p daemon of a peer, in this order."""
-    present = psutil.Process(peer.call(sidecar))
+    """Returns a peer's network process, DHT process and libp2p daemon, in this order."""
+    present = psutil.Process(peer.call(network_pid))
     dht, daemon = sorted(present.children(recursive=True), key=lambda process: process.name() == "p2pd")
     return [present, dht, daemon]
 
 
 @contextlib.contextmanager
 def stopped(pids: Sequence[int]) -> Iterator[None]:
-    """These processes stand still meanwhile. On busy cores a thread may run on for a moment after the signal, and
-    answer somebody: waits until all have stopped."""
+    """Suspends these processes during the block. Waits until all threads have stopped, which can take a moment."""
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
     try:
-        deadline = time.monotonic() + 10.0
-        while not all(map(_stands_still, pids)):
-            assert time.monotonic() < deadline, "a process did not stop"
-            time.sleep(0.01)
+        wait_until(lambda: all(map(_is_stopped, pids)), 10.0)
         yield
     finally:
         for pid in pids:
             os.kill(pid, signal.SIGCONT)
 
 
-def _stands_still(pid: int) -> bool:
+def _is_stopped(pid: int) -> bool:
     states = [file.read_text().rpartition(")")[2].split()[0] for file in Path(f"/proc/{pid}/task").glob("*/stat")]
     return set(states) == {"T"}

@@ -1,4 +1,4 @@
-"""A peer that has slept does not pull the others back to where it fell asleep."""
+"""A peer that was suspended does not pull the others back to its old parameters."""
 
 from __future__ import annotations
 
@@ -9,23 +9,22 @@ import pytest
 
 from ray_gossip.gossip import absence
 from ray_gossip.testing import RemotePeer, processes_of
-from tests.swarm.changed import fork_sidecars
-from tests.swarm.swarms import stopped
+from tests.swarm.changed import patch_network_processes
+from tests.swarm.swarms import stopped, wait_until
 from tests.swarm.test_loop import Loop, multiaddrs
 
 pytestmark = pytest.mark.slow
 
-DEADLINE_S = 60.0
 MEANWHILE = [9.0] * 4
 
 
-def take_seconds_for_long() -> None:
+def shorten_absence() -> None:
     absence.LONG_S = 2.0
 
 
 class LightSleeper(Loop):
     def __init__(self, initial_peers: Sequence[str] = ()) -> None:
-        fork_sidecars(take_seconds_for_long)
+        patch_network_processes(shorten_absence)
         super().__init__(1.0, initial_peers, 1, 4, 1, None, 20.0, False)
 
 
@@ -38,15 +37,12 @@ def num_averaged(loop: Loop) -> int:
 
 
 def wait_for_rounds(loops: Sequence[RemotePeer], number: int) -> None:
-    """Until each has averaged so many more."""
+    """Waits until each loop has averaged `number` more times."""
     wanted = [loop.call(num_averaged) + number for loop in loops]
-    deadline = time.monotonic() + DEADLINE_S
-    while any(loop.call(num_averaged) < rounds for loop, rounds in zip(loops, wanted, strict=True)):
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    wait_until(lambda: all(loop.call(num_averaged) >= rounds for loop, rounds in zip(loops, wanted, strict=True)))
 
 
-def test_a_peer_that_has_slept_takes_over_the_model_of_those_that_trained_on() -> None:
+def test_a_resumed_peer_loads_the_model_of_those_that_kept_training() -> None:
     loops = [RemotePeer(LightSleeper)]
     try:
         loops[0].receive()
@@ -66,7 +62,7 @@ def test_a_peer_that_has_slept_takes_over_the_model_of_those_that_trained_on() -
                 loop.call(Loop.set, MEANWHILE[0])
             for loop in awake:
                 loop.call(Loop.steps_in_background)
-            time.sleep(2 * 2.0)  # as long as it sleeps, not for anything to happen
+            time.sleep(2 * 2.0)  # the duration of the absence
             wait_for_rounds(awake, 15)
             reached = awake[0].call(local_step)
         wait_for_rounds(loops, 3)

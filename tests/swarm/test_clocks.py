@@ -1,4 +1,4 @@
-"""Machines whose clocks differ: hivemind's DHT allows 3 s."""
+"""Clocks that differ."""
 
 from __future__ import annotations
 
@@ -6,47 +6,32 @@ import re
 import time
 from collections.abc import Sequence
 
-import hivemind
 import hivemind.dht.protocol
 import pytest
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import Listen
-from ray_gossip.hive import guard_forks, quiet_hivemind, start_dht, stop_dht
-from ray_gossip.hive.dht import renew_locks
-from ray_gossip.testing import RemotePeer
+from ray_gossip.hive import stop_dht
+from ray_gossip.testing import Peers, RemotePeer
+from tests.swarm.swarms import start_node
+from tests.swarm.test_records_of_the_dht import Node, nodes
 
 pytestmark = pytest.mark.slow
 
 
-class Node:
-    """A DHT node on a machine whose clock is so many seconds ahead."""
+class SkewedNode:
+    """Tries to join the DHT with a clock that is `ahead_s` ahead."""
 
     def __init__(self, initial_peers: Sequence[str], ahead_s: float) -> None:
-        guard_forks()
-        renew_locks()  # another test's peer may have been killed with one that all have from the same process
-        quiet_hivemind()
         hivemind.dht.protocol.get_dht_time = lambda: time.time() + ahead_s
-        self.dht: hivemind.DHT | None = None
-        self.refused = ""
+        self._error = ""
         try:
-            self.dht = start_dht(initial_peers=initial_peers, listen=Listen(), start_s=30.0)
+            stop_dht(start_node(initial_peers, Listen()))
         except SwarmError as error:
-            self.refused = str(error)
+            self._error = str(error)
 
-
-def addresses(node: Node) -> list[str]:
-    assert node.dht is not None
-    return [str(address) for address in node.dht.get_visible_maddrs()]
-
-
-def refused(node: Node) -> str:
-    return node.refused
-
-
-def stop(node: Node) -> None:
-    if node.dht is not None:
-        stop_dht(node.dht)
+    def error(self) -> str:
+        return self._error
 
 
 @pytest.mark.parametrize(
@@ -57,18 +42,8 @@ def stop(node: Node) -> None:
         (2.0, ""),
     ],
 )
-def test_a_peer_whose_clock_is_wrong_is_told_so_in_one_line(ahead_s: float, line: str) -> None:
-    founder = RemotePeer(Node, (), 0.0)
-    late: RemotePeer | None = None
-    try:
-        founder.receive()  # it is up
-        late = RemotePeer(Node, founder.call(addresses), ahead_s)
+def test_a_wrong_clock_is_reported_in_one_line(ahead_s: float, line: str) -> None:
+    with nodes(None) as (first,), Peers([RemotePeer(SkewedNode, first.call(Node.addresses), ahead_s)]) as (late,):
         late.receive()
-        answer = late.call(refused)
-        assert re.fullmatch(f".*the clock of this machine {line}" if line else "", answer), answer
-        late.call(stop)
-        founder.call(stop)
-    finally:
-        for peer in (late, founder):
-            if peer is not None:
-                peer.close()
+        error = late.call(SkewedNode.error)
+    assert re.fullmatch(f".*the clock of this machine {line}" if line else "", error), error

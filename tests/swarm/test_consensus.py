@@ -1,4 +1,4 @@
-"""Consensus control of real peers, held against their true distance."""
+"""Consensus control of real peers, compared with their true distance."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Trained = tuple[list[RoundReport], NDArray[np.float32]]
 
 
 def train(peer: GossipPeer) -> Trained:
-    """Local steps that draw each peer to where no other is drawn: its rounds, and its state after each step."""
+    """Takes local steps in a direction of this peer's own. Returns its rounds, and its state after each step."""
     generator = torch.Generator().manual_seed(peer.engine.peer_index)
     own, reports, states = torch.randn(SIZE, generator=generator), [], [torch.ones(SIZE)]
     peer.set(states[0])
@@ -39,7 +39,7 @@ def train(peer: GossipPeer) -> Trained:
 
 
 class Course:
-    """What became of a swarm on a ring, where each peer meets but one other in a round."""
+    """Trains a swarm on a ring, in which each peer meets one other per round."""
 
     def __init__(self, *settings: str) -> None:
         fixed = ("gossip.steps=2", "gossip.group_size=2", "gossip.schedule=ring")
@@ -48,7 +48,7 @@ class Course:
         self.bytes_sent = sum(report.bytes_sent for reports, _ in self.trained for report in reports)
 
     def distances(self) -> list[float]:
-        """The true ones over the parameters' norm, before each round that all have begun."""
+        """Returns the true relative distance before each round that all peers began."""
         begun: dict[int, list[NDArray[np.float32]]] = defaultdict(list)
         for reports, states in self.trained:
             for report in reports:

@@ -1,4 +1,4 @@
-"""A sidecar that dies in the final round: its peer takes part all the same, as soon as another one is there."""
+"""A network process that dies in the final round."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from ray_gossip.gossip.protocols import FinalResult
 from ray_gossip.testing import GossipPeer, start_swarm
-from tests.swarm.swarms import blocking, distance_from_mean, fill, sidecar
+from tests.swarm.swarms import blocking, distance_from_mean, fill, network_pid
 
 pytestmark = pytest.mark.slow
 
@@ -22,7 +22,7 @@ def finish(peer: GossipPeer) -> FinalResult:
 
 
 def finish_later(peer: GossipPeer) -> FinalResult:
-    """After some more local steps."""
+    """Calls `finish` after four more seconds of training."""
     ends_at = time.monotonic() + 4.0
     while time.monotonic() < ends_at:
         time.sleep(0.05)
@@ -32,10 +32,10 @@ def finish_later(peer: GossipPeer) -> FinalResult:
 
 @pytest.mark.parametrize("killed", [[0], [1], [0, 2], [1, 2]], ids=str)
 def test_peers_whose_sidecars_die_in_the_final_round_agree_with_the_others_all_the_same(killed: list[int]) -> None:
-    """The last peer comes later than the others; its sidecar may die before. The first one is the host."""
+    """The last peer arrives late, so its network process may die before the round. The first peer leads."""
     with start_swarm(blocking(NUM_PEERS, f"gossip.group_size={NUM_PEERS}", "gossip.steps=1000"), 1000) as peers:
         peers.each(fill, [1, 2, 3])
-        pids = [peers[index].call(sidecar) for index in killed]
+        pids = [peers[index].call(network_pid) for index in killed]
         for peer in peers[:-1]:
             peer.send(finish)
         peers[-1].send(finish_later)

@@ -1,4 +1,4 @@
-"""The fork server and what it forks, in moments that come once in a thousand."""
+"""Rare situations of the fork server and its children."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def code_of(pid: int) -> int:
 
 
 def forked(function: Callable[[], object]) -> int:
-    """The exit code of a child that does this; 9 if it comes back."""
+    """Returns the exit code of a child that calls `function`, or 9 if the function returns."""
     pid = os.fork()
     if pid == 0:
         try:
@@ -42,7 +42,7 @@ def forked(function: Callable[[], object]) -> int:
     return code_of(pid)
 
 
-def test_a_sidecar_ends_whose_training_process_has_died_before_it_looked_for_it() -> None:
+def test_a_network_process_ends_if_its_training_process_is_already_dead() -> None:
     gone = subprocess.Popen(["true"])
     gone.wait()
     wire: Any = SimpleNamespace(other=(gone.pid, os.getuid()))
@@ -50,8 +50,8 @@ def test_a_sidecar_ends_whose_training_process_has_died_before_it_looked_for_it(
     assert forked(lambda: NetworkServer(wire, folder=None)._watch(network)) == 0
 
 
-def test_a_sidecar_runs_where_its_training_process_may(tmp_path: Path) -> None:
-    """Under Slurm, the processes of a job may each have cores of their own."""
+def test_a_network_process_inherits_the_cpu_affinity_of_its_training_process(tmp_path: Path) -> None:
+    """Under Slurm, each task of a job may have its own cores."""
     theirs = {min(os.sched_getaffinity(0))}
 
     def serve(wire: Wire, *, folder: str | None) -> None:
@@ -72,7 +72,7 @@ def test_a_sidecar_runs_where_its_training_process_may(tmp_path: Path) -> None:
         os.close(descriptor)
 
 
-def test_a_fork_server_that_can_make_no_folder_forks_all_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_fork_server_forks_even_if_the_disk_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     def full(**_: object) -> str:
         raise OSError(28, "No space left on device")
 
@@ -89,26 +89,26 @@ def test_a_fork_server_that_can_make_no_folder_forks_all_the_same(monkeypatch: p
         os.close(descriptor)
 
 
-def test_a_fork_server_that_hangs_is_replaced_and_its_sidecars_live_on(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hung_fork_server_is_replaced_and_its_children_survive(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "address", lambda: f"\0ray_gossip.{os.getpid()}")
-    gc.collect()  # what tests before have left open
+    gc.collect()  # closes files of earlier tests
     num_open = len(list(Path("/proc/self/fd").iterdir()))
     first = client.NetworkProcess()
     parent = psutil.Process(first.pid).ppid()
     os.kill(parent, signal.SIGSTOP)
-    monkeypatch.setattr(client, "_IMPORT_S", 25.0)  # also for what the next one imports
+    monkeypatch.setattr(client, "_IMPORT_S", 25.0)  # also limits the imports of the next fork server
     second = client.NetworkProcess()
     assert psutil.Process(second.pid).ppid() != parent
     for each in (first, second):
         assert psutil.pid_exists(each.pid)
         each.end()
-        each.kill()  # once more changes nothing
+        each.kill()  # a second call does nothing
     assert len(list(Path("/proc/self/fd").iterdir())) <= num_open
 
 
-def test_a_folder_to_which_processes_still_write_while_it_is_removed_is_removed_all_the_same(tmp_path: Path) -> None:
-    """What a killed sidecar has forked ends a moment after it."""
-    folder, ends_at = tmp_path / "of a sidecar", time.monotonic() + 0.5
+def test_a_folder_is_removed_although_a_process_still_writes_to_it(tmp_path: Path) -> None:
+    """The children of a killed network process end a moment after it."""
+    folder, ends_at = tmp_path / "folder", time.monotonic() + 0.5
 
     def write() -> None:
         number = 0
@@ -130,14 +130,14 @@ def test_a_folder_to_which_processes_still_write_while_it_is_removed_is_removed_
         ends_at = time.monotonic() + 0.1
 
 
-def test_a_sidecar_whose_fork_server_was_killed_leaves_no_folder(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_network_process_leaves_no_folder_if_its_fork_server_was_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "address", lambda: f"\0ray_gossip.{os.getpid()}")
     for end in (client.NetworkProcess.end, client.NetworkProcess.kill):
-        sidecar = client.NetworkProcess()
-        assert sidecar._folder is not None
-        folder = Path(sidecar._folder)
+        process = client.NetworkProcess()
+        assert process._folder is not None
+        folder = Path(process._folder)
         assert folder.is_dir()
-        os.kill(psutil.Process(sidecar.pid).ppid(), signal.SIGKILL)
-        end(sidecar)
+        os.kill(psutil.Process(process.pid).ppid(), signal.SIGKILL)
+        end(process)
         assert not folder.exists()
-        assert not psutil.pid_exists(sidecar.pid) or psutil.Process(sidecar.pid).status() == psutil.STATUS_ZOMBIE
+        assert not psutil.pid_exists(process.pid) or psutil.Process(process.pid).status() == psutil.STATUS_ZOMBIE

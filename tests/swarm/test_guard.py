@@ -1,4 +1,4 @@
-"""A peer whose training has diverged goes on with a neighbour's model, and not for ever."""
+"""A diverged peer continues with another peer's model, a limited number of times."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from ray_gossip.testing import GossipPeer, Peers, start_swarm
-from tests.swarm.swarms import blocking, gossip, values_of
+from tests.swarm.swarms import blocking, gossip, notices, values_of
 
 SIZE = 1000
 
@@ -25,24 +25,20 @@ def diverge(peer: GossipPeer) -> None:
     peer.set(values)
 
 
-def notices(peer: GossipPeer) -> list[str]:
-    return [notice.text for notice in peer.engine.notices]
-
-
 def restored_by_loss(peer: GossipPeer) -> torch.Tensor:
     peer.engine.restore(peer.step, "its training loss is not finite")
     return peer.get()
 
 
-def test_it_takes_over_the_model_of_another_says_so_and_averages_again_but_once(swarm: Peers) -> None:
+def test_a_diverged_peer_is_restored_until_max_restores(swarm: Peers) -> None:
     swarm.each(GossipPeer.set, [values_of(0, SIZE), values_of(1, SIZE)])
     swarm[1].call(diverge)
     first, second = swarm.all(gossip)
     assert (first.report.outcome, second.report.outcome) == ("alone", "failed")
     assert torch.equal(swarm[1].call(GossipPeer.get), values_of(0, SIZE))
-    hint, told = swarm[1].call(notices)
-    assert "join(model, optimizer=optimizer)" in hint, "these peers have none that it knows"
-    assert told == (
+    hint, notice = swarm[1].call(notices)
+    assert "join(model, optimizer=optimizer)" in hint, "these peers were given no optimizer"
+    assert notice == (
         "the training has diverged: at local step 1 its parameters are not finite; it goes on with the model of "
         "peer-00, 1 of train.max_restores=1"
     )
@@ -55,7 +51,7 @@ def test_it_takes_over_the_model_of_another_says_so_and_averages_again_but_once(
 
 
 @pytest.mark.slow
-def test_where_all_have_diverged_each_ends_with_the_cause(swarm: Peers) -> None:
+def test_if_all_peers_diverge_each_fails_with_the_cause(swarm: Peers) -> None:
     swarm.all(diverge)
     for peer in swarm:
         peer.send(gossip)
@@ -66,30 +62,30 @@ def test_where_all_have_diverged_each_ends_with_the_cause(swarm: Peers) -> None:
 
 
 @pytest.mark.slow
-def test_a_loss_that_says_so_is_enough(swarm: Peers) -> None:
+def test_a_non_finite_loss_triggers_a_restore(swarm: Peers) -> None:
     swarm.each(GossipPeer.set, [values_of(0, SIZE), values_of(1, SIZE)])
     assert [ended.report.outcome for ended in swarm.all(gossip)] == ["averaged", "averaged"]
     swarm[1].call(GossipPeer.set, values_of(2, SIZE))
-    assert torch.equal(swarm[1].call(restored_by_loss), values_of(0, SIZE)), "what the other was at its last round"
+    assert torch.equal(swarm[1].call(restored_by_loss), values_of(0, SIZE)), "the donor's last snapshot"
 
 
 def restored_and_kept(peer: GossipPeer) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-    """The model with which it goes on; and what averaging keeps, before and after."""
+    """Restores the peer. Returns its model, and the averaging state before and after."""
     before = peer.engine.network.kept.clone()
     return restored_by_loss(peer), before, peer.engine.network.kept.clone()
 
 
 @pytest.mark.slow
-def test_outer_steps_begin_anew_with_the_model_that_it_takes_over() -> None:
-    """Else momentum would take it back to where it diverged. Anchors of compression are the swarm's, and stay."""
+def test_a_restore_resets_outer_momentum_and_keeps_the_reference_of_compression() -> None:
+    """Otherwise momentum would pull the peer back to where it diverged."""
     config = blocking(2, "gossip.outer=nesterov", "gossip.compression=int8")
     with start_swarm(config, SIZE) as swarm:
         swarm.each(GossipPeer.set, [values_of(0, SIZE), values_of(1, SIZE)])
         assert [ended.report.outcome for ended in swarm.all(gossip)] == ["averaged", "averaged"]
         model, before, after = swarm[1].call(restored_and_kept)
-        has_shared_anchor, (outer_anchor, velocity, shared_anchor) = after[0], after[1:].split(SIZE)
-        assert torch.equal(outer_anchor, model)
+        has_shared_reference, (outer_reference, velocity, shared_reference) = after[0], after[1:].split(SIZE)
+        assert torch.equal(outer_reference, model)
         assert before[1 + SIZE : 1 + 2 * SIZE].any()
         assert not velocity.any()
-        assert has_shared_anchor
-        assert torch.equal(shared_anchor, before[1 + 2 * SIZE :])
+        assert has_shared_reference
+        assert torch.equal(shared_reference, before[1 + 2 * SIZE :])

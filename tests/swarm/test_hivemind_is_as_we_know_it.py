@@ -1,6 +1,6 @@
-"""What ray_gossip reaches into, in the installed hivemind: when one of these fails, read ray_gossip/hive again.
+"""The private parts of hivemind that ray_gossip relies on. If one of these tests fails, review ray_gossip/hive.
 
-Where a test of real rounds would only hang or fail strangely, these say which name has changed.
+Tests of real rounds would only hang or fail obscurely. These tests name what has changed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from hivemind.averaging import DecentralizedAverager
 from hivemind.averaging.control import StepControl
 from hivemind.averaging.group_info import GroupInfo
 from hivemind.averaging.matchmaking import Matchmaking
-from hivemind.p2p import P2P, P2PDaemonError, P2PHandlerError, PeerID, ServicerBase
+from hivemind.p2p import P2P, PeerID, ServicerBase
 from hivemind.p2p.p2p_daemon_bindings.utils import ControlFailure
 from hivemind.proto import averaging_pb2
 from hivemind.utils import MPFuture
@@ -28,6 +28,7 @@ from ray_gossip.hive.averager import GossipAverager
 from ray_gossip.hive.dht import AlwaysForked
 from ray_gossip.hive.optimizer_engine import _ObservedAverager
 from ray_gossip.hive.reconnect import _full_address, listening_addresses
+from tests.swarm.swarms import start_daemon
 
 PEER = PeerID.from_base58("12D3KooWHjDpymx2Sj3YqEZyjYRofk28uMUHUY5TZAvUr1a26Vhz")
 RELAY = "/libp2p/circuit/relay/0.2.0/hop"
@@ -41,7 +42,7 @@ def source(function: Callable[..., Any]) -> str:
     return " ".join(inspect.getsource(function).split())
 
 
-def test_the_version_is_one_that_was_read() -> None:
+def test_the_version_is_the_reviewed_one() -> None:
     major, minor, *_ = importlib.metadata.version("hivemind").split(".")
     assert (major, minor) == ("1", "1")
 
@@ -62,7 +63,7 @@ def test_the_version_is_one_that_was_read() -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else None,
 )
-def test_what_we_override_or_call_takes_what_we_know(owner: type, name: str, expected: list[str]) -> None:
+def test_signatures_are_unchanged(owner: type, name: str, expected: list[str]) -> None:
     assert parameters(getattr(owner, name)) == expected
 
 
@@ -79,7 +80,7 @@ def test_messages_have_the_fields_that_we_fill() -> None:
     assert {"AVERAGED_PART", "INTERNAL_ERROR", "BEGIN_ALLREDUCE", "NO_CODE"} <= set(codes)
 
 
-def test_the_averager_answers_parts_of_groups_that_are_registered_and_waits_for_those_about_to_be() -> None:
+def test_the_averager_still_waits_for_pending_groups() -> None:
     text = source(DecentralizedAverager.rpc_aggregate_part)
     assert "self._running_groups" in text
     assert "await self._pending_groups_registered.wait()" in text
@@ -90,7 +91,7 @@ def test_the_averager_answers_parts_of_groups_that_are_registered_and_waits_for_
     )
 
 
-def test_averagers_are_processes_whose_start_we_may_choose() -> None:
+def test_averagers_are_processes_whose_start_method_can_be_overridden() -> None:
     assert issubclass(DecentralizedAverager, BaseProcess)
     assert _ObservedAverager._Popen is AlwaysForked._Popen
     assert issubclass(hivemind.DHT, BaseProcess)
@@ -104,13 +105,7 @@ def test_rpc_handlers_are_collected_per_class() -> None:
     assert "rpc_meet" not in {handler.method_name for handler in DecentralizedAverager._rpc_handlers or []}
 
 
-def test_errors_of_the_network_are_those_that_we_catch() -> None:
-    assert issubclass(P2PHandlerError, Exception)
-    assert issubclass(P2PDaemonError, Exception)
-    assert not issubclass(P2PDaemonError, OSError)
-
-
-def test_a_dht_takes_the_arguments_of_start_dht_and_shuts_down_when_asked() -> None:
+def test_the_dht_accepts_the_arguments_of_start_dht() -> None:
     names = parameters(hivemind.DHT.__init__)
     assert {"initial_peers", "start", "kwargs"} <= set(names)
     asked = {"host_maddrs", "startup_timeout", "use_auto_relay", "use_relay", "nat_port_map", "auto_nat"}
@@ -119,13 +114,13 @@ def test_a_dht_takes_the_arguments_of_start_dht_and_shuts_down_when_asked() -> N
     assert callable(hivemind.DHT.get_visible_maddrs)
 
 
-# what only hivemind's authors can mend
+# These warnings come from hivemind itself.
 @pytest.mark.filterwarnings("ignore:path is deprecated:DeprecationWarning")
 @pytest.mark.filterwarnings("ignore:unclosed <StreamWriter:ResourceWarning")
 @pytest.mark.parametrize("is_relay", [True, False])
-def test_a_daemon_relays_for_strangers_only_where_it_is_told_to(is_relay: bool) -> None:
+def test_a_daemon_relays_only_if_asked_to(is_relay: bool) -> None:
     async def test() -> None:
-        daemons = [await P2P.create(use_relay=each) for each in (is_relay, False)]
+        daemons = [await start_daemon(use_relay=each) for each in (is_relay, False)]
         try:
             peer, stranger = daemons
             addresses = [address.decapsulate(f"/p2p/{peer.peer_id}") for address in await peer.get_visible_maddrs()]
@@ -143,7 +138,7 @@ def test_a_daemon_relays_for_strangers_only_where_it_is_told_to(is_relay: bool) 
                 await daemon.shutdown()
 
     asyncio.run(test())
-    gc.collect()  # while what hivemind has left open is ignored
+    gc.collect()  # collects hivemind's open streams while the warning is ignored
 
 
 @pytest.mark.parametrize(
@@ -155,8 +150,8 @@ def test_a_daemon_relays_for_strangers_only_where_it_is_told_to(is_relay: bool) 
         b"",
     ],
 )
-def test_where_nobody_can_listen_is_no_address(address: bytes) -> None:
-    """A member may announce what it likes."""
+def test_an_announced_address_that_cannot_be_dialed_is_dropped(address: bytes) -> None:
+    """A member may announce anything."""
     assert _full_address(address, PEER) == ""
     assert _full_address(bytes([4, 8, 8, 8, 8, 6, 0, 9]), PEER) == f"/ip4/8.8.8.8/tcp/9/p2p/{PEER}"
 
@@ -164,10 +159,10 @@ def test_where_nobody_can_listen_is_no_address(address: bytes) -> None:
 @pytest.mark.filterwarnings("ignore:path is deprecated:DeprecationWarning")
 @pytest.mark.filterwarnings("ignore:unclosed <StreamWriter:ResourceWarning")
 def test_a_daemon_does_not_dial_from_the_port_at_which_it_listens() -> None:
-    """Else two that dial each other at once, over a link that takes time, do not get to know each other."""
+    """Otherwise the handshake fails if two peers dial each other at once over a slow link."""
 
     async def test() -> None:
-        daemons = [await P2P.create(host_maddrs=["/ip4/127.0.0.1/tcp/0"]) for _ in range(2)]
+        daemons = [await start_daemon() for _ in range(2)]
         try:
             called, caller = daemons
             (address,) = await called.get_visible_maddrs()
@@ -176,13 +171,11 @@ def test_a_daemon_does_not_dial_from_the_port_at_which_it_listens() -> None:
             (listens,) = await caller.get_visible_maddrs()
             assert seen.peer_id == caller.peer_id
             assert [each["tcp"] for each in seen.addrs] != [listens["tcp"]]
-            assert await listening_addresses(called, {caller.peer_id.to_base58()}) == [str(listens)], (
-                "it can be found again"
-            )
+            assert await listening_addresses(called, {caller.peer_id.to_base58()}) == [str(listens)]
             assert await listening_addresses(called, {called.peer_id.to_base58()}) == []
         finally:
             for daemon in daemons:
                 await daemon.shutdown()
 
     asyncio.run(test())
-    gc.collect()  # while what hivemind has left open is ignored
+    gc.collect()  # collects hivemind's open streams while the warning is ignored

@@ -1,4 +1,4 @@
-"""A peer is lost, stopped or broken in the middle of an all-reduce: outcome, cause, parameters, and the next round."""
+"""A peer is lost, suspended or broken in the middle of an all-reduce."""
 
 from __future__ import annotations
 
@@ -6,31 +6,27 @@ import os
 import re
 import signal
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import pytest
 
 from ray_gossip.hive.membership import MEMBER_TTL_S, REDECLARE_S
-from ray_gossip.testing import Peers, RemotePeer, start_swarm
+from ray_gossip.testing import Peers, start_swarm
 from tests.swarm.faults import Fault, FaultyPeer, Moment, Part
-from tests.swarm.swarms import Ended, at_one_round, blocking, distance_from_mean, fill, gossip
+from tests.swarm.swarms import Ended, at_one_round, blocking, distance_from_mean, fill, gossip, without
 
 pytestmark = pytest.mark.slow
 
 VICTIM = 2
-SOON_S = 10.0  # far below gossip.allreduce_s = 60: nobody waits for a time-out, on busy cores too
+SOON_S = 10.0  # far below gossip.allreduce_s = 60, even on busy cores
 SIZE = 2**21  # elements: 8 MB, so that each reducer has several parts
 TOLERANCE = 1e-5
 SLACK_S = 2.0
 
 
-def without(peers: Sequence[RemotePeer], index: int) -> Peers:
-    return Peers([peer for position, peer in enumerate(peers) if position != index])
-
-
 def assert_average(peers: Peers, seeds: list[int], causes: Iterable[str] = ("",)) -> None:
-    """The next round works; `causes`, looked at when it has ended, are what it may say."""
+    """Asserts that the next round averages, with one of `causes`. They are evaluated after the round."""
     peers.each(fill, seeds)
     rounds = peers.all(gossip)
     allowed = list(causes)
@@ -41,11 +37,10 @@ def assert_average(peers: Peers, seeds: list[int], causes: Iterable[str] = ("",)
 
 
 def still_named(dead: dict[str, float]) -> Iterator[str]:
-    """The causes that a round may give: all the dead, but for those, the first ones first, that may have expired
-    when it ends. Then nobody looks for them any more."""
+    """Yields the causes that a round may report: all dead peers, minus the oldest ones if they may have expired."""
     yield "; ".join(sorted(dead))
     for gone, died in enumerate(dead.values(), start=1):
-        if time.monotonic() - died > MEMBER_TTL_S - REDECLARE_S:  # its last declaration may have been as old as this
+        if time.monotonic() - died > MEMBER_TTL_S - REDECLARE_S:  # its last declaration may have been this old
             yield "; ".join(sorted(list(dead)[gone:]))
 
 
@@ -59,7 +54,7 @@ def test_a_groupmate_killed_in_the_all_reduce_voids_the_round_at_once_and_the_ne
     Five peers in one group; one dies at the first part, one of the others at a middle one, another at the last.
     """
     with start_swarm(blocking(5, "gossip.group_size=5"), SIZE, build=FaultyPeer) as living:
-        dead: dict[str, float] = {}  # what is said of it -> when it died, at the earliest
+        dead: dict[str, float] = {}  # cause -> earliest time of death
         for victim, part in zip((4, 2, 1), Part, strict=True):
             seeds = list(range(len(living)))
             living.each(fill, seeds)
@@ -70,10 +65,10 @@ def test_a_groupmate_killed_in_the_all_reduce_voids_the_round_at_once_and_the_ne
             rounds: list[Ended] = survivors.all(gossip)
             for ended, distance in zip(rounds, survivors.all(distance_from_mean, seeds), strict=True):
                 assert ended.seconds < SOON_S
-                if ended.report.outcome == "averaged":  # it had all that it needed before the others lost theirs
+                if ended.report.outcome == "averaged":  # it had received everything before the failure
                     assert moment == Moment.ANSWERING
                     assert part == Part.LAST
-                    assert distance < TOLERANCE  # nothing and nobody is missing in its mean
+                    assert distance < TOLERANCE  # its mean includes every member
                     continue
                 assert ended.report.outcome in ("partial", "failed")
                 assert f"of the mean arrived: peer-{victim:02d} was lost in the all-reduce" in ended.report.cause
@@ -88,7 +83,7 @@ def test_a_groupmate_killed_in_the_all_reduce_voids_the_round_at_once_and_the_ne
 
 @pytest.fixture(scope="module")
 def swarm() -> Iterator[Peers]:
-    """Four peers that outlive their faults, in one group; a stopped one costs at most three seconds."""
+    """Four peers in one group that survive their faults. A suspended one costs at most three seconds."""
     config = blocking(4, "gossip.group_size=4", "gossip.allreduce_s=3", "gossip.matchmaking_s=3")
     with start_swarm(config, SIZE, build=FaultyPeer) as peers:
         yield peers
@@ -106,18 +101,18 @@ def test_a_decoder_that_raises_fails_the_round_and_the_next_works(swarm: Peers, 
         if index == VICTIM:
             assert "peer-02 could not decode what it received (TypeError: " in ended.report.cause
         else:
-            assert ended.report.cause.endswith("of the mean arrived: peer-02 could not average and said so")
+            assert ended.report.cause.endswith("of the mean arrived: peer-02 gave up the round")
     swarm[VICTIM].call(FaultyPeer.recover)
     assert_average(swarm, [4, 5, 6, 7])
 
 
 @pytest.mark.parametrize("fault", [Fault.SENDS_ONE_NUMBER, Fault.COUNTS_DOUBLE], ids=lambda fault: fault.name)
-def test_a_part_that_nobody_can_average_fails_the_round_and_names_its_sender(swarm: Peers, fault: Fault) -> None:
+def test_an_invalid_part_fails_the_round_and_blames_its_sender(swarm: Peers, fault: Fault) -> None:
     swarm.each(fill, [0, 1, 2, 3])
     swarm[VICTIM].call(FaultyPeer.fail_at, fault, Moment.SENDING, Part.MIDDLE)
     swarm[VICTIM].send(gossip)
     rounds: list[Ended] = without(swarm, VICTIM).all(gossip)
-    assert any("peer-02 sent a part that nobody can average" in ended.report.cause for ended in rounds)
+    assert any("peer-02 sent invalid data" in ended.report.cause for ended in rounds)
     for ended in rounds:
         assert ended.report.outcome in ("partial", "failed")
         assert re.findall(r"peer-\d\d", ended.report.cause) == ["peer-02"], ended.report.cause
@@ -161,7 +156,7 @@ def test_a_peer_reports_the_bytes_of_all_its_attempts_at_a_final_round() -> None
 
 
 def finish_and_count(peer: FaultyPeer) -> tuple[list[int], int]:
-    """What each attempt sent, and what is reported in the end."""
+    """Returns the bytes of each attempt, and the reported total."""
     attempts: list[int] = []
     gossip_round = peer.engine.network.gossip_round
 
@@ -174,7 +169,7 @@ def finish_and_count(peer: FaultyPeer) -> tuple[list[int], int]:
     return attempts, peer.engine.finish(peer.step).bytes_sent
 
 
-def test_the_deadline_of_an_all_reduce_is_learned_from_rounds_before() -> None:
+def test_the_deadline_of_an_all_reduce_is_learned_from_earlier_rounds() -> None:
     config = blocking(3, "gossip.group_size=4", "gossip.allreduce_s=60", "gossip.matchmaking_s=30")
     with start_swarm(config, SIZE // 8, build=FaultyPeer) as peers:
         before = [ended.report for _ in range(4) for ended in peers.all(gossip)]

@@ -1,4 +1,4 @@
-"""A member that does what it can to keep joining peers out: it has the secret, and signs in its own name."""
+"""A member that has the secret and tries to lock out joining peers."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from ray_gossip import config
 from ray_gossip.config import Config
 from ray_gossip.gossip.identity import Listen, SwarmSettings
 from ray_gossip.gossip.network import Network
-from ray_gossip.hive import guard_forks, indices, quiet_hivemind, start_dht
-from ray_gossip.hive.dht import renew_locks
+from ray_gossip.hive import indices
 from ray_gossip.hive.dht_records import make_identity
 from ray_gossip.hive.indices import reserved_index
 from ray_gossip.hive.swarm_settings import SWARM_SETTINGS_KEY, look_up
 from ray_gossip.secret_file import given
 from ray_gossip.testing import GossipPeer, Peers, RemotePeer, start_swarm
-from tests.swarm.changed import fork_sidecars
+from tests.swarm.changed import patch_network_processes
+from tests.swarm.swarms import start_node
 from tests.swarm.test_membership import SIZE
 
 pytestmark = pytest.mark.slow
@@ -32,16 +32,13 @@ PUBLIC_KEY = slice(36, 68)  # in an Ed25519 key as libp2p writes it; a peer id e
 
 
 class Liar:
-    """Says that this is another run, and claims each peer index that somebody else claims."""
+    """Stores the settings of another run, and copies every claim to a peer index."""
 
     def __init__(self, initial_peers: Sequence[str], identity_path: Path, config: Config) -> None:
-        guard_forks()
-        renew_locks()
-        quiet_hivemind()
         while not identity_path.exists() or identity_path.read_bytes()[PUBLIC_KEY] >= b"\x00\x10":
-            make_identity(identity_path)  # a low peer id goes before others
+            make_identity(identity_path)  # a low peer id wins ties
         listen = Listen(identity_path=identity_path, secret=given(None))
-        self.dht = start_dht(initial_peers=initial_peers, listen=listen, start_s=30.0, may_be_taken=False)
+        self.dht = start_node(initial_peers, listen, may_be_taken=False)
         self.own, self.num_copied = self.dht.peer_id.to_bytes(), 0
         other = SwarmSettings.of(config, run_id="another-run", has_driver=True)
         for value in ("no swarm settings at all", other.to_wire()):
@@ -67,23 +64,23 @@ class Liar:
 
 
 class JoiningPeer:
-    """Knows an address and the secret."""
+    """A peer that knows only an address and the secret."""
 
     def __init__(self, initial_peers: Sequence[str], options: Config) -> None:
-        fork_sidecars(lambda: setattr(indices, "_SETTLE_S", 4.0))  # time enough for the other to copy each claim
+        patch_network_processes(lambda: setattr(indices, "_SETTLE_S", 4.0))  # gives the liar time to copy each claim
         self.network = Network(options, listen=Listen(secret=given(None)), initial_peers=initial_peers, place=None)
 
     def place(self) -> tuple[str, int, int]:
-        """Run, peer index, and the index that nobody else can have."""
+        """Returns the run id, the peer index, and this peer's reserved index."""
         identity = self.network.identity
         own_index = reserved_index(PeerID.from_base58(identity.peer_id).to_bytes())
         return identity.place.swarm_settings.run_id, identity.peer_index, own_index
 
 
-def test_a_member_that_copies_claims_and_tells_of_another_run_keeps_no_joining_peer_out(tmp_path: Path) -> None:
+def test_a_lying_member_cannot_lock_out_a_joining_peer(tmp_path: Path) -> None:
     options = config.load(None, ["gossip.group_size=2", "swarm.num_peers=2"])
-    with start_swarm(options, SIZE) as founders:
-        addresses = founders[0].call(GossipPeer.multiaddrs)
+    with start_swarm(options, SIZE) as starters:
+        addresses = starters[0].call(GossipPeer.multiaddrs)
         with Peers([RemotePeer(Liar, addresses, tmp_path / "identity", options)]) as (liar,):
             liar.receive()
             with Peers([RemotePeer(JoiningPeer, addresses, options)]) as (joining_peer,):

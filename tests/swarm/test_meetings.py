@@ -1,4 +1,4 @@
-"""Groupmates that do not come, are dead, stopped, or must not take part: what a round does before its all-reduce."""
+"""Groupmates that are late, dead, suspended or unfit, before the all-reduce begins."""
 
 from __future__ import annotations
 
@@ -17,10 +17,11 @@ from tests.swarm.swarms import (
     distance_from_mean,
     fill,
     gossip,
+    network_pid,
     network_processes,
     next_round,
-    sidecar,
     stopped,
+    without,
 )
 
 pytestmark = pytest.mark.slow
@@ -40,7 +41,7 @@ def started() -> Iterator[Peers]:
 
 @pytest.fixture
 def swarm(started: Peers) -> Peers:
-    """Four peers that stand before the same round, whatever the test before has left."""
+    """Four peers at the same round, whatever the previous test has left."""
     return at_one_round(started)
 
 
@@ -51,41 +52,37 @@ class OddPeer(GossipPeer):
         super().__init__(config, peer_index, size + 1 if peer_index == 3 else size, initial_peers)
 
 
-def without(peers: Peers, *absent: int) -> Peers:
-    return Peers([peer for index, peer in enumerate(peers) if index not in absent])
-
-
-def host_of_next_round(peers: Peers) -> int:
-    """The peer at which a group of all peers meets first."""
+def leader_of_next_round(peers: Peers) -> int:
+    """Returns the index of the first leader of a group of all peers."""
     (round,) = set(peers.all(next_round))
     return round % len(peers)
 
 
-def as_is_meant(cause: str) -> str:
-    """A cause with the time that was to be waited for: what it names was waited for, a little more on busy cores."""
+def normalized(cause: str) -> str:
+    """Checks the waiting times in a cause, and replaces them by the nominal time."""
     for waited in re.findall(r"did not come within ([\d.]+) s", cause):
         assert MATCHMAKING_S <= float(waited) < MATCHMAKING_S + SLACK_S
     return re.sub(r"within [\d.]+ s", f"within {MATCHMAKING_S} s", cause)
 
 
 def assert_average(peers: Peers, seeds: Sequence[int], cause: str = "") -> float:
-    """All of them average, with this cause. Returns the longest matchmaking in seconds."""
+    """Asserts that all peers average with this cause. Returns the longest matchmaking in seconds."""
     peers.each(fill, seeds)
     rounds = peers.all(gossip)
     for ended in rounds:
-        assert (ended.report.outcome, as_is_meant(ended.report.cause)) == ("averaged", cause)
+        assert (ended.report.outcome, normalized(ended.report.cause)) == ("averaged", cause)
     assert max(peers.all(distance_from_mean, list(seeds))) < TOLERANCE
     return max(ended.report.matchmaking_s for ended in rounds)
 
 
-@pytest.mark.parametrize("is_host", [False, True])
-def test_a_partner_that_never_comes_is_waited_for_once_and_the_rest_go_on(swarm: Peers, is_host: bool) -> None:
-    absent = host_of_next_round(swarm) if is_host else (host_of_next_round(swarm) + 1) % 4
+@pytest.mark.parametrize("is_leader", [False, True])
+def test_a_missing_groupmate_is_waited_for_once_and_the_others_average(swarm: Peers, is_leader: bool) -> None:
+    absent = leader_of_next_round(swarm) if is_leader else (leader_of_next_round(swarm) + 1) % 4
     waited_s = assert_average(
         without(swarm, absent), [4, 5, 6], cause=f"peer-{absent:02d} did not come within {MATCHMAKING_S} s"
     )
     assert MATCHMAKING_S <= waited_s < MATCHMAKING_S + SLACK_S
-    # a peer that comes late finds its round over, and does not stand still until the others are at the next one
+    # The late peer finds its round over, and does not block until the next one.
     late = swarm[absent].call(gossip)
     assert (late.report.outcome, late.report.cause[:13]) == ("alone", "came too late")
     assert late.seconds < SLACK_S
@@ -93,12 +90,13 @@ def test_a_partner_that_never_comes_is_waited_for_once_and_the_rest_go_on(swarm:
     assert len(set(swarm.all(next_round))) == 1
 
 
-def test_a_rest_below_min_group_size_is_alone_and_keeps_its_parameters(swarm: Peers) -> None:
+def test_a_group_below_min_group_size_does_not_average(swarm: Peers) -> None:
     rounds = without(swarm, 1, 3).all(gossip)
-    assert max(ended.report.matchmaking_s for ended in rounds) >= MATCHMAKING_S  # the second to come waits a bit less
+    # the second to arrive waits a little less
+    assert max(ended.report.matchmaking_s for ended in rounds) >= MATCHMAKING_S
     for ended in rounds:
         assert ended.report.outcome == "alone"
-        assert as_is_meant(ended.report.cause) == (
+        assert normalized(ended.report.cause) == (
             f"no group of 3: peer-01 did not come within {MATCHMAKING_S} s; "
             f"peer-03 did not come within {MATCHMAKING_S} s"
         )
@@ -109,9 +107,9 @@ def test_a_rest_below_min_group_size_is_alone_and_keeps_its_parameters(swarm: Pe
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
-@pytest.mark.parametrize("is_host", [False, True])
-def test_no_non_finite_parameter_is_ever_offered_to_a_group(swarm: Peers, value: float, is_host: bool) -> None:
-    broken = host_of_next_round(swarm) if is_host else (host_of_next_round(swarm) + 1) % 4
+@pytest.mark.parametrize("is_leader", [False, True])
+def test_no_non_finite_parameter_is_ever_offered_to_a_group(swarm: Peers, value: float, is_leader: bool) -> None:
+    broken = leader_of_next_round(swarm) if is_leader else (leader_of_next_round(swarm) + 1) % 4
     parameters = torch.zeros(SIZE)
     parameters[SIZE // 2] = value
     swarm[broken].call(GossipPeer.set, parameters)
@@ -120,39 +118,39 @@ def test_no_non_finite_parameter_is_ever_offered_to_a_group(swarm: Peers, value:
     ended = swarm[broken].receive()
     assert (ended.report.outcome, ended.report.bytes_sent) == ("failed", 0)
     assert ended.report.cause == "nothing was sent: its parameters are not finite"
-    assert swarm[broken].call(GossipPeer.get).isfinite().all(), "it goes on with another's"
+    assert swarm[broken].call(GossipPeer.get).isfinite().all(), "it was restored"
     assert_average(swarm, [0, 1, 2, 3])
 
 
-@pytest.mark.parametrize("is_host", [False, True])
+@pytest.mark.parametrize("is_leader", [False, True])
 @pytest.mark.parametrize("is_whole", [False, True])
 def test_a_stopped_peer_costs_its_groupmates_a_few_seconds_and_no_round(
-    swarm: Peers, is_host: bool, is_whole: bool
+    swarm: Peers, is_leader: bool, is_whole: bool
 ) -> None:
-    """Its averager alone, or its DHT and its libp2p daemon too, so that nothing of it answers any more."""
-    victim = host_of_next_round(swarm) if is_host else (host_of_next_round(swarm) + 1) % 4
-    pids = [swarm[victim].call(sidecar)]
+    """Either only its network process is suspended, or its DHT process and libp2p daemon too."""
+    victim = leader_of_next_round(swarm) if is_leader else (leader_of_next_round(swarm) + 1) % 4
+    pids = [swarm[victim].call(network_pid)]
     if is_whole:
         pids = [process.pid for process in network_processes(swarm[victim])]
     with stopped(pids):
-        for _ in range(2):  # the second time the members are read afresh, from a DHT of which a node hangs
+        for _ in range(2):  # the second round reads the members from a DHT with a hung node
             started = time.monotonic()
             assert_average(without(swarm, victim), [4, 5, 6], cause=f"peer-{victim:02d} does not answer")
             assert time.monotonic() - started < MATCHMAKING_S + 3.0 + SLACK_S
     assert_average(at_one_round(swarm), [0, 1, 2, 3])
 
 
-def test_dead_partners_and_dead_hosts_cost_well_under_a_second() -> None:
+def test_dead_groupmates_and_leaders_cost_under_a_second() -> None:
     with start_swarm(blocking(4, "gossip.group_size=4"), SIZE) as peers:
         assert_average(peers, [0, 1, 2, 3])
-        partner = (host_of_next_round(peers) + 1) % 4
+        partner = (leader_of_next_round(peers) + 1) % 4
         kill(peers[partner])
         dead = [f"peer-{partner:02d} could not be reached"]
         assert assert_average(without(peers, partner), [4, 5, 6], cause=dead[0]) < 1.0
-        host = (partner + 1) % 4  # of the next round the dead partner would be the first host, and this the second
-        kill(peers[host])
-        dead.append(f"peer-{host:02d} could not be reached")
-        assert assert_average(without(peers, partner, host), [7, 8], cause="; ".join(sorted(dead))) < 1.0
+        leader = (partner + 1) % 4  # in the next round the dead peer would lead, and this one after it
+        kill(peers[leader])
+        dead.append(f"peer-{leader:02d} could not be reached")
+        assert assert_average(without(peers, partner, leader), [7, 8], cause="; ".join(sorted(dead))) < 1.0
 
 
 def kill(peer: RemotePeer) -> None:
@@ -163,7 +161,7 @@ def kill(peer: RemotePeer) -> None:
 def test_a_peer_with_another_model_is_left_out_and_nobody_waits_for_it() -> None:
     config = blocking(4, "gossip.group_size=4")
     with start_swarm(config, SIZE, build=OddPeer) as peers:
-        for round in range(4):  # each is host once
+        for round in range(4):  # each peer leads once
             rounds = peers.all(gossip)
             for index, ended in enumerate(rounds):
                 if index == 3:
@@ -171,5 +169,5 @@ def test_a_peer_with_another_model_is_left_out_and_nobody_waits_for_it() -> None
                     assert "peer-00 averages tensors of another size: not the same model" in ended.report.cause
                 else:
                     cause = "peer-03 averages tensors of another size: not the same model"
-                    assert (ended.report.outcome, as_is_meant(ended.report.cause)) == ("averaged", cause)
+                    assert (ended.report.outcome, normalized(ended.report.cause)) == ("averaged", cause)
                 assert ended.seconds < 1.0 + SLACK_S, round

@@ -1,11 +1,11 @@
-"""Joining peers, leavers, clocks: a swarm that changes while it runs."""
+"""Real peers that join, leave and die while their swarm runs."""
 
 from __future__ import annotations
 
 import itertools
 import statistics
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -21,15 +21,15 @@ from ray_gossip.hive import membership
 from ray_gossip.hive.process import NetworkServer
 from ray_gossip.records import PeerStarted, RoundReport
 from ray_gossip.testing import START_S, GossipPeer, Peers, RemotePeer, start_swarm
-from tests.swarm.changed import fork_sidecars
-from tests.swarm.swarms import gossip, network_processes, stopped
+from tests.swarm.changed import patch_network_processes
+from tests.swarm.swarms import gossip, network_processes, next_round, notices, stopped, wait_until
 
 SIZE = 2000
 DEADLINE_S = 60.0
 
 
 def paced_rounds(peer: GossipPeer, until_round: int, step_s: float) -> list[RoundReport]:
-    """Local steps of fixed duration until the peer has done round `until_round`."""
+    """Takes local steps of `step_s` until round `until_round` has ended."""
     reports: list[RoundReport] = []
     deadline = time.monotonic() + DEADLINE_S
     while not reports or reports[-1].round < until_round:
@@ -41,24 +41,13 @@ def paced_rounds(peer: GossipPeer, until_round: int, step_s: float) -> list[Roun
 
 
 def join_running(peer: GossipPeer) -> torch.Tensor:
-    """Enter the swarm that runs; returns the parameters with which this peer starts."""
+    """Joins the running swarm, and returns the parameters with which this peer starts."""
     peer.engine.join_running()
     return peer.get()
 
 
 def num_members(peer: GossipPeer) -> int:
     return len(peer.engine.network.read_members().result(timeout=10.0).present)
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
-
-
-def next_round(peer: GossipPeer) -> int:
-    return peer.engine.pace.round
 
 
 def spread(peers: Peers) -> float:
@@ -72,57 +61,57 @@ def settings(*overrides: str) -> Config:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("clock", ["gossip.steps=10", "gossip.seconds=0.5"])
-def test_a_joining_peer_starts_from_the_swarms_state_counts_from_a_later_round_and_leaves_again(clock: str) -> None:
+def test_a_peer_joins_with_the_swarm_state_averages_and_leaves(clock: str) -> None:
     options = settings("swarm.num_peers=2", clock)
-    with start_swarm(options, SIZE) as founders:
+    with start_swarm(options, SIZE) as starters:
         state = torch.linspace(-1, 1, SIZE)
-        founders.each(GossipPeer.set, [state, state])
-        founders.all(paced_rounds, 3, 0.05)
+        starters.each(GossipPeer.set, [state, state])
+        starters.all(paced_rounds, 3, 0.05)
 
-        joining_peer = RemotePeer(GossipPeer, options, 2, SIZE, founders[0].call(GossipPeer.multiaddrs))
+        joining_peer = RemotePeer(GossipPeer, options, 2, SIZE, starters[0].call(GossipPeer.multiaddrs))
         with Peers([joining_peer]):
             joining_peer.receive(START_S)
-            for founder in founders:
-                founder.send(paced_rounds, 40, 0.05)
+            for starter in starters:
+                starter.send(paced_rounds, 40, 0.05)
             started_from = joining_peer.call(join_running)
             torch.testing.assert_close(started_from, state)
             joining_peer.send(paced_rounds, 40, 0.05)
             of_joining_peer = joining_peer.receive(DEADLINE_S)
-            of_founders = [founder.receive(DEADLINE_S) for founder in founders]
+            of_starters = [starter.receive(DEADLINE_S) for starter in starters]
 
             averaged = [report for report in of_joining_peer if report.outcome == "averaged"]
             assert of_joining_peer[0].round > 3
             assert len(averaged) >= len(of_joining_peer) // 2, [(r.round, r.outcome, r.cause) for r in of_joining_peer]
-            assert any(2 in report.group for reports in of_founders for report in reports)
-            assert founders[0].call(num_members) == 3
+            assert any(2 in report.group for reports in of_starters for report in reports)
+            assert starters[0].call(num_members) == 3
             joining_peer.call(GossipPeer.shutdown)
-        wait_until(lambda: founders[0].call(num_members) == 2)
-        later = founders.all(paced_rounds, 44, 0.05)
+        wait_until(lambda: starters[0].call(num_members) == 2)
+        later = starters.all(paced_rounds, 44, 0.05)
         assert all(reports[-1].outcome == "averaged" for reports in later), later
 
 
 @pytest.mark.slow
-def test_the_groups_of_a_joining_peer_send_8_bits_as_the_others_do() -> None:
-    """It has their anchor from its donor. There is no exact round that would give it one."""
+def test_a_joining_peer_gets_the_reference_for_int8() -> None:
+    """It comes from the donor, since this swarm runs no exact round."""
     options = settings("swarm.num_peers=2", "gossip.steps=10", "gossip.compression=int8")
-    with start_swarm(options, SIZE) as founders:
-        founders.each(GossipPeer.set, [torch.linspace(-1, 1, SIZE)] * 2)
-        before = founders.all(paced_rounds, 3, 0.02)
-        joining_peer = RemotePeer(GossipPeer, options, 2, SIZE, founders[0].call(GossipPeer.multiaddrs))
+    with start_swarm(options, SIZE) as starters:
+        starters.each(GossipPeer.set, [torch.linspace(-1, 1, SIZE)] * 2)
+        before = starters.all(paced_rounds, 3, 0.02)
+        joining_peer = RemotePeer(GossipPeer, options, 2, SIZE, starters[0].call(GossipPeer.multiaddrs))
         with Peers([joining_peer]):
             joining_peer.receive(START_S)
-            for founder in founders:
-                founder.send(paced_rounds, 40, 0.02)
+            for starter in starters:
+                starter.send(paced_rounds, 40, 0.02)
             joining_peer.call(join_running)
             averaged = [each for each in joining_peer.call(paced_rounds, 40, 0.02) if each.outcome == "averaged"]
-            # who reduces the one part ends its round before its answer has left, which the next round counts
+            # The reducer of the only part ends its round before its answer is sent, which the next round then counts.
             of_a_round = min(each.bytes_sent for each in before[0] if each.bytes_sent)
             assert statistics.fmean(each.bytes_sent for each in averaged) < 1.2 * of_a_round
-            founders._receive()
+            starters._receive()
 
 
 @pytest.mark.slow
-def test_rounds_begin_every_h_local_steps_which_go_on_meanwhile() -> None:
+def test_rounds_begin_every_h_steps_and_overlap_with_training() -> None:
     with start_swarm(settings("swarm.num_peers=2", "gossip.steps=10"), SIZE) as peers:
         for reports in peers.all(paced_rounds, 8, 0.02):
             begun = [0, *(report.local_step for report in reports)]
@@ -151,12 +140,12 @@ async def _num_known(server: NetworkServer) -> int:
 
 
 def command(peer: GossipPeer, name: str) -> Any:
-    """One that the sidecar of `SoonForgotten` has learned."""
+    """Calls a command that `ShortTTLPeer` has added to its network process."""
     return peer.network.call(name).result(timeout=10.0)
 
 
-class SoonForgotten(GossipPeer):
-    """A declaration holds three seconds here, not fifteen."""
+class ShortTTLPeer(GossipPeer):
+    """A peer whose declarations expire after three seconds instead of fifteen."""
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
         def change() -> None:
@@ -164,12 +153,12 @@ class SoonForgotten(GossipPeer):
             for command in (_forget_all, _num_known):
                 setattr(NetworkServer, command.__name__, command)
 
-        fork_sidecars(change)
+        patch_network_processes(change)
         super().__init__(config, peer_index, size, initial_peers)
 
 
 def paced_for(peer: GossipPeer, seconds: float, step_s: float) -> list[RoundReport]:
-    """Local steps of fixed duration for so many seconds."""
+    """Takes local steps of `step_s` for `seconds`."""
     reports: list[RoundReport] = []
     ends_at = time.monotonic() + seconds
     while time.monotonic() < ends_at:
@@ -180,10 +169,10 @@ def paced_for(peer: GossipPeer, seconds: float, step_s: float) -> list[RoundRepo
 
 
 @pytest.mark.slow
-def test_a_peer_whose_dht_process_stands_still_says_so_calls_nobody_meanwhile_and_comes_back() -> None:
-    """Its declaration expires, but it still sees the others, and they would hear its calls."""
+def test_a_peer_with_a_suspended_dht_process_calls_nobody_and_recovers() -> None:
+    """Its declaration expires, but it still sees the others, who would follow its calls."""
     options = settings("swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=10")
-    with start_swarm(options, SIZE, build=SoonForgotten) as peers:
+    with start_swarm(options, SIZE, build=ShortTTLPeer) as peers:
         pid = network_processes(peers[2])[1].pid
         with stopped([pid]):
             peers.all(paced_for, 8.0, 0.05)
@@ -199,9 +188,9 @@ def test_a_peer_whose_dht_process_stands_still_says_so_calls_nobody_meanwhile_an
 
 
 @pytest.mark.slow
-def test_on_a_clock_in_seconds_fast_and_slow_peers_do_different_numbers_of_steps_and_all_average() -> None:
+def test_with_an_interval_in_seconds_peers_of_any_speed_average() -> None:
     with start_swarm(settings("swarm.num_peers=3", "gossip.group_size=3", "gossip.seconds=0.4"), SIZE) as peers:
-        first_round = max(peers.all(next_round))  # a swarm that came up slowly has missed some
+        first_round = max(peers.all(next_round))  # a swarm that started slowly has missed some
         for peer, step_s in zip(peers, (0.01, 0.02, 0.06), strict=True):
             peer.send(paced_rounds, first_round + 10, step_s)
         reports = [peer.receive(DEADLINE_S) for peer in peers]
@@ -220,7 +209,7 @@ def test_on_a_clock_in_seconds_fast_and_slow_peers_do_different_numbers_of_steps
         ),
     ],
 )
-def test_every_way_of_averaging_brings_peers_together_and_keeps_their_mean(setting: str) -> None:
+def test_every_way_of_averaging_converges_and_keeps_the_mean(setting: str) -> None:
     options = settings("swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=1", "gossip.overlap=false", setting)
     with start_swarm(options, SIZE) as peers:
         generator = torch.Generator().manual_seed(0)
@@ -262,7 +251,7 @@ def test_an_exact_round_reaches_the_mean_of_the_whole_swarm_at_once(num_peers: i
 
 
 @pytest.mark.slow
-def test_an_exact_round_that_lacks_a_member_changes_nobody() -> None:
+def test_an_incomplete_exact_round_changes_nobody() -> None:
     """The mean of two out of three is not the swarm's."""
     options = ("swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=1", "gossip.exact_every=1")
     with start_swarm(config.load(None, [*options, "gossip.overlap=false", "gossip.matchmaking_s=1"]), SIZE) as peers:
@@ -288,27 +277,27 @@ def test_a_model_of_one_element_averages_too(size: int) -> None:
             torch.testing.assert_close(values, torch.full((size,), 3.0))
 
 
-def test_founders_that_began_apart_take_over_the_model_of_the_first() -> None:
-    with start_swarm(settings("swarm.num_peers=3"), SIZE, build=OddBeginner) as peers:
+def test_initial_peers_with_different_models_load_that_of_the_first() -> None:
+    with start_swarm(settings("swarm.num_peers=3"), SIZE, build=DifferentStartPeer) as peers:
         for values in peers.all(GossipPeer.get):
             assert torch.equal(values, torch.zeros(SIZE))
-        notices = peers.all(notices_of)
-        assert notices[0] == notices[1] == []
-        assert "began with another model than peer-00, and has taken over that one's" in notices[2][0]
+        first, second, third = peers.all(notices)
+        assert first == second == []
+        assert "began with another model than peer-00, and has taken over that one's" in third[0]
 
 
 @pytest.mark.slow
-def test_founders_that_began_apart_move_no_more_by_an_outer_step() -> None:
+def test_loading_the_first_model_also_resets_the_outer_step() -> None:
     options = settings("swarm.num_peers=3", "gossip.steps=1", "gossip.overlap=false", "gossip.outer=nesterov")
-    with start_swarm(options, SIZE, build=OddBeginner) as peers:
+    with start_swarm(options, SIZE, build=DifferentStartPeer) as peers:
         for _ in range(3):
             peers.all(GossipPeer.round)
         for values in peers.all(GossipPeer.get):
             assert torch.equal(values, torch.zeros(SIZE))
 
 
-class OddBeginner(GossipPeer):
-    """The last of three begins with other values."""
+class DifferentStartPeer(GossipPeer):
+    """The last of three peers starts with different values."""
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
         super().__init__(config, peer_index, size, initial_peers)
@@ -316,22 +305,18 @@ class OddBeginner(GossipPeer):
             self.state.values.fill_(7.0)
 
 
-def notices_of(peer: GossipPeer) -> list[str]:
-    return [notice.text for notice in peer.engine.notices]
-
-
 @pytest.mark.slow
-def test_a_guest_s_record_of_any_length_reaches_the_driver_s_peers() -> None:
+def test_a_large_record_of_an_external_peer_reaches_the_driver() -> None:
     options = settings("swarm.num_peers=1", "gossip.steps=5")
-    with start_swarm(options, SIZE) as founders:
-        founders[0].call(paced_rounds, 1, 0.02)
-        guest = RemotePeer(GossipPeer, options, 1, SIZE, founders[0].call(GossipPeer.multiaddrs))
-        with Peers([guest]):
-            guest.receive(START_S)
-            guest.call(join_running)
-            guest.call(tell_of_many_classes)
-            wait_until(lambda: founders[0].call(heard_of_classes) == 8000)
-            assert guest.call(num_members) == 2  # its averager lives
+    with start_swarm(options, SIZE) as starters:
+        starters[0].call(paced_rounds, 1, 0.02)
+        external = RemotePeer(GossipPeer, options, 1, SIZE, starters[0].call(GossipPeer.multiaddrs))
+        with Peers([external]):
+            external.receive(START_S)
+            external.call(join_running)
+            external.call(tell_of_many_classes)
+            wait_until(lambda: starters[0].call(heard_of_classes) == 8000)
+            assert external.call(num_members) == 2  # its network process is still alive
 
 
 def tell_of_many_classes(peer: GossipPeer) -> None:
@@ -354,25 +339,25 @@ def heard_of_classes(peer: GossipPeer) -> int:
     return sum(len(record.class_counts) for record in peer.engine.external_records() if isinstance(record, PeerStarted))
 
 
-class OddReader(GossipPeer):
-    """Each has read other samples."""
+class DifferentDataPeer(GossipPeer):
+    """Each peer has different data."""
 
     def data_of(self, peer_index: int) -> str:
         return f"read by {peer_index}"
 
 
 @pytest.mark.slow
-def test_peers_that_have_read_other_samples_are_told_so() -> None:
+def test_peers_with_different_data_are_refused() -> None:
     with pytest.raises(AssertionError, match=r"ConfigError: data: peer-0[01] has other samples, or in another order"):
-        start_swarm(settings("swarm.num_peers=2"), SIZE, build=OddReader)
+        start_swarm(settings("swarm.num_peers=2"), SIZE, build=DifferentDataPeer)
 
 
 @pytest.mark.slow
-def test_a_final_round_that_meets_nobody_although_others_are_there_is_no_agreement() -> None:
+def test_a_final_round_that_meets_nobody_is_no_agreement_while_others_are_members() -> None:
     with start_swarm(settings("swarm.num_peers=2", "swarm.final_s=1"), SIZE) as peers:
         assert peers[0].call(finish) == ("alone", False)
         peers[1].call(GossipPeer.shutdown)
-        assert peers[0].call(finish) == ("alone", True)  # the other has said goodbye
+        assert peers[0].call(finish) == ("alone", True)  # the other peer has left
 
 
 def finish(peer: GossipPeer) -> tuple[str, bool]:
@@ -381,16 +366,16 @@ def finish(peer: GossipPeer) -> tuple[str, bool]:
 
 
 @pytest.mark.slow
-def test_nodes_of_the_dht_that_have_forgotten_each_other_find_each_other_again() -> None:
-    """As when one of them stands still so long that requests to it time out, and its own with them."""
-    with start_swarm(settings("swarm.num_peers=3"), SIZE, build=SoonForgotten) as peers:
-        for _ in range(3):  # a request that was under way makes them known again
+def test_dht_nodes_that_forgot_each_other_reconnect() -> None:
+    """This happens when a node stalls until all requests to and from it have timed out."""
+    with start_swarm(settings("swarm.num_peers=3"), SIZE, build=ShortTTLPeer) as peers:
+        for _ in range(3):  # a request in flight would make them known again
             peers.all(command, "_forget_all")
         wait_until(lambda: peers.all(num_members) == [3] * 3 and peers.all(command, "_num_known") == [2] * 3)
 
 
 class SlowClock(GossipPeer):
-    """To the first of them, declarations expire three seconds later than to the others."""
+    """The first peer sees declarations expire three seconds later than the others do."""
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
         def change() -> None:
@@ -399,13 +384,13 @@ class SlowClock(GossipPeer):
                 real = get_dht_time
                 membership.get_dht_time = lambda: real() - 3.0  # type: ignore[attr-defined]
 
-        fork_sidecars(change)
+        patch_network_processes(change)
         super().__init__(config, peer_index, size, initial_peers)
 
 
 @pytest.mark.slow
-def test_peers_that_count_a_dead_one_differently_agree_in_the_end_all_the_same() -> None:
-    """It expires for one a moment before the other, and the final round falls between."""
+def test_peers_that_disagree_on_a_dead_member_still_agree_in_the_end() -> None:
+    """Its declaration has expired for only one of them when the final round begins."""
     with start_swarm(settings("swarm.num_peers=3", "swarm.final_s=20"), SIZE, build=SlowClock) as peers:
         peers[2].process.kill()
         living = Peers(peers[:2])

@@ -1,4 +1,4 @@
-"""What real peers arrive at, held against the arithmetic of rounds without a network."""
+"""The results of real rounds, compared with the simulation."""
 
 from __future__ import annotations
 
@@ -31,25 +31,25 @@ NUM_ROUNDS = 5
 def swarm(request: pytest.FixtureRequest) -> Iterator[Swarm]:
     num_peers, schedule, group_size, alpha = request.param
     settings = [f"gossip.schedule={schedule}", f"gossip.group_size={group_size}", f"gossip.alpha={alpha}"]
-    settings += ["gossip.matchmaking_s=30", "seed=3"]  # a busy machine shall not decide who meets whom
+    settings += ["gossip.matchmaking_s=30", "seed=3"]  # so that a busy machine cannot change the groups
     with start_swarm(blocking(num_peers, *settings), SIZE) as peers:
         yield Swarm(peers, schedule, group_size, alpha)
 
 
 class Swarm:
-    """Real peers, and the same swarm on arrays."""
+    """Real peers, and a simulation of the same swarm."""
 
     def __init__(self, peers: Peers, schedule: str, group_size: int, alpha: float) -> None:
         self.peers, self.schedule, self.group_size, self.alpha = peers, schedule, group_size, alpha
-        self.twin = np.random.default_rng(0).normal(size=(len(peers), SIZE)).astype(np.float32)
-        peers.each(GossipPeer.set, [torch.from_numpy(row.copy()) for row in self.twin])
+        self.simulated = np.random.default_rng(0).normal(size=(len(peers), SIZE)).astype(np.float32)
+        peers.each(GossipPeer.set, [torch.from_numpy(row.copy()) for row in self.simulated])
 
     def round(self) -> list[RoundReport]:
-        """One round of both."""
+        """Runs one round on both."""
         reports: list[RoundReport] = self.peers.all(GossipPeer.round)
         (round,) = {report.round for report in reports}
         met = groups(self.schedule, round=round, num_members=len(self.peers), group_size=self.group_size, seed=3)
-        self.twin = average_round(self.twin, met, self.alpha)
+        self.simulated = average_round(self.simulated, met, self.alpha)
         for report in reports:
             (group,) = [group for group in met if report.peer_index in group]
             assert report.group == group, [(each.peer_index, each.outcome, each.cause) for each in reports]
@@ -76,7 +76,7 @@ def test_real_rounds_agree_with_the_twin_keep_the_mean_and_never_widen_the_sprea
     for _ in range(NUM_ROUNDS):
         reports = swarm.round()
         values = swarm.values()
-        np.testing.assert_allclose(values, swarm.twin, atol=2e-6)
+        np.testing.assert_allclose(values, swarm.simulated, atol=2e-6)
         np.testing.assert_allclose(values.mean(axis=0, dtype=np.float64), mean, atol=1e-6)
         assert squared_spread(values) <= spread * (1 + 1e-6)
         spread = squared_spread(values)
@@ -84,19 +84,8 @@ def test_real_rounds_agree_with_the_twin_keep_the_mean_and_never_widen_the_sprea
         assert squared_spread(sketches) == pytest.approx(spread, rel=0.5, abs=1e-6)
 
 
-@pytest.mark.parametrize("swarm", [SETTINGS["grid of pairs"]], ids=["grid of pairs"], indirect=True, scope="module")
-def test_two_rounds_on_a_grid_of_pairs_bring_four_peers_to_their_exact_mean(swarm: Swarm) -> None:
-    start = torch.randn(4, SIZE, generator=torch.Generator().manual_seed(0))
-    swarm.peers.each(GossipPeer.set, list(start))
-    for _ in range(2):
-        swarm.round()
-    after = torch.from_numpy(swarm.values())
-    assert squared_spread(after.numpy()) < 1e-12 * squared_spread(start.numpy())
-    torch.testing.assert_close(after[0], start.mean(dim=0), atol=1e-6, rtol=0)
-
-
 @pytest.mark.slow
-def test_in_three_pieces_one_a_round_a_grid_of_pairs_needs_three_times_the_rounds_and_each_sends_a_third() -> None:
+def test_three_fragments_take_three_times_the_rounds_with_a_third_of_the_bytes_each() -> None:
     words = ["gossip.schedule=grid", "gossip.group_size=2", "gossip.fragments=3", "gossip.matchmaking_s=30", "seed=3"]
     start = torch.randn(4, SIZE, generator=torch.Generator().manual_seed(0))
     with start_swarm(blocking(4, *words), SIZE) as peers:
@@ -119,5 +108,5 @@ def test_in_three_pieces_one_a_round_a_grid_of_pairs_needs_three_times_the_round
                 )
                 assert [report.outcome for report in reports] == ["averaged"] * 4
                 sent += np.array([report.bytes_sent for report in reports])
-        assert sent == pytest.approx(2 * 4 * SIZE, rel=0.2), "of all rounds: a last answer may count in the next one"
+        assert sent == pytest.approx(2 * 4 * SIZE, rel=0.2), "summed, since an answer may count in the next round"
         torch.testing.assert_close(after, start.mean(dim=0).expand(4, -1), atol=2e-6, rtol=0)

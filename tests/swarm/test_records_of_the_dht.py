@@ -1,5 +1,4 @@
-"""Who stores what nobody can read, what has no end, or in the name of another peer, does not keep others from reading
-the rest."""
+"""Real DHT nodes: invalid, oversized and forged records, commands to the DHT process, and clocks that differ."""
 
 from __future__ import annotations
 
@@ -18,9 +17,9 @@ from hivemind.dht.routing import DHTID
 from hivemind.utils import MSGPackSerializer, get_dht_time
 
 from ray_gossip.gossip.identity import Listen
-from ray_gossip.hive import guard_forks, quiet_hivemind, start_dht, stop_dht
-from ray_gossip.hive.dht import renew_locks
+from ray_gossip.hive import stop_dht
 from ray_gossip.testing import RemotePeer
+from tests.swarm.swarms import start_node
 
 pytestmark = pytest.mark.slow
 
@@ -37,11 +36,10 @@ BAD_ONES = {
 
 
 class Node:
+    """A bare DHT node."""
+
     def __init__(self, initial_peers: Sequence[str], identity_path: Path | None = None) -> None:
-        guard_forks()
-        renew_locks()  # another test's peer may have been killed with one that all have from the same process
-        quiet_hivemind()
-        self.dht = start_dht(initial_peers=initial_peers, listen=Listen(identity_path=identity_path), start_s=30.0)
+        self.dht = start_node(initial_peers, Listen(identity_path=identity_path))
 
     def name(self) -> bytes:
         return bytes(self.dht.peer_id.to_bytes())
@@ -49,9 +47,9 @@ class Node:
     def addresses(self) -> list[str]:
         return [str(address) for address in self.dht.get_visible_maddrs()]
 
-    def store(self) -> bool:
+    def store(self, round: int = 3) -> bool:
         expires = get_dht_time() + 60
-        return bool(self.dht.store(KEY, subkey=self.name(), value={"round": 3}, expiration_time=expires))
+        return bool(self.dht.store(KEY, subkey=self.name(), value={"round": round}, expiration_time=expires))
 
     def store_long(self, num_bytes: int) -> bool:
         expires = get_dht_time() + 60
@@ -63,11 +61,11 @@ class Node:
         return {subkey: entry.value for subkey, entry in found.value.items()}
 
     def spoil(self, value: bytes, subkey: bytes | None = BAD, holds_s: float = LONG_S) -> bool:
-        """Ask everybody to store these bytes, as another program would."""
+        """Asks all nodes to store these raw bytes, bypassing this node's validators."""
         return bool(self.dht.run_coroutine(partial(_spoil, value=value, subkey=subkey, holds_s=holds_s)))
 
     def flood(self, num_records: int) -> int:
-        """Ask everybody to store so many records of 50 KB, each under a name of its own."""
+        """Asks all nodes to store `num_records` records of 50 KB, each under its own subkey."""
         return int(self.dht.run_coroutine(partial(_flood, num_records=num_records)))
 
     def megabytes(self) -> float:
@@ -88,7 +86,7 @@ async def _spoil(dht: hivemind.DHT, node: DHTNode, *, value: bytes, subkey: byte
 
 
 async def _flood(dht: hivemind.DHT, node: DHTNode, *, num_records: int) -> int:
-    """How many were stored."""
+    """Returns the number of records that were stored."""
     protocol, key, value = node.protocol, DHTID.generate(source=KEY), MSGPackSerializer.dumps(bytes(50_000))
     stored = 0
     for begin in range(0, num_records, 50):
@@ -101,42 +99,42 @@ async def _flood(dht: hivemind.DHT, node: DHTNode, *, num_records: int) -> int:
 
 
 @contextmanager
-def two_nodes(*identities: Path | None) -> Iterator[tuple[RemotePeer, RemotePeer]]:
-    """One that has stored its record, and another one."""
-    nodes: list[RemotePeer] = []
+def nodes(*identities: Path | None) -> Iterator[list[RemotePeer]]:
+    """Starts one node per identity. The first one has stored its record."""
+    started: list[RemotePeer] = []
     try:
         for identity in identities:
-            nodes.append(RemotePeer(Node, nodes[0].call(Node.addresses) if nodes else (), identity))
-            nodes[-1].receive()
-        assert nodes[0].call(Node.store)
-        yield nodes[0], nodes[1]
-        for node in reversed(nodes):
+            started.append(RemotePeer(Node, started[0].call(Node.addresses) if started else (), identity))
+            started[-1].receive()
+        assert started[0].call(Node.store)
+        yield started
+        for node in reversed(started):
             node.call(Node.stop)
     finally:
-        for node in nodes:
+        for node in started:
             node.close()
 
 
-@pytest.mark.parametrize(("value", "holds_s"), BAD_ONES.values(), ids=BAD_ONES)
-def test_what_is_unreadable_or_endless_is_not_stored_and_the_others_are_read(value: bytes, holds_s: float) -> None:
-    with two_nodes(None, None) as (first, second):
-        assert second.call(Node.spoil, value, BAD, holds_s) is False
-        assert second.call(Node.spoil, READABLE) is True, "it would not have been stored anyway"
+def test_unreadable_and_endless_records_are_not_stored_and_do_not_hide_others() -> None:
+    with nodes(None, None) as (first, second):
+        for name, (value, holds_s) in BAD_ONES.items():
+            assert second.call(Node.spoil, value, BAD, holds_s) is False, name
+        assert second.call(Node.spoil, READABLE) is True, "a valid record is stored in the same way"
         assert first.call(Node.read) == second.call(Node.read) == {first.call(Node.name): {"round": 3}, BAD: 1}
 
 
-def test_a_command_that_is_longer_than_what_a_pipe_holds_is_answered_and_so_is_the_next() -> None:
-    """hivemind's DHT reads the first 64 KB, takes the rest for another command, and never answers."""
-    with two_nodes(None, None) as (first, second):
+def test_a_command_larger_than_the_pipe_buffer_is_answered() -> None:
+    """Unpatched, hivemind reads the first 64 KB, takes the rest for another command, and never answers."""
+    with nodes(None, None) as (first, second):
         assert first.call(Node.store_long, 60_000)
         for _ in range(3):
-            first.call(Node.store_long, 200_000)  # more than others take, see `hive.readable_records`
+            first.call(Node.store_long, 200_000)  # more than `ReadableRecords` accepts
             assert first.call(Node.store)
         assert second.call(Node.read) == {first.call(Node.name): {"round": 3}}
 
 
-def test_a_flood_of_records_takes_a_bounded_memory_and_members_renew_theirs() -> None:
-    with two_nodes(None, None) as (first, second):
+def test_a_flood_of_records_takes_bounded_memory_and_members_can_still_renew() -> None:
+    with nodes(None, None) as (first, second):
         before = first.call(Node.megabytes)
         stored = second.call(Node.flood, 3000)
         assert 1000 < stored < 2000
@@ -145,8 +143,8 @@ def test_a_flood_of_records_takes_a_bounded_memory_and_members_renew_theirs() ->
 
 
 def test_nobody_stores_in_the_name_of_another_or_for_all(tmp_path: Path) -> None:
-    with two_nodes(tmp_path / "one", tmp_path / "other") as (first, second):
-        for name in (first.call(Node.name), None, second.call(Node.name)):  # the last: without its signature
+    with nodes(tmp_path / "one", tmp_path / "other") as (first, second):
+        for name in (first.call(Node.name), None, second.call(Node.name)):  # the last one is unsigned
             assert second.call(Node.spoil, READABLE, name) is False
         assert second.call(Node.store)
         both = {each.call(Node.name): {"round": 3} for each in (first, second)}

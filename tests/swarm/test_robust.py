@@ -1,4 +1,4 @@
-"""A group of real peers, one of which sends what is wrong."""
+"""A group of real peers, one of which sends wrong values."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def peers(request: pytest.FixtureRequest) -> Iterator[Peers]:
         yield peers
 
 
-def test_each_has_a_port_of_a_narrow_range_to_itself(peers: Peers) -> None:
+def test_each_peer_gets_its_own_port_of_a_narrow_range(peers: Peers) -> None:
     ports = [int(address.split("/")[4]) for each in peers.all(GossipPeer.multiaddrs) for address in each]
     assert len({*ports}) == len(ports) == 4
     assert all(PORTS[0] <= port <= PORTS[1] for port in ports)
@@ -49,7 +49,7 @@ def test_the_others_hardly_move_name_it_and_agree(peers: Peers) -> None:
             assert torch.allclose(peers[index].call(GossipPeer.get), peers[0].call(GossipPeer.get), atol=1e-5)
 
 
-def test_a_group_in_which_nobody_can_be_outvoted_does_not_average(peers: Peers) -> None:
+def test_a_group_too_small_for_a_robust_mean_does_not_average(peers: Peers) -> None:
     for index in (1, BAD):
         peers[index].call(GossipPeer.shutdown)
     reports = Peers([peers[0], peers[3]]).all(GossipPeer.round)

@@ -1,4 +1,4 @@
-"""A dictionary that stands for the DHT, and members that use it."""
+"""A fake DHT in a dictionary, and members that use it."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ DEADLINE_S = 5.0
 SWARM_SETTINGS = SwarmSettings.of(Config(), run_id="test", has_driver=False)
 
 
-def go_by_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Declarations hold by the clock of the event loop, which `simulate` moves on: however busy the machine is."""
+def use_loop_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes declarations expire by the event loop's clock, which `simulate` controls."""
 
     def now() -> float:
         return asyncio.get_running_loop().time()
@@ -42,12 +42,12 @@ def member(name: str, peer_index: int = 0, **fields: Any) -> Member:
 
 
 class DictionaryDHT:
-    """What Membership asks of a DHT: records with subkeys that expire, one for the whole swarm."""
+    """The part of the DHT interface that `Membership` uses. One instance serves the whole swarm."""
 
     def __init__(self) -> None:
         self.records: dict[str, dict[bytes, ValueWithExpiration[Any]]] = {}
         self.num_stores = 0
-        self.peer_id = PeerID(b"")  # of nobody in particular: all members share this DHT
+        self.peer_id = PeerID(b"")  # arbitrary, since all members share this DHT
         self.called: list[str] = []
 
     def store(self, key: str, value: Any, expiration_time: float, *, return_future: bool, subkey: bytes) -> Any:
@@ -72,7 +72,7 @@ class DictionaryDHT:
         return found()
 
     def run_coroutine(self, coroutine: partial[Any], *, return_future: bool) -> Any:
-        """Nodes that one peer calls by name."""
+        """Records the peers that are pinged."""
 
         async def called() -> None:
             self.called += coroutine.keywords["peer_ids"]
@@ -98,7 +98,3 @@ async def until(condition: Callable[[], Awaitable[bool]]) -> None:
             await asyncio.sleep(0.01)
 
     await asyncio.wait_for(wait(), DEADLINE_S)
-
-
-def yes() -> bool:
-    return True

@@ -1,4 +1,4 @@
-"""The real client of a network process, without the process: a test answers its calls."""
+"""The real client of a network process, with the test answering its calls instead of a process."""
 
 from concurrent.futures import Future
 from types import SimpleNamespace
@@ -10,7 +10,7 @@ from ray_gossip.gossip.protocols import StateShape
 
 
 def answered(answer):
-    """A future with this value or error; None: one that never ends."""
+    """Returns a future with this value or error. With None it never completes."""
     future = Future()
     if isinstance(answer, Exception):
         future.set_exception(answer)
@@ -20,7 +20,7 @@ def answered(answer):
 
 
 class FakeNetwork(Network):
-    """Open for a state of so many elements. A subclass overrides `call`."""
+    """Opened for a state of `size` elements. Subclasses override `call`."""
 
     def __init__(self, size=4, **gossip):
         self.num_checks = 0

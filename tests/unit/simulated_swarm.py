@@ -1,5 +1,8 @@
-"""Simulated peers for tests of the pace: the real `Pace`, `Rendezvous` and `Meeting`, a network of function calls, and
-a clock that jumps to the next event, so that minutes of a swarm take a moment."""
+"""Simulated peers for tests of the pace.
+
+They use the real `Pace`, `Rendezvous` and `Meeting`, with function calls as the network and a clock that jumps to the
+next event.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +27,12 @@ from ray_gossip.mixing.schedule import group_of
 
 LATENCY_S = 0.01
 ALLREDUCE_S = 0.05
-EXPIRES_S = 15.0  # a dead peer counts as a member for so long
+EXPIRES_S = 15.0  # lifetime of a dead peer's declaration
 BUSY_S = 2.0
 
 
 class _Jumping(selectors.DefaultSelector):
-    """Instead of waiting, moves its loop's clock on."""
+    """Advances the loop's clock instead of waiting."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -42,7 +45,7 @@ class _Jumping(selectors.DefaultSelector):
 
 
 def simulate(main: Coroutine[Any, Any, None]) -> None:
-    """Run a coroutine in simulated time, and end what it leaves behind."""
+    """Runs a coroutine in simulated time, and cancels the tasks that it leaves behind."""
     selector = _Jumping()
     loop = asyncio.SelectorEventLoop(selector)
     loop.time = lambda: selector.now  # type: ignore[method-assign]
@@ -62,7 +65,7 @@ def simulate(main: Coroutine[Any, Any, None]) -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class Ended:
-    """How a round ended for one peer."""
+    """The result of a round for one peer."""
 
     at_s: float
     round: int
@@ -74,7 +77,7 @@ class Ended:
 
 @dataclass
 class Network:
-    """All peers, and those of them that count in a round: everybody sees the same, but for the unseen ones."""
+    """All peers. Their views are equal, except that hidden peers appear only in their own."""
 
     gossip: GossipConfig
     peers: dict[str, SimulatedPeer] = field(default_factory=dict)
@@ -117,17 +120,17 @@ class _Stub:
 
 
 class SimulatedPeer:
-    """Local steps of a given duration and rounds, as GossipEngine and GossipAverager have them.
+    """Takes local steps of a given duration and runs rounds, like `GossipEngine` and `Rounds`.
 
     Args:
-        step_s: how long a local step takes, by the time at which it begins.
+        step_s: returns the duration of a local step that begins at the given time.
     """
 
     def __init__(self, network: Network, index: int, step_s: Callable[[float], float], from_round: int = 0) -> None:
         self.network, self.index, self.step_s, self.from_round = network, index, step_s, from_round
         self.name = f"peer-{index:02d}"
         self.is_dead, self.expires_at = False, float("inf")
-        self.is_unseen = False  # by the others: they do not get its declaration
+        self.is_unseen = False  # the others do not get its declaration
         self.is_running = asyncio.Event()  # not set while the peer is stopped
         self.is_running.set()
         self.local_step, self.ended = 0, list[Ended]()
@@ -192,7 +195,7 @@ class SimulatedPeer:
                     run.move_on(behind, interval_s=interval_s, overlap=self.network.gossip.overlap)
             await asyncio.sleep(ALLREDUCE_S)
             if any(not self.network.peers[f"peer-{i:02d}"].is_running.is_set() for i in group):
-                await asyncio.sleep(5.0)  # the least deadline of an all-reduce
+                await asyncio.sleep(5.0)  # the shortest deadline of an all-reduce
                 raise NoRound("failed", Cause(Code.NO_ANSWER))
         except NoRound as ended:
             outcome, cause = ended.outcome, str(ended)
@@ -234,9 +237,9 @@ class SimulatedPeer:
 
 @dataclass(frozen=True, kw_only=True)
 class Event:
-    """Something that happens to a peer."""
+    """A disturbance of one peer."""
 
-    # stall: its local step takes so long; stop: all its processes; hide: the others do not see it
+    # stall: one long local step; stop: all its processes are suspended; hide: the others do not see it
     kind: Literal["stall", "stop", "die", "join", "hide"]
     peer: int
     at_s: float
@@ -244,7 +247,7 @@ class Event:
 
 
 def run_swarm(gossip: GossipConfig, step_s: Sequence[float], events: Sequence[Event], *, until_s: float) -> Network:
-    """Peers that take step_s[i] seconds a local step, for so many seconds of simulated time."""
+    """Runs peers whose local steps take step_s[i] seconds, for `until_s` seconds of simulated time."""
     networks: list[Network] = []
 
     async def main() -> None:
@@ -291,17 +294,17 @@ def run_swarm(gossip: GossipConfig, step_s: Sequence[float], events: Sequence[Ev
 
 
 def wanted(rounds: Sequence[Ended]) -> list[Ended]:
-    """Without those in which a peer was scheduled alone: an odd number in pairs leaves one over."""
+    """Returns the rounds in which the peer was not scheduled alone."""
     return [ended for ended in rounds if ended.cause != Code.SCHEDULED_ALONE]
 
 
 def share_averaged(rounds: Sequence[Ended]) -> float:
-    """Of these rounds, those that averaged."""
+    """Returns the share of these rounds that averaged."""
     return Counter(ended.outcome for ended in rounds)["averaged"] / len(rounds) if rounds else 1.0
 
 
 def longest_alone(rounds: Sequence[Ended]) -> int:
-    """The most rounds in a row that did not average."""
+    """Returns the longest run of rounds that did not average."""
     longest = current = 0
     for ended in rounds:
         current = 0 if ended.outcome == "averaged" else current + 1
@@ -310,7 +313,7 @@ def longest_alone(rounds: Sequence[Ended]) -> int:
 
 
 def simulated(test):
-    """Makes a test of a coroutine, in simulated time."""
+    """Turns a coroutine into a test that runs in simulated time."""
 
     @functools.wraps(test)
     def run(*args, **kwargs):
@@ -320,7 +323,7 @@ def simulated(test):
 
 
 def asynchronous(test):
-    """Makes a test of a coroutine, in real time."""
+    """Turns a coroutine into a test that runs in real time."""
 
     @functools.wraps(test)
     def run(*args, **kwargs):

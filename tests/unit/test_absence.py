@@ -1,4 +1,4 @@
-"""Who has slept comes back as a joining peer; who was merely slow, or trained on alone, does not."""
+"""A peer that was suspended rejoins the swarm. A peer that was only slow or trained alone does not."""
 
 import pytest
 
@@ -11,7 +11,7 @@ HOUR, STEP_S, STEPS = 3600.0, 0.1, 20  # a round every 2 s
 
 
 class Peer:
-    """One peer's rounds, by a clock of its own."""
+    """One peer's rounds, on a fake clock."""
 
     def __init__(self, *, peer_index=0, has_driver=False, round=0, local_step=0):
         self.now, self.round, self.local_step, self._index = 1e9, round, local_step, peer_index
@@ -21,7 +21,7 @@ class Peer:
         self.averages()
 
     def comes_to(self, round):
-        """Whether it was away."""
+        """Returns whether the peer's parameters are stale at this round."""
         self.round = round
         return self.absence.is_stale(round, self._member, step_s=STEP_S)
 
@@ -44,7 +44,7 @@ class Peer:
     [(8 * HOUR, 14_400, True), (8 * HOUR, 9, False), (100, 50, False), (2, 1, False)],
     ids=["a laptop", "the others have hardly gone on", "an evaluation", "a usual round"],
 )
-def test_whoever_has_missed_much_of_the_training_was_away(away_s, rounds, is_stale):
+def test_a_peer_that_missed_many_rounds_is_stale(away_s, rounds, is_stale):
     peer = Peer(round=7)
     peer.now += away_s
     assert peer.comes_to(7 + rounds) == is_stale
@@ -52,28 +52,28 @@ def test_whoever_has_missed_much_of_the_training_was_away(away_s, rounds, is_sta
     assert not peer.comes_to(8 + rounds)
 
 
-def test_one_that_has_its_network_a_minute_after_it_woke_was_away():
+def test_a_peer_that_reconnects_a_minute_after_waking_is_stale():
     peer = Peer()
     peer.now += 8 * HOUR
     peer.trains_alone(60.0)
     assert peer.comes_to(14_430)
 
 
-def test_one_that_catches_up_in_several_jumps_was_away():
-    """It hears old calls and old declarations first."""
+def test_a_peer_that_catches_up_in_several_jumps_is_stale():
+    """It receives old calls and old declarations first."""
     peer = Peer()
     peer.now += HOUR
     assert not peer.comes_to(8)
     assert peer.comes_to(17)
 
 
-def test_one_that_was_cut_off_and_trained_on_was_not():
+def test_a_peer_that_was_cut_off_but_kept_training_is_not_stale():
     peer = Peer()
     peer.trains_alone(HOUR, slowness=5.0)
     assert not peer.comes_to(1800)
 
 
-def test_a_peer_that_trained_alone_and_paused_was_not_away():
+def test_a_pause_in_which_the_swarm_ran_no_rounds_is_harmless():
     peer = Peer(local_step=50_000)
     peer.trains_alone(HOUR)
     peer.now += 15 * HOUR
@@ -82,13 +82,13 @@ def test_a_peer_that_trained_alone_and_paused_was_not_away():
 
 
 @pytest.mark.parametrize(("peer_index", "is_stale"), [(3, False), (4, True)])
-def test_a_driver_replaces_its_own_peers_and_no_guests(peer_index, is_stale):
+def test_only_external_peers_become_stale_under_a_driver(peer_index, is_stale):
     peer = Peer(peer_index=peer_index, has_driver=True)
     peer.now += HOUR
     assert peer.comes_to(1000) == is_stale
 
 
-def test_one_that_gets_no_other_model_goes_on_with_its_own_after_a_while():
+def test_a_peer_that_gets_no_model_continues_with_its_own_after_a_minute():
     peer, found = Peer(), []
     peer.now += HOUR
     for round in range(1000, 1010):

@@ -1,4 +1,4 @@
-"""Addresses, keys and folders that a user types: told where they are typed, as hivemind would take them."""
+"""Validation of addresses, identity files and folders, and the choice of ports."""
 
 import contextlib
 import os
@@ -31,7 +31,7 @@ ED25519_ID = "12D3KooWD3eckifWpRn9wQpMG9R9hX3sD158z7EqHWmweQAJU5SA"
         f"/dns/localhost/tcp/80/ws/p2p/{RSA_ID}",
     ],
 )
-def test_an_address_that_hivemind_takes_passes(address):
+def test_valid_addresses_pass(address):
     check_multiaddr("--initial_peer", address, names_peer=True)
     assert str(Multiaddr(address)) == address
 
@@ -39,19 +39,19 @@ def test_an_address_that_hivemind_takes_passes(address):
 @pytest.mark.parametrize(
     ("address", "wrong"),
     [
-        (f"/ip4/192.0.2.1/tcp/65536/p2p/{RSA_ID}", "65536 is no port"),
-        (f"/ip4/192.0.2.1/tcp/0/p2p/{RSA_ID}", "0 is no port"),
+        (f"/ip4/192.0.2.1/tcp/65536/p2p/{RSA_ID}", "65536 is not a port"),
+        (f"/ip4/192.0.2.1/tcp/0/p2p/{RSA_ID}", "0 is not a port"),
         (f"/ip4/999.1.1.1/tcp/1/p2p/{RSA_ID}", "999.1.1.1"),
         (f"/ip6/192.0.2.1/tcp/1/p2p/{RSA_ID}", "192.0.2.1"),
         (f"/dns/-a-/tcp/1/p2p/{RSA_ID}", "-a-"),
         (f"/ip4/192.0.2.1/udp/1/p2p/{RSA_ID}", "/quic"),
-        (f"/ip4/192.0.2.1/tcp/1/p2p/{RSA_ID[:-1]}", f"{RSA_ID[:-1]} is no peer id"),
+        (f"/ip4/192.0.2.1/tcp/1/p2p/{RSA_ID[:-1]}", f"{RSA_ID[:-1]} is not a peer id"),
         ("/ip4/192.0.2.1/tcp/1", "peer id"),
-        ("", "no multiaddr"),
-        ("/ip4/192.0.2.1/tcp/1\n", "no multiaddr"),
+        ("", "not a multiaddr"),
+        ("/ip4/192.0.2.1/tcp/1\n", "not a multiaddr"),
     ],
 )
-def test_an_address_that_nobody_can_dial_is_refused(address, wrong):
+def test_invalid_addresses_are_refused(address, wrong):
     with pytest.raises(ConfigError, match=r"^--initial_peer ") as error:
         check_multiaddr("--initial_peer", address, names_peer=True)
     assert wrong in str(error.value)
@@ -74,13 +74,13 @@ addresses = st.tuples(
 @settings(max_examples=300)
 @given(addresses)
 @pytest.mark.slow
-def test_what_passes_here_passes_hivemind(address):
+def test_hivemind_parses_every_address_that_passes(address):
     with contextlib.suppress(ConfigError):
         check_multiaddr("--initial_peer", address, names_peer=True)
         assert PeerID.from_base58(Multiaddr(address)["p2p"]).to_base58() in address
 
 
-def test_a_port_that_is_taken_or_of_another_machine_is_told_before_anything_starts():
+def test_a_port_in_use_or_of_another_machine_is_refused():
     with socket.create_server(("127.0.0.1", 0)) as server:
         taken = f"/ip4/127.0.0.1/tcp/{server.getsockname()[1]}"
         with pytest.raises(ConfigError, match=taken):
@@ -91,9 +91,9 @@ def test_a_port_that_is_taken_or_of_another_machine_is_told_before_anything_star
             check_free("--host_maddr", elsewhere)
 
 
-def test_the_key_that_hivemind_writes_is_taken_for_one(tmp_path):
+def test_only_an_intact_key_of_hivemind_is_accepted(tmp_path):
     key = tmp_path / "key"
-    check_identity("--identity_path", key)  # is made
+    check_identity("--identity_path", key)  # a missing file is fine
     P2P.generate_identity(str(key))
     check_identity("--identity_path", key)
     content = key.read_bytes()
@@ -104,7 +104,7 @@ def test_the_key_that_hivemind_writes_is_taken_for_one(tmp_path):
             check_identity("--identity_path", key)
 
 
-def test_a_key_that_can_be_neither_read_nor_made_is_refused(tmp_path):
+def test_an_identity_file_that_cannot_be_read_or_created_is_refused(tmp_path):
     (tmp_path / "loop").symlink_to("loop")
     for path in (tmp_path, tmp_path / "no" / "key", tmp_path / "loop", Path("/proc/key"), tmp_path / ("a" * 300)):
         with pytest.raises(ConfigError, match="--identity_path"):
@@ -112,7 +112,7 @@ def test_a_key_that_can_be_neither_read_nor_made_is_refused(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["loop/run", "file/run", "a" * 256, "a/" * 1500, "a\nb", "/proc/run", "/sys/run"])
-def test_a_folder_that_cannot_be_written_to_is_refused_and_nothing_is_left(name, tmp_path):
+def test_an_unwritable_folder_is_refused_and_nothing_is_left_behind(name, tmp_path):
     (tmp_path / "loop").symlink_to("loop")
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="--run-dir"):
@@ -120,14 +120,14 @@ def test_a_folder_that_cannot_be_written_to_is_refused_and_nothing_is_left(name,
     assert {path.name for path in tmp_path.iterdir()} == {"file", "loop"}
 
 
-def test_a_folder_that_can_be_written_to_is_tried_without_a_trace(tmp_path):
+def test_checking_a_writable_folder_leaves_nothing_behind(tmp_path):
     check_writable(tmp_path)
     check_writable(tmp_path / "new" / "er")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_peers_listen_at_ports_of_the_range_that_nobody_else_has_taken():
-    first = 20_000 + os.getpid() % 10_000  # below those that the system gives to whoever asks for any
+def test_peers_reserve_distinct_free_ports_of_the_range():
+    first = 20_000 + os.getpid() % 10_000  # below the ephemeral ports
     with socket.create_server(("127.0.0.1", first)):
         listen = Listen(("/ip4/127.0.0.1/tcp/0", "/ip4/127.0.0.1/tcp/4011"))
         one, other = Ports((first, first + 2)), Ports((first, first + 2))
@@ -142,32 +142,27 @@ def test_peers_listen_at_ports_of_the_range_that_nobody_else_has_taken():
 
 
 @pytest.mark.parametrize("ports", [[20099, 20000], [20000], [0, 10], [70000, 70001], "20000-20099"])
-def test_a_range_that_is_none_is_refused(ports):
+def test_an_invalid_port_range_is_refused(ports):
     with pytest.raises(ConfigError, match="port_range"):
         parse({"swarm": {"port_range": ports}})
 
 
-def test_a_peer_comes_back_where_others_know_it_also_with_two_ports():
+def test_a_restart_reuses_the_previous_ports():
     listen = Listen(("/ip4/0.0.0.0/tcp/0", "/ip6/::/tcp/0", "/ip4/127.0.0.1/tcp/4011"))
     again = listen.at_port_of(("/ip4/10.0.0.1/tcp/1/p2p/x", "/ip6/fd00::1/tcp/2/p2p/x"))
     assert again.host_maddrs == ("/ip4/0.0.0.0/tcp/1", "/ip6/::/tcp/2", "/ip4/127.0.0.1/tcp/4011")
     assert listen.at_port_of(("/ip4/10.0.0.1/tcp/1/p2p/x", "/ip4/10.0.0.1/tcp/3/p2p/x")) == listen
 
 
-def test_who_joins_listens_where_the_swarm_can_reach_it():
-    assert Listen.towards([]) == ("/ip4/127.0.0.1/tcp/0",)
-    assert Listen.towards([f"/ip4/127.0.0.1/tcp/4011/p2p/{RSA_ID}"]) == ("/ip4/127.0.0.1/tcp/0",)
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.connect(("192.0.2.1", 4011))  # nobody's: what counts is the way there
-        except OSError:
-            pytest.skip("this machine has no way to others")
-        own = probe.getsockname()[0]
-    assert Listen.towards([f"/ip4/192.0.2.1/tcp/4011/p2p/{RSA_ID}"]) == (f"/ip4/{own}/tcp/0",)
+def test_a_joining_peer_listens_on_the_interface_that_leads_to_the_swarm(monkeypatch):
+    local, remote = (f"/ip4/{host}/tcp/4011/p2p/{RSA_ID}" for host in ("127.0.0.1", "192.0.2.1"))
+    assert Listen.towards([]) == Listen.towards([local]) == ("/ip4/127.0.0.1/tcp/0",)
+    monkeypatch.setattr("ray_gossip.gossip.identity.address_towards", {local: "127.0.0.1", remote: "192.0.2.7"}.get)
+    assert Listen.towards([local, remote]) == ("/ip4/192.0.2.7/tcp/0",)
 
 
-def test_who_announces_a_port_listens_at_it():
-    """Behind a router that passes it on, or in a container."""
+def test_a_peer_listens_on_the_port_that_it_announces():
+    """A router or a container forwards that port."""
     joins = [f"/ip4/127.0.0.1/tcp/4011/p2p/{RSA_ID}"]
     for initial_peers in ([], joins):
         assert Listen.towards(initial_peers, announced=["/ip4/203.0.113.7/tcp/4012"]) == ("/ip4/0.0.0.0/tcp/4012",)

@@ -1,4 +1,4 @@
-"""An all-reduce among members that are threads of this process, connected by sockets."""
+"""The all-reduce, between threads of this process that are connected by sockets."""
 
 import asyncio
 import contextlib
@@ -25,7 +25,7 @@ FIRST, SECOND, THIRD = "first", "second", "third"
 
 
 def connect(names):
-    """Each member's channels to the others."""
+    """Returns each member's channels to the others."""
     channels = {name: {} for name in names}
     for one, other in itertools.combinations(names, 2):
         for (here, there), end, is_dialer in zip(
@@ -37,7 +37,7 @@ def connect(names):
 
 @contextlib.contextmanager
 def group(states, *, codecs=("none",), cuts=(), weights=None, **options):
-    """One all-reduce for each state, by member."""
+    """Yields an `AllReduce` for each state, by member."""
     names = tuple(states)
     channels = connect(names)
     yield {
@@ -95,11 +95,11 @@ def test_every_member_gets_the_weighted_mean(num_members, size, cut, codecs, wei
 
 
 def in_order(allreduce):
-    """The blocks of a state."""
-    return [block for blocks in allreduce._blocks.values() for block in blocks]  # one codec after the other otherwise
+    """Returns the blocks of the state."""
+    return [block for blocks in allreduce._blocks.values() for block in blocks]
 
 
-def test_what_is_sent_is_what_an_all_reduce_must_send():
+def test_the_bytes_sent_match_the_formula():
     with group(random_states(4, SIZE)) as members:
         run(members.values())
         for allreduce in members.values():
@@ -107,7 +107,7 @@ def test_what_is_sent_is_what_an_all_reduce_must_send():
 
 
 @pytest.mark.parametrize("rule", ["clip", "trimmed"])
-def test_a_member_that_is_far_from_the_others_is_named_and_held_back(rule):
+def test_an_outlier_is_reported_and_has_little_effect(rule):
     states = random_states(5, SIZE)
     states["peer-3"] += 1e6
     with group(states, robust=rule) as members:
@@ -118,119 +118,66 @@ def test_a_member_that_is_far_from_the_others_is_named_and_held_back(rule):
             assert np.abs(mean).max() < 10
 
 
-# Faults. `second` is played by the test, which speaks for it on its channels.
+# The test plays the faulty member `SECOND` by writing to its channels.
 
 
-@contextlib.contextmanager
-def with_a_faulty_second(fault):
-    """Returns first and third, when their all-reduces have ended."""
-    states = random_states(3, SIZE)
-    names = (FIRST, SECOND, THIRD)
-    with group(dict(zip(names, states.values(), strict=True))) as members:
+def header(weight=1.0, group_id=b"group"):
+    return Kind.BEGIN, to_wire(AllReduceHeader(group_id, SIZE, weight))
+
+
+def verdict(blamed, code):
+    return Kind.VOID, to_wire(Verdict(blamed, Cause(code)))
+
+
+BLOCK, ONE_NUMBER, CLOSE = np.zeros(2**16, np.float32), np.zeros(1, np.float32), None
+FAULTS = {
+    "dies at once": ([CLOSE], Code.LOST),
+    "dies after a part": ([header(), (Kind.PART, BLOCK), CLOSE], Code.LOST),
+    "short part": ([header(), (Kind.PART, ONE_NUMBER)], Code.BAD_PART),
+    "half a number": ([header(), (Kind.PART, b"abc")], Code.BAD_PART),
+    "infinite weight": ([header(weight=float("inf"))], Code.BAD_PART),
+    "zero weight": ([header(weight=0.0)], Code.BAD_PART),
+    "another group": ([header(group_id=b"another")], Code.BAD_PART),
+    "mean before part": ([header(), (Kind.MEAN, BLOCK)], Code.BAD_PART),
+    "malformed header": ([(Kind.BEGIN, b"\xff" * 100)], Code.BAD_PART),
+    "blames another": ([header(), (Kind.PART, ONE_NUMBER), verdict(FIRST, Code.LOST)], Code.BAD_PART),
+    "stalls": ([header()], Code.NO_ANSWER),
+    "gives up": ([header(), verdict(SECOND, Code.GAVE_UP)], Code.GAVE_UP),
+}
+
+
+def three_members():
+    return group(dict(zip((FIRST, SECOND, THIRD), random_states(3, SIZE).values(), strict=True)))
+
+
+def play(messages, channel):
+    for message in messages:
+        if message is CLOSE:
+            channel.close()
+        else:
+            channel.send(*message)
+
+
+@pytest.mark.parametrize(("messages", "code"), FAULTS.values(), ids=FAULTS)
+def test_all_others_blame_the_faulty_member(messages, code):
+    with three_members() as members:
         for name in (FIRST, THIRD):
-            THREADS.submit(fault, members[SECOND]._channels[name])
-        found = [members[FIRST], members[THIRD]]
-        run(found, silent_s=1.0)
-        assert not any(allreduce.is_complete for allreduce in found)
-        yield found
-
-
-def begin(channel, weight=1.0):
-    channel.send(Kind.BEGIN, to_wire(AllReduceHeader(b"group", SIZE, weight)))
-
-
-def dies_at_once(channel):
-    channel.close()
-
-
-def dies_after_a_part(channel):
-    begin(channel)
-    channel.send(Kind.PART, np.zeros(2**16, np.float32))
-    channel.close()
-
-
-def sends_one_number(channel):
-    begin(channel)
-    channel.send(Kind.PART, np.zeros(1, np.float32))
-
-
-def sends_half_a_number(channel):
-    begin(channel)
-    channel.send(Kind.PART, b"abc")
-
-
-def weighs_more_than_a_number_can(channel):
-    begin(channel, weight=float("inf"))
-
-
-def weighs_nothing(channel):
-    begin(channel, weight=0.0)
-
-
-def is_in_another_group(channel):
-    channel.send(Kind.BEGIN, to_wire(AllReduceHeader(b"another", SIZE, 1.0)))
-
-
-def speaks_out_of_turn(channel):
-    begin(channel)
-    channel.send(Kind.MEAN, np.zeros(2**16, np.float32))
-
-
-def stands_still(channel):
-    begin(channel)
-
-
-def gives_up(channel):
-    begin(channel)
-    channel.send(Kind.VOID, to_wire(Verdict(SECOND, Cause(Code.GAVE_UP))))
-
-
-def talks_nonsense(channel):
-    channel.send(Kind.BEGIN, b"\xff" * 100)
-
-
-@pytest.mark.parametrize(
-    ("fault", "why"),
-    [
-        (dies_at_once, Code.LOST),
-        (dies_after_a_part, Code.LOST),
-        (sends_one_number, Code.BAD_PART),
-        (sends_half_a_number, Code.BAD_PART),
-        (weighs_more_than_a_number_can, Code.BAD_PART),
-        (weighs_nothing, Code.BAD_PART),
-        (is_in_another_group, Code.BAD_PART),
-        (speaks_out_of_turn, Code.BAD_PART),
-        (talks_nonsense, Code.BAD_PART),
-        (stands_still, Code.NO_ANSWER),
-        (gives_up, Code.GAVE_UP),
-    ],
-)
-def test_all_others_name_the_member_that_broke_the_all_reduce(fault, why):
-    with with_a_faulty_second(fault) as others:
+            THREADS.submit(play, messages, members[SECOND]._channels[name])
+        others = [members[FIRST], members[THIRD]]
+        run(others, silent_s=1.0)
         for allreduce in others:
-            assert allreduce.failures == {SECOND: Cause(why)}
+            assert not allreduce.is_complete
+            assert allreduce.failures == {SECOND: Cause(code)}
 
 
-def test_a_liar_that_blames_another_is_not_believed():
-    def lies(channel):
-        begin(channel)
-        channel.send(Kind.PART, np.zeros(1, np.float32))
-        channel.send(Kind.VOID, to_wire(Verdict(FIRST, Cause(Code.LOST))))
-
-    with with_a_faulty_second(lies) as others:
-        for allreduce in others:
-            assert allreduce.failures == {SECOND: Cause(Code.BAD_PART)}
-
-
-def test_a_member_that_cannot_be_reached_is_named_by_all():
-    with group(dict(zip((FIRST, SECOND, THIRD), random_states(3, SIZE).values(), strict=True))) as members:
+def test_all_blame_a_member_that_one_cannot_reach():
+    with three_members() as members:
         members[FIRST]._channels = {SECOND: members[FIRST]._channels[SECOND]}
         run([members[FIRST], members[SECOND]], silent_s=1.0)
-        assert members[FIRST].failures == {THIRD: Cause(Code.LOST)}
-        assert members[SECOND].failures == {THIRD: Cause(Code.LOST)}
+        assert members[FIRST].failures == members[SECOND].failures == {THIRD: Cause(Code.LOST)}
 
 
-# How long an all-reduce may take.
+# The deadline.
 
 
 def learned(seconds, num_bytes=1000):
@@ -241,12 +188,12 @@ def learned(seconds, num_bytes=1000):
     return deadline
 
 
-def test_a_deadline_is_learned_from_rounds_before():
+def test_the_deadline_is_learned_from_earlier_rounds():
     assert [learned(seconds).seconds_for(1000) for seconds in (0.01, 3.0, 30.0)] == [5.0, 12.0, CAP_S]
     assert [learned(2.0).seconds_for(num_bytes) for num_bytes in (10, 4000)] == [8.0, 32.0]
 
 
-def test_after_a_missed_deadline_the_cap_counts_until_it_is_learned_anew():
+def test_after_a_timeout_the_cap_applies_until_the_deadline_is_learned_again():
     deadline = learned(2.0)
     deadline.missed()
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""What others store in this peer's DHT process takes a bounded part of its memory, and makes room when it expires."""
+"""The records that the DHT accepts: within a quota, readable, and signed by the peer that they name."""
 
 from dataclasses import replace
 
@@ -21,7 +21,7 @@ def clock(monkeypatch):
 
 
 def record(name, *, kilobytes=7, expires=NOW + 15.0):
-    """With what is kept beside it 8 KB, and 2 to grow where it holds for minutes."""
+    """Returns a record that takes 8 KB with its overhead, plus 2 KB of headroom if it is short-lived."""
     return DHTRecord(b"key", name.to_bytes(4, "big"), bytes(kilobytes * KB), expires)
 
 
@@ -29,7 +29,7 @@ def num_taken(records, names, *, expires):
     return sum(records.validate(record(name, expires=expires)) for name in names)
 
 
-def test_so_many_are_taken_as_there_is_room_and_no_more_until_they_expire(clock):
+def test_records_are_accepted_until_the_quota_is_full_and_again_after_they_expire(clock):
     records = BoundedRecords(max_short_lived_bytes=1000 * KB, max_long_lived_bytes=100 * KB)
     assert num_taken(records, range(500), expires=NOW + 15.0) == 100
     clock[0] += 14.0
@@ -38,13 +38,13 @@ def test_so_many_are_taken_as_there_is_room_and_no_more_until_they_expire(clock)
     assert num_taken(records, range(500, 700), expires=NOW + 31.0) == 100
 
 
-def test_what_holds_for_days_does_not_take_the_room_of_declarations(clock):
+def test_long_lived_records_do_not_use_the_quota_of_declarations(clock):
     records = BoundedRecords(max_short_lived_bytes=1000 * KB, max_long_lived_bytes=100 * KB)
     assert num_taken(records, range(1000), expires=NOW + 7 * DAY_S) == 12
     assert num_taken(records, range(1000, 2000), expires=NOW + 15.0) == 100
 
 
-def test_a_record_that_grows_is_counted_as_it_is_then(clock):
+def test_a_growing_record_is_counted_at_its_current_size(clock):
     records = BoundedRecords(max_short_lived_bytes=100 * KB)
     assert all(records.validate(record(0, expires=NOW + 1.0 + step / 100)) for step in range(50))
     assert records.validate(record(0, kilobytes=57, expires=NOW + 2.0))
@@ -53,7 +53,7 @@ def test_a_record_that_grows_is_counted_as_it_is_then(clock):
     assert not records.validate(record(0, kilobytes=60, expires=NOW + 3.0))
 
 
-def test_an_earlier_record_which_is_not_stored_makes_no_room(clock):
+def test_an_outdated_record_frees_no_quota(clock):
     records = BoundedRecords(max_short_lived_bytes=1000 * KB)
     names = range(100)
     assert num_taken(records, names, expires=NOW + 500.0) == 100
@@ -61,7 +61,7 @@ def test_an_earlier_record_which_is_not_stored_makes_no_room(clock):
     assert not records.validate(record(1000, kilobytes=0))
 
 
-def test_a_declaration_that_grows_by_a_few_bytes_is_taken_in_a_full_room(clock):
+def test_a_declaration_may_grow_slightly_when_the_quota_is_full(clock):
     records = BoundedRecords(max_short_lived_bytes=1000 * KB)
     assert records.validate(record(0))
     assert num_taken(records, range(1, 1000), expires=NOW + 500.0) == 99
@@ -70,7 +70,7 @@ def test_a_declaration_that_grows_by_a_few_bytes_is_taken_in_a_full_room(clock):
     assert records.validate(replace(grown, value=grown.value + bytes(2000)))
 
 
-def test_only_what_all_others_let_pass_takes_room():
+def test_records_that_other_validators_reject_use_no_quota():
     bounded = BoundedRecords(max_short_lived_bytes=100 * KB)
     both = CompositeValidator([bounded, ReadableRecords()])
     for name in range(100):

@@ -1,4 +1,4 @@
-"""Causes as sentences, in files, and from the files of a version that stored only sentences."""
+"""Causes as text, in run folders, and from run folders that stored only the text."""
 
 import json
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""An encrypted channel, and who gets one."""
+"""The encrypted channel between two peers."""
 
 import contextlib
 import socket
@@ -14,7 +14,7 @@ KEY, WITHIN_S = b"k" * 16, 5.0
 
 @pytest.fixture
 def ends():
-    """The two ends of a channel, and the sockets behind them."""
+    """Yields the two ends of a channel, and their sockets."""
     sockets = socket.socketpair()
     channels = [Channel(each, KEY, is_dialer=index == 0) for index, each in enumerate(sockets)]
     yield channels, sockets
@@ -43,7 +43,7 @@ def test_messages_arrive_in_both_directions(ends):
     ],
     ids=["kind", "content", "repeated", "endless"],
 )
-def test_what_is_not_from_the_other_end_ends_the_channel(tamper):
+def test_a_tampered_message_ends_the_channel(tamper):
     here, wire = socket.socketpair()
     with contextlib.closing(Channel(here, KEY, is_dialer=True)) as sender, wire:
         sender.send(Kind.PART, b"content")
@@ -58,7 +58,7 @@ def test_what_is_not_from_the_other_end_ends_the_channel(tamper):
             receiver.receive()
 
 
-def test_a_thread_that_waits_is_woken_when_the_channel_is_aborted(ends):
+def test_abort_wakes_a_blocked_receiver(ends):
     (one, _), _ = ends
     threading.Timer(0.1, one.abort).start()
     with pytest.raises(OSError):  # noqa: PT011 - whatever the system calls it
@@ -80,5 +80,5 @@ def test_only_the_peer_that_has_the_key_gets_a_channel():
         with contextlib.closing(found[0]):
             channel.send(Kind.PART, b"content")
             assert bytes(found[0].receive()[1]) == b"content"
-    with pytest.raises(OSError):  # noqa: PT011 - it listens no longer
+    with pytest.raises(OSError):  # noqa: PT011 - the port is closed by now
         dial(address, port, KEY, WITHIN_S)

@@ -1,4 +1,4 @@
-"""torch's optimizers without torch's compiler do what they do with it."""
+"""torch's optimizers take the same steps with and without torch's compiler loaded."""
 
 import json
 import subprocess
@@ -43,14 +43,14 @@ def names():
 
 
 @pytest.mark.slow
-def test_every_optimizer_does_the_same_steps_and_no_compiler_is_loaded(names):
-    """Nor is a model that is compiled afterwards trained any other way."""
-    told = {}
+def test_every_optimizer_takes_the_same_steps_without_the_compiler(names):
+    """A model that is compiled later also trains the same."""
+    results = {}
     for kind in ("with", "without"):
         command = [sys.executable, "-c", STEPS, kind, *names]
         done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=300.0)
         assert done.returncode == 0, done.stderr
-        told[kind] = json.loads(done.stdout)
-    assert told["with"].pop("loaded") is True
-    assert told["without"].pop("loaded") is False
-    assert told["with"] == told["without"]
+        results[kind] = json.loads(done.stdout)
+    assert results["with"].pop("loaded") is True
+    assert results["without"].pop("loaded") is False
+    assert results["with"] == results["without"]

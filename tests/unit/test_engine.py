@@ -1,4 +1,4 @@
-"""The training side of rounds, without a network."""
+"""The training side of rounds and of the final round, on a fake network."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.unit.fake_network import FakeNetwork
 
 
 class Rounds(FakeNetwork):
-    """A network side whose rounds see these members; none: it dies over the round."""
+    """Answers each round with the next tuple of members. An empty tuple means that the network process dies."""
 
     def __init__(self, *seen: tuple[int, ...]) -> None:
         super().__init__()
@@ -40,7 +40,7 @@ class Rounds(FakeNetwork):
 
 
 class KilledInItsAllReduce(Rounds):
-    """The next network process waits for groupmates that are late."""
+    """Dies during the first all-reduce. In later rounds it waits for late groupmates."""
 
     def call(self, method: str, **arguments: Any) -> Future[Any]:
         if method == "gossip_round":
@@ -67,7 +67,7 @@ def test_local_steps_do_not_wait_for_late_groupmates_after_a_network_process_was
     assert time.monotonic() - started < 2.0
 
 
-def test_members_that_one_round_did_not_see_are_not_given_up_because_the_next_one_is_lost() -> None:
+def test_members_change_only_after_two_consecutive_views_and_a_lost_round_is_no_view() -> None:
     engine = engine_on(Rounds((0,), (), (0, 1), (0,), (0,)), "gossip.overlap=false")
     counted = []
     for local_step in range(1, 6):

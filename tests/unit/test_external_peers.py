@@ -1,4 +1,4 @@
-"""Records of guests: over the wire, and in the book of the peer that passes them on."""
+"""The records of external peers: their serialization, and the buffer of the peer that forwards them."""
 
 import pytest
 
@@ -27,15 +27,15 @@ def view(*peer_ids):
 
 
 @pytest.mark.parametrize("record", [progress(4), report(), PeerLeft(peer_index=4, wall_time=1.0, local_step=9)])
-def test_a_record_comes_over_the_wire_as_it_is(record):
+def test_a_record_survives_serialization(record):
     assert unpack(pack(record)) == record
 
 
 @pytest.mark.parametrize(
     "wire", [b"", b"nonsense", b"\x93\x01\x02\x03", pack(progress(4)).replace(b"local_step", b"local_stop")]
 )
-def test_what_is_no_record_is_refused(wire):
-    with pytest.raises(ValueError, match="this is no record"):
+def test_invalid_records_are_refused(wire):
+    with pytest.raises(ValueError, match="invalid record"):
         unpack(wire)
 
 
@@ -43,46 +43,47 @@ def notice(length=4):
     return Notice(peer_index=4, wall_time=0.0, text="x" * length)
 
 
-def test_long_texts_of_guests_are_cut_or_refused():
+def test_long_texts_are_truncated_or_refused():
     assert unpack(pack(notice(60_000))) == notice(2000)
-    with pytest.raises(ValueError, match="no record"):
+    with pytest.raises(ValueError, match="invalid record"):
         unpack(pack(notice(70_000)))
 
 
-def test_the_book_gives_what_was_written_once():
-    book = ExternalRecords(num_peers=4)
-    book.write("A", [progress(4), notice()])
-    assert book.take(view("A")) == [progress(4), notice()]
-    assert book.take(view("A")) == []
+def test_each_record_is_returned_once():
+    buffer = ExternalRecords(num_peers=4)
+    buffer.write("A", [progress(4), notice()])
+    assert buffer.take(view("A")) == [progress(4), notice()]
+    assert buffer.take(view("A")) == []
 
 
 @pytest.mark.parametrize("indices", [(3,), (4, 5), (), (5,)])
-def test_a_guest_writes_records_of_itself_alone(indices):
-    book = ExternalRecords(num_peers=4)
-    book.write("A", [progress(4)])
+def test_an_external_peer_may_send_only_its_own_records(indices):
+    buffer = ExternalRecords(num_peers=4)
+    buffer.write("A", [progress(4)])
     with pytest.raises(ValueError, match="sends records"):
-        book.write("A", [progress(index) for index in indices])
+        buffer.write("A", [progress(index) for index in indices])
 
 
-def test_a_guest_that_was_seen_and_is_gone_without_a_word_is_lost():
-    book = ExternalRecords(num_peers=4)
-    book.write("A", [progress(4)])
-    assert book.take(view()) == [progress(4)]  # its declaration may not have spread yet
-    book.take(view("A"))
-    (lost,) = book.take(view("B"))
+def test_an_external_peer_that_vanishes_is_reported_lost():
+    buffer = ExternalRecords(num_peers=4)
+    buffer.write("A", [progress(4)])
+    assert buffer.take(view()) == [progress(4)]  # its declaration may not have spread yet
+    buffer.take(view("A"))
+    (lost,) = buffer.take(view("B"))
     assert isinstance(lost, PeerLost)
     assert lost.peer_index == 4
-    assert book.take(view("B")) == []
+    assert buffer.take(view("B")) == []
 
 
-def test_a_guest_that_said_goodbye_is_not_lost():
-    book = ExternalRecords(num_peers=4)
-    goodbye = PeerLeft(peer_index=4, wall_time=0.0, local_step=9)
+def test_an_external_peer_that_has_left_is_not_reported_lost():
+    buffer = ExternalRecords(num_peers=4)
+    left = PeerLeft(peer_index=4, wall_time=0.0, local_step=9)
     for name in "AB":
-        book.write(name, [progress(4)])
-        book.take(view("A", "B"))
+        buffer.write(name, [progress(4)])
+        buffer.take(view("A", "B"))
         if name == "A":
-            book.write("A", [goodbye])
-            assert book.take(view("B")) == [goodbye]
-    assert book.take(View((Member(peer_id="B", peer_index=4, left=True),))) == []  # it told another peer
-    assert book.take(view()) == []
+            buffer.write("A", [left])
+            assert buffer.take(view("B")) == [left]
+    # its last record went to another peer
+    assert buffer.take(View((Member(peer_id="B", peer_index=4, left=True),))) == []
+    assert buffer.take(view()) == []

@@ -2,23 +2,21 @@
 
 import threading
 import time
-from concurrent.futures import Future
 from types import SimpleNamespace
 
 import pytest
 
-from ray_gossip.config import GossipConfig
-from ray_gossip.gossip.engine import AllReduceWait, GossipEngine, _Pending
 from ray_gossip.gossip.final_round import Leaving
 from ray_gossip.gossip.identity import Place, SwarmSettings
 from ray_gossip.gossip.network import interrupted
-from tests.unit.fake_network import FakeNetwork
+from tests.unit.fake_network import FakeNetwork, answered
+from tests.unit.test_engine import Rounds, engine_on
 
 FINAL_S = 0.5
 
 
 class DyingNetwork(FakeNetwork):
-    """Each dies over whatever it is asked."""
+    """Dies during every command."""
 
     def wait_until_back(self, within_s):
         time.sleep(0.02)
@@ -27,8 +25,8 @@ class DyingNetwork(FakeNetwork):
         return interrupted("it died")
 
 
-class Network(FakeNetwork):
-    """Its sidecar dies over the first thing that it is asked."""
+class DiesOnce(FakeNetwork):
+    """Dies during the first command, and records all commands."""
 
     def __init__(self):
         self.asked = []
@@ -36,11 +34,7 @@ class Network(FakeNetwork):
 
     def call(self, method, **arguments):
         self.asked.append((method, arguments))
-        if len(self.asked) == 1:
-            return interrupted("it died")
-        future = Future()
-        future.set_result(None)
-        return future
+        return interrupted("it died") if len(self.asked) == 1 else answered("done")
 
 
 def place(peer_index, *, has_driver=True):
@@ -53,21 +47,21 @@ def resting(network, at, over):
 
 
 def test_a_peer_that_is_done_rests_until_the_run_is_over():
-    network, over = Network(), threading.Event()
+    network, over = DiesOnce(), threading.Event()
     for turn, _ in enumerate(resting(network, place(1), over)):
         if turn == 2:
             over.set()
     assert network.asked == 2 * [("tell_members", {"is_done": True, "local_step": 7})]
-    assert network.num_checks == 3, "which starts another one"
+    assert network.num_checks == 3, "each check would restart a dead process"
 
 
-def test_guests_and_peers_without_a_driver_do_not_rest():
+def test_external_peers_and_peers_without_a_driver_do_not_rest():
     for at in (place(2), place(0, has_driver=False)):
-        assert [*resting(Network(), at, threading.Event())] == []
+        assert [*resting(DiesOnce(), at, threading.Event())] == []
 
 
 def test_a_peer_whose_final_rounds_all_fail_has_not_agreed():
-    """It cannot know whether others were there."""
+    """It cannot know whether other peers were present."""
     snapshot = SimpleNamespace(take=lambda local_step: None, state=None)
     leaving = Leaving(DyingNetwork(), snapshot, place(0), final_s=FINAL_S)
     started = time.monotonic()
@@ -77,33 +71,25 @@ def test_a_peer_whose_final_rounds_all_fail_has_not_agreed():
     assert "it died" in ended.cause
 
 
-class Reducing(Network):
-    """In the middle of an all-reduce."""
+class EndlessAllReduce(Rounds):
+    """Its first round stays in the all-reduce."""
 
-    def __init__(self):
-        super().__init__()
+    def call(self, method, **arguments):
+        if method != "gossip_round":
+            return super().call(method, **arguments)
         self.signals.reduce(begins=True)
+        return answered(None)
 
 
-@pytest.mark.parametrize("is_told_to_stop", [True, False])
-def test_local_steps_wait_for_an_all_reduce_unless_the_peer_is_to_stop(is_told_to_stop):
-    network = Reducing()
-    patience = AllReduceWait(network)
-    patience.record(60.0 if is_told_to_stop else 0.5)  # twice as long is waited for
-    engine = SimpleNamespace(
-        gossip=GossipConfig(steps=20),
-        network=network,
-        _allreduce_wait=patience,
-        _position=float,
-        pace=SimpleNamespace(is_due=lambda _: True),
-    )
-    if is_told_to_stop:
+@pytest.mark.parametrize("is_leaving", [True, False])
+def test_local_steps_wait_for_an_all_reduce_unless_the_peer_is_leaving(is_leaving):
+    network = EndlessAllReduce()
+    engine = engine_on(network)
+    engine._allreduce_wait.record(60.0 if is_leaving else 0.5)  # the wait is twice as long
+    if is_leaving:
         threading.Timer(0.2, lambda: setattr(network, "is_leaving", True)).start()
-    pending, started = (
-        _Pending(round=0, local_step=0, result=Future(), interval_steps=None, blocked_s=0.0),
-        time.monotonic(),
-    )
-    assert not GossipEngine._has_ended(engine, pending, 1)
+    started = time.monotonic()
+    assert engine.after_step(1) == engine.after_step(2) == []
     took_s = time.monotonic() - started
-    assert took_s < 30.0 if is_told_to_stop else took_s >= 1.0
-    assert network.num_checks > 0, "a network side that dies meanwhile is replaced"
+    assert took_s < 30.0 if is_leaving else took_s >= 1.0
+    assert network.num_checks > 2, "a network process that dies during the wait is restarted"

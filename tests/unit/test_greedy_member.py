@@ -24,54 +24,54 @@ from tests.unit.test_rendezvous import Network
 pytestmark = pytest.mark.timeout(30)
 
 
-def come(host, guest, round, group):
-    """A guest opens a meeting that lasts: one who is expected there does not come."""
+def come(leader, caller, round, group):
+    """Opens a meeting that stays open, because an expected member never comes."""
     said = MeetRequest((False, round, 0), tuple(group), Cause(Code.NOT_FINITE), -1, 0.0, 600.0)
-    return asyncio.create_task(host.answer_meet(JoinRequest(gather=to_wire(said)), guest))
+    return asyncio.create_task(leader.answer_meet(JoinRequest(gather=to_wire(said)), caller))
 
 
 async def refusals(tasks):
-    """What has been refused by now; the others wait."""
+    """Returns the errors of the tasks that have been refused."""
     await asyncio.sleep(0.05)
     return [str(task.exception()) for task in tasks if task.done()]
 
 
 @asynchronous
-async def test_whoever_opens_meetings_without_end_takes_no_room_from_others():
+async def test_a_peer_that_opens_endless_meetings_does_not_block_others():
     network = Network("AB")
-    host = network.peers["A"]
-    greedy = [come(host, "Z", round, "AZ") for round in range(1000, 1100)]
+    leader = network.peers["A"]
+    greedy = [come(leader, "Z", round, "AZ") for round in range(1000, 1100)]
     assert await refusals(greedy) == ["too many meetings are open here"] * 92
-    many = [come(host, f"Z{number}", number, ["A", f"Z{number}"]) for number in range(2000, 2200)]
+    many = [come(leader, f"Z{number}", number, ["A", f"Z{number}"]) for number in range(2000, 2200)]
     assert len(await refusals(many)) == 200 - 92
     both = [asyncio.create_task(network.attend(name, Stage(False, 3))) for name in "AB"]
-    for gathering in await asyncio.wait_for(asyncio.gather(*both), 5.0):
-        assert {*gathering.present} == {"A", "B"}
+    for result in await asyncio.wait_for(asyncio.gather(*both), 5.0):
+        assert {*result.present} == {"A", "B"}
     for task in [*greedy, *many]:
         task.cancel()
 
 
 @asynchronous
-async def test_a_group_of_made_up_peers_is_refused_before_anybody_is_asked_after():
-    host = Network("AB").peers["A"]
+async def test_a_group_larger_than_the_swarm_is_refused():
+    leader = Network("AB").peers["A"]
     group = ["A", "Z", *(f"nobody {number}" for number in range(9000))]
-    assert await refusals([come(host, "Z", 5, group)]) == ["a group of 9002 is larger than this swarm"]
+    assert await refusals([come(leader, "Z", 5, group)]) == ["a group of 9002 is larger than this swarm"]
 
 
 @pytest.mark.parametrize(("num_keys", "times"), [(65, 1), (2, 2), (1, 20_000)])
-def test_a_question_that_names_many_records_or_one_many_times_is_not_answered(num_keys, times):
+def test_a_find_request_with_many_or_repeated_keys_is_refused(num_keys, times):
     request = dht_pb2.FindRequest(keys=[b"%d" % number for number in range(num_keys)] * times)
     with pytest.raises(ValueError, match="once"):
         asyncio.run(DHTProtocol.rpc_find(None, request, None))
 
 
-def test_more_records_at_once_than_a_peer_stores_are_refused():
+def test_a_store_request_with_too_many_records_is_refused():
     with pytest.raises(ValueError, match="1,000"):
         asyncio.run(DHTProtocol.rpc_store(None, dht_pb2.StoreRequest(keys=[b"1"] * 1001), None))
 
 
 @asynchronous
-async def test_a_message_that_does_not_end_is_not_waited_for(monkeypatch):
+async def test_an_incomplete_message_times_out(monkeypatch):
     monkeypatch.setattr(patches, "_MESSAGE_S", 0.1)
     reader = asyncio.StreamReader()
     reader.feed_data((1000).to_bytes(8, "big") + b"not all of it")
@@ -79,7 +79,7 @@ async def test_a_message_that_does_not_end_is_not_waited_for(monkeypatch):
         await patches._receive(reader)
 
 
-def test_long_requests_and_long_answers_count_as_several():
+def test_long_requests_and_answers_count_as_several():
     rates = RateLimiter(burst=10, per_s=1.0, clock=lambda: 0.0)
     for _ in range(5):
         rates.admit(b"one", 32 * 1024)
@@ -101,7 +101,7 @@ class Stream:
 
 
 @asynchronous
-async def test_streams_of_one_peer_are_open_up_to_a_number_and_others_may_open_theirs():
+async def test_open_streams_are_limited_per_peer():
     class Daemon:
         async def stream_handler(self, proto, handler, balanced):
             self.handler = handler
@@ -113,12 +113,12 @@ async def test_streams_of_one_peer_are_open_up_to_a_number_and_others_may_open_t
         opened.append(stream)
         await end.wait()
 
-    await ClosedClient(daemon, Tokens(secret, own=b"host")).stream_handler("door", handler)
+    await ClosedClient(daemon, Tokens(secret, own=b"callee")).stream_handler("endpoint", handler)
 
     def open_one(name):
         stream = Stream()
         stream.peer_id = PeerID(name)
-        stream.reader.feed_data(Tokens(secret, own=name).ask(b"host", "door"))
+        stream.reader.feed_data(Tokens(secret, own=name).ask(b"callee", "endpoint"))
         return stream, asyncio.create_task(daemon.handler(stream, stream.reader, stream))
 
     streams = [open_one(b"greedy") for _ in range(40)]
@@ -138,13 +138,12 @@ def data_view(*digests):
 
 
 def checked(digests, *, unanimous):
-    peer = entry(ScriptedNetwork())
-    peer._data = "mine"
-    peer._check_data(data_view(*digests), unanimous=unanimous)
-    return [notice.text for notice in peer._network.notices]
+    network = ScriptedNetwork()
+    entry(network, data="mine")._check_data(data_view(*digests), unanimous=unanimous)
+    return [notice.text for notice in network.notices]
 
 
-def test_a_joining_peer_believes_most_of_those_that_are_there_about_the_samples():
+def test_a_joining_peer_follows_the_majority_on_the_data_digest():
     assert checked(["mine", "mine", ""], unanimous=True) == checked(["mine", "mine"], unanimous=False) == []
     (notice,) = checked(["mine", "lie", "mine"], unanimous=False)
     assert notice.startswith("peer-02 has other samples")

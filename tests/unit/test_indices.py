@@ -1,4 +1,4 @@
-"""Peer indices, claimed at any moments by any number of peers."""
+"""Claims to peer indices by concurrent peers."""
 
 import threading
 import time
@@ -19,12 +19,12 @@ def name(peer):
 
 
 def claim_all(peers, start_with, *, first):
-    """Threads that claim at the same time; returns what each ends with."""
+    """Runs one claiming thread per peer, and returns the index of each."""
     shared, ended, turn = {name(peer): index for peer, index in start_with.items()}, {}, threading.Condition()
     waiting = set()
 
     def run(peer):
-        def pause():  # all that still claim have claimed when the first goes on
+        def pause():  # returns when all remaining peers have made their claim
             with turn:
                 waiting.add(peer)
                 turn.notify_all()
@@ -49,7 +49,7 @@ def claim_all(peers, start_with, *, first):
 
 @settings(deadline=None, max_examples=30)
 @given(st.lists(st.integers(0, 100), min_size=1, max_size=8, unique=True), st.integers(0, 5))
-def test_no_two_peers_that_claim_at_the_same_time_have_the_same_index(peers, first):
+def test_concurrent_claims_get_distinct_indices(peers, first):
     ended = claim_all(peers, {200: first + 3}, first=first)
     assert ended.keys() == set(peers)
     assert len({*ended.values(), first + 3}) == len(peers) + 1
@@ -57,8 +57,8 @@ def test_no_two_peers_that_claim_at_the_same_time_have_the_same_index(peers, fir
 
 
 @given(st.lists(st.integers(0, 999), min_size=2, max_size=20, unique=True), st.integers(0, 5))
-def test_one_that_copies_every_claim_keeps_nobody_out(peers, first):
-    copier, *honest = map(name, sorted(peers))  # it has the lowest id, and goes before all others
+def test_a_member_that_copies_every_claim_locks_nobody_out(peers, first):
+    copier, *honest = map(name, sorted(peers))  # it has the lowest id, so it wins every tie
     claimed = {}
 
     def claim_and_copy(peer, index):
@@ -73,8 +73,8 @@ def test_one_that_copies_every_claim_keeps_nobody_out(peers, first):
     assert max(ended) <= MAX_PEER_INDEX
 
 
-def test_nobody_waits_longer_for_an_index_than_asked(monkeypatch):
-    """Another one has the same refuge, and goes before this one."""
+def test_claiming_times_out(monkeypatch):
+    """Another peer has the same reserved index and a lower id."""
     monkeypatch.setattr(indices, "_SETTLE_S", 0.01)
     monkeypatch.setattr(indices, "refuge", lambda _: MAX_PEER_INDEX)
     claimed = {}
@@ -89,12 +89,12 @@ def test_nobody_waits_longer_for_an_index_than_asked(monkeypatch):
         )
 
 
-def test_whoever_claims_the_last_index_of_all_leaves_room_for_others():
+def test_a_claim_to_the_highest_index_leaves_room_for_others():
     ended = claim_all([1, 2, 3], {8: 4, 9: MAX_PEER_INDEX - 1}, first=4)
     assert sorted(ended.values()) == [5, 6, 7]
     assert next_index([4, 5, 900, 2000], first=4) == 901
 
 
-def test_a_peer_that_comes_back_keeps_its_index_and_an_index_is_not_taken_twice():
+def test_a_returning_peer_keeps_its_index_and_a_new_peer_gets_the_next():
     assert claim_all([7], {7: 4, 8: 5}, first=4) == {7: 4}
     assert claim_all([9], {7: 4, 8: 5}, first=4) == {9: 6}

@@ -1,4 +1,4 @@
-"""A peer that comes in waits for its network side, asks it again when it has died meanwhile, and not for ever."""
+"""Joining a swarm and restoring a diverged peer, on a network with scripted answers."""
 
 import time
 from types import SimpleNamespace
@@ -22,7 +22,7 @@ START_S = 1.0
 
 
 class ScriptedNetwork(FakeNetwork):
-    """Answers each command with the next of these: a value, an error, or None for nothing at all."""
+    """Answers each command with the next item: a value, an error, or None for no answer."""
 
     def __init__(self, *answers):
         self._answers = iter(answers)
@@ -35,17 +35,17 @@ class ScriptedNetwork(FakeNetwork):
         return answered(next(self._answers, Interrupted("it died")))
 
 
-def entry(network):
-    return Joining(network, None, swarm=SwarmConfig(start_s=START_S), peer_index=0, data="")
+def entry(network, snapshot=None, *, peer_index=0, data=""):
+    return Joining(network, snapshot, swarm=SwarmConfig(start_s=START_S), peer_index=peer_index, data=data)
 
 
-def test_a_question_that_its_dead_network_side_left_open_is_asked_again():
+def test_a_command_is_repeated_after_the_network_process_died():
     running = View((member("A", 1, round=4),))
     assert entry(ScriptedNetwork(Interrupted("it died"), running)).load_state_before_start() is None
 
 
 class Models:
-    """A snapshot that takes over any model."""
+    """A fake snapshot that counts the models that it loads."""
 
     def __init__(self):
         self.state = SimpleNamespace(digest=lambda: "own")
@@ -67,13 +67,12 @@ class Models:
 
 
 @pytest.mark.parametrize("others", [[], [member("B", 1, began_as="b")]], ids=["itself", "another"])
-def test_a_founder_whose_first_has_died_begins_with_the_model_of_the_next(others):
+def test_if_the_first_peer_dies_an_initial_peer_loads_the_model_of_the_next(others):
     first, own = member("A", 0, began_as="a"), member("C", 2, began_as="own")
     given = StateTransfer(local_step=0, state=torch.zeros(0))
     answers = ["done", View((first, *others, own)), "it cannot be reached", View((*others, own)), given, "done"]
-    beginning, models = entry(ScriptedNetwork(*answers)), Models()
-    beginning._snapshot, beginning._peer_index = models, 2
-    view = beginning.found(founders=2, local_step=0)
+    models = Models()
+    view = entry(ScriptedNetwork(*answers), models, peer_index=2).found(founders=2, local_step=0)
     assert view == View((*others, own))
     assert models.num_taken == len(others)
 
@@ -83,35 +82,32 @@ def test_a_founder_whose_first_has_died_begins_with_the_model_of_the_next(others
     [((None,), "the network process of this peer has not answered for 1 s"), ((), "it died")],
     ids=["it never answers", "it dies again and again"],
 )
-def test_a_peer_that_comes_in_waits_for_its_network_side_for_start_s(answers, error):
+def test_a_joining_peer_waits_at_most_start_s_for_its_network_process(answers, error):
     started = time.monotonic()
     with pytest.raises(SwarmError, match=error):
         entry(ScriptedNetwork(*answers)).load_state_before_start()
     assert START_S <= time.monotonic() - started < START_S + 5.0
 
 
-def test_a_founder_waits_for_none_that_is_lost():
+def test_an_initial_peer_does_not_wait_for_lost_peers():
     own, other = member("A", 0, began_as="own"), member("B", 1, began_as="own")
     network = ScriptedNetwork("done", View((own, other)))
-    network.lost_founders = frozenset({1, 2})  # the first of the two had declared itself before
-    waiting = entry(network)
-    waiting._snapshot = Models()
-    assert waiting.found(founders=3, local_step=0) == View((own, other))
-    assert not waiting._network.notices
+    network.lost_founders = frozenset({1, 2})  # peer 1 had declared itself before it was lost
+    assert entry(network, Models()).found(founders=3, local_step=0) == View((own, other))
+    assert not network.notices
 
 
-def test_a_peer_with_a_model_goes_on_at_the_latest_local_step():
-    """They declare theirs when they begin a round, and 0 until then."""
+def test_a_peer_that_brings_a_model_continues_at_the_latest_step():
+    """The others declare step 0 until they begin a round."""
     for declared, goes_on_at in ((0, 70), (90, 90)):
         others = View((member("B", 1, local_step=declared),))
-        coming = entry(ScriptedNetwork(others, "shared", others, others))
-        coming._snapshot = Models()
+        coming = entry(ScriptedNetwork(others, "shared", others, others), Models())
         assert coming.join_running(own_step=70).local_step == goes_on_at
 
 
 @pytest.mark.parametrize("gives_memory", [True, False])
 def test_a_restored_peer_forgets_the_state_of_its_optimizer(gives_memory):
-    """A donor that stands still gives none, and moments that are finite may bring the divergence back."""
+    """A stalled donor sends no optimizer state, and finite moments can bring the divergence back."""
     sick, donor = (make_trainer(optimizer={"name": "Adam"}) for _ in range(2))
     for trainer in (sick, donor):
         trainer.step()
@@ -119,11 +115,9 @@ def test_a_restored_peer_forgets_the_state_of_its_optimizer(gives_memory):
         remembered["exp_avg"].fill_(1e30)
     memory = memory_of(donor.optimizer) if gives_memory else {}
     given = StateTransfer(local_step=1, state=state_of(donor), memory=memory, rest=None)
-    restored = entry(ScriptedNetwork(View((member("B", 1),)), given, "begun anew"))
-    values, kept = torch.empty(sick.averaged.size), torch.empty(0)
-    restored._snapshot = Snapshot(values, kept=lambda: kept, usual_step_s=lambda: 0.0)
-    restored._snapshot.attach(sick)
-    assert restored.restore() == "peer-01"
+    snapshot = Snapshot(torch.empty(sick.averaged.size), kept=lambda: torch.empty(0), usual_step_s=lambda: 0.0)
+    snapshot.attach(sick)
+    assert entry(ScriptedNetwork(View((member("B", 1),)), given, "done"), snapshot).restore() == "peer-01"
     assert torch.equal(state_of(sick), state_of(donor))
     found = memory_of(sick.optimizer)
     assert found.keys() == memory.keys()
@@ -131,32 +125,31 @@ def test_a_restored_peer_forgets_the_state_of_its_optimizer(gives_memory):
 
 
 @pytest.mark.parametrize(
-    ("others_step", "others_round", "is_told"),
+    ("others_step", "others_round", "warns"),
     [(1000, 99, True), (180, 17, False), (1000, 9, False)],
     ids=["stopped long before the others", "stopped a little earlier", "was slower"],
 )
-def test_a_peer_that_stopped_long_before_the_others_says_so(others_step, others_round, is_told):
+def test_a_peer_that_stopped_long_before_the_others_warns(others_step, others_round, warns):
     own = member("A", 0, round=9, local_step=100, is_done=True)
     ending = entry(ScriptedNetwork(View((own, member("B", 1, round=others_round, local_step=others_step)))))
     ending.warn_if_stopped_early(100)
-    assert any("1000" in notice.text for notice in ending._network.notices) == is_told
+    assert any("1000" in notice.text for notice in ending._network.notices) == warns
 
 
-def test_where_nobody_is_there_is_no_swarm_to_come_into():
+def test_joining_fails_if_no_other_peer_is_present():
     with pytest.raises(SwarmError, match=r"^no running swarm was found"):
         entry(ScriptedNetwork(*[View((member("A", 0),))] * 1000)).join_running()
 
 
-def test_founders_do_not_begin_with_the_model_of_a_joining_peer():
+def test_initial_peers_do_not_load_the_model_of_a_joining_peer():
     joining_peer, own = member("A", 0, began_as=""), member("C", 2, began_as="own")
-    beginning, models = entry(ScriptedNetwork("done", View((joining_peer, own)))), Models()
-    beginning._snapshot, beginning._peer_index = models, 2
-    beginning.found(founders=2, local_step=0)
+    models = Models()
+    entry(ScriptedNetwork("done", View((joining_peer, own))), models, peer_index=2).found(founders=2, local_step=0)
     assert models.num_taken == 0
 
 
 @pytest.mark.parametrize(("round", "begins_at"), [(-1, 0), (3, 70)], ids=["they wait", "they have begun"])
-def test_a_founder_that_comes_too_late_brings_no_new_model(round, begins_at):
+def test_a_late_initial_peer_joins_the_running_swarm(round, begins_at):
     late = entry(ScriptedNetwork(View((member("B", 1, round=round),)))).is_late
     engine = SimpleNamespace(
         is_late=late, join=lambda **_: None, join_running=lambda: 70, notices=[], network=ScriptedNetwork()

@@ -1,5 +1,4 @@
-"""Where a group meets, without peers: in one event loop, asked by coroutines instead of calls. Where it matters how
-long something takes, time is simulated."""
+"""A meeting at its leader, with coroutines in place of RPCs and in simulated time."""
 
 import asyncio
 
@@ -20,12 +19,12 @@ PATIENT = Arrival(wait_s=NEVER)
 
 
 async def coming(peer_id, calls):
-    """Everybody is alive and on the way."""
+    """A probe to which every member answers that it is coming."""
     return Answer()
 
 
 class Probe:
-    """Says of some members why they are not coming, and remembers who was asked."""
+    """A probe that returns the given causes and records who was asked and who was called."""
 
     def __init__(self, **reasons):
         self.reasons, self.asked, self.called = reasons, set(), set()
@@ -40,28 +39,28 @@ def attending(meeting, *peer_ids, arrival=PATIENT):
 
 
 async def others_of(meeting):
-    """Tasks that the meeting has left behind, after the event loop has had time to end them."""
+    """Returns the tasks that are still running after the event loop has had time to end them."""
     for _ in range(10):
         await asyncio.sleep(0)
     return asyncio.all_tasks() - {asyncio.current_task()}
 
 
 @simulated
-async def test_a_full_meeting_ends_at_once_and_all_hear_the_same():
+async def test_a_full_meeting_ends_at_once_with_the_same_result_for_all():
     meeting = Meeting(GROUP, coming, NEVER)
-    gatherings = await asyncio.gather(*attending(meeting, "A", "B", "C"))
+    results = await asyncio.gather(*attending(meeting, "A", "B", "C"))
     assert meeting.age_s == 0
-    assert gatherings[0] == gatherings[1] == gatherings[2]
-    assert sorted(gatherings[0].present) == ["A", "B", "C"]
-    assert gatherings[0].absent == {}
+    assert results[0] == results[1] == results[2]
+    assert sorted(results[0].present) == ["A", "B", "C"]
+    assert results[0].absent == {}
     assert not await others_of(meeting)
 
 
 @simulated
-async def test_each_meeting_has_an_id_and_an_order_of_its_own():
+async def test_each_meeting_has_its_own_id_and_order():
     found = [(await asyncio.gather(*attending(Meeting(GROUP, coming, NEVER), *"ABC")))[0] for _ in range(50)]
-    assert len({gathering.group_id for gathering in found}) == 50
-    assert len({gathering.present for gathering in found}) > 3
+    assert len({result.group_id for result in found}) == 50
+    assert len({result.present for result in found}) > 3
 
 
 @simulated
@@ -96,12 +95,12 @@ async def fails(peer_id, calls):
 def test_a_missing_member_is_waited_for_until_the_deadline_unless_it_is_dead(probe, limits, lasts_s, reason):
     async def test():
         meeting = Meeting(GROUP, probe, **limits)
-        gathering, _ = await asyncio.gather(*attending(meeting, "A", "B"))
+        result, _ = await asyncio.gather(*attending(meeting, "A", "B"))
         assert lasts_s <= meeting.age_s < lasts_s + 2 * PROBE_S
-        assert sorted(gathering.present) == ["A", "B"]
-        assert gathering.absent.keys() == {"C"}
-        assert gathering.absent["C"].code is reason
-        assert await meeting.attend("C", PATIENT) == gathering, "it hears so when it comes late"
+        assert sorted(result.present) == ["A", "B"]
+        assert result.absent.keys() == {"C"}
+        assert result.absent["C"].code is reason
+        assert await meeting.attend("C", PATIENT) == result, "a late member gets the same result"
         assert not await others_of(meeting)
 
     simulate(test())
@@ -113,7 +112,7 @@ async def test_a_final_meeting_waits_for_members_that_restart():
     meeting = Meeting(GROUP, probe, NEVER, back_s=NEVER)
     first, second = attending(meeting, "A", "B")
     await asyncio.sleep(2 * PROBE_S)
-    second.cancel()  # its network side dies, too
+    second.cancel()  # its network process dies too
     probe.reasons["B"] = UNREACHABLE
     await asyncio.sleep(2 * PROBE_S)
     assert not meeting.has_ended
@@ -124,7 +123,7 @@ async def test_a_final_meeting_waits_for_members_that_restart():
 
 
 @simulated
-async def test_a_member_that_comes_while_it_is_asked_for_is_present():
+async def test_a_member_that_arrives_during_its_probe_is_present():
     async def slow(peer_id, calls):
         arrival = asyncio.create_task(meeting.attend("C", PATIENT))
         await asyncio.sleep(0.05)
@@ -132,9 +131,9 @@ async def test_a_member_that_comes_while_it_is_asked_for_is_present():
         return Answer(UNREACHABLE)
 
     meeting = Meeting(GROUP, slow, NEVER)
-    gathering, _ = await asyncio.gather(*attending(meeting, "A", "B"))
-    assert sorted(gathering.present) == ["A", "B", "C"]
-    assert gathering.absent == {}
+    result, _ = await asyncio.gather(*attending(meeting, "A", "B"))
+    assert sorted(result.present) == ["A", "B", "C"]
+    assert result.absent == {}
 
 
 @simulated
@@ -143,25 +142,25 @@ async def test_an_excused_member_is_not_waited_for():
     tasks = [asyncio.create_task(meeting.attend(name, Arrival(reference_id=ord(name), wait_s=NEVER))) for name in "AB"]
     excused = await meeting.attend("C", Arrival(excuse=DISK_FULL, reference_id=11, wait_s=NEVER))
     assert meeting.age_s < PROBE_S
-    for gathering in (excused, *await asyncio.gather(*tasks)):
-        assert sorted(gathering.present) == ["A", "B"]
-        assert gathering.absent == {"C": DISK_FULL}
-        assert gathering.reference_ids == {ord("A"), ord("B")}
+    for result in (excused, *await asyncio.gather(*tasks)):
+        assert sorted(result.present) == ["A", "B"]
+        assert result.absent == {"C": DISK_FULL}
+        assert result.reference_ids == {ord("A"), ord("B")}
 
 
 @simulated
-async def test_a_member_given_up_for_dead_may_still_come_before_the_end():
+async def test_an_unreachable_member_may_still_arrive_before_the_end():
     probe = Probe(C=UNREACHABLE)
     meeting = Meeting(GROUP, probe, NEVER)
     (first,) = attending(meeting, "A")
     await asyncio.sleep(1.5 * PROBE_S)
     assert meeting.absent == {"C": UNREACHABLE}
-    gatherings = await asyncio.gather(first, *attending(meeting, "C", "B"))
-    assert sorted(gatherings[0].present) == ["A", "B", "C"]
+    results = await asyncio.gather(first, *attending(meeting, "C", "B"))
+    assert sorted(results[0].present) == ["A", "B", "C"]
 
 
 @simulated
-async def test_a_member_that_hangs_up_is_not_counted_as_present():
+async def test_a_member_that_cancels_is_not_present():
     meeting = Meeting(GROUP, coming, NEVER)
     first, impatient = attending(meeting, "A", "B")
     await asyncio.sleep(0)
@@ -172,17 +171,17 @@ async def test_a_member_that_hangs_up_is_not_counted_as_present():
 
 
 @simulated
-async def test_nobody_enters_a_meeting_of_others():
+async def test_a_peer_outside_the_group_cannot_attend():
     meeting = Meeting(GROUP, coming, NEVER)
     with pytest.raises(ValueError, match="Mallory is not in this group"):
         await meeting.attend("Mallory", PATIENT)
     assert not meeting.arrived
-    gatherings = await asyncio.gather(*attending(meeting, "A", "B", "C"))
-    assert sorted(gatherings[0].present) == ["A", "B", "C"]
+    results = await asyncio.gather(*attending(meeting, "A", "B", "C"))
+    assert sorted(results[0].present) == ["A", "B", "C"]
 
 
 @simulated
-async def test_the_first_that_can_wait_no_longer_ends_the_meeting():
+async def test_the_shortest_wait_of_any_member_ends_the_meeting():
     meeting = Meeting(GROUP, coming, NEVER)
     patient, impatient = *attending(meeting, "A"), *attending(meeting, "B", arrival=Arrival(wait_s=0.4))
     await asyncio.wait([patient, impatient])
@@ -191,7 +190,7 @@ async def test_the_first_that_can_wait_no_longer_ends_the_meeting():
 
 
 @simulated
-async def test_a_peer_that_is_ahead_calls_nobody_until_it_is_due_itself():
+async def test_a_peer_that_is_ahead_calls_nobody_until_it_is_due():
     probe = Probe()
     meeting = Meeting(GROUP, probe, NEVER)
     ahead = attending(meeting, "A", arrival=Arrival(due_in_s=0.8, wait_s=NEVER))
@@ -217,15 +216,15 @@ async def test_a_final_meeting_waits_for_a_silent_member():
 
 
 @simulated
-async def test_a_gathering_tells_how_far_the_absent_are_ahead():
+async def test_the_result_names_the_latest_round_of_absent_members():
     async def later(peer_id, calls):
         return Answer(Cause(Code.AHEAD), {"B": 7, "C": 9}[peer_id])
 
-    gathering = await Meeting(GROUP, later, NEVER).attend("A", PATIENT)
-    assert (gathering.present, gathering.ahead) == (("A",), 9)
+    result = await Meeting(GROUP, later, NEVER).attend("A", PATIENT)
+    assert (result.present, result.ahead) == (("A",), 9)
 
 
 @simulated
-async def test_a_meeting_to_which_nobody_comes_ends_too():
-    gathering = await Meeting(GROUP, coming, wait_s=0.3).attend("A", Arrival(excuse=DISK_FULL, wait_s=NEVER))
-    assert (gathering.present, gathering.absent.keys()) == ((), GROUP)
+async def test_a_meeting_with_only_an_excused_member_ends():
+    result = await Meeting(GROUP, coming, wait_s=0.3).attend("A", Arrival(excuse=DISK_FULL, wait_s=NEVER))
+    assert (result.present, result.absent.keys()) == ((), GROUP)

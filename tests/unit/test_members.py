@@ -1,4 +1,4 @@
-"""Members as they declare themselves, and what a view of them says."""
+"""Declarations, and the view that is built from them."""
 
 import pytest
 from hivemind.utils import ValueWithExpiration
@@ -14,8 +14,8 @@ from tests.unit.dictionary_dht import member, peer_id
 pytestmark = pytest.mark.timeout(20)
 
 
-def test_a_joining_peer_asks_the_half_that_has_come_furthest_first():
-    """One that stands still may have nothing but an old model."""
+def test_a_joining_peer_asks_the_more_advanced_half_first():
+    """A stalled peer may have only an old model."""
     steps = {"A": 39, "B": 414, "C": 281, "D": 414}
     view = View(tuple(member(name, index, local_step=steps[name]) for index, name in enumerate(steps)))
     orders = {tuple(donors(view, peer_id("D"))) for _ in range(100)}
@@ -38,18 +38,18 @@ FIELDS = st.fixed_dictionaries(
 
 
 @given(FIELDS)
-def test_a_declaration_arrives_as_it_was_sent(fields):
+def test_a_declaration_survives_serialization(fields):
     sent = Member(peer_id=peer_id("A"), **fields)
     assert Member.from_wire(sent.peer_id, sent.to_wire()) == sent
 
 
-def test_samples_are_dealt_to_peers_that_bring_none():
+def test_only_peers_without_their_own_data_get_a_shard():
     present = [member("A", peer_index=2), member("B", peer_index=1, has_own_data=True), member("C", peer_index=0)]
     assert Roster.of(present).takers == (0, 2)
     assert Roster.of(present).present == tuple(sorted(member.peer_index for member in present))
 
 
-def test_a_peer_knows_best_about_itself():
+def test_a_peer_prefers_its_own_state_to_its_stored_declaration():
     now = member("own", round=9)
     stale = ValueWithExpiration(member("own", round=3).to_wire(), 1.0)
     view = view_of(declarations(ValueWithExpiration({b"own": stale}, 1.0)), now)
@@ -60,14 +60,15 @@ def test_a_peer_knows_best_about_itself():
 def test_a_member_that_claims_an_impossible_round_is_left_out(key):
     own, other = member("A", 0, round=70), member("B", 1, round=71)
     for ahead in (101, 2**40, 2**53 - 1):
-        liars = [member(f"liar{i}", 10 + i, **{key: ahead}) for i in range(9)]  # one peer declares as many as it likes
+        # one peer can declare any number of members
+        liars = [member(f"liar{i}", 10 + i, **{key: ahead}) for i in range(9)]
         view = view_of([(each, 9.0) for each in (own, other, *liars)], own, max_round=100)
         assert view.members == (own, other)
     assert len(view_of([(member("C", 2, **{key: 100}), 9.0)], own, max_round=100).members) == 2
     assert view_of([(member("C", 2, **{key: 2**53 - 1}), 9.0)], own, max_round=2**60).members == (own,)
 
 
-def test_where_no_driver_starts_replacements_nobody_is_one():
+def test_without_a_driver_claims_to_be_a_replacement_are_ignored():
     own, liar = member("A", 0), member("B", 0, incarnation=2**52)
     assert view_of([(liar, 9.0)], own, has_driver=False).members == (own,)
     assert len(view_of([(liar, 9.0)], own).members) == 2
@@ -75,7 +76,7 @@ def test_where_no_driver_starts_replacements_nobody_is_one():
 
 @given(st.permutations(["A", "B", "C", "D", "E"]), st.integers(0, 100), st.integers(1, 5))
 def test_all_peers_with_the_same_view_compute_the_same_groups(names, round, group_size):
-    """Whatever the order of the DHT's answer, and whichever peer asks."""
+    """This holds for any order of the DHT's answer, and for every peer."""
     declared = {name: member(name, peer_index) for peer_index, name in enumerate("ABCDE")}
     declared["E"] = member("E", 1)  # the replacement of B, which has not expired yet
     entries = {name.encode(): ValueWithExpiration(declared[name].to_wire(), 1.0) for name in names}

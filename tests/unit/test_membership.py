@@ -1,4 +1,4 @@
-"""The members of a swarm, without a network: a dictionary stands for the DHT."""
+"""The member list, on a fake DHT and in simulated time."""
 
 import asyncio
 
@@ -12,11 +12,11 @@ from tests.unit.dictionary_dht import (
     DEADLINE_S,
     DictionaryDHT,
     enter,
-    go_by_the_loop,
     member,
     peer_id,
     stop_renewing,
     until,
+    use_loop_clock,
 )
 from tests.unit.simulated_swarm import simulated
 
@@ -25,11 +25,11 @@ pytestmark = pytest.mark.timeout(20)
 
 @pytest.fixture(autouse=True)
 def _simulated_clock(monkeypatch):
-    go_by_the_loop(monkeypatch)
+    use_loop_clock(monkeypatch)
 
 
 async def joined(names, dht=None):
-    """A DHT, and the peers that have joined by it."""
+    """Returns a DHT, followed by the peers that have joined through it."""
     dht = dht or DictionaryDHT()
     peers = [enter(dht, name, index) for index, name in enumerate(names)]
     for peer in peers:
@@ -59,28 +59,28 @@ async def test_members_of_a_resumed_run_see_each_other_in_any_round():
 
 
 @simulated
-async def test_a_joining_peer_that_calls_counts_from_the_next_round_on():
+async def test_a_call_from_an_unknown_peer_refreshes_the_view():
     _, first, joining_peer = await joined("AB")
-    assert len((await first.at_round(1, local_step=1)).present) == 1, "its view is young"
+    assert len((await first.at_round(1, local_step=1)).present) == 1, "the view is still fresh"
     first.called_by(joining_peer.own.peer_id)
     assert len((await first.at_round(2, local_step=2)).present) == 2
 
 
 @pytest.mark.parametrize("holds_s", [1.0, 60.0])
 @simulated
-async def test_an_old_answer_takes_nobody_back(holds_s):
+async def test_the_declaration_that_expires_last_wins(holds_s):
     dht, first, second = await joined("AB")
     await second.at_round(7, local_step=3)
     await second._declare()
     assert {each.round for each in (await first.read()).present} == {-1, 7}
     old = member("B", 1, from_round=0, round=2).to_wire()
     dht.records[members_key("test")][b"B"] = ValueWithExpiration(old, asyncio.get_running_loop().time() + holds_s)
-    is_later = holds_s > 30.0  # then it is the newest of its owner, who signed it
+    is_later = holds_s > 30.0
     assert {each.round for each in (await first.read()).present} == {-1, 2 if is_later else 7}
 
 
 @simulated
-async def test_a_declaration_is_renewed_while_the_process_lives_and_fades_with_it(monkeypatch):
+async def test_a_declaration_lasts_only_while_it_is_renewed(monkeypatch):
     monkeypatch.setattr(membership, "REDECLARE_S", 0.02)
     monkeypatch.setattr(membership, "MEMBER_TTL_S", 0.3)
     _, observer, living = await joined("AB")
@@ -93,13 +93,13 @@ async def test_a_declaration_is_renewed_while_the_process_lives_and_fades_with_i
 
 
 def forget_all(peer):
-    """All declarations have expired."""
+    """Expires all declarations."""
     peer._dht.records.clear()
     peer._declared = {name: (each, 0.0) for name, (each, _) in peer._declared.items()}
 
 
 @simulated
-async def test_a_peer_that_loses_sight_of_several_at_once_is_cut_off_until_they_are_back():
+async def test_a_peer_that_loses_several_members_at_once_is_isolated_until_they_return():
     dht, first, *others = await joined("ABC")
     await first.read()
     forget_all(first)
@@ -120,7 +120,7 @@ async def test_a_peer_that_loses_sight_of_several_at_once_is_cut_off_until_they_
 
 
 @simulated
-async def test_a_peer_that_loses_sight_of_one_other_is_not_cut_off():
+async def test_a_peer_that_loses_one_member_is_not_isolated():
     _, first, _ = await joined("AB")
     await first.read()
     forget_all(first)
@@ -130,7 +130,7 @@ async def test_a_peer_that_loses_sight_of_one_other_is_not_cut_off():
 
 
 @simulated
-async def test_a_missed_member_is_called_until_it_is_back(monkeypatch):
+async def test_a_missing_member_is_pinged_until_it_returns(monkeypatch):
     monkeypatch.setattr(membership, "MEMBER_TTL_S", 0.3)
     monkeypatch.setattr(membership, "REDECLARE_S", 0.02)
     dht, first, missed, left = await joined("ABC")
@@ -138,7 +138,7 @@ async def test_a_missed_member_is_called_until_it_is_back(monkeypatch):
     await first.read()
     dht.records.clear()
     stop_renewing(missed)
-    for is_there in (True, False):  # its declaration holds still; it has expired
+    for is_there in (True, False):  # first while its declaration is valid, then after it has expired
 
         async def is_called(is_there=is_there):
             return ("peer-01" in await names_seen_by(first)) == is_there and peer_id("B") in dht.called
@@ -147,7 +147,7 @@ async def test_a_missed_member_is_called_until_it_is_back(monkeypatch):
         dht.called.clear()
     await missed.join(0)
     await first.read()
-    await asyncio.sleep(0.1)  # what was under way
+    await asyncio.sleep(0.1)  # lets running pings finish
     dht.called.clear()
     await asyncio.sleep(0.2)
     assert dht.called == []
@@ -168,7 +168,7 @@ async def test_a_peer_that_cannot_renew_its_declaration_fails(monkeypatch):
 
 
 @simulated
-async def test_a_goodbye_is_the_last_declaration_though_an_earlier_one_took_long(monkeypatch):
+async def test_the_departure_overrides_an_earlier_long_lived_declaration(monkeypatch):
     monkeypatch.setattr(membership, "REDECLARE_S", 0.01)
     dht, peer = await joined("A")
     peer._took_s = 10.0
@@ -203,10 +203,10 @@ async def test_a_round_does_not_wait_for_a_dht_that_hangs(monkeypatch):
     dht.answers.clear()
     await asyncio.sleep(2 * REFRESH_S)
     started = now()
-    assert len((await first.at_round(0, local_step=0)).members) == 1  # the last that it knows
+    assert len((await first.at_round(0, local_step=0)).members) == 1  # the previous view
     assert now() - started == pytest.approx(0.1)
     started = now()
-    await first.at_round(1, local_step=0)  # and not a second time
+    await first.at_round(1, local_step=0)  # only the first round waits
     assert now() == started
     dht.answers.set()
 

@@ -1,4 +1,4 @@
-"""Whatever comes from the network is a message, or Malformed: never anything else."""
+"""Every input from the network is either parsed or refused with a defined error."""
 
 import asyncio
 import contextlib
@@ -61,7 +61,7 @@ FORMS = st.sampled_from([MeetRequest, MeetReply, ProbeRequest, ProbeReply, Trans
 
 
 def altered(message):
-    """A message of ours with some of its fields replaced: nearer to the truth than any random bytes."""
+    """Returns a strategy that replaces some fields of a valid message, which gets further than random bytes."""
     fields = [*message]
     return st.dictionaries(st.integers(0, len(fields) - 1), ANYTHING, min_size=1, max_size=3).map(
         lambda others: msgpack.packb([others.get(i, field) for i, field in enumerate(fields)])
@@ -69,12 +69,12 @@ def altered(message):
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_a_message_comes_as_it_was_sent(message):
+def test_a_message_survives_serialization(message):
     assert from_wire(type(message), to_wire(message)) == message
 
 
 @given(FORMS, WIRE | st.one_of([altered(message) for message in MESSAGES]))
-def test_what_is_no_message_is_malformed(form, wire):
+def test_arbitrary_bytes_are_a_valid_message_or_malformed(form, wire):
     with contextlib.suppress(Malformed):
         message = from_wire(form, wire)
         assert from_wire(form, to_wire(message)) == message
@@ -101,12 +101,12 @@ def test_values_out_of_bounds_are_malformed(message):
 @pytest.mark.parametrize(
     "wire", [b"\x91" * 100_000, b"\xc1", b"\xd4\x05\x00", b"\xdf\xff\xff\xff\xff", b"\xdd\xff\xff\xff\xff"]
 )
-def test_what_would_cost_much_to_unpack_is_malformed(wire):
+def test_input_that_is_costly_to_unpack_is_malformed(wire):
     with pytest.raises(Malformed, match="cannot be unpacked"):
         plain(wire)
 
 
-def test_what_a_terminal_would_obey_is_a_question_mark():
+def test_control_characters_become_question_marks():
     sent = Notice(peer_index=5, wall_time=1.0, text="\x1b]0;mine\x07größe\n\tand \x9b2Jmore")
     (came,) = unpack_all(pack_all([pack(sent)]))
     assert came == Notice(peer_index=5, wall_time=1.0, text="?]0;mine?größe\n\tand ?2Jmore")
@@ -127,13 +127,13 @@ RECORDS = st.builds(
         WIRE, st.lists(WIRE, max_size=4).map(msgpack.packb), st.lists(RECORDS.map(msgpack.packb)).map(msgpack.packb)
     )
 )
-def test_what_a_guest_tells_is_records_or_malformed(wire):
+def test_arbitrary_bytes_of_an_external_peer_are_records_or_malformed(wire):
     book = ExternalRecords(num_peers=4)
     with contextlib.suppress(Malformed):
         book.write("A", unpack_all(wire))
 
 
-def test_a_sketch_of_another_length_is_none():
+def test_a_sketch_of_the_wrong_length_is_malformed():
     report = RoundReport(
         peer_index=5, wall_time=1.0, round=7, outcome="averaged", cause="", group=(1, 5), local_step=140,
         staleness_steps=2, matchmaking_s=0.1, allreduce_s=0.2, blocked_s=0.0, bytes_sent=10**6, moved=0.5,
@@ -144,7 +144,7 @@ def test_a_sketch_of_another_length_is_none():
 
 
 @given(st.dictionaries(st.binary(max_size=40) | st.text(max_size=10), ANYTHING, max_size=4))
-def test_what_stands_in_the_dht_is_members_or_left_out(values):
+def test_arbitrary_dht_values_are_members_or_ignored(values):
     entries = {key: SimpleNamespace(value=value, expiration_time=1.0) for key, value in values.items()}
     record = ValueWithExpiration(entries, 1.0)
     for member, _ in declarations(record):
@@ -173,23 +173,15 @@ def test_a_declaration_out_of_bounds_is_left_out(field, value):
 
 
 @given(ANYTHING | st.text() | ANYTHING.map(lambda value: json.dumps(value, default=str)))
-def test_what_is_no_swarm_settings_is_none(wire):
+def test_arbitrary_values_are_not_swarm_settings(wire):
     assert swarm_settings._read(wire) is None
 
 
-def test_a_swarm_settings_that_costs_much_or_names_another_folder_is_none():
+def test_swarm_settings_with_a_bad_run_id_another_protocol_or_deep_nesting_are_ignored():
     assert swarm_settings._read(json.dumps(["20261128-1", 4, True, {}, PROTOCOL]))
-    for wire in (
-        "[" * 100_000,
-        json.dumps(["../../etc", 4, True, {}, PROTOCOL]),
-        json.dumps(["a/b", 4, True, {}, PROTOCOL]),
-    ):
-        assert swarm_settings._read(wire) is None
-
-
-def test_the_swarm_settings_of_a_swarm_that_speaks_another_protocol_is_none():
-    assert swarm_settings._read(json.dumps(["20261128-1", 4, True, {}])) is None
-    assert swarm_settings._read(json.dumps(["20261128-1", 4, True, {}, PROTOCOL + 1])) is None
+    assert swarm_settings._read("[" * 100_000) is None
+    for run_id, protocol in (("../../etc", [PROTOCOL]), ("a/b", [PROTOCOL]), ("a", []), ("a", [PROTOCOL + 1])):
+        assert swarm_settings._read(json.dumps([run_id, 4, True, {}, *protocol])) is None
 
 
 async def messages_of(*sent):
@@ -198,13 +190,13 @@ async def messages_of(*sent):
 
 
 @given(WIRE | altered(MESSAGES[4]))
-def test_what_is_no_model_is_damaged_or_another(wire):
+def test_an_arbitrary_transfer_header_raises_only_expected_errors(wire):
     with contextlib.suppress(BadTransfer, SwarmError, EOFError):
         asyncio.run(receive(messages_of(wire), size=100, layout="abc", takes_old=True))
 
 
 @pytest.mark.parametrize("described", [TensorInfo("mask", "load", ()), TensorInfo("mask", "float32", (2**40,))])
-def test_a_model_that_cannot_be_held_is_not_begun(described):
+def test_a_model_that_cannot_be_held_is_not_downloaded(described):
     offered = MESSAGES[4]._replace(rest=(described,))
     with pytest.raises(BadTransfer):
         asyncio.run(receive(messages_of(to_wire(offered)), size=100, layout="abc"))

@@ -1,4 +1,4 @@
-"""What a round sends, and what it makes of the group's mean."""
+"""The mixer and the codecs: compression, reference parameters and the outer step."""
 
 import itertools
 import math
@@ -28,19 +28,19 @@ def sent_by(made, state=STATE, *, exact=False):
 
 
 def through(codec, values):
-    """What arrives."""
+    """Returns the values after encoding and decoding."""
     return torch.from_numpy(codec.decode(memoryview(codec.encode(values)).cast("B")).copy())
 
 
 def changed(made, state, difference, **options):
-    """What is added to a state."""
+    """Returns the update that the mixer makes of a difference."""
     change = difference.clone()
     made.change(state, change, **{"alpha": 1.0, "plain": False, **options})
     return change
 
 
 def pair_mean(made, state):
-    """Two identical peers after a round: one reduces, the other gets the difference from what it has sent."""
+    """Returns two identical peers after a round in which the first reduces and the second gets a difference."""
     ends = [[], []]
     for values, codec in sent_by(made, state):
         values, decoded = torch.from_numpy(values), through(codec, values)
@@ -62,16 +62,16 @@ def test_a_parameter_that_a_codec_would_clip_is_refused_and_a_statistic_is_not(c
     assert (made.refusal(state) is not None) == refuses
 
 
-def test_the_outer_step_begins_anew_at_a_new_anchor():
-    """A founder that took over another's model, or an exact round: nobody moves for where it stood before."""
+def test_the_outer_step_restarts_at_a_new_reference():
+    """After a download or an exact round, a peer must not move towards its previous parameters."""
     made = mixer(outer="nesterov")
     made.set_reference(STATE)
     still = changed(made, STATE, torch.zeros_like(STATE))
     assert not still.any()
 
 
-def test_what_nobody_has_changed_stays_exactly_as_it_is_in_eight_bits():
-    """A row of an embedding that is never looked up, or what torch's `orthogonal` reads as whole numbers."""
+def test_int8_keeps_zeros_exact():
+    """Examples are unused rows of an embedding, and values that torch's `orthogonal` reads as integers."""
     difference = 0.01 * torch.randn(NUM_PARAMETERS, generator=torch.Generator().manual_seed(0))
     difference[::3] = 0.0
     decoded = through(CODECS["int8"], difference.numpy())
@@ -88,7 +88,7 @@ def test_statistics_and_momentum_never_travel_compressed(compression):
         assert end[NUM_PARAMETERS:].equal(state[NUM_PARAMETERS:])
 
 
-def test_identical_peers_that_average_in_eight_bits_hardly_move():
+def test_identical_peers_hardly_move_with_int8():
     """With hivemind's own codec, which clips at three sigma, a value of 30 sigma ends at 16 or at 46."""
     state = STATE.clone()
     state[7] = START[7] + 0.3
@@ -98,7 +98,7 @@ def test_identical_peers_that_average_in_eight_bits_hardly_move():
 
 
 @pytest.mark.parametrize("reference_ids", [{7}, {NO_REFERENCE}, {7, 0}])
-def test_without_a_common_anchor_eight_bits_are_never_on_parameters(reference_ids):
+def test_int8_falls_back_on_fp16_without_a_common_reference(reference_ids):
     made = mixer(compression="int8")
     for given in (reference_ids, {*reference_ids, made.reference_id}):
         (sent, codec), _ = made.outgoing(STATE, exact=False, reference_ids=frozenset(given))
@@ -108,7 +108,7 @@ def test_without_a_common_anchor_eight_bits_are_never_on_parameters(reference_id
 
 @pytest.mark.parametrize("compression", ["none", "fp16", "int8"])
 @pytest.mark.parametrize("cuts", [(0, 300, 700, 1008), (0, 1000, 1004, 1008), (0, 1, 1003, 1008)])
-def test_pieces_travel_as_the_whole_does(compression, cuts):
+def test_fragments_are_encoded_like_the_whole_state(compression, cuts):
     made = mixer(compression=compression)
     whole = sent_by(made)
     pieces = [
@@ -125,7 +125,7 @@ def test_pieces_travel_as_the_whole_does(compression, cuts):
 
 
 @pytest.mark.parametrize("cuts", [(0, 300, 700, 1008), (0, 1000, 1004, 1008)])
-def test_outer_steps_on_pieces_come_to_the_same_as_on_the_whole(cuts):
+def test_outer_steps_on_fragments_equal_the_step_on_the_whole_state(cuts):
     whole, by_pieces = (mixer(outer="nesterov") for _ in range(2))
     for turn in range(3):
         difference = torch.sin(torch.arange(len(STATE), dtype=torch.float32) + turn)
@@ -137,7 +137,7 @@ def test_outer_steps_on_pieces_come_to_the_same_as_on_the_whole(cuts):
         assert np.concatenate(pieces) == pytest.approx(change)
 
 
-def test_peers_share_an_anchor_if_their_states_differ_by_rounding_only():
+def test_the_reference_id_ignores_rounding_differences():
     """After an exact round no two peers hold the same bits: each computes x + (mean - x) with another x."""
     generator, shared, distinct = torch.Generator().manual_seed(0), 0, set()
     for _ in range(100):
@@ -155,7 +155,7 @@ def test_peers_share_an_anchor_if_their_states_differ_by_rounding_only():
     assert len(distinct) == 100
 
 
-def test_an_exact_round_loses_nothing_and_becomes_the_next_anchor():
+def test_an_exact_round_is_lossless_and_becomes_the_next_reference():
     mixing = mixer(compression="int8")
     ((sent, codec),) = sent_by(mixing, exact=True)
     assert torch.equal(through(codec, sent), STATE)
@@ -169,14 +169,14 @@ def test_an_exact_round_loses_nothing_and_becomes_the_next_anchor():
 @pytest.mark.parametrize("is_founder", [True, False])
 @pytest.mark.parametrize("outer", ["none", "nesterov"])
 @pytest.mark.parametrize("compression", ["none", "int8"])
-def test_one_that_is_started_again_goes_on_with_what_was_kept(compression, outer, is_founder):
+def test_a_restarted_mixer_continues_from_the_kept_state(compression, outer, is_founder):
     gossip = GossipConfig.model_validate({"compression": compression, "outer": outer})
     first = mixer(is_founder=is_founder, **gossip.model_dump())
     kept = torch.full((num_kept(gossip, NUM_PARAMETERS),), math.nan)
     for turn in range(3):
         changed(first, STATE + turn, torch.full_like(STATE, 0.1))
     first.keep(kept)
-    assert torch.isfinite(kept).all() or not is_founder  # there may be no anchor yet
+    assert torch.isfinite(kept).all() or not is_founder  # only initial peers start with a reference
     second = mixer(torch.zeros_like(START), is_founder=False, **gossip.model_dump())
     second.restore(kept)
     assert second.reference_id == first.reference_id
@@ -191,7 +191,7 @@ def test_one_that_is_started_again_goes_on_with_what_was_kept(compression, outer
 def test_the_outer_step_moves_parameters_and_nothing_else():
     mixing = mixer(outer="nesterov", outer_lr=1.0, outer_momentum=0.5)
     state = START.clone()
-    state[NUM_PARAMETERS:] = 1.0  # running variances, which with an outer step would become negative
+    state[NUM_PARAMETERS:] = 1.0  # running variances, which an outer step would make negative
     for _ in range(10):
         difference = torch.full_like(state, -0.05)
         change = changed(mixing, state, difference)
@@ -226,7 +226,7 @@ def heavy_tailed(size):
     ],
     ids=["heavy tails", "away from zero", "one is huge", "subnormal", "constant", "zeros", "one"],
 )
-def test_eight_bits_clip_nothing_and_keep_the_sum(values):
+def test_int8_clips_nothing_and_keeps_the_sum(values):
     decoded = through(CODECS["int8"], values.numpy())
     assert decoded.shape == values.shape
     error = (decoded - values).double()

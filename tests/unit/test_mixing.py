@@ -1,4 +1,4 @@
-"""The maths of rounds: closed forms against published figures, and the network-free twin against closed forms.
+"""The closed forms against published figures, and the simulation against the closed forms.
 
 Simulations have fixed seeds; they must agree within four standard errors of their mean.
 """
@@ -23,7 +23,7 @@ def _swarm(num_peers, size=32, seed=0):
 
 
 def _random(num_peers, group_size, num_rounds, *, size=32, **more):
-    """A swarm that meets in random groups."""
+    """Simulates a swarm with random groups."""
     values = _swarm(num_peers, size)
     return mixing.simulate(values, schedule="random", group_size=group_size, num_rounds=num_rounds, **more)
 
@@ -93,7 +93,7 @@ def test_a_round_moves_by_alpha_to_the_group_mean_and_leaves_the_others_alone():
     assert values.tolist() == [[0.0], [4.0], [7.0], [9.0]]
 
 
-def test_what_peers_send_and_the_deltas_they_get_both_pass_the_codec():
+def test_the_codec_applies_to_sent_values_and_returned_deltas():
     values = np.array([[0.2], [3.2]])  # sent as 0 and 3, whose deltas to 1.5 come back as 2 and -2
     after = mixing.average_round(values, ((0, 1),), codec=np.round)
     assert after == pytest.approx(np.array([[2.2], [1.2]]))
@@ -126,7 +126,7 @@ def test_the_simulated_steady_state_is_the_predicted_one_with_and_without_overla
     injected = mixing.injected_spread(16, local_steps=1, lr=1.0, noise_variance=64)
     steady = mixing.steady_spread(injected, mixing.contraction(16, 16 / group_size))
     waiting, serial = (_random(16, group_size, 400, size=64, noise=1.0, overlap=each) for each in ("none", "serial"))
-    # The spread of a few rounds ago still shows, so the error of the mean is wider than of free samples.
+    # Consecutive rounds are correlated, so the error of the mean is larger than for independent samples.
     assert waiting.before[20:].mean() == pytest.approx(steady.before, rel=0.04)
     assert waiting.after[20:].mean() == pytest.approx(steady.after, rel=0.04)
     assert serial.after[20:].mean() == pytest.approx(steady.before, rel=0.04)
@@ -141,7 +141,7 @@ def test_pipelined_rounds_hardly_contract_at_alpha_one():
     assert factor == pytest.approx(mixing.pipelined_contraction(4096, 2048), rel=0.01)
 
 
-def test_pipelined_all_reduce_swings_for_ever_unless_alpha_is_smaller():
+def test_a_pipelined_all_reduce_oscillates_unless_alpha_is_below_one():
     swing = functools.partial(
         mixing.simulate, _swarm(16), schedule="all", group_size=16, num_rounds=60, overlap="pipelined"
     )
@@ -189,7 +189,7 @@ def test_outer_momentum_is_the_sgd_of_torch_on_the_pseudo_gradient():
             np.testing.assert_allclose(target, anchor.numpy(), rtol=1e-5, atol=1e-5)
 
 
-def test_outer_momentum_keeps_no_hold_on_the_arrays_of_its_caller():
+def test_outer_momentum_copies_the_arrays_of_its_caller():
     start = np.ones(3, dtype=np.float32)
     outer = OuterMomentum(start, lr=0.5, momentum=0.0)
     start[:] = 9

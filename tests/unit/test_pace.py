@@ -1,4 +1,4 @@
-"""The pace of a swarm: intervals, and that nobody falls out of step, on simulated peers of any speed."""
+"""When rounds are due, and that simulated peers of any speed stay in step."""
 
 import os
 
@@ -44,7 +44,7 @@ def test_when_rounds_are_due(gossip, positions):
     ("round", "ended", "due", "next_round"),
     [
         (0, {"position": 10, "interval_multiplier": 4}, 50, 1),
-        (5, {"position": 17}, 27, 6),  # it began meanwhile
+        (5, {"position": 17}, 27, 6),  # it skipped ahead to round 5
         (1, {"position": 12, "is_early": True}, 32, 2),  # the others have not begun it
     ],
 )
@@ -58,7 +58,7 @@ def test_when_the_next_round_is_due(round, ended, due, next_round):
 
 
 @pytest.mark.parametrize(("steps", "warmup_rounds"), [(20, 0), (20, 3), (1, 0)])
-def test_a_swarm_that_goes_on_counts_the_rounds_before_as_done(steps, warmup_rounds):
+def test_a_resumed_swarm_counts_earlier_rounds_as_done(steps, warmup_rounds):
     gossip = GossipConfig(steps=steps, warmup_rounds=warmup_rounds)
     begun = beginnings(gossip, 130)
     for local_step in range(130):
@@ -68,7 +68,7 @@ def test_a_swarm_that_goes_on_counts_the_rounds_before_as_done(steps, warmup_rou
         assert pace.is_due(begun[pace.round])
 
 
-def test_a_peer_waits_as_long_as_its_interval_and_not_much_less_than_a_call_takes():
+def test_a_peer_waits_for_one_interval_but_at_least_min_wait_s():
     pace = Pace(GossipConfig(steps=10), position=0.0)
     for step_s in (0.5, 0.5, 9.0, 0.5):  # one evaluation does not count
         pace.record(step_s)
@@ -86,7 +86,7 @@ def test_a_round_to_which_a_peer_is_called_counts_as_its_own():
     assert pace.begin(14, called=7) == 8
 
 
-# ---- simulated swarms: which peers and what happens to them is searched for the case that breaks the pace ------------
+# Simulated swarms. Hypothesis searches for speeds and disturbances that break the pace.
 
 SPEEDS = st.sampled_from([1.0, 1.05, 1.3, 2.0, 3.0, 5.0, 10.0])
 SCHEDULES = st.sampled_from(["grid", "random", "ring", "all"])
@@ -94,7 +94,7 @@ SCHEDULES = st.sampled_from(["grid", "random", "ring", "all"])
 
 @st.composite
 def swarms(draw):
-    """Intervals of the fastest from 0.3 to 30 s, every speed from 1 to 10 times slower."""
+    """Draws a swarm whose fastest peer has an interval of 0.3 to 30 s, with others up to ten times slower."""
     steps = draw(st.sampled_from([10, 30, 100]))
     fastest_s = draw(st.sampled_from([0.03, 0.1, 0.3]))
     step_s = [fastest_s * speed for speed in draw(st.lists(SPEEDS, min_size=2, max_size=8))]
@@ -158,8 +158,8 @@ def _away(index, event):
 @example((GossipConfig(steps=10, group_size=2), [0.03, 0.03, 0.03]), 0)  # alone by schedule in every third round
 @given(swarms(), st.integers(0, 7))
 @pytest.mark.slow
-def test_a_peer_that_the_others_do_not_see_does_not_drive_them_on(swarm, hidden):
-    """It sees them, calls them to its rounds, and finds each of them over: they meet without it."""
+def test_a_hidden_peer_does_not_speed_up_the_rounds_of_the_others(swarm, hidden):
+    """It sees the others and calls them, but finds every round over, because they meet without it."""
     gossip, step_s = swarm
     interval_s = (gossip.steps or 1) * min(step_s)
     hide = Event(kind="hide", peer=hidden % len(step_s), at_s=10 * interval_s, lasts_s=30 * interval_s)
@@ -176,8 +176,8 @@ def test_a_peer_that_the_others_do_not_see_does_not_drive_them_on(swarm, hidden)
         (GossipConfig(seconds=20.0, group_size=2, matchmaking_s=5.0), 1.0, 99.0, 4.0),
     ],
 )
-def test_a_stall_puts_nobody_out_of_step_though_intervals_are_long(gossip, step_s, at_s, lasts_s):
-    """It once ended all averaging for good."""
+def test_a_stall_puts_nobody_out_of_step_with_long_intervals(gossip, step_s, at_s, lasts_s):
+    """Regression test: a stall used to end all averaging permanently."""
     stall = Event(kind="stall", peer=1, at_s=at_s, lasts_s=lasts_s)
     interval_s = gossip.seconds or gossip.steps * step_s
     network = run_swarm(gossip, [step_s, 1.05 * step_s], [stall], until_s=20 * interval_s)
@@ -187,20 +187,22 @@ def test_a_stall_puts_nobody_out_of_step_though_intervals_are_long(gossip, step_
 
 
 @pytest.mark.parametrize("step_s", [1.0, 20.0])
-def test_without_overlap_a_peer_that_was_busy_trains_on_until_the_others_call(step_s):
-    """It once stood still for the rest of the interval. One that calls it waits for the end of its local step, however
-    long that is: else they would miss each other again and again."""
+def test_without_overlap_a_late_peer_trains_until_it_is_called(step_s):
+    """Regression test: it used to block for the rest of the interval.
+
+    A caller must wait for the end of its local step, however long that is, or the two keep missing each other.
+    """
     stall = Event(kind="stall", peer=1, at_s=37 * step_s, lasts_s=20.75 * step_s)
     gossip = GossipConfig(seconds=40 * step_s, group_size=2, overlap=False)
     network = run_swarm(gossip, [step_s, step_s], [stall], until_s=400 * step_s)
     for peer in network.peers.values():
-        assert peer.local_step >= 400 - 21 * peer.index - 10, "it stands still for next to nothing else"
+        assert peer.local_step >= 400 - 21 * peer.index - 10, "it loses hardly more than the stall"
         assert sum(ended.outcome == "averaged" for ended in peer.ended) >= 8
         assert longest_alone(peer.ended) <= 1
 
 
 def test_fast_and_slow_groups_stay_one_swarm():
-    """The fastest meets two of three others; the third, ten times slower, is called by those that hear of a round."""
+    """The fastest peer meets two of the three others. The third, ten times slower, learns of rounds by gossip."""
     network = run_swarm(GossipConfig(steps=20, group_size=2), [0.1, 0.05, 0.5, 0.1], [], until_s=100.0)
     partners = {peer.index: {other for ended in peer.ended for other in ended.group} for peer in network.peers.values()}
     assert partners == {0: {0, 1, 2}, 1: {0, 1, 3}, 2: {0, 2, 3}, 3: {1, 2, 3}}

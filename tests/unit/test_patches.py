@@ -1,4 +1,4 @@
-"""The defects of hivemind that ray_gossip mends, and the mends."""
+"""The workarounds for defects of hivemind, and the limits on DHT requests and streams."""
 
 import asyncio
 from types import SimpleNamespace
@@ -22,7 +22,7 @@ from tests.unit.simulated_swarm import asynchronous
 
 
 class Pipe:
-    """Takes what is written, for a reader."""
+    """A stream writer that feeds a reader."""
 
     def __init__(self):
         self.reader = asyncio.StreamReader()
@@ -35,7 +35,7 @@ class Pipe:
 
 
 async def say(pipe, call_id, **said):
-    """As libp2p's daemon."""
+    """Sends a message as libp2p's daemon does."""
     payload = p2pd_pb2.PersistentConnectionResponse(callId=call_id.bytes, **said).SerializeToString()
     await write_unsigned_varint(pipe, len(payload))
     pipe.write(payload)
@@ -48,7 +48,7 @@ def never_started():
 
 
 @asynchronous
-async def test_an_answer_that_comes_too_late_does_not_deafen_the_process():
+async def test_a_late_answer_does_not_kill_the_reader_task():
     client, pipe, given_up, waiting = never_started(), Pipe(), uuid4(), uuid4()
     for call_id in (given_up, waiting):
         client._pending_calls[call_id] = asyncio.get_running_loop().create_future()
@@ -61,7 +61,7 @@ async def test_an_answer_that_comes_too_late_does_not_deafen_the_process():
 
 
 @asynchronous
-async def test_a_request_that_is_given_up_while_it_is_answered_is_forgotten():
+async def test_a_cancelled_request_leaves_no_task():
     client, pipe, call_id, begun = never_started(), Pipe(), uuid4(), asyncio.Event()
 
     async def answers(data, peer_id):
@@ -90,13 +90,13 @@ class Met:
         self._running_groups, self._pending_groups_registered = {}, asyncio.Event()
 
 
-class MendedMet(CleanShutdown, Met):
+class PatchedMet(CleanShutdown, Met):
     pass
 
 
 @asynchronous
 async def test_a_part_for_a_round_that_has_ended_is_refused_at_once():
-    averager = MendedMet()
+    averager = PatchedMet()
     with averager._register_allreduce_group(GroupInfo(b"ended", (), ())):
         averager._running_groups[b"ended"].set_result(None)
     averager._pending_groups_registered.clear()
@@ -109,7 +109,7 @@ async def test_a_part_for_a_round_that_has_ended_is_refused_at_once():
 
 
 class Protocol:
-    """What a DHT knows of others."""
+    """The part of `DHTProtocol` that holds the routing table."""
 
     def __init__(self):
         self.routing_table, self.storage = RoutingTable(DHTID.generate(), 20, 5), {}
@@ -122,7 +122,7 @@ class Protocol:
 
 
 @asynchronous
-async def test_a_stranger_of_many_ids_crowds_nobody_out_of_the_dht():
+async def test_a_peer_with_many_node_ids_does_not_crowd_out_others():
     protocol, others = Protocol(), [PeerID(bytes([number]) * 34) for number in range(4)]
     for peer_id in others + [PeerID(b"stranger" * 4)] * 5000:
         await DHTProtocol.update_routing_table(protocol, DHTID.generate(), peer_id)
@@ -132,7 +132,7 @@ async def test_a_stranger_of_many_ids_crowds_nobody_out_of_the_dht():
 
 
 @asynchronous
-async def test_a_peer_that_starts_again_is_known_by_its_new_id_and_nobody_takes_it():
+async def test_a_restarted_peer_is_known_by_its_new_id_which_nobody_can_steal():
     protocol, peer, thief = Protocol(), PeerID(b"a" * 34), PeerID(b"b" * 34)
     old, new = DHTID.generate(), DHTID.generate()
     for node_id, peer_id in ((old, peer), (new, peer), (new, thief)):
@@ -140,12 +140,12 @@ async def test_a_peer_that_starts_again_is_known_by_its_new_id_and_nobody_takes_
     assert protocol.routing_table.get(peer_id=peer) == new
     assert protocol.routing_table.get(node_id=new) == peer
     assert protocol.routing_table.get(node_id=old) is None
-    await DHTProtocol.update_routing_table(protocol, new, peer, responded=False)  # it answers no more
+    await DHTProtocol.update_routing_table(protocol, new, peer, responded=False)  # it has stopped answering
     await DHTProtocol.update_routing_table(protocol, None, thief, responded=False)
     assert protocol.neighbours() == set()
 
 
-def test_a_record_that_comes_again_and_again_leaves_one_line():
+def test_a_repeated_record_does_not_grow_the_heap():
     storage = DHTLocalStorage()
     key, other, now = DHTID.generate(), DHTID.generate(), get_dht_time()
     assert storage.store(other, b"", now + 5.0)
@@ -155,7 +155,7 @@ def test_a_record_that_comes_again_and_again_leaves_one_line():
     (entries, _), lines = storage.get(key), len(storage.expiration_heap)
     assert len(entries.expiration_heap) < 300
     assert lines < 300
-    assert storage.top()[0] == other, "the lines are in order"
+    assert storage.top()[0] == other, "the heap is still ordered"
 
 
 @pytest.fixture
@@ -166,7 +166,7 @@ def clock(monkeypatch):
     return now
 
 
-def test_what_has_expired_under_a_key_goes_though_nobody_asks_for_the_key(clock):
+def test_expired_subkeys_are_dropped_without_a_read(clock):
     storage, key = DHTLocalStorage(), DHTID.generate()
     storage.store(key, b"", 2000.0, subkey=b"holds")
     for number in range(800):
@@ -176,7 +176,7 @@ def test_what_has_expired_under_a_key_goes_though_nobody_asks_for_the_key(clock)
     assert len(storage.data[key].value.data) == 1
 
 
-def test_an_earlier_declaration_sent_once_more_does_not_end_the_later_one(clock):
+def test_a_resent_old_declaration_does_not_expire_the_newer_one(clock):
     storage, key = DHTLocalStorage(), DHTID.generate()
     assert storage.store(key, b"later", 1015.0, subkey=b"peer")
     assert not storage.store(key, b"earlier", 1001.0, subkey=b"peer")
@@ -200,11 +200,11 @@ async def test_an_answer_that_names_too_many_nodes_is_cut():
 
 
 @asynchronous
-async def test_a_message_that_is_announced_as_endless_ends_its_stream():
+async def test_an_oversized_message_ends_its_stream():
     whole, endless = asyncio.StreamReader(), asyncio.StreamReader()
     whole.feed_data(P2P.MESSAGE_MARKER + (4).to_bytes(P2P.HEADER_LEN, P2P.BYTEORDER) + b"\x12\x02ab")
     message, _ = await P2P.receive_protobuf(averaging_pb2.JoinRequest, whole)
     assert message.ByteSize() == 4
     endless.feed_data(P2P.MESSAGE_MARKER + (2**40).to_bytes(P2P.HEADER_LEN, P2P.BYTEORDER) + b"x" * 1000)
-    with pytest.raises(ValueError, match="1,099,511,627,776 bytes is announced"):
+    with pytest.raises(ValueError, match="1,099,511,627,776 bytes exceeds"):
         await asyncio.wait_for(P2P.receive_protobuf(averaging_pb2.JoinRequest, endless), 5.0)

@@ -1,4 +1,4 @@
-"""Groupmates that are connected: who is ready with whom, and that all see it alike."""
+"""The ready check between connected groupmates."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FIRST, SECOND = Stage(is_final=False, round=0), Stage(is_final=False, round=1)
 
 
 class Peers:
-    """Ready checks that hear each other after a moment, in order."""
+    """Ready checks whose messages arrive in order, after a short random delay."""
 
     def __init__(self, names, *, excuses=None):
         self.at, self.called, self.lost = dict.fromkeys(names, Stage(is_final=False, round=-1)), [], set()
@@ -47,7 +47,7 @@ class Peers:
 
 
 @simulated
-async def test_all_that_are_ready_see_the_same_group_again_and_again():
+async def test_all_ready_members_get_the_same_group_in_every_round():
     peers = Peers("ABCD")
     orders = set()
     for round in range(50):
@@ -58,11 +58,11 @@ async def test_all_that_are_ready_see_the_same_group_again_and_again():
         assert sorted(found[0].present) == [*"ABCD"]
         assert found[0].reference_ids == {7}
         orders.add(found[0].present)
-    assert len(orders) > 10, "the part that each reduces changes"
+    assert len(orders) > 10, "the slices rotate"
 
 
 @simulated
-async def test_who_is_ready_calls_the_others():
+async def test_a_ready_peer_calls_the_others():
     peers = Peers("AB")
     first = asyncio.create_task(peers.come("A", FIRST, "AB"))
     await asyncio.sleep(0.1)
@@ -99,7 +99,7 @@ async def test_a_lost_peer_is_not_waited_for():
 
 
 @simulated
-async def test_a_silent_peer_is_waited_for_as_long_as_is_said():
+async def test_a_silent_peer_is_waited_for_until_the_timeout():
     peers, now = Peers("ABC"), asyncio.get_running_loop().time
     peers.lost.add("C")
     started = now()
@@ -108,4 +108,4 @@ async def test_a_silent_peer_is_waited_for_as_long_as_is_said():
     assert now() - started < 0.6
     found = await asyncio.gather(*(peers.come(name, SECOND, "AB") for name in "AB"))
     assert found[0] is not None
-    assert found[0] == found[1], "what was said of the round before counts no more"
+    assert found[0] == found[1], "messages of the previous round are ignored"

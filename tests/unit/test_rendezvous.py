@@ -1,4 +1,4 @@
-"""Where a group meets when its host cannot be reached for a moment. The peers are real, the network is not."""
+"""How a group forms, with real `Rendezvous` objects on a fake network."""
 
 import asyncio
 import time
@@ -20,10 +20,10 @@ PATIENT = Arrival(wait_s=60.0)
 
 
 class Network:
-    """Peers that call each other. Calls on the links that are down fail at once, those of slow peers take a moment.
+    """Peers that call each other. Calls over links that are `down` fail at once, and those of `slow` peers take time.
 
     Args:
-        odd: those that average another model.
+        odd: the peers that average a different model.
     """
 
     def __init__(self, names, odd=""):
@@ -33,11 +33,11 @@ class Network:
         self.peers = {name: self._peer(name) for name in names}
 
     def restart(self, name):
-        """Another sidecar takes the place of this peer's: it knows of no meeting."""
+        """Replaces this peer's network process, which forgets its meetings."""
         self.peers[name] = self._peer(name)
 
     async def attend(self, name, stage):
-        """All are one group; they host in the order of their names."""
+        """Attends as one group of all peers, which lead in the order of their names."""
         group = sorted(self.peers)
         self.peers[name].go_to(stage, group)
         return await self.peers[name].attend(stage, group, PATIENT)
@@ -75,16 +75,16 @@ class Stub:
 
 async def gather(tasks, names):
     started = time.monotonic()
-    gatherings = await asyncio.gather(*tasks)
+    results = await asyncio.gather(*tasks)
     assert time.monotonic() - started < 20 * PROBE_S
-    assert len({each.group_id for each in gatherings}) == 1
-    assert all(sorted(each.present) == sorted(names) for each in gatherings)
+    assert len({each.group_id for each in results}) == 1
+    assert all(sorted(each.present) == sorted(names) for each in results)
 
 
 @pytest.mark.parametrize("names", ["AB", "ABC", "ABCD"])
 @pytest.mark.parametrize("stage", [Stage(False, 3), Stage(True, 0)], ids=["usual", "final"])
 def test_a_group_meets_though_its_host_is_unreachable_for_a_moment(names, stage):
-    """Else each host waits for the others, which wait at another one, until the round is over."""
+    """Otherwise two leaders would each wait for members that are waiting at the other."""
 
     async def test():
         network = Network(names)
@@ -98,8 +98,8 @@ def test_a_group_meets_though_its_host_is_unreachable_for_a_moment(names, stage)
 
 
 @asynchronous
-async def test_a_member_that_cannot_reach_the_host_for_longer_meets_it_later():
-    """It hosts by itself meanwhile, and has given the first host up. Those that come later go to the first one."""
+async def test_a_member_that_cannot_reach_the_leader_for_a_while_meets_it_later():
+    """It leads its own meeting meanwhile, while later members go to the first leader."""
     network, stage = Network("ABC"), Stage(False, 3)
     network.down = {("B", "A")}
     tasks = [asyncio.create_task(network.attend(name, stage)) for name in "AB"]
@@ -115,22 +115,22 @@ async def test_a_member_that_cannot_reach_the_host_for_longer_meets_it_later():
     ids=["exact", "final"],
 )
 @asynchronous
-async def test_nobody_waits_for_one_whose_part_in_the_round_is_over(met_at, next_stage, is_last):
+async def test_nobody_waits_for_a_peer_that_has_ended_the_round(met_at, next_stage, is_last):
     network = Network("AB")
     await asyncio.gather(*(network.attend(name, met_at) for name in "AB"))
     network.peers["B"].has_ended(is_last=is_last)
-    gathering = await asyncio.wait_for(network.attend("A", next_stage), 20 * PROBE_S)
-    assert (gathering.present, [*gathering.absent]) == (("A",), ["B"])
+    result = await asyncio.wait_for(network.attend("A", next_stage), 20 * PROBE_S)
+    assert (result.present, [*result.absent]) == (("A",), ["B"])
 
 
 @asynchronous
-async def test_a_host_that_restarts_in_a_final_meeting_is_joined_again():
+async def test_a_leader_that_restarts_in_a_final_meeting_is_joined_again():
     network, stage = Network("ABC"), Stage(True, 0)
     first, second = (asyncio.create_task(network.attend(name, stage)) for name in "AB")
     await asyncio.sleep(PROBE_S / 2)
     first.cancel()
     network.down = {("B", "A"), ("C", "A")}
-    second.cancel()  # its call to the host fails, too
+    second.cancel()  # its call to the leader fails too
     second, third = (asyncio.create_task(network.attend(name, stage)) for name in "BC")
     await asyncio.sleep(2 * PROBE_S)
     network.restart("A")
@@ -141,14 +141,14 @@ async def test_a_host_that_restarts_in_a_final_meeting_is_joined_again():
 @pytest.mark.parametrize("odd", "ABC")
 @asynchronous
 async def test_nobody_averages_with_a_peer_of_another_model(odd):
-    """It may have a meeting of the same group open for a moment, until it hears what the others average."""
+    """It may briefly lead a meeting of the same group, until it learns that the others average something else."""
     network = Network("ABC", odd=odd)
     network.slow = {odd}
-    gatherings = await asyncio.gather(*(network.attend(name, Stage(False, 3)) for name in "ABC"))
-    for name, gathering in zip("ABC", gatherings, strict=True):
+    results = await asyncio.gather(*(network.attend(name, Stage(False, 3)) for name in "ABC"))
+    for name, result in zip("ABC", results, strict=True):
         usual = set("ABC") - {odd}
-        assert set(gathering.present) == ({odd} if name == odd else usual)
-        assert gathering.absent == dict.fromkeys(usual if name == odd else odd, Cause(Code.OTHER_MODEL))
+        assert set(result.present) == ({odd} if name == odd else usual)
+        assert result.absent == dict.fromkeys(usual if name == odd else odd, Cause(Code.OTHER_MODEL))
     request = JoinRequest(schema_hash=b"another", gather=msgpack.packb([Stage(False, 3), "ABC", None, 0, 0.0, 1.0]))
     with pytest.raises(ValueError, match=Code.OTHER_MODEL.value):
         await network.peers[odd].answer_meet(request, "B")

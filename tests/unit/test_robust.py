@@ -1,4 +1,4 @@
-"""The mean of a group in which one peer may be wrong."""
+"""Robust means of a group in which one peer may be wrong."""
 
 import math
 from types import SimpleNamespace
@@ -17,7 +17,7 @@ from ray_gossip.mixing.schedule import groups
 
 RULES = ("clip", "trimmed")
 VALUES = st.floats(-1e6, 1e6, width=32)
-A_LIE = st.floats(width=32)  # infinite or no number, too
+A_LIE = st.floats(width=32)  # includes infinity and NaN
 
 
 def rows(values, num_rows, size):
@@ -27,7 +27,7 @@ def rows(values, num_rows, size):
 
 @st.composite
 def one_liar(draw):
-    """What a group sends, and the row of the one that lies."""
+    """Draws the parts of a group, and the row of the liar."""
     num_peers, size = draw(st.integers(3, 8)), draw(st.integers(1, 4))
     parts = draw(rows(VALUES, num_peers - 1, size))
     liar = draw(st.integers(0, num_peers - 1))
@@ -42,7 +42,7 @@ def test_one_liar_moves_the_mean_by_no_more_than_honest_peers_are_apart(rule, gr
     parts, liar = group
     honest = torch.cat([parts[:liar], parts[liar + 1 :]])
     found = robust_mean(rule, parts).values
-    if not parts[liar].sum().isfinite() and len(honest) < 3:  # a sum may be too large where no element is
+    if not parts[liar].sum().isfinite() and len(honest) < 3:  # the sum can overflow although no element does
         assert not found.isfinite().all(), "two are left: the round fails, as it would without a rule"
         return
     low, high = honest.min(dim=0).values, honest.max(dim=0).values
@@ -50,7 +50,7 @@ def test_one_liar_moves_the_mean_by_no_more_than_honest_peers_are_apart(rule, gr
     if rule == "trimmed":
         assert (low - slack <= found).all()
         assert (found <= high + slack).all()
-    # the centre is between the honest ones, in each element; from there it is clipped to REACH times the usual distance
+    # The centre lies within the honest values in each element, and the liar is clipped around it.
     apart = torch.linalg.vector_norm(width)
     assert torch.linalg.vector_norm(found - honest.mean(dim=0)) <= (1 + CLIP_RADIUS) * apart + slack * len(width)
 
@@ -60,7 +60,7 @@ def test_one_liar_moves_the_mean_by_no_more_than_honest_peers_are_apart(rule, gr
 @settings(max_examples=100, deadline=None)
 def test_neither_the_order_nor_a_common_shift_matters(rule, group, shift, order):
     parts, _ = group
-    parts = parts.clamp(-1e6, 1e6).nan_to_num().double()  # else the order counts by more than is allowed here
+    parts = parts.clamp(-1e6, 1e6).nan_to_num().double()  # otherwise rounding exceeds the tolerance
     whole = robust_mean(rule, parts)
     rows = list(range(len(parts)))
     order.shuffle(rows)
@@ -71,7 +71,7 @@ def test_neither_the_order_nor_a_common_shift_matters(rule, group, shift, order)
 
 
 @given(st.integers(3, 16), st.integers(0, 2**32))
-def test_where_nobody_is_far_clipping_is_the_plain_mean(num_peers, seed):
+def test_without_outliers_clipping_is_the_plain_mean(num_peers, seed):
     parts = torch.randn(num_peers, 2000, generator=torch.Generator().manual_seed(seed))
     found = robust_mean("clip", parts)
     assert torch.equal(found.values, parts.mean(dim=0))
@@ -79,7 +79,7 @@ def test_where_nobody_is_far_clipping_is_the_plain_mean(num_peers, seed):
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_who_is_far_is_named(rule):
+def test_outliers_and_non_finite_rows_are_reported(rule):
     parts = torch.randn(5, 2000, generator=torch.Generator().manual_seed(0))
     parts[1] *= 100
     parts[3, 7] = math.nan
@@ -87,7 +87,7 @@ def test_who_is_far_is_named(rule):
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_peers_that_are_all_alike_stay_where_they_are(rule):
+def test_identical_peers_are_unmoved_by_an_outlier(rule):
     parts = torch.ones(4, 10)
     assert torch.equal(robust_mean(rule, parts).values, torch.ones(10))
     parts[2] = 5.0
@@ -106,14 +106,14 @@ def test_peers_that_are_all_alike_stay_where_they_are(rule):
         ({"gossip": {"robust": "clip"}, "engine": "hivemind"}, "engine=gossip"),
     ],
 )
-def test_settings_with_which_no_liar_can_be_outvoted_are_refused(config, key):
+def test_settings_that_cannot_outvote_a_liar_are_refused(config, key):
     with pytest.raises(ConfigError, match=key):
         parse(config)
 
 
 @pytest.mark.parametrize("group_size", [3, 4, 5, 8])
-def test_no_group_of_an_exact_round_is_too_small_to_count(group_size):
-    """Else two peers would keep what they have, and the mean of the swarm would move."""
+def test_no_group_of_an_exact_round_is_too_small_for_a_robust_mean(group_size):
+    """Otherwise a pair would skip its stage, and the swarm's mean would move."""
     gossip = GossipConfig(robust="clip", group_size=group_size, exact_every=1)
     rounds = SimpleNamespace(_gossip=gossip, _is_exact=lambda _: True)
     for num_peers in range(3, 40):

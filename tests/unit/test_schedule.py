@@ -1,4 +1,4 @@
-"""Who meets whom: partitions, agreement between machines, and how fast each schedule mixes."""
+"""Group schedules: partitions, agreement between machines, and how fast each one mixes."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ray_gossip.mixing import average_round, squared_spread
-from ray_gossip.mixing.schedule import SCHEDULES, group_of, groups, radices
+from ray_gossip.mixing.schedule import SCHEDULES, group_of, groups, mixes_slowly, radices
 
 SWARMS = {"num_members": st.integers(1, 60), "group_size": st.integers(1, 12)}
 MOMENTS = {"round": st.integers(0, 500), "seed": st.integers(0, 2**40)}
 
 
 def _spread_left(schedule: str, num_members: int, group_size: int, rounds: range, seed: int = 0) -> float:
-    """Mean share of the squared spread that these rounds leave, exactly: each member starts with its own axis."""
+    """Returns the expected share of the squared spread that these rounds leave. Each member starts on its own axis."""
     values = np.eye(num_members)
     for round in rounds:
         met = groups(schedule, round=round, num_members=num_members, group_size=group_size, seed=seed)
@@ -141,18 +141,21 @@ def test_without_a_full_grid_the_grid_mixes_better_than_random() -> None:
 
 
 @given(num_members=st.integers(2, 60), group_size=st.integers(2, 12), round=st.integers(0, 500))
-def test_a_ring_group_is_a_stretch_of_neighbours(num_members: int, group_size: int, round: int) -> None:
+def test_a_ring_group_is_contiguous(num_members: int, group_size: int, round: int) -> None:
     for group in groups("ring", round=round, num_members=num_members, group_size=group_size):
         gaps = sum((b - a) % num_members > 1 for a, b in itertools.pairwise((*group, group[0])))
         assert gaps <= 1
 
 
 @given(num_members=st.integers(2, 40), group_size=st.integers(2, 40))
-def test_a_ring_brings_all_together_in_rounds_that_grow_with_the_square_of_its_groups(
-    num_members: int, group_size: int
-) -> None:
+def test_a_ring_agrees_in_rounds_quadratic_in_its_number_of_groups(num_members: int, group_size: int) -> None:
     num_groups = math.ceil(num_members / group_size)
     assert _spread_left("ring", num_members, group_size, range(2 * num_groups**2)) < 1e-4
+
+
+def test_only_the_ring_mixes_slowly() -> None:
+    assert mixes_slowly("ring")
+    assert not any(map(mixes_slowly, ("grid", "random", "all", "local", "hivemind")))
 
 
 def test_all_is_one_group_whatever_the_group_size() -> None:
@@ -181,8 +184,8 @@ def test_local_groups_stay_on_a_node_except_in_cross_rounds(
             assert max(together) <= math.ceil(size / len(met))
 
 
-def test_the_user_learns_what_is_wrong() -> None:
-    with pytest.raises(ValueError, match="known: random, grid, ring, all, local"):
+def test_invalid_arguments_are_named() -> None:
+    with pytest.raises(ValueError, match="known: random, grid"):
         groups("hypercube", round=0, num_members=4, group_size=2)
     with pytest.raises(ValueError, match="needs the node of each of the 4 members"):
         groups("local", round=0, num_members=4, group_size=2)

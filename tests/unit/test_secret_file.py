@@ -19,14 +19,14 @@ from ray_gossip.secret_file import TEXT, forget, given_for, keep, share_with_loc
 
 @pytest.fixture
 def folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
-    """The user's own, and the temporary one."""
+    """Returns the user's state folder and the temporary fallback."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "tmp"))
     (tmp_path / "tmp").mkdir()
     return [tmp_path / "home" / "ray_gossip", tmp_path / "tmp" / f"ray_gossip-{os.geteuid()}"]
 
 
-def test_a_home_whose_quota_is_used_up_ends_no_run(folders: list[Path], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_home_falls_back_on_the_temporary_folder(folders: list[Path], monkeypatch: pytest.MonkeyPatch) -> None:
     secret, full, once = Secret.new(), [folders[0]], os.open
 
     def opened(path: Any, *words: Any) -> int:
@@ -45,7 +45,7 @@ def test_a_home_whose_quota_is_used_up_ends_no_run(folders: list[Path], monkeypa
         keep(secret, run_id="a")
 
 
-def test_it_lies_in_the_runs_folder_if_nobody_else_can_look_into_that(folders: list[Path], tmp_path: Path) -> None:
+def test_the_secret_goes_into_the_run_folder_only_if_that_is_private(folders: list[Path], tmp_path: Path) -> None:
     run = tmp_path / "run"
     run.mkdir(mode=0o700)
     assert keep(Secret.new(), run_id="a", run_dir=run) == run / "secret"
@@ -53,7 +53,7 @@ def test_it_lies_in_the_runs_folder_if_nobody_else_can_look_into_that(folders: l
     assert keep(Secret.new(), run_id="a", run_dir=run) == folders[0] / "a.secret"
 
 
-def test_a_peer_finds_it_by_the_address_of_another_of_its_user_on_its_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_local_peer_of_the_same_user_finds_the_secret_by_address(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(TEXT)
     secret, stranger, neighbour = Secret.new(), "/ip4/192.0.2.1/tcp/1/p2p/a", "/ip4/127.0.0.1/tcp/1/p2p/b"
     with ExitStack() as stack:
@@ -61,11 +61,11 @@ def test_a_peer_finds_it_by_the_address_of_another_of_its_user_on_its_machine(mo
             Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=PEER_FOLDERS, dir="/tmp"))) for _ in range(2)
         )
         share_with_local_peers(secret, folder=folder, peer_id="b")
-        share_with_local_peers(Secret.new(), folder=before, peer_id="b")  # by the same peer, in an earlier swarm
+        share_with_local_peers(Secret.new(), folder=before, peer_id="b")  # the same peer in an earlier swarm
         os.utime(before / "b.secret", (0, 0))
         assert given_for(SwarmConfig(), None, initial_peers=[stranger, neighbour]) == secret
         assert given_for(SwarmConfig(), None, initial_peers=[stranger]) is None
         assert given_for(SwarmConfig(open=True), None, initial_peers=[neighbour]) is None
         for each in (before, folder):
-            each.chmod(0o755)  # others could have looked in
+            each.chmod(0o755)  # no longer private
         assert given_for(SwarmConfig(), None, initial_peers=[neighbour]) is None

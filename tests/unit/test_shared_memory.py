@@ -1,4 +1,4 @@
-"""What a training process shares with its sidecar."""
+"""The client of the network process."""
 
 import gc
 from dataclasses import replace
@@ -14,10 +14,10 @@ from ray_gossip.gossip.round_types import RoundResult
 from tests.unit.fake_network import FakeNetwork
 
 
-def test_what_averaging_keeps_is_that_of_the_model_as_it_is():
-    """A round may have ended whose delta is not in the model yet: a checkpoint has what was kept before."""
+def test_the_kept_state_changes_only_when_a_round_is_applied():
+    """A checkpoint between the end of a round and its application must get the earlier state."""
     network = FakeNetwork(2, compression="int8")
-    network._memory.kept[1][:] = 1.0  # by the sidecar, as the round ended
+    network._memory.kept[1][:] = 1.0  # as the network process does at the end of a round
     assert network.kept.tolist() == [0.0, 0.0, 0.0]
     network.applied(replace(RoundResult.interrupted(0, ""), kept_in=1))
     assert network.kept.tolist() == [1.0, 1.0, 1.0]
@@ -32,7 +32,7 @@ def test_a_network_that_does_not_start_leaves_no_open_file(monkeypatch):
         raise SwarmError("it does not start")
 
     monkeypatch.setattr(network, "NetworkProcess", fail)
-    gc.collect()  # what earlier tests have left
+    gc.collect()  # closes files of earlier tests
     before = num_files()
     for _ in range(5):
         with pytest.raises(SwarmError):

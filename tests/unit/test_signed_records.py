@@ -1,4 +1,4 @@
-"""Nobody declares for another: an entry of the DHT is taken only with the signature of the peer whose name it has."""
+"""Signed DHT records."""
 
 from dataclasses import replace
 
@@ -30,7 +30,7 @@ def record_of(owner, value=b"value"):
     return DHTRecord(b"key", MSGPackSerializer.dumps(owner), value, 1234.5)
 
 
-def test_a_peers_own_entry_passes_and_comes_out_as_it_was(peer):
+def test_a_signed_record_passes_and_any_change_fails(peer):
     records, own = peer
     record = record_of(own)
     signed = replace(record, value=records.sign_value(record))
@@ -46,7 +46,7 @@ def test_a_peers_own_entry_passes_and_comes_out_as_it_was(peer):
         assert not records.validate(changed)
 
 
-def test_an_entry_for_another_peer_does_not_pass(peer, tmp_path):
+def test_a_record_in_the_name_of_another_peer_fails(peer, tmp_path):
     records, own = peer
     make_identity(tmp_path / "other")
     other = SignedRecords((tmp_path / "other").read_bytes())
@@ -60,8 +60,8 @@ def test_an_entry_for_another_peer_does_not_pass(peer, tmp_path):
 @pytest.mark.parametrize(
     ("exponent", "bits", "is_taken"), [(65537, 2048, True), (3, 2048, False), (65537, 5120, False)]
 )
-def test_a_signature_that_takes_long_to_check_is_not_checked(exponent, bits, is_taken):
-    """An exponent of thousands of bits takes 30 ms, of the loop that answers everybody."""
+def test_keys_that_are_slow_to_verify_are_rejected(exponent, bits, is_taken):
+    """An exponent of thousands of bits blocks the DHT's event loop for 30 ms."""
     key = rsa.generate_private_key(public_exponent=exponent, key_size=bits)
     der = key.private_bytes(
         serialization.Encoding.DER, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
@@ -71,7 +71,7 @@ def test_a_signature_that_takes_long_to_check_is_not_checked(exponent, bits, is_
     assert records.validate(replace(record, value=records.sign_value(record))) is is_taken
 
 
-def test_what_belongs_to_nobody_does_not_pass(peer):
+def test_a_record_without_an_owner_fails(peer):
     records, own = peer
     signed = records.sign_value(record_of(own))
     for value in (b"value", signed):
@@ -79,14 +79,14 @@ def test_what_belongs_to_nobody_does_not_pass(peer):
 
 
 @given(subkey=st.binary(max_size=80), value=st.binary(max_size=400))
-def test_what_is_malformed_does_not_pass_and_raises_nothing(subkey, value):
+def test_a_malformed_record_fails_without_an_exception(subkey, value):
     records = SignedRecords(b"\x08\x01\x12\x40" + bytes(64))
     record = DHTRecord(b"key", subkey, value, 1.0)
     assert not records.validate(record)
     records.strip_value(record)
 
 
-def test_an_endless_record_is_not_taken():
+def test_an_oversized_record_is_rejected():
     for size, is_taken in ((1000, True), (100_000, False)):
         value = MSGPackSerializer.dumps(bytes(size))
         assert ReadableRecords().validate(DHTRecord(b"key", b"", value, get_dht_time() + 60)) is is_taken

@@ -1,4 +1,4 @@
-"""What a peer gives to joining peers of a large frozen base, on a machine with more or less memory left."""
+"""A donor with a large frozen base and little free memory."""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
@@ -32,7 +32,7 @@ def snapshot_of(own):
 
 
 def given_by(snapshot):
-    """To a joining peer that asks while the peer trains."""
+    """Returns the copy that a joining peer gets while the donor trains."""
     with ThreadPoolExecutor(1) as pool:
         asked = pool.submit(snapshot.copy_for_transfer)
         while not asked.done():
@@ -65,13 +65,13 @@ def test_a_donor_without_memory_for_its_frozen_base_serves_peers_that_have_it(mo
         received(without, snapshot_of(model()))
 
 
-def test_a_peer_without_memory_for_what_trains_gives_nothing(monkeypatch):
+def test_a_donor_without_memory_for_its_state_sends_nothing(monkeypatch):
     monkeypatch.setattr(usage, "memory", lambda: (3 * ADAPTER - 1, BASE))
     with pytest.raises(SwarmError, match="no memory left"):
         given_by(snapshot_of(model()))
 
 
-def test_a_large_state_is_looked_at_without_a_copy_of_it():
+def test_checking_a_large_state_for_finiteness_makes_no_copy():
     values = torch.zeros(2**24 + 1)
     with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU], profile_memory=True) as profile:
         assert is_finite(values)

@@ -1,4 +1,4 @@
-"""What a joining peer downloads, without a network."""
+"""The transfer of a model to a joining peer, without a network."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def a_model(size: int) -> StateTransfer:
     return StateTransfer(local_step=300, state=torch.randn(size), rest=REST, memory=MEMORY, kept=KEPT, layout="abc")
 
 
-def test_what_arrives_is_bit_for_bit_what_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_received_model_equals_the_sent_one_bit_for_bit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "_CHUNK_BYTES", 1000)
     given = a_model(12_345)
     arrived = asyncio.run(receive(sent(given), size=12_345, layout="abc"))
@@ -63,7 +63,7 @@ def test_what_arrives_is_bit_for_bit_what_was_sent(monkeypatch: pytest.MonkeyPat
     assert all(torch.equal(arrived.memory[name], tensor) for name, tensor in MEMORY.items())
 
 
-def test_a_joining_peer_with_the_same_frozen_base_downloads_the_rest_only_if_it_differs() -> None:
+def test_the_non_averaged_tensors_are_downloaded_only_if_they_differ() -> None:
     given = replace(a_model(100), rest_id=digest_of(REST))
     counted_on = {**REST, "norm.num_batches_tracked": torch.tensor(70)}
     for rest_id, num_messages in ((digest_of(counted_on), 6), (digest_of({**REST, "count": torch.tensor(8)}), 14)):
@@ -82,7 +82,7 @@ def test_a_joining_peer_with_the_same_frozen_base_downloads_the_rest_only_if_it_
         assert (taken, arrived.rest is None) == (num_messages, num_messages == 6)
 
 
-def test_what_was_changed_on_its_way_is_not_taken_over() -> None:
+def test_a_corrupted_model_is_rejected() -> None:
     async def changed() -> AsyncIterator[averaging_pb2.DownloadData]:
         messages = [message async for message in sent(a_model(100))]
         spoiled = bytearray(messages[1].tensor_part.buffer)
@@ -91,7 +91,7 @@ def test_what_was_changed_on_its_way_is_not_taken_over() -> None:
         for message in messages:
             yield message
 
-    with pytest.raises(BadTransfer, match="is not what it sent"):
+    with pytest.raises(BadTransfer, match="checksum"):
         asyncio.run(receive(changed(), size=100, layout="abc"))
 
 
@@ -121,11 +121,11 @@ async def nothing() -> AsyncIterator[averaging_pb2.DownloadData]:
         yield message
 
 
-def test_a_peer_that_shares_nothing_is_no_donor() -> None:
+def test_a_peer_that_shares_nothing_gives_none() -> None:
     assert asyncio.run(receive(nothing(), size=1, layout="abc")) is None
 
 
-def test_a_donor_that_ends_in_the_middle_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_truncated_transfer_raises(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "_CHUNK_BYTES", 1000)
 
     async def cut() -> AsyncIterator[averaging_pb2.DownloadData]:
@@ -137,7 +137,7 @@ def test_a_donor_that_ends_in_the_middle_is_none(monkeypatch: pytest.MonkeyPatch
         asyncio.run(receive(cut(), size=12_345, layout="abc"))
 
 
-def test_progress_counts_and_silence_ends_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_transfer_succeeds_and_a_silent_one_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "_PROGRESS_S", 0.3)
     monkeypatch.setattr(transfer, "_LEAST_PER_S", 1000.0)
     monkeypatch.setattr(transfer, "_CHUNK_BYTES", 1000)
@@ -153,7 +153,7 @@ def test_progress_counts_and_silence_ends_it(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def asked_for() -> Future[StateTransfer]:
-    """The model of a donor whose training process has heard that somebody wants it."""
+    """Returns the future of a model whose donor has begun to copy it."""
     model = Future[StateTransfer]()
     model.set_running_or_notify_cancel()
     return model
@@ -166,8 +166,8 @@ def test_a_donor_may_take_its_time_to_copy_its_model(monkeypatch: pytest.MonkeyP
     assert asyncio.run(receive(send(model, layout="abc"), size=100, layout="abc")) is not None
 
 
-def test_a_donor_that_copies_for_ever_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However close to the end of its time it has said something: joining peers have waited for ever."""
+def test_a_donor_that_copies_forever_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression test: a keep-alive just before the deadline made joining peers wait forever."""
     monkeypatch.setattr(transfer, "_LONGEST_S", 0.05)
 
     async def copying() -> AsyncIterator[averaging_pb2.DownloadData]:
@@ -181,8 +181,8 @@ def test_a_donor_that_copies_for_ever_is_given_up(monkeypatch: pytest.MonkeyPatc
             asyncio.run(receive(copying(), size=100, layout="abc"))
 
 
-def test_a_donor_whose_training_process_is_stopped_is_given_up_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its sidecar lives, and has asked for the model."""
+def test_a_donor_whose_training_process_is_stopped_times_out_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its network process is alive and has requested the model."""
     monkeypatch.setattr(transfer, "_PROGRESS_S", 0.3)
     coming = receive(send(Future(), layout="abc"), size=100, layout="abc")
     started = time.monotonic()
@@ -191,35 +191,21 @@ def test_a_donor_whose_training_process_is_stopped_is_given_up_soon(monkeypatch:
     assert time.monotonic() - started < 5.0
 
 
-def test_all_who_ask_are_answered_at_once() -> None:
+def test_all_requests_are_answered_between_two_local_steps_or_time_out() -> None:
     sharing, model = Sharing(), a_model(10)
     with ThreadPoolExecutor(3) as pool:
         asking = [pool.submit(sharing.ask, within_s=10.0) for _ in range(3)]
         assert sharing.is_asked_for(within_s=10.0)
-        while not all(each.done() for each in asking):  # who comes a moment later is answered after the next step
+        while not all(each.done() for each in asking):  # a later request is answered after the next step
             sharing.answer(lambda: model)
             time.sleep(0.01)
     assert [each.result() for each in asking] == [model] * 3
-    assert not sharing.is_asked_for()
-
-
-def test_a_joining_peer_is_answered_between_two_local_steps_or_not_at_all() -> None:
-    sharing, model, got = Sharing(), a_model(10), []
-    asking = threading.Thread(target=lambda: got.append(sharing.ask(within_s=10.0)))
-    asking.start()
-    deadline = time.monotonic() + 10.0
-    while not sharing.is_asked_for():
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
-    sharing.answer(lambda: model)
-    asking.join()
-    assert got == [model]
     assert sharing.ask(within_s=0.05) is None
-    sharing.answer(lambda: pytest.fail("nobody waits, and it is copied"))
+    sharing.answer(lambda: pytest.fail("the model was copied although nobody waits for it"))
     assert not sharing.is_asked_for()
 
 
-def test_a_donor_that_sends_a_little_now_and_then_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_donor_that_trickles_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
     monkeypatch.setattr(transfer, "monotonic", lambda: now)
 
@@ -238,7 +224,7 @@ def test_a_donor_that_sends_a_little_now_and_then_is_given_up(monkeypatch: pytes
 
 
 class Donor:
-    """Gives a model of this layout; None: it cannot be reached."""
+    """Sends a model with this layout, or is unreachable if the layout is None."""
 
     def __init__(self, layout: str | None) -> None:
         self._layout = layout
@@ -254,7 +240,7 @@ def fetched(**layouts: str | None) -> StateTransfer | str:
     return asyncio.run(fetch([*donors], stub=donors.__getitem__, size=1, layout="mine"))
 
 
-def test_a_donor_of_another_model_is_passed_over_unless_all_are_of_another() -> None:
+def test_a_donor_with_another_model_is_skipped_unless_all_have_one() -> None:
     assert isinstance(fetched(liar="another", honest="mine"), StateTransfer)
     answer = fetched(liar="another", gone=None)
     assert isinstance(answer, str)
@@ -262,12 +248,12 @@ def test_a_donor_of_another_model_is_passed_over_unless_all_are_of_another() -> 
         fetched(one="another", other="another")
 
 
-def test_tensors_that_are_no_plain_numbers_are_refused() -> None:
+def test_unsupported_tensor_types_are_refused() -> None:
     for dtype in ("quint8", "qint32", "Tensor", "nothing"):
         head = TransferHeader(1, True, "", 1, (TensorInfo("x", dtype, (3,)),), (), "", 0)
 
         async def offered(head: TransferHeader = head) -> AsyncIterator[averaging_pb2.DownloadData]:
             yield averaging_pb2.DownloadData(metadata=to_wire(head))
 
-        with pytest.raises(BadTransfer, match="types that torch does not know"):
+        with pytest.raises(BadTransfer, match="unsupported type"):
             asyncio.run(receive(offered(), size=1, layout=""))

@@ -1,4 +1,4 @@
-"""How a peer answers streams, without a daemon: what comes and goes is in memory."""
+"""The handler of streaming RPCs, on in-memory streams."""
 
 import asyncio
 from types import SimpleNamespace
@@ -7,15 +7,13 @@ import pytest
 from hivemind.p2p import P2P
 from hivemind.proto.averaging_pb2 import AVERAGED_PART, CANCELLED, AveragingData
 
-import ray_gossip.hive.streams  # noqa: F401  # mends hivemind
+import ray_gossip.hive.streams  # noqa: F401
 
-MANY = 50  # more than are read ahead
-
-pytestmark = pytest.mark.usefixtures("uvloop_policy")
+MANY = 50  # messages: more than the handler prefetches
 
 
 class Written:
-    """A stream's writer."""
+    """A stream writer that collects its content."""
 
     def __init__(self):
         self.content, self.is_closed = b"", False
@@ -31,8 +29,7 @@ class Written:
 
 
 async def answers_to(handler, *, num_messages=MANY, is_closed=False):
-    """What a caller hears that has sent so many messages, and does or does not close its stream. Raises TimeoutError
-    where that does not end."""
+    """Returns the answers that a caller gets after sending `num_messages`. Raises TimeoutError if they never end."""
     registered = []
 
     async def add(name, handle, balanced):
@@ -61,15 +58,17 @@ async def answers_to(handler, *, num_messages=MANY, is_closed=False):
 
 async def reads_one(stream, context):
     await anext(stream)
-    await asyncio.sleep(0.05)  # meanwhile more is read than there is room for
+    await asyncio.sleep(0.05)  # the prefetch queue fills up meanwhile
     yield AveragingData(code=CANCELLED)
 
 
-def test_a_stream_ends_with_its_answer_whatever_has_not_been_read():
+@pytest.mark.usefixtures("uvloop_policy")
+def test_a_stream_ends_with_its_answer_despite_unread_requests():
     assert asyncio.run(answers_to(reads_one)) == [CANCELLED]
 
 
-def test_the_caller_is_told_what_an_answer_failed_of():
+@pytest.mark.usefixtures("uvloop_policy")
+def test_the_caller_gets_the_error_of_a_handler():
     async def fails(stream, context):
         yield AveragingData(code=AVERAGED_PART)
         raise ValueError("no such model")
@@ -77,7 +76,8 @@ def test_the_caller_is_told_what_an_answer_failed_of():
     assert asyncio.run(answers_to(fails)) == [AVERAGED_PART, "no such model"]
 
 
-def test_an_answer_ends_when_the_caller_has_gone():
+@pytest.mark.usefixtures("uvloop_policy")
+def test_a_handler_ends_when_the_caller_has_gone():
     ended = []
 
     async def waits(stream, context):

@@ -1,4 +1,4 @@
-"""What a joining peer must share with the swarm that it joins."""
+"""The settings that a joining peer must share with its swarm."""
 
 import json
 import random
@@ -22,7 +22,7 @@ def swarm_settings(*overrides):
 @pytest.mark.parametrize(
     "words", [(), ("gossip.alpha=0.5",), ("swarm.num_peers=9", "data.batch_size=7"), ("optimizer.lr=1", "data.root=/x")]
 )
-def test_peers_may_differ_in_what_is_their_own(words):
+def test_peers_may_differ_in_keys_that_are_not_shared(words):
     swarm_settings().check(config.load(None, words))
 
 
@@ -34,13 +34,13 @@ def test_peers_may_differ_in_what_is_their_own(words):
         ("data.shards=label_sorted", "seed=0", "give data.shards=label_sorted"),
     ],
 )
-def test_others_are_told_what_to_give(of_swarm, own, advice):
+def test_a_mismatch_names_the_values_to_use(of_swarm, own, advice):
     with pytest.raises(ConfigError, match=advice + "$"):
         swarm_settings(of_swarm).check(config.load(None, [own]))
 
 
 class OneRecord:
-    """A DHT that holds one copy for each member, or none; or that hangs."""
+    """A fake DHT with one copy of the settings per member. It can also hang."""
 
     def __init__(self, *copies, holds_s=60.0, hangs=False):
         expires = get_dht_time() + holds_s
@@ -54,7 +54,7 @@ class OneRecord:
         return future
 
 
-def test_it_is_read_as_it_was_written():
+def test_settings_survive_the_dht():
     dht = OneRecord(swarm_settings("gossip.steps=7").to_wire())
     assert read_swarm_settings(dht, within_s=1.0) == swarm_settings("gossip.steps=7")
 
@@ -66,12 +66,12 @@ UNREADABLE = ["no JSON", "{}", json.dumps(["a-run", "four", True, {}])]
     ("copies", "more", "says"),
     [
         *(([wire], {}, "another version") for wire in UNREADABLE),
-        ([swarm_settings().to_wire()], {"holds_s": 3600.0}, "no swarm"),  # it does not count
+        ([swarm_settings().to_wire()], {"holds_s": 3600.0}, "no swarm"),  # ignored because of its lifetime
         ([], {}, "no swarm"),
         ([], {"hangs": True}, "did not answer"),
     ],
 )
-def test_without_a_readable_swarm_settings_a_joining_peer_is_told_why(copies, more, says):
+def test_missing_or_unreadable_settings_raise_an_error_with_the_reason(copies, more, says):
     with pytest.raises(SwarmError, match=says):
         read_swarm_settings(OneRecord(*copies, **more), within_s=1.0 if says == "another version" else 0.0)
 
@@ -79,7 +79,7 @@ def test_without_a_readable_swarm_settings_a_joining_peer_is_told_why(copies, mo
 @pytest.mark.parametrize(
     "lie", [swarm_settings("gossip.steps=8").to_wire(), *UNREADABLE, 7, None, [swarm_settings().to_wire()]]
 )
-def test_what_most_members_say_is_believed(lie):
+def test_the_majority_of_copies_wins(lie):
     wire = swarm_settings("gossip.steps=7").to_wire()
     for copies in ([lie, wire, wire], [wire, wire, lie]):
         dht = OneRecord(*copies)
@@ -88,9 +88,9 @@ def test_what_most_members_say_is_believed(lie):
 
 @pytest.mark.parametrize("num_members", [1, 64, 5000])
 @asynchronous
-async def test_some_members_renew_their_copies_and_never_all_of_a_large_swarm(num_members):
+async def test_only_some_members_of_a_large_swarm_renew_their_copies(num_members):
     stored, agreed = set(), swarm_settings()
-    random.seed(0)  # each draws by itself, and one time in 250 fewer than half of 64 would be drawn
+    random.seed(0)  # without a seed, fewer than 32 of 64 are drawn once in 250 runs
 
     async def store(key, *, subkey, **_):
         stored.add(subkey)

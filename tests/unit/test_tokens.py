@@ -1,4 +1,4 @@
-"""Who knows the secret is let in once for each request; whoever does not, or repeats what was said, is refused."""
+"""Tokens: a peer with the secret is admitted once per request, within its rate limit."""
 
 import asyncio
 
@@ -12,7 +12,7 @@ from ray_gossip.gossip.tokens import TOKEN_BYTES, WINDOW_S, RateLimiter, Refused
 from ray_gossip.hive.auth import ClosedClient, refusals, require_tokens
 
 SECRET, OTHER = Secret(bytes(32)), Secret(bytes(31) + b"\x01")
-DOOR = "DHTProtocol.rpc_store"
+ENDPOINT = "DHTProtocol.rpc_store"
 
 
 class Clock:
@@ -28,41 +28,41 @@ def tokens(name, secret=SECRET, clock=None):
 
 def test_a_token_is_let_in_once():
     callee = tokens(b"callee")
-    token = tokens(b"caller").ask(b"callee", DOOR, b"content")
+    token = tokens(b"caller").ask(b"callee", ENDPOINT, b"content")
     assert len(token) == TOKEN_BYTES
-    callee.admit(b"caller", DOOR, token, b"content")
-    with pytest.raises(Refused, match="repeats"):
-        callee.admit(b"caller", DOOR, token, b"content")
+    callee.admit(b"caller", ENDPOINT, token, b"content")
+    with pytest.raises(Refused, match="replays"):
+        callee.admit(b"caller", ENDPOINT, token, b"content")
 
 
 @pytest.mark.parametrize(
-    ("caller", "door", "content", "callee"),
+    ("caller", "endpoint", "content", "callee"),
     [
-        (b"another", DOOR, b"content", tokens(b"callee")),
+        (b"another", ENDPOINT, b"content", tokens(b"callee")),
         (b"caller", "DHTProtocol.rpc_find", b"content", tokens(b"callee")),
-        (b"caller", DOOR, b"other", tokens(b"callee")),
-        (b"caller", DOOR, b"content", tokens(b"another")),
-        (b"caller", DOOR, b"content", tokens(b"callee", OTHER)),
+        (b"caller", ENDPOINT, b"other", tokens(b"callee")),
+        (b"caller", ENDPOINT, b"content", tokens(b"another")),
+        (b"caller", ENDPOINT, b"content", tokens(b"callee", OTHER)),
     ],
-    ids=["caller", "door", "content", "callee", "run"],
+    ids=["caller", "endpoint", "content", "callee", "run"],
 )
-def test_a_token_is_of_one_caller_door_content_callee_and_run(caller, door, content, callee):
-    token = tokens(b"caller").ask(b"callee", DOOR, b"content")
+def test_a_token_is_bound_to_caller_endpoint_content_callee_and_run(caller, endpoint, content, callee):
+    token = tokens(b"caller").ask(b"callee", ENDPOINT, b"content")
     with pytest.raises(Refused, match="secret"):
-        callee.admit(caller, door, token, content)
+        callee.admit(caller, endpoint, token, content)
 
 
 @pytest.mark.parametrize("late_s", [-WINDOW_S - 1, WINDOW_S + 1])
-def test_a_token_is_of_its_time(late_s):
+def test_a_token_expires(late_s):
     clock = Clock()
-    token = tokens(b"caller").ask(b"callee", DOOR)
+    token = tokens(b"caller").ask(b"callee", ENDPOINT)
     clock.now += late_s
     with pytest.raises(Refused, match="clock"):
-        tokens(b"callee", clock=clock).admit(b"caller", DOOR, token)
+        tokens(b"callee", clock=clock).admit(b"caller", ENDPOINT, token)
 
 
 @given(st.lists(st.tuples(st.integers(0, 400), st.sampled_from([b"one", b"other"])), max_size=200))
-def test_nobody_asks_more_often_than_allowed_and_nobody_for_another(asked):
+def test_each_caller_is_limited_to_its_own_rate(asked):
     clock = Clock()
     rates = RateLimiter(burst=5, per_s=2.0, clock=clock)
     let_in = {b"one": [], b"other": []}
@@ -72,7 +72,7 @@ def test_nobody_asks_more_often_than_allowed_and_nobody_for_another(asked):
             rates.admit(caller)
         except Refused:
             of_all = [at for at in let_in[caller] if at > clock.now - 3.0]
-            assert len(of_all) >= 5, "it was refused after less than it may"
+            assert len(of_all) >= 5, "refused below the limit"
         else:
             let_in[caller].append(clock.now)
     for times in let_in.values():
@@ -82,47 +82,47 @@ def test_nobody_asks_more_often_than_allowed_and_nobody_for_another(asked):
 
 
 @given(st.binary(max_size=2 * TOKEN_BYTES))
-def test_what_is_no_token_is_refused(token):
+def test_arbitrary_bytes_are_refused_as_a_token(token):
     with pytest.raises(Refused):
-        tokens(b"callee").admit(b"caller", DOOR, token)
+        tokens(b"callee").admit(b"caller", ENDPOINT, token)
 
 
 @given(st.integers(0, TOKEN_BYTES - 1), st.integers(1, 255))
 def test_a_token_that_was_changed_is_refused(place, by):
-    token = bytearray(tokens(b"caller").ask(b"callee", DOOR))
+    token = bytearray(tokens(b"caller").ask(b"callee", ENDPOINT))
     token[place] ^= by
     with pytest.raises(Refused):
-        tokens(b"callee").admit(b"caller", DOOR, bytes(token))
+        tokens(b"callee").admit(b"caller", ENDPOINT, bytes(token))
 
 
 def test_an_answer_proves_the_secret_too():
     caller, callee = tokens(b"caller"), tokens(b"callee")
-    token = caller.ask(b"callee", DOOR)
-    answer = callee.answer(b"caller", DOOR, token, b"answer") + b"answer"
-    assert caller.check(b"callee", DOOR, token, answer) == b"answer"
-    forged = tokens(b"callee", OTHER).answer(b"caller", DOOR, token, b"answer") + b"answer"
+    token = caller.ask(b"callee", ENDPOINT)
+    answer = callee.answer(b"caller", ENDPOINT, token, b"answer") + b"answer"
+    assert caller.check(b"callee", ENDPOINT, token, answer) == b"answer"
+    forged = tokens(b"callee", OTHER).answer(b"caller", ENDPOINT, token, b"answer") + b"answer"
     for wrong in (b"", b"answer", answer[:-1], answer + b"x", forged):
         with pytest.raises(Refused):
-            caller.check(b"callee", DOOR, token, wrong)
+            caller.check(b"callee", ENDPOINT, token, wrong)
     with pytest.raises(Refused):
-        caller.check(b"callee", DOOR, caller.ask(b"callee", DOOR), answer)
+        caller.check(b"callee", ENDPOINT, caller.ask(b"callee", ENDPOINT), answer)
 
 
 @pytest.mark.parametrize("text", ["", "12", "x" * 64, "0" * 63, "0" * 66])
-def test_what_is_no_secret_is_refused_and_not_shown(text):
+def test_an_invalid_secret_is_refused_and_not_shown(text):
     with pytest.raises(UserError, match="64 hexadecimal digits") as error:
         Secret.parse(text)
     assert len(text) < 3 or text not in str(error.value)
 
 
-def test_a_secret_is_read_again_and_not_shown():
+def test_a_secret_survives_its_text_and_is_not_in_its_repr():
     secret = Secret.new()
     assert Secret.parse(f" {secret.text()}\n") == secret != Secret.new()
     assert secret.text() not in f"{secret} {secret!r}"
 
 
 class PeerName(bytes):
-    """As hivemind's PeerID."""
+    """A stand-in for hivemind's PeerID."""
 
     def to_bytes(self):
         return bytes(self)
@@ -132,7 +132,7 @@ class PeerName(bytes):
 
 
 class Wires:
-    """What a peer's daemon does, for peers of one process."""
+    """A stand-in for the libp2p daemons of all peers."""
 
     def __init__(self):
         self.handlers = {}
@@ -158,14 +158,14 @@ def test_requests_of_members_are_answered_and_those_of_strangers_are_not(monkeyp
         return request.upper() + b" of " + caller
 
     async def talk():
-        await client(b"callee", SECRET).add_unary_handler(DOOR, answer)
+        await client(b"callee", SECRET).add_unary_handler(ENDPOINT, answer)
         callee = PeerName(b"callee")
-        assert await client(b"caller", SECRET).call_unary_handler(callee, DOOR, b"hello") == b"HELLO of caller"
-        for request in (b"hello", wires.recorded[0]):  # a plain client's, and one that was recorded
+        assert await client(b"caller", SECRET).call_unary_handler(callee, ENDPOINT, b"hello") == b"HELLO of caller"
+        for request in (b"hello", wires.recorded[0]):  # without a token, and replayed
             with pytest.raises(Refused):
-                await wires.call_unary_handler(callee, DOOR, request)
+                await wires.call_unary_handler(callee, ENDPOINT, request)
         with pytest.raises(Refused):
-            await client(b"caller", OTHER).call_unary_handler(callee, DOOR, b"hello")
+            await client(b"caller", OTHER).call_unary_handler(callee, ENDPOINT, b"hello")
 
     asyncio.run(talk())
     assert [each.partition(": ")[0] for each in refusals()] == ["peer caller was refused"] * 3
