@@ -20,12 +20,22 @@ import ray_gossip.gossip.network
 import ray_gossip.hive.process
 from ray_gossip import config
 from ray_gossip.config import Config
+from ray_gossip.gossip.protocols import FinalResult
 from ray_gossip.hive.averager import GossipAverager
 from ray_gossip.records import RoundReport
 from ray_gossip.secret_file import TEXT
 from ray_gossip.testing import START_S, GossipPeer, Peers, RemotePeer, start_swarm
 from tests.swarm.changed import die, fail_in, patch_network_processes
-from tests.swarm.swarms import blocking, fill, let_in, network_pid, network_processes, notices, start_daemon
+from tests.swarm.swarms import (
+    blocking,
+    distance_from_mean,
+    fill,
+    let_in,
+    network_pid,
+    network_processes,
+    notices,
+    start_daemon,
+)
 from tests.swarm.test_membership import join_running
 
 pytestmark = pytest.mark.slow
@@ -322,3 +332,39 @@ def test_one_that_stands_still_is_replaced(kind: str) -> None:
         disturb(peers, peers[1], kind, signal.SIGSTOP)
         (notified,) = peers[1].call(notices)
         assert f"the {kind} of this peer has been hung for 3 s; another one took its place" in notified
+
+
+# A network process that dies in the final round.
+
+
+NUM_PEERS = 3
+
+
+def finish(peer: GossipPeer) -> FinalResult:
+    return peer.engine.finish(peer.step)
+
+
+def finish_later(peer: GossipPeer) -> FinalResult:
+    """Calls `finish` after four more seconds of training."""
+    ends_at = time.monotonic() + 4.0
+    while time.monotonic() < ends_at:
+        time.sleep(0.05)
+        peer.engine.network.check()
+    return finish(peer)
+
+
+@pytest.mark.parametrize("killed", [[0], [1], [0, 2], [1, 2]], ids=str)
+def test_peers_whose_sidecars_die_in_the_final_round_agree_with_the_others_all_the_same(killed: list[int]) -> None:
+    """The last peer arrives late, so its network process may die before the round. The first peer leads."""
+    with start_swarm(blocking(NUM_PEERS, f"gossip.group_size={NUM_PEERS}", "gossip.steps=1000"), 1000) as peers:
+        peers.each(fill, [1, 2, 3])
+        pids = [peers[index].call(network_pid) for index in killed]
+        for peer in peers[:-1]:
+            peer.send(finish)
+        peers[-1].send(finish_later)
+        time.sleep(1.0)
+        for pid in pids:
+            os.kill(pid, signal.SIGKILL)
+        ended = [peer.receive() for peer in peers]
+        assert [(each.outcome, each.agreed, each.cause) for each in ended] == [("averaged", True, "")] * NUM_PEERS
+        assert max(peer.call(distance_from_mean, [1, 2, 3]) for peer in peers) < 1e-5

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from ray_gossip.config import SwarmConfig
-from ray_gossip.errors import SwarmError
+from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.gossip.joining import Joining
 from ray_gossip.gossip.members import View
 from ray_gossip.gossip.network import Interrupted
@@ -157,3 +157,24 @@ def test_a_late_initial_peer_joins_the_running_swarm(round, begins_at):
     new = SimpleNamespace(own=None, kept=None, local_step=0)
     assert _found(engine, new, founders=2) == begins_at
     assert len(engine.notices) == (begins_at > 0)
+
+
+def data_view(*digests):
+    return View(tuple(member(f"P{number}", number + 1, data=digest) for number, digest in enumerate(digests)))
+
+
+def checked(digests, *, unanimous):
+    network = ScriptedNetwork()
+    entry(network, data="mine")._check_data(data_view(*digests), unanimous=unanimous)
+    return [notice.text for notice in network.notices]
+
+
+def test_a_joining_peer_follows_the_majority_on_the_data_digest():
+    assert checked(["mine", "mine", ""], unanimous=True) == checked(["mine", "mine"], unanimous=False) == []
+    (notice,) = checked(["mine", "lie", "mine"], unanimous=False)
+    assert notice.startswith("peer-02 has other samples")
+    for digests in (["mine", "lie"], ["lie"], ["lie", "lie", "mine"]):
+        with pytest.raises(ConfigError, match="other samples"):
+            checked(digests, unanimous=False)
+    with pytest.raises(ConfigError, match="other samples"):
+        checked(["mine", "lie", "mine"], unanimous=True)

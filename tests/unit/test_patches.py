@@ -14,6 +14,7 @@ from hivemind.p2p import P2P, PeerID
 from hivemind.p2p.p2p_daemon_bindings.control import ControlClient
 from hivemind.p2p.p2p_daemon_bindings.utils import write_unsigned_varint
 from hivemind.proto import averaging_pb2, dht_pb2, p2pd_pb2
+from hivemind.proto.averaging_pb2 import AVERAGED_PART, CANCELLED, AveragingData
 from hivemind.utils import get_dht_time, timed_storage
 
 from ray_gossip.hive import patches
@@ -208,3 +209,109 @@ async def test_an_oversized_message_ends_its_stream():
     endless.feed_data(P2P.MESSAGE_MARKER + (2**40).to_bytes(P2P.HEADER_LEN, P2P.BYTEORDER) + b"x" * 1000)
     with pytest.raises(ValueError, match="1,099,511,627,776 bytes exceeds"):
         await asyncio.wait_for(P2P.receive_protobuf(averaging_pb2.JoinRequest, endless), 5.0)
+
+
+@pytest.mark.parametrize(("num_keys", "times"), [(65, 1), (2, 2), (1, 20_000)])
+def test_a_find_request_with_many_or_repeated_keys_is_refused(num_keys, times):
+    request = dht_pb2.FindRequest(keys=[b"%d" % number for number in range(num_keys)] * times)
+    with pytest.raises(ValueError, match="once"):
+        asyncio.run(DHTProtocol.rpc_find(None, request, None))
+
+
+def test_a_store_request_with_too_many_records_is_refused():
+    with pytest.raises(ValueError, match="1,000"):
+        asyncio.run(DHTProtocol.rpc_store(None, dht_pb2.StoreRequest(keys=[b"1"] * 1001), None))
+
+
+@asynchronous
+async def test_an_incomplete_message_times_out(monkeypatch):
+    monkeypatch.setattr(patches, "_MESSAGE_S", 0.1)
+    reader = asyncio.StreamReader()
+    reader.feed_data((1000).to_bytes(8, "big") + b"not all of it")
+    with pytest.raises(asyncio.TimeoutError):
+        await patches._receive(reader)
+
+
+# The handler of streaming RPCs, on in-memory streams.
+
+
+MANY = 50  # messages: more than the handler prefetches
+
+
+class Written:
+    """A stream writer that collects its content."""
+
+    def __init__(self):
+        self.content, self.is_closed = b"", False
+
+    def write(self, content):
+        self.content += content
+
+    async def drain(self):
+        pass
+
+    def close(self):
+        self.is_closed = True
+
+
+async def answers_to(handler, *, num_messages=MANY, is_closed=False):
+    """Returns the answers that a caller gets after sending `num_messages`. Raises TimeoutError if they never end."""
+    registered = []
+
+    async def add(name, handle, balanced):
+        registered.append(handle)
+
+    peer = SimpleNamespace(peer_id="here", add_binary_stream_handler=add)
+    await P2P._add_protobuf_stream_handler(peer, "name", handler, AveragingData)
+    sent, heard = Written(), Written()
+    for number in range(num_messages):
+        await P2P.send_protobuf(AveragingData(weight=number), sent)
+    reader = asyncio.StreamReader()
+    reader.feed_data(sent.content)
+    if is_closed:
+        reader.feed_eof()
+    await asyncio.wait_for(registered[0](SimpleNamespace(peer_id="there"), reader, heard), 1.0)
+    assert heard.is_closed
+    answers = asyncio.StreamReader()
+    answers.feed_data(heard.content)
+    answers.feed_eof()
+    found = []
+    while not answers.at_eof():
+        answer, error = await P2P.receive_protobuf(AveragingData, answers)
+        found.append(error.message if answer is None else answer.code)
+    return found
+
+
+async def reads_one(stream, context):
+    await anext(stream)
+    await asyncio.sleep(0.05)  # the prefetch queue fills up meanwhile
+    yield AveragingData(code=CANCELLED)
+
+
+@pytest.mark.usefixtures("uvloop_policy")
+def test_a_stream_ends_with_its_answer_despite_unread_requests():
+    assert asyncio.run(answers_to(reads_one)) == [CANCELLED]
+
+
+@pytest.mark.usefixtures("uvloop_policy")
+def test_the_caller_gets_the_error_of_a_handler():
+    async def fails(stream, context):
+        yield AveragingData(code=AVERAGED_PART)
+        raise ValueError("no such model")
+
+    assert asyncio.run(answers_to(fails)) == [AVERAGED_PART, "no such model"]
+
+
+@pytest.mark.usefixtures("uvloop_policy")
+def test_a_handler_ends_when_the_caller_has_gone():
+    ended = []
+
+    async def waits(stream, context):
+        try:
+            yield AveragingData(code=AVERAGED_PART)
+            await asyncio.Event().wait()
+        finally:
+            ended.append(True)
+
+    assert asyncio.run(answers_to(waits, num_messages=1, is_closed=True)) == [AVERAGED_PART]
+    assert ended == [True]

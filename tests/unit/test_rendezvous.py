@@ -1,6 +1,9 @@
 """How a group forms, with real `Rendezvous` objects on a fake network."""
 
+from __future__ import annotations
+
 import asyncio
+import random
 import time
 
 import msgpack
@@ -10,9 +13,10 @@ from hivemind.proto.averaging_pb2 import JoinRequest
 
 from ray_gossip.causes import Cause, Code
 from ray_gossip.gossip.meeting import PROBE_S, Arrival
+from ray_gossip.gossip.messages import MeetRequest, to_wire
 from ray_gossip.gossip.round_types import Stage
-from ray_gossip.hive.rendezvous import Rendezvous
-from tests.unit.simulated_swarm import asynchronous
+from ray_gossip.hive.rendezvous import ReadyCheck, Rendezvous
+from tests.unit.simulated_swarm import asynchronous, simulated
 
 pytestmark = [pytest.mark.timeout(30), pytest.mark.usefixtures("uvloop_policy")]
 
@@ -152,3 +156,142 @@ async def test_nobody_averages_with_a_peer_of_another_model(odd):
     request = JoinRequest(schema_hash=b"another", gather=msgpack.packb([Stage(False, 3), "ABC", None, 0, 0.0, 1.0]))
     with pytest.raises(ValueError, match=Code.OTHER_MODEL.value):
         await network.peers[odd].answer_meet(request, "B")
+
+
+# Limits on the meetings that callers open.
+
+
+def come(leader, caller, round, group):
+    """Opens a meeting that stays open, because an expected member never comes."""
+    said = MeetRequest((False, round, 0), tuple(group), Cause(Code.NOT_FINITE), -1, 0.0, 600.0)
+    return asyncio.create_task(leader.answer_meet(JoinRequest(gather=to_wire(said)), caller))
+
+
+async def refusals(tasks):
+    """Returns the errors of the tasks that have been refused."""
+    await asyncio.sleep(0.05)
+    return [str(task.exception()) for task in tasks if task.done()]
+
+
+@asynchronous
+async def test_a_peer_that_opens_endless_meetings_does_not_block_others():
+    network = Network("AB")
+    leader = network.peers["A"]
+    greedy = [come(leader, "Z", round, "AZ") for round in range(1000, 1100)]
+    assert await refusals(greedy) == ["too many meetings are open here"] * 92
+    many = [come(leader, f"Z{number}", number, ["A", f"Z{number}"]) for number in range(2000, 2200)]
+    assert len(await refusals(many)) == 200 - 92
+    both = [asyncio.create_task(network.attend(name, Stage(False, 3))) for name in "AB"]
+    for result in await asyncio.wait_for(asyncio.gather(*both), 5.0):
+        assert {*result.present} == {"A", "B"}
+    for task in [*greedy, *many]:
+        task.cancel()
+
+
+@asynchronous
+async def test_a_group_larger_than_the_swarm_is_refused():
+    leader = Network("AB").peers["A"]
+    group = ["A", "Z", *(f"nobody {number}" for number in range(9000))]
+    assert await refusals([come(leader, "Z", 5, group)]) == ["a group of 9002 is larger than this swarm"]
+
+
+# The ready check between connected groupmates.
+
+
+FIRST, SECOND = Stage(is_final=False, round=0), Stage(is_final=False, round=1)
+
+
+class Peers:
+    """Ready checks whose messages arrive in order, after a short random delay."""
+
+    def __init__(self, names, *, excuses=None):
+        self.at, self.called, self.lost = dict.fromkeys(names, Stage(is_final=False, round=-1)), [], set()
+        self._arrives, self.random, excuses = {}, random.Random(0), excuses or {}
+
+        def make(name):
+            def on_call(stage):
+                self.called.append((name, stage.round))
+                return excuses.get(name)
+
+            return ReadyCheck(
+                name, at=lambda: self.at[name], tell=lambda other, said: self._send(name, other, said), on_call=on_call
+            )
+
+        self.checks = {name: make(name) for name in names}
+
+    def _send(self, name, other, said):
+        loop = asyncio.get_running_loop()
+        at = max(loop.time() + self.random.uniform(0.001, 0.02), self._arrives.get((name, other), 0.0))
+        self._arrives[name, other] = at + 1e-6
+        if not {name, other} & self.lost:
+            loop.call_at(at, self.checks[other].hear, name, said)
+
+    async def come(self, name, stage, group, *, after_s=0.0, within_s=1.0):
+        await asyncio.sleep(after_s)
+        self.at[name] = stage
+        return await self.checks[name].all_ready(stage, group, reference_id=7, within_s=within_s)
+
+
+@simulated
+async def test_all_ready_members_get_the_same_group_in_every_round():
+    peers = Peers("ABCD")
+    orders = set()
+    for round in range(50):
+        stage = Stage(is_final=False, round=round)
+        comings = [peers.come(name, stage, "ABCD", after_s=peers.random.uniform(0, 0.5)) for name in "ABCD"]
+        found = await asyncio.gather(*comings)
+        assert all(each == found[0] for each in found)
+        assert sorted(found[0].present) == [*"ABCD"]
+        assert found[0].reference_ids == {7}
+        orders.add(found[0].present)
+    assert len(orders) > 10, "the slices rotate"
+
+
+@simulated
+async def test_a_ready_peer_calls_the_others():
+    peers = Peers("AB")
+    first = asyncio.create_task(peers.come("A", FIRST, "AB"))
+    await asyncio.sleep(0.1)
+    assert peers.called == [("B", 0)]
+    assert await peers.come("B", FIRST, "AB") == await first
+
+
+@simulated
+async def test_a_peer_with_another_view_is_not_waited_for():
+    peers, now = Peers("ABC"), asyncio.get_running_loop().time
+    started = now()
+    views = {"A": "ABC", "B": "ABC", "C": "BC"}
+    found = await asyncio.gather(*(peers.come(name, FIRST, group) for name, group in views.items()))
+    assert found == [None] * 3
+    assert now() - started < 0.2
+
+
+@simulated
+async def test_a_peer_that_cannot_come_is_not_waited_for():
+    peers, now = Peers("AB", excuses={"B": Cause(Code.BUSY, "9")}), asyncio.get_running_loop().time
+    started = now()
+    assert await peers.come("A", FIRST, "AB") is None
+    assert now() - started < 0.1
+    assert await peers.come("B", FIRST, "AB", after_s=1.0) is None, "A has gone on to a meeting"
+
+
+@simulated
+async def test_a_lost_peer_is_not_waited_for():
+    peers, now = Peers("AB"), asyncio.get_running_loop().time
+    started = now()
+    asyncio.get_running_loop().call_later(0.1, peers.checks["A"].hear, "B", None)
+    assert await peers.come("A", FIRST, "AB") is None
+    assert now() - started == pytest.approx(0.1)
+
+
+@simulated
+async def test_a_silent_peer_is_waited_for_until_the_timeout():
+    peers, now = Peers("ABC"), asyncio.get_running_loop().time
+    peers.lost.add("C")
+    started = now()
+    found = await asyncio.gather(*(peers.come(name, FIRST, "ABC", within_s=0.5) for name in "AB"))
+    assert found == [None] * 2
+    assert now() - started < 0.6
+    found = await asyncio.gather(*(peers.come(name, SECOND, "AB") for name in "AB"))
+    assert found[0] is not None
+    assert found[0] == found[1], "messages of the previous round are ignored"

@@ -3,13 +3,14 @@
 import asyncio
 
 import pytest
-from hivemind.p2p import P2P
+from hivemind.p2p import P2P, PeerID
 from hypothesis import given
 from hypothesis import strategies as st
 
 from ray_gossip.errors import UserError
 from ray_gossip.gossip.tokens import TOKEN_BYTES, WINDOW_S, RateLimiter, Refused, Secret, Tokens
 from ray_gossip.hive.auth import ClosedClient, refusals, require_tokens
+from tests.unit.simulated_swarm import asynchronous
 
 SECRET, OTHER = Secret(bytes(32)), Secret(bytes(31) + b"\x01")
 ENDPOINT = "DHTProtocol.rpc_store"
@@ -169,3 +170,57 @@ def test_requests_of_members_are_answered_and_those_of_strangers_are_not(monkeyp
 
     asyncio.run(talk())
     assert [each.partition(": ")[0] for each in refusals()] == ["peer caller was refused"] * 3
+
+
+def test_long_requests_and_answers_count_as_several():
+    rates = RateLimiter(burst=10, per_s=1.0, clock=lambda: 0.0)
+    for _ in range(5):
+        rates.admit(b"one", 32 * 1024)
+    with pytest.raises(Refused, match="more than"):
+        rates.admit(b"one")
+    rates.admit(b"other")
+    rates.count(b"other", 2**22)
+    with pytest.raises(Refused):
+        rates.admit(b"other")
+    rates.admit(b"a third one")
+
+
+class Stream:
+    def __init__(self):
+        self.peer_id, self.reader, self.is_closed = PeerID(b"greedy"), asyncio.StreamReader(), False
+
+    def close(self):
+        self.is_closed = True
+
+
+@asynchronous
+async def test_open_streams_are_limited_per_peer():
+    class Daemon:
+        async def stream_handler(self, proto, handler, balanced):
+            self.handler = handler
+
+    daemon, secret, end = Daemon(), Secret.new(), asyncio.Event()
+    opened = []
+
+    async def handler(stream, *_):
+        opened.append(stream)
+        await end.wait()
+
+    await ClosedClient(daemon, Tokens(secret, own=b"callee")).stream_handler("endpoint", handler)
+
+    def open_one(name):
+        stream = Stream()
+        stream.peer_id = PeerID(name)
+        stream.reader.feed_data(Tokens(secret, own=name).ask(b"callee", "endpoint"))
+        return stream, asyncio.create_task(daemon.handler(stream, stream.reader, stream))
+
+    streams = [open_one(b"greedy") for _ in range(40)]
+    other, _ = open_one(b"other")
+    await asyncio.sleep(0.05)
+    assert (len(opened), other in opened) == (33, True)
+    assert sum(stream.is_closed for stream, _ in streams) == 8
+    end.set()
+    await asyncio.gather(*(task for _, task in streams))
+    last, ended = open_one(b"greedy")
+    await ended
+    assert last in opened

@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
+import multiprocessing
+import re
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from multiprocessing import resource_sharer
 from pathlib import Path
 from typing import Any
 
 import hivemind
+import hivemind.dht.protocol
 import psutil
 import pytest
-from hivemind.dht.node import DHTNode
+from hivemind.dht import DHTNode
 from hivemind.dht.routing import DHTID
 from hivemind.utils import MSGPackSerializer, get_dht_time
 
+from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import Listen
 from ray_gossip.hive import stop_dht
-from ray_gossip.testing import RemotePeer
+from ray_gossip.testing import Peers, RemotePeer
 from tests.swarm.swarms import start_node
 
 pytestmark = pytest.mark.slow
@@ -149,3 +156,77 @@ def test_nobody_stores_in_the_name_of_another_or_for_all(tmp_path: Path) -> None
         assert second.call(Node.store)
         both = {each.call(Node.name): {"round": 3} for each in (first, second)}
         assert first.call(Node.read) == second.call(Node.read) == both
+
+
+# Commands to the DHT process.
+
+
+async def _fails(dht: hivemind.DHT, node: DHTNode) -> None:
+    raise ValueError("on purpose")
+
+
+async def _takes_long(dht: hivemind.DHT, node: DHTNode) -> str:
+    await asyncio.sleep(0.5)
+    return "done"
+
+
+def check_commands(node: Node) -> None:
+    async def read() -> Any:
+        return await node.dht.get(KEY, latest=True, return_future=True)
+
+    assert asyncio.run(read()).value[node.name()].value == {"round": 3}
+    with pytest.raises(ValueError, match=r"^on purpose$"):
+        node.dht.run_coroutine(_fails)
+    awaited, cancelled = (node.dht.run_coroutine(_takes_long, return_future=True) for _ in range(2))
+    cancelled.cancel()
+    assert awaited.result(timeout=30.0) == "done"
+    assert resource_sharer._resource_sharer._address is None, "a future was pickled with its descriptors"
+
+
+def store_from_a_child(node: Node) -> bool:
+    here, there = multiprocessing.Pipe()
+    child = multiprocessing.get_context("fork").Process(target=lambda: there.send(node.store(round=4)))
+    child.start()
+    assert here.poll(30.0), "the child got no answer"
+    child.join()
+    return bool(here.recv())
+
+
+def test_commands_are_answered_without_passing_descriptors_and_also_for_a_forked_child() -> None:
+    with nodes(None) as (node,):
+        node.call(check_commands)
+        assert node.call(store_from_a_child)
+        assert node.call(Node.read) == {node.call(Node.name): {"round": 4}}
+
+
+# Clocks that differ. hivemind's DHT allows 3 s.
+
+
+class SkewedNode:
+    """Tries to join the DHT with a clock that is `ahead_s` ahead."""
+
+    def __init__(self, initial_peers: Sequence[str], ahead_s: float) -> None:
+        hivemind.dht.protocol.get_dht_time = lambda: time.time() + ahead_s
+        self._error = ""
+        try:
+            stop_dht(start_node(initial_peers, Listen()))
+        except SwarmError as error:
+            self._error = str(error)
+
+    def error(self) -> str:
+        return self._error
+
+
+@pytest.mark.parametrize(
+    ("ahead_s", "line"),
+    [
+        (10.0, r"is (9\.9|10\.\d) s ahead of that of the swarm, and may differ by 3 s: set both by NTP"),
+        (-60.0, r"is (59\.9|60\.\d) s behind that of the swarm, and may differ by 3 s: set both by NTP"),
+        (2.0, ""),
+    ],
+)
+def test_a_wrong_clock_is_reported_in_one_line(ahead_s: float, line: str) -> None:
+    with nodes(None) as (first,), Peers([RemotePeer(SkewedNode, first.call(Node.addresses), ahead_s)]) as (late,):
+        late.receive()
+        error = late.call(SkewedNode.error)
+    assert re.fullmatch(f".*the clock of this machine {line}" if line else "", error), error
