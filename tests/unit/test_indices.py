@@ -76,7 +76,7 @@ def test_a_member_that_copies_every_claim_locks_nobody_out(peers, first):
 def test_claiming_times_out(monkeypatch):
     """Another peer has the same reserved index and a lower id."""
     monkeypatch.setattr(indices, "_SETTLE_S", 0.01)
-    monkeypatch.setattr(indices, "refuge", lambda _: MAX_PEER_INDEX)
+    monkeypatch.setattr(indices, "reserved_index", lambda _: MAX_PEER_INDEX)
     claimed = {}
     deadline = time.monotonic() + 0.2
     with pytest.raises(SwarmError, match=r"no peer index was free within 0\.2 s"):

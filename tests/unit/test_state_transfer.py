@@ -144,7 +144,7 @@ def test_a_truncated_transfer_raises(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_slow_transfer_succeeds_and_a_silent_one_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "_PROGRESS_S", 0.3)
-    monkeypatch.setattr(transfer, "_LEAST_PER_S", 1000.0)
+    monkeypatch.setattr(transfer, "_MIN_BYTES_PER_S", 1000.0)
     monkeypatch.setattr(transfer, "_CHUNK_BYTES", 1000)
 
     async def paused(pause_s: float) -> AsyncIterator[averaging_pb2.DownloadData]:
@@ -173,7 +173,7 @@ def test_a_donor_may_take_its_time_to_copy_its_model(monkeypatch: pytest.MonkeyP
 
 def test_a_donor_that_copies_forever_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression test: a keep-alive just before the deadline made joining peers wait forever."""
-    monkeypatch.setattr(transfer, "_LONGEST_S", 0.05)
+    monkeypatch.setattr(transfer, "_MAX_COPY_S", 0.05)
 
     async def copying() -> AsyncIterator[averaging_pb2.DownloadData]:
         began = time.monotonic()
