@@ -1,4 +1,4 @@
-"""Why a round did not average, or lacked a peer.
+"""The reasons why a round did not average, or lacked a peer.
 
 Code passes a `Cause` around and compares its `Code`. The table in `Code` is the only place that turns one into a
 sentence and into advice.
@@ -13,11 +13,11 @@ from typing import Annotated, Any, NamedTuple
 
 from pydantic import BeforeValidator, Field
 
-MOST_LETTERS = 1000  # of a detail
+MAX_DETAIL_CHARS = 1000  # maximum length of a detail
 
 
 class Row(NamedTuple):
-    """What users read about a code."""
+    """The texts and properties of a `Code`."""
 
     name: str  # stored in events.jsonl and summary.json, and counted by `ray-gossip why`: do not change it
     text: str = ""  # default: the name; `{}` takes the detail, and a final colon introduces the causes that follow
@@ -30,13 +30,13 @@ class Row(NamedTuple):
 
 _DIVERGED = "the training has diverged: lower optimizer.lr"
 _SLOW_NETWORK = "the network is slow, or a groupmate stalls: {compress}{interval} or gossip.allreduce_s"
-_OVERLOADED = "machines are overloaded, or peers stand still: start fewer on each machine, or {interval}"
+_OVERLOADED = "machines are overloaded, or peers stall: start fewer on each machine, or {interval}"
 _OTHER_RELEASE = "give all peers the same release of ray_gossip, and the same gossip.*"
-CHECK_NETWORK = "look at the network between their machines"
+CHECK_NETWORK = "check the network between their machines"
 
 
 class Code(str, Enum):
-    """A kind of cause. Where a round has several, the first one in this table that has advice gives it."""
+    """A kind of cause. If a round has several, the first one in this table that has advice provides the advice."""
 
     def __new__(cls, name: str, *_: Any) -> Code:
         self = str.__new__(cls, name)
@@ -93,15 +93,17 @@ class Code(str, Enum):
         "raise gossip.group_size or swarm.num_peers, or set gossip.robust=none",
         is_lasting=True,
     )
-    BAD_PART = Row("sent a part that nobody can average", advice=_OTHER_RELEASE, is_lasting=True)
-    BAD_ANSWER = Row("gives an answer that nobody understands", advice=_OTHER_RELEASE, is_lasting=True)
+    BAD_PART = Row("sent a part that nobody can average", "sent invalid data", _OTHER_RELEASE, is_lasting=True)
+    BAD_ANSWER = Row(
+        "gives an answer that nobody understands", "sent an invalid answer", _OTHER_RELEASE, is_lasting=True
+    )
     NOBODY_FOUND = Row(
         "hivemind's matchmaking found nobody",
         "hivemind's matchmaking found nobody within {} s",
         "set gossip.schedule=grid, or raise gossip.matchmaking_s",
     )
     TOO_LATE = Row("did not come within", "did not come within {} s", "{late}")
-    GAVE_UP = Row("could not average and said so")
+    GAVE_UP = Row("could not average and said so", "gave up the round")
     DECODING_FAILED = Row("could not decode what it received", "could not decode what it received ({})")
     FAR_OUT = Row("is far from the others, and held back by gossip.robust")
 
@@ -121,6 +123,7 @@ class Code(str, Enum):
     NO_OTHERS = Row("no other member in the swarm", final_advice=CHECK_NETWORK, is_expected=True)
     CUT_OFF = Row(
         "sees no other member, where several were lately that have not left",
+        "sees no other member: several vanished without leaving",
         final_advice=CHECK_NETWORK,
         is_expected=True,
     )
@@ -139,10 +142,10 @@ class Code(str, Enum):
 
 
 class Cause(NamedTuple):
-    """One reason. It also travels between peers, which name each other by peer id and leave `peer_index` out."""
+    """One reason. Between peers it travels without `peer_index`, because they identify each other by peer id."""
 
     code: Annotated[Code, BeforeValidator(lambda name: Code(name))]
-    detail: Annotated[str, Field(max_length=MOST_LETTERS)] = ""
+    detail: Annotated[str, Field(max_length=MAX_DETAIL_CHARS)] = ""
     peer_index: int | None = None  # the peer that it concerns; None: the peer that reports it, or the round
 
 
@@ -150,7 +153,7 @@ Causes = tuple[Cause, ...]
 
 
 def of_peers(causes: Mapping[str, Cause], indices: Mapping[str, int]) -> Causes:
-    """Returns causes that are keyed by peer id with the index of each peer, in the order of these indices."""
+    """Converts causes keyed by peer id into causes with peer indices, sorted by index."""
     named = [cause._replace(peer_index=indices.get(peer_id)) for peer_id, cause in causes.items()]
     return tuple(sorted(named, key=lambda cause: (cause.peer_index is None, cause.peer_index)))
 

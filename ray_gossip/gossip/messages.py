@@ -1,5 +1,7 @@
-"""What peers say to each other, as bytes. Whatever comes is one of these messages, or `Malformed`: types, sizes and
-numbers are looked at, and nothing is built from it but plain values."""
+"""The messages between peers, and their serialization.
+
+Parsing checks types, sizes and ranges, builds only plain values, and raises `Malformed` for anything else.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +12,10 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from ray_gossip.causes import Cause
 
-_LARGEST = 2**63  # beyond any number that is meant; TensorBoard takes no larger ones
-_MOST_LETTERS, _MOST_ITEMS = 2**20, 100_000
+_MAX_INT = 2**63  # TensorBoard accepts no larger integers
+_MAX_STRING_CHARS, _MAX_ITEMS = 2**20, 100_000
 
-_Words = Annotated[str, Field(max_length=1000)]
+_Text = Annotated[str, Field(max_length=1000)]
 _PeerId = Annotated[str, Field(min_length=1, max_length=100)]
 _Size = Annotated[int, Field(ge=0)]
 _Round = Annotated[int, Field(ge=-1)]
@@ -23,39 +25,39 @@ _Stage = tuple[bool, _Round, Annotated[int, Field(ge=0, le=1000)]]
 
 
 class Malformed(ValueError):
-    """What came is no such message."""
+    """The received bytes are not a valid message of the expected type."""
 
 
-class Arriving(NamedTuple):
-    """I come to the meeting of this group, which you lead."""
+class MeetRequest(NamedTuple):
+    """A member arrives at a meeting. Sent to the group leader."""
 
     stage: _Stage
     group: _Group
     excuse: Cause | None
-    anchor: int
+    reference_id: int
     due_in_s: _Wait
     wait_s: _Wait
 
 
-class Gathered(NamedTuple):
-    """These average together."""
+class MeetReply(NamedTuple):
+    """The leader's answer to `MeetRequest`: the members that average together."""
 
     present: _Group
     absent: dict[_PeerId, Cause]
-    anchors: tuple[int, ...]
+    reference_ids: tuple[int, ...]
     ahead: _Round
     moved_to: Annotated[str, Field(max_length=100)]
 
 
-class Asking(NamedTuple):
-    """Are you coming to this stage? I may call you to it."""
+class ProbeRequest(NamedTuple):
+    """Asks whether a peer is coming to a stage, and calls it there if `calls` is set."""
 
     stage: _Stage
     calls: bool
 
 
-class Answering(NamedTuple):
-    """Why I am not coming, where I am instead, and whether I lead your group myself."""
+class ProbeReply(NamedTuple):
+    """The answer to `ProbeRequest`; see `meeting.Answer`."""
 
     cause: Cause | None
     round: _Round
@@ -63,65 +65,75 @@ class Answering(NamedTuple):
 
 
 class Ready(NamedTuple):
-    """I am ready to average with this group; or not, or not any more."""
+    """The sender is ready to average with this group, or withdraws."""
 
     stage: _Stage
-    group: Annotated[bytes, Field(min_length=16, max_length=16)]  # a digest of it, and the id of its all-reduce
-    anchor: int
+    group: Annotated[bytes, Field(min_length=16, max_length=16)]  # a digest of the group, and its all-reduce id
+    reference_id: int
     is_ready: bool = True
 
 
-class Connecting(NamedTuple):
-    """I see you at this IP address, and would open a direct connection to it."""
+class ConnectRequest(NamedTuple):
+    """Requests a direct connection to the IP address at which the sender sees the receiver."""
 
-    address: _Words
+    address: _Text
 
 
-class Listening(NamedTuple):
-    """I listen there, at this port, for somebody with this key. Port 0: I cannot."""
+class ConnectReply(NamedTuple):
+    """The answer to `ConnectRequest`: the port and the key of the connection. Port 0 means that none is possible."""
 
     port: Annotated[int, Field(ge=0, le=65535)]
     key: Annotated[bytes, Field(min_length=16, max_length=16)]
 
 
-class Beginning(NamedTuple):
-    """This is my part of the all-reduce of this group."""
+class AllReduceHeader(NamedTuple):
+    """The header that a member sends before its parts of an all-reduce."""
 
     group_id: bytes
     size: _Size  # elements of the state
     weight: Annotated[float, Field(ge=0, allow_inf_nan=False)]
 
 
-class Voided(NamedTuple):
-    """I give up the all-reduce, because of this peer."""
+class Verdict(NamedTuple):
+    """The sender gives up the all-reduce and names the peer that caused it."""
 
-    blamed: Annotated[str, Field(max_length=100)]  # empty: I do not know of whom
+    blamed: Annotated[str, Field(max_length=100)]  # empty if unknown
     cause: Cause | None
 
 
-class Described(NamedTuple):
-    """A tensor that comes."""
+class TensorInfo(NamedTuple):
+    """The name, type and shape of a tensor in a state transfer."""
 
-    name: _Words
-    dtype: Annotated[str, Field(max_length=50)]  # as torch calls it
+    name: _Text
+    dtype: Annotated[str, Field(max_length=50)]  # torch's name, such as float32
     shape: Annotated[tuple[_Size, ...], Field(max_length=64)]
 
 
-class Offered(NamedTuple):
-    """The model that I give you, which comes in chunks behind this."""
+class TransferHeader(NamedTuple):
+    """The header of a state transfer. The tensors follow in chunks."""
 
     local_step: _Size
     is_current: bool
-    layout: _Words
+    layout: _Text
     num_elements: _Size
-    rest: tuple[Described, ...] | None  # None: it does not come
-    memory: tuple[Described, ...]
-    rest_id: _Words  # of the rest: who has the same goes after the memory
-    num_kept: _Size  # elements of what averaging keeps, between state and memory
+    rest: tuple[TensorInfo, ...] | None  # None if the donor cannot send them
+    memory: tuple[TensorInfo, ...]
+    rest_id: _Text  # a digest of the rest; a receiver with the same digest stops before it
+    num_kept: _Size  # elements of the averaging state, sent between the state and the optimizer's memory
 
 
 Message = TypeVar(
-    "Message", Arriving, Gathered, Asking, Answering, Ready, Connecting, Listening, Beginning, Voided, Offered
+    "Message",
+    MeetRequest,
+    MeetReply,
+    ProbeRequest,
+    ProbeReply,
+    Ready,
+    ConnectRequest,
+    ConnectReply,
+    AllReduceHeader,
+    Verdict,
+    TransferHeader,
 )
 _FORMS: dict[Any, TypeAdapter[Any]] = {form: TypeAdapter(form) for form in Message.__constraints__}
 
@@ -132,7 +144,7 @@ def to_wire(message: Any) -> bytes:
 
 
 def from_wire(form: type[Message], wire: bytes) -> Message:
-    """Raises Malformed."""
+    """Parses a message of the type `form`. Raises Malformed."""
     try:
         message: Message = _FORMS[form].validate_python(plain(wire), strict=True)
     except ValidationError as error:
@@ -141,15 +153,17 @@ def from_wire(form: type[Message], wire: bytes) -> Message:
 
 
 def plain(wire: bytes) -> Any:
-    """Numbers, words, bytes, tuples and dictionaries of them: nothing else is made of what comes. In words, what a
-    terminal would obey is a question mark. Raises Malformed."""
+    """Unpacks numbers, strings, bytes, tuples and dicts, and raises Malformed for anything else.
+
+    Control characters in strings become question marks, because the strings may reach a terminal.
+    """
     try:
         value = msgpack.unpackb(
             wire,
             use_list=False,
-            max_str_len=_MOST_LETTERS,
-            max_array_len=_MOST_ITEMS,
-            max_map_len=_MOST_ITEMS,
+            max_str_len=_MAX_STRING_CHARS,
+            max_array_len=_MAX_ITEMS,
+            max_map_len=_MAX_ITEMS,
             max_ext_len=0,
         )
     except (ValueError, TypeError, msgpack.UnpackException) as error:
@@ -161,7 +175,7 @@ def _plain(value: Any) -> Any:
     match value:
         case str():
             return value if value.isprintable() else "".join(map(_readable, value))
-        case int() if not -_LARGEST <= value < _LARGEST:
+        case int() if not -_MAX_INT <= value < _MAX_INT:
             raise Malformed("a number is too large")
         case dict():
             return {_plain(key): _plain(item) for key, item in value.items()}
@@ -170,5 +184,5 @@ def _plain(value: Any) -> Any:
     return value
 
 
-def _readable(letter: str) -> str:
-    return letter if letter.isprintable() or letter in "\n\t" else "?"
+def _readable(character: str) -> str:
+    return character if character.isprintable() or character in "\n\t" else "?"

@@ -1,4 +1,4 @@
-"""The only home of hivemind: DHT, averager, membership; hivemind's own optimizer."""
+"""The network process and `engine=hivemind`. No other package imports hivemind."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import warnings
 import torch
 
 with warnings.catch_warnings():
-    # hivemind compiles two small functions at import, which torch calls deprecated and, from 2.16 on, cannot do: they
-    # stay plain Python then. The stand-in is taken away again, because user code may test for torch.jit.script.
+    # hivemind applies torch.jit.script to two small functions at import. torch deprecates it and removes it in 2.16, so
+    # a stand-in leaves them plain Python. It is deleted afterwards, because user code may test for it.
     warnings.filterwarnings("ignore", message=r"`torch\.jit", category=Warning)
     if hasattr(torch.jit, "script"):
         import hivemind as hivemind
@@ -21,22 +21,22 @@ with warnings.catch_warnings():
 from ray_gossip.hive.dht import guard_forks, quiet_hivemind, start_dht, stop_dht
 from ray_gossip.hive.indices import claim_index
 from ray_gossip.hive.patches import (
-    bound_answers,
-    bound_messages,
-    keep_one_id_of_a_peer,
-    keep_records_until_they_expire,
+    limit_dht_requests,
+    limit_message_size,
     patch_daemons,
     patch_late_answers,
+    patch_routing_table,
+    patch_storage,
 )
-from ray_gossip.hive.streams import end_streams_with_their_answers
+from ray_gossip.hive.streams import patch_streams
 from ray_gossip.hive.swarm_settings import read_swarm_settings
 
 __all__ = ["claim_index", "guard_forks", "quiet_hivemind", "read_swarm_settings", "start_dht", "stop_dht"]
 
 patch_late_answers()
-bound_messages()
-end_streams_with_their_answers()
-bound_answers()
+limit_message_size()
+patch_streams()
+limit_dht_requests()
 patch_daemons()
-keep_one_id_of_a_peer()
-keep_records_until_they_expire()
+patch_routing_table()
+patch_storage()

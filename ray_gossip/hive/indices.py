@@ -1,8 +1,11 @@
-"""Peer indices of those that join a running swarm: claimed in the DHT, so that no two peers have the same, not even one
-after the other. A peer that comes back with the same identity keeps its index.
+"""Assigns indices to external peers through claims in the DHT.
 
-Of two that claim the same, the one with the lower peer id has it. So a member could copy each claim of others: who has
-lost several takes the one index that nobody else can have, far away from those that are claimed one after the other.
+No two peers get the same index, not even one after the other, and a peer that returns with the same identity keeps its
+index.
+
+If two peers claim the same index, the lower peer id wins. A malicious member could therefore copy every claim. So a
+peer that has lost several claims takes its reserved index, which is derived from its id and lies far above the
+consecutive ones.
 """
 
 from __future__ import annotations
@@ -19,20 +22,20 @@ from hivemind.utils import get_dht_time
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import SwarmSettings
-from ray_gossip.gossip.members import MOST_INDEX
-from ray_gossip.hive.dht_records import SOON_S
+from ray_gossip.gossip.members import MAX_PEER_INDEX
+from ray_gossip.hive.dht_records import SHORT_LIVED_S
 from ray_gossip.hive.membership import declarations, members_key
 from ray_gossip.hive.swarm_settings import look_up
 
-_HOLDS_S = 7 * 24 * 3600.0  # a claim outlives its peer, whose curves and folder are there still
-_GAP = 1000  # between two indices of a swarm
-_SETTLE_S = 1.0  # two that claim at the same moment have seen each other's claims by then
-_LOST = 3  # claims: that many joining peers seldom come at the same moment
-_REFUGES = MOST_INDEX // 2  # the indices from there on
+_CLAIM_TTL_S = 7 * 24 * 3600.0  # a claim outlives its peer, because the peer's curves and folder remain
+_GAP = 1000  # the largest gap between two consecutive indices
+_SETTLE_S = 1.0  # simultaneous claims are visible to each other after this time
+_MAX_LOST_CLAIMS = 3  # lost claims before the reserved index is taken; so many peers rarely join at once
+_FIRST_RESERVED = MAX_PEER_INDEX // 2  # the first reserved index
 
 
 def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: float) -> int:
-    """A peer index that is this peer's alone. Takes a second.
+    """Returns an index that no other peer has. Takes about a second.
 
     Raises:
         SwarmError: the DHT does not answer in time.
@@ -40,7 +43,7 @@ def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: f
     deadline = time.monotonic() + within_s
     key, own = f"{swarm_settings.run_id}.indices", dht.peer_id.to_bytes()
 
-    # a claim is over after a week, and its peer may be there still
+    # A claim expires after a week, but its peer may still be a member.
     there = declarations(look_up(dht, members_key(swarm_settings.run_id), within_s=within_s))
     living = {PeerID.from_base58(member.peer_id).to_bytes(): member.peer_index for member, _ in there}
 
@@ -51,7 +54,9 @@ def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: f
         looked_at = time.monotonic()
         record = look_up(dht, key, within_s=max(1.0, deadline - time.monotonic()))
         values = record.value if record is not None and isinstance(record.value, dict) else {}
-        least = get_dht_time() + SOON_S  # others have more room for what holds for less, and would keep too many
+        least = (
+            get_dht_time() + SHORT_LIVED_S
+        )  # short-lived records have a larger quota, which would allow too many claims
         return living | {
             peer: entry.value
             for peer, entry in values.items()
@@ -59,7 +64,9 @@ def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: f
         }
 
     def claim(index: int) -> None:
-        stored = dht.store(key, subkey=own, value=index, expiration_time=get_dht_time() + _HOLDS_S, return_future=True)
+        stored = dht.store(
+            key, subkey=own, value=index, expiration_time=get_dht_time() + _CLAIM_TTL_S, return_future=True
+        )
         try:
             stored.result(timeout=max(1.0, deadline - time.monotonic()))
         except (FutureTimeoutError, TimeoutError):
@@ -72,21 +79,25 @@ def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: f
 
 
 def _pause(deadline: float, within_s: float, *, took_s: float = 0.0) -> None:
-    """Until others have seen the claim for which this peer has taken so long."""
+    """Waits until other peers can see this peer's claim. Raises SwarmError after the deadline."""
     if time.monotonic() > deadline:
         raise SwarmError(f"no peer index was free within {within_s:g} s: others claim each that this peer claims")
     time.sleep(max(_SETTLE_S, took_s))
 
 
 def _is_index(peer: Any, value: Any) -> bool:
-    """Whether this is a claim, and one that leaves room for others."""
-    return isinstance(peer, bytes) and type(value) is int and 0 <= value <= MOST_INDEX
+    """Returns whether a DHT entry is a valid claim."""
+    return isinstance(peer, bytes) and type(value) is int and 0 <= value <= MAX_PEER_INDEX
 
 
-def refuge(peer: bytes) -> int:
-    """The index that is this peer's before all others'. Of five million: two peers with the same are not to be found in
-    the seconds that it takes to claim one."""
-    return _REFUGES + int.from_bytes(hashlib.sha256(peer).digest()[:8], "big") % (MOST_INDEX - _REFUGES)
+def reserved_index(peer: bytes) -> int:
+    """Returns the index for which this peer has priority.
+
+    There are five million of them, so a colliding peer id cannot be found in the seconds that a claim takes.
+    """
+    return _FIRST_RESERVED + int.from_bytes(hashlib.sha256(peer).digest()[:8], "big") % (
+        MAX_PEER_INDEX - _FIRST_RESERVED
+    )
 
 
 def choose_index(
@@ -97,30 +108,33 @@ def choose_index(
     first: int,
     pause: Callable[[], None],
 ) -> int:
-    """Claim an index until no peer that goes before this one claims the same: its own refuge is no other's.
+    """Claims indices until no peer with priority claims the same one, and returns that index.
 
     Args:
-        claims: what everybody claims now, by peer.
-        claim: claim an index for this peer, instead of an earlier one.
+        claims: returns the current claims, by peer.
+        claim: replaces this peer's claim.
         first: the lowest index that may be claimed.
     """
     known = claims()
     index, num_lost = known.get(own, -1), 0
     while True:
         if index < first:
-            index = next_index(known.values(), first=first) if num_lost < _LOST else refuge(own)
+            index = next_index(known.values(), first=first) if num_lost < _MAX_LOST_CLAIMS else reserved_index(own)
         claim(index)
         pause()
         known = claims()
         rivals = [peer for peer, claimed in known.items() if claimed == index]
-        if own == min([own, *rivals], key=lambda peer: (refuge(peer) != index, peer)):
+        if own == min([own, *rivals], key=lambda peer: (reserved_index(peer) != index, peer)):
             return index
         index, num_lost = -1, num_lost + 1
 
 
 def next_index(claimed: Iterable[int], *, first: int) -> int:
-    """After those that are claimed one after the other, with gaps that peers may leave whose claims are over: one that
-    claims the last index of all leaves no room behind it."""
+    """Returns the index after the consecutive claims.
+
+    Small gaps from expired claims are skipped. Claims beyond a large gap are ignored, so that a claim to the highest
+    index cannot exhaust the range.
+    """
     last = first - 1
     for index in sorted(claimed):
         if index > last + _GAP:
@@ -130,9 +144,9 @@ def next_index(claimed: Iterable[int], *, first: int) -> int:
 
 
 def exchange_names(dht: hivemind.DHT, run_id: str, peer_index: int, *, count: int, within_s: float) -> dict[str, int]:
-    """Peer ids in this DHT -> peer indices, of so many peers that all ask at the same time."""
+    """Publishes this peer's index, and returns the index of each peer id once `count` peers have done the same."""
     deadline, key = time.monotonic() + within_s, f"{run_id}.names"
-    expires = get_dht_time() + _HOLDS_S
+    expires = get_dht_time() + _CLAIM_TTL_S
     dht.store(key, subkey=dht.peer_id.to_base58(), value=peer_index, expiration_time=expires, return_future=True)
     while True:
         record = look_up(dht, key, within_s=within_s)

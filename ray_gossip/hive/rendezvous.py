@@ -1,4 +1,4 @@
-"""How a group meets for a round: over the connections of its members, or in a meeting that one of them leads."""
+"""Forms the group of a round: by a ready check over open connections, or in a meeting at its leader."""
 
 from __future__ import annotations
 
@@ -13,19 +13,28 @@ from hivemind.p2p import P2PDaemonError, P2PHandlerError
 from hivemind.proto.averaging_pb2 import BEGIN_ALLREDUCE, NO_CODE, JoinRequest, MessageFromLeader
 
 from ray_gossip.causes import Cause, Code
-from ray_gossip.gossip.meeting import Answer, Arrival, Gathering, Meeting
-from ray_gossip.gossip.messages import Answering, Arriving, Asking, Gathered, Malformed, Ready, from_wire, to_wire
+from ray_gossip.gossip.meeting import Answer, Arrival, Meeting, MeetingResult
+from ray_gossip.gossip.messages import (
+    Malformed,
+    MeetReply,
+    MeetRequest,
+    ProbeReply,
+    ProbeRequest,
+    Ready,
+    from_wire,
+    to_wire,
+)
 from ray_gossip.gossip.round_types import Stage
 
 
 class ReadyCheck:
-    """Of one peer, at one stage after the other.
+    """Forms a group without a leader: each member tells the others over its open connections that it is ready.
 
     Args:
         own: this peer's id.
-        at: the latest stage at which this peer is, or was.
-        tell: sends a connected peer a message.
-        on_call: told the later stage for which another peer is ready; says why this one cannot come soon, if it cannot.
+        at: returns this peer's current or latest stage.
+        tell: sends a message to a connected peer.
+        on_call: called when another peer is ready for a later stage. Returns a cause if this peer cannot come soon.
     """
 
     def __init__(
@@ -37,16 +46,17 @@ class ReadyCheck:
         on_call: Callable[[Stage], Cause | None],
     ) -> None:
         self._own, self._at, self._tell, self._on_call = own, at, tell, on_call
-        self._ready: dict[str, Ready] = {}  # by peer: what it said last
-        self._wanted: Ready | None = None  # what this peer waits for now
-        self._others: frozenset[str] = frozenset()  # of whom
+        self._ready: dict[str, Ready] = {}  # the latest message of each peer
+        self._wanted: Ready | None = None  # the message that this peer is waiting for
+        self._others: frozenset[str] = frozenset()  # the peers that must send it
         self._ended: asyncio.Future[bool] | None = None
 
-    async def all_ready(self, stage: Stage, group: Sequence[str], *, anchor: int, within_s: float) -> Gathering | None:
-        """Tell the group, whose members are all connected, that this peer is ready, and wait until they are; None: one
-        of them is not."""
+    async def all_ready(
+        self, stage: Stage, group: Sequence[str], *, reference_id: int, within_s: float
+    ) -> MeetingResult | None:
+        """Announces that this peer is ready and waits for its groupmates. Returns None if one of them is not ready."""
         digest = hashlib.blake2b(stage.key_of(group).encode(), digest_size=16).digest()
-        self._wanted = wanted = Ready(stage, digest, anchor)
+        self._wanted = wanted = Ready(stage, digest, reference_id)
         self._others = frozenset(group) - {self._own}
         self._ended = asyncio.get_running_loop().create_future()
         is_complete = False
@@ -59,7 +69,7 @@ class ReadyCheck:
             pass
         finally:
             self._wanted = None
-            said = [self._ready.pop(other, None) for other in self._others]
+            received = [self._ready.pop(other, None) for other in self._others]
             if not is_complete:
                 for other in self._others:
                     self._tell(other, wanted._replace(is_ready=False))
@@ -67,36 +77,38 @@ class ReadyCheck:
             return None
         order = sorted(group)
         random.Random(digest).shuffle(order)  # the part that a peer reduces changes from round to round
-        return Gathering(digest, tuple(order), {}, frozenset({anchor, *(each.anchor for each in said if each)}))
+        return MeetingResult(
+            digest, tuple(order), {}, frozenset({reference_id, *(each.reference_id for each in received if each)})
+        )
 
-    def hear(self, peer: str, said: Ready | None) -> None:
-        """What a connected peer tells; None: the connection to it is lost."""
+    def hear(self, peer: str, message: Ready | None) -> None:
+        """Handles a message from a connected peer. None means that the connection was lost."""
         wanted = self._wanted if peer in self._others else None
-        if said is None or not said.is_ready:
-            if peer in self._ready and (said is None or said.group == self._ready[peer].group):
+        if message is None or not message.is_ready:
+            if peer in self._ready and (message is None or message.group == self._ready[peer].group):
                 del self._ready[peer]
-            if wanted is not None and (said is None or said.group == wanted.group):
+            if wanted is not None and (message is None or message.group == wanted.group):
                 self._end(False)
             return
-        stage = Stage(*said.stage)
+        stage = Stage(*message.stage)
         if stage > self._at():
             is_coming = not self._on_call(stage)
         else:
-            is_coming = wanted is not None and said.group == wanted.group
+            is_coming = wanted is not None and message.group == wanted.group
         if is_coming:
-            self._ready[peer] = said
+            self._ready[peer] = message
             self._compare()
         else:
-            self._tell(peer, said._replace(is_ready=False))
+            self._tell(peer, message._replace(is_ready=False))
 
     def _compare(self) -> None:
-        """End the wait where all are ready, or one is for something else."""
+        """Ends the wait if all groupmates are ready, or if one is ready for another stage or group."""
         if self._wanted is None:
             return
-        said = [self._ready[other] for other in self._others if other in self._ready]
-        if any(each[:2] != self._wanted[:2] for each in said):
+        received = [self._ready[other] for other in self._others if other in self._ready]
+        if any(each[:2] != self._wanted[:2] for each in received):
             self._end(False)
-        elif len(said) == len(self._others):
+        elif len(received) == len(self._others):
             self._end(True)
 
     def _end(self, is_complete: bool) -> None:
@@ -104,24 +116,24 @@ class ReadyCheck:
             self._ended.set_result(is_complete)
 
 
-ANSWER_S = 5.0  # a living peer answers a call that needs no waiting within this time, on busy cores too
-_PROBE_ANSWER_S = 1.0  # a missing member that does not answer so soon is asked again: it may be busy
-_SILENT_ANSWER_S = 0.5  # of one that was silent the last time: it need not be waited for again
-_LEADER_ANSWER_S = 2.0  # a leader that does not answer so soon is replaced
-_READY_S = 1.0  # connected groupmates wait so long for each other before they look who is missing
-_TOLD = 2  # others, picked at random, that a peer tells of a round when it first hears of it
-_BACK_S = 8.0  # for which a final round waits for a member whose network process has died: another takes its place
-_MOST_LED, _MOST_OF_ONE = 100, 8  # open meetings that callers have opened, and one caller, who is at one of them
-_MOST_KEPT = 4000  # with those that have ended
-_MORE = 64  # of a group may be twice as many as this peer knows of, and so many more: views differ
-_ID_BYTES = 64  # of a group
-_NEVER = 2**60  # a round, or a stage of one, that nobody reaches
-_KEPT_S = 60.0  # an ended meeting is remembered for latecomers this much longer than it takes
+ANSWER_S = 5.0  # a live peer answers a non-blocking RPC within this time, even on busy cores
+_PROBE_ANSWER_S = 1.0  # a missing member that takes longer may be busy, and is asked again
+_SILENT_ANSWER_S = 0.5  # shorter timeout for a peer that was silent last time
+_LEADER_ANSWER_S = 2.0  # a leader that takes longer is replaced
+_READY_S = 1.0  # timeout of the ready check, after which the group meets at its leader
+_FANOUT = 2  # random peers to notify when this peer first hears of a round
+_RESTART_WAIT_S = 8.0  # how long a final round waits for a member whose network process restarts
+_MAX_OPEN, _MAX_OPEN_PER_CALLER = 100, 8  # open meetings: in total, and opened by one caller
+_MAX_ENDED = 4000  # ended meetings that are remembered
+_GROUP_MARGIN = 64  # views differ, so a group may have twice the known members plus this many
+_ID_BYTES = 64  # maximum length of a group id
+_NEVER = 2**60  # a round or stage that no peer reaches
+_KEPT_S = 60.0  # an ended meeting is remembered this long for late peers
 GONE = (P2PDaemonError, P2PHandlerError, ConnectionError)
 
 
 class Stub(Protocol):
-    """What another peer's averager answers to."""
+    """The RPCs of another peer that a rendezvous calls."""
 
     async def rpc_meet(self, request: JoinRequest, timeout: float | None = None) -> MessageFromLeader: ...
 
@@ -132,7 +144,7 @@ class NoMeeting(Exception):
     """This peer's group could not meet.
 
     Args:
-        causes: by the peer id of the member that prevented it.
+        causes: keyed by the peer id of the member that prevented the meeting.
     """
 
     def __init__(self, causes: dict[str, Cause]) -> None:
@@ -141,18 +153,18 @@ class NoMeeting(Exception):
 
 
 class Rendezvous:
-    """The meetings that one peer attends and leads.
+    """Attends and leads the meetings of one peer.
 
     Args:
-        peer_id: this peer's, base58.
-        schema_hash: of the tensors that are averaged; nobody waits for peers that average others.
-        cap_s: the longest that a meeting of this stage waits for those that it has called.
-        stub: how to call another peer.
-        others: peer ids of the swarm, this peer's among them or not.
-        on_call: told the stage to which a groupmate calls this peer; says why it cannot come soon, if it cannot.
-        furthest: the latest round to which one peer can call this one.
-        is_connected: whether there is a connection to this peer: then it is there, as far as anybody can tell.
-        tell: sends such a peer a message of the ready check.
+        peer_id: this peer's id, in base58.
+        schema_hash: identifies the averaged tensors. Peers with another hash are not waited for.
+        cap_s: returns how long a meeting of this stage may wait for called members.
+        stub: returns the RPC stub of a peer.
+        others: returns the peer ids of the swarm, with or without this peer.
+        on_call: called when a groupmate calls this peer to a stage. Returns a cause if this peer cannot come soon.
+        max_round: returns the latest round to which this peer accepts a call.
+        is_connected: returns whether a direct connection to a peer is open, in which case it is presumed alive.
+        tell: sends a message of the ready check to a connected peer.
     """
 
     def __init__(
@@ -164,39 +176,39 @@ class Rendezvous:
         stub: Callable[[str], Stub],
         others: Callable[[], Sequence[str]],
         on_call: Callable[[Stage], Cause | None],
-        furthest: Callable[[], int],
+        max_round: Callable[[], int],
         is_connected: Callable[[str], bool] = lambda _: False,
         tell: Callable[[str, Ready], None] = lambda *_: None,
     ) -> None:
         self._peer_id, self._schema_hash, self._cap_s, self._stub = peer_id, schema_hash, cap_s, stub
-        self._others, self._on_call, self._furthest, self._is_connected = others, on_call, furthest, is_connected
+        self._others, self._on_call, self._max_round, self._is_connected = others, on_call, max_round, is_connected
         self._stage = Stage(is_final=False, round=-1)
         self._ready_check = ReadyCheck(peer_id, at=lambda: self._stage, tell=tell, on_call=self._is_called)
         self.hear = self._ready_check.hear
         self._key = ""
-        self._has_met = False  # the meeting at this stage is over for this peer
-        self._open: dict[str, Meeting] = {}  # led here, by key; some of them may have ended
-        self._ended: dict[str, Meeting] = {}  # the first at the front
-        self._heard_of = -1  # the latest round that is known to have begun
+        self._has_met = False  # this peer's meeting at the current stage is over
+        self._open: dict[str, Meeting] = {}  # meetings that this peer leads, by key; some may have ended
+        self._ended: dict[str, Meeting] = {}  # oldest first
+        self._spread_round = -1  # the latest round that is known to have begun
         self._spreading: set[asyncio.Task[None]] = set()
-        self._silent: set[str] = set()  # peers that have let a call go unanswered, and have not been heard of since
+        self._silent: set[str] = set()  # peers that left a call unanswered and have sent nothing since
 
     @property
     def round(self) -> int:
-        """The round at which this peer is."""
+        """This peer's current round."""
         return self._stage.round
 
     def go_to(self, stage: Stage, group: Sequence[str]) -> None:
-        """From now on others hear that this peer is at this stage, in this group."""
+        """Sets the stage and the group that this peer reports when others ask."""
         self._stage, self._key, self._has_met = stage, stage.key_of(group), False
 
     def has_ended(self, *, is_last: bool = False) -> None:
-        """This peer comes to no later stage of the round at which it is; if that is its last, to none at all."""
-        if is_last or not self._stage.is_final:  # else those who count other members must hear that, and try again
+        """Marks the current round as over for this peer. With `is_last`, it will come to no further round."""
+        if is_last or not self._stage.is_final:  # else peers with another view must learn that, and retry
             self.go_to(Stage(is_final=True, round=_NEVER) if is_last else self._stage._replace(position=_NEVER), ())
 
-    async def attend(self, stage: Stage, group: Sequence[str], arrival: Arrival) -> Gathering:
-        """Meet at the first leader in the group's order that answers; waits as long as the meeting does.
+    async def attend(self, stage: Stage, group: Sequence[str], arrival: Arrival) -> MeetingResult:
+        """Forms the group, by a ready check if possible, else at the first leader that answers.
 
         Args:
             group: peer ids, in the order in which they serve as leader.
@@ -205,44 +217,46 @@ class Rendezvous:
             NoMeeting: nobody could be reached, or the leader does not answer.
         """
         others = {*group} - {self._peer_id}
-        is_quick = not (stage.is_final or arrival.excuse or arrival.due_in_s or others & self._silent)
-        is_quick = is_quick and all(map(self._is_connected, others))
+        can_check_ready = not (stage.is_final or arrival.excuse or arrival.due_in_s or others & self._silent)
+        can_check_ready = can_check_ready and all(map(self._is_connected, others))
         if arrival.due_in_s == 0:
-            self._hear_of(stage, but=others if is_quick else frozenset())
-        gathering = None
-        if is_quick:
+            self._spread(stage, skip=others if can_check_ready else frozenset())
+        result = None
+        if can_check_ready:
             within_s = min(arrival.wait_s, _READY_S)
-            gathering = await self._ready_check.all_ready(stage, group, anchor=arrival.anchor, within_s=within_s)
-        if gathering is None:
-            gathering = await self._attend(stage, group, arrival)
+            result = await self._ready_check.all_ready(
+                stage, group, reference_id=arrival.reference_id, within_s=within_s
+            )
+        if result is None:
+            result = await self._attend(stage, group, arrival)
         self._has_met = True
-        self._silent |= {peer_id for peer_id, why in gathering.absent.items() if why.code is Code.SILENT}
-        return gathering
+        self._silent |= {peer_id for peer_id, why in result.absent.items() if why.code is Code.SILENT}
+        return result
 
-    async def _attend(self, stage: Stage, group: Sequence[str], arrival: Arrival) -> Gathering:
-        told = Arriving(
-            stage, tuple(group), arrival.excuse, arrival.anchor, float(arrival.due_in_s), float(arrival.wait_s)
+    async def _attend(self, stage: Stage, group: Sequence[str], arrival: Arrival) -> MeetingResult:
+        outgoing = MeetRequest(
+            stage, tuple(group), arrival.excuse, arrival.reference_id, float(arrival.due_in_s), float(arrival.wait_s)
         )
-        request = JoinRequest(schema_hash=self._schema_hash, group_key=stage.key_of(group), gather=to_wire(told))
+        request = JoinRequest(schema_hash=self._schema_hash, group_key=stage.key_of(group), gather=to_wire(outgoing))
         last = self._peer_id
         for leader in group:
             is_there = leader == self._peer_id or self._is_connected(leader)
             if not is_there and not await self._can_lead(leader, stage, request.group_key):
                 continue
             try:
-                gathering = await self._attend_at(leader, stage, group, arrival, request)
+                result = await self._attend_at(leader, stage, group, arrival, request)
                 for _ in group:
-                    if not gathering.moved_to:
-                        return gathering
-                    last = gathering.moved_to
-                    gathering = await self._attend_at(last, stage, group, arrival, request)
+                    if not result.moved_to:
+                        return result
+                    last = result.moved_to
+                    result = await self._attend_at(last, stage, group, arrival, request)
             except GONE:
                 continue
         raise NoMeeting({last: Cause(Code.SILENT)})
 
     async def _attend_at(
         self, leader: str, stage: Stage, group: Sequence[str], arrival: Arrival, request: JoinRequest
-    ) -> Gathering:
+    ) -> MeetingResult:
         if leader == self._peer_id:
             return await self._meeting(stage, group).attend(leader, arrival)
         limit_s = arrival.due_in_s + min(self._cap_s(stage), arrival.wait_s) + ANSWER_S
@@ -250,8 +264,8 @@ class Rendezvous:
         try:
             ended, _ = await asyncio.wait({answering}, timeout=_LEADER_ANSWER_S)
             if not ended and self._is_connected(leader) and not await self._can_lead(leader, stage, request.group_key):
-                raise ConnectionError("the leader is connected, and stands still")
-            return _gathering(await answering, group)
+                raise ConnectionError("the leader is connected but does not answer")
+            return _parse_reply(await answering, group)
         except Malformed:
             raise NoMeeting({leader: Cause(Code.BAD_ANSWER)}) from None
         except asyncio.TimeoutError:
@@ -261,95 +275,99 @@ class Rendezvous:
             answering.cancel()
 
     async def answer_meet(self, request: JoinRequest, caller: str) -> MessageFromLeader:
-        """A groupmate comes to a meeting that this peer leads; the answer names those that average together.
+        """Adds a groupmate to a meeting that this peer leads, and answers with the members that will average.
 
         Raises:
-            ValueError: it averages another model, is not expected here, or says nothing that can be understood.
+            ValueError: the caller has another model, is not in the group, or sent a malformed request.
         """
         if request.schema_hash != self._schema_hash:
             raise ValueError(f"{caller} {Code.OTHER_MODEL}")
-        said = from_wire(Arriving, request.gather)
-        if not {caller, self._peer_id} <= {*said.group}:
+        message = from_wire(MeetRequest, request.gather)
+        if not {caller, self._peer_id} <= {*message.group}:
             raise ValueError(f"{caller} is not in this group")
         self._silent.discard(caller)
-        arrival = Arrival(excuse=said.excuse, anchor=said.anchor, due_in_s=said.due_in_s, wait_s=said.wait_s)
-        if len(said.group) > 2 * len(self._others()) + _MORE:
-            raise ValueError(f"a group of {len(said.group)} is larger than this swarm")
-        found = await self._meeting(Stage(*said.stage), said.group, caller=caller).attend(caller, arrival)
-        told = Gathered(found.present, found.absent, tuple(found.anchors), found.ahead, found.moved_to)
-        return MessageFromLeader(code=BEGIN_ALLREDUCE, group_id=found.group_id, gathered=[to_wire(told)])
+        arrival = Arrival(
+            excuse=message.excuse, reference_id=message.reference_id, due_in_s=message.due_in_s, wait_s=message.wait_s
+        )
+        if len(message.group) > 2 * len(self._others()) + _GROUP_MARGIN:
+            raise ValueError(f"a group of {len(message.group)} is larger than this swarm")
+        found = await self._meeting(Stage(*message.stage), message.group, caller=caller).attend(caller, arrival)
+        outgoing = MeetReply(found.present, found.absent, tuple(found.reference_ids), found.ahead, found.moved_to)
+        return MessageFromLeader(code=BEGIN_ALLREDUCE, group_id=found.group_id, gathered=[to_wire(outgoing)])
 
     def answer_coming(self, request: JoinRequest, caller: str, *, has_left: bool) -> MessageFromLeader:
-        """Whether this peer is still coming to the meeting `group_key`; it may be called to it."""
+        """Answers whether this peer is still coming to the meeting `group_key`. The request may also call it there."""
         self._silent.discard(caller)
-        said = from_wire(Asking, request.gather)
-        leads = False  # for this caller
+        message = from_wire(ProbeRequest, request.gather)
+        leads = False
         if has_left:
             answer = Answer(Cause(Code.HAS_LEFT))
         elif request.schema_hash != self._schema_hash:
             answer = Answer(Cause(Code.OTHER_MODEL))
         else:
-            answer = self._own_answer(Stage(*said.stage), request.group_key, said.calls)
+            answer = self._own_answer(Stage(*message.stage), request.group_key, message.calls)
             leads = self._leads(request.group_key)
-        return MessageFromLeader(code=NO_CODE, gathered=[to_wire(Answering(answer.cause, answer.round, leads))])
+        return MessageFromLeader(code=NO_CODE, gathered=[to_wire(ProbeReply(answer.cause, answer.round, leads))])
 
     def _own_answer(self, stage: Stage, key: str, calls: bool) -> Answer:
         if self._stage > stage:
             if self._stage.is_final:
-                if calls and stage.round <= self._furthest():  # others whom this peer can tell may train
-                    self._hear_of(stage)
+                if calls and stage.round <= self._max_round():  # other peers may still be training, so spread the call
+                    self._spread(stage)
                 return Answer(Cause(Code.IS_DONE))
             return Answer(Cause(Code.AHEAD), self._stage.round)
         if self._stage == stage and key not in ("", self._key):
             return Answer(Cause(Code.OTHER_VIEW), stage.round)
         if self._stage == stage and self._has_met:
             return Answer(Cause(Code.HAS_MET), stage.round)
-        if calls and self._stage < stage and stage.round <= self._furthest():
-            self._hear_of(stage)
+        if calls and self._stage < stage and stage.round <= self._max_round():
+            self._spread(stage)
             return Answer(self._on_call(stage))
         return Answer()
 
     def _is_called(self, stage: Stage) -> Cause | None:
-        """A connected groupmate is ready for this later stage."""
-        return self._on_call(stage) if stage.round <= self._furthest() else Cause(Code.OTHER_VIEW)
+        """Handles a connected groupmate that is ready for a later stage."""
+        return self._on_call(stage) if stage.round <= self._max_round() else Cause(Code.OTHER_VIEW)
 
-    def _hear_of(self, stage: Stage, *, but: Collection[str] = ()) -> None:
-        """A round has begun: the meeting calls this peer's group to it, and this peer a few others, who do the same.
-        Else groups of slow peers would never be called, and meet so seldom that the swarm falls apart.
+    def _spread(self, stage: Stage, *, skip: Collection[str] = ()) -> None:
+        """Notifies a few random peers that a round has begun. They do the same, so the news spreads by gossip.
+
+        A meeting calls only its own group. Without this, groups of slow peers would never be called, and would average
+        so rarely that the swarm drifts apart.
 
         Args:
-            but: peers that hear of it anyway.
+            skip: peers that learn of the round anyway.
         """
-        if not stage.is_final and self._heard_of < stage.round:
-            self._heard_of = stage.round
-            others = [peer_id for peer_id in self._others() if peer_id != self._peer_id and peer_id not in but]
-            for peer_id in random.sample(others, min(_TOLD, len(others))):
+        if not stage.is_final and self._spread_round < stage.round:
+            self._spread_round = stage.round
+            others = [peer_id for peer_id in self._others() if peer_id != self._peer_id and peer_id not in skip]
+            for peer_id in random.sample(others, min(_FANOUT, len(others))):
                 task = asyncio.create_task(self._tell(peer_id, stage))
                 self._spreading.add(task)
                 task.add_done_callback(self._spreading.discard)
 
     async def _tell(self, peer_id: str, stage: Stage) -> None:
-        with contextlib.suppress(asyncio.TimeoutError):  # an epidemic needs no single one of its messages
+        with contextlib.suppress(asyncio.TimeoutError):  # gossip tolerates lost messages
             await self._ask(peer_id, stage, "", within_s=_PROBE_ANSWER_S, calls=True)
 
     def _leads(self, key: str) -> bool:
         return key in self._open and not self._open[key].has_ended
 
     def _make_room(self, caller: str) -> None:
-        """For a meeting that a caller opens, or this peer itself, for which there is always room. Raises ValueError."""
+        """Drops old meetings. Raises ValueError if a remote caller would exceed the limits on open meetings."""
         for key in [key for key, meeting in self._open.items() if meeting.has_ended]:
             self._ended[key] = self._open.pop(key)
         while self._ended:
             key, oldest = next(iter(self._ended.items()))
-            if oldest.age_s <= _KEPT_S and len(self._ended) <= _MOST_KEPT:
+            if oldest.age_s <= _KEPT_S and len(self._ended) <= _MAX_ENDED:
                 break
             del self._ended[key]
         openers = [meeting.opened_by for meeting in self._open.values()]
-        if caller and (len(openers) >= _MOST_LED or openers.count(caller) >= _MOST_OF_ONE):
+        if caller and (len(openers) >= _MAX_OPEN or openers.count(caller) >= _MAX_OPEN_PER_CALLER):
             raise ValueError("too many meetings are open here")
 
     def _meeting(self, stage: Stage, group: Sequence[str], *, caller: str = "") -> Meeting:
-        """The meeting of this group, opened by the first to come; ended ones stay a while for latecomers."""
+        """Returns the meeting of this group, and opens it for the first arrival. Late peers get the ended meeting."""
         key = stage.key_of(group)
         meeting = self._open.get(key) or self._ended.get(key)
         if meeting is None or meeting.is_deserted:
@@ -364,10 +382,10 @@ class Rendezvous:
                 except asyncio.TimeoutError:
                     if was_silent:
                         return Answer(Cause(Code.SILENT))
-                    raise  # frozen or only busy: to a peer that waits for it there is no difference
+                    raise  # it may be hung or only busy, so the meeting asks again
 
             earlier = frozenset(group[: group.index(self._peer_id)])
-            back_s = _BACK_S if stage.is_final else 0.0
+            back_s = _RESTART_WAIT_S if stage.is_final else 0.0
             meeting = self._open[key] = Meeting(frozenset(group), probe, self._cap_s(stage), earlier, back_s, caller)
         return meeting
 
@@ -381,34 +399,41 @@ class Rendezvous:
         return answer.cause is None or answer.cause.code not in (Code.UNREACHABLE, Code.OTHER_MODEL, Code.BAD_ANSWER)
 
     async def _ask(self, peer_id: str, stage: Stage, key: str, *, within_s: float, calls: bool = False) -> Answer:
-        """Whether this peer is coming.
+        """Asks a peer whether it is coming.
 
         Raises:
-            asyncio.TimeoutError: no answer, though its machine did not refuse the call.
+            asyncio.TimeoutError: the peer did not answer, although its machine accepted the connection.
         """
         if peer_id == self._peer_id:
             return self._own_answer(stage, key, calls)
-        request = JoinRequest(schema_hash=self._schema_hash, group_key=key, gather=to_wire(Asking(stage, calls)))
+        request = JoinRequest(schema_hash=self._schema_hash, group_key=key, gather=to_wire(ProbeRequest(stage, calls)))
         try:
             answer = await self._stub(peer_id).rpc_coming(request, timeout=within_s)
         except GONE:
             return Answer(Cause(Code.UNREACHABLE))
         self._silent.discard(peer_id)
         try:
-            said = from_wire(Answering, _only(answer))
+            message = from_wire(ProbeReply, _payload_of(answer))
         except Malformed:
             return Answer(Cause(Code.BAD_ANSWER))
-        return Answer(said.cause, said.round, said.leads)
+        return Answer(message.cause, message.round, message.leads)
 
 
-def _only(answer: MessageFromLeader) -> bytes:
+def _payload_of(answer: MessageFromLeader) -> bytes:
     return bytes(answer.gathered[0]) if len(answer.gathered) == 1 else b""
 
 
-def _gathering(answer: MessageFromLeader, group: Sequence[str]) -> Gathering:
-    """What the leader of a meeting of this group answers. Raises Malformed."""
-    said = from_wire(Gathered, _only(answer))
-    named = {*said.present, *said.absent} | ({said.moved_to} if said.moved_to else set())
-    if not named <= {*group} or len({*said.present}) < len(said.present) or len(answer.group_id) > _ID_BYTES:
-        raise Malformed("it names others than the group")
-    return Gathering(answer.group_id, said.present, said.absent, frozenset(said.anchors), said.ahead, said.moved_to)
+def _parse_reply(answer: MessageFromLeader, group: Sequence[str]) -> MeetingResult:
+    """Parses the leader's answer. Raises Malformed if it does not fit the group."""
+    message = from_wire(MeetReply, _payload_of(answer))
+    named = {*message.present, *message.absent} | ({message.moved_to} if message.moved_to else set())
+    if not named <= {*group} or len({*message.present}) < len(message.present) or len(answer.group_id) > _ID_BYTES:
+        raise Malformed("the answer names peers outside the group")
+    return MeetingResult(
+        answer.group_id,
+        message.present,
+        message.absent,
+        frozenset(message.reference_ids),
+        message.ahead,
+        message.moved_to,
+    )

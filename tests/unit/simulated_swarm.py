@@ -1,5 +1,8 @@
-"""Simulated peers for tests of the pace: the real `Pace`, `Rendezvous` and `Meeting`, a network of function calls, and
-a clock that jumps to the next event, so that minutes of a swarm take a moment."""
+"""Simulated peers for tests of the pace.
+
+They use the real `Pace`, `Rendezvous` and `Meeting`, with function calls as the network and a clock that jumps to the
+next event.
+"""
 
 from __future__ import annotations
 
@@ -16,20 +19,20 @@ from hivemind.proto.averaging_pb2 import JoinRequest, MessageFromLeader
 from ray_gossip.causes import Cause, Code
 from ray_gossip.config import GossipConfig
 from ray_gossip.gossip.meeting import Arrival, check_quorum
-from ray_gossip.gossip.members import MOST_AHEAD
+from ray_gossip.gossip.members import MAX_ROUNDS_AHEAD
 from ray_gossip.gossip.pace import Pace
-from ray_gossip.gossip.round_types import Behind, NoRound, RoundSoFar, Stage
+from ray_gossip.gossip.round_types import Behind, NoRound, RoundState, Stage
 from ray_gossip.hive.rendezvous import NoMeeting, Rendezvous
 from ray_gossip.mixing.schedule import group_of
 
 LATENCY_S = 0.01
 ALLREDUCE_S = 0.05
-EXPIRES_S = 15.0  # a dead peer counts as a member for so long
+EXPIRES_S = 15.0  # lifetime of a dead peer's declaration
 BUSY_S = 2.0
 
 
 class _Jumping(selectors.DefaultSelector):
-    """Instead of waiting, moves its loop's clock on."""
+    """Advances the loop's clock instead of waiting."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -42,7 +45,7 @@ class _Jumping(selectors.DefaultSelector):
 
 
 def simulate(main: Coroutine[Any, Any, None]) -> None:
-    """Run a coroutine in simulated time, and end what it leaves behind."""
+    """Runs a coroutine in simulated time, and cancels the tasks that it leaves behind."""
     selector = _Jumping()
     loop = asyncio.SelectorEventLoop(selector)
     loop.time = lambda: selector.now  # type: ignore[method-assign]
@@ -62,7 +65,7 @@ def simulate(main: Coroutine[Any, Any, None]) -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class Ended:
-    """How a round ended for one peer."""
+    """The result of a round for one peer."""
 
     at_s: float
     round: int
@@ -74,7 +77,7 @@ class Ended:
 
 @dataclass
 class Network:
-    """All peers, and those of them that count in a round: everybody sees the same, but for the unseen ones."""
+    """All peers. Their views are equal, except that hidden peers appear only in their own."""
 
     gossip: GossipConfig
     peers: dict[str, SimulatedPeer] = field(default_factory=dict)
@@ -117,17 +120,17 @@ class _Stub:
 
 
 class SimulatedPeer:
-    """Local steps of a given duration and rounds, as GossipEngine and GossipAverager have them.
+    """Takes local steps of a given duration and runs rounds, like `GossipEngine` and `Rounds`.
 
     Args:
-        step_s: how long a local step takes, by the time at which it begins.
+        step_s: returns the duration of a local step that begins at the given time.
     """
 
     def __init__(self, network: Network, index: int, step_s: Callable[[float], float], from_round: int = 0) -> None:
         self.network, self.index, self.step_s, self.from_round = network, index, step_s, from_round
         self.name = f"peer-{index:02d}"
         self.is_dead, self.expires_at = False, float("inf")
-        self.is_unseen = False  # by the others: they do not get its declaration
+        self.is_unseen = False  # the others do not get its declaration
         self.is_running = asyncio.Event()  # not set while the peer is stopped
         self.is_running.set()
         self.local_step, self.ended = 0, list[Ended]()
@@ -144,7 +147,7 @@ class SimulatedPeer:
             stub=lambda name: _Stub(network, self, network.peers[name]),
             others=lambda: [peer.name for peer in network.members(self.rendezvous.round, seen_by=self)],
             on_call=self._on_call,
-            furthest=lambda: MOST_AHEAD,
+            max_round=lambda: MAX_ROUNDS_AHEAD,
         )
         network.peers[self.name] = self
 
@@ -157,7 +160,7 @@ class SimulatedPeer:
             await asyncio.sleep(self.step_s(began))
             await self.is_running.wait()
             self.local_step += 1
-            self._pace.took(self._now() - began)
+            self._pace.record(self._now() - began)
             self._stepped_at = self._now()
             self._after_step()
             if self._pending is not None and not self.network.gossip.overlap:
@@ -174,7 +177,7 @@ class SimulatedPeer:
     def _end_round(self) -> None:
         assert self._pending is not None
         self.ended.append(ended := self._pending.result())
-        self._pace.end(ended.round, stretch=1, position=self._position, is_early=ended.is_early)
+        self._pace.end(ended.round, interval_multiplier=1, position=self._position, is_early=ended.is_early)
         self._pending = None
 
     @property
@@ -182,7 +185,7 @@ class SimulatedPeer:
         return self._now() if self.network.gossip.seconds is not None else float(self.local_step)
 
     async def _round(self, round: int, wait_s: float, interval_s: float) -> Ended:
-        run, outcome, cause = RoundSoFar(self.index, round=round, wait_s=wait_s), "averaged", ""
+        run, outcome, cause = RoundState(self.index, round=round, wait_s=wait_s), "averaged", ""
         group: tuple[int, ...] = (self.index,)
         try:
             while len(group) == 1:
@@ -192,7 +195,7 @@ class SimulatedPeer:
                     run.move_on(behind, interval_s=interval_s, overlap=self.network.gossip.overlap)
             await asyncio.sleep(ALLREDUCE_S)
             if any(not self.network.peers[f"peer-{i:02d}"].is_running.is_set() for i in group):
-                await asyncio.sleep(5.0)  # the least deadline of an all-reduce
+                await asyncio.sleep(5.0)  # the shortest deadline of an all-reduce
                 raise NoRound("failed", Cause(Code.NO_ANSWER))
         except NoRound as ended:
             outcome, cause = ended.outcome, str(ended)
@@ -200,7 +203,7 @@ class SimulatedPeer:
             at_s=self._now(), round=run.round, outcome=outcome, group=group, cause=cause, is_early=run.is_early
         )
 
-    async def _meet(self, run: RoundSoFar) -> tuple[int, ...]:
+    async def _meet(self, run: RoundState) -> tuple[int, ...]:
         members, gossip = self.network.members(run.round, seen_by=self), self.network.gossip
         chosen = group_of(
             members.index(self),
@@ -213,8 +216,8 @@ class SimulatedPeer:
         group = [members[i].name for i in (*chosen[first:], *chosen[:first])]
         stage = Stage(is_final=False, round=run.round)
         self.rendezvous.go_to(stage, group)
-        run.is_lone = len(group) == 1
-        if run.is_lone:
+        run.is_scheduled_alone = len(group) == 1
+        if run.is_scheduled_alone:
             raise NoRound("alone", Cause(Code.SCHEDULED_ALONE))
         try:
             arrival = Arrival(due_in_s=run.due_in_s, wait_s=run.wait_s)
@@ -234,9 +237,9 @@ class SimulatedPeer:
 
 @dataclass(frozen=True, kw_only=True)
 class Event:
-    """Something that happens to a peer."""
+    """A disturbance of one peer."""
 
-    # stall: its local step takes so long; stop: all its processes; hide: the others do not see it
+    # stall: one long local step; stop: all its processes are suspended; hide: the others do not see it
     kind: Literal["stall", "stop", "die", "join", "hide"]
     peer: int
     at_s: float
@@ -244,7 +247,7 @@ class Event:
 
 
 def run_swarm(gossip: GossipConfig, step_s: Sequence[float], events: Sequence[Event], *, until_s: float) -> Network:
-    """Peers that take step_s[i] seconds a local step, for so many seconds of simulated time."""
+    """Runs peers whose local steps take step_s[i] seconds, for `until_s` seconds of simulated time."""
     networks: list[Network] = []
 
     async def main() -> None:
@@ -291,17 +294,17 @@ def run_swarm(gossip: GossipConfig, step_s: Sequence[float], events: Sequence[Ev
 
 
 def wanted(rounds: Sequence[Ended]) -> list[Ended]:
-    """Without those in which a peer was scheduled alone: an odd number in pairs leaves one over."""
+    """Returns the rounds in which the peer was not scheduled alone."""
     return [ended for ended in rounds if ended.cause != Code.SCHEDULED_ALONE]
 
 
 def share_averaged(rounds: Sequence[Ended]) -> float:
-    """Of these rounds, those that averaged."""
+    """Returns the share of these rounds that averaged."""
     return Counter(ended.outcome for ended in rounds)["averaged"] / len(rounds) if rounds else 1.0
 
 
 def longest_alone(rounds: Sequence[Ended]) -> int:
-    """The most rounds in a row that did not average."""
+    """Returns the longest run of rounds that did not average."""
     longest = current = 0
     for ended in rounds:
         current = 0 if ended.outcome == "averaged" else current + 1
@@ -310,7 +313,7 @@ def longest_alone(rounds: Sequence[Ended]) -> int:
 
 
 def simulated(test):
-    """Makes a test of a coroutine, in simulated time."""
+    """Turns a coroutine into a test that runs in simulated time."""
 
     @functools.wraps(test)
     def run(*args, **kwargs):
@@ -320,7 +323,7 @@ def simulated(test):
 
 
 def asynchronous(test):
-    """Makes a test of a coroutine, in real time."""
+    """Turns a coroutine into a test that runs in real time."""
 
     @functools.wraps(test)
     def run(*args, **kwargs):

@@ -1,22 +1,23 @@
-"""The members of a swarm, without a network: a dictionary stands for the DHT."""
+"""The member list, on a fake DHT and in simulated time."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 from hivemind.utils import ValueWithExpiration
 
-from ray_gossip.gossip.members import REFRESH_S
+from ray_gossip.gossip.members import MAX_ROUNDS_AHEAD, REFRESH_S
 from ray_gossip.hive import membership
 from ray_gossip.hive.membership import members_key
 from tests.unit.dictionary_dht import (
     DEADLINE_S,
     DictionaryDHT,
     enter,
-    go_by_the_loop,
     member,
     peer_id,
     stop_renewing,
     until,
+    use_loop_clock,
 )
 from tests.unit.simulated_swarm import simulated
 
@@ -25,11 +26,11 @@ pytestmark = pytest.mark.timeout(20)
 
 @pytest.fixture(autouse=True)
 def _simulated_clock(monkeypatch):
-    go_by_the_loop(monkeypatch)
+    use_loop_clock(monkeypatch)
 
 
 async def joined(names, dht=None):
-    """A DHT, and the peers that have joined by it."""
+    """Returns a DHT, followed by the peers that have joined through it."""
     dht = dht or DictionaryDHT()
     peers = [enter(dht, name, index) for index, name in enumerate(names)]
     for peer in peers:
@@ -59,28 +60,28 @@ async def test_members_of_a_resumed_run_see_each_other_in_any_round():
 
 
 @simulated
-async def test_a_joining_peer_that_calls_counts_from_the_next_round_on():
+async def test_a_call_from_an_unknown_peer_refreshes_the_view():
     _, first, joining_peer = await joined("AB")
-    assert len((await first.at_round(1, local_step=1)).present) == 1, "its view is young"
+    assert len((await first.at_round(1, local_step=1)).present) == 1, "the view is still fresh"
     first.called_by(joining_peer.own.peer_id)
     assert len((await first.at_round(2, local_step=2)).present) == 2
 
 
 @pytest.mark.parametrize("holds_s", [1.0, 60.0])
 @simulated
-async def test_an_old_answer_takes_nobody_back(holds_s):
+async def test_the_declaration_that_expires_last_wins(holds_s):
     dht, first, second = await joined("AB")
     await second.at_round(7, local_step=3)
     await second._declare()
     assert {each.round for each in (await first.read()).present} == {-1, 7}
     old = member("B", 1, from_round=0, round=2).to_wire()
     dht.records[members_key("test")][b"B"] = ValueWithExpiration(old, asyncio.get_running_loop().time() + holds_s)
-    is_later = holds_s > 30.0  # then it is the newest of its owner, who signed it
+    is_later = holds_s > 30.0
     assert {each.round for each in (await first.read()).present} == {-1, 2 if is_later else 7}
 
 
 @simulated
-async def test_a_declaration_is_renewed_while_the_process_lives_and_fades_with_it(monkeypatch):
+async def test_a_declaration_lasts_only_while_it_is_renewed(monkeypatch):
     monkeypatch.setattr(membership, "REDECLARE_S", 0.02)
     monkeypatch.setattr(membership, "MEMBER_TTL_S", 0.3)
     _, observer, living = await joined("AB")
@@ -93,13 +94,13 @@ async def test_a_declaration_is_renewed_while_the_process_lives_and_fades_with_i
 
 
 def forget_all(peer):
-    """All declarations have expired."""
+    """Expires all declarations."""
     peer._dht.records.clear()
     peer._declared = {name: (each, 0.0) for name, (each, _) in peer._declared.items()}
 
 
 @simulated
-async def test_a_peer_that_loses_sight_of_several_at_once_is_cut_off_until_they_are_back():
+async def test_a_peer_that_loses_several_members_at_once_is_isolated_until_they_return():
     dht, first, *others = await joined("ABC")
     await first.read()
     forget_all(first)
@@ -120,7 +121,7 @@ async def test_a_peer_that_loses_sight_of_several_at_once_is_cut_off_until_they_
 
 
 @simulated
-async def test_a_peer_that_loses_sight_of_one_other_is_not_cut_off():
+async def test_a_peer_that_loses_one_member_is_not_isolated():
     _, first, _ = await joined("AB")
     await first.read()
     forget_all(first)
@@ -130,7 +131,7 @@ async def test_a_peer_that_loses_sight_of_one_other_is_not_cut_off():
 
 
 @simulated
-async def test_a_missed_member_is_called_until_it_is_back(monkeypatch):
+async def test_a_missing_member_is_pinged_until_it_returns(monkeypatch):
     monkeypatch.setattr(membership, "MEMBER_TTL_S", 0.3)
     monkeypatch.setattr(membership, "REDECLARE_S", 0.02)
     dht, first, missed, left = await joined("ABC")
@@ -138,7 +139,7 @@ async def test_a_missed_member_is_called_until_it_is_back(monkeypatch):
     await first.read()
     dht.records.clear()
     stop_renewing(missed)
-    for is_there in (True, False):  # its declaration holds still; it has expired
+    for is_there in (True, False):  # first while its declaration is valid, then after it has expired
 
         async def is_called(is_there=is_there):
             return ("peer-01" in await names_seen_by(first)) == is_there and peer_id("B") in dht.called
@@ -147,7 +148,7 @@ async def test_a_missed_member_is_called_until_it_is_back(monkeypatch):
         dht.called.clear()
     await missed.join(0)
     await first.read()
-    await asyncio.sleep(0.1)  # what was under way
+    await asyncio.sleep(0.1)  # lets running pings finish
     dht.called.clear()
     await asyncio.sleep(0.2)
     assert dht.called == []
@@ -168,7 +169,7 @@ async def test_a_peer_that_cannot_renew_its_declaration_fails(monkeypatch):
 
 
 @simulated
-async def test_a_goodbye_is_the_last_declaration_though_an_earlier_one_took_long(monkeypatch):
+async def test_the_departure_overrides_an_earlier_long_lived_declaration(monkeypatch):
     monkeypatch.setattr(membership, "REDECLARE_S", 0.01)
     dht, peer = await joined("A")
     peer._took_s = 10.0
@@ -203,10 +204,10 @@ async def test_a_round_does_not_wait_for_a_dht_that_hangs(monkeypatch):
     dht.answers.clear()
     await asyncio.sleep(2 * REFRESH_S)
     started = now()
-    assert len((await first.at_round(0, local_step=0)).members) == 1  # the last that it knows
+    assert len((await first.at_round(0, local_step=0)).members) == 1  # the previous view
     assert now() - started == pytest.approx(0.1)
     started = now()
-    await first.at_round(1, local_step=0)  # and not a second time
+    await first.at_round(1, local_step=0)  # only the first round waits
     assert now() == started
     dht.answers.set()
 
@@ -214,3 +215,149 @@ async def test_a_round_does_not_wait_for_a_dht_that_hangs(monkeypatch):
         return len(first.view.members) == 2
 
     await until(has_come)
+
+
+@pytest.mark.parametrize("is_stored_elsewhere", [True, False])
+@simulated
+async def test_a_refused_declaration_expires_unless_another_node_stored_it(is_stored_elsewhere):
+    """hivemind reports only the answer of the last node."""
+    dht, peer = await joined("A")
+
+    async def refuse(*arguments, **options):
+        if is_stored_elsewhere:
+            await DictionaryDHT.store(dht, *arguments, **options)
+        return False
+
+    dht.store = refuse
+    for _ in range(6):
+        await asyncio.sleep(membership.REDECLARE_S)
+        await peer.read()
+    assert peer.has_expired != is_stored_elsewhere
+    del dht.store
+    await asyncio.sleep(2 * membership.REDECLARE_S)
+    assert not peer.has_expired
+
+
+# Restarts of the network process, and the limit on plausible rounds.
+
+
+def from_round_of_first(view):
+    return next(member.from_round for member in view.present if member.peer_index == 0)
+
+
+@pytest.mark.parametrize(
+    ("age_s", "declared_from", "called", "from_round"),
+    [
+        (0.0, 0, -1, 8),  # the others never dropped it, so from the next round on
+        (0.0, 0, 8, 9),  # it was called to round 8, which has begun
+        (0.0, 20, -1, 20),  # it had not taken part yet
+        (membership.MEMBER_TTL_S - 2.0, 0, -1, 9),  # some peers may have dropped it
+        (membership.MEMBER_TTL_S, 0, -1, 9),
+    ],
+)
+@simulated
+async def test_a_restarted_peer_counts_again_once_all_others_know_it(age_s, declared_from, called, from_round):
+    dht = DictionaryDHT()
+    dead, other = enter(dht, "A", 0), enter(dht, "B", 1)
+    await dead.join(declared_from)
+    stop_renewing(dead)
+    value, expires_at = dht.records[members_key("test")][b"A"]
+    dht.records[members_key("test")][b"A"] = ValueWithExpiration(value, expires_at - age_s)
+    await other.join(0)
+    await other.at_round(7, local_step=0)
+    await other._declare()
+    next_one = enter(dht, "A", 0)
+    assert await next_one.join_again(called=called, began_as="") == from_round
+    assert from_round_of_first(await other.read()) == from_round
+
+
+@simulated
+async def test_a_restarted_peer_overrides_a_long_lived_old_declaration():
+    dht = DictionaryDHT()
+    slow = enter(dht, "A", 0)
+    await slow.join(0)
+    slow._took_s = 30.0
+    await slow._declare()
+    stop_renewing(slow)
+    next_one = enter(dht, "A", 0)
+    await next_one.join_again(called=4, began_as="")
+    assert not next_one.has_expired
+    assert from_round_of_first(await enter(dht, "B", 1).read()) == 5
+
+
+@simulated
+async def test_a_restarted_peer_remembers_the_previous_members(monkeypatch):
+    monkeypatch.setattr(membership, "MEMBER_TTL_S", 0.5)
+    dht = DictionaryDHT()
+    there, *lost = [member(name, index) for index, name in enumerate("BCD", start=1)]
+    await enter(dht, "B", 1).join(5)
+    next_one = enter(dht, "A", 0)
+    await next_one.join_again(called=4, began_as="", before=(there, *lost))
+    assert [(each.peer_index, each.from_round) for each in next_one.view.present] == [(0, 6), (1, 5), (2, 0), (3, 0)]
+    await asyncio.sleep(0.6)
+    assert {each.peer_id for each in lost} <= set(dht.called)
+    await next_one.read()
+    assert next_one.silent[-2:] == ("peer-02", "peer-03")
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    now = [0.0]
+    monkeypatch.setattr(membership, "monotonic", lambda: now[0])
+    return now
+
+
+async def go_to(peer, round):
+    """Declares this round for the peer, and refreshes its view."""
+    peer.own = replace(peer.own, round=round)
+    await peer._declare()
+    await peer.read()
+
+
+def test_a_peer_believes_no_round_that_a_swarm_cannot_have_reached(clock):
+    async def test():
+        dht = DictionaryDHT()
+        own, other, far = enter(dht, "A", 0), enter(dht, "B", 1), enter(dht, "C", 2)
+        for each in (own, other, far):
+            await each.join(0)
+        began = own.max_round
+        assert MAX_ROUNDS_AHEAD <= began < MAX_ROUNDS_AHEAD + 1000
+        clock[0] += 5000.0
+        assert own.max_round > 400_000 + began
+        for round in range(1, 20):
+            clock[0] += 1000.0
+            await own.at_round(round, local_step=0)
+            await own.read()
+            assert round == 1 or own.max_round < MAX_ROUNDS_AHEAD + 100 * 2100, "the base moves forward"
+        await go_to(far, 2**40)
+        assert {member.peer_index for member in (await own.read()).members} == {0, 1}
+        await go_to(far, 10**6)
+        assert (await own.read()).latest_round == 10**6
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize("began", range(0, 1200, 300))
+def test_a_peer_that_was_led_too_far_ahead_is_followed_within_minutes(began, clock):
+    async def test():
+        dht = DictionaryDHT()
+        misled, other = enter(dht, "A", 0), enter(dht, "B", 1)
+        await misled.join(0)
+        clock[0] = float(began)
+        await other.join(began)
+        # Its limit is highest just before the base moves.
+        while clock[0] < 6000.0 or misled._next_base[1] + membership._REBASE_S > clock[0] + 10.0:
+            clock[0] += 10.0
+            await go_to(other, int(clock[0]))
+            if clock[0] % 100.0 == 0:  # it reads less often, so its base is older
+                await go_to(misled, int(clock[0]))
+        ahead = misled.max_round - int(clock[0])
+        for _ in range(150):
+            clock[0] += 10.0
+            await go_to(misled, int(clock[0]) + ahead)
+            await go_to(other, int(clock[0]))
+            if other.view.latest_round == misled.own.round:
+                break
+        assert other.view.latest_round == misled.own.round
+
+    asyncio.run(test())

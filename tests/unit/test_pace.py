@@ -1,13 +1,17 @@
-"""The pace of a swarm: intervals, and that nobody falls out of step, on simulated peers of any speed."""
+"""When rounds are due, and that simulated peers of any speed stay in step."""
 
 import os
+import threading
+import time
+from concurrent.futures import Future
 
 import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from ray_gossip.config import GossipConfig
-from ray_gossip.gossip.pace import MIN_WAIT_S, Pace, resumed
+from ray_gossip.config import GossipConfig, parse
+from ray_gossip.errors import ConfigError
+from ray_gossip.gossip.pace import MIN_WAIT_S, Cost, Pace, Waiting, resumed
 from tests.unit.simulated_swarm import Event, longest_alone, run_swarm, share_averaged, wanted
 
 SEARCH = settings(
@@ -22,7 +26,7 @@ def beginnings(gossip, num_rounds):
     for _ in range(num_rounds):
         position += pace.interval(pace.round)
         assert pace.is_due(position)
-        pace.end(pace.begin(position, called=-1), stretch=1, position=position)
+        pace.end(pace.begin(position, called=-1), interval_multiplier=1, position=position)
         found.append(position)
     return found
 
@@ -43,22 +47,22 @@ def test_when_rounds_are_due(gossip, positions):
 @pytest.mark.parametrize(
     ("round", "ended", "due", "next_round"),
     [
-        (0, {"position": 10, "stretch": 4}, 50, 1),
-        (5, {"position": 17}, 27, 6),  # it began meanwhile
+        (0, {"position": 10, "interval_multiplier": 4}, 50, 1),
+        (5, {"position": 17}, 27, 6),  # it skipped ahead to round 5
         (1, {"position": 12, "is_early": True}, 32, 2),  # the others have not begun it
     ],
 )
 def test_when_the_next_round_is_due(round, ended, due, next_round):
     pace = Pace(GossipConfig(steps=10), position=0.0)
     assert pace.begin(10, called=-1) == 0
-    pace.end(round, **({"stretch": 1} | ended))
+    pace.end(round, **({"interval_multiplier": 1} | ended))
     assert not pace.is_due(due - 1)
     assert pace.is_due(due)
     assert pace.begin(due, called=-1) == next_round
 
 
 @pytest.mark.parametrize(("steps", "warmup_rounds"), [(20, 0), (20, 3), (1, 0)])
-def test_a_swarm_that_goes_on_counts_the_rounds_before_as_done(steps, warmup_rounds):
+def test_a_resumed_swarm_counts_earlier_rounds_as_done(steps, warmup_rounds):
     gossip = GossipConfig(steps=steps, warmup_rounds=warmup_rounds)
     begun = beginnings(gossip, 130)
     for local_step in range(130):
@@ -68,13 +72,13 @@ def test_a_swarm_that_goes_on_counts_the_rounds_before_as_done(steps, warmup_rou
         assert pace.is_due(begun[pace.round])
 
 
-def test_a_peer_waits_as_long_as_its_interval_and_not_much_less_than_a_call_takes():
+def test_a_peer_waits_for_one_interval_but_at_least_min_wait_s():
     pace = Pace(GossipConfig(steps=10), position=0.0)
     for step_s in (0.5, 0.5, 9.0, 0.5):  # one evaluation does not count
-        pace.took(step_s)
+        pace.record(step_s)
     assert pace.wait_s == 5.0
     for _ in range(16):
-        pace.took(0.01)
+        pace.record(0.01)
     assert pace.wait_s == MIN_WAIT_S
 
 
@@ -86,7 +90,7 @@ def test_a_round_to_which_a_peer_is_called_counts_as_its_own():
     assert pace.begin(14, called=7) == 8
 
 
-# ---- simulated swarms: which peers and what happens to them is searched for the case that breaks the pace ------------
+# Simulated swarms. Hypothesis searches for speeds and disturbances that break the pace.
 
 SPEEDS = st.sampled_from([1.0, 1.05, 1.3, 2.0, 3.0, 5.0, 10.0])
 SCHEDULES = st.sampled_from(["grid", "random", "ring", "all"])
@@ -94,7 +98,7 @@ SCHEDULES = st.sampled_from(["grid", "random", "ring", "all"])
 
 @st.composite
 def swarms(draw):
-    """Intervals of the fastest from 0.3 to 30 s, every speed from 1 to 10 times slower."""
+    """Draws a swarm whose fastest peer has an interval of 0.3 to 30 s, with others up to ten times slower."""
     steps = draw(st.sampled_from([10, 30, 100]))
     fastest_s = draw(st.sampled_from([0.03, 0.1, 0.3]))
     step_s = [fastest_s * speed for speed in draw(st.lists(SPEEDS, min_size=2, max_size=8))]
@@ -158,8 +162,8 @@ def _away(index, event):
 @example((GossipConfig(steps=10, group_size=2), [0.03, 0.03, 0.03]), 0)  # alone by schedule in every third round
 @given(swarms(), st.integers(0, 7))
 @pytest.mark.slow
-def test_a_peer_that_the_others_do_not_see_does_not_drive_them_on(swarm, hidden):
-    """It sees them, calls them to its rounds, and finds each of them over: they meet without it."""
+def test_a_hidden_peer_does_not_speed_up_the_rounds_of_the_others(swarm, hidden):
+    """It sees the others and calls them, but finds every round over, because they meet without it."""
     gossip, step_s = swarm
     interval_s = (gossip.steps or 1) * min(step_s)
     hide = Event(kind="hide", peer=hidden % len(step_s), at_s=10 * interval_s, lasts_s=30 * interval_s)
@@ -176,8 +180,8 @@ def test_a_peer_that_the_others_do_not_see_does_not_drive_them_on(swarm, hidden)
         (GossipConfig(seconds=20.0, group_size=2, matchmaking_s=5.0), 1.0, 99.0, 4.0),
     ],
 )
-def test_a_stall_puts_nobody_out_of_step_though_intervals_are_long(gossip, step_s, at_s, lasts_s):
-    """It once ended all averaging for good."""
+def test_a_stall_puts_nobody_out_of_step_with_long_intervals(gossip, step_s, at_s, lasts_s):
+    """Regression test: a stall used to end all averaging permanently."""
     stall = Event(kind="stall", peer=1, at_s=at_s, lasts_s=lasts_s)
     interval_s = gossip.seconds or gossip.steps * step_s
     network = run_swarm(gossip, [step_s, 1.05 * step_s], [stall], until_s=20 * interval_s)
@@ -187,21 +191,117 @@ def test_a_stall_puts_nobody_out_of_step_though_intervals_are_long(gossip, step_
 
 
 @pytest.mark.parametrize("step_s", [1.0, 20.0])
-def test_without_overlap_a_peer_that_was_busy_trains_on_until_the_others_call(step_s):
-    """It once stood still for the rest of the interval. One that calls it waits for the end of its local step, however
-    long that is: else they would miss each other again and again."""
+def test_without_overlap_a_late_peer_trains_until_it_is_called(step_s):
+    """Regression test: it used to block for the rest of the interval.
+
+    A caller must wait for the end of its local step, however long that is, or the two keep missing each other.
+    """
     stall = Event(kind="stall", peer=1, at_s=37 * step_s, lasts_s=20.75 * step_s)
     gossip = GossipConfig(seconds=40 * step_s, group_size=2, overlap=False)
     network = run_swarm(gossip, [step_s, step_s], [stall], until_s=400 * step_s)
     for peer in network.peers.values():
-        assert peer.local_step >= 400 - 21 * peer.index - 10, "it stands still for next to nothing else"
+        assert peer.local_step >= 400 - 21 * peer.index - 10, "it loses hardly more than the stall"
         assert sum(ended.outcome == "averaged" for ended in peer.ended) >= 8
         assert longest_alone(peer.ended) <= 1
 
 
 def test_fast_and_slow_groups_stay_one_swarm():
-    """The fastest meets two of three others; the third, ten times slower, is called by those that hear of a round."""
+    """The fastest peer meets two of the three others. The third, ten times slower, learns of rounds by gossip."""
     network = run_swarm(GossipConfig(steps=20, group_size=2), [0.1, 0.05, 0.5, 0.1], [], until_s=100.0)
     partners = {peer.index: {other for ended in peer.ended for other in ended.group} for peer in network.peers.values()}
     assert partners == {0: {0, 1, 2}, 1: {0, 1, 3}, 2: {0, 2, 3}, 3: {1, 2, 3}}
     assert all(len(peer.ended) > 60 for peer in network.peers.values())
+
+
+# The interval of `gossip.steps=auto`, and the wait for the mean.
+
+
+STEP_S = 0.1
+
+
+@pytest.mark.parametrize(
+    ("num_rounds", "blocked_s", "step_s", "interval"),
+    [(10, 0.001, 0.1, 1), (10, 0.02, 0.1, 10), (20, 1.0, 0.1, 500), (1, 5.0, 0.1, 2), (10, 0.0, 0.001, 50)],
+    ids=["cheap rounds", "two percent", "slow rounds", "slow first round", "very fast steps"],
+)
+def test_the_automatic_interval_follows_the_blocked_time(num_rounds, blocked_s, step_s, interval):
+    cost, local_step = Cost(), 0
+    for _ in range(num_rounds):
+        local_step += cost.interval
+        cost.record(blocked_s=blocked_s, processor_s=0.0, local_step=local_step, usual_step_s=step_s)
+    assert cost.interval == interval
+
+
+def test_cpu_time_counts_if_threads_outnumber_cores(monkeypatch, tmp_path):
+    def interval(waited_share):
+        cost, scheduled = Cost(), tmp_path / "schedstat"
+        monkeypatch.setattr("ray_gossip.gossip.pace._SCHEDULED", scheduled)
+        for step in range(1, 20):
+            until = time.process_time() + 0.002  # CPU time of one local step
+            while time.process_time() < until:
+                pass
+            scheduled.write_text(f"{step * 1_000_000} {int(step * 1_000_000 * waited_share)} {step}\n")
+            cost.record(blocked_s=0.0, processor_s=0.002, local_step=step, usual_step_s=STEP_S)
+        return cost.interval
+
+    assert interval(0.0) == 1
+    assert 5 <= interval(1.0) <= 12  # a round costs as much as a step, so one per ten steps
+
+
+def mean_after(seconds):
+    """Returns a future that completes after `seconds`."""
+    result = Future()
+    threading.Timer(seconds, result.set_result, args=[None]).start()
+    return result
+
+
+def test_local_steps_wait_for_a_fast_mean(monkeypatch):
+    monkeypatch.setattr("ray_gossip.gossip.pace._idle_s", time.monotonic)  # an idle machine
+    waiting = Waiting()
+    for _ in range(50):
+        result = mean_after(0.002)
+        waiting.wait(result, usual_step_s=0.5, interval_s=0.5)
+        assert result.done()
+
+
+def test_local_steps_stop_waiting_if_it_costs_too_much(monkeypatch):
+    monkeypatch.setattr("ray_gossip.gossip.pace._idle_s", time.monotonic)
+    waiting, never, lost = Waiting(), Future(), []
+    for _ in range(200):
+        lost.append(waiting.wait(never, usual_step_s=0.01, interval_s=0.01) > 0.0)
+    assert lost == [True] * 16 + [False] * 64 + [True] * 16 + [False] * 104
+
+
+def test_waiting_is_free_on_a_saturated_machine(monkeypatch):
+    monkeypatch.setattr("ray_gossip.gossip.pace._idle_s", lambda: 0.0)
+    waiting = Waiting()
+    for _ in range(20):
+        result = mean_after(0.005)
+        assert waiting.wait(result, usual_step_s=0.02, interval_s=0.02) == 0.0
+        assert result.done()
+
+
+def test_the_measured_cost_sets_only_an_automatic_interval():
+    pace = Pace(GossipConfig(), position=0.0)
+    assert pace.is_due(1.0)
+    pace.cost.interval = 7
+    assert (pace.is_due(6.0), pace.is_due(7.0)) == (False, True)
+    fixed = Pace(GossipConfig(steps=3), position=0.0)
+    fixed.cost.interval = 7
+    assert fixed.is_due(3.0)
+
+
+def test_a_resumed_automatic_interval_starts_at_the_resumed_step():
+    assert not resumed(GossipConfig(), 100).is_due(100.0)
+    assert resumed(GossipConfig(), 100).is_due(101.0)
+
+
+def test_outer_momentum_defaults_to_a_fixed_interval():
+    """It is designed for many local steps between two rounds."""
+    assert Pace(GossipConfig(outer="nesterov"), position=0.0).interval(0) == 20
+
+
+@pytest.mark.parametrize("steps", ["often", 0, 2.5])
+def test_invalid_values_of_steps_are_refused(steps):
+    with pytest.raises(ConfigError, match=r"gossip\.steps"):
+        parse({"gossip": {"steps": steps}})

@@ -1,4 +1,4 @@
-"""The defects of hivemind that ray_gossip mends, and the mends."""
+"""The workarounds for defects of hivemind, and the limits on DHT requests and streams."""
 
 import asyncio
 from types import SimpleNamespace
@@ -14,15 +14,16 @@ from hivemind.p2p import P2P, PeerID
 from hivemind.p2p.p2p_daemon_bindings.control import ControlClient
 from hivemind.p2p.p2p_daemon_bindings.utils import write_unsigned_varint
 from hivemind.proto import averaging_pb2, dht_pb2, p2pd_pb2
+from hivemind.proto.averaging_pb2 import AVERAGED_PART, CANCELLED, AveragingData
 from hivemind.utils import get_dht_time, timed_storage
 
 from ray_gossip.hive import patches
-from ray_gossip.hive.patches import EndsItsRounds
+from ray_gossip.hive.patches import CleanShutdown
 from tests.unit.simulated_swarm import asynchronous
 
 
 class Pipe:
-    """Takes what is written, for a reader."""
+    """A stream writer that feeds a reader."""
 
     def __init__(self):
         self.reader = asyncio.StreamReader()
@@ -35,7 +36,7 @@ class Pipe:
 
 
 async def say(pipe, call_id, **said):
-    """As libp2p's daemon."""
+    """Sends a message as libp2p's daemon does."""
     payload = p2pd_pb2.PersistentConnectionResponse(callId=call_id.bytes, **said).SerializeToString()
     await write_unsigned_varint(pipe, len(payload))
     pipe.write(payload)
@@ -48,7 +49,7 @@ def never_started():
 
 
 @asynchronous
-async def test_an_answer_that_comes_too_late_does_not_deafen_the_process():
+async def test_a_late_answer_does_not_kill_the_reader_task():
     client, pipe, given_up, waiting = never_started(), Pipe(), uuid4(), uuid4()
     for call_id in (given_up, waiting):
         client._pending_calls[call_id] = asyncio.get_running_loop().create_future()
@@ -61,7 +62,7 @@ async def test_an_answer_that_comes_too_late_does_not_deafen_the_process():
 
 
 @asynchronous
-async def test_a_request_that_is_given_up_while_it_is_answered_is_forgotten():
+async def test_a_cancelled_request_leaves_no_task():
     client, pipe, call_id, begun = never_started(), Pipe(), uuid4(), asyncio.Event()
 
     async def answers(data, peer_id):
@@ -90,13 +91,13 @@ class Met:
         self._running_groups, self._pending_groups_registered = {}, asyncio.Event()
 
 
-class MendedMet(EndsItsRounds, Met):
+class PatchedMet(CleanShutdown, Met):
     pass
 
 
 @asynchronous
 async def test_a_part_for_a_round_that_has_ended_is_refused_at_once():
-    averager = MendedMet()
+    averager = PatchedMet()
     with averager._register_allreduce_group(GroupInfo(b"ended", (), ())):
         averager._running_groups[b"ended"].set_result(None)
     averager._pending_groups_registered.clear()
@@ -109,7 +110,7 @@ async def test_a_part_for_a_round_that_has_ended_is_refused_at_once():
 
 
 class Protocol:
-    """What a DHT knows of others."""
+    """The part of `DHTProtocol` that holds the routing table."""
 
     def __init__(self):
         self.routing_table, self.storage = RoutingTable(DHTID.generate(), 20, 5), {}
@@ -122,7 +123,7 @@ class Protocol:
 
 
 @asynchronous
-async def test_a_stranger_of_many_ids_crowds_nobody_out_of_the_dht():
+async def test_a_peer_with_many_node_ids_does_not_crowd_out_others():
     protocol, others = Protocol(), [PeerID(bytes([number]) * 34) for number in range(4)]
     for peer_id in others + [PeerID(b"stranger" * 4)] * 5000:
         await DHTProtocol.update_routing_table(protocol, DHTID.generate(), peer_id)
@@ -132,7 +133,7 @@ async def test_a_stranger_of_many_ids_crowds_nobody_out_of_the_dht():
 
 
 @asynchronous
-async def test_a_peer_that_starts_again_is_known_by_its_new_id_and_nobody_takes_it():
+async def test_a_restarted_peer_is_known_by_its_new_id_which_nobody_can_steal():
     protocol, peer, thief = Protocol(), PeerID(b"a" * 34), PeerID(b"b" * 34)
     old, new = DHTID.generate(), DHTID.generate()
     for node_id, peer_id in ((old, peer), (new, peer), (new, thief)):
@@ -140,12 +141,12 @@ async def test_a_peer_that_starts_again_is_known_by_its_new_id_and_nobody_takes_
     assert protocol.routing_table.get(peer_id=peer) == new
     assert protocol.routing_table.get(node_id=new) == peer
     assert protocol.routing_table.get(node_id=old) is None
-    await DHTProtocol.update_routing_table(protocol, new, peer, responded=False)  # it answers no more
+    await DHTProtocol.update_routing_table(protocol, new, peer, responded=False)  # it has stopped answering
     await DHTProtocol.update_routing_table(protocol, None, thief, responded=False)
     assert protocol.neighbours() == set()
 
 
-def test_a_record_that_comes_again_and_again_leaves_one_line():
+def test_a_repeated_record_does_not_grow_the_heap():
     storage = DHTLocalStorage()
     key, other, now = DHTID.generate(), DHTID.generate(), get_dht_time()
     assert storage.store(other, b"", now + 5.0)
@@ -155,7 +156,7 @@ def test_a_record_that_comes_again_and_again_leaves_one_line():
     (entries, _), lines = storage.get(key), len(storage.expiration_heap)
     assert len(entries.expiration_heap) < 300
     assert lines < 300
-    assert storage.top()[0] == other, "the lines are in order"
+    assert storage.top()[0] == other, "the heap is still ordered"
 
 
 @pytest.fixture
@@ -166,7 +167,7 @@ def clock(monkeypatch):
     return now
 
 
-def test_what_has_expired_under_a_key_goes_though_nobody_asks_for_the_key(clock):
+def test_expired_subkeys_are_dropped_without_a_read(clock):
     storage, key = DHTLocalStorage(), DHTID.generate()
     storage.store(key, b"", 2000.0, subkey=b"holds")
     for number in range(800):
@@ -176,7 +177,7 @@ def test_what_has_expired_under_a_key_goes_though_nobody_asks_for_the_key(clock)
     assert len(storage.data[key].value.data) == 1
 
 
-def test_an_earlier_declaration_sent_once_more_does_not_end_the_later_one(clock):
+def test_a_resent_old_declaration_does_not_expire_the_newer_one(clock):
     storage, key = DHTLocalStorage(), DHTID.generate()
     assert storage.store(key, b"later", 1015.0, subkey=b"peer")
     assert not storage.store(key, b"earlier", 1001.0, subkey=b"peer")
@@ -195,16 +196,122 @@ async def test_an_answer_that_names_too_many_nodes_is_cut():
         return dht_pb2.FindResponse(results=[many])
 
     asking = SimpleNamespace(rpc_semaphore=asyncio.Semaphore(), wait_timeout=3.0, node_info=dht_pb2.NodeInfo())
-    asking.get_stub = lambda peer: patches._Asks(SimpleNamespace(rpc_find=rpc_find), 20)
+    asking.get_stub = lambda peer: patches._LimitedStub(SimpleNamespace(rpc_find=rpc_find), 20)
     assert await DHTProtocol.call_find(asking, PeerID(b"other"), [key]) == {key: (None, dict(names[:20]))}
 
 
 @asynchronous
-async def test_a_message_that_is_announced_as_endless_ends_its_stream():
+async def test_an_oversized_message_ends_its_stream():
     whole, endless = asyncio.StreamReader(), asyncio.StreamReader()
     whole.feed_data(P2P.MESSAGE_MARKER + (4).to_bytes(P2P.HEADER_LEN, P2P.BYTEORDER) + b"\x12\x02ab")
     message, _ = await P2P.receive_protobuf(averaging_pb2.JoinRequest, whole)
     assert message.ByteSize() == 4
     endless.feed_data(P2P.MESSAGE_MARKER + (2**40).to_bytes(P2P.HEADER_LEN, P2P.BYTEORDER) + b"x" * 1000)
-    with pytest.raises(ValueError, match="1,099,511,627,776 bytes is announced"):
+    with pytest.raises(ValueError, match="1,099,511,627,776 bytes exceeds"):
         await asyncio.wait_for(P2P.receive_protobuf(averaging_pb2.JoinRequest, endless), 5.0)
+
+
+@pytest.mark.parametrize(("num_keys", "times"), [(65, 1), (2, 2), (1, 20_000)])
+def test_a_find_request_with_many_or_repeated_keys_is_refused(num_keys, times):
+    request = dht_pb2.FindRequest(keys=[b"%d" % number for number in range(num_keys)] * times)
+    with pytest.raises(ValueError, match="once"):
+        asyncio.run(DHTProtocol.rpc_find(None, request, None))
+
+
+def test_a_store_request_with_too_many_records_is_refused():
+    with pytest.raises(ValueError, match="1,000"):
+        asyncio.run(DHTProtocol.rpc_store(None, dht_pb2.StoreRequest(keys=[b"1"] * 1001), None))
+
+
+@asynchronous
+async def test_an_incomplete_message_times_out(monkeypatch):
+    monkeypatch.setattr(patches, "_MESSAGE_S", 0.1)
+    reader = asyncio.StreamReader()
+    reader.feed_data((1000).to_bytes(8, "big") + b"not all of it")
+    with pytest.raises(asyncio.TimeoutError):
+        await patches._receive(reader)
+
+
+# The handler of streaming RPCs, on in-memory streams.
+
+
+MANY = 50  # messages: more than the handler prefetches
+
+
+class Written:
+    """A stream writer that collects its content."""
+
+    def __init__(self):
+        self.content, self.is_closed = b"", False
+
+    def write(self, content):
+        self.content += content
+
+    async def drain(self):
+        pass
+
+    def close(self):
+        self.is_closed = True
+
+
+async def answers_to(handler, *, num_messages=MANY, is_closed=False):
+    """Returns the answers that a caller gets after sending `num_messages`. Raises TimeoutError if they never end."""
+    registered = []
+
+    async def add(name, handle, balanced):
+        registered.append(handle)
+
+    peer = SimpleNamespace(peer_id="here", add_binary_stream_handler=add)
+    await P2P._add_protobuf_stream_handler(peer, "name", handler, AveragingData)
+    sent, heard = Written(), Written()
+    for number in range(num_messages):
+        await P2P.send_protobuf(AveragingData(weight=number), sent)
+    reader = asyncio.StreamReader()
+    reader.feed_data(sent.content)
+    if is_closed:
+        reader.feed_eof()
+    await asyncio.wait_for(registered[0](SimpleNamespace(peer_id="there"), reader, heard), 1.0)
+    assert heard.is_closed
+    answers = asyncio.StreamReader()
+    answers.feed_data(heard.content)
+    answers.feed_eof()
+    found = []
+    while not answers.at_eof():
+        answer, error = await P2P.receive_protobuf(AveragingData, answers)
+        found.append(error.message if answer is None else answer.code)
+    return found
+
+
+async def reads_one(stream, context):
+    await anext(stream)
+    await asyncio.sleep(0.05)  # the prefetch queue fills up meanwhile
+    yield AveragingData(code=CANCELLED)
+
+
+@pytest.mark.usefixtures("uvloop_policy")
+def test_a_stream_ends_with_its_answer_despite_unread_requests():
+    assert asyncio.run(answers_to(reads_one)) == [CANCELLED]
+
+
+@pytest.mark.usefixtures("uvloop_policy")
+def test_the_caller_gets_the_error_of_a_handler():
+    async def fails(stream, context):
+        yield AveragingData(code=AVERAGED_PART)
+        raise ValueError("no such model")
+
+    assert asyncio.run(answers_to(fails)) == [AVERAGED_PART, "no such model"]
+
+
+@pytest.mark.usefixtures("uvloop_policy")
+def test_a_handler_ends_when_the_caller_has_gone():
+    ended = []
+
+    async def waits(stream, context):
+        try:
+            yield AveragingData(code=AVERAGED_PART)
+            await asyncio.Event().wait()
+        finally:
+            ended.append(True)
+
+    assert asyncio.run(answers_to(waits, num_messages=1, is_closed=True)) == [AVERAGED_PART]
+    assert ended == [True]

@@ -1,6 +1,9 @@
-"""Where a group meets when its host cannot be reached for a moment. The peers are real, the network is not."""
+"""How a group forms, with real `Rendezvous` objects on a fake network."""
+
+from __future__ import annotations
 
 import asyncio
+import random
 import time
 
 import msgpack
@@ -10,9 +13,10 @@ from hivemind.proto.averaging_pb2 import JoinRequest
 
 from ray_gossip.causes import Cause, Code
 from ray_gossip.gossip.meeting import PROBE_S, Arrival
+from ray_gossip.gossip.messages import MeetRequest, to_wire
 from ray_gossip.gossip.round_types import Stage
-from ray_gossip.hive.rendezvous import Rendezvous
-from tests.unit.simulated_swarm import asynchronous
+from ray_gossip.hive.rendezvous import ReadyCheck, Rendezvous
+from tests.unit.simulated_swarm import asynchronous, simulated
 
 pytestmark = [pytest.mark.timeout(30), pytest.mark.usefixtures("uvloop_policy")]
 
@@ -20,10 +24,10 @@ PATIENT = Arrival(wait_s=60.0)
 
 
 class Network:
-    """Peers that call each other. Calls on the links that are down fail at once, those of slow peers take a moment.
+    """Peers that call each other. Calls over links that are `down` fail at once, and those of `slow` peers take time.
 
     Args:
-        odd: those that average another model.
+        odd: the peers that average a different model.
     """
 
     def __init__(self, names, odd=""):
@@ -33,11 +37,11 @@ class Network:
         self.peers = {name: self._peer(name) for name in names}
 
     def restart(self, name):
-        """Another sidecar takes the place of this peer's: it knows of no meeting."""
+        """Replaces this peer's network process, which forgets its meetings."""
         self.peers[name] = self._peer(name)
 
     async def attend(self, name, stage):
-        """All are one group; they host in the order of their names."""
+        """Attends as one group of all peers, which lead in the order of their names."""
         group = sorted(self.peers)
         self.peers[name].go_to(stage, group)
         return await self.peers[name].attend(stage, group, PATIENT)
@@ -50,7 +54,7 @@ class Network:
             stub=lambda other: Stub(self, name, other),
             others=list,
             on_call=lambda _: None,
-            furthest=lambda: 100,
+            max_round=lambda: 100,
         )
 
 
@@ -75,16 +79,16 @@ class Stub:
 
 async def gather(tasks, names):
     started = time.monotonic()
-    gatherings = await asyncio.gather(*tasks)
+    results = await asyncio.gather(*tasks)
     assert time.monotonic() - started < 20 * PROBE_S
-    assert len({each.group_id for each in gatherings}) == 1
-    assert all(sorted(each.present) == sorted(names) for each in gatherings)
+    assert len({each.group_id for each in results}) == 1
+    assert all(sorted(each.present) == sorted(names) for each in results)
 
 
 @pytest.mark.parametrize("names", ["AB", "ABC", "ABCD"])
 @pytest.mark.parametrize("stage", [Stage(False, 3), Stage(True, 0)], ids=["usual", "final"])
 def test_a_group_meets_though_its_host_is_unreachable_for_a_moment(names, stage):
-    """Else each host waits for the others, which wait at another one, until the round is over."""
+    """Otherwise two leaders would each wait for members that are waiting at the other."""
 
     async def test():
         network = Network(names)
@@ -98,8 +102,8 @@ def test_a_group_meets_though_its_host_is_unreachable_for_a_moment(names, stage)
 
 
 @asynchronous
-async def test_a_member_that_cannot_reach_the_host_for_longer_meets_it_later():
-    """It hosts by itself meanwhile, and has given the first host up. Those that come later go to the first one."""
+async def test_a_member_that_cannot_reach_the_leader_for_a_while_meets_it_later():
+    """It leads its own meeting meanwhile, while later members go to the first leader."""
     network, stage = Network("ABC"), Stage(False, 3)
     network.down = {("B", "A")}
     tasks = [asyncio.create_task(network.attend(name, stage)) for name in "AB"]
@@ -115,22 +119,22 @@ async def test_a_member_that_cannot_reach_the_host_for_longer_meets_it_later():
     ids=["exact", "final"],
 )
 @asynchronous
-async def test_nobody_waits_for_one_whose_part_in_the_round_is_over(met_at, next_stage, is_last):
+async def test_nobody_waits_for_a_peer_that_has_ended_the_round(met_at, next_stage, is_last):
     network = Network("AB")
     await asyncio.gather(*(network.attend(name, met_at) for name in "AB"))
     network.peers["B"].has_ended(is_last=is_last)
-    gathering = await asyncio.wait_for(network.attend("A", next_stage), 20 * PROBE_S)
-    assert (gathering.present, [*gathering.absent]) == (("A",), ["B"])
+    result = await asyncio.wait_for(network.attend("A", next_stage), 20 * PROBE_S)
+    assert (result.present, [*result.absent]) == (("A",), ["B"])
 
 
 @asynchronous
-async def test_a_host_that_restarts_in_a_final_meeting_is_joined_again():
+async def test_a_leader_that_restarts_in_a_final_meeting_is_joined_again():
     network, stage = Network("ABC"), Stage(True, 0)
     first, second = (asyncio.create_task(network.attend(name, stage)) for name in "AB")
     await asyncio.sleep(PROBE_S / 2)
     first.cancel()
     network.down = {("B", "A"), ("C", "A")}
-    second.cancel()  # its call to the host fails, too
+    second.cancel()  # its call to the leader fails too
     second, third = (asyncio.create_task(network.attend(name, stage)) for name in "BC")
     await asyncio.sleep(2 * PROBE_S)
     network.restart("A")
@@ -141,14 +145,153 @@ async def test_a_host_that_restarts_in_a_final_meeting_is_joined_again():
 @pytest.mark.parametrize("odd", "ABC")
 @asynchronous
 async def test_nobody_averages_with_a_peer_of_another_model(odd):
-    """It may have a meeting of the same group open for a moment, until it hears what the others average."""
+    """It may briefly lead a meeting of the same group, until it learns that the others average something else."""
     network = Network("ABC", odd=odd)
     network.slow = {odd}
-    gatherings = await asyncio.gather(*(network.attend(name, Stage(False, 3)) for name in "ABC"))
-    for name, gathering in zip("ABC", gatherings, strict=True):
+    results = await asyncio.gather(*(network.attend(name, Stage(False, 3)) for name in "ABC"))
+    for name, result in zip("ABC", results, strict=True):
         usual = set("ABC") - {odd}
-        assert set(gathering.present) == ({odd} if name == odd else usual)
-        assert gathering.absent == dict.fromkeys(usual if name == odd else odd, Cause(Code.OTHER_MODEL))
+        assert set(result.present) == ({odd} if name == odd else usual)
+        assert result.absent == dict.fromkeys(usual if name == odd else odd, Cause(Code.OTHER_MODEL))
     request = JoinRequest(schema_hash=b"another", gather=msgpack.packb([Stage(False, 3), "ABC", None, 0, 0.0, 1.0]))
     with pytest.raises(ValueError, match=Code.OTHER_MODEL.value):
         await network.peers[odd].answer_meet(request, "B")
+
+
+# Limits on the meetings that callers open.
+
+
+def come(leader, caller, round, group):
+    """Opens a meeting that stays open, because an expected member never comes."""
+    said = MeetRequest((False, round, 0), tuple(group), Cause(Code.NOT_FINITE), -1, 0.0, 600.0)
+    return asyncio.create_task(leader.answer_meet(JoinRequest(gather=to_wire(said)), caller))
+
+
+async def refusals(tasks):
+    """Returns the errors of the tasks that have been refused."""
+    await asyncio.sleep(0.05)
+    return [str(task.exception()) for task in tasks if task.done()]
+
+
+@asynchronous
+async def test_a_peer_that_opens_endless_meetings_does_not_block_others():
+    network = Network("AB")
+    leader = network.peers["A"]
+    greedy = [come(leader, "Z", round, "AZ") for round in range(1000, 1100)]
+    assert await refusals(greedy) == ["too many meetings are open here"] * 92
+    many = [come(leader, f"Z{number}", number, ["A", f"Z{number}"]) for number in range(2000, 2200)]
+    assert len(await refusals(many)) == 200 - 92
+    both = [asyncio.create_task(network.attend(name, Stage(False, 3))) for name in "AB"]
+    for result in await asyncio.wait_for(asyncio.gather(*both), 5.0):
+        assert {*result.present} == {"A", "B"}
+    for task in [*greedy, *many]:
+        task.cancel()
+
+
+@asynchronous
+async def test_a_group_larger_than_the_swarm_is_refused():
+    leader = Network("AB").peers["A"]
+    group = ["A", "Z", *(f"nobody {number}" for number in range(9000))]
+    assert await refusals([come(leader, "Z", 5, group)]) == ["a group of 9002 is larger than this swarm"]
+
+
+# The ready check between connected groupmates.
+
+
+FIRST, SECOND = Stage(is_final=False, round=0), Stage(is_final=False, round=1)
+
+
+class Peers:
+    """Ready checks whose messages arrive in order, after a short random delay."""
+
+    def __init__(self, names, *, excuses=None):
+        self.at, self.called, self.lost = dict.fromkeys(names, Stage(is_final=False, round=-1)), [], set()
+        self._arrives, self.random, excuses = {}, random.Random(0), excuses or {}
+
+        def make(name):
+            def on_call(stage):
+                self.called.append((name, stage.round))
+                return excuses.get(name)
+
+            return ReadyCheck(
+                name, at=lambda: self.at[name], tell=lambda other, said: self._send(name, other, said), on_call=on_call
+            )
+
+        self.checks = {name: make(name) for name in names}
+
+    def _send(self, name, other, said):
+        loop = asyncio.get_running_loop()
+        at = max(loop.time() + self.random.uniform(0.001, 0.02), self._arrives.get((name, other), 0.0))
+        self._arrives[name, other] = at + 1e-6
+        if not {name, other} & self.lost:
+            loop.call_at(at, self.checks[other].hear, name, said)
+
+    async def come(self, name, stage, group, *, after_s=0.0, within_s=1.0):
+        await asyncio.sleep(after_s)
+        self.at[name] = stage
+        return await self.checks[name].all_ready(stage, group, reference_id=7, within_s=within_s)
+
+
+@simulated
+async def test_all_ready_members_get_the_same_group_in_every_round():
+    peers = Peers("ABCD")
+    orders = set()
+    for round in range(50):
+        stage = Stage(is_final=False, round=round)
+        comings = [peers.come(name, stage, "ABCD", after_s=peers.random.uniform(0, 0.5)) for name in "ABCD"]
+        found = await asyncio.gather(*comings)
+        assert all(each == found[0] for each in found)
+        assert sorted(found[0].present) == [*"ABCD"]
+        assert found[0].reference_ids == {7}
+        orders.add(found[0].present)
+    assert len(orders) > 10, "the slices rotate"
+
+
+@simulated
+async def test_a_ready_peer_calls_the_others():
+    peers = Peers("AB")
+    first = asyncio.create_task(peers.come("A", FIRST, "AB"))
+    await asyncio.sleep(0.1)
+    assert peers.called == [("B", 0)]
+    assert await peers.come("B", FIRST, "AB") == await first
+
+
+@simulated
+async def test_a_peer_with_another_view_is_not_waited_for():
+    peers, now = Peers("ABC"), asyncio.get_running_loop().time
+    started = now()
+    views = {"A": "ABC", "B": "ABC", "C": "BC"}
+    found = await asyncio.gather(*(peers.come(name, FIRST, group) for name, group in views.items()))
+    assert found == [None] * 3
+    assert now() - started < 0.2
+
+
+@simulated
+async def test_a_peer_that_cannot_come_is_not_waited_for():
+    peers, now = Peers("AB", excuses={"B": Cause(Code.BUSY, "9")}), asyncio.get_running_loop().time
+    started = now()
+    assert await peers.come("A", FIRST, "AB") is None
+    assert now() - started < 0.1
+    assert await peers.come("B", FIRST, "AB", after_s=1.0) is None, "A has gone on to a meeting"
+
+
+@simulated
+async def test_a_lost_peer_is_not_waited_for():
+    peers, now = Peers("AB"), asyncio.get_running_loop().time
+    started = now()
+    asyncio.get_running_loop().call_later(0.1, peers.checks["A"].hear, "B", None)
+    assert await peers.come("A", FIRST, "AB") is None
+    assert now() - started == pytest.approx(0.1)
+
+
+@simulated
+async def test_a_silent_peer_is_waited_for_until_the_timeout():
+    peers, now = Peers("ABC"), asyncio.get_running_loop().time
+    peers.lost.add("C")
+    started = now()
+    found = await asyncio.gather(*(peers.come(name, FIRST, "ABC", within_s=0.5) for name in "AB"))
+    assert found == [None] * 2
+    assert now() - started < 0.6
+    found = await asyncio.gather(*(peers.come(name, SECOND, "AB") for name in "AB"))
+    assert found[0] is not None
+    assert found[0] == found[1], "messages of the previous round are ignored"

@@ -1,4 +1,4 @@
-"""What a joining peer downloads, without a network."""
+"""The transfer of a model to a joining peer, without a network."""
 
 from __future__ import annotations
 
@@ -13,12 +13,17 @@ from typing import Any
 import pytest
 import torch
 from hivemind.proto import averaging_pb2
+from torch import nn
 
+from ray_gossip import usage
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.messages import Described, Offered, to_wire
-from ray_gossip.gossip.snapshot import Damaged, Sharing, StateTransfer, digest_of
+from ray_gossip.gossip.messages import TensorInfo, TransferHeader, to_wire
+from ray_gossip.gossip.snapshot import BadTransfer, Sharing, Snapshot, StateTransfer, digest_of
 from ray_gossip.hive import state_transfer as transfer
 from ray_gossip.hive.state_transfer import fetch, receive, send
+from ray_gossip.training.state import LoopState
+from ray_gossip.tensor_memory import is_finite
+from ray_gossip.training.averaged import ModelState
 
 
 def sent(state_transfer: StateTransfer) -> AsyncIterator[averaging_pb2.DownloadData]:
@@ -47,7 +52,7 @@ def a_model(size: int) -> StateTransfer:
     return StateTransfer(local_step=300, state=torch.randn(size), rest=REST, memory=MEMORY, kept=KEPT, layout="abc")
 
 
-def test_what_arrives_is_bit_for_bit_what_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_received_model_equals_the_sent_one_bit_for_bit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "_CHUNK_BYTES", 1000)
     given = a_model(12_345)
     arrived = asyncio.run(receive(sent(given), size=12_345, layout="abc"))
@@ -63,7 +68,7 @@ def test_what_arrives_is_bit_for_bit_what_was_sent(monkeypatch: pytest.MonkeyPat
     assert all(torch.equal(arrived.memory[name], tensor) for name, tensor in MEMORY.items())
 
 
-def test_a_joining_peer_with_the_same_frozen_base_downloads_the_rest_only_if_it_differs() -> None:
+def test_the_non_averaged_tensors_are_downloaded_only_if_they_differ() -> None:
     given = replace(a_model(100), rest_id=digest_of(REST))
     counted_on = {**REST, "norm.num_batches_tracked": torch.tensor(70)}
     for rest_id, num_messages in ((digest_of(counted_on), 6), (digest_of({**REST, "count": torch.tensor(8)}), 14)):
@@ -82,7 +87,7 @@ def test_a_joining_peer_with_the_same_frozen_base_downloads_the_rest_only_if_it_
         assert (taken, arrived.rest is None) == (num_messages, num_messages == 6)
 
 
-def test_what_was_changed_on_its_way_is_not_taken_over() -> None:
+def test_a_corrupted_model_is_rejected() -> None:
     async def changed() -> AsyncIterator[averaging_pb2.DownloadData]:
         messages = [message async for message in sent(a_model(100))]
         spoiled = bytearray(messages[1].tensor_part.buffer)
@@ -91,7 +96,7 @@ def test_what_was_changed_on_its_way_is_not_taken_over() -> None:
         for message in messages:
             yield message
 
-    with pytest.raises(Damaged, match="is not what it sent"):
+    with pytest.raises(BadTransfer, match="checksum"):
         asyncio.run(receive(changed(), size=100, layout="abc"))
 
 
@@ -121,11 +126,11 @@ async def nothing() -> AsyncIterator[averaging_pb2.DownloadData]:
         yield message
 
 
-def test_a_peer_that_shares_nothing_is_no_donor() -> None:
+def test_a_peer_that_shares_nothing_gives_none() -> None:
     assert asyncio.run(receive(nothing(), size=1, layout="abc")) is None
 
 
-def test_a_donor_that_ends_in_the_middle_is_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_truncated_transfer_raises(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "_CHUNK_BYTES", 1000)
 
     async def cut() -> AsyncIterator[averaging_pb2.DownloadData]:
@@ -137,9 +142,9 @@ def test_a_donor_that_ends_in_the_middle_is_none(monkeypatch: pytest.MonkeyPatch
         asyncio.run(receive(cut(), size=12_345, layout="abc"))
 
 
-def test_progress_counts_and_silence_ends_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_transfer_succeeds_and_a_silent_one_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "_PROGRESS_S", 0.3)
-    monkeypatch.setattr(transfer, "_LEAST_PER_S", 1000.0)
+    monkeypatch.setattr(transfer, "_MIN_BYTES_PER_S", 1000.0)
     monkeypatch.setattr(transfer, "_CHUNK_BYTES", 1000)
 
     async def paused(pause_s: float) -> AsyncIterator[averaging_pb2.DownloadData]:
@@ -153,7 +158,7 @@ def test_progress_counts_and_silence_ends_it(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def asked_for() -> Future[StateTransfer]:
-    """The model of a donor whose training process has heard that somebody wants it."""
+    """Returns the future of a model whose donor has begun to copy it."""
     model = Future[StateTransfer]()
     model.set_running_or_notify_cancel()
     return model
@@ -166,9 +171,9 @@ def test_a_donor_may_take_its_time_to_copy_its_model(monkeypatch: pytest.MonkeyP
     assert asyncio.run(receive(send(model, layout="abc"), size=100, layout="abc")) is not None
 
 
-def test_a_donor_that_copies_for_ever_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However close to the end of its time it has said something: joining peers have waited for ever."""
-    monkeypatch.setattr(transfer, "_LONGEST_S", 0.05)
+def test_a_donor_that_copies_forever_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Regression test: a keep-alive just before the deadline made joining peers wait forever."""
+    monkeypatch.setattr(transfer, "_MAX_COPY_S", 0.05)
 
     async def copying() -> AsyncIterator[averaging_pb2.DownloadData]:
         began = time.monotonic()
@@ -181,8 +186,8 @@ def test_a_donor_that_copies_for_ever_is_given_up(monkeypatch: pytest.MonkeyPatc
             asyncio.run(receive(copying(), size=100, layout="abc"))
 
 
-def test_a_donor_whose_training_process_is_stopped_is_given_up_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its sidecar lives, and has asked for the model."""
+def test_a_donor_whose_training_process_is_stopped_times_out_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its network process is alive and has requested the model."""
     monkeypatch.setattr(transfer, "_PROGRESS_S", 0.3)
     coming = receive(send(Future(), layout="abc"), size=100, layout="abc")
     started = time.monotonic()
@@ -191,35 +196,21 @@ def test_a_donor_whose_training_process_is_stopped_is_given_up_soon(monkeypatch:
     assert time.monotonic() - started < 5.0
 
 
-def test_all_who_ask_are_answered_at_once() -> None:
+def test_all_requests_are_answered_between_two_local_steps_or_time_out() -> None:
     sharing, model = Sharing(), a_model(10)
     with ThreadPoolExecutor(3) as pool:
         asking = [pool.submit(sharing.ask, within_s=10.0) for _ in range(3)]
         assert sharing.is_asked_for(within_s=10.0)
-        while not all(each.done() for each in asking):  # who comes a moment later is answered after the next step
+        while not all(each.done() for each in asking):  # a later request is answered after the next step
             sharing.answer(lambda: model)
             time.sleep(0.01)
     assert [each.result() for each in asking] == [model] * 3
-    assert not sharing.is_asked_for()
-
-
-def test_a_joining_peer_is_answered_between_two_local_steps_or_not_at_all() -> None:
-    sharing, model, got = Sharing(), a_model(10), []
-    asking = threading.Thread(target=lambda: got.append(sharing.ask(within_s=10.0)))
-    asking.start()
-    deadline = time.monotonic() + 10.0
-    while not sharing.is_asked_for():
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
-    sharing.answer(lambda: model)
-    asking.join()
-    assert got == [model]
     assert sharing.ask(within_s=0.05) is None
-    sharing.answer(lambda: pytest.fail("nobody waits, and it is copied"))
+    sharing.answer(lambda: pytest.fail("the model was copied although nobody waits for it"))
     assert not sharing.is_asked_for()
 
 
-def test_a_donor_that_sends_a_little_now_and_then_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_donor_that_trickles_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
     monkeypatch.setattr(transfer, "monotonic", lambda: now)
 
@@ -238,7 +229,7 @@ def test_a_donor_that_sends_a_little_now_and_then_is_given_up(monkeypatch: pytes
 
 
 class Donor:
-    """Gives a model of this layout; None: it cannot be reached."""
+    """Sends a model with this layout, or is unreachable if the layout is None."""
 
     def __init__(self, layout: str | None) -> None:
         self._layout = layout
@@ -254,7 +245,7 @@ def fetched(**layouts: str | None) -> StateTransfer | str:
     return asyncio.run(fetch([*donors], stub=donors.__getitem__, size=1, layout="mine"))
 
 
-def test_a_donor_of_another_model_is_passed_over_unless_all_are_of_another() -> None:
+def test_a_donor_with_another_model_is_skipped_unless_all_have_one() -> None:
     assert isinstance(fetched(liar="another", honest="mine"), StateTransfer)
     answer = fetched(liar="another", gone=None)
     assert isinstance(answer, str)
@@ -262,12 +253,80 @@ def test_a_donor_of_another_model_is_passed_over_unless_all_are_of_another() -> 
         fetched(one="another", other="another")
 
 
-def test_tensors_that_are_no_plain_numbers_are_refused() -> None:
+def test_unsupported_tensor_types_are_refused() -> None:
     for dtype in ("quint8", "qint32", "Tensor", "nothing"):
-        head = Offered(1, True, "", 1, (Described("x", dtype, (3,)),), (), "", 0)
+        head = TransferHeader(1, True, "", 1, (TensorInfo("x", dtype, (3,)),), (), "", 0)
 
-        async def offered(head: Offered = head) -> AsyncIterator[averaging_pb2.DownloadData]:
+        async def offered(head: TransferHeader = head) -> AsyncIterator[averaging_pb2.DownloadData]:
             yield averaging_pb2.DownloadData(metadata=to_wire(head))
 
-        with pytest.raises(Damaged, match="types that torch does not know"):
+        with pytest.raises(BadTransfer, match="unsupported type"):
             asyncio.run(receive(offered(), size=1, layout=""))
+
+
+# A donor with a large frozen base and little free memory.
+
+
+BASE, ADAPTER = 400_000, 440  # bytes
+
+
+def model():
+    base, adapter = nn.Linear(1000, 100, bias=False).requires_grad_(requires_grad=False), nn.Linear(10, 10)
+    return nn.Sequential(base, adapter)
+
+
+def snapshot_of(own):
+    averaged, kept = ModelState(own), torch.empty(0)
+    snapshot = Snapshot(torch.empty(averaged.size), kept=lambda: kept, usual_step_s=lambda: 30.0)
+    snapshot.attach(LoopState(own, averaged))
+    return snapshot
+
+
+def given_by(snapshot):
+    """Returns the copy that a joining peer gets while the donor trains."""
+    with ThreadPoolExecutor(1) as pool:
+        asked = pool.submit(snapshot.copy_for_transfer)
+        while not asked.done():
+            snapshot.share(7, within_s=0.1)
+        return asked.result()
+
+
+def received(given, joining_peer):
+    size = given.state.numel()
+    return asyncio.run(receive(sent(given), size=size, layout="", rest_id=joining_peer.rest_id()))
+
+
+def test_a_donor_without_memory_for_its_frozen_base_serves_peers_that_have_it(monkeypatch):
+    own = model()
+    donor, same, another = snapshot_of(own), snapshot_of(nn.Sequential(own[0], nn.Linear(10, 10))), snapshot_of(model())
+    free = 2 * BASE + 3 * ADAPTER
+    monkeypatch.setattr(usage, "memory", lambda: (free, free))
+    whole = given_by(donor)
+    assert whole.rest["0.weight"].data_ptr() != own.get_parameter("0.weight").data_ptr()
+    monkeypatch.setattr(usage, "memory", lambda: (free - 1, free))
+    without = given_by(donor)
+    assert (without.rest, without.rest_id) == (None, whole.rest_id)
+    monkeypatch.undo()
+    for given in (whole, without):
+        arrived = received(given, same)
+        assert same.take_over(arrived) == []
+    arrived = received(whole, another)
+    assert another.take_over(arrived) == ["0.weight"]
+    with pytest.raises(BadTransfer, match="no memory left"):
+        received(without, snapshot_of(model()))
+
+
+def test_a_donor_without_memory_for_its_state_sends_nothing(monkeypatch):
+    monkeypatch.setattr(usage, "memory", lambda: (3 * ADAPTER - 1, BASE))
+    with pytest.raises(SwarmError, match="no memory left"):
+        given_by(snapshot_of(model()))
+
+
+def test_checking_a_large_state_for_finiteness_makes_no_copy():
+    values = torch.zeros(2**24 + 1)
+    with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU], profile_memory=True) as profile:
+        assert is_finite(values)
+    assert max(event.cpu_memory_usage for event in profile.events()) <= 2**26
+    for wrong in (torch.nan, torch.inf, -torch.inf):
+        values[-1] = wrong
+        assert not is_finite(values)

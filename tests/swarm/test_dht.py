@@ -1,0 +1,232 @@
+"""Real DHT nodes: invalid, oversized and forged records, commands to the DHT process, and clocks that differ."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import multiprocessing
+import re
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from multiprocessing import resource_sharer
+from pathlib import Path
+from typing import Any
+
+import hivemind
+import hivemind.dht.protocol
+import psutil
+import pytest
+from hivemind.dht import DHTNode
+from hivemind.dht.routing import DHTID
+from hivemind.utils import MSGPackSerializer, get_dht_time
+
+from ray_gossip.errors import SwarmError
+from ray_gossip.gossip.identity import Listen
+from ray_gossip.hive import stop_dht
+from ray_gossip.testing import Peers, RemotePeer
+from tests.swarm.swarms import start_node
+
+pytestmark = pytest.mark.slow
+
+KEY, BAD = "run.members", b"a bad one"
+LONG = "run.long"
+READABLE, LONG_S = b"\x01", 3600.0
+BAD_ONES = {
+    "rubbish": (b"\xc1", 60.0),
+    "an object of hivemind's": (b"\xd4\x40\x00", 60.0),
+    "half": (b"\x92\x01", 60.0),
+    "for ever": (READABLE, 1e9),
+    "beyond time": (READABLE, math.inf),
+}
+
+
+class Node:
+    """A bare DHT node."""
+
+    def __init__(self, initial_peers: Sequence[str], identity_path: Path | None = None) -> None:
+        self.dht = start_node(initial_peers, Listen(identity_path=identity_path))
+
+    def name(self) -> bytes:
+        return bytes(self.dht.peer_id.to_bytes())
+
+    def addresses(self) -> list[str]:
+        return [str(address) for address in self.dht.get_visible_maddrs()]
+
+    def store(self, round: int = 3) -> bool:
+        expires = get_dht_time() + 60
+        return bool(self.dht.store(KEY, subkey=self.name(), value={"round": round}, expiration_time=expires))
+
+    def store_long(self, num_bytes: int) -> bool:
+        expires = get_dht_time() + 60
+        return bool(self.dht.store(LONG, subkey=self.name(), value=bytes(num_bytes), expiration_time=expires))
+
+    def read(self) -> dict[Any, Any]:
+        found = self.dht.get(KEY, latest=True)
+        assert found is not None
+        return {subkey: entry.value for subkey, entry in found.value.items()}
+
+    def spoil(self, value: bytes, subkey: bytes | None = BAD, holds_s: float = LONG_S) -> bool:
+        """Asks all nodes to store these raw bytes, bypassing this node's validators."""
+        return bool(self.dht.run_coroutine(partial(_spoil, value=value, subkey=subkey, holds_s=holds_s)))
+
+    def flood(self, num_records: int) -> int:
+        """Asks all nodes to store `num_records` records of 50 KB, each under its own subkey."""
+        return int(self.dht.run_coroutine(partial(_flood, num_records=num_records)))
+
+    def megabytes(self) -> float:
+        return float(psutil.Process(self.dht.pid).memory_info().rss / 2**20)
+
+    def stop(self) -> None:
+        stop_dht(self.dht)
+
+
+async def _spoil(dht: hivemind.DHT, node: DHTNode, *, value: bytes, subkey: bytes | None, holds_s: float) -> bool:
+    protocol, key = node.protocol, DHTID.generate(source=KEY)
+    answers = [
+        await protocol.call_store(peer, [key], [value], get_dht_time() + holds_s, subkeys=[subkey])
+        for peer in protocol.routing_table.peer_id_to_uid
+    ]
+    assert answers
+    return any(answer is None or any(answer) for answer in answers)
+
+
+async def _flood(dht: hivemind.DHT, node: DHTNode, *, num_records: int) -> int:
+    """Returns the number of records that were stored."""
+    protocol, key, value = node.protocol, DHTID.generate(source=KEY), MSGPackSerializer.dumps(bytes(50_000))
+    stored = 0
+    for begin in range(0, num_records, 50):
+        subkeys = [b"%d" % number for number in range(begin, begin + 50)]
+        expires = [get_dht_time() + 60.0] * 50
+        for peer in protocol.routing_table.peer_id_to_uid:
+            answer = await protocol.call_store(peer, [key] * 50, [value] * 50, expires, subkeys=subkeys)
+            stored += sum(answer or ())
+    return stored
+
+
+@contextmanager
+def nodes(*identities: Path | None) -> Iterator[list[RemotePeer]]:
+    """Starts one node per identity. The first one has stored its record."""
+    started: list[RemotePeer] = []
+    try:
+        for identity in identities:
+            started.append(RemotePeer(Node, started[0].call(Node.addresses) if started else (), identity))
+            started[-1].receive()
+        assert started[0].call(Node.store)
+        yield started
+        for node in reversed(started):
+            node.call(Node.stop)
+    finally:
+        for node in started:
+            node.close()
+
+
+def test_unreadable_and_endless_records_are_not_stored_and_do_not_hide_others() -> None:
+    with nodes(None, None) as (first, second):
+        for name, (value, holds_s) in BAD_ONES.items():
+            assert second.call(Node.spoil, value, BAD, holds_s) is False, name
+        assert second.call(Node.spoil, READABLE) is True, "a valid record is stored in the same way"
+        assert first.call(Node.read) == second.call(Node.read) == {first.call(Node.name): {"round": 3}, BAD: 1}
+
+
+def test_a_command_larger_than_the_pipe_buffer_is_answered() -> None:
+    """Unpatched, hivemind reads the first 64 KB, takes the rest for another command, and never answers."""
+    with nodes(None, None) as (first, second):
+        assert first.call(Node.store_long, 60_000)
+        for _ in range(3):
+            first.call(Node.store_long, 200_000)  # more than `ReadableRecords` accepts
+            assert first.call(Node.store)
+        assert second.call(Node.read) == {first.call(Node.name): {"round": 3}}
+
+
+def test_a_flood_of_records_takes_bounded_memory_and_members_can_still_renew() -> None:
+    with nodes(None, None) as (first, second):
+        before = first.call(Node.megabytes)
+        stored = second.call(Node.flood, 3000)
+        assert 1000 < stored < 2000
+        assert first.call(Node.megabytes) - before < 120, "of 150 MB that were sent, twice 64 may be kept"
+        assert first.call(Node.store)
+
+
+def test_nobody_stores_in_the_name_of_another_or_for_all(tmp_path: Path) -> None:
+    with nodes(tmp_path / "one", tmp_path / "other") as (first, second):
+        for name in (first.call(Node.name), None, second.call(Node.name)):  # the last one is unsigned
+            assert second.call(Node.spoil, READABLE, name) is False
+        assert second.call(Node.store)
+        both = {each.call(Node.name): {"round": 3} for each in (first, second)}
+        assert first.call(Node.read) == second.call(Node.read) == both
+
+
+# Commands to the DHT process.
+
+
+async def _fails(dht: hivemind.DHT, node: DHTNode) -> None:
+    raise ValueError("on purpose")
+
+
+async def _takes_long(dht: hivemind.DHT, node: DHTNode) -> str:
+    await asyncio.sleep(0.5)
+    return "done"
+
+
+def check_commands(node: Node) -> None:
+    async def read() -> Any:
+        return await node.dht.get(KEY, latest=True, return_future=True)
+
+    assert asyncio.run(read()).value[node.name()].value == {"round": 3}
+    with pytest.raises(ValueError, match=r"^on purpose$"):
+        node.dht.run_coroutine(_fails)
+    awaited, cancelled = (node.dht.run_coroutine(_takes_long, return_future=True) for _ in range(2))
+    cancelled.cancel()
+    assert awaited.result(timeout=30.0) == "done"
+    assert resource_sharer._resource_sharer._address is None, "a future was pickled with its descriptors"
+
+
+def store_from_a_child(node: Node) -> bool:
+    here, there = multiprocessing.Pipe()
+    child = multiprocessing.get_context("fork").Process(target=lambda: there.send(node.store(round=4)))
+    child.start()
+    assert here.poll(30.0), "the child got no answer"
+    child.join()
+    return bool(here.recv())
+
+
+def test_commands_are_answered_without_passing_descriptors_and_also_for_a_forked_child() -> None:
+    with nodes(None) as (node,):
+        node.call(check_commands)
+        assert node.call(store_from_a_child)
+        assert node.call(Node.read) == {node.call(Node.name): {"round": 4}}
+
+
+# Clocks that differ. hivemind's DHT allows 3 s.
+
+
+class SkewedNode:
+    """Tries to join the DHT with a clock that is `ahead_s` ahead."""
+
+    def __init__(self, initial_peers: Sequence[str], ahead_s: float) -> None:
+        hivemind.dht.protocol.get_dht_time = lambda: time.time() + ahead_s
+        self._error = ""
+        try:
+            stop_dht(start_node(initial_peers, Listen()))
+        except SwarmError as error:
+            self._error = str(error)
+
+    def error(self) -> str:
+        return self._error
+
+
+@pytest.mark.parametrize(
+    ("ahead_s", "line"),
+    [
+        (10.0, r"is (9\.9|10\.\d) s ahead of that of the swarm, and may differ by 3 s: set both by NTP"),
+        (-60.0, r"is (59\.9|60\.\d) s behind that of the swarm, and may differ by 3 s: set both by NTP"),
+        (2.0, ""),
+    ],
+)
+def test_a_wrong_clock_is_reported_in_one_line(ahead_s: float, line: str) -> None:
+    with nodes(None) as (first,), Peers([RemotePeer(SkewedNode, first.call(Node.addresses), ahead_s)]) as (late,):
+        late.receive()
+        error = late.call(SkewedNode.error)
+    assert re.fullmatch(f".*the clock of this machine {line}" if line else "", error), error
