@@ -1,7 +1,7 @@
-"""Real peers for tests and benchmarks: one process each, because hivemind keeps one libp2p identity per process.
+"""Real peers for tests and benchmarks.
 
-Peers are forked from a server process that has imported everything and started nothing: four of them are up in 2 s
-instead of 7 s on two cores.
+Each peer has its own process, because hivemind keeps one libp2p identity per process. A fork server with all imports
+done starts them: four peers are ready in 2 s instead of 7 s on two cores.
 """
 
 from __future__ import annotations
@@ -32,12 +32,14 @@ CALL_S = 60.0
 
 
 def processes_of(pid: int) -> list[psutil.Process]:
-    """A training process, all below it, and its network process with DHT process and libp2p daemon; a network process
-    is no child of its training process."""
+    """Returns a training process, its network process, and the descendants of both.
+
+    The network process is not a child of the training process, so it is found by its title.
+    """
     found: dict[int, psutil.Process] = {}
     for process in psutil.process_iter(["name"]):
         if process.pid == pid or process.info["name"] == title(pid):
-            with contextlib.suppress(psutil.NoSuchProcess):  # it ends just now
+            with contextlib.suppress(psutil.NoSuchProcess):  # it may exit meanwhile
                 found |= {each.pid: each for each in (process, *process.children(recursive=True))}
     return [*found.values()]
 
@@ -51,7 +53,7 @@ class VectorState:
         self.samples = 0
 
     def synchronize(self) -> None:
-        """It is on no GPU."""
+        """Does nothing, because the vector is on the CPU."""
 
     def read_state(self, out: torch.Tensor) -> None:
         out.copy_(self.values)
@@ -77,10 +79,10 @@ class VectorState:
 
 
 class RemotePeer:
-    """A process that builds an object by `build(*arguments)` and runs functions on it, one at a time.
+    """A process that creates an object with `build(*arguments)` and runs functions on it, one at a time.
 
     Args:
-        start_method: what the peer's program has chosen for its own child processes; Ray's workers fork.
+        start_method: the `multiprocessing` start method inside the peer. Ray's workers use fork.
     """
 
     def __init__(
@@ -92,7 +94,7 @@ class RemotePeer:
         self.process = context.Process(target=_serve, args=(theirs, build, arguments, start_method))
         self.process.start()
         theirs.close()
-        atexit.register(self.close)  # before multiprocessing's own, which waits for ever for a process that lives
+        atexit.register(self.close)  # runs before multiprocessing's handler, which would wait for the process
 
     def send(self, function: Callable[..., Any], *arguments: Any) -> None:
         self._connection.send((function, arguments))
@@ -110,8 +112,7 @@ class RemotePeer:
         return self.receive()
 
     def close(self) -> None:
-        """Kill the process. The fork guard takes its children along; one that a test has stopped, and not waked because
-        it failed, is waked to end."""
+        """Kills the process. Its children exit with it; those that a test left stopped are resumed so that they can."""
         atexit.unregister(self.close)
         if self.process.is_alive():
             below = psutil.Process(self.process.pid).children(recursive=True)
@@ -124,7 +125,7 @@ class RemotePeer:
 
 
 class Peers(Sequence[RemotePeer]):
-    """Several RemotePeers; leaving the context ends exactly the processes that it started."""
+    """Several RemotePeers. Leaving the context closes them."""
 
     def __init__(self, peers: Sequence[RemotePeer]) -> None:
         self._peers = list(peers)
@@ -136,19 +137,19 @@ class Peers(Sequence[RemotePeer]):
         return len(self._peers)
 
     def all(self, function: Callable[..., Any], *arguments: Any) -> list[Any]:
-        """Run a function on all peers at the same time."""
+        """Runs a function on all peers in parallel."""
         for peer in self._peers:
             peer.send(function, *arguments)
         return self._receive()
 
     def each(self, function: Callable[..., Any], arguments: Sequence[Any]) -> list[Any]:
-        """Run a function on all peers at the same time, each with its own argument."""
+        """Runs a function on all peers in parallel, each with its own argument."""
         for peer, argument in zip(self._peers, arguments, strict=True):
             peer.send(function, argument)
         return self._receive()
 
     def _receive(self) -> list[Any]:
-        """One answer of every peer, even if one raises: what is left in a pipe would answer the next call."""
+        """Returns every peer's answer. It reads all before raising, or the next call would get stale answers."""
         answers: list[Any] = []
         errors: list[Exception] = []
         for peer in self._peers:
@@ -181,7 +182,7 @@ def _serve(connection: Connection, build: Callable[..., Any], arguments: tuple[A
     while True:
         try:
             function, arguments = connection.recv()
-        except (EOFError, ConnectionError):  # the process that asked is gone
+        except (EOFError, ConnectionError):  # the caller has exited
             return
         try:
             answer = (True, function(target, *arguments))
@@ -191,8 +192,7 @@ def _serve(connection: Connection, build: Callable[..., Any], arguments: tuple[A
 
 
 class GossipPeer:
-    """One real peer: DHT, libp2p daemon, averager; its whole model is one vector. It requires tokens where the
-    environment has a secret."""
+    """A real peer whose model is one vector. It requires tokens if the environment holds a secret."""
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
         swarm_settings = SwarmSettings.of(config, run_id="test", has_driver=True)
@@ -206,7 +206,7 @@ class GossipPeer:
         self.step = 0
 
     def data_of(self, peer_index: int) -> str:
-        """A digest of the samples that a peer knows."""
+        """Returns the digest of a peer's training samples."""
         return "test"
 
     def multiaddrs(self) -> list[str]:
@@ -222,13 +222,13 @@ class GossipPeer:
         return self.state.values.clone()
 
     def round(self) -> RoundReport:
-        """One blocking round."""
+        """Runs one blocking round."""
         self.step += self.engine.gossip.fixed_steps
         (report,) = self.engine.after_step(self.step)
         return report
 
     def shutdown(self) -> None:
-        """Leave the swarm and end all processes but this one."""
+        """Leaves the swarm and ends the peer's other processes."""
         self.engine.shutdown()
 
 
@@ -239,7 +239,7 @@ def start_swarm(
     build: Callable[..., GossipPeer] = GossipPeer,
     start_method: Literal["fork", "spawn"] = "fork",
 ) -> Peers:
-    """Start `swarm.num_peers` peers in parallel and let them join.
+    """Starts `swarm.num_peers` peers in parallel and waits until they have joined.
 
     Args:
         size: elements of each peer's vector.
