@@ -1,28 +1,24 @@
-"""Does a run outlive its parts? `ray-gossip chaos`, beside the same run left alone, on a Ray of this machine's own.
+"""Measures what faults cost a run: `ray-gossip chaos` on a local Ray, compared with an undisturbed run.
 
-Local steps take a fixed time and no processor, as on a GPU; settings are the defaults but for what the size of the
-machine asks for: where all processors are busy with rounds already, as those of two cores are with 12 peers and local
-steps of 0.2 s, a peer that starts again slows the others down.
+The faults are SIGKILL of an actor, its network process or its libp2p daemon, SIGSTOP of an actor, and a network outage
+of 10 s. A local step sleeps, as if it waited for a GPU. If rounds already keep all cores busy, as with 12 peers and
+`--step_s 0.2` on two cores, a restarting peer slows down the others.
 
-    python benchmarks/chaos.py                                     12 peers, twice 30 minutes, 125 faults an hour
-    python benchmarks/chaos.py --peers 4 --minutes 3 --rate 400    to try it
-    python benchmarks/chaos.py --sizes 4 8 12                      whom one kill disturbs, by the number of peers
-    python benchmarks/chaos.py --sizes 4 8 12 --steps 2            the same with a round a second, not every ten
+Targets: the run keeps 0.985 of its throughput, and 0.90 of its rounds average. Every affected peer recovers, within
+15 s (median) and 30 s (90th percentile) of the detection. The test loss rises by no more than the spread between
+undisturbed peers, and no process outlives the run. The training loss has no target: a replacement starts from another
+peer's model, which has not memorized the replacement's samples.
 
-The storm: kill -9 of the process of an actor, of its sidecar, of its libp2p daemon, SIGSTOP of the actor, and a network
-on which nothing comes or goes for 10 s. Wanted: throughput (samples a second, each counted once) at least 0.985 of the
-quiet run's, at least 0.90 of the living peers averaged in a round, victims back within 15 s (median) and 30 s (90th
-percentile; of a stopped one from when it is noticed), every victim back, no higher loss on the test split than the
-quiet run's by more than the peers differ in that, and no process left. The loss in training is shown, too: all know
-their own samples by heart by then, and for some seconds a replacement, which begins with the model of another, does
-not. By size: one kill costs at most group_size - 1 other peers a round, whatever the number of peers.
+With `--sizes`, one kill must cost at most `group_size - 1` other peers a round, whatever the size of the swarm.
+
+    python benchmarks/chaos.py                                     12 peers, twice 30 minutes, 125 faults per hour
+    python benchmarks/chaos.py --peers 4 --minutes 3 --rate 400    a quick check
+    python benchmarks/chaos.py --sizes 4 8 12 --steps 2            fixed kills, with a round every second
 """
 
 from __future__ import annotations
 
-import argparse
 import json
-import os
 import statistics
 import subprocess
 import sys
@@ -33,55 +29,57 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from harness import MARK, conclude, left_of, new_mark, print_table
+from support.processes import RAY_GOSSIP, ProcessTag
+from support.report import conclude, make_parser, print_table
+from support.training import paced_overrides
 
 START_S, END_S = 300.0, 180.0
 GROUP_SIZE = 4
 KILL_EVERY_S, KILLS = 20, 8
-THROUGHPUT, AVERAGED, MEDIAN_S, TAIL_S = 0.985, 0.90, 15.0, 30.0
+MIN_THROUGHPUT, MIN_AVERAGED, MAX_MEDIAN_S, MAX_P90_S = 0.985, 0.90, 15.0, 30.0
 
 
 @dataclass
 class Outcome:
-    """What a run came to."""
+    """The results of one run."""
 
     events: list[dict[str, Any]]
     summary: dict[str, Any]
-    left: list[str]  # processes
+    leaked: list[str]  # processes that outlived the run
 
     def samples_per_s(self, seconds: float) -> float:
-        """Of all peers, each sample once, from when all have averaged."""
+        """Returns the swarm's throughput from when every peer has had a round. Repeated samples count once."""
         rounds = [each for each in self.events if each["event"] == "RoundReport"]
         first = {each["peer_index"]: each["wall_time"] for each in reversed(rounds)}
         since = max(first.values())
         seen = 0
-        for marks in self._progress().values():
-            inside = [each["samples"] for each in marks if since <= each["wall_time"] <= since + seconds]
+        for records in self._progress().values():
+            inside = [each["samples"] for each in records if since <= each["wall_time"] <= since + seconds]
             seen += max(inside, default=0) - min(inside, default=0)
         return seen / seconds
 
     @property
     def losses(self) -> list[float]:
-        """In training, of each peer: the mean of the last quarter of the run. What a peer tells is the loss of a few
-        steps, and one hard sample makes it ten times as high."""
-        return self._lately("Progress")
+        """Each peer's training loss."""
+        return self._late_losses("Progress")
 
     @property
     def test_losses(self) -> list[float]:
-        """On the test split, of each peer's own model: the mean of the last quarter of the run."""
-        return self._lately("Evaluation")
+        """The test loss of each peer's own model."""
+        return self._late_losses("Evaluation")
 
-    def _lately(self, event: str) -> list[float]:
+    def _late_losses(self, event: str) -> list[float]:
+        """Returns each peer's mean over the last quarter of the run; single reports vary by a factor of ten."""
         begins = 0.75 * max(each["wall_time"] for each in self.events) + 0.25 * self.events[0]["wall_time"]
-        told = defaultdict[int, list[float]](list)
+        reported = defaultdict[int, list[float]](list)
         for each in self.events:
             if each["event"] == event and each["wall_time"] >= begins and each["loss"] is not None:
-                told[each["peer_index"]].append(each["loss"])
-        return [statistics.fmean(losses) for losses in told.values()]
+                reported[each["peer_index"]].append(each["loss"])
+        return [statistics.fmean(losses) for losses in reported.values()]
 
     @property
     def averaged(self) -> float:
-        """Share of the rounds, counted for each peer."""
+        """The share of all peers' rounds that averaged."""
         rounds: dict[str, int] = self.summary["rounds"]
         return rounds["averaged"] / max(1, sum(rounds.values()))
 
@@ -94,49 +92,48 @@ class Outcome:
 
 
 def run(num_peers: int, *words: str, minutes: float, step_s: float) -> Outcome:
-    """`ray-gossip chaos` in a process of its own, for so many minutes from its first step."""
-    mark = new_mark()
+    """Runs `ray-gossip chaos` for `minutes`, counted from its first local step."""
+    tag = ProcessTag()
     with tempfile.TemporaryDirectory() as folder:
         run_dir = Path(folder) / "run"
         command = [
-            *(sys.executable, "-m", "ray_gossip.cli", "chaos", "--json", "--minutes", str(minutes)),
-            *("--run-dir", str(run_dir), "model.factory=paced:build", f"model.args={{step_s: {step_s}}}"),
-            *(f"swarm.num_peers={num_peers}", "swarm.cpus_per_peer=0.1"),
-            *(f"gossip.group_size={GROUP_SIZE}", "train.local_steps=1000000000", "train.eval_every=1000000000"),
-            *("swarm.stop_s=20", *words),
+            *(*RAY_GOSSIP, "chaos", "--json", "--minutes", str(minutes), "--run-dir", str(run_dir)),
+            *paced_overrides(num_peers, step_s),
+            *(f"gossip.group_size={GROUP_SIZE}", "swarm.stop_s=20", *words),
         ]
         ended = subprocess.run(
             command,
             cwd=Path(__file__).parent,
-            env={**os.environ, MARK: mark, "PYTHONPATH": os.pathsep.join(sys.path)},
+            env=tag.environment(),
             stdout=subprocess.PIPE,
             text=True,
             timeout=START_S + 60 * minutes + END_S,
         )
         if ended.returncode:
-            raise SystemExit(f"ray-gossip chaos ended with {ended.returncode}")
+            raise SystemExit(f"ray-gossip chaos exited with {ended.returncode}")
         events = [json.loads(line) for line in (run_dir / "events.jsonl").read_text().splitlines()]
-    return Outcome(events, json.loads(ended.stdout.splitlines()[-1]), left_of(mark))
+    return Outcome(events, json.loads(ended.stdout.splitlines()[-1]), tag.leaked())
 
 
-def storm(num_peers: int, *, minutes: float, rate: float, step_s: float, seed: int) -> int:
+def random_faults(num_peers: int, *, minutes: float, rate: float, step_s: float, seed: int) -> int:
+    """Compares a run with random faults with an undisturbed one. Returns the exit code."""
     pace: dict[str, Any] = {"minutes": minutes, "step_s": step_s}
     words = ("train.eval_every=100", f"seed={seed}")
     quiet = run(num_peers, "--rate", "0", *words, **pace)
-    stormy = run(num_peers, "--rate", str(rate), *words, **pace)
-    recovery = stormy.summary["recovery"]
+    faulty = run(num_peers, "--rate", str(rate), *words, **pace)
+    recovery = faulty.summary["recovery"]
     print_table(
-        "what was hit",
-        ["", "times", "back", "noticed, median s", "back, median s", "back, 90 % s", "samples lost"],
+        "recovery by kind of fault",
+        ["", "faults", "recovered", "detected, median s", "recovered, median s", "p90 s", "samples lost"],
         [_row(kind, figures) for kind, figures in [*recovery["by_kind"].items(), ("all", recovery)]],
     )
-    speeds = [each.samples_per_s(60 * minutes) for each in (quiet, stormy)]
+    speeds = [each.samples_per_s(60 * minutes) for each in (quiet, faulty)]
     print_table(
         f"{num_peers} peers",
-        ["", "samples/s", "averaged", "loss in training", "on the test split"],
+        ["", "samples/s", "averaged", "training loss", "test loss"],
         [
             [name, speed, each.averaged, statistics.fmean(each.losses), statistics.fmean(each.test_losses)]
-            for name, each, speed in zip(("quiet", "storm"), (quiet, stormy), speeds, strict=True)
+            for name, each, speed in zip(("undisturbed", "with faults"), (quiet, faulty), speeds, strict=True)
         ],
     )
     spread = max(quiet.test_losses) - min(quiet.test_losses)
@@ -144,32 +141,35 @@ def storm(num_peers: int, *, minutes: float, rate: float, step_s: float, seed: i
         "peers": num_peers,
         "minutes": minutes,
         "faults": recovery["faults"],
-        "back_median_s": _after_notice(stormy, "back_median_s"),
-        "back_p90_s": _after_notice(stormy, "back_p90_s"),
+        # Counted from the detection, because the driver gives a stopped process some seconds to continue.
+        "back_median_s": recovery["mended_median_s"],
+        "back_p90_s": recovery["mended_p90_s"],
         "throughput": speeds[1] / speeds[0],
-        "throughput_by_itself": recovery["throughput"],
+        "throughput_reported": recovery["throughput"],
         "averaged_quiet": quiet.averaged,
-        "averaged": stormy.averaged,
+        "averaged": faulty.averaged,
         "loss_in_training_quiet": statistics.fmean(quiet.losses),
-        "loss_in_training": statistics.fmean(stormy.losses),
+        "loss_in_training": statistics.fmean(faulty.losses),
         "loss_quiet": statistics.fmean(quiet.test_losses),
         "loss_spread_quiet": spread,
-        "loss": statistics.fmean(stormy.test_losses),
-        "left": len(quiet.left) + len(stormy.left),
+        "loss": statistics.fmean(faulty.test_losses),
+        "leaked": len(quiet.leaked) + len(faulty.leaked),
     }
     failures = []
     if missing := recovery["faults"] - recovery["back"]:
-        failures.append(f"{missing} of {recovery['faults']} victims did not come back")
-    for name, least in (("throughput", THROUGHPUT), ("averaged", AVERAGED)):
+        failures.append(f"{missing} of {recovery['faults']} faults were not recovered from")
+    for name, least in (("throughput", MIN_THROUGHPUT), ("averaged", MIN_AVERAGED)):
         if figures[name] < least:
             failures.append(f"{name} {figures[name]:.3f} is below {least}")
-    for name, most in (("back_median_s", MEDIAN_S), ("back_p90_s", TAIL_S)):
+    for name, most in (("back_median_s", MAX_MEDIAN_S), ("back_p90_s", MAX_P90_S)):
         if figures[name] > most:
             failures.append(f"{name} {figures[name]:.1f} is above {most:g}")
     if figures["loss"] > figures["loss_quiet"] + spread:
-        failures.append(f"the loss {figures['loss']:.3g} is above {figures['loss_quiet']:.3g} and its spread")
-    if left := [*quiet.left, *stormy.left]:
-        failures.append(f"processes are left: {', '.join(left)}")
+        failures.append(
+            f"the test loss {figures['loss']:.3g} is above {figures['loss_quiet']:.3g} plus the spread between peers"
+        )
+    if leaked := [*quiet.leaked, *faulty.leaked]:
+        failures.append(f"processes are still running: {', '.join(leaked)}")
     return conclude(figures, failures)
 
 
@@ -179,19 +179,12 @@ def _row(name: str, figures: dict[str, Any]) -> list[Any]:
     return [name, figures["faults"], figures["back"], *shown, figures["samples_lost"]]
 
 
-def _after_notice(outcome: Outcome, key: str) -> float:
-    """From when it was noticed: a stopped process is given some seconds in which somebody may wake it."""
-    recovery = outcome.summary["recovery"]
-    found: float = recovery[key.replace("back", "mended")]
-    return found
-
-
 def by_size(sizes: Sequence[int], *, steps: int, step_s: float, seed: int) -> int:
-    """The same kills in swarms of several sizes."""
+    """Injects the same kills into swarms of several sizes. Returns the exit code."""
     minutes = KILL_EVERY_S * (KILLS + 1) / 60
     rows, failures = [], []
     for num_peers in sizes:
-        # in turn: a peer that is lost again within a minute waits longer for its replacement each time
+        # The victims rotate, because a peer that is lost again within a minute is replaced with a growing delay.
         plan = ", ".join(
             f"{{kind: kill, peer: {number % num_peers}, at_s: {KILL_EVERY_S * (1 + number)}}}"
             for number in range(KILLS)
@@ -202,28 +195,30 @@ def by_size(sizes: Sequence[int], *, steps: int, step_s: float, seed: int) -> in
         per_kill = recovery["rounds_lost"] / max(1, recovery["faults"])
         rows.append([num_peers, recovery["faults"], recovery["back"], per_kill, recovery["most_rounds_lost"]])
         if recovery["most_rounds_lost"] > GROUP_SIZE - 1:
-            failures.append(f"of {num_peers} peers, one kill cost {recovery['most_rounds_lost']} rounds of others")
-        if outcome.left or recovery["back"] < recovery["faults"]:
-            failures.append(f"of {num_peers} peers: left {outcome.left}, back {recovery['back']}")
-    header = ["peers", "kills", "back", "rounds of others lost by a kill", "the most"]
-    print_table("whom one kill disturbs", header, rows)
+            failures.append(f"{num_peers} peers: one kill cost the others {recovery['most_rounds_lost']} rounds")
+        if outcome.leaked or recovery["back"] < recovery["faults"]:
+            failures.append(f"{num_peers} peers: {recovery['back']} recovered, still running: {outcome.leaked}")
+    header = ["peers", "kills", "recovered", "mean", "max"]
+    print_table("rounds that other peers lose per kill", header, rows)
     figures = [dict(zip(("peers", "kills", "back", "lost_per_kill", "most_lost"), row, strict=True)) for row in rows]
     return conclude({"group_size": GROUP_SIZE, "steps": steps, "sizes": figures}, failures)
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = make_parser(__doc__)
     parser.add_argument("--peers", type=int, default=12)
     parser.add_argument("--minutes", type=float, default=30.0, help="of each of the two runs")
-    parser.add_argument("--rate", type=float, default=125.0, help="faults an hour")
+    parser.add_argument("--rate", type=float, default=125.0, help="faults per hour")
     parser.add_argument("--step_s", type=float, default=0.5, help="duration of a local step")
-    parser.add_argument("--sizes", type=int, nargs="+", help="numbers of peers, instead of the storm")
-    parser.add_argument("--steps", type=int, default=20, help="local steps a round, with --sizes")
+    parser.add_argument("--sizes", type=int, nargs="+", help="inject fixed kills into swarms of these sizes instead")
+    parser.add_argument("--steps", type=int, default=20, help="local steps between rounds, with --sizes")
     parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
     if options.sizes:
         return by_size(options.sizes, steps=options.steps, step_s=options.step_s, seed=options.seed)
-    return storm(options.peers, minutes=options.minutes, rate=options.rate, step_s=options.step_s, seed=options.seed)
+    return random_faults(
+        options.peers, minutes=options.minutes, rate=options.rate, step_s=options.step_s, seed=options.seed
+    )
 
 
 if __name__ == "__main__":

@@ -1,19 +1,17 @@
-"""What do checkpoints cost the local steps of the peer that saves them?
+"""Measures how much training time a peer loses to a checkpoint.
 
-One peer's training, on a GPU if there is one, of a model that makes so large a checkpoint (parameters and Adam's
-memory), in turns of as many seconds: without one, with one at the beginning, and with `torch.save` between two steps,
-as in a loop without this. What a turn with one has fewer local steps, in seconds, is what it costs: the copy to host
-memory as well as what writing in the background takes away. Set against the seconds between two checkpoints.
+One peer trains with Adam, on a GPU if there is one, in alternating turns of equal length: without a checkpoint, with a
+background checkpoint at the start, and with a blocking `torch.save`. The local steps that a turn loses are the cost of
+the checkpoint. It includes the copy to host memory and the slowdown from writing in the background.
 
-    python benchmarks/checkpoints.py                              500 MB every 600 s, which is the default
+Targets: checkpoints take at most 2 % of the training time, and each is on disk before its turn ends.
+
+    python benchmarks/checkpoints.py                              500 MB at the default interval of 600 s
     python benchmarks/checkpoints.py --megabytes 2000 --every_s 60
-
-Holds when checkpoints take at most 2 % of the time of local steps, and each is on disk before its turn ends.
 """
 
 from __future__ import annotations
 
-import argparse
 import statistics
 import sys
 import tempfile
@@ -23,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from harness import conclude, print_table
+from support.report import conclude, make_parser, print_table
 from torch import nn
 
 from ray_gossip import data
@@ -32,13 +30,13 @@ from ray_gossip.config import Config, parse
 from ray_gossip.training.saved_state import whole_state
 from ray_gossip.training.trainer import Trainer
 
-AT_MOST = 0.02  # of the time of local steps
-COPIES = 3  # of each parameter in a checkpoint: itself, and Adam's two
+MAX_SHARE = 0.02  # of the time of local steps
+COPIES = 3  # a checkpoint holds each parameter and Adam's two moments
 WARM_UP = 5
 
 
 def make_trainer(megabytes: float, device: torch.device) -> Trainer:
-    """Of the digits, with a network far too wide for them."""
+    """Returns a trainer of the digits whose checkpoint has this size."""
     dataset = data.load(Config().data)
     width = int((megabytes * 1e6 / 4 / COPIES) ** 0.5)
     model = nn.Sequential(nn.Flatten(), nn.Linear(64, width), nn.ReLU(), nn.Linear(width, width), nn.Linear(width, 10))
@@ -50,13 +48,13 @@ def make_trainer(megabytes: float, device: torch.device) -> Trainer:
 def step(trainer: Trainer) -> None:
     trainer.step()
     if trainer.device.type == "cuda":
-        torch.cuda.synchronize()  # a queued step is not yet done
+        torch.cuda.synchronize()  # count only finished steps
 
 
 def steps_in(
     seconds: float, trainer: Trainer, saving: Saving, begin: Callable[[], Any], *, state: Callable[[], dict[str, Any]]
 ) -> float:
-    """Local steps in a turn of so many seconds, which opens with `begin`."""
+    """Calls `begin` and trains. Returns the number of local steps that fit into `seconds`."""
     started, num_steps = time.monotonic(), 0
     begin()
     while (elapsed := time.monotonic() - started) < seconds:
@@ -67,11 +65,11 @@ def steps_in(
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = make_parser(__doc__)
     parser.add_argument("--megabytes", type=float, default=500.0, help="of one peer's checkpoint")
     parser.add_argument("--every_s", type=float, default=Config().checkpoint.every_s, help="between two checkpoints")
-    parser.add_argument("--turn_s", type=float, default=20.0)
-    parser.add_argument("--turns", type=int, default=5, help="of each kind")
+    parser.add_argument("--turn_s", type=float, default=20.0, help="seconds of a turn")
+    parser.add_argument("--turns", type=int, default=5, help="turns of each variant")
     options = parser.parse_args()
     device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
     trainer = make_trainer(options.megabytes, device)
@@ -103,19 +101,19 @@ def main() -> int:
                     num_bytes = sum(saved.num_bytes for saved in told)
                     failures += [] if num_bytes else ["a checkpoint was not on disk when its turn ended"]
                 saving.told()
-    pace = statistics.median(steps["without"]) / options.turn_s
+    steps_per_s = statistics.median(steps["without"]) / options.turn_s
     lost_s = {
         kind: statistics.median(
-            (without - found) / pace for without, found in zip(steps["without"], steps[kind], strict=True)
+            (without - found) / steps_per_s for without, found in zip(steps["without"], steps[kind], strict=True)
         )
         for kind in list(kinds)[1:]
     }
     share = {kind: seconds / options.every_s for kind, seconds in lost_s.items()}
     rows = [[kind, lost_s[kind], 100 * share[kind]] for kind in lost_s]
-    title = f"{num_bytes / 1e6:.0f} MB every {options.every_s:g} s on {device.type}, {pace:.1f} local steps a second"
-    print_table(title, ["", "seconds each", "% of local steps"], rows)
-    if share["in the background"] > AT_MOST:
-        failures.append(f"checkpoints take {share['in the background']:.3f} of the local steps, more than {AT_MOST}")
+    title = f"{num_bytes / 1e6:.0f} MB every {options.every_s:g} s on {device.type}, {steps_per_s:.1f} steps/s"
+    print_table(title, ["", "s per checkpoint", "% of local steps"], rows)
+    if share["in the background"] > MAX_SHARE:
+        failures.append(f"checkpoints take {share['in the background']:.3f} of the local steps, more than {MAX_SHARE}")
     figures = {
         "device": device.type,
         "megabytes": num_bytes / 1e6,
@@ -124,7 +122,7 @@ def main() -> int:
         "copy_s": statistics.median(copy_s),
         "share": share["in the background"],
         "torch_save_lost_s": lost_s["torch.save"],
-        "steps_per_s": pace,
+        "steps_per_s": steps_per_s,
     }
     return conclude(figures, failures)
 

@@ -1,23 +1,23 @@
-"""What would a user pick instead? One task, and every method that trains it on several processes, on this machine.
+"""Compares ray_gossip with DDP, torchft, hivemind and Ray Train on one task, on this machine.
 
-The same network, data, batches and local steps for all; each method through its own public interface (`methods/`), and
-with the best of the learning rates that are given, as its first seed shows. A local step takes a fixed time besides,
-and no processor, as on a GPU (`--step_s 0`: none). Each process has a network address of its own, so that the kernel
-counts what it sends, and links can be slow; that needs root.
+All methods train the same network on the same batches, each through its public interface (`support/methods/`). Each
+gets the learning rate of `--lr` that works best for it with the first seed. A local step also sleeps for `--step_s`, as
+if it waited for a GPU. Run as root, each process has its own network namespace, in which the kernel counts its traffic
+and can limit its link. The conditions are:
 
-    quiet      so many local steps: seconds, bytes, accuracy of each process's own model and of their mean
-    slow 3     the last process is 3 times slower, and all train for --seconds: samples a second, and accuracy
-    slow 10    10 times
-    killed     the second process is killed (-9) a third of the way, and not started again: the same figures
-    100 Mbit   as quiet, and every link carries 100 Mbit/s; 10 Mbit: ten times less
-    10 Mbit far    the same, each packet takes 20 ms, and 1 % of them are lost
+    quiet              no disturbance, for --steps local steps
+    one machine        the same, with all processes at one address
+    slow 3, slow 10    the last process is 3 or 10 times slower, for --seconds
+    killed             the second process is killed after a third of --seconds, and is not restarted
+    100 Mbit, 10 Mbit  as quiet, with this bandwidth on every link
+    10 Mbit far        as 10 Mbit, with 20 ms of latency and 1 % packet loss
 
-Data: the digits of scikit-learn, or `--data module:function`, as `data.factory`. What needs more than `.[dev]` has a
-row that says so; `benchmarks/compare.txt` says how to get it, for `--extras`.
+The data are scikit-learn's digits, or `--data module:function` as in `data.factory`. torchft needs `--extras`: see
+`benchmarks/support/methods/requirements.txt`.
 
-    python benchmarks/compare.py                                         one seed, quiet, slow 3 and killed
-    python benchmarks/compare.py --seeds 3 --only ours DDP               two methods, with deviations
-    python benchmarks/compare.py --out all.json --resume                 goes on with what is there
+    python benchmarks/compare.py                               one seed: quiet, slow 3 and killed
+    python benchmarks/compare.py --seeds 3 --only ours DDP     two methods, with standard deviations
+    python benchmarks/compare.py --out all.json --resume       continues an interrupted comparison
 """
 
 from __future__ import annotations
@@ -34,40 +34,40 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from harness import conclude, print_table
-from methods.catalogue import CONDITIONS, METHODS, Condition
-from methods.run import Outcome, perform
-from methods.tables import best_lr, table_of
-from methods.task import Task
+from support.methods.catalogue import CONDITIONS, METHODS, Condition
+from support.methods.run import Outcome, perform
+from support.methods.tables import best_lr, lr_table, table_of
+from support.methods.task import Task
+from support.report import conclude, make_parser, print_table
 
 VERSIONS = ("ray_gossip", "torch", "hivemind", "ray", "torchft")
-KEPT = ("peers", "steps", "step_s", "seconds", "interval", "marks", "data", "model", "lr", "shards", "batch_size")
+SETTINGS = ("peers", "steps", "step_s", "seconds", "interval", "marks", "data", "model", "lr", "shards", "batch_size")
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = make_parser(__doc__)
     parser.add_argument("--only", nargs="+", choices=list(METHODS), default=list(METHODS), metavar="METHOD")
     parser.add_argument("--conditions", nargs="+", choices=list(CONDITIONS), default=["quiet", "slow 3", "killed"])
     parser.add_argument("--seeds", type=int, default=1)
     parser.add_argument("--peers", type=int, default=4)
     parser.add_argument("--steps", type=int, default=600, help="local steps of a process")
-    parser.add_argument("--step_s", type=float, default=0.05, help="seconds of a local step besides its arithmetic")
-    parser.add_argument("--seconds", type=float, default=30.0, help="of training where one is slow or killed")
+    parser.add_argument("--step_s", type=float, default=0.05, help="seconds that a local step sleeps")
+    parser.add_argument("--seconds", type=float, default=30.0, help="training time with a slow or killed process")
     parser.add_argument("--interval", type=int, default=20, help="local steps between two rounds")
-    parser.add_argument("--marks", type=int, default=12, help="how often accuracy is measured on the way")
+    parser.add_argument("--marks", type=int, default=12, help="evaluations during the training")
     parser.add_argument("--data", default="", help="module:function instead of the digits")
     parser.add_argument("--model", default="cnn")
-    parser.add_argument("--lr", type=float, nargs="+", default=[0.05], help="each method takes the best for itself")
+    parser.add_argument("--lr", type=float, nargs="+", default=[0.05], help="each method gets the best of these")
     parser.add_argument("--batch_size", type=int, default=32)
     parser.add_argument("--shards", default="iid", choices=["iid", "dirichlet"])
-    parser.add_argument("--extras", type=Path, help="folder with what some methods need and the others do not")
+    parser.add_argument("--extras", type=Path, help="folder in which torchft is installed")
     parser.add_argument("--out", type=Path, default=Path("compare.json"))
-    parser.add_argument("--resume", action="store_true", help="leave out what OUT has already")
+    parser.add_argument("--resume", action="store_true", help="skip the runs that OUT already holds")
     options = parser.parse_args()
     options.out.parent.mkdir(parents=True, exist_ok=True)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # it removes its networks then
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # to remove the namespaces
     if options.out.exists() and not options.resume:
-        parser.error(f"{options.out} is there already: --resume goes on with it, --out names another")
+        parser.error(f"{options.out} exists: pass --resume to continue it, or another --out")
     return compare(options)
 
 
@@ -88,18 +88,20 @@ def compare(options: argparse.Namespace) -> int:
     for condition in options.conditions:
         table = table_of(condition, found["rows"])
         print_table(condition, table.header, table.rows)
-        for name, why in table.missing.items():
-            print(f"  {name}: {why}")
+        for name, note in table.notes.items():
+            print(f"  {name}: {note}")
+    if grid := lr_table(found["rows"]):
+        print_table("accuracy of the averaged model, first seed", grid.header, grid.rows)
     return conclude({"rows": len(found["rows"]), "out": str(options.out)}, [])
 
 
 def _load(options: argparse.Namespace) -> dict[str, Any]:
-    """What is there already, or the beginning of it."""
-    settings = {key: getattr(options, key) for key in KEPT}
+    """Returns the contents of the output file, or those of a new one."""
+    settings = {key: getattr(options, key) for key in SETTINGS}
     if options.out.exists():
         found: dict[str, Any] = json.loads(options.out.read_text())
         if found["settings"] != settings:
-            raise SystemExit(f"{options.out} has other settings, {found['settings']}: name another file")
+            raise SystemExit(f"{options.out} has other settings, {found['settings']}: pass another --out")
         return found
     return {
         "date": datetime.date.today().isoformat(),

@@ -1,248 +1,194 @@
-"""Does a swarm go on for ever? Many rounds in a row on real peers: none may fail, and no process may grow.
+"""Checks that a swarm runs for many rounds without a failed round and without leaking memory or files.
 
-Eight peers average a vector of 250,000 numbers, 1 MB, in blocking rounds of groups of four, after each local step of
-0.05 s. Every so often all their
-processes (training, sidecar, DHT, libp2p daemon) are looked at: resident memory (proportional, so that shared pages
-count once) and open files. Allocators give all free memory back at once here: else they keep more or less of the
-buffers of past rounds, 8 MB up and down. The first half is for caches to fill (a host remembers ended meetings for a
-minute); what grows afterwards, grows for ever.
+Eight peers average 1 MB in groups of four, in a blocking round after each local step of 0.05 s. The memory (PSS) and
+the open files of all their processes are sampled eight times. Caches fill during the first half of the run, because a
+group leader remembers finished rounds for a minute. Growth in the second half counts as a leak.
 
-With --kills, rounds are not counted, but sidecars, DHT processes and daemons are killed one after the other, each on
-another peer, in the middle of local steps. Wanted: each peer averages again within 10 s, no local step waits for that,
-and the training processes, which are all that goes on for ever, do not grow.
+`--kills` instead kills network processes, DHT processes and libp2p daemons, one every 6 s, while the peers train.
+Targets: each peer averages again within 10 s, no local step waits for that, and the training processes do not grow.
 
     python benchmarks/endurance.py                800 rounds: two minutes on two cores
-    python benchmarks/endurance.py --rounds 9999  as long as you like; with 200 the caches still fill
+    python benchmarks/endurance.py --rounds 9999  with 200 rounds or fewer, the caches are still filling
     python benchmarks/endurance.py --kills 200    about 20 minutes
 """
 
 from __future__ import annotations
 
-import argparse
-import contextlib
 import math
 import os
 import signal
 import statistics
 import sys
 import time
-from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
 import psutil
 import torch
-from harness import BenchmarkPeer, all_at_once, conclude, print_table, start_peers
+from support.peers import WAIT_S, Peer, Phase, ReusablePeer, Summary, call_all, start_peers, train_all
+from support.processes import pss_megabytes
+from support.report import conclude, make_parser, print_table
 
 from ray_gossip.config import Config, parse
 from ray_gossip.records import RoundReport
 from ray_gossip.testing import VectorState
 
-NUM_PEERS = 8
-SIZE = 250_000
-WAIT_S = 180.0
-NUM_LOOKS = 8
-MAX_GROWTH = 0.05  # of a process's memory, from half of the rounds on
-MAX_GROWTH_MB = 4.0  # allocators keep a few pages more or less
-MAX_MORE_FILES = 4
+NUM_PEERS, SIZE, STEP_S = 8, 250_000, 0.05
+NUM_SAMPLES = 8
+MAX_GROWTH, MAX_GROWTH_MB, MAX_MORE_FILES = 0.05, 4.0, 4  # the megabytes allow for the allocator's noise
+HELPERS = ("network", "DHT", "p2pd")
+PROCESSES = ("training", *HELPERS)
+KILL_EVERY_S, KILL_INTERVAL_STEPS = 6.0, 20
+MAX_RECOVERY_S, MAX_STEP_S = 10.0, 1.0
 
 
-KINDS = ("sidecar", "DHT", "p2pd")
-STEP_S, H = 0.05, 20
-TURN_S = 6.0  # from one kill to the next
-HEALED_S = 10.0
-LONGEST_STEP_S = 1.0
+class Usage(NamedTuple):
+    """The resources that one process holds."""
+
+    megabytes: float
+    open_files: int
 
 
-@dataclass(frozen=True)
-class Turn:
-    """What one peer did between two kills."""
-
-    reports: list[RoundReport]
-    longest_s: float  # local step
-    notices: list[str]
+Sample = list[dict[str, Usage]]  # for each peer, by process
 
 
-class VectorPeer(BenchmarkPeer):
+class VectorPeer(ReusablePeer):
     """A peer whose model is one vector."""
 
     def open(self, config: Config) -> None:
-        self.state = VectorState(torch.randn(SIZE, generator=torch.Generator().manual_seed(self.peer_index)))
-        self.rounds_begun = 0
-        self.open_engine(config, "endurance", self.state, SIZE)
+        state = VectorState(torch.randn(SIZE, generator=torch.Generator().manual_seed(self.peer_index)))
+        self.connect(config, "endurance", state, SIZE)
+        self.join()
 
-    def rounds(self, num_rounds: int) -> list[RoundReport]:
-        reports = []
-        for _ in range(num_rounds):
-            time.sleep(STEP_S)
-            self.rounds_begun += 1
-            reports += self.engine.after_step(self.rounds_begun)
-        return reports
+    def usage(self) -> dict[str, Usage]:
+        pids = {"training": os.getpid(), **self.helper_pids()}
+        processes = {name: psutil.Process(pid) for name, pid in pids.items()}
+        return {name: Usage(pss_megabytes(each), each.num_fds()) for name, each in processes.items()}
 
-    def look(self) -> dict[str, tuple[float, int]]:
-        """Process -> (megabytes, open files), of this peer."""
-        pids = {"training": os.getpid(), **self.network_pids()}
-        return {name: (_megabytes(pid), len(list(Path(f"/proc/{pid}/fd").iterdir()))) for name, pid in pids.items()}
-
-    def network_pids(self) -> dict[str, int]:
-        """Of the present sidecar, or of the next one where it was just killed, and what it has forked."""
-        self.network.wait_until_back(HEALED_S)
-        sidecar = psutil.Process(self.network.pid)
-        below = sorted(sidecar.children(recursive=True), key=lambda process: process.name() == "p2pd")
-        return dict(zip(KINDS, [process.pid for process in (sidecar, *below)], strict=True))
-
-    def turn(self, seconds: float) -> Turn:
-        """Local steps of a fixed time."""
-        reports: list[RoundReport] = []
-        longest_s, ends_at = 0.0, time.monotonic() + seconds
-        while (started := time.monotonic()) < ends_at:
-            time.sleep(STEP_S)
-            self.rounds_begun += 1
-            reports += self.engine.after_step(self.rounds_begun)
-            longest_s = max(longest_s, time.monotonic() - started)
-        notices, self.engine.notices[:] = [notice.text for notice in self.engine.notices], []
-        return Turn(reports, longest_s, notices)
+    def helper_pids(self) -> dict[str, int]:
+        """Returns the ids of the network process and its children. Waits if they are being replaced."""
+        self.network.wait_until_back(MAX_RECOVERY_S)
+        network = psutil.Process(self.network.pid)
+        children = sorted(network.children(recursive=True), key=lambda process: process.name() == "p2pd")
+        return dict(zip(HELPERS, [process.pid for process in (network, *children)], strict=True))
 
 
-_NAMES = ("training", *KINDS)
+def mean_megabytes(sample: Sample, name: str) -> float:
+    return statistics.fmean(peer[name].megabytes for peer in sample)
 
 
-def _megabytes(pid: int) -> float:
-    with contextlib.suppress(PermissionError):
-        for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():
-            if line.startswith("Pss:"):
-                return int(line.split()[1]) / 1e3
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 1e6
+def leaks(samples: Sequence[Sample], names: Sequence[str]) -> Iterator[str]:
+    """Describes each process that grew between the middle and the end of the run."""
+    for index, (early, late) in enumerate(zip(samples[(len(samples) - 1) // 2], samples[-1], strict=True)):
+        for name in names:
+            before, after, process = early[name], late[name], f"the {name} process of peer {index}"
+            if after.megabytes - before.megabytes > max(MAX_GROWTH_MB, MAX_GROWTH * before.megabytes):
+                yield f"{process} grew from {before.megabytes:.1f} to {after.megabytes:.1f} MB"
+            if after.open_files - before.open_files > MAX_MORE_FILES:
+                yield f"{process} grew from {before.open_files} to {after.open_files} open files"
+
+
+def run_rounds(num_rounds: int) -> int:
+    """Runs consecutive rounds. Returns the exit code."""
+    gossip = {"group_size": 4, "steps": 1, "overlap": False, "schedule": "random"}
+    phases: list[Phase] = []
+    samples: dict[int, Sample] = {}  # by the number of rounds so far
+    with start_peers(VectorPeer, NUM_PEERS) as peers:
+        call_all(peers, VectorPeer.open, parse({"swarm": {"num_peers": NUM_PEERS}, "gossip": gossip}))
+        started, done = time.monotonic(), 0
+        for until in sorted({math.ceil(num_rounds * (n + 1) / NUM_SAMPLES) for n in range(NUM_SAMPLES)}):
+            phases += call_all(peers, Peer.train, STEP_S, math.inf, until - done, wait_s=WAIT_S + until - done)
+            done = until
+            samples[done] = call_all(peers, VectorPeer.usage)
+        seconds = time.monotonic() - started
+    megabytes = {name: [mean_megabytes(sample, name) for sample in samples.values()] for name in PROCESSES}
+    open_files = [sum(each.open_files for peer in sample for each in peer.values()) for sample in samples.values()]
+    print_table(
+        f"{NUM_PEERS} peers, mean MB per process",
+        ["rounds", *PROCESSES, "open files in total"],
+        list(zip(samples, *megabytes.values(), open_files, strict=True)),
+    )
+    summary = Summary(phases)
+    print(f"\n{num_rounds} rounds in {seconds:.1f} s: {summary.outcomes} {summary.causes or ''}")
+    failures = list(leaks([*samples.values()], PROCESSES))
+    if summary.outcomes != {"averaged": num_rounds * NUM_PEERS}:
+        failures.append(f"expected {num_rounds * NUM_PEERS} averaged rounds over all peers, got {summary.outcomes}")
+    figures = {"rounds": num_rounds, "peers": NUM_PEERS, "outcomes": summary.outcomes, "round_s": seconds / num_rounds}
+    return conclude({**figures, "megabytes": megabytes, "open_files": open_files}, failures)
+
+
+def recovery_s(reports: Sequence[RoundReport], killed_at: float) -> float:
+    """Returns the seconds from a kill to the end of the first averaged round that started after it."""
+    for report in reports:
+        if report.outcome == "averaged" and report.wall_time - report.matchmaking_s - report.allreduce_s > killed_at:
+            return report.wall_time - killed_at
+    return math.inf
+
+
+def run_kills(num_kills: int) -> int:
+    """Kills one helper process after another. Returns the exit code."""
+    config = parse({"swarm": {"num_peers": NUM_PEERS}, "gossip": {"steps": KILL_INTERVAL_STEPS}})
+    kills: list[tuple[float, int, str]] = []  # wall time, peer index, process
+    phases: list[Phase] = []
+    samples: dict[int, Sample] = {}  # by the number of kills so far
+    seen_pids: set[int] = set()
+    with start_peers(VectorPeer, NUM_PEERS) as peers:
+        call_all(peers, VectorPeer.open, config)
+        train_all(peers, STEP_S, KILL_EVERY_S)
+        for number in range(num_kills):
+            victim, name = number % NUM_PEERS, HELPERS[number // NUM_PEERS % len(HELPERS)]
+            pids = peers[victim].call(VectorPeer.helper_pids)
+            seen_pids |= set(pids.values())
+            for peer in peers:
+                peer.send(Peer.train, STEP_S, KILL_EVERY_S)
+            time.sleep(1.0)
+            kills.append((time.time(), victim, name))
+            os.kill(pids[name], signal.SIGKILL)
+            phases += [peer.receive(WAIT_S) for peer in peers]
+            if (number + 1) * NUM_SAMPLES % num_kills < NUM_SAMPLES:
+                samples[number + 1] = call_all(peers, VectorPeer.usage)
+        phases += train_all(peers, STEP_S, MAX_RECOVERY_S)
+        call_all(peers, Peer.close)
+    summary = Summary(phases)
+    recoveries: dict[str, list[float]] = {}
+    for killed_at, victim, name in kills:
+        reports = [report for report in summary.reports if report.peer_index == victim]
+        recoveries.setdefault(name, []).append(recovery_s(reports, killed_at))
+    print_table(
+        "seconds from SIGKILL until the peer averages again",
+        ["process", "kills", "median", "max"],
+        [[name, len(seconds), statistics.median(seconds), max(seconds)] for name, seconds in recoveries.items()],
+    )
+    training = [
+        [done, mean_megabytes(sample, "training"), statistics.fmean(peer["training"].open_files for peer in sample)]
+        for done, sample in samples.items()
+    ]
+    print_table("training processes, mean", ["kills", "MB", "open files"], training)
+    longest_s = max(summary.step_s)
+    print(f"\nlongest local step {longest_s:.2f} s; {len(summary.notices)} notices, the last: {summary.notices[-1:]}")
+
+    failures = list(leaks([*samples.values()], ["training"]))
+    for name, seconds in recoveries.items():
+        if max(seconds) > MAX_RECOVERY_S:
+            failures.append(f"a peer took {max(seconds):.1f} s to recover from the loss of its {name} process")
+    if longest_s > MAX_STEP_S:
+        failures.append(f"a local step took {longest_s:.2f} s")
+    if len(summary.notices) != num_kills:
+        failures.append(f"{len(summary.notices)} notices for {num_kills} kills")
+    if leaked := [pid for pid in seen_pids if psutil.pid_exists(pid)]:
+        failures.append(f"{len(leaked)} processes are still running")
+    figures = {"kills": num_kills, "peers": NUM_PEERS, "recovery_s": recoveries, "longest_step_s": longest_s}
+    return conclude({**figures, "training": training}, failures)
 
 
 def main() -> int:
-    arguments = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    arguments.add_argument("--rounds", type=int, default=800)
-    arguments.add_argument("--kills", type=int)
-    options = arguments.parse_args()
-    os.environ["MALLOC_TRIM_THRESHOLD_"] = "0"  # read by each process that is started from here
-    return count_rounds(options.rounds) if options.kills is None else count_kills(options.kills)
-
-
-def count_rounds(num_rounds: int) -> int:
-    """Rounds in a row; the exit code."""
-    config = parse(
-        {
-            "swarm": {"num_peers": NUM_PEERS},
-            "gossip": {"group_size": 4, "steps": 1, "overlap": False, "schedule": "random"},
-        }
-    )
-    outcomes: Counter[str] = Counter()
-    causes: Counter[str] = Counter()
-    looks: list[tuple[int, list[dict[str, tuple[float, int]]]]] = []
-    with start_peers(VectorPeer, NUM_PEERS) as peers:
-        all_at_once(peers, VectorPeer.open, config, wait_s=WAIT_S)
-        started, done = time.monotonic(), 0
-        for look in range(1, NUM_LOOKS + 1):
-            until = num_rounds * look // NUM_LOOKS
-            for reports in all_at_once(peers, VectorPeer.rounds, until - done, wait_s=WAIT_S + until - done):
-                outcomes.update(report.outcome for report in reports)
-                causes.update(report.cause for report in reports if report.outcome != "averaged")
-            done = until
-            looks.append((done, all_at_once(peers, VectorPeer.look, wait_s=WAIT_S)))
-        seconds = time.monotonic() - started
-    rows: list[list[Any]] = []
-    for done, of_peers in looks:
-        megabytes = [sum(peer[name][0] for peer in of_peers) / NUM_PEERS for name in _NAMES]
-        rows.append([done, *megabytes, sum(peer[name][1] for peer in of_peers for name in _NAMES)])
-    print_table(
-        f"{NUM_PEERS} peers, megabytes a process (mean over the peers)", ["rounds", *_NAMES, "open files in all"], rows
-    )
-    print(f"\n{num_rounds} rounds in {seconds:.1f} s: {dict(outcomes)} {dict(causes) or ''}")
-    failures = [f"a round was {outcome}" for outcome in outcomes if outcome != "averaged"]
-    if outcomes["averaged"] != num_rounds * NUM_PEERS:
-        failures.append(f"{outcomes['averaged']} peer-rounds were averaged, not {num_rounds * NUM_PEERS}")
-    growth = _growth(looks, _NAMES)
-    failures += [f"peer {peer}'s process {name} grew: {what}" for peer, name, what in growth]
-    return conclude(
-        {
-            "rounds": num_rounds,
-            "peers": NUM_PEERS,
-            "outcomes": dict(outcomes),
-            "round_s": seconds / num_rounds,
-            "megabytes": {name: [row[1 + i] for row in rows] for i, name in enumerate(_NAMES)},
-            "open_files": [row[-1] for row in rows],
-        },
-        failures,
-    )
-
-
-def count_kills(num_kills: int) -> int:
-    """One process after the other; the exit code."""
-    config = parse({"swarm": {"num_peers": NUM_PEERS}, "gossip": {"steps": H}})
-    kills: list[tuple[float, int, str]] = []  # wall time, peer, kind
-    turns: list[list[Turn]] = []
-    looks: list[tuple[int, list[dict[str, tuple[float, int]]]]] = []
-    seen: set[int] = set()
-    with start_peers(VectorPeer, NUM_PEERS) as peers:
-        all_at_once(peers, VectorPeer.open, config, wait_s=WAIT_S)
-        all_at_once(peers, VectorPeer.turn, TURN_S, wait_s=WAIT_S)
-        for number in range(num_kills):
-            victim, kind = number % NUM_PEERS, KINDS[number // NUM_PEERS % len(KINDS)]
-            pids = peers[victim].call(VectorPeer.network_pids)
-            seen |= set(pids.values())
-            for peer in peers:
-                peer.send(VectorPeer.turn, TURN_S)
-            time.sleep(1.0)
-            kills.append((time.time(), victim, kind))
-            os.kill(pids[kind], signal.SIGKILL)
-            turns.append([peer.receive(WAIT_S) for peer in peers])
-            if (number + 1) * NUM_LOOKS % num_kills < NUM_LOOKS:
-                looks.append((number + 1, all_at_once(peers, VectorPeer.look, wait_s=WAIT_S)))
-        turns.append(all_at_once(peers, VectorPeer.turn, HEALED_S, wait_s=WAIT_S))
-        all_at_once(peers, VectorPeer.close_engine, wait_s=WAIT_S)
-    reports = [[report for turn in turns for report in turn[peer].reports] for peer in range(NUM_PEERS)]
-    healed: dict[str, list[float]] = {kind: [] for kind in KINDS}
-    for killed_at, victim, kind in kills:
-        averaged = [each for each in reports[victim] if each.outcome == "averaged" and _began(each) > killed_at]
-        healed[kind].append(averaged[0].wall_time - killed_at if averaged else math.inf)
-    rows = [[kind, len(took), statistics.median(took), max(took)] for kind, took in healed.items() if took]
-    print_table("killed with SIGKILL", ["process", "kills", "s until it averages again", "at most"], rows)
-    memory = [
-        [done, *(sum(peer["training"][what] for peer in of_peers) / NUM_PEERS for what in (0, 1))]
-        for done, of_peers in looks
-    ]
-    print_table("training processes, mean", ["kills", "megabytes", "open files"], memory)
-    told = [notice for turn in turns for each in turn for notice in each.notices]
-    longest_s = max(each.longest_s for turn in turns for each in turn)
-    left = [pid for pid in seen if psutil.pid_exists(pid)]
-    print(f"\nlongest local step {longest_s:.2f} s; {len(told)} notices, as: {told[-1] if told else None}")
-    failures = [f"after a {kind} was killed, a peer took {max(took):.1f} s" for kind, took in healed.items()
-                if took and max(took) > HEALED_S]  # fmt: skip
-    failures += [f"a local step took {longest_s:.2f} s"] if longest_s > LONGEST_STEP_S else []
-    failures += [f"{len(told)} kills were told, of {num_kills}"] if len(told) != num_kills else []
-    failures += [f"{len(left)} processes are left"] if left else []
-    failures += [f"peer {peer} grew: {what}" for peer, _, what in _growth(looks, ["training"])]
-    return conclude(
-        {"kills": num_kills, "peers": NUM_PEERS, "healed_s": healed, "longest_step_s": longest_s, "training": memory},
-        failures,
-    )
-
-
-def _began(report: RoundReport) -> float:
-    return report.wall_time - report.matchmaking_s - report.allreduce_s
-
-
-def _growth(
-    looks: list[tuple[int, list[dict[str, tuple[float, int]]]]], names: Sequence[str]
-) -> Iterator[tuple[int, str, str]]:
-    """Peer, process and what grew, from half of the rounds to the end."""
-    _, early = looks[(len(looks) - 1) // 2]
-    _, late = looks[-1]
-    for peer in range(NUM_PEERS):
-        for name in names:
-            (before_mb, before_files), (after_mb, after_files) = early[peer][name], late[peer][name]
-            if after_mb - before_mb > max(MAX_GROWTH_MB, MAX_GROWTH * before_mb):
-                yield peer, name, f"{before_mb:.1f} to {after_mb:.1f} MB"
-            if after_files - before_files > MAX_MORE_FILES:
-                yield peer, name, f"{before_files} to {after_files} open files"
+    parser = make_parser(__doc__)
+    parser.add_argument("--rounds", type=int, default=800)
+    parser.add_argument("--kills", type=int, help="kill so many processes instead")
+    options = parser.parse_args()
+    # The peers inherit this. Without it, buffers that the allocator keeps make their memory vary by 8 MB.
+    os.environ["MALLOC_TRIM_THRESHOLD_"] = "0"
+    return run_rounds(options.rounds) if options.kills is None else run_kills(options.kills)
 
 
 if __name__ == "__main__":

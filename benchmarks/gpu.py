@@ -1,20 +1,18 @@
-"""What does a GPU spend beside its arithmetic? One program, without Ray, on one GPU.
+"""Measures the overhead of the trainer and of averaging on one GPU, without Ray.
 
-    trainer    images a second of `training.Trainer`, against a loop in plain PyTorch on one batch that lies ready
-    state      the averaged part of the model, copied out of the GPU and a difference back in
-    batches    images a second, made on the device
-    peers      processes that share the GPU, each with a model of its own, with rounds and without
+    trainer    images per second of `training.Trainer`, compared with a plain PyTorch loop on one fixed batch
+    state      the time to copy the averaged state from the GPU, and to add a difference to it
+    batches    images per second of batches that are augmented on the device
+    peers      the speed of peers that share the GPU, with and without rounds
+
+Targets: without augmentation, the trainer reaches 0.95 of the plain loop's speed, and peers keep 0.97 of their speed.
 
     python benchmarks/gpu.py             ResNet-18 on CIFAR-shaped batches of 512 in bf16: about 6 minutes
-    python benchmarks/gpu.py --tiny      without a GPU, to see that it works: sizes for a CPU, no bounds
-
-Holds on a GPU when the trainer makes 0.95 of the plain loop's images a second with nothing to augment, and peers that
-share it do 0.97 of the local steps that they do without communication.
+    python benchmarks/gpu.py --tiny      checks the program on a CPU, without targets
 """
 
 from __future__ import annotations
 
-import argparse
 import resource
 import statistics
 import sys
@@ -24,28 +22,30 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from harness import BenchmarkPeer, all_at_once, conclude, print_table, start_peers
+from support.peers import ReusablePeer, averaged_share, call_all, start_peers
+from support.report import conclude, make_parser, print_table
+from support.training import build_model
 
-from ray_gossip import data, models
+from ray_gossip import data
 from ray_gossip.config import Config, parse
 from ray_gossip.records import RoundReport
 from ray_gossip.training.trainer import Trainer
 
 SCALE = data.Scale(mean=(0.4914, 0.4822, 0.4465), std=(0.2470, 0.2435, 0.2616))
-WARM_UP, TURNS, WAIT_S = 10, 3, 300.0
-TRAINER, PEERS = 0.95, 0.97
+WARM_UP, TURNS = 10, 3
+MIN_TRAINER_SPEED, MIN_PEER_SPEED = 0.95, 0.97
 
 
 @dataclass(frozen=True)
 class Size:
-    """Of everything that is measured."""
+    """The size of the workload."""
 
     model: str
     num_images: int
     batch_size: int
     precision: str
-    steps: int  # of a turn
-    seconds: float  # that peers train, with rounds and without
+    steps: int  # of one timing
+    seconds: float  # for which peers train, both with and without rounds
     round_s: float  # from one round to the next
     peers: tuple[int, ...]
     compiles: bool
@@ -56,14 +56,14 @@ TINY = Size("resnet20", 64, 4, "fp32", 3, 8.0, 0.5, (1, 2), compiles=False)
 
 
 @dataclass(frozen=True)
-class Shared:
-    """How one peer got on with a GPU that it shares."""
+class Measured:
+    """The measurements of one peer on a shared GPU."""
 
     steps_per_s: float
     reports: tuple[RoundReport, ...]
-    in_rounds: float  # share of the time in which its training thread was busy with rounds, or waited for the device
-    device_mb: float  # the most at once, of this process's tensors; of a CPU: 0
-    host_mb: float  # the most at once, of this process
+    in_rounds: float  # share of the time in `Engine.after_step`, which includes waiting for the device
+    device_mb: float  # peak of this process's tensors; 0 without a GPU
+    host_mb: float  # peak of this process
 
 
 def config_of(
@@ -73,7 +73,7 @@ def config_of(
         {
             "swarm": {"num_peers": peers},
             "gossip": gossip or {"group_size": 1},
-            "data": {"name": "cifar10", "root": "made here", "augment": augment, "batch_size": size.batch_size},
+            "data": {"name": "cifar10", "root": "synthetic", "augment": augment, "batch_size": size.batch_size},
             "model": {"name": size.model},
             "train": {
                 "local_steps": 10**9,
@@ -100,13 +100,13 @@ def dataset_of(size: Size) -> data.Dataset:
 
 
 def trainer_of(config: Config, dataset: data.Dataset, device: torch.device) -> Trainer:
-    model = models.build(config.model, in_shape=dataset.in_shape, num_classes=10, seed=0)
+    model = build_model(config, dataset)
     return Trainer(config, model=model, dataset=dataset, shard=torch.arange(dataset.num_train), device=device)
 
 
 def plain_loop(config: Config, dataset: data.Dataset, device: torch.device) -> Callable[[], None]:
-    """A local step as PyTorch's own tutorials write it, on a batch that is there already."""
-    model: Any = models.build(config.model, in_shape=dataset.in_shape, num_classes=10, seed=0).to(device)
+    """Returns a training step in plain PyTorch, on one batch that is already on the device."""
+    model: Any = build_model(config, dataset).to(device)
     if device.type == "cuda":
         model = model.to(memory_format=torch.channels_last)
     network = torch.compile(model) if config.train.compile else model
@@ -143,7 +143,7 @@ def seconds_per_call(call: Callable[[], object], calls: int, device: torch.devic
 
 
 def trainers(size: Size, device: torch.device) -> dict[str, dict[str, float]]:
-    """Images a second, in turns; what is compiled is compared with what is compiled."""
+    """Returns the images per second of the trainer and of the plain loop, eager and compiled."""
     dataset, found = dataset_of(size), {}
     for compiled in (False, True) if size.compiles else (False,):
         config = config_of(size, compiled=compiled)
@@ -151,7 +151,7 @@ def trainers(size: Size, device: torch.device) -> dict[str, dict[str, float]]:
         steps = {
             "plain loop": plain_loop(config, dataset, device),
             "trainer": trainer_of(config, dataset, device).step,
-            "trainer, augments": trainer_of(augmented, dataset, device).step,
+            "trainer, augmented": trainer_of(augmented, dataset, device).step,
         }
         took: dict[str, list[float]] = {name: [] for name in steps}
         for step in steps.values():
@@ -160,16 +160,18 @@ def trainers(size: Size, device: torch.device) -> dict[str, dict[str, float]]:
             for name, step in steps.items():
                 took[name].append(seconds_per_call(step, size.steps, device))
         rates = {name: size.batch_size / statistics.median(seconds) for name, seconds in took.items()}
-        found["compiled" if compiled else "as it is"] = rates
+        found["compiled" if compiled else "eager"] = rates
     rows = [
         [kind, name, rate, rate / rates["plain loop"]] for kind, rates in found.items() for name, rate in rates.items()
     ]
-    print_table(f"{size.model}, batches of {size.batch_size}, {size.precision}", ["", "", "images/s", "of plain"], rows)
+    print_table(
+        f"{size.model}, batches of {size.batch_size}, {size.precision}", ["", "", "images/s", "relative speed"], rows
+    )
     return found
 
 
 def copies(size: Size, device: torch.device) -> dict[str, float]:
-    """Seconds of a copy of the state, and images a second that are made."""
+    """Times the copies of the state between device and host, and the creation of batches."""
     trainer = trainer_of(config_of(size, augment="standard"), dataset_of(size), device)
     out = torch.empty(trainer.averaged.size, pin_memory=device.type == "cuda")
     difference = torch.zeros(trainer.averaged.size)
@@ -184,7 +186,7 @@ def copies(size: Size, device: torch.device) -> dict[str, float]:
     megabytes = 4 * trainer.averaged.size / 1e6
     print_table(
         f"the state, {megabytes:.1f} MB, and batches with crop, flip and normalisation",
-        ["s to copy out", "s to add a difference", "images made a second"],
+        ["s to copy out", "s to add a difference", "images/s"],
         [[seconds["out"], seconds["in"], size.batch_size / seconds["batch"]]],
     )
     return {
@@ -195,19 +197,19 @@ def copies(size: Size, device: torch.device) -> dict[str, float]:
     }
 
 
-class GpuPeer(BenchmarkPeer):
-    """A peer with a model on the device, which others share."""
+class GpuPeer(ReusablePeer):
+    """A peer that trains on a device that it shares with other peers."""
 
     def open(self, config: Config, run_id: str, size: Size, device: str) -> None:
-        torch.set_num_threads(1)
         self._device = torch.device(device)
         self._trainer = trainer_of(config, dataset_of(size), self._device)
         for _ in range(WARM_UP):
             self._trainer.step()
         wait_for(self._device)
-        self.open_engine(config, run_id, self._trainer, self._trainer.averaged.size)
+        self.connect(config, run_id, self._trainer, self._trainer.averaged.size)
+        self.join()
 
-    def train(self, seconds: float) -> Shared:
+    def measure(self, seconds: float) -> Measured:
         if self._device.type == "cuda":
             torch.cuda.reset_peak_memory_stats()
         first, in_rounds, reports = self._trainer.local_step, 0.0, list[RoundReport]()
@@ -219,7 +221,7 @@ class GpuPeer(BenchmarkPeer):
             in_rounds += time.monotonic() - started
         wait_for(self._device)
         took = time.monotonic() - begun
-        return Shared(
+        return Measured(
             steps_per_s=(self._trainer.local_step - first) / took,
             reports=tuple(reports),
             in_rounds=in_rounds / took,
@@ -228,64 +230,64 @@ class GpuPeer(BenchmarkPeer):
         )
 
     def close(self) -> None:
-        self.close_engine()
+        super().close()
         del self._trainer
         if self._device.type == "cuda":
             torch.cuda.empty_cache()
 
 
 def sharing(size: Size, device: torch.device) -> dict[int, dict[str, float]]:
-    """By the number of peers."""
+    """Returns the speed of peers that share the device, with and without rounds, by number of peers."""
     found: dict[int, dict[str, float]] = {}
     rows = []
     for count in size.peers:
         alone = _share(size, device, count, {"group_size": 1})
-        figures = {"alone": _mean(each.steps_per_s for each in alone), "of_alone": 1.0, "averaged": 1.0}
+        figures = {
+            "alone": statistics.fmean(each.steps_per_s for each in alone),
+            "relative_speed": 1.0,
+            "averaged": 1.0,
+        }
         rows.append([count, "no communication", figures["alone"], "-", "-", "-", *_memory(alone)])
         if count > 1:
             together = _share(size, device, count, {"group_size": 2, "steps": None, "seconds": size.round_s})
             reports = [report for each in together for report in each.reports]
-            figures["together"] = _mean(each.steps_per_s for each in together)
-            figures["of_alone"] = figures["together"] / figures["alone"]
-            figures["in_rounds"] = _mean(each.in_rounds for each in together)
+            figures["together"] = statistics.fmean(each.steps_per_s for each in together)
+            figures["relative_speed"] = figures["together"] / figures["alone"]
+            figures["in_rounds"] = statistics.fmean(each.in_rounds for each in together)
             figures["rounds"] = float(len(reports))
-            figures["averaged"] = sum(report.outcome == "averaged" for report in reports) / max(1, len(reports))
+            figures["averaged"] = averaged_share(reports)
             blocked_s = statistics.median(report.blocked_s for report in reports) if reports else 0.0
             what = f"pairs, every {size.round_s:g} s"
-            cells = [figures["of_alone"], figures["in_rounds"], blocked_s]
+            cells = [figures["relative_speed"], figures["in_rounds"], blocked_s]
             rows.append([count, what, figures["together"], *cells, *_memory(together)])
         found[count] = figures
-    header = ["peers", "", "steps/s of each", "of none", "in rounds", "blocked s", "MB on the device", "MB of host"]
+    header = ["peers", "", "steps/s", "relative speed", "in rounds", "blocked s", "device MB", "host MB"]
     print_table(f"peers on one device, {size.seconds:g} s each", header, rows)
     return found
 
 
-def _share(size: Size, device: torch.device, count: int, gossip: dict[str, Any]) -> list[Shared]:
+def _share(size: Size, device: torch.device, count: int, gossip: dict[str, Any]) -> list[Measured]:
     config = config_of(size, augment="standard", gossip=gossip, peers=count)
     with start_peers(GpuPeer, count) as peers:
-        all_at_once(peers, GpuPeer.open, config, f"gpu{count}", size, str(device), wait_s=WAIT_S)
-        found: list[Shared] = all_at_once(peers, GpuPeer.train, size.seconds, wait_s=WAIT_S)
-        all_at_once(peers, GpuPeer.close, wait_s=WAIT_S)
+        call_all(peers, GpuPeer.open, config, f"gpu{count}", size, str(device))
+        found: list[Measured] = call_all(peers, GpuPeer.measure, size.seconds)
+        call_all(peers, GpuPeer.close)
     return found
 
 
-def _memory(peers: Sequence[Shared]) -> list[float]:
-    return [_mean(each.device_mb for each in peers), _mean(each.host_mb for each in peers)]
-
-
-def _mean(values: Any) -> float:
-    return statistics.fmean(values)
+def _memory(peers: Sequence[Measured]) -> list[float]:
+    return [statistics.fmean(each.device_mb for each in peers), statistics.fmean(each.host_mb for each in peers)]
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--tiny", action="store_true", help="sizes for a CPU, and no bounds")
+    parser = make_parser(__doc__)
+    parser.add_argument("--tiny", action="store_true", help="use sizes for a CPU, without targets")
     options = parser.parse_args()
     has_gpu = torch.cuda.is_available()
     if not has_gpu and not options.tiny:
-        parser.error("there is no GPU here: --tiny shows on a CPU that the program works")
+        parser.error("no GPU found: use --tiny to check the program on a CPU")
     size, device = TINY if options.tiny else FULL, torch.device("cuda" if has_gpu else "cpu")
-    shared = sharing(size, device)  # first: its processes are forked from one that has not touched the GPU
+    shared = sharing(size, device)  # first, so that the peers are forked before CUDA is initialized
     torch.backends.cudnn.benchmark = True
     rates = trainers(size, device)
     figures = {
@@ -304,13 +306,13 @@ def main() -> int:
 def _failures(rates: dict[str, dict[str, float]], shared: dict[int, dict[str, float]]) -> list[str]:
     found = []
     for kind, own in rates.items():
-        if own["trainer"] < TRAINER * own["plain loop"]:
+        if own["trainer"] < MIN_TRAINER_SPEED * own["plain loop"]:
             found.append(
-                f"{kind}: the trainer makes {own['trainer'] / own['plain loop']:.3f} of the plain loop's images"
+                f"{kind}: the trainer reaches {own['trainer'] / own['plain loop']:.3f} of the plain loop's speed"
             )
     for count, figures in shared.items():
-        if figures["of_alone"] < PEERS:
-            found.append(f"{count} peers keep {figures['of_alone']:.3f} of their local steps")
+        if figures["relative_speed"] < MIN_PEER_SPEED:
+            found.append(f"{count} peers kept {figures['relative_speed']:.3f} of their speed")
     return found
 
 

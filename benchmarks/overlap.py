@@ -1,148 +1,147 @@
-"""Do local steps go on at full speed while a round runs?
+"""Measures how much averaging slows down the local steps.
 
-Peers whose local step takes a fixed 50 ms without CPU, as a GPU's would, average a model of a million parameters every
-20 steps, in pairs. All on this machine and in one run: no communication at all, the engine `gossip` with and without
-overlap, hivemind.Optimizer(use_local_updates=True) as shipped. `of none` is local steps per second over those without
-communication; `p99` and `longest` are of a local step, with everything that averaging adds to it.
+Peers on this machine average a million parameters in pairs, every 20 local steps. A local step sleeps for 50 ms, as if
+it waited for a GPU. The variants are no communication, `engine=gossip` with and without overlap, and `engine=hivemind`.
+Relative speed is local steps per second divided by those without communication. Step times include all that averaging
+adds to a step.
 
-Four peers must keep 0.97 of their steps with `gossip`, and 99 % of the steps must take 0.10 s at most. Eight peers are
-shown without a bound: on two cores it is the CPU that they lack.
+Targets: four peers keep 0.97 of their speed, and 99 % of their steps take at most 0.10 s. Eight peers have no target,
+because two cores are too few for them.
 
-    python benchmarks/overlap.py                about 4 minutes on two cores
+`--millions` measures larger models instead, with a round every 10 s and without the optimizer's update, which a GPU
+would do. Each size must keep 0.97 of its speed.
+
+    python benchmarks/overlap.py                             about 4 minutes on two cores
     python benchmarks/overlap.py --seconds 10 --only-four    about a minute
-    python benchmarks/overlap.py --millions 1 25 100         larger models instead, in pairs, a round every 10 s
-
-Of the larger models the optimizer's update is left out, which a GPU would do. All must keep 0.97.
+    python benchmarks/overlap.py --millions 1 25 100
 """
 
 from __future__ import annotations
 
-import argparse
 import statistics
 import sys
 from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
-from harness import FlatModel, Pace, SteppingPeer, conclude, count_outcomes, measure, print_table, start_peers
+from support.peers import FlatPeer, Summary, measure, start_peers
+from support.report import conclude, make_parser, print_table
 
 from ray_gossip.config import Config, parse
-from ray_gossip.testing import RemotePeer
 
-STEP_S = 0.05
-SIZE = 1_000_000
-STEPS = 20  # H
-LARGE_STEPS = 200
+STEP_S, SIZE = 0.05, 1_000_000
+INTERVAL_STEPS, LARGE_INTERVAL_STEPS = 20, 200
+BASELINE = "no communication"
 VARIANTS: dict[str, dict[str, Any]] = {
-    "no communication": {"gossip": {"group_size": 1}},
+    BASELINE: {"gossip": {"group_size": 1}},
     "gossip": {},
     "gossip, overlap=false": {"gossip": {"overlap": False}},
-    "hivemind as shipped": {"engine": "hivemind"},
+    "engine=hivemind": {"engine": "hivemind"},
 }
-MIN_SHARE = 0.97
-MAX_P99_S = 0.10
+COLUMNS = {
+    "steps_per_s": "steps/s",
+    "relative_speed": "relative speed",
+    "p50_s": "step p50 s",
+    "p99_s": "p99 s",
+    "longest_s": "max s",
+    "round_s": "round s",
+    "blocked_s": "blocked s",
+    "rounds": "rounds",
+}
+MIN_SPEED, MAX_P99_S = 0.97, 0.10
+
+
+class IdlePeer(FlatPeer):
+    """A peer whose local step does not update the model."""
+
+    def compute(self) -> None:
+        self.model.samples += 1
 
 
 def config_of(variant: str, num_peers: int) -> Config:
     options = VARIANTS[variant]
-    gossip = {"group_size": 2, "steps": STEPS, **options.get("gossip", {})}
+    gossip = {"group_size": 2, "steps": INTERVAL_STEPS, **options.get("gossip", {})}
     return parse({**options, "swarm": {"num_peers": num_peers}, "gossip": gossip})
 
 
-def compare(peers: Sequence[RemotePeer], seconds: float) -> dict[str, dict[str, Any]]:
-    """All variants, one after the other; prints their table."""
-    figures: dict[str, dict[str, Any]] = {}
-    rows: list[list[Any]] = []
-    for variant in VARIANTS:
-        config = config_of(variant, len(peers))
-        paces = measure(peers, config, fixed_s=[STEP_S] * len(peers), size=SIZE, seconds=seconds)
-        figure = summarize(paces)
-        figure["of_none"] = figure["steps_per_s"] / figures.get("no communication", figure)["steps_per_s"]
-        if config.engine == "gossip":
-            figure["off_beat"] = sum(r.local_step % STEPS != 0 for pace in paces for r in pace.reports)
-        figures[variant] = figure
-        rows.append([variant, *(figure[key] for key in ("steps_per_s", "of_none", "p50_s", "p99_s", "longest_s"))])
-        rows[-1] += [figure["round_s"], figure["blocked_s"], " ".join(f"{n} {o}" for o, n in figure["rounds"].items())]
-    header = ["", "steps/s", "of none", "p50", "p99", "longest", "round s", "blocked s", "rounds"]
-    print_table(f"{len(peers)} peers, {seconds:g} s each", header, rows)
-    return figures
-
-
-def summarize(paces: Sequence[Pace]) -> dict[str, Any]:
-    """Steps per second are a peer's mean; seconds of a round are medians, without and with standing still."""
-    step_s = np.concatenate([pace.step_s for pace in paces])
-    reports = [report for pace in paces for report in pace.reports]
+def figures_of(summary: Summary, baseline: Summary) -> dict[str, Any]:
+    """Returns the figures of `COLUMNS`. The times of rounds are medians."""
     return {
-        "steps_per_s": statistics.mean(pace.steps_per_s for pace in paces),
-        "p50_s": float(np.quantile(step_s, 0.5)),
-        "p99_s": float(np.quantile(step_s, 0.99)),
-        "longest_s": float(step_s.max()),
-        "round_s": statistics.median(r.matchmaking_s + r.allreduce_s for r in reports) if reports else 0.0,
-        "blocked_s": statistics.median(r.blocked_s for r in reports) if reports else 0.0,
-        "rounds": count_outcomes(paces),
+        "steps_per_s": summary.steps_per_s,
+        "relative_speed": summary.steps_per_s / baseline.steps_per_s,
+        "p50_s": float(np.quantile(summary.step_s, 0.5)),
+        "p99_s": float(np.quantile(summary.step_s, 0.99)),
+        "longest_s": max(summary.step_s),
+        "round_s": summary.round_s,
+        "blocked_s": statistics.median([report.blocked_s for report in summary.reports] or [0.0]),
+        "rounds": summary.outcomes,
     }
 
 
-class Untouched(FlatModel):
-    """Whose local step changes nothing."""
-
-    def step(self) -> None:
-        self.samples += 1
+def print_figures(title: str, first_column: str, figures: dict[Any, dict[str, Any]]) -> None:
+    rows = [[name, *(each[key] for key in COLUMNS)] for name, each in figures.items()]
+    print_table(title, [first_column, *COLUMNS.values()], rows)
 
 
-class LargePeer(SteppingPeer):
-    model_of = Untouched
+def compare_variants(num_peers: int, seconds: float) -> dict[str, dict[str, Any]]:
+    """Runs the variants one after the other on the same peers. Returns the figures by variant."""
+    with start_peers(FlatPeer, num_peers) as peers:
+        summaries = {
+            variant: measure(peers, config_of(variant, num_peers), step_s=STEP_S, size=SIZE, seconds=seconds)
+            for variant in VARIANTS
+        }
+    figures = {variant: figures_of(summary, summaries[BASELINE]) for variant, summary in summaries.items()}
+    figures["gossip"]["off_schedule"] = sum(
+        each.local_step % INTERVAL_STEPS != 0 for each in summaries["gossip"].reports
+    )
+    print_figures(f"{num_peers} peers, {seconds:g} s each", "", figures)
+    return figures
 
 
-def large(millions: Sequence[int], seconds: float) -> int:
-    """By the number of parameters."""
+def compare_sizes(millions: Sequence[int], seconds: float) -> int:
+    """Measures four peers with models of each size. Returns the exit code."""
     figures: dict[int, dict[str, Any]] = {}
-    rows = []
-    for size in millions:
-        paces = {}
-        with start_peers(LargePeer, 4) as peers:
-            for variant, gossip in (("none", {"group_size": 1}), ("gossip", {"group_size": 2, "steps": LARGE_STEPS})):
-                config = parse({"swarm": {"num_peers": 4}, "gossip": gossip})
-                paces[variant] = measure(peers, config, fixed_s=[STEP_S] * 4, size=size * 1_000_000, seconds=seconds)
-        none, figure = (summarize(each) for each in paces.values())
-        figure["of_none"] = figure["steps_per_s"] / none["steps_per_s"]
-        figures[size] = figure
-        rows.append(
-            [size, *(figure[key] for key in ("of_none", "p99_s", "longest_s", "round_s", "blocked_s", "rounds"))]
-        )
-    header = ["million parameters", "steps, of none", "p99", "longest", "round s", "blocked s", "rounds"]
-    print_table(f"4 peers in pairs, a round every {LARGE_STEPS * STEP_S:g} s, {seconds:g} s each", header, rows)
-    failures = [
-        f"{size} million parameters keep {figure['of_none']:.3f} of the local steps"
-        for size, figure in figures.items()
-        if figure["of_none"] < MIN_SHARE
+    configs = [
+        parse({"swarm": {"num_peers": 4}, "gossip": gossip})
+        for gossip in ({"group_size": 1}, {"group_size": 2, "steps": LARGE_INTERVAL_STEPS})
     ]
-    return conclude({"benchmark": "overlap", "millions": figures}, failures)
+    for size in millions:
+        with start_peers(IdlePeer, 4) as peers:
+            baseline, summary = (
+                measure(peers, config, step_s=STEP_S, size=size * 1_000_000, seconds=seconds) for config in configs
+            )
+        figures[size] = figures_of(summary, baseline)
+    title = f"4 peers in pairs, a round every {LARGE_INTERVAL_STEPS * STEP_S:g} s, {seconds:g} s each"
+    print_figures(title, "million parameters", figures)
+    failures = [
+        f"with {size} million parameters, peers kept {each['relative_speed']:.3f} of their speed"
+        for size, each in figures.items()
+        if each["relative_speed"] < MIN_SPEED
+    ]
+    return conclude({"millions": figures}, failures)
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=20.0, help="of training for each variant (default 20)")
-    parser.add_argument("--only-four", action="store_true", help="leave out the swarm of eight")
-    parser.add_argument("--millions", type=int, nargs="+", help="of parameters: larger models instead")
+    parser = make_parser(__doc__)
+    parser.add_argument("--seconds", type=float, default=20.0, help="training time of each variant")
+    parser.add_argument("--only-four", action="store_true", help="skip the swarm of eight peers")
+    parser.add_argument("--millions", type=int, nargs="+", help="measure models of so many million parameters instead")
     options = parser.parse_args()
     if options.millions:
-        return large(options.millions, max(options.seconds, 3 * LARGE_STEPS * STEP_S))
-    figures = {}
-    for num_peers in (4,) if options.only_four else (4, 8):
-        with start_peers(SteppingPeer, num_peers) as peers:
-            figures[f"{num_peers} peers"] = compare(peers, options.seconds)
+        return compare_sizes(options.millions, max(options.seconds, 3 * LARGE_INTERVAL_STEPS * STEP_S))
+    sizes = (4,) if options.only_four else (4, 8)
+    figures = {f"{num_peers} peers": compare_variants(num_peers, options.seconds) for num_peers in sizes}
     gossip = figures["4 peers"]["gossip"]
     failures = []
-    if gossip["of_none"] < MIN_SHARE:
-        failures.append(f"gossip keeps {gossip['of_none']:.3f} of the local steps, at least {MIN_SHARE} wanted")
+    if gossip["relative_speed"] < MIN_SPEED:
+        failures.append(f"peers kept {gossip['relative_speed']:.3f} of their speed, less than {MIN_SPEED}")
     if gossip["p99_s"] > MAX_P99_S:
-        failures.append(f"gossip: p99 of a step is {gossip['p99_s']:.3f} s, at most {MAX_P99_S} s wanted")
+        failures.append(f"the p99 of a step is {gossip['p99_s']:.3f} s, more than {MAX_P99_S} s")
     if set(gossip["rounds"]) != {"averaged"}:
-        failures.append(f"gossip: not all rounds averaged: {gossip['rounds']}")
-    if gossip["off_beat"]:
-        failures.append(f"gossip: {gossip['off_beat']} rounds did not begin after a multiple of {STEPS} local steps")
-    return conclude({"benchmark": "overlap", **figures}, failures)
+        failures.append(f"not all rounds averaged: {gossip['rounds']}")
+    if gossip["off_schedule"]:
+        failures.append(f"{gossip['off_schedule']} rounds did not start at a multiple of {INTERVAL_STEPS} local steps")
+    return conclude(figures, failures)
 
 
 if __name__ == "__main__":

@@ -1,93 +1,116 @@
-"""The page `docs/benchmarks/README.md` from what `compare.py` has written there: text and tables; `--pictures` draws
-them, too. `tests/unit/test_benchmark_page.py` fails when the page says anything else than the files.
+"""Writes `docs/benchmarks/README.md` from the JSON files that `compare.py` has written to that folder.
+
+`tests/unit/test_benchmark_page.py` fails if the page is out of date.
 
     python benchmarks/compare.py --out docs/benchmarks/digits.json && python benchmarks/page.py --pictures
 """
 
 from __future__ import annotations
 
-import argparse
 import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import plots
-from methods.tables import table_of
+from support.methods import plots
+from support.methods.tables import Row, Table, lr_table, table_of
+from support.report import make_parser
 
 FOLDER = Path(__file__).parent.parent / "docs" / "benchmarks"
-HEAD = """# What a user would pick instead
+HEAD = """# Comparison with other libraries
 
-One task for all: the same network, data, batches, learning rates and local steps, in several processes; each method
-through its own public interface, as its documentation has it (`benchmarks/methods/`). Wins and losses alike: this page
-is written by `python benchmarks/page.py` from the files beside it, and those by `python benchmarks/compare.py`.
+All methods train the same network on the same batches in four processes, each through its public interface
+(`benchmarks/support/methods/`). `python benchmarks/compare.py` measures, with the settings that each section lists, and
+`python benchmarks/page.py` writes this page. Figures with ± are the mean and standard deviation over seeds; the others
+are of one seed. [Evidence](../evidence.md) has the other measurements.
 
-*accuracy*: of the processes' own models, mean; *of the mean*: of the mean of their parameters. *s to …*: until the own
-models are that good. *MB sent*: by all, counted by the kernel. *MB a process*: with all that belongs to it, the most at
-once; memory that is shared counts once.
+| column | meaning |
+| --- | --- |
+| accuracy, worst | mean and minimum over the processes' own models |
+| averaged model | accuracy of the mean of their parameters |
+| s, samples, MB to target | until *accuracy* reaches 0.97 of the best final accuracy in the table |
+| MB sent | by all processes, counted by the kernel |
+| memory MB | peak per process, with its helper processes; shared pages count once |
+| relative speed | samples/s divided by those without communication |
 
-*slow-link* and *far-link* are a network of more parameters (270,000): of a small one, a slow link is filled by nobody.
-*10 Mbit far*: each packet takes 20 ms, and 1 % of them are lost. *skewed-shards*: each process has images of two or
-three digits, by shares drawn from Dirichlet(0.1). *fp16* and
-*int8* are `gossip.compression`, for DDP torch's own `fp16_compress_hook`; all others send 32 bits a value. *killed*:
-after 10 of 30 seconds; nothing starts the others again. *one machine*: all processes at one address, as on a machine
-with several GPUs. Everywhere else each has an address of its own and shares nothing: of ours, each then starts for
-itself what the peers of a machine have in common, on the same two cores. That costs start and memory
-([Evidence](../evidence.md)).
+- **Methods.** *ours* is ray_gossip with default settings; the words after it set `gossip.steps`, `gossip.compression`
+  or `gossip.schedule`. *DDP, fp16* uses torch's `fp16_compress_hook`. torchft's lighthouse waits 1 s for late replicas,
+  which worked better than 0.1 s and 5 s. `hivemind_optimizer.py` explains two settings that differ from hivemind's
+  defaults.
+- **Conditions.** *quiet*: no disturbance. *slow 3*, *slow 10*: one process is that many times slower. *killed*: one
+  process is killed after a third of the time, and nothing is restarted. *far*: 20 ms of latency and 1 % packet loss.
+- **Hosts.** Each process has its own network address, except under *one machine*. ray_gossip's peers then cannot share
+  the processes that peers on one machine share, which costs start-up time and memory.
 
-*cifar10-jpeg-copy* is a JPEG copy of CIFAR-10, and local steps that keep both cores busy all the time. The second and
-the third seed ran beside other load: compare their accuracy, not their speed. *ours* has default settings, by which
-peers average at nearly every step there; *every 20 steps* is `gossip.steps=20`. In *cifar10-jpeg-copy-faults* every
-method trains for 180 s, over which its learning rate falls to zero; a slow process takes three times the processor time
-for a step, and a killed one dies after 60 s, which ends DDP. In *cifar10-jpeg-copy-three-epochs* DDP ran beside other
-load: compare the accuracy only.
-
-On the digits a round of ours comes every 1.2 s, and the final rounds take 0.4 s: together 1 to 2 % of what the
-processes do without communication. That is on a machine that does nothing else. Beside other load its speed changes by
-a third from minute to minute, each peer's network side takes up to a tenth of a core, and 5 to 10 % were lost
-(2026-12-20).
-
-Where a method has settings that matter, they are those with which it did best here: torchft's lighthouse waits 1 s
-for those who are late (with 5 s a slow one holds all up, with 0.1 s they lose each other), and hivemind has the two
-that `benchmarks/methods/hivemind_optimizer.py` names.
-
-*all-methods* is what `make bench` writes (19 minutes on these two cores), with torchft beside it. One seed each, but
-where deviations are given.
+| library | who averages | when a process dies |
+| --- | --- | --- |
+| ray_gossip | scheduled groups that change every round | its group continues; under Ray, a replacement copies a peer |
+| hivemind | peers that look for a group at the same time | a round may report success with part of the mean |
+| DDP, Ray Train | all processes, at every step | all stop; Ray Train restarts them from a checkpoint |
+| torchft | all replica groups, coordinated by a lighthouse | its replica group restarts |
 """
+SECTIONS = {  # by the name of the JSON file, in the order of the page
+    "digits": """A round comes every 1.2 s, and the final rounds take 0.4 s. Together they cost ray_gossip 1 to 2 %
+of its speed on an idle machine, and 5 to 10 % under other load.""",
+    "cifar10-jpeg-copy": """One epoch of a JPEG copy of CIFAR-10, which keeps both cores busy. With default settings,
+peers average after nearly every step here. The second and third seed ran under other load: compare only the
+accuracy.""",
+    "cifar10-jpeg-copy-three-epochs": "DDP ran under other load: compare only the accuracy.",
+    "cifar10-jpeg-copy-faults": """Each method trains for 180 s, over which its learning rate falls to zero. The slow
+process spends three times the CPU time on a step.""",
+    "slow-link": "The digits with a network of 270,000 parameters, because a smaller one does not fill the link.",
+    "far-link": "The same task as in slow-link.",
+    "skewed-shards": "Each process has images of two or three digits, in shares drawn from Dirichlet(0.1).",
+    "all-methods": "The output of `make bench` (19 minutes on these two cores), with torchft installed.",
+}
 
 
 def page(folder: Path) -> str:
-    return "\n".join([HEAD, *(line for path in sorted(folder.glob("*.json")) for line in _section(path))])
+    """Returns the text of the page. Files without an entry in `SECTIONS` come last."""
+    paths = {path.stem: path for path in sorted(folder.glob("*.json"))}
+    names = [name for name in dict.fromkeys([*SECTIONS, *paths]) if name in paths]
+    return "\n\n".join([HEAD.rstrip(), *(block for name in names for block in _section(paths[name]))]) + "\n"
 
 
 def _section(path: Path) -> Iterator[str]:
+    """Yields the Markdown blocks for one JSON file."""
     found: dict[str, Any] = json.loads(path.read_text())
-    settings = found["settings"]
+    settings, rows = found["settings"], found["rows"]
     yield f"## {path.stem}"
-    yield ""
+    if path.stem in SECTIONS:
+        yield SECTIONS[path.stem]
     versions = ", ".join(f"{name} {version}" for name, version in found["versions"].items() if version)
-    yield f"{found['date']}, {found['machine']}; {versions}."
-    yield f"`{', '.join(f'{key}={value}' for key, value in settings.items() if value != '')}`"
-    yield ""
-    for condition in dict.fromkeys(row["condition"] for row in found["rows"]):
-        table = table_of(condition, found["rows"])
+    shown = ", ".join(f"{key}={value}" for key, value in settings.items() if value != "" and key != "lr")
+    yield f"{found['date']}, {found['machine']}; {versions}.\n`{shown}`"
+    yield from _learning_rates(settings, rows)
+    for condition in dict.fromkeys(row["condition"] for row in rows):
+        table = table_of(condition, rows)
         yield f"### {path.stem}, {condition}"
-        yield ""
         if table.rows:
-            if settings.get("marks") != 1:  # else there is nothing to draw
+            if plots.has_plots(settings):
                 yield f"![{condition}]({plots.name_of(path, condition)})"
-                yield ""
-            yield f"| {' | '.join(table.header)} |"
-            yield f"|{' --- |' * len(table.header)}"
-            yield from (f"| {' | '.join(row)} |" for row in table.rows)
-            yield ""
-        yield from (f"- {name}: {why}" for name, why in table.missing.items())
-        yield ""
+            yield _markdown(table)
+        if table.notes:
+            yield "\n".join(f"- {name}: {note}." for name, note in table.notes.items())
+
+
+def _learning_rates(settings: dict[str, Any], rows: list[Row]) -> Iterator[str]:
+    """Yields the blocks that say which learning rates were tried, and which one each method got."""
+    if grid := lr_table(rows):
+        yield "Each method got the learning rate that gave it the most accurate averaged model with the first seed:"
+        yield _markdown(grid)
+    else:
+        lrs = sorted({row["lr"] if "lr" in row else settings["lr"] for row in rows})
+        yield f"Learning rates tried: {', '.join(f'{lr:g}' for lr in lrs)}."
+
+
+def _markdown(table: Table) -> str:
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (table.header, ["---"] * len(table.header), *table.rows))
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--pictures", action="store_true", help="draw them again")
+    parser = make_parser(__doc__)
+    parser.add_argument("--pictures", action="store_true", help="also redraw the plots")
     options = parser.parse_args()
     (FOLDER / "README.md").write_text(page(FOLDER))
     for path in sorted(FOLDER.glob("*.json")) if options.pictures else ():

@@ -1,8 +1,10 @@
-"""Samples per second beside DDP, when training keeps every core busy.
+"""Compares samples per second with DDP when training keeps every core busy.
 
-The speed of a shared machine drifts by more than the two methods differ. So the same four processes train ResNet-20 in
-short phases that take turns: without communication, with DDP over gloo, and as a swarm with default settings. Each turn
-gives one ratio. The second table shows where the processor time of a local step goes.
+The speed of a shared machine drifts by more than the two methods differ. The same four processes therefore train
+ResNet-20 in short alternating phases: without communication, with DDP over gloo, and as a swarm with default settings.
+Each turn of three phases gives one ratio. The second table shows where the CPU time of a local step goes.
+
+Target: at least DDP's samples per second.
 
     python benchmarks/throughput.py
     python benchmarks/throughput.py --turns 20 gossip.group_size=2
@@ -10,7 +12,6 @@ gives one ratio. The second table shows where the processor time of a local step
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import copy
 import statistics
@@ -24,7 +25,9 @@ from typing import Any
 
 import psutil
 import torch
-from harness import START_S, all_at_once, conclude, print_table
+from support.peers import WAIT_S, call_all
+from support.processes import cpu_seconds
+from support.report import conclude, make_parser, print_table
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -59,7 +62,7 @@ class Worker:
     def start_ddp(self, world_size: int) -> None:
         store = torch.distributed.FileStore(self._store, world_size)  # type: ignore[attr-defined]
         torch.distributed.init_process_group(
-            "gloo", store=store, rank=self._rank, world_size=world_size, timeout=timedelta(seconds=START_S)
+            "gloo", store=store, rank=self._rank, world_size=world_size, timeout=timedelta(seconds=WAIT_S)
         )
         self._models["DDP"] = DistributedDataParallel(self._models["DDP"])
 
@@ -76,12 +79,11 @@ class Worker:
         return self._peer.rounds["averaged"] - before
 
 
-def processor_s(processes: Sequence[tuple[str, psutil.Process]]) -> dict[str, float]:
-    """Returns the processor seconds so far, by part."""
+def cpu_s(processes: Sequence[tuple[str, psutil.Process]]) -> dict[str, float]:
+    """Returns the CPU seconds so far, by part."""
     found = dict.fromkeys(PARTS, 0.0) | {"idle": psutil.cpu_times().idle}
     for part, process in processes:
-        times = process.cpu_times()
-        found[part] += times.user + times.system
+        found[part] += cpu_seconds([process])
     return found
 
 
@@ -105,13 +107,13 @@ def start_workers(config: Config, num_peers: int, store: str, stack: contextlib.
         initial_peers = workers[0].call(Worker.multiaddrs) if workers else []
         workers.append(RemotePeer(Worker, config, rank, store, initial_peers))
         stack.callback(workers[-1].close)
-        workers[-1].receive(START_S)
-    all_at_once(workers, Worker.start_ddp, num_peers, wait_s=START_S)
+        workers[-1].receive(WAIT_S)
+    call_all(workers, Worker.start_ddp, num_peers)
     return Peers(workers)
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = make_parser(__doc__)
     parser.add_argument("overrides", nargs="*", metavar="KEY=VALUE", help="settings of the swarm")
     parser.add_argument("--peers", type=int, default=4)
     parser.add_argument("--turns", type=int, default=10)
@@ -124,14 +126,14 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
         workers = start_workers(config, options.peers, f"{folder}/store", stack)
         for method in METHODS:
-            all_at_once(workers, Worker.train, method, WARM_UP_STEPS if method == "ours" else 2, wait_s=START_S)
+            call_all(workers, Worker.train, method, WARM_UP_STEPS if method == "ours" else 2)
         processes = [each for worker in workers for each in parts_of(worker.process.pid or 0)]
         for turn in range(options.turns):
             for method in METHODS[:: 1 if turn % 2 else -1]:
-                before, started = processor_s(processes), time.monotonic()
-                num_rounds += sum(all_at_once(workers, Worker.train, method, options.steps, wait_s=START_S))
+                before, started = cpu_s(processes), time.monotonic()
+                num_rounds += sum(call_all(workers, Worker.train, method, options.steps))
                 seconds[method].append(time.monotonic() - started)
-                spent[method].update(processor_s(processes))
+                spent[method].update(cpu_s(processes))
                 spent[method].subtract(before)
 
     num_steps = options.peers * options.steps * options.turns
@@ -140,16 +142,18 @@ def main() -> int:
     ratio, error = statistics.fmean(ratios), statistics.stdev(ratios) / len(ratios) ** 0.5
     print_table(
         f"{options.peers} processes; ours averaged after {num_rounds / num_steps:.0%} of its local steps",
-        ["", "samples/s", "of no communication"],
+        ["", "samples/s", "relative speed"],
         [[method, rate, rate / rates[METHODS[0]]] for method, rate in rates.items()],
     )
     print_table(
-        "ms of processor time for a local step",
+        "CPU ms per local step",
         ["", *PARTS],
         [[method, *(1e3 * spent[method][part] / num_steps for part in PARTS)] for method in METHODS],
     )
-    print(f"\nours has {ratio:.3f} ± {error:.3f} of DDP's samples per second (mean and standard error of the turns)")
-    failures = [f"ours has {ratio:.3f} of DDP's samples per second"] if ratio < 1 else []
+    print(
+        f"\nours reaches {ratio:.3f} ± {error:.3f} of DDP's samples per second (mean and standard error of the turns)"
+    )
+    failures = [f"ours reaches {ratio:.3f} of DDP's samples per second"] if ratio < 1 else []
     return conclude({"samples_per_s": rates, "of_ddp": ratio, "standard_error": error}, failures)
 
 

@@ -1,53 +1,51 @@
-"""How close to the wire is a round? The same bytes, averaged in a group, by
+"""Compares the all-reduce of a round with gloo and with raw TCP, on the loopback interface.
 
-    ours        a blocking round of `engine=gossip` on real peers: from when all have met to the last part
+    ours        a blocking round of real peers, from when the group is complete until the last part has arrived
     gloo        torch.distributed.all_reduce
-    TCP         each process sends as many bytes as an all-reduce must, over loopback sockets, and does nothing else
-    memory      one copy of them
+    TCP         each process only sends the bytes that an all-reduce needs: 2 (M - 1) / M of the model in a group of M
+    memory      one copy of the model
 
-Seconds of the slowest, and seconds of processor of all processes that take part, for each all-reduce. An all-reduce in
-a group of M must send 2 (M - 1) / M of its bytes, from each.
+The table gives the seconds of the slowest process and the CPU seconds of all processes. For small models, a second
+table gives the cost of a whole round, including matchmaking.
 
-Of small models the round counts as a whole, with the meeting: how long it takes, and how much processor time a peer.
+Targets: at most 3 times gloo's time; a round of 0.1 MB takes at most 10 ms, and 5 ms of CPU time per peer.
 
     python benchmarks/wire.py                        45 MB in a group of 4, 100 and 400 MB in a pair; 0.1 and 1 MB
     python benchmarks/wire.py --sizes 45:4 --rounds 3
-    python benchmarks/wire.py --compression fp16     ours only
+    python benchmarks/wire.py --compression fp16     only ours is compressed
 """
 
 from __future__ import annotations
 
-import argparse
-import contextlib
 import socket
 import statistics
 import sys
 import tempfile
 import threading
 import time
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-import psutil
 import torch
-from harness import all_at_once, conclude, print_table
+from support.peers import call_all
+from support.processes import cpu_seconds
+from support.report import conclude, make_parser, print_table
 
 from ray_gossip.config import Config, parse
 from ray_gossip.testing import GossipPeer, RemotePeer, processes_of, start_swarm
 
 WAIT_S, CHUNK = 600.0, 2**20
-TIMES_GLOO = 3.0
+MAX_TIMES_GLOO = 3.0
 SHORT_MB, SHORT_ROUNDS = (0.1, 1.0), 300
-SHORT_S, SHORT_PROCESSOR_S = 0.010, 0.005  # of a round of 0.1 MB in a pair
-SHARE = {"none": 1.0, "fp16": 0.5, "int8": 0.25}  # of four bytes a parameter, by compression
+MAX_SHORT_S, MAX_SHORT_CPU_S = 0.010, 0.005  # targets for a round of 0.1 MB in a pair
+SHARE = {"none": 1.0, "fp16": 0.5, "int8": 0.25}  # share of the uncompressed bytes
 
 
 class GlooPeer:
-    """One of several processes that all-reduce."""
+    """One rank of a gloo process group."""
 
     def __init__(self, rank: int, world: int, store: str, size: int) -> None:
         torch.set_num_threads(1)
@@ -61,15 +59,15 @@ class GlooPeer:
         self._values = torch.randn(size)
 
     def reduce(self) -> float:
-        """Returns the seconds."""
+        """Averages the vector. Returns the seconds that it took."""
         started = time.monotonic()
         torch.distributed.all_reduce(self._values)
         self._values /= torch.distributed.get_world_size()
         return time.monotonic() - started
 
 
-class Socket:
-    """Sends to the next of a ring, and takes from the one before."""
+class TcpPeer:
+    """A member of a TCP ring, which sends to its successor and receives from its predecessor."""
 
     def __init__(self, path: str, rank: int, world: int, num_bytes: int) -> None:
         self._folder, self._rank, self._world = Path(path), rank, world
@@ -96,7 +94,7 @@ class Socket:
 
 
 def reduce_ours(peer: GossipPeer) -> float:
-    torch.set_num_threads(1)  # as Ray gives it, and as gloo has it here
+    torch.set_num_threads(1)  # as under Ray, and as for gloo here
     report = peer.round()
     if report.outcome != "averaged":
         raise RuntimeError(f"{report.outcome}: {report.cause}")
@@ -104,7 +102,7 @@ def reduce_ours(peer: GossipPeer) -> float:
 
 
 def run_rounds(peer: GossipPeer, number: int) -> list[float]:
-    """Seconds of each, seen from the training process."""
+    """Runs blocking rounds. Returns the seconds of each, as the training process sees them."""
     seconds = []
     for _ in range(number):
         started = time.monotonic()
@@ -115,34 +113,28 @@ def run_rounds(peer: GossipPeer, number: int) -> list[float]:
 
 @dataclass(frozen=True)
 class Cost:
-    """Of an all-reduce, medians."""
+    """The median cost of an all-reduce."""
 
     seconds: float
-    processor_s: float
-    daemons_s: float  # of that, of libp2p's daemons
+    cpu_s: float
+    daemons_s: float  # the part of `cpu_s` that the libp2p daemons used
 
 
 def measure(peers: Sequence[RemotePeer], once: Callable[[Any], float], rounds: int) -> Cost:
-    """The first all-reduce is not counted."""
+    """Measures `rounds` all-reduces after one for warm-up."""
     found: list[tuple[float, float, float]] = []
     for _ in range(1 + rounds):
-        before = _processor_s(peers)
-        seconds = max(all_at_once(peers, once, wait_s=WAIT_S))
-        after = _processor_s(peers)
+        before = _cpu_s(peers)
+        seconds = max(call_all(peers, once, wait_s=WAIT_S))
+        after = _cpu_s(peers)
         found.append((seconds, after["all"] - before["all"], after["p2pd"] - before["p2pd"]))
     return Cost(*(statistics.median(each) for each in zip(*found[1:], strict=True)))
 
 
-def _processor_s(peers: Sequence[RemotePeer]) -> defaultdict[str, float]:
-    """Of all processes of all peers so far, and of their daemons."""
-    found: defaultdict[str, float] = defaultdict(float)
-    for peer in peers:
-        for process in processes_of(peer.process.pid or 0):
-            with contextlib.suppress(psutil.NoSuchProcess):
-                times = process.cpu_times()
-                for kind in ("all", process.name()):
-                    found[kind] += times.user + times.system
-    return found
+def _cpu_s(peers: Sequence[RemotePeer]) -> dict[str, float]:
+    """Returns the CPU seconds so far of all the peers' processes, and of their libp2p daemons."""
+    processes = [process for peer in peers for process in processes_of(peer.process.pid or 0)]
+    return {"all": cpu_seconds(processes), "p2pd": cpu_seconds(each for each in processes if each.name() == "p2pd")}
 
 
 def ours(size: int, world: int, rounds: int, compression: str) -> Cost:
@@ -153,19 +145,19 @@ def ours(size: int, world: int, rounds: int, compression: str) -> Cost:
 
 
 def short(megabytes: float) -> tuple[float, float]:
-    """Of a whole round in a pair: the median of its seconds, and the mean of a peer's processor seconds."""
+    """Returns the median seconds of a whole round in a pair, and its mean CPU seconds per peer."""
     config: Config = parse({"swarm": {"num_peers": 2}, "gossip": {"group_size": 2, "steps": 1, "overlap": False}})
     with start_swarm(config, int(megabytes * 1e6 / 4)) as peers:
-        all_at_once(peers, run_rounds, 10, wait_s=WAIT_S)
-        before = _processor_s(peers)["all"]
-        seconds = all_at_once(peers, run_rounds, SHORT_ROUNDS, wait_s=WAIT_S)
-        processor_s = (_processor_s(peers)["all"] - before) / (len(peers) * SHORT_ROUNDS)
-    return statistics.median(seconds[0]), processor_s
+        call_all(peers, run_rounds, 10, wait_s=WAIT_S)
+        before = _cpu_s(peers)["all"]
+        seconds = call_all(peers, run_rounds, SHORT_ROUNDS, wait_s=WAIT_S)
+        cpu_s = (_cpu_s(peers)["all"] - before) / (len(peers) * SHORT_ROUNDS)
+    return statistics.median(seconds[0]), cpu_s
 
 
 def gloo(size: int, world: int, rounds: int) -> Cost:
     with tempfile.TemporaryDirectory() as folder:
-        return _of(
+        return _start_and_measure(
             [(GlooPeer, (rank, world, f"{folder}/store", size)) for rank in range(world)], GlooPeer.reduce, rounds
         )
 
@@ -173,11 +165,11 @@ def gloo(size: int, world: int, rounds: int) -> Cost:
 def tcp(size: int, world: int, rounds: int) -> Cost:
     with tempfile.TemporaryDirectory() as folder:
         num_bytes = 4 * size * 2 * (world - 1) // world
-        builds = [(Socket, (folder, rank, world, num_bytes)) for rank in range(world)]
-        return _of(builds, Socket.reduce, rounds, first=Socket.connect)
+        builds = [(TcpPeer, (folder, rank, world, num_bytes)) for rank in range(world)]
+        return _start_and_measure(builds, TcpPeer.reduce, rounds, first=TcpPeer.connect)
 
 
-def _of(
+def _start_and_measure(
     builds: Sequence[tuple[Callable[..., Any], tuple[Any, ...]]],
     once: Callable[[Any], float],
     rounds: int,
@@ -191,7 +183,7 @@ def _of(
         for peer in peers:
             peer.receive(WAIT_S)
         if first is not None:
-            all_at_once(peers, first, wait_s=WAIT_S)
+            call_all(peers, first, wait_s=WAIT_S)
         return measure(peers, once, rounds)
     finally:
         for peer in peers:
@@ -207,7 +199,7 @@ def memory(size: int) -> float:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = make_parser(__doc__)
     parser.add_argument("--sizes", nargs="+", default=["45:4", "100:2", "400:2"], help="megabytes:peers")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--compression", default="none", choices=list(SHARE))
@@ -221,26 +213,26 @@ def main() -> int:
             "TCP": tcp(size, world, options.rounds),
         }
         times = found["ours"].seconds / found["gloo"].seconds
-        sent = megabytes * 1e6 * 2 * (world - 1)  # by all
+        sent = megabytes * 1e6 * 2 * (world - 1)  # by all peers
         for name, cost in found.items():
             carried = sent * (SHARE[options.compression] if name == "ours" else 1.0)
-            cells = [cost.seconds, cost.processor_s, cost.daemons_s, 1e9 * cost.processor_s / carried]
+            cells = [cost.seconds, cost.cpu_s, cost.daemons_s, 1e9 * cost.cpu_s / carried]
             rows.append([f"{megabytes} MB, {world} peers", name, *cells])
         rows.append([f"{megabytes} MB", "memory", copied := memory(size), copied, 0.0, 1e3 * copied / megabytes])
         of_each = {name: asdict(cost) for name, cost in found.items()}
         figures.append({"megabytes": megabytes, "peers": world, "times_gloo": times, **of_each})
-        if times > TIMES_GLOO:
+        if times > MAX_TIMES_GLOO:
             failures.append(f"{megabytes} MB among {world} peers take {times:.1f} times as long as with gloo")
     short_rounds = {megabytes: short(megabytes) for megabytes in SHORT_MB}
     print_table(
         "a whole round in a pair",
-        ["MB", "ms", "ms of processor a peer"],
-        [[megabytes, 1e3 * seconds, 1e3 * processor_s] for megabytes, (seconds, processor_s) in short_rounds.items()],
+        ["MB", "ms", "CPU ms per peer"],
+        [[megabytes, 1e3 * seconds, 1e3 * cpu_s] for megabytes, (seconds, cpu_s) in short_rounds.items()],
     )
-    took_s, processor_s = short_rounds[SHORT_MB[0]]
-    if took_s > SHORT_S or processor_s > SHORT_PROCESSOR_S:
-        failures.append(f"a round of {SHORT_MB[0]} MB takes {took_s:.3f} s, and {processor_s:.3f} s of processor")
-    print_table("an all-reduce", ["", "", "s", "processor s", "of daemons", "ns of processor a byte sent"], rows)
+    took_s, cpu_s = short_rounds[SHORT_MB[0]]
+    if took_s > MAX_SHORT_S or cpu_s > MAX_SHORT_CPU_S:
+        failures.append(f"a round of {SHORT_MB[0]} MB takes {took_s:.3f} s, and {cpu_s:.3f} s of CPU time")
+    print_table("an all-reduce", ["", "", "s", "CPU s", "in daemons", "CPU ns per byte sent"], rows)
     return conclude({"compression": options.compression, "sizes": figures, "short": short_rounds}, failures)
 
 

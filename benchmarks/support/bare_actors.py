@@ -1,4 +1,4 @@
-"""Actors of Ray that import torch and hivemind, and do nothing: what `start_up.py` compares with."""
+"""Starts Ray actors that only import torch and hivemind: the baseline of `start_up.py`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def main() -> None:
     actors = [Bare.remote() for _ in range(int(sys.argv[1]))]  # type: ignore[attr-defined]
     ray.get([actor.imports.remote() for actor in actors])
     print("ready", flush=True)
-    sys.stdin.read()  # until whoever measures has done so
+    sys.stdin.read()  # until start_up.py has measured the memory
 
 
 if __name__ == "__main__":

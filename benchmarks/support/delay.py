@@ -1,10 +1,7 @@
-"""Cables that take time and lose packets, for `links.py`: kernels that have no `netem` can have them, too.
+"""Emulates latency and packet loss for `links.py` in user space, because some kernels lack `netem`.
 
-Each cable is two TAP devices in two network namespaces; this program carries frames from one to the other until nobody
-holds its input open any more. What a place sends is late, or lost; what comes to it is neither: a packet from one place
-to another takes the time once.
-
-    python benchmarks/cables.py --delay_ms 20 --loss 0.01 place:eth0=hub:to0 place2:eth0=hub:to1
+Each link is a pair of TAP devices in two network namespaces. Only frames that a host sends are delayed or dropped, so a
+packet between two hosts is delayed once.
 """
 
 from __future__ import annotations
@@ -24,20 +21,20 @@ from pathlib import Path
 
 _CLONE_NEWNET = 0x40000000  # linux/sched.h
 _TUNSETIFF, _TAP, _PLAIN = 0x400454CA, 0x0002, 0x1000  # linux/if_tun.h
-_MOST_BYTES = 65_536  # of a frame
-_AT_ONCE = 64  # frames of one device, before the others have their turn
+_MAX_BYTES = 65_536  # of one frame
+_BATCH = 64  # frames read from one device before the next device is served
 
 
 def enter(namespace: str) -> None:
-    """This process, with what it starts from now on, is there."""
-    libc = ctypes.CDLL(None, use_errno=True)  # os.setns is in Python 3.12
-    with Path("/run/netns", namespace).open() as there:
-        if libc.setns(there.fileno(), _CLONE_NEWNET):
+    """Moves this process, and those that it starts later, into a network namespace."""
+    libc = ctypes.CDLL(None, use_errno=True)  # os.setns needs Python 3.12
+    with Path("/run/netns", namespace).open() as file:
+        if libc.setns(file.fileno(), _CLONE_NEWNET):
             raise OSError(ctypes.get_errno(), f"setns {namespace}")
 
 
 def _tap(end: str) -> int:
-    """The descriptor of a new device, `namespace:name`."""
+    """Creates the TAP device `namespace:name`. Returns its file descriptor."""
     namespace, _, name = end.partition(":")
     enter(namespace)
     device = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
@@ -45,47 +42,47 @@ def _tap(end: str) -> int:
     return device
 
 
-def carry(cables: list[tuple[int, int]], *, delay_s: float, loss: float) -> None:
-    """Between the devices of places and those of the hub, until standard input ends."""
-    selector, chance = selectors.DefaultSelector(), random.Random(0)
+def forward(pairs: list[tuple[int, int]], *, delay_s: float, loss: float) -> None:
+    """Forwards frames within each pair of (host, bridge) devices until standard input closes."""
+    selector, rng = selectors.DefaultSelector(), random.Random(0)
     selector.register(sys.stdin, selectors.EVENT_READ)
-    for place, hub in cables:
-        selector.register(place, selectors.EVENT_READ, (hub, True))
-        selector.register(hub, selectors.EVENT_READ, (place, False))
-    under_way = deque[tuple[float, int, bytes]]()  # when it arrives, where, the frame
+    for host, bridge in pairs:
+        selector.register(host, selectors.EVENT_READ, (bridge, True))
+        selector.register(bridge, selectors.EVENT_READ, (host, False))
+    in_flight = deque[tuple[float, int, bytes]]()  # arrival time, device, frame
     while True:
-        rest_s = max(0.0, under_way[0][0] - time.monotonic()) if under_way else None
-        for key, _ in selector.select(rest_s):
+        timeout_s = max(0.0, in_flight[0][0] - time.monotonic()) if in_flight else None
+        for key, _ in selector.select(timeout_s):
             if key.data is None:
                 return
-            to, is_late = key.data
-            with contextlib.suppress(BlockingIOError):  # no more for now
-                for _ in range(_AT_ONCE):
-                    frame = os.read(key.fd, _MOST_BYTES)
-                    if not is_late:
+            to, is_delayed = key.data
+            with contextlib.suppress(BlockingIOError):  # the device is drained
+                for _ in range(_BATCH):
+                    frame = os.read(key.fd, _MAX_BYTES)
+                    if not is_delayed:
                         _write(to, frame)
-                    elif chance.random() >= loss:
-                        under_way.append((time.monotonic() + delay_s, to, frame))
-        while under_way and under_way[0][0] <= time.monotonic():
-            _, to, frame = under_way.popleft()
+                    elif rng.random() >= loss:
+                        in_flight.append((time.monotonic() + delay_s, to, frame))
+        while in_flight and in_flight[0][0] <= time.monotonic():
+            _, to, frame = in_flight.popleft()
             _write(to, frame)
 
 
 def _write(device: int, frame: bytes) -> None:
-    with contextlib.suppress(OSError):  # it is down: the frame is lost
+    with contextlib.suppress(OSError):  # the device is down, so the frame is lost
         os.write(device, frame)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--delay_ms", type=float, default=0.0)
-    parser.add_argument("--loss", type=float, default=0.0, help="share of the packets")
-    parser.add_argument("cables", nargs="+", metavar="PLACE:DEVICE=HUB:DEVICE")
+    parser.add_argument("--loss", type=float, default=0.0, help="share of the packets to drop")
+    parser.add_argument("pairs", nargs="+", metavar="NAMESPACE:DEVICE=NAMESPACE:DEVICE")
     options = parser.parse_args()
-    ends = [cable.split("=") for cable in options.cables]
-    cables = [(_tap(place), _tap(hub)) for place, hub in ends]
+    ends = [pair.split("=") for pair in options.pairs]
+    pairs = [(_tap(host), _tap(bridge)) for host, bridge in ends]
     print("ready", flush=True)
-    carry(cables, delay_s=options.delay_ms / 1000, loss=options.loss)
+    forward(pairs, delay_s=options.delay_ms / 1000, loss=options.loss)
 
 
 if __name__ == "__main__":

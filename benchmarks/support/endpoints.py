@@ -1,4 +1,4 @@
-"""Every door of a peer, and how one knocks at it: the calls of the DHT, and the averager's calls and streams."""
+"""A valid request to each RPC endpoint of a peer, for `access_control.py`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 import msgpack
-from beside import RUN_ID
 from hivemind.dht.protocol import DHTProtocol
 from hivemind.dht.routing import DHTID
 from hivemind.p2p import P2P, PeerID
@@ -16,58 +15,59 @@ from hivemind.utils import MSGPackSerializer, get_dht_time
 from ray_gossip.gossip.external_peers import pack
 from ray_gossip.hive.averager import GossipAverager
 from ray_gossip.records import Notice
+from support.target_swarm import RUN_ID
 
-Door = Callable[[P2P, PeerID], Awaitable[Any]]
-KEY, NODE = DHTID.generate("stranger").to_bytes(), dht_pb2.NodeInfo(node_id=DHTID.generate().to_bytes())
-EXPIRES = get_dht_time() + 3600  # the same content each time, for tokens that are repeated
-TOLD = pack(Notice(peer_index=100, wall_time=0.0, text="a stranger was here"))
-MEETING = msgpack.packb([[False, 10**6, 0], ["nobody"], "", -1, 0.1, 0.1])
+Endpoint = Callable[[P2P, PeerID], Awaitable[Any]]
+KEY, NODE = DHTID.generate("probe").to_bytes(), dht_pb2.NodeInfo(node_id=DHTID.generate().to_bytes())
+EXPIRES = get_dht_time() + 3600  # constant, because a replayed token covers the content
+NOTICE = pack(Notice(peer_index=100, wall_time=0.0, text="sent by the benchmark"))
+ARRIVAL = msgpack.packb([[False, 10**6, 0], ["nobody"], "", -1, 0.1, 0.1])
 
 
-def _of_dht(p2p: P2P, callee: PeerID) -> Any:
-    return super(DHTProtocol, DHTProtocol).get_stub(p2p, callee)  # its own is of a node
+def _dht_stub(p2p: P2P, callee: PeerID) -> Any:
+    return super(DHTProtocol, DHTProtocol).get_stub(p2p, callee)  # DHTProtocol's own method needs a running node
 
 
 async def _get(p2p: P2P, callee: PeerID) -> None:
-    await _of_dht(p2p, callee).rpc_find(dht_pb2.FindRequest(keys=[KEY], peer=NODE))
+    await _dht_stub(p2p, callee).rpc_find(dht_pb2.FindRequest(keys=[KEY], peer=NODE))
 
 
 async def _store(p2p: P2P, callee: PeerID) -> None:
-    value = MSGPackSerializer.dumps("a stranger was here")
+    value = MSGPackSerializer.dumps("sent by the benchmark")
     request = dht_pb2.StoreRequest(keys=[KEY], subkeys=[DHTProtocol.IS_REGULAR_VALUE], values=[value], peer=NODE)
     request.expiration_time.append(EXPIRES)
     request.in_cache.append(False)
-    await _of_dht(p2p, callee).rpc_store(request)
+    await _dht_stub(p2p, callee).rpc_store(request)
 
 
-def _of_averager(p2p: P2P, callee: PeerID) -> Any:
+def _averager_stub(p2p: P2P, callee: PeerID) -> Any:
     return GossipAverager.get_stub(p2p, callee, namespace=RUN_ID)
 
 
 async def _meet(p2p: P2P, callee: PeerID) -> None:
-    await _of_averager(p2p, callee).rpc_meet(averaging_pb2.JoinRequest(gather=MEETING))
+    await _averager_stub(p2p, callee).rpc_meet(averaging_pb2.JoinRequest(gather=ARRIVAL))
 
 
 async def _coming(p2p: P2P, callee: PeerID) -> None:
     request = averaging_pb2.JoinRequest(group_key="a key", gather=msgpack.packb([[False, 0, 0], False]))
-    await _of_averager(p2p, callee).rpc_coming(request)
+    await _averager_stub(p2p, callee).rpc_coming(request)
 
 
 async def _tell(p2p: P2P, callee: PeerID) -> None:
-    await _of_averager(p2p, callee).rpc_tell(averaging_pb2.JoinRequest(gather=msgpack.packb([TOLD])))
+    await _averager_stub(p2p, callee).rpc_tell(averaging_pb2.JoinRequest(gather=msgpack.packb([NOTICE])))
 
 
 async def _join_group(p2p: P2P, callee: PeerID) -> None:
     request = averaging_pb2.JoinRequest(expiration=get_dht_time() + 10)
-    await _first(await _of_averager(p2p, callee).rpc_join_group(request))
+    await _first(await _averager_stub(p2p, callee).rpc_join_group(request))
 
 
 async def _connect(p2p: P2P, callee: PeerID) -> None:
-    await _of_averager(p2p, callee).rpc_connect(averaging_pb2.JoinRequest(gather=msgpack.packb(["127.0.0.1"])))
+    await _averager_stub(p2p, callee).rpc_connect(averaging_pb2.JoinRequest(gather=msgpack.packb(["127.0.0.1"])))
 
 
 async def _download(p2p: P2P, callee: PeerID) -> None:
-    await _first(await _of_averager(p2p, callee).rpc_download_state(averaging_pb2.DownloadRequest()))
+    await _first(await _averager_stub(p2p, callee).rpc_download_state(averaging_pb2.DownloadRequest()))
 
 
 async def _first(answers: AsyncIterator[Any]) -> None:
@@ -76,7 +76,7 @@ async def _first(answers: AsyncIterator[Any]) -> None:
     raise EOFError
 
 
-DOORS: dict[str, Door] = {
+ENDPOINTS: dict[str, Endpoint] = {
     "get": _get,
     "store": _store,
     "meet": _meet,

@@ -1,4 +1,4 @@
-"""What nobody can understand, for every door of a peer: `malformed.py` sends it."""
+"""Malformed requests to each RPC endpoint of a peer, for `malformed.py`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from collections.abc import Callable
 from typing import Any
 
 import msgpack
-from beside import RUN_ID
 from hivemind.dht.protocol import DHTProtocol
 from hivemind.dht.routing import DHTID
 from hivemind.proto import averaging_pb2, dht_pb2
@@ -15,12 +14,13 @@ from hivemind.utils import get_dht_time
 
 from ray_gossip.hive.averager import GossipAverager
 from ray_gossip.hive.membership import members_key
+from support.target_swarm import RUN_ID
 
-Make = Callable[[random.Random], Any]  # a message of some protobuf
+Make = Callable[[random.Random], Any]  # returns a random message
 
 
-def anything(source: random.Random, depth: int = 3) -> Any:
-    """A plain value, as a stranger might put it where another is expected."""
+def random_value(source: random.Random, depth: int = 3) -> Any:
+    """Returns a random value of a random type, often an extreme one."""
     kinds: list[Callable[[], Any]] = [
         lambda: None,
         lambda: source.random() < 0.5,
@@ -31,19 +31,19 @@ def anything(source: random.Random, depth: int = 3) -> Any:
     ]
     if depth:
         kinds += [
-            lambda: [anything(source, depth - 1) for _ in range(source.randrange(5))],
-            lambda: {str(i): anything(source, depth - 1) for i in range(source.randrange(4))},
+            lambda: [random_value(source, depth - 1) for _ in range(source.randrange(5))],
+            lambda: {str(i): random_value(source, depth - 1) for i in range(source.randrange(4))},
         ]
     return source.choice(kinds)()
 
 
-def of_the_right_form(*ours: Any) -> Make:
-    """The contents of a message of ours, with some fields replaced."""
+def mutations_of(*valid: Any) -> Make:
+    """Returns a maker of messages with these fields, some of them replaced, added or cut off."""
 
     def make(source: random.Random) -> bytes:
-        fields = [anything(source) if source.random() < 0.4 else field for field in ours]
+        fields = [random_value(source) if source.random() < 0.4 else field for field in valid]
         if source.random() < 0.1:
-            fields = [*fields[: source.randrange(len(fields) + 1)], anything(source)]
+            fields = [*fields[: source.randrange(len(fields) + 1)], random_value(source)]
         packed: bytes = msgpack.packb(fields)
         return packed[: source.randrange(len(packed))] if source.random() < 0.1 else packed
 
@@ -51,29 +51,29 @@ def of_the_right_form(*ours: Any) -> Make:
 
 
 def packed(source: random.Random) -> bytes:
-    wire: bytes = msgpack.packb(anything(source))
+    wire: bytes = msgpack.packb(random_value(source))
     return wire
 
 
-def contents(source: random.Random, ours: Make) -> bytes:
-    made: bytes = source.choice([lambda each: each.randbytes(each.randrange(3000)), packed, ours])(source)
+def contents(source: random.Random, mutated: Make) -> bytes:
+    made: bytes = source.choice([lambda each: each.randbytes(each.randrange(3000)), packed, mutated])(source)
     return made
 
 
 STAGE = (False, 10**6, 0)
-ARRIVING = of_the_right_form(STAGE, ["A", "B"], None, -1, 0.0, 1.0)
-ASKING = of_the_right_form(STAGE, True)
-CONNECTING = of_the_right_form("127.0.0.1")
-RECORD = of_the_right_form(b"\x81\xa5event\xa8Progress", b"\x80")
-DECLARED = {"peer_index": 0, "round": 10**9, "local_step": -5, "node": "x", "left": True}
+ARRIVING = mutations_of(STAGE, ["A", "B"], None, -1, 0.0, 1.0)
+ASKING = mutations_of(STAGE, True)
+CONNECTING = mutations_of("127.0.0.1")
+RECORD = mutations_of(b"\x81\xa5event\xa8Progress", b"\x80")
+MEMBERSHIP_RECORD = {"peer_index": 0, "round": 10**9, "local_step": -5, "node": "x", "left": True}
 
 
-def join_request(ours: Make) -> Make:
+def join_request(mutated: Make) -> Make:
     def make(source: random.Random) -> Any:
         return averaging_pb2.JoinRequest(
             schema_hash=source.randbytes(source.randrange(64)),
             expiration=source.choice([0.0, -1.0, float("nan"), float("inf"), get_dht_time() + 5]),
-            gather=contents(source, ours),
+            gather=contents(source, mutated),
             group_key="".join(source.choices("abc:.-\u00fc", k=source.randrange(200))),
         )
 
@@ -88,7 +88,9 @@ def find(source: random.Random) -> Any:
 def store(source: random.Random) -> Any:
     count = source.randrange(4)
     key = source.choice([members_key(RUN_ID), "ray_gossip.swarm_settings", f"{RUN_ID}.indices", "another"])
-    value = source.choice([contents(source, ASKING), msgpack.packb(DECLARED | {"round": anything(source, 1)})])
+    value = source.choice(
+        [contents(source, ASKING), msgpack.packb(MEMBERSHIP_RECORD | {"round": random_value(source, 1)})]
+    )
     request = dht_pb2.StoreRequest(
         keys=[DHTID.generate(source=key).to_bytes()] * count,
         subkeys=[source.choice([b"", msgpack.packb(source.randbytes(34)), source.randbytes(9)])] * count,

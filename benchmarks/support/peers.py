@@ -1,21 +1,19 @@
-"""What the benchmarks share: real peers whose engine can be replaced, tables, and the last line."""
+"""Real peers without Ray, one process each, and the statistics of their training."""
 
 from __future__ import annotations
 
-import contextlib
-import functools
 import itertools
-import json
+import math
+import operator
+import statistics
 import tempfile
 import time
-import uuid
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-import psutil
 import torch
 
 from ray_gossip.config import Config
@@ -26,193 +24,176 @@ from ray_gossip.gossip.protocols import Engine, StateShape, TrainingState
 from ray_gossip.hive import guard_forks, quiet_hivemind, start_dht
 from ray_gossip.hive.optimizer_engine import HivemindEngine
 from ray_gossip.records import RoundReport
-from ray_gossip.testing import Peers, RemotePeer
+from ray_gossip.testing import Peers, RemotePeer, VectorState
 
-if TYPE_CHECKING:
-    from hivemind import DHT  # `ray_gossip.hive` imports it, and keeps quiet about what is deprecated in it
+WAIT_S = 300.0  # for the answer of a peer, beyond the time for which it trains
 
-MARK = "RAY_GOSSIP_BENCHMARK"
-START_S, LEFT_S = 120.0, 15.0
+_run_ids = itertools.count()
 
 
-class BenchmarkPeer:
-    """One real peer: engines come and go, each with a network side and a swarm of its own.
+@dataclass(frozen=True, kw_only=True)
+class Phase:
+    """What one peer did in one call of `Peer.train`."""
 
-    The first one has a DHT node that stays: there they find each other.
-    """
+    step_s: tuple[float, ...]  # of each local step, including `Engine.after_step`
+    reports: tuple[RoundReport, ...]
+    notices: tuple[str, ...]
 
-    engine: Engine
-    network: Network
-    config: Config
+    @property
+    def steps_per_s(self) -> float:
+        return len(self.step_s) / sum(self.step_s)
+
+
+class Summary:
+    """Statistics of several phases, usually one for each peer of a swarm."""
+
+    def __init__(self, phases: Sequence[Phase]) -> None:
+        self.steps_per_s = statistics.fmean(phase.steps_per_s for phase in phases)  # of one peer
+        self.step_s = [seconds for phase in phases for seconds in phase.step_s]
+        self.reports = [report for phase in phases for report in phase.reports]
+        self.notices = [notice for phase in phases for notice in phase.notices]
+        self.outcomes = dict(Counter(report.outcome for report in self.reports))
+        self.causes = dict(Counter(report.cause for report in self.reports if report.outcome != "averaged"))
+        self.averaged = averaged_share(self.reports)
+        self.round_s = statistics.median([each.matchmaking_s + each.allreduce_s for each in self.reports] or [0.0])
+
+
+def averaged_share(reports: Sequence[RoundReport]) -> float:
+    """Returns the share of the rounds that averaged, or 0 if there were none."""
+    return sum(report.outcome == "averaged" for report in reports) / max(1, len(reports))
+
+
+class Peer:
+    """A peer whose local step sleeps for a fixed time, as if it waited for a GPU."""
 
     def __init__(self, peer_index: int, initial_peers: Sequence[str]) -> None:
-        torch.set_num_threads(1)  # as Ray does for an actor that has one CPU or less
-        self.peer_index, self._initial_peers = peer_index, list(initial_peers)
-        if not initial_peers:
-            self._initial_peers = [str(address) for address in self.dht.get_visible_maddrs()]
+        torch.set_num_threads(1)  # as Ray does for an actor with at most one CPU
+        self.peer_index, self.initial_peers = peer_index, list(initial_peers)
 
-    @functools.cached_property
-    def dht(self) -> DHT:
-        """A node of this process, from when it is first asked for: of the first peer, and for hivemind as shipped."""
-        guard_forks()
-        quiet_hivemind()
-        folder = tempfile.TemporaryDirectory(prefix="ray-gossip-benchmark-")
-        listen = Listen(identity_path=Path(folder.name) / "identity")  # a node that signs: else it refuses all that do
-        with folder:
-            return start_dht(initial_peers=self._initial_peers, listen=listen, start_s=START_S)
-
-    def multiaddrs(self) -> list[str]:
-        return self._initial_peers
-
-    first_step = 0  # the local step at which this peer begins
-
-    def open_engine(
+    def connect(
         self,
         config: Config,
         run_id: str,
         state: TrainingState,
-        state_size: int,
+        size: int,
         *,
-        is_founder: bool = True,
+        listen: Listen | None = None,
         node: str = "",
     ) -> None:
-        """Build the engine that the config names, and join the swarm `run_id`, which begins or runs."""
-        self.config = config
-        swarm_settings = SwarmSettings.of(config, run_id=run_id, has_driver=False)
-        self.network = Network(
-            config, listen=Listen(), initial_peers=self._initial_peers, place=Place(swarm_settings, self.peer_index)
-        )
-        self.network.open(StateShape(size=state_size, num_parameters=state_size), node=node, data="benchmark")
-        engine = GossipEngine(config, self.network, self.network.identity, data="benchmark")
-        self.engine = HivemindEngine(config, engine, self.network.identity) if config.engine == "hivemind" else engine
+        """Starts the network process and the engine that `config` names, for a state of `size` elements."""
+        self.config, self.local_step = config, 0
+        place = Place(SwarmSettings.of(config, run_id=run_id, has_driver=False), self.peer_index)
+        self.network = Network(config, listen=listen or Listen(), initial_peers=self.initial_peers, place=place)
+        self.network.open(StateShape(size=size, num_parameters=size), node=node, data="benchmark")
+        identity = self.network.identity
+        engine = GossipEngine(config, self.network, identity, data="benchmark")
+        self.engine: Engine = HivemindEngine(config, engine, identity) if config.engine == "hivemind" else engine
         self.engine.attach(state)
-        if is_founder:
-            self.engine.join(founders=config.swarm.num_peers)
-        else:
-            self.first_step = self.engine.join_running()
 
-    def close_engine(self) -> None:
+    def multiaddrs(self) -> list[str]:
+        """Returns the `initial_peers` for other peers."""
+        return list(self.network.identity.multiaddrs)
+
+    def join(self) -> None:
+        """Joins as one of the initial peers, and waits for the others."""
+        self.engine.join(founders=self.config.swarm.num_peers)
+
+    def join_running(self) -> int:
+        """Joins a running swarm. Returns the local step at which this peer starts."""
+        self.local_step = self.engine.join_running()
+        return self.local_step
+
+    def compute(self) -> None:
+        """Does the work of a local step after its sleep. Subclasses override it."""
+
+    def train(self, step_s: float, seconds: float = math.inf, steps: float = math.inf) -> Phase:
+        """Takes local steps that sleep for `step_s`, until `seconds` have passed or `steps` are done."""
+        durations: list[float] = []
+        reports: list[RoundReport] = []
+        begun = started = time.monotonic()
+        while started - begun < seconds and len(durations) < steps:
+            time.sleep(step_s)
+            self.compute()
+            self.local_step += 1
+            reports += self.engine.after_step(self.local_step)
+            now = time.monotonic()
+            durations.append(now - started)
+            started = now
+        notices = tuple(notice.text for notice in self.engine.notices)
+        self.engine.notices.clear()
+        return Phase(step_s=tuple(durations), reports=tuple(reports), notices=notices)
+
+    def close(self) -> None:
         self.engine.shutdown()
 
 
-class FlatModel:
-    """A model of one flat parameter, with an optimizer, as engines want it; its gradient is always the same."""
+class ReusablePeer(Peer):
+    """A peer that can join one swarm after another. The first one runs a DHT node in which all of them meet."""
+
+    def __init__(self, peer_index: int, initial_peers: Sequence[str]) -> None:
+        super().__init__(peer_index, initial_peers)
+        if not initial_peers:
+            guard_forks()
+            quiet_hivemind()
+            with tempfile.TemporaryDirectory(prefix="ray-gossip-benchmark-") as folder:
+                listen = Listen(identity_path=Path(folder) / "identity")  # a node without a key rejects signed records
+                self._dht = start_dht(initial_peers=[], listen=listen, start_s=WAIT_S)
+            self.initial_peers = [str(address) for address in self._dht.get_visible_maddrs()]
+
+    def multiaddrs(self) -> list[str]:
+        return self.initial_peers
+
+
+class FlatModel(VectorState):
+    """One flat parameter with an optimizer and a constant gradient."""
 
     def __init__(self, size: int) -> None:
-        self.parameter = torch.nn.Parameter(torch.zeros(size))
-        self.optimizer: Any = torch.optim.SGD([self.parameter], lr=1e-3)
-        self._gradient = torch.ones(size)
-        self.samples = 0
+        self._parameter, self._gradient = torch.nn.Parameter(torch.zeros(size)), torch.ones(size)
+        super().__init__(self._parameter.detach())
+        self.optimizer = torch.optim.SGD([self._parameter], lr=1e-3)
 
     def step(self) -> None:
-        """The optimizer's update, which hivemind's wrapper turns into its rounds."""
-        self.parameter.grad = self._gradient
+        """Runs the optimizer. With `engine=hivemind`, this call also starts the rounds."""
+        self._parameter.grad = self._gradient
         self.optimizer.step()
         self.samples += 1
-
-    def synchronize(self) -> None:
-        """It is on no GPU."""
-
-    @torch.no_grad()
-    def read_state(self, out: torch.Tensor) -> None:
-        out.copy_(self.parameter)
-
-    @torch.no_grad()
-    def add_to_state(self, delta: torch.Tensor) -> None:
-        self.parameter.add_(delta)
-
-    @torch.no_grad()
-    def write_state(self, flat: torch.Tensor) -> None:
-        self.parameter.copy_(flat)
-
-    def rest(self) -> dict[str, torch.Tensor]:
-        return {}
-
-    def take_rest(self, rest: Mapping[str, torch.Tensor]) -> list[str]:
-        assert not rest
-        return []
-
-    def drifting(self) -> list[str]:
-        return []
 
     def digest(self) -> str:
         return ""
 
 
-@dataclass(frozen=True, kw_only=True)
-class Pace:
-    """How one peer got on with its local steps."""
+class FlatPeer(ReusablePeer):
+    """A peer that updates a `FlatModel` in each local step."""
 
-    seconds: float
-    step_s: tuple[float, ...]  # of each local step, from its begin to the end of `after_step`
-    reports: tuple[RoundReport, ...]
+    def open(self, config: Config, run_id: str, size: int, is_running: bool = False) -> None:
+        """Joins the swarm `run_id` with a new model of `size` parameters."""
+        self.model = FlatModel(size)
+        self.connect(config, run_id, self.model, size)
+        if is_running:
+            self.join_running()
+        else:
+            self.join()
 
-    @property
-    def steps_per_s(self) -> float:
-        return len(self.step_s) / self.seconds
-
-
-class SteppingPeer(BenchmarkPeer):
-    """A peer whose local step takes a fixed time and no CPU, as a GPU's would, but for the optimizer's update."""
-
-    model_of: type[FlatModel] = FlatModel
-
-    def open(self, config: Config, run_id: str, size: int) -> None:
-        self.model = self.model_of(size)
-        self.open_engine(config, run_id, self.model, size)
-
-    def enter(self, config: Config, run_id: str, size: int) -> None:
-        """Join a swarm that runs."""
-        self.model = self.model_of(size)
-        self.open_engine(config, run_id, self.model, size, is_founder=False)
-
-    def train(self, fixed_s: float, seconds: float) -> Pace:
-        """Local steps of `fixed_s` for so many seconds."""
-        step_s: list[float] = []
-        reports: list[RoundReport] = []
-        begun = started = time.monotonic()
-        while started - begun < seconds:
-            time.sleep(fixed_s)
-            self.model.step()
-            reports += self.engine.after_step(len(step_s) + 1)
-            now = time.monotonic()
-            step_s.append(now - started)
-            started = now
-        return Pace(seconds=started - begun, step_s=tuple(step_s), reports=tuple(reports))
+    def compute(self) -> None:
+        self.model.step()
 
 
-_run_ids = itertools.count()
+def new_run_id() -> str:
+    return f"benchmark{next(_run_ids)}"
 
 
-def measure(
-    peers: Sequence[RemotePeer], config: Config, *, fixed_s: Sequence[float], size: int, seconds: float
-) -> list[Pace]:
-    """Let SteppingPeers train together with one config; peer i takes fixed_s[i] seconds a local step."""
-    all_at_once(peers, SteppingPeer.open, config, f"measure{next(_run_ids)}", size, wait_s=START_S)
-    for peer, step_s in zip(peers, fixed_s, strict=True):
-        peer.send(SteppingPeer.train, step_s, seconds)
-    paces = [peer.receive(seconds + START_S) for peer in peers]
-    all_at_once(peers, SteppingPeer.close_engine, wait_s=START_S)
-    return paces
-
-
-def count_outcomes(paces: Iterable[Pace]) -> dict[str, int]:
-    """Rounds by outcome, as all peers reported them."""
-    return dict(Counter(report.outcome for pace in paces for report in pace.reports))
-
-
-def start_peers(build: Callable[[int, Sequence[str]], BenchmarkPeer], num_peers: int) -> Peers:
-    """Start peers 0..num_peers-1 at the same time; leaving the context ends all their processes."""
+def start_peers(build: Callable[[int, Sequence[str]], Peer], num_peers: int) -> Peers:
+    """Starts `build(peer_index, initial_peers)` in one process each. The returned context manager ends them."""
     started: list[RemotePeer] = []
     try:
         initial_peers: list[str] = []
         for peer_index in range(num_peers):
             started.append(RemotePeer(build, peer_index, initial_peers))
             if peer_index == 0:
-                started[0].receive(START_S)
-                initial_peers = started[0].call(BenchmarkPeer.multiaddrs)
+                started[0].receive(WAIT_S)
+                initial_peers = started[0].call(operator.methodcaller("multiaddrs"))
         for peer in started[1:]:
-            peer.receive(START_S)
+            peer.receive(WAIT_S)
     except BaseException:
         for peer in started:
             peer.close()
@@ -220,61 +201,34 @@ def start_peers(build: Callable[[int, Sequence[str]], BenchmarkPeer], num_peers:
     return Peers(started)
 
 
-def all_at_once(peers: Sequence[RemotePeer], function: Callable[..., Any], *arguments: Any, wait_s: float) -> list[Any]:
-    """Run a function on all peers at the same time; each has `wait_s` seconds for its answer."""
-    for peer in peers:
-        peer.send(function, *arguments)
+def call_each(
+    peers: Sequence[RemotePeer],
+    function: Callable[..., Any],
+    arguments: Iterable[Sequence[Any]],
+    *,
+    wait_s: float = WAIT_S,
+) -> list[Any]:
+    """Runs `function` on all peers in parallel, with separate arguments for each. Returns the results."""
+    for peer, own in zip(peers, arguments, strict=True):
+        peer.send(function, *own)
     return [peer.receive(wait_s) for peer in peers]
 
 
-def new_mark() -> str:
-    """What a run's processes get as MARK in their environment, so that they are found wherever they are."""
-    return uuid.uuid4().hex
+def call_all(
+    peers: Sequence[RemotePeer], function: Callable[..., Any], *arguments: Any, wait_s: float = WAIT_S
+) -> list[Any]:
+    """Runs `function` on all peers in parallel, with the same arguments. Returns the results."""
+    return call_each(peers, function, [arguments] * len(peers), wait_s=wait_s)
 
 
-def living(mark: str) -> Iterator[psutil.Process]:
-    for process in psutil.process_iter():
-        with contextlib.suppress(psutil.Error):
-            if process.environ().get(MARK) == mark and process.status() != psutil.STATUS_ZOMBIE:
-                yield process
+def train_all(peers: Sequence[RemotePeer], step_s: float, seconds: float) -> list[Phase]:
+    """Trains all peers for `seconds`."""
+    return call_all(peers, Peer.train, step_s, seconds, wait_s=seconds + WAIT_S)
 
 
-def left_of(mark: str) -> list[str]:
-    """Processes of a run that have not ended a while after it."""
-    deadline = time.monotonic() + LEFT_S
-    while (found := list(living(mark))) and time.monotonic() < deadline:
-        time.sleep(0.5)
-    return [f"{process.pid} {process.name()}" for process in found if process.is_running()]
-
-
-def print_table(title: str, header: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
-    """Columns as wide as they need to be; floats with three digits that count."""
-    cells = [[_cell(value) for value in row] for row in (header, *rows)]
-    widths = [max(len(row[column]) for row in cells) for column in range(len(header))]
-    print(f"\n{title}")
-    for number, row in enumerate(cells):
-        print("  " + "  ".join(cell.rjust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
-        if number == 0:
-            print("  " + "  ".join("-" * width for width in widths))
-    print(end="", flush=True)
-
-
-def conclude(figures: dict[str, Any], failures: Sequence[str]) -> int:
-    """Say what does not hold, print the JSON line, and return the exit code."""
-    for failure in failures:
-        print(f"does not hold: {failure}")
-    print(json.dumps(_rounded({**figures, "holds": not failures})))
-    return 1 if failures else 0
-
-
-def _rounded(value: Any) -> Any:
-    """Floats with four digits that count."""
-    if isinstance(value, float):
-        return float(f"{value:.4g}")
-    if isinstance(value, dict):
-        return {key: _rounded(item) for key, item in value.items()}
-    return [_rounded(item) for item in value] if isinstance(value, list | tuple) else value
-
-
-def _cell(value: Any) -> str:
-    return f"{value:.3g}" if isinstance(value, float) else str(value)
+def measure(peers: Sequence[RemotePeer], config: Config, *, step_s: float, size: int, seconds: float) -> Summary:
+    """Trains `FlatPeer`s in a new swarm for `seconds`, then closes that swarm."""
+    call_all(peers, FlatPeer.open, config, new_run_id(), size)
+    phases = train_all(peers, step_s, seconds)
+    call_all(peers, Peer.close)
+    return Summary(phases)

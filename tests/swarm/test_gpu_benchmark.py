@@ -1,4 +1,4 @@
-"""The program for a GPU works where there is none, so that it does the first time that there is one."""
+"""Runs the GPU benchmark on a CPU, so that it is known to work before GPU time is spent on it."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ def test_it_measures_everything_once_on_a_cpu() -> None:
     ended = subprocess.run([sys.executable, PROGRAM, "--tiny"], capture_output=True, text=True, timeout=300, env=ENV)
     assert ended.returncode == 0, f"{ended.stdout[-2000:]}{ended.stderr[-2000:]}"
     found = json.loads(ended.stdout.splitlines()[-1])
-    assert found["images_per_s"]["as it is"].keys() == {"plain loop", "trainer", "trainer, augments"}
+    assert found["images_per_s"]["eager"].keys() == {"plain loop", "trainer", "trainer, augmented"}
     assert found["state_mb"] > 1.0
-    assert found["peers"]["2"]["of_alone"] > 0
+    assert found["peers"]["2"]["relative_speed"] > 0
     assert found["peers"]["2"]["averaged"] > 0
 
 
 def test_without_a_gpu_it_says_what_to_do() -> None:
     ended = subprocess.run([sys.executable, PROGRAM], capture_output=True, text=True, timeout=60, env=ENV)
     assert ended.returncode == 2
-    assert "there is no GPU here: --tiny shows on a CPU that the program works" in ended.stderr
+    assert "no GPU found: use --tiny to check the program on a CPU" in ended.stderr

@@ -1,8 +1,9 @@
-"""The page of the comparison says what its files say."""
+"""The comparison page and the README agree with the JSON files in `docs/benchmarks`."""
 
 from __future__ import annotations
 
 import json
+import re
 import statistics
 from pathlib import Path
 from typing import Any
@@ -11,69 +12,86 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "docs" / "benchmarks"
+METHODS = ("ours, every 20 steps", "DDP", "torchft, LocalSGD")  # the columns of the README's table
+
+Row = dict[str, Any]
 
 
-def test_the_page_is_what_the_files_say(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture(autouse=True)
+def importable_benchmarks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(ROOT / "benchmarks"))
+
+
+def test_the_page_is_what_the_files_say() -> None:
     from page import page
 
-    assert (FOLDER / "README.md").read_text() == page(FOLDER), "write it again: python benchmarks/page.py"
-    pictures = [line.partition("](")[2].rstrip(")") for line in page(FOLDER).splitlines() if line.startswith("![")]
-    assert pictures
-    assert [name for name in pictures if not (FOLDER / name).exists()] == []
+    text = page(FOLDER)
+    assert (FOLDER / "README.md").read_text() == text, "out of date: run python benchmarks/page.py"
+    assert set(re.findall(r"!\[.*\]\((.*)\)", text)) == {path.name for path in FOLDER.glob("*.svg")}
 
 
-def _rows_in(name: str) -> list[dict[str, Any]]:
-    rows: list[dict[str, Any]] = json.loads((FOLDER / f"{name}.json").read_text())["rows"]
+def test_the_page_shows_the_learning_rates_tried_and_the_best_one_of_each_method(tmp_path: Path) -> None:
+    from page import page
+
+    found = json.loads((FOLDER / "cifar10-jpeg-copy.json").read_text())
+    template = found["rows"][0]
+    accuracies = {("ours", 0.05): 0.6, ("ours", 0.1): 0.5, ("DDP", 0.05): 0.3, ("DDP", 0.1): 0.4}
+    found["rows"] = [
+        {**template, "method": method, "seed": 0, "lr": lr, "marks": [{**template["marks"][-1], "merged": accuracy}]}
+        for (method, lr), accuracy in accuracies.items()
+    ]
+    (tmp_path / "grid.json").write_text(json.dumps(found))
+
+    grid, results = page(tmp_path).split("### grid, quiet")
+    assert "| lr 0.05 | lr 0.1 | chosen |" in grid
+    assert "| ours | 0.6 | 0.5 | 0.05 |\n| DDP | 0.3 | 0.4 | 0.1 |" in grid
+    assert re.findall(r"^\| (ours|DDP) \| ([\d.]+) ", results, re.MULTILINE) == [("ours", "0.05"), ("DDP", "0.1")]
+
+
+def _rows(name: str, condition: str, method: str | None = None) -> list[Row]:
+    """Returns the rows of a file and condition, with each method at its best learning rate."""
+    from support.methods.tables import best_rows
+
+    rows = best_rows(condition, json.loads((FOLDER / f"{name}.json").read_text())["rows"])
+    return [row for row in rows if method in (None, row["method"])]
+
+
+def _three_seeds(name: str, condition: str, method: str) -> list[Row]:
+    rows = _rows(name, condition, method)
+    assert len(rows) == 3, f"the README gives the mean of three seeds for {name}, {method}"
     return rows
 
 
-def _rows(name: str, method: str) -> list[dict[str, Any]]:
-    return [row for row in _rows_in(name) if row["method"] == method]
+def _digits_accuracy(method: str) -> str:
+    rows = _three_seeds("digits", "quiet", method)
+    return f"{statistics.fmean(statistics.fmean(row['marks'][-1]['own']) for row in rows):.3f}"
 
 
-def _merged(rows: list[dict[str, Any]]) -> str:
-    """Accuracy of the mean of all processes, on all test samples."""
-    accuracies = [row["marks"][-1]["merged"] for row in rows]
+def _cifar10_accuracy(method: str) -> str:
+    accuracies = [row["marks"][-1]["merged"] for row in _three_seeds("cifar10-jpeg-copy", "quiet", method)]
     return f"{statistics.fmean(accuracies):.3f} ± {statistics.stdev(accuracies):.3f}"
 
 
-def _seconds(name: str, method: str, condition: str = "10 Mbit") -> float:
-    """To the accuracy that the table names."""
-    from methods.tables import TARGET, reached
+def _seconds_on_a_slow_link(method: str) -> str:
+    from support.methods.tables import TARGET, reached
 
-    rows = [row for row in _rows_in(name) if row["condition"] == condition]
-    accuracy = TARGET * max(row["marks"][-1]["merged"] for row in rows)
-    of_one = [row for row in rows if row["method"] == method]
-    return statistics.fmean(reached(row["marks"], accuracy, "seconds") or 0.0 for row in of_one)
+    target = TARGET * max(row["marks"][-1]["merged"] for row in _rows("slow-link", "10 Mbit"))
+    seconds = [reached(row["marks"], target, "seconds") for row in _three_seeds("slow-link", "10 Mbit", method)]
+    return f"{statistics.fmean(seconds):.1f}"
 
 
-def _share(method: str, condition: str) -> str:
-    """Samples a second on the digits, of what the processes do without communication; mean over the seeds."""
-    rows = [row for row in _rows_in("digits") if row["condition"] == condition]
-    rates = {(row["method"], row["seed"]): row["samples_per_s"] for row in rows}
-    shares = [rate / rates["no communication", seed] for (name, seed), rate in rates.items() if name == method]
+def _relative_speed(method: str, condition: str) -> str:
+    alone = {row["seed"]: row["samples_per_s"] for row in _rows("digits", condition, "no communication")}
+    shares = [row["samples_per_s"] / alone[row["seed"]] for row in _rows("digits", condition, method)]
     return f"{statistics.fmean(shares):.3f}"
 
 
-def test_the_readme_says_what_the_files_say(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.syspath_prepend(str(ROOT / "benchmarks"))
+def test_the_readme_says_what_the_files_say() -> None:
     readme = (ROOT / "README.md").read_text()
-    three = ("ours, every 20 steps", "DDP", "torchft, LocalSGD")
-    quiet = [[row for row in _rows("digits", name) if row["condition"] == "quiet"] for name in three]
-    cifar10 = [_rows("cifar10-jpeg-copy", name) for name in ("ours", "DDP")]
-    for line, figures in {
-        "accuracy after the same samples, digits": [
-            f"{statistics.fmean(statistics.fmean(row['marks'][-1]['own']) for row in rows):.3f}" for rows in quiet
-        ],
-        "accuracy after the same samples, CIFAR-10, ResNet-20": [*(_merged(of_one) for of_one in cifar10), ""],
-        "samples/s, of what they do without communication": [_share(each, "quiet") for each in three],
-        "one of four killed: the same": [_share(each, "killed") for each in three],
-        "one of four ten times slower: the same": [_share(each, "slow 10") for each in three],
-        "seconds to the same accuracy over links of 10 Mbit/s": [
-            f"{_seconds('slow-link', name):.1f}" for name in three
-        ],
-    }.items():
-        assert f"| {line} | {' | '.join(figures)} |".replace("|  |", "| |") in readme
-    slow = [_rows("slow-link", name) for name in three]
-    assert {len(each) for each in (*cifar10, *quiet, *slow)} == {3}, "the README says of how many seeds"
+    for figures in (
+        [_digits_accuracy(method) for method in METHODS],
+        [_cifar10_accuracy(method) for method in ("ours", "DDP")],
+        *([_relative_speed(method, condition) for method in METHODS] for condition in ("quiet", "killed", "slow 10")),
+        [_seconds_on_a_slow_link(method) for method in METHODS],
+    ):
+        assert f"| {' | '.join(figures)} |" in readme

@@ -1,1 +1,1 @@
-"""One program for each method that `compare.py` compares, written as its documentation has it, around one task."""
+"""The parts of `compare.py` and `page.py`: one training program for each method, their runner, tables and plots."""

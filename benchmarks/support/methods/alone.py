@@ -1,19 +1,19 @@
-"""No communication at all: each process by itself; and a single process, where there is only one."""
+"""Training without communication, in several processes or in a single one."""
 
 from __future__ import annotations
 
 import sys
 
-from methods.task import Course, Task, loss_of
+from support.methods.task import Task, Training, loss_of
 
 
 def main() -> None:
-    course = Course(Task.parse(sys.argv[1]))
-    for inputs, labels in course.batches():
-        course.optimizer.zero_grad()
-        loss_of(course.model, inputs, labels).backward()  # type: ignore[no-untyped-call]
-        course.optimizer.step()
-    course.finish()
+    training = Training(Task.parse(sys.argv[1]))
+    for inputs, labels in training.batches():
+        training.optimizer.zero_grad()
+        loss_of(training.model, inputs, labels).backward()  # type: ignore[no-untyped-call]
+        training.optimizer.step()
+    training.finish()
 
 
 if __name__ == "__main__":

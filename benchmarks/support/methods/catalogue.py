@@ -1,26 +1,26 @@
-"""The methods that `compare.py` compares, and the conditions under which it does."""
+"""The methods that `compare.py` compares, and the conditions under which they run."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
 
-from links import Link
+from support.links import Link
 
 
 @dataclass(frozen=True)
 class Method:
-    program: str  # of `methods/`
+    program: str  # a module of this package
     variant: str = ""
-    needs: str = ""  # a module that `.[dev]` does not bring
-    is_one_process: bool = False  # which does the local steps of all
-    starts_its_ranks: bool = False  # one program for all of them, at one address: what it sends is not counted
+    needs: str = ""  # a package that `.[dev]` does not install
+    is_single_process: bool = False  # one process takes the local steps of all
+    starts_own_ranks: bool = False  # all ranks share one address, so their traffic is not counted
 
     def why_not(self, extras: Path | None) -> str:
-        """Why it cannot run here; empty: it can."""
+        """Returns why the method cannot run on this machine, or an empty string if it can."""
         if not self.needs or (extras is not None and (extras / self.needs).is_dir()):
             return ""
-        return f"{self.needs} is not installed: see benchmarks/compare.txt"
+        return f"{self.needs} is not installed: see benchmarks/support/methods/requirements.txt"
 
 
 METHODS = {
@@ -31,12 +31,12 @@ METHODS = {
     "ours, fp16": Method("gossip", "fp16"),
     "ours, int8": Method("gossip", "int8"),
     "no communication": Method("alone"),
-    "one process": Method("alone", is_one_process=True),
+    "one process": Method("alone", is_single_process=True),
     "hivemind, local updates": Method("hivemind_optimizer", "local"),
     "hivemind, gradients": Method("hivemind_optimizer", "gradients"),
     "DDP": Method("ddp", "ddp"),
     "DDP, fp16": Method("ddp", "fp16"),
-    "Ray Train, DDP": Method("ray_train", starts_its_ranks=True),
+    "Ray Train, DDP": Method("ray_train", starts_own_ranks=True),
     "post-local SGD": Method("ddp", "post-local"),
     "torchft, LocalSGD": Method("torchft_local", "local", needs="torchft"),
     "torchft, DiLoCo": Method("torchft_local", "diloco", needs="torchft"),
@@ -50,14 +50,24 @@ FAST = Link()
 class Condition:
     name: str
     slowness: float = 1.0  # of the last process
-    kills: bool = False  # the second process, a third of the way
+    kills: bool = False  # the second process, after a third of the time
     link: Link = FAST
-    is_one_machine: bool = False  # for all processes; else each has an address of its own, and shares nothing
+    is_one_machine: bool = False  # otherwise each process has its own network namespace
 
     @property
-    def counts_samples(self) -> bool:
-        """For so many seconds, and not for so many local steps: its processes do not all keep one pace."""
+    def is_timed(self) -> bool:
+        """Whether training lasts a fixed time instead of a fixed number of local steps."""
         return self.kills or self.slowness != 1.0
+
+    def excludes(self, method: Method) -> str:
+        """Returns why this condition does not apply to a method, or an empty string if it does."""
+        if self.link != FAST and (method.starts_own_ranks or method.is_single_process):
+            return "not run, because its processes share one address"
+        if self.is_timed and method.is_single_process:
+            return "not run, because there is no second process"
+        if self.kills and method.starts_own_ranks:
+            return "not run, because it restarts from a checkpoint"
+        return ""
 
 
 CONDITIONS = {

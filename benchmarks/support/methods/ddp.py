@@ -1,5 +1,8 @@
-"""torch's DistributedDataParallel with gloo. `method`: ddp; fp16 (gradients travel in half the bytes); or post-local
-(gradients are averaged while the first tenth lasts, and parameters at each interval after that)."""
+"""DistributedDataParallel with gloo.
+
+Variants: `ddp`; `fp16`, which compresses the gradients; and `post-local`, which averages gradients during the first
+tenth of the training and parameters at each interval afterwards.
+"""
 
 from __future__ import annotations
 
@@ -14,41 +17,41 @@ from torch.distributed.algorithms.model_averaging.averagers import PeriodicModel
 from torch.distributed.optim import PostLocalSGDOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
-from methods.task import Course, Task, loss_of
+from support.methods.task import Task, Training, loss_of
 
 TIMEOUT = timedelta(seconds=60)
 
 
 def main() -> None:
     task = Task.parse(sys.argv[1])
-    course = Course(task)
+    training = Training(task)
     store: Any = dist.FileStore(  # type: ignore[attr-defined]
         f"{task.folder}/store", task.world
     )
     dist.init_process_group("gloo", store=store, rank=task.rank, world_size=task.world, timeout=TIMEOUT)
-    model = DistributedDataParallel(course.model)
+    model = DistributedDataParallel(training.model)
     if task.method == "fp16":
         model.register_comm_hook(None, fp16_compress_hook)
-    train(course, model, is_local=task.method == "post-local")
+    train(training, model, is_local=task.method == "post-local")
     dist.destroy_process_group()
 
 
-def train(course: Course, model: DistributedDataParallel, *, is_local: bool) -> None:
-    optimizer: Any = course.optimizer
+def train(training: Training, model: DistributedDataParallel, *, is_local: bool) -> None:
+    optimizer: Any = training.optimizer
     if is_local:
-        warm_up = course.task.warm_up
-        subgroup, _ = dist.new_subgroups(group_size=1)  # each process is a node of its own
+        warm_up = training.task.warm_up
+        subgroup, _ = dist.new_subgroups(group_size=1)  # each process counts as one node
         state = PostLocalSGDState(  # type: ignore[no-untyped-call]
             process_group=None, subgroup=subgroup, start_localSGD_iter=warm_up
         )
         model.register_comm_hook(state, post_localSGD_hook)
-        averager = PeriodicModelAverager(period=course.task.interval, warmup_steps=warm_up)
-        optimizer = PostLocalSGDOptimizer(optim=course.optimizer, averager=averager)
-    for inputs, labels in course.batches():
+        averager = PeriodicModelAverager(period=training.task.interval, warmup_steps=warm_up)
+        optimizer = PostLocalSGDOptimizer(optim=training.optimizer, averager=averager)
+    for inputs, labels in training.batches():
         optimizer.zero_grad()
         loss_of(model, inputs, labels).backward()  # type: ignore[no-untyped-call]
         optimizer.step()
-    course.finish()
+    training.finish()
 
 
 if __name__ == "__main__":

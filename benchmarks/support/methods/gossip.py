@@ -1,5 +1,7 @@
-"""ours: the README's lines around a loop. `method`: default, local steps between two rounds, fp16, int8, or a
-schedule in groups of all."""
+"""ray_gossip, with `join` in a plain loop.
+
+Variants: `default`, a number of local steps between rounds, `fp16`, `int8`, or a schedule with one group of all peers.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +10,12 @@ import sys
 from typing import Any
 
 import ray_gossip
-from methods.task import Course, Task, loss_of
+from support.methods.task import Task, Training, loss_of
 
 
 def main() -> None:
     task = Task.parse(sys.argv[1])
-    course = Course(task)
+    training = Training(task)
     config: dict[str, Any] = {"gossip": {}}
     if task.method.isdigit():
         config["gossip"]["steps"] = int(task.method)
@@ -22,19 +24,21 @@ def main() -> None:
     elif task.method != "default":
         config["gossip"] |= {"schedule": task.method, "group_size": task.world}
     peer = ray_gossip.join(
-        course.model,
+        training.model,
         config=config,
         founders=task.world,
-        initial_peers=json.loads(task.hear("address")) if task.rank else [],  # who founds says it on standard error
+        initial_peers=json.loads(task.wait_for("address"))
+        if task.rank
+        else [],  # the runner reads it from rank 0's log
         host_maddrs=[f"/ip4/{task.ip_address}/tcp/0"],
     )
-    for inputs, labels in course.batches():
-        course.optimizer.zero_grad()
-        loss_of(course.model, inputs, labels).backward()  # type: ignore[no-untyped-call]
-        course.optimizer.step()
+    for inputs, labels in training.batches():
+        training.optimizer.zero_grad()
+        loss_of(training.model, inputs, labels).backward()  # type: ignore[no-untyped-call]
+        training.optimizer.step()
         peer.step()
     peer.leave()
-    course.finish()
+    training.finish()
 
 
 if __name__ == "__main__":

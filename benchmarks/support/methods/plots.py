@@ -1,4 +1,4 @@
-"""Pictures of what `compare.py` found, for `page.py`."""
+"""The results of `compare.py` as plots, for `page.py`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from methods.tables import ALONE
+from support.methods.tables import ALONE, best_rows
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -30,16 +30,21 @@ def name_of(path: Path, condition: str) -> str:
     return f"{path.stem}-{condition.replace(' ', '-')}.svg"
 
 
+def has_plots(settings: dict[str, Any]) -> bool:
+    """Returns False for runs with a single snapshot, which have no curve."""
+    return settings.get("marks") != 1
+
+
 def draw(path: Path) -> None:
-    """One for each condition, beside the file."""
+    """Draws one plot for each condition of a JSON file, next to that file."""
     from matplotlib import rcParams
     from matplotlib.figure import Figure
 
     rcParams["svg.hashsalt"] = path.stem  # the same data give the same file
     found: dict[str, Any] = json.loads(path.read_text())
     for name in dict.fromkeys(row["condition"] for row in found["rows"]):
-        rows = [row for row in found["rows"] if row["condition"] == name and not row["why_not"]]
-        if not rows:
+        rows = [row for row in best_rows(name, found["rows"]) if not row["why_not"]]
+        if not rows or not has_plots(found["settings"]):
             continue
         figure = Figure(figsize=INCHES, layout="constrained")
         axes = figure.subplots()
@@ -49,7 +54,9 @@ def draw(path: Path) -> None:
             _rates(axes, rows)
         settings = found["settings"]
         task = f"{settings['data'] or 'digits'}, {settings['model']}, {settings['peers']} processes"
-        axes.set_title(f"{name}: {task}, {1000 * settings['step_s']:g} ms a local step, {found['machine']}", fontsize=9)
+        axes.set_title(
+            f"{name}: {task}, {1000 * settings['step_s']:g} ms per local step, {found['machine']}", fontsize=9
+        )
         for side in ("top", "right"):
             axes.spines[side].set_visible(False)
         figure.savefig(path.with_name(name_of(path, name)), metadata={"Date": None})
@@ -60,7 +67,7 @@ def _methods(rows: Sequence[dict[str, Any]]) -> list[str]:
 
 
 def _accuracy(axes: Axes, rows: Sequence[dict[str, Any]]) -> None:
-    """Of the processes' own models, over time, mean of the seeds."""
+    """Plots the accuracy of the processes' own models over time, averaged over the seeds."""
     from matplotlib.ticker import LogFormatter
 
     curves = {}
@@ -85,17 +92,17 @@ def _accuracy(axes: Axes, rows: Sequence[dict[str, Any]]) -> None:
 
 
 def _rates(axes: Axes, rows: Sequence[dict[str, Any]]) -> None:
-    """Samples a second, against no communication."""
+    """Plots the samples per second, relative to no communication."""
     rates = {
         method: statistics.fmean(row["samples_per_s"] for row in rows if row["method"] == method)
         for method in _methods(rows)
     }
-    most = rates.get(ALONE)
+    baseline = rates.get(ALONE)
     shown = sorted((name for name in rates if name != ALONE), key=lambda name: rates[name])
-    values = [rates[name] / most if most else rates[name] for name in shown]
+    values = [rates[name] / baseline if baseline else rates[name] for name in shown]
     bars = axes.barh(shown, values, color=[COLOUR if name.startswith(OURS) else OTHERS for name in shown])
     axes.bar_label(bars, fmt="%.2f", fontsize=8, padding=3)
     axes.set_xlim(0, 1.08 * max(values))  # room for the last label
     axes.set_xlabel(
-        "samples a second, of what the processes do without communication" if most else "samples a second", fontsize=8
+        "samples per second, relative to no communication" if baseline else "samples per second", fontsize=8
     )

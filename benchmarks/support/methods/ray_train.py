@@ -1,4 +1,4 @@
-"""Ray Train's TorchTrainer, whose `prepare_model` is DDP: one program for all ranks."""
+"""Ray Train's TorchTrainer, which uses DDP. One program starts all ranks."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ import ray.train
 from ray.train import RunConfig, ScalingConfig
 from ray.train.torch import TorchTrainer, prepare_model
 
-from methods.ddp import train
-from methods.task import Course, Task
+from support.methods.ddp import train
+from support.methods.task import Task, Training
 
 
 def loop(config: dict[str, str]) -> None:
     rank = ray.train.get_context().get_world_rank()
-    course = Course(replace(Task.parse(config["task"]), rank=rank))
-    train(course, prepare_model(course.model), is_local=False)
+    training = Training(replace(Task.parse(config["task"]), rank=rank))
+    train(training, prepare_model(training.model), is_local=False)
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""What `compare.py` found, as tables: for the screen and for the page in `docs/benchmarks`."""
+"""The results of `compare.py` as tables, for the terminal and for `page.py`."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import statistics
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from methods.catalogue import CONDITIONS, METHODS
+from support.methods.catalogue import CONDITIONS, METHODS
 
 ALONE = "no communication"
-TARGET = 0.97  # of the best final accuracy of any method: time is measured to this accuracy
+TARGET = 0.97  # the target accuracy, as a share of the best final accuracy of any method
 
 Row = dict[str, Any]
 
@@ -17,34 +17,60 @@ Row = dict[str, Any]
 class Table(NamedTuple):
     header: list[str]
     rows: list[list[str]]
-    missing: dict[str, str]  # method -> why it has no row, or what became of it
+    notes: dict[str, str]  # by method: why it has no row, or that it crashed
 
 
 def best_lr(rows: Sequence[Row], method: str) -> float | None:
-    """The learning rate with which the mean of a method's parameters became best in training with the first seed."""
+    """Returns the learning rate that gave a method its best averaged model with the first seed."""
     tried = [
         row
         for row in rows
-        if row["method"] == method
-        and row["seed"] == 0
-        and row["marks"]
-        and not CONDITIONS[row["condition"]].counts_samples
+        if row["method"] == method and row["seed"] == 0 and row["marks"] and not CONDITIONS[row["condition"]].is_timed
     ]
     best = max(tried, key=lambda row: row["marks"][-1]["merged"], default=None)
     return None if best is None else best.get("lr")
 
 
-def table_of(condition: str, rows: Sequence[Row]) -> Table:
-    """Of one condition; means over the seeds, with deviations. Each method has its best learning rate."""
+def best_rows(condition: str, rows: Sequence[Row]) -> list[Row]:
+    """Returns the rows of one condition in which each method has its best learning rate."""
     lrs = {name: best_lr(rows, name) for name in METHODS}
-    mine = [row for row in rows if row["condition"] == condition and lrs.get(row["method"]) in (None, row.get("lr"))]
-    done = [row for row in mine if not row["why_not"]]
-    header, lines = _rates(done) if CONDITIONS[condition].counts_samples else _trainings(done)
-    if any("lr" in row for row in done):
-        header.insert(1, "learning rate")
-        for line, (_, own) in zip(lines, by_method(done), strict=True):
-            line.insert(1, f"{own[0]['lr']:g}" if "lr" in own[0] else "-")
-    return Table(header, lines, {row["method"]: said for row in mine if (said := row["why_not"] or row["ended"])})
+    return [row for row in rows if row["condition"] == condition and lrs.get(row["method"]) in (None, row.get("lr"))]
+
+
+def table_of(condition: str, rows: Sequence[Row]) -> Table:
+    """Returns the table of one condition, with means over the seeds. Empty columns are left out."""
+    best = best_rows(condition, rows)
+    done = [row for row in best if not row["why_not"]]
+    header, lines = _rates(done) if CONDITIONS[condition].is_timed else _trainings(done)
+    header.insert(1, "lr")
+    for line, (_, own) in zip(lines, by_method(done), strict=True):
+        line.insert(1, f"{own[0]['lr']:g}" if "lr" in own[0] else "-")
+    columns = [column for column in range(len(header)) if any(line[column] != "-" for line in lines)] or [0]
+    return Table(
+        [header[column] for column in columns],
+        [[line[column] for column in columns] for line in lines],
+        {row["method"]: note for row in best if (note := _note(row))},
+    )
+
+
+def _note(row: Row) -> str:
+    if row["ended"]:  # the row keeps the error message
+        return "a remaining process crashed"
+    return CONDITIONS[row["condition"]].excludes(METHODS[row["method"]]) or row["why_not"]
+
+
+def lr_table(rows: Sequence[Row]) -> Table | None:
+    """Returns the first seed's accuracy by method and learning rate, or None if only one rate was tried."""
+    tried = [row for row in rows if row["seed"] == 0 and row["marks"] and "lr" in row]
+    tried = [row for row in tried if row["condition"] == tried[0]["condition"]]
+    lrs = sorted({row["lr"] for row in tried})
+    if len(lrs) < 2:
+        return None
+    lines = []
+    for name, own in by_method(tried):
+        accuracies = [mean(row["marks"][-1]["merged"] for row in own if row["lr"] == lr) for lr in lrs]
+        lines.append([name, *accuracies, f"{best_lr(rows, name):g}"])
+    return Table(["", *(f"lr {lr:g}" for lr in lrs), "chosen"], lines, {})
 
 
 def _trainings(rows: Sequence[Row]) -> tuple[list[str], list[list[str]]]:
@@ -68,9 +94,9 @@ def _trainings(rows: Sequence[Row]) -> tuple[list[str], list[list[str]]]:
                 mean(row["memory_mb"] for row in own),
             ]
         )
-    accuracies = ["accuracy", "of the worst", "of the mean"]
-    speeds = [f"s to {target:.3f}", "samples to it", "MB to it", "s in all", "samples/s"]
-    return ["", *accuracies, *speeds, "MB sent", "s to start", "MB a process"], lines
+    accuracies = ["accuracy", "worst", "averaged model"]
+    speeds = [f"s to {target:.3f}", "samples to target", "MB to target", "total s", "samples/s"]
+    return ["", *accuracies, *speeds, "MB sent", "start-up s", "memory MB"], lines
 
 
 def _rates(rows: Sequence[Row]) -> tuple[list[str], list[list[str]]]:
@@ -81,14 +107,15 @@ def _rates(rows: Sequence[Row]) -> tuple[list[str], list[list[str]]]:
         share = f"{statistics.fmean(rates) / statistics.fmean(alone):.3f}" if alone else "-"
         accuracy = mean(row.get("accuracy") for row in own)
         lines.append([name, accuracy, mean(rates), share, mean(row["memory_mb"] for row in own)])
-    header = ["", "accuracy of the mean", "samples/s", f"of {ALONE}", "MB a process"]
-    known = [column for column in range(len(header)) if any(line[column] != "-" for line in lines)] or [0]
-    return [header[column] for column in known], [[line[column] for column in known] for line in lines]
+    header = ["", "averaged model", "samples/s", "relative speed", "memory MB"]
+    return header, lines
 
 
 def reached(marks: Sequence[Row], target: float, what: str) -> float | None:
-    """Seconds, samples or megabytes until the processes' own models are that good on average; between two marks, on a
-    straight line. None: they never are, or it is not known."""
+    """Returns the seconds, samples or megabytes until the mean accuracy of the processes reaches `target`.
+
+    It interpolates between snapshots, and returns None if the target is missed or the quantity was not measured.
+    """
     at_before, before = 0.0, 0.0
     for mark in marks:
         own = statistics.fmean(mark["own"])
@@ -107,10 +134,16 @@ def by_method(rows: Sequence[Row]) -> list[tuple[str, list[Row]]]:
 
 
 def mean(values: Iterable[float | None]) -> str:
-    """With the deviation, where there are several; `-` where one of them is not known, or was never reached."""
+    """Formats the mean, with the standard deviation of several values. Returns `-` if a value is missing."""
     all_values = [*values]
     known = [value for value in all_values if value is not None]
     if not known or len(known) < len(all_values):
         return "-"
-    deviation = f" ± {statistics.stdev(known):.2g}" if len(known) > 1 else ""
-    return f"{statistics.fmean(known):.3g}{deviation}"
+    deviation = f" ± {_number(statistics.stdev(known), 2)}" if len(known) > 1 else ""
+    return f"{_number(statistics.fmean(known), 3)}{deviation}"
+
+
+def _number(value: float, digits: int) -> str:
+    """Formats a value without an exponent, with `digits` significant digits but at most four decimals."""
+    rounded = float(f"{value:.{digits}g}")
+    return f"{rounded:.0f}" if rounded >= 1000 else f"{round(rounded, 4):g}"

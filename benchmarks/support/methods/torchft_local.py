@@ -1,5 +1,7 @@
-"""torchft's LocalSGD and DiLoCo with gloo (`method`), one replica group of one process for each rank. The first also
-runs the lighthouse."""
+"""torchft with gloo. Variants: `local` (LocalSGD) and `diloco`.
+
+Each rank is one replica group. Rank 0 also runs the lighthouse.
+"""
 
 from __future__ import annotations
 
@@ -15,48 +17,48 @@ from torchft import Manager, ProcessGroupGloo
 from torchft.coordination import LighthouseServer
 from torchft.local_sgd import DiLoCo, LocalSGD
 
-from methods.task import Course, Task, loss_of
+from support.methods.task import Task, Training, loss_of
 
-TIMEOUT = timedelta(seconds=10)  # of its operations; its default of 60 s would hold all up for that long
-# For those who are there, and that go on without the others. With 5 s one that is slow or dead holds all up, with 0.1 s
-# they lose each other where none is.
-WAITS_S, FEWEST = 1.0, 2
+TIMEOUT = timedelta(seconds=10)  # with the default, a failure blocks all replicas for 60 s
+# How long the lighthouse waits for late replicas. With 5 s a slow or dead one blocks the others; with 0.1 s healthy
+# replicas miss each other.
+JOIN_TIMEOUT_S, MIN_REPLICAS = 1.0, 2
 OUTER_LR, OUTER_MOMENTUM = 0.7, 0.9  # as in the paper on DiLoCo
 
 
 def main() -> None:
     task = Task.parse(sys.argv[1])
-    course = Course(task)
+    training = Training(task)
     lighthouse: Any = None
     if task.rank == 0:
         lighthouse = LighthouseServer(
             bind="[::]:0",
-            min_replicas=FEWEST,
-            join_timeout_ms=int(1000 * WAITS_S),
+            min_replicas=MIN_REPLICAS,
+            join_timeout_ms=int(1000 * JOIN_TIMEOUT_S),
             quorum_tick_ms=100,
-            heartbeat_timeout_ms=int(1000 * WAITS_S),
+            heartbeat_timeout_ms=int(1000 * JOIN_TIMEOUT_S),
         )
-        task.tell_all("lighthouse", f"http://{task.ip_address}:{lighthouse.address().rpartition(':')[2]}")
-    model: nn.Module = course.model
-    with contextlib.ExitStack() as open_until_the_end:
-        store = TCPStore(task.ip_address, 0, is_master=True, wait_for_workers=False)  # open while kept
-        manager = _manager(task, model, course.optimizer, store.port)
-        open_until_the_end.callback(manager.shutdown)
+        task.publish("lighthouse", f"http://{task.ip_address}:{lighthouse.address().rpartition(':')[2]}")
+    model: nn.Module = training.model
+    with contextlib.ExitStack() as stack:
+        store = TCPStore(task.ip_address, 0, is_master=True, wait_for_workers=False)  # serves while it is referenced
+        manager = _manager(task, model, training.optimizer, store.port)
+        stack.callback(manager.shutdown)
         options = {"sync_every": task.interval}
         if task.method == "diloco":
             outer = torch.optim.SGD(model.parameters(), lr=OUTER_LR, momentum=OUTER_MOMENTUM, nesterov=True)
-            synchronised: Any = DiLoCo(manager, [model], course.optimizer, outer, **options)
+            synchronised: Any = DiLoCo(manager, [model], training.optimizer, outer, **options)
         else:
-            synchronised = LocalSGD(manager, model, course.optimizer, **options)
-        open_until_the_end.enter_context(synchronised)
-        for inputs, labels in course.batches():
-            course.optimizer.zero_grad()
+            synchronised = LocalSGD(manager, model, training.optimizer, **options)
+        stack.enter_context(synchronised)
+        for inputs, labels in training.batches():
+            training.optimizer.zero_grad()
             loss_of(model, inputs, labels).backward()  # type: ignore[no-untyped-call]
-            course.optimizer.step()  # here it synchronises
-        course.finish()
-        task.tell_all(f"done-{task.rank}", "")
-        for rank in range(task.world):  # the lighthouse of the first
-            task.hear(f"done-{rank}")
+            training.optimizer.step()  # torchft synchronizes in this call
+        training.finish()
+        task.publish(f"done-{task.rank}", "")
+        for rank in range(task.world):  # the others need rank 0's lighthouse until they are done
+            task.wait_for(f"done-{rank}")
     if lighthouse is not None:
         lighthouse.shutdown()
 
@@ -70,8 +72,8 @@ def _manager(task: Task, model: nn.Module, optimizer: torch.optim.Optimizer, sto
         pg=ProcessGroupGloo(timeout=TIMEOUT),
         load_state_dict=load,
         state_dict=lambda: {"model": model.state_dict(), "optimizer": optimizer.state_dict()},
-        min_replica_size=FEWEST,
-        init_sync=False,  # all begin with one seed: else three of four take the first one's model, and lose an interval
+        min_replica_size=MIN_REPLICAS,
+        init_sync=False,  # all start from one seed; the initial sync would cost three of four an interval
         use_async_quorum=False,
         timeout=TIMEOUT,
         rank=0,
@@ -80,7 +82,7 @@ def _manager(task: Task, model: nn.Module, optimizer: torch.optim.Optimizer, sto
         store_port=store_port,
         replica_id=f"replica_{task.rank}",
         hostname=task.ip_address,
-        lighthouse_addr=task.hear("lighthouse"),
+        lighthouse_addr=task.wait_for("lighthouse"),
     )
 
 

@@ -1,0 +1,58 @@
+"""Finds and measures the processes that a benchmark has started."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import time
+import uuid
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+import psutil
+
+RAY_GOSSIP = (sys.executable, "-m", "ray_gossip.cli")
+_VARIABLE = "RAY_GOSSIP_BENCHMARK"
+_EXIT_S = 15.0
+
+
+class ProcessTag:
+    """A unique environment variable that identifies all processes of a run, including those whose parent has exited."""
+
+    def __init__(self) -> None:
+        self._value = uuid.uuid4().hex
+
+    def environment(self) -> dict[str, str]:
+        """Returns the environment for a tagged process, which imports the same modules as this one."""
+        return {**os.environ, _VARIABLE: self._value, "PYTHONPATH": os.pathsep.join(sys.path)}
+
+    def processes(self) -> Iterator[psutil.Process]:
+        """Yields the tagged processes that are alive."""
+        for process in psutil.process_iter():
+            with contextlib.suppress(psutil.Error):
+                if process.environ().get(_VARIABLE) == self._value and process.status() != psutil.STATUS_ZOMBIE:
+                    yield process
+
+    def leaked(self) -> list[str]:
+        """Waits for the tagged processes to exit. Returns id and name of those that do not."""
+        deadline = time.monotonic() + _EXIT_S
+        while (found := list(self.processes())) and time.monotonic() < deadline:
+            time.sleep(0.5)
+        return [f"{process.pid} {process.name()}" for process in found if process.is_running()]
+
+
+def cpu_seconds(processes: Iterable[psutil.Process]) -> float:
+    """Returns the CPU time used so far by those of the processes that are alive."""
+    total = 0.0
+    for process in processes:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            times = process.cpu_times()
+            total += times.user + times.system
+    return total
+
+
+def pss_megabytes(process: psutil.Process) -> float:
+    """Returns the proportional set size, in which shared pages count once, in units of 1,000 KiB."""
+    lines = Path(f"/proc/{process.pid}/smaps_rollup").read_text().splitlines()
+    return sum(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1e3

@@ -1,0 +1,57 @@
+"""A swarm on 127.0.0.1 that trains while a client sends it requests, for `access_control.py` and `malformed.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import torch
+
+from ray_gossip.config import parse
+from ray_gossip.gossip.identity import Listen
+from ray_gossip.gossip.tokens import Secret
+from ray_gossip.testing import Peers, RemotePeer, VectorState
+from support.peers import WAIT_S, Peer, Phase, call_all, train_all
+
+RUN_ID = "target"
+NUM_PEERS, SIZE, STEP_S, INTERVAL_STEPS = 4, 100_000, 0.05, 20
+PHASE_S = 5.0
+CONFIG = parse({"swarm": {"num_peers": NUM_PEERS}, "gossip": {"group_size": NUM_PEERS, "steps": INTERVAL_STEPS}})
+DESCRIPTION = f"{NUM_PEERS} peers, local steps of {STEP_S:g} s, a round every {INTERVAL_STEPS * STEP_S:g} s"
+
+
+class Member(Peer):
+    """A peer whose model is one vector. With a secret, it answers only requests that carry a valid token."""
+
+    def __init__(self, peer_index: int, initial_peers: Sequence[str], secret: Secret | None = None) -> None:
+        super().__init__(peer_index, initial_peers)
+        state = VectorState(torch.randn(SIZE, generator=torch.Generator().manual_seed(peer_index)))
+        self.connect(CONFIG, RUN_ID, state, SIZE, listen=Listen(secret=secret))
+
+
+def join_all(members: Peers) -> list[str]:
+    """Forms the swarm and trains until its rounds are regular. Returns one address of each member."""
+    call_all(members, Peer.join)
+    train_all(members, STEP_S, PHASE_S)
+    return [multiaddrs[0] for multiaddrs in call_all(members, Peer.multiaddrs)]
+
+
+def start_process(build: Callable[..., Any], *arguments: Any) -> Peers:
+    """Starts `build(*arguments)` in a new process. The returned context manager ends it."""
+    process = RemotePeer(build, *arguments)
+    process.receive(WAIT_S)
+    return Peers([process])
+
+
+def train_during(
+    members: Peers, client: RemotePeer, function: Callable[..., Any], *arguments: Any, wait_s: float
+) -> tuple[Any, list[Phase]]:
+    """Trains the members while `client` runs `function`. Returns its result and the members' phases."""
+    client.send(function, *arguments)
+    with ThreadPoolExecutor(1) as pool:
+        result = pool.submit(client.receive, wait_s)
+        phases = train_all(members, STEP_S, PHASE_S)
+        while not result.done():
+            phases += train_all(members, STEP_S, PHASE_S)
+        return result.result(), phases
