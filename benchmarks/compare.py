@@ -62,7 +62,7 @@ def main() -> int:
     parser.add_argument("--shards", default="iid", choices=["iid", "dirichlet"])
     parser.add_argument("--extras", type=Path, help="folder in which torchft is installed")
     parser.add_argument("--out", type=Path, default=Path("compare.json"))
-    parser.add_argument("--resume", action="store_true", help="skip the runs that OUT already holds")
+    parser.add_argument("--resume", action="store_true", help="skip the runs that OUT already holds; --lr may differ")
     options = parser.parse_args()
     options.out.parent.mkdir(parents=True, exist_ok=True)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # to remove the namespaces
@@ -100,8 +100,9 @@ def _load(options: argparse.Namespace) -> dict[str, Any]:
     settings = {key: getattr(options, key) for key in SETTINGS}
     if options.out.exists():
         found: dict[str, Any] = json.loads(options.out.read_text())
-        if found["settings"] != settings:
+        if found["settings"] | {"lr": options.lr} != settings:  # each row records its own learning rate
             raise SystemExit(f"{options.out} has other settings, {found['settings']}: pass another --out")
+        found["settings"]["lr"] = sorted({*found["settings"]["lr"], *options.lr})
         return found
     return {
         "date": datetime.date.today().isoformat(),
