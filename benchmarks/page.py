@@ -21,12 +21,12 @@ HEAD = """# Comparison with other libraries
 
 All methods train the same network on the same batches in four processes, each through its public interface
 (`benchmarks/support/methods/`). `python benchmarks/compare.py` measures, with the settings that each section lists, and
-`python benchmarks/page.py` writes this page. Figures with ± are the mean and standard deviation over seeds; the others
+`python benchmarks/page.py` writes this page. Rows with ± give means and standard deviations over seeds; the others
 are of one seed. [Evidence](../evidence.md) has the other measurements.
 
 | column | meaning |
 | --- | --- |
-| accuracy, worst | mean and minimum over the processes' own models |
+| accuracy | mean over the processes' own models |
 | averaged model | accuracy of the mean of their parameters |
 | s, samples, MB to target | until *accuracy* reaches 0.97 of the best final accuracy in the table |
 | MB sent | by all processes, counted by the kernel |

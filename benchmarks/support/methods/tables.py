@@ -78,23 +78,24 @@ def _trainings(rows: Sequence[Row]) -> tuple[list[str], list[list[str]]]:
     lines = []
     for name, own in by_method(rows):
         last = [row["marks"][-1] for row in own]
+        curves = [row["marks"] for row in own if len(row["marks"]) > 2]  # `--marks 1` gives only the end, twice
         lines.append(
             [
                 name,
                 mean(statistics.fmean(mark["own"]) for mark in last),
-                mean(min(mark["own"]) for mark in last),
                 mean(mark["merged"] for mark in last),
-                mean(reached(row["marks"], target, "seconds") for row in own),
-                mean(reached(row["marks"], target, "samples") for row in own),
-                mean(reached(row["marks"], target, "megabytes") for row in own),
+                *(
+                    mean(reached(marks, target, what) for marks in curves)
+                    for what in ("seconds", "samples", "megabytes")
+                ),
                 mean(row["seconds"] for row in own),
                 mean(row["samples_per_s"] for row in own),
-                mean(row["megabytes"] for row in own),
+                mean((row["megabytes"] for row in own), deviation=False),
                 mean(row["start_s"] for row in own),
-                mean(row["memory_mb"] for row in own),
+                mean((row["memory_mb"] for row in own), deviation=False),
             ]
         )
-    accuracies = ["accuracy", "worst", "averaged model"]
+    accuracies = ["accuracy", "averaged model"]
     speeds = [f"s to {target:.3f}", "samples to target", "MB to target", "total s", "samples/s"]
     return ["", *accuracies, *speeds, "MB sent", "start-up s", "memory MB"], lines
 
@@ -106,7 +107,7 @@ def _rates(rows: Sequence[Row]) -> tuple[list[str], list[list[str]]]:
         rates = [row["samples_per_s"] for row in own]
         share = f"{statistics.fmean(rates) / statistics.fmean(alone):.3f}" if alone else "-"
         accuracy = mean(row.get("accuracy") for row in own)
-        lines.append([name, accuracy, mean(rates), share, mean(row["memory_mb"] for row in own)])
+        lines.append([name, accuracy, mean(rates), share, mean((row["memory_mb"] for row in own), deviation=False)])
     header = ["", "averaged model", "samples/s", "relative speed", "memory MB"]
     return header, lines
 
@@ -133,14 +134,14 @@ def by_method(rows: Sequence[Row]) -> list[tuple[str, list[Row]]]:
     return [(name, own) for name, own in found.items() if own]
 
 
-def mean(values: Iterable[float | None]) -> str:
+def mean(values: Iterable[float | None], *, deviation: bool = True) -> str:
     """Formats the mean, with the standard deviation of several values. Returns `-` if a value is missing."""
     all_values = [*values]
     known = [value for value in all_values if value is not None]
     if not known or len(known) < len(all_values):
         return "-"
-    deviation = f" ± {_number(statistics.stdev(known), 2)}" if len(known) > 1 else ""
-    return f"{_number(statistics.fmean(known), 3)}{deviation}"
+    suffix = f" ± {_number(statistics.stdev(known), 2)}" if deviation and len(known) > 1 else ""
+    return f"{_number(statistics.fmean(known), 3)}{suffix}"
 
 
 def _number(value: float, digits: int) -> str:
