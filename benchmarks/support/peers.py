@@ -1,0 +1,234 @@
+"""Real peers without Ray, one process each, and the statistics of their training."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import operator
+import statistics
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from ray_gossip.config import Config
+from ray_gossip.gossip.engine import GossipEngine
+from ray_gossip.gossip.identity import Listen, Place, SwarmSettings
+from ray_gossip.gossip.network import Network
+from ray_gossip.gossip.protocols import Engine, StateShape, TrainingState
+from ray_gossip.hive import guard_forks, quiet_hivemind, start_dht
+from ray_gossip.hive.optimizer_engine import HivemindEngine
+from ray_gossip.records import RoundReport
+from ray_gossip.testing import Peers, RemotePeer, VectorState
+
+WAIT_S = 300.0  # for the answer of a peer, beyond the time for which it trains
+
+_run_ids = itertools.count()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Phase:
+    """What one peer did in one call of `Peer.train`."""
+
+    step_s: tuple[float, ...]  # of each local step, including `Engine.after_step`
+    reports: tuple[RoundReport, ...]
+    notices: tuple[str, ...]
+
+    @property
+    def steps_per_s(self) -> float:
+        return len(self.step_s) / sum(self.step_s)
+
+
+class Summary:
+    """Statistics of several phases, usually one for each peer of a swarm."""
+
+    def __init__(self, phases: Sequence[Phase]) -> None:
+        self.steps_per_s = statistics.fmean(phase.steps_per_s for phase in phases)  # of one peer
+        self.step_s = [seconds for phase in phases for seconds in phase.step_s]
+        self.reports = [report for phase in phases for report in phase.reports]
+        self.notices = [notice for phase in phases for notice in phase.notices]
+        self.outcomes = dict(Counter(report.outcome for report in self.reports))
+        self.causes = dict(Counter(report.cause for report in self.reports if report.outcome != "averaged"))
+        self.averaged = averaged_share(self.reports)
+        self.round_s = statistics.median([each.matchmaking_s + each.allreduce_s for each in self.reports] or [0.0])
+
+
+def averaged_share(reports: Sequence[RoundReport]) -> float:
+    """Returns the share of the rounds that averaged, or 0 if there were none."""
+    return sum(report.outcome == "averaged" for report in reports) / max(1, len(reports))
+
+
+class Peer:
+    """A peer whose local step sleeps for a fixed time, as if it waited for a GPU."""
+
+    def __init__(self, peer_index: int, initial_peers: Sequence[str]) -> None:
+        torch.set_num_threads(1)  # as Ray does for an actor with at most one CPU
+        self.peer_index, self.initial_peers = peer_index, list(initial_peers)
+
+    def connect(
+        self,
+        config: Config,
+        run_id: str,
+        state: TrainingState,
+        size: int,
+        *,
+        listen: Listen | None = None,
+        node: str = "",
+    ) -> None:
+        """Starts the network process and the engine that `config` names, for a state of `size` elements."""
+        self.config, self.local_step = config, 0
+        place = Place(SwarmSettings.of(config, run_id=run_id, has_driver=False), self.peer_index)
+        self.network = Network(config, listen=listen or Listen(), initial_peers=self.initial_peers, place=place)
+        self.network.open(StateShape(size=size, num_parameters=size), node=node, data="benchmark")
+        identity = self.network.identity
+        engine = GossipEngine(config, self.network, identity, data="benchmark")
+        self.engine: Engine = HivemindEngine(config, engine, identity) if config.engine == "hivemind" else engine
+        self.engine.attach(state)
+
+    def multiaddrs(self) -> list[str]:
+        """Returns the `initial_peers` for other peers."""
+        return list(self.network.identity.multiaddrs)
+
+    def join(self) -> None:
+        """Joins as one of the initial peers, and waits for the others."""
+        self.engine.join(founders=self.config.swarm.num_peers)
+
+    def join_running(self) -> int:
+        """Joins a running swarm. Returns the local step at which this peer starts."""
+        self.local_step = self.engine.join_running()
+        return self.local_step
+
+    def compute(self) -> None:
+        """Does the work of a local step after its sleep. Subclasses override it."""
+
+    def train(self, step_s: float, seconds: float = math.inf, steps: float = math.inf) -> Phase:
+        """Takes local steps that sleep for `step_s`, until `seconds` have passed or `steps` are done."""
+        durations: list[float] = []
+        reports: list[RoundReport] = []
+        begun = started = time.monotonic()
+        while started - begun < seconds and len(durations) < steps:
+            time.sleep(step_s)
+            self.compute()
+            self.local_step += 1
+            reports += self.engine.after_step(self.local_step)
+            now = time.monotonic()
+            durations.append(now - started)
+            started = now
+        notices = tuple(notice.text for notice in self.engine.notices)
+        self.engine.notices.clear()
+        return Phase(step_s=tuple(durations), reports=tuple(reports), notices=notices)
+
+    def close(self) -> None:
+        self.engine.shutdown()
+
+
+class ReusablePeer(Peer):
+    """A peer that can join one swarm after another. The first one runs a DHT node in which all of them meet."""
+
+    def __init__(self, peer_index: int, initial_peers: Sequence[str]) -> None:
+        super().__init__(peer_index, initial_peers)
+        if not initial_peers:
+            guard_forks()
+            quiet_hivemind()
+            with tempfile.TemporaryDirectory(prefix="ray-gossip-benchmark-") as folder:
+                listen = Listen(identity_path=Path(folder) / "identity")  # a node without a key rejects signed records
+                self._dht = start_dht(initial_peers=[], listen=listen, start_s=WAIT_S)
+            self.initial_peers = [str(address) for address in self._dht.get_visible_maddrs()]
+
+    def multiaddrs(self) -> list[str]:
+        return self.initial_peers
+
+
+class FlatModel(VectorState):
+    """One flat parameter with an optimizer and a constant gradient."""
+
+    def __init__(self, size: int) -> None:
+        self._parameter, self._gradient = torch.nn.Parameter(torch.zeros(size)), torch.ones(size)
+        super().__init__(self._parameter.detach())
+        self.optimizer = torch.optim.SGD([self._parameter], lr=1e-3)
+
+    def step(self) -> None:
+        """Runs the optimizer. With `engine=hivemind`, this call also starts the rounds."""
+        self._parameter.grad = self._gradient
+        self.optimizer.step()
+        self.samples += 1
+
+    def digest(self) -> str:
+        return ""
+
+
+class FlatPeer(ReusablePeer):
+    """A peer that updates a `FlatModel` in each local step."""
+
+    def open(self, config: Config, run_id: str, size: int, is_running: bool = False) -> None:
+        """Joins the swarm `run_id` with a new model of `size` parameters."""
+        self.model = FlatModel(size)
+        self.connect(config, run_id, self.model, size)
+        if is_running:
+            self.join_running()
+        else:
+            self.join()
+
+    def compute(self) -> None:
+        self.model.step()
+
+
+def new_run_id() -> str:
+    return f"benchmark{next(_run_ids)}"
+
+
+def start_peers(build: Callable[[int, Sequence[str]], Peer], num_peers: int) -> Peers:
+    """Starts `build(peer_index, initial_peers)` in one process each. The returned context manager ends them."""
+    started: list[RemotePeer] = []
+    try:
+        initial_peers: list[str] = []
+        for peer_index in range(num_peers):
+            started.append(RemotePeer(build, peer_index, initial_peers))
+            if peer_index == 0:
+                started[0].receive(WAIT_S)
+                initial_peers = started[0].call(operator.methodcaller("multiaddrs"))
+        for peer in started[1:]:
+            peer.receive(WAIT_S)
+    except BaseException:
+        for peer in started:
+            peer.close()
+        raise
+    return Peers(started)
+
+
+def call_each(
+    peers: Sequence[RemotePeer],
+    function: Callable[..., Any],
+    arguments: Iterable[Sequence[Any]],
+    *,
+    wait_s: float = WAIT_S,
+) -> list[Any]:
+    """Runs `function` on all peers in parallel, with separate arguments for each. Returns the results."""
+    for peer, own in zip(peers, arguments, strict=True):
+        peer.send(function, *own)
+    return [peer.receive(wait_s) for peer in peers]
+
+
+def call_all(
+    peers: Sequence[RemotePeer], function: Callable[..., Any], *arguments: Any, wait_s: float = WAIT_S
+) -> list[Any]:
+    """Runs `function` on all peers in parallel, with the same arguments. Returns the results."""
+    return call_each(peers, function, [arguments] * len(peers), wait_s=wait_s)
+
+
+def train_all(peers: Sequence[RemotePeer], step_s: float, seconds: float) -> list[Phase]:
+    """Trains all peers for `seconds`."""
+    return call_all(peers, Peer.train, step_s, seconds, wait_s=seconds + WAIT_S)
+
+
+def measure(peers: Sequence[RemotePeer], config: Config, *, step_s: float, size: int, seconds: float) -> Summary:
+    """Trains `FlatPeer`s in a new swarm for `seconds`, then closes that swarm."""
+    call_all(peers, FlatPeer.open, config, new_run_id(), size)
+    phases = train_all(peers, step_s, seconds)
+    call_all(peers, Peer.close)
+    return Summary(phases)
