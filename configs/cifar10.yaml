@@ -1,10 +1,12 @@
-# ray-gossip data prepare configs/cifar10.yaml data.download=true   # on every node, once: 170 MB
+# ray-gossip data prepare configs/cifar10.yaml data.download=true   # once on each node: 170 MB
 # ray-gossip train configs/cifar10.yaml
 #
-# Eight peers, a GPU each, train a ResNet-18 on CIFAR-10 by gossip in groups of four: with eight peers, exact after two
-# rounds. 4,000 local steps of 128 are 82 passes over a peer's eighth of the data.
-# Four GPUs: swarm.num_peers=4. One, for four peers: swarm.num_peers=4 swarm.gpus_per_peer=0.25. None: swarm.num_peers=4
-# swarm.gpus_per_peer=0 swarm.cpus_per_peer=0.25 train.precision=fp32 model.name=resnet20.
+# Eight peers with one GPU each train a ResNet-18 on CIFAR-10 and average in groups of four. Two rounds give the exact
+# mean of all eight. 4,000 local steps of 128 samples are 82 epochs.
+#
+# Four GPUs: swarm.num_peers=4
+# One GPU:   swarm.num_peers=4 swarm.gpus_per_peer=0.25
+# No GPU:    swarm.num_peers=4 swarm.gpus_per_peer=0 swarm.cpus_per_peer=0.25 train.precision=fp32 model.name=resnet20
 swarm:
   num_peers: 8
   cpus_per_peer: 2

@@ -1,11 +1,12 @@
-# ray-gossip data prepare configs/cifar10_noniid.yaml data.download=true   # on every node, once: 170 MB
+# ray-gossip data prepare configs/cifar10_noniid.yaml data.download=true   # once on each node: 170 MB
 # ray-gossip train configs/cifar10_noniid.yaml
 #
-# As cifar10.yaml, but every peer has mostly two or three of the ten classes: TensorBoard's image
-# swarm/classes_of_peers shows which. Expect every peer's own accuracy to fall between rounds and the merged model to be
-# well above all of them. GroupNorm, because the peers' batch statistics have little in common; short intervals and
-# averaged momentum, because skewed shards pull the peers apart.
-# Harder: data.shards=label_sorted. With BatchNorm: model.norm=batch.
+# Like cifar10.yaml, but each peer sees mostly two or three of the ten classes. The TensorBoard image
+# swarm/classes_of_peers shows which. Expect a peer's own accuracy to fall between rounds, and the averaged model to be
+# well above all peers. GroupNorm replaces BatchNorm because the peers' batch statistics differ widely. The interval is
+# short and momentum is averaged because skewed shards pull the peers apart.
+#
+# A harder split: data.shards=label_sorted. With BatchNorm: model.norm=batch.
 swarm:
   num_peers: 8
   cpus_per_peer: 2

@@ -1,7 +1,7 @@
 # ray-gossip train configs/quickstart.yaml
 #
-# Four peers on one machine without a GPU learn handwritten digits by gossip in pairs.
-# Two cores: about a minute. Expect every peer above 0.93 and the merged model above 0.95 test accuracy.
+# Four peers on one machine learn handwritten digits and average in pairs. It needs no GPU and takes about a minute on
+# two cores. Expect a test accuracy above 0.93 for every peer, and above 0.95 for the averaged model.
 swarm:
   num_peers: 4
 gossip:

@@ -1,10 +1,11 @@
-# ray-gossip data prepare configs/tiny_imagenet.yaml data.download=true   # on every node, once: 250 MB, decoded 1.4 GB
+# ray-gossip data prepare configs/tiny_imagenet.yaml data.download=true   # once on each node: 250 MB, decoded 1.4 GB
 # ray-gossip train configs/tiny_imagenet.yaml
 #
-# Eight peers, a GPU each, train a ResNet-50 (3x3 stem) on Tiny ImageNet's 200 classes by gossip in groups of four.
-# 20,000 local steps of 128 are 205 passes over a peer's eighth of the data. A round moves 72 MB per peer and way, which
-# the overlap hides when 40 local steps take longer than that.
-# Slow disk at data.root: data.cache=/local/disk.
+# Eight peers with one GPU each train a ResNet-50 (3x3 stem) on Tiny ImageNet and average in groups of four. 20,000
+# local steps of 128 samples are 205 epochs. In a round, each peer sends and receives 72 MB. Training does not wait for
+# that as long as 40 local steps take longer.
+#
+# If data.root is on a slow disk: data.cache=/local/disk.
 swarm:
   num_peers: 8
   cpus_per_peer: 2

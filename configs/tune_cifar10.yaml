@@ -1,9 +1,11 @@
-# ray-gossip data prepare configs/tune_cifar10.yaml data.download=true   # on every node, once: 170 MB
+# ray-gossip data prepare configs/tune_cifar10.yaml data.download=true   # once on each node: 170 MB
 # ray-gossip tune configs/tune_cifar10.yaml --run-dir /shared/sweeps/cifar10
 #
-# Sixteen ways to gossip and three baselines train a ResNet-18 on CIFAR-10, each on four peers with a GPU each; with 8
-# GPUs two trials run at once. What wins is accuracy; the Pareto front tells what fewer bytes would cost.
-# One GPU: swarm.gpus_per_peer=0.25. None: as in cifar10.yaml.
+# Sixteen gossip settings and three baselines train a ResNet-18 on CIFAR-10. Each trial has four peers with one GPU
+# each, so eight GPUs run two trials at once. Trials are ranked by accuracy, and the Pareto front shows how much
+# accuracy it costs to send fewer bytes.
+#
+# One GPU: swarm.gpus_per_peer=0.25. No GPU: see cifar10.yaml.
 swarm:
   num_peers: 4
   cpus_per_peer: 2

@@ -1,9 +1,8 @@
 # ray-gossip tune configs/tune_digits.yaml
 #
-# Three peers learn handwritten digits on a machine without a GPU, in ten ways: how large a group, how often, how far, who
-# meets whom? Beside them two baselines. On two cores two trials run at once, and the sweep takes about five minutes. At
-# 50, 100, 200 and 400 steps, ASHA stops who is not among the better half.
-# The answer: report.json, three pictures, and best.yaml for `ray-gossip train`. In TensorBoard: HParams.
+# Ten gossip settings and two baselines train on handwritten digits, with three peers each and no GPU. Two cores run two
+# trials at once and finish in about five minutes. ASHA stops the worse half at 50, 100, 200 and 400 steps.
+# The sweep writes report.json, three plots, and best.yaml for `ray-gossip train`. TensorBoard shows it under HParams.
 swarm:
   num_peers: 3
   cpus_per_peer: 0.33

@@ -1,11 +1,11 @@
-"""CIFAR-10 on eight GPUs as a Ray job. On every node, once:
+"""Trains CIFAR-10 on eight GPUs as a Ray job. Prepare the data once on each node, then submit:
 
 ray-gossip data prepare configs/cifar10.yaml data.download=true
 
 ray job submit --address http://HEAD:8265 --working-dir . --runtime-env jobs/runtime_env.yaml -- \
     python jobs/cifar10.py --run-dir /shared/runs/cifar10
 
-Fewer GPUs, or none: append what the head of configs/cifar10.yaml says.
+For fewer GPUs or none, append the overrides from the top of configs/cifar10.yaml.
 """
 
 import sys

@@ -1,10 +1,10 @@
 # The runtime environment of every job here: ray job submit --runtime-env jobs/runtime_env.yaml --working-dir . -- ...
-# Nodes bring ray_gossip's dependencies along (the same image, or pip install); the code itself is uploaded from here.
+# The nodes must have ray_gossip's dependencies installed. Its own code is uploaded with the job.
 env_vars:
-  RAY_JOB_STOP_SIGNAL: SIGINT # ray job stop is a Ctrl-C: the swarm stops in order
-  RAY_JOB_STOP_WAIT_TIME_S: "60" # before it is killed; the default of 3 s would cut that short. Keep it above swarm.stop_s
-  RAY_DEDUP_LOGS: "0" # else the lines of different peers, which differ in digits only, become one
-excludes: # beside what .gitignore names
+  RAY_JOB_STOP_SIGNAL: SIGINT # makes ray job stop graceful, like Ctrl-C
+  RAY_JOB_STOP_WAIT_TIME_S: "60" # until Ray kills the job (default: 3 s); keep it above swarm.stop_s
+  RAY_DEDUP_LOGS: "0" # Ray would merge the lines of different peers, which differ only in digits
+excludes: # in addition to .gitignore
   - .git
   - .venv
   - venv

@@ -1,4 +1,4 @@
-"""Tiny ImageNet on eight GPUs as a Ray job. On every node, once:
+"""Trains Tiny ImageNet on eight GPUs as a Ray job. Prepare the data once on each node, then submit:
 
 ray-gossip data prepare configs/tiny_imagenet.yaml data.download=true
 

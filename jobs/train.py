@@ -1,10 +1,10 @@
-"""Train one swarm as a Ray job: submit it, close the lid.
+"""Trains one swarm as a Ray job.
 
 ray job submit --address http://HEAD:8265 --working-dir . --runtime-env jobs/runtime_env.yaml -- \
     python jobs/train.py configs/cifar10.yaml swarm.num_peers=8 --run-dir /shared/runs/cifar10
 
-Everything after jobs/train.py is what `ray-gossip train` takes. The results are written where the job's driver runs, on
-the head node; a job's own folder is deleted after it, so --run-dir must be absolute.
+It takes the arguments of `ray-gossip train`, and writes the results on the head node. --run-dir must be absolute,
+because Ray deletes a job's own folder.
 """
 
 import sys

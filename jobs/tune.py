@@ -1,10 +1,10 @@
-"""Sweep as a Ray job.
+"""Runs a sweep as a Ray job.
 
 ray job submit --address http://HEAD:8265 --working-dir . --runtime-env jobs/runtime_env.yaml -- \
     python jobs/tune.py configs/tune_cifar10.yaml --run-dir /shared/sweeps/cifar10
 
-Everything after jobs/tune.py is what `ray-gossip tune` takes; --resume goes on after a stop. With several nodes,
---run-dir lies on a file system that all of them share; that is checked before the first trial.
+It takes the arguments of `ray-gossip tune`, including --resume. All nodes must share --run-dir, which is checked before
+the first trial.
 """
 
 import sys

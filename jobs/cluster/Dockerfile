@@ -1,8 +1,8 @@
-# What every node of a cluster needs:  docker build -f jobs/cluster/Dockerfile -t REGISTRY/ray-gossip .
-# The tag names Ray's version and Python's; -gpu brings CUDA. constraints.txt has the same Ray.
+# The image for all nodes:  docker build -f jobs/cluster/Dockerfile -t REGISTRY/ray-gossip .
+# The tag gives the versions of Ray and Python, and -gpu adds CUDA. constraints.txt pins the same Ray.
 FROM rayproject/ray:2.60.0-py311-gpu
 
-# made by the image's user: builders other than BuildKit would give it to root, and pip could not build there
+# Created by the image's user: builders other than BuildKit would give it to root, and pip could not build there.
 RUN mkdir /home/ray/ray_gossip
 WORKDIR /home/ray/ray_gossip
 COPY --chown=ray pyproject.toml constraints.txt README.md LICENSE ./

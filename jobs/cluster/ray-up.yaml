@@ -6,9 +6,9 @@
 #       swarm.start_s=1200 checkpoint.place=s3://BUCKET/runs/a data.download=true --run-dir /home/ray/runs/a --resume
 #   ray down jobs/cluster/ray-up.yaml
 #
-# To change: the image (see Dockerfile beside this), region, machines, how many, and the workers' role. Ray's choice of machine
-# image may have a driver that is too old for the CUDA of today's torch (`nvidia-smi` tells; 580 for CUDA 13): then name
-# another beside InstanceType, as `ImageId`, such as AWS's current Deep Learning Base image of your region.
+# Change the image (see Dockerfile), the region, the instance types, the number of workers and their role. Ray's default
+# machine image may have a driver that is too old for torch: check with `nvidia-smi`; CUDA 13 needs 580. If so, add an
+# `ImageId` next to InstanceType, such as AWS's current Deep Learning Base image in your region.
 cluster_name: ray-gossip
 provider:
   type: aws
@@ -22,12 +22,12 @@ docker:
   image: REGISTRY/ray-gossip
   container_name: ray_gossip
   run_options:
-    - --shm-size=8g # else 64 MB, and Ray's objects lie on disk: it wants 30 % of a machine's memory there
+    - --shm-size=8g # Ray wants 30 % of the memory here; with the default of 64 MB it keeps objects on disk
     - --ulimit nofile=65536:65536 # peers hold connections to many others
 head_node_type: head
 available_node_types:
   head:
-    resources: { CPU: 0 } # the driver is there, peers are not
+    resources: { CPU: 0 } # runs the driver, but no peers
     node_config:
       InstanceType: m5.large
       BlockDeviceMappings: &disk
@@ -38,7 +38,7 @@ available_node_types:
     resources: { CPU: 4, GPU: 1 }
     node_config:
       InstanceType: g5.xlarge
-      InstanceMarketOptions: { MarketType: spot } # what goes away is replaced
-      # Ray gives a role to the head alone; for checkpoints in a bucket, workers need one that may write there:
+      InstanceMarketOptions: { MarketType: spot } # reclaimed instances are replaced
+      # Ray gives only the head a role. For checkpoints in a bucket, the workers need one with write access:
       # IamInstanceProfile: { Arn: "arn:aws:iam::ACCOUNT:instance-profile/NAME" }
       BlockDeviceMappings: *disk

@@ -1,22 +1,22 @@
-# A run on Kubernetes, with a cluster of its own that ends with it (KubeRay 1.2 or newer):
+# A run on Kubernetes, with its own Ray cluster that ends with the run (KubeRay 1.2 or newer):
 #
 #   kubectl apply -f jobs/cluster/rayjob.yaml
-#   until kubectl logs -f job/ray-gossip; do sleep 5; done   # the job is there once the cluster is ready
+#   until kubectl logs -f job/ray-gossip; do sleep 5; done   # the job exists once the cluster is ready
 #
-# To change: the image (see Dockerfile beside this), the claim for shared storage, the number of GPUs, and the entrypoint.
-# The image's user is `ray` (1000, group 100): it has to be allowed to write to that storage.
+# Change the image (see Dockerfile), the claim for shared storage, the number of GPUs, and the entrypoint.
+# The image's user is `ray` (1000, group 100), and needs write access to that storage.
 apiVersion: ray.io/v1
 kind: RayJob
 metadata:
   name: ray-gossip
 spec:
-  # --resume: a second try goes on from the latest checkpoint of the first
+  # With --resume, a retry continues from the latest checkpoint.
   entrypoint: >-
     ray-gossip train /home/ray/ray_gossip/configs/cifar10.yaml swarm.num_peers=4 swarm.gpus_per_peer=1
     swarm.cpus_per_peer=2 data.root=/shared/data data.download=true --run-dir /shared/runs/cifar10 --resume
   backoffLimit: 3
   shutdownAfterJobFinishes: true
-  runtimeEnvYAML: | # as jobs/runtime_env.yaml, which says why
+  runtimeEnvYAML: | # jobs/runtime_env.yaml explains these values
     env_vars:
       RAY_JOB_STOP_SIGNAL: SIGINT
       RAY_JOB_STOP_WAIT_TIME_S: "60"
@@ -25,7 +25,7 @@ spec:
     rayVersion: "2.60.0"
     headGroupSpec:
       rayStartParams:
-        num-cpus: "0" # the driver is there, peers are not
+        num-cpus: "0" # runs the driver, but no peers
       template:
         spec:
           containers:
@@ -40,7 +40,7 @@ spec:
           volumes: &volumes
             - name: shared # runs, checkpoints, data: every node reads and writes there
               persistentVolumeClaim: { claimName: ray-gossip }
-            - name: shm # else 64 MB, and Ray's objects lie on disk
+            - name: shm # with the default of 64 MB, Ray keeps objects on disk
               emptyDir: { medium: Memory, sizeLimit: 6Gi } # Ray wants 30 % of a pod's memory there
     workerGroupSpecs:
       - groupName: gpu

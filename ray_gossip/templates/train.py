@@ -1,4 +1,4 @@
-"""A training loop of your own. Every peer of the swarm runs `train_loop`; meanwhile, ray_gossip averages their models.
+"""A training loop to adapt. Every peer runs `train_loop`, and ray_gossip averages their models in the background.
 
 ray-gossip train config.yaml                                          # on this machine
 ray-gossip train config.yaml swarm.num_peers=8 swarm.gpus_per_peer=1  # a GPU for each peer
@@ -13,7 +13,7 @@ import ray_gossip
 
 
 def load_data():
-    """Your data in place of these: handwritten digits, which come with scikit-learn."""
+    """Returns the training and test sets: scikit-learn's handwritten digits. Replace them with your data."""
     pixels, digits = load_digits(return_X_y=True)
     images = torch.tensor(pixels, dtype=torch.float32).view(-1, 1, 8, 8) / 16
     labels = torch.tensor(digits)
@@ -22,7 +22,7 @@ def load_data():
 
 
 def make_model():
-    """Your model in place of this one."""
+    """Returns a small CNN. Replace it with your model."""
     return nn.Sequential(
         nn.Conv2d(1, 32, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Linear(512, 64), nn.ReLU(),
         nn.Linear(64, 10),
@@ -30,14 +30,14 @@ def make_model():
 
 
 def train_loop(config):
-    """What each peer does. `config` is train.loop_args of config.yaml."""
+    """Trains one peer. `config` is train.loop_args from config.yaml."""
     training, test = load_data()
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=config["lr"], momentum=0.9)
 
-    peer = ray_gossip.join(model, optimizer=optimizer)  # from here on, rounds run beside the optimizer's steps
+    peer = ray_gossip.join(model, optimizer=optimizer)  # from here on, optimizer steps trigger averaging
     model.to(peer.device)
-    sampler = peer.sampler(training)  # deals every sample of an epoch to one peer
+    sampler = peer.sampler(training)  # gives each sample of an epoch to one peer
     loader = DataLoader(training, batch_size=config["batch_size"], sampler=sampler)
 
     for epoch in sampler.epochs(config["epochs"]):
@@ -47,7 +47,7 @@ def train_loop(config):
             loss = nn.functional.cross_entropy(model(inputs.to(peer.device)), labels.to(peer.device))
             loss.backward()
             optimizer.step()
-            peer.checkpoint()  # when one is due; after an interruption, the same command with --resume goes on from it
+            peer.checkpoint()  # saves only when a checkpoint is due; --resume continues from it
         peer.report({"loss": loss, "accuracy": accuracy(model, test, peer.device), "epoch": epoch})
 
 
