@@ -1,4 +1,4 @@
-"""These pages as a site: `make docs`. They are what one reads on GitHub, too, so nothing here is in them."""
+"""Sphinx configuration for `make docs`. The pages hold no Sphinx directives, so that they also read well on GitHub."""
 
 from __future__ import annotations
 
@@ -17,18 +17,27 @@ html_theme = "furo"
 html_title = f"ray_gossip {release}"
 
 _CONTENTS = {
-    "Use it": ["training", "your-own", "sweeps", "cluster", "peers", "curves", "keys"],
-    "Know it": ["evidence", "benchmarks/README", "security", "limits", "glossary"],
+    "User guide": [
+        "training",
+        "fault-tolerance",
+        "own-model",
+        "own-loop",
+        "integrations",
+        "sweeps",
+        "cluster",
+        "peers",
+    ],
+    "Reference": ["keys", "curves", "glossary", "limits", "security", "evidence", "benchmarks/README"],
 }
 
 
 def _add_contents(_: Any, page: str, source: list[str]) -> None:
-    """The side bar. On GitHub the README's own table leads on."""
+    """Appends the sidebar's table of contents to the README."""
     if page == root_doc:
         for caption, pages in _CONTENTS.items():
             names = "\n".join(f"docs/{name}" for name in pages)
             source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n{names}\n```\n"
-        source[0] += "\n```{toctree}\n:hidden:\n:caption: Inside\n\nARCHITECTURE\nCHANGELOG\n```\n"
+        source[0] += "\n```{toctree}\n:hidden:\n:caption: Development\n\nARCHITECTURE\nCHANGELOG\n```\n"
 
 
 def setup(app: Any) -> None:

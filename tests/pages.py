@@ -1,4 +1,9 @@
-"""README and docs, and the commands that they show."""
+"""The README and the pages in docs/, with the commands and files that they show.
+
+`tests/unit/test_documented_commands.py` parses every command. `tests/job/test_pages.py` also runs each one as written,
+except for `make`, `source`, and those with a comment that begins with "needs", on their line or at the top of their
+block. Of these, it runs the examples with stand-ins for what they need.
+"""
 
 from __future__ import annotations
 
@@ -9,24 +14,57 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).parents[1]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-_WANTS_MORE = re.compile(r"\b(cluster|GPUs|files of CIFAR-10|another machine)\b")
+
+_HEADING_OR_BLOCK = re.compile(r"^#+ (?P<heading>[^\n]*)|^```(?P<language>\w+)\n(?P<code>.*?)^```", re.M | re.S)
+_FILE_NAME = re.compile(r"# (\w+\.(?:py|yaml))\n")
+_NEEDS = "# needs "
 
 
-class Shown(NamedTuple):
-    """A command, as it stands on a page."""
+class Block(NamedTuple):
+    """A code block of a page."""
+
+    page: str  # relative to the repository
+    heading: str  # the last one before the block
+    language: str
+    code: str
+
+
+class Command(NamedTuple):
+    """A line of a shell block."""
 
     page: str
-    line: str  # with its comment
-    wants_more: bool  # than a laptop: it says so itself, or the comment at the top of its block does
+    heading: str
+    line: str  # without its comment
+    is_run: bool  # as written, by tests/job/test_pages.py
 
 
-def shown() -> Iterator[Shown]:
-    """All commands, from the blocks of shell."""
+def blocks(*languages: str) -> Iterator[Block]:
+    """Yields the code blocks of all pages in these languages."""
     for page in PAGES:
-        for block in re.findall(r"```bash\n(.*?)```", page.read_text(), re.DOTALL):
-            lines = block.replace("\\\n", " ").splitlines()
-            of_all = lines[0] if lines[0].startswith("#") else ""
-            for line in lines:
-                command, _, comment = line.partition("#")
-                if command.strip():
-                    yield Shown(page.name, line, bool(_WANTS_MORE.search(of_all + comment)))
+        heading = ""
+        for found in _HEADING_OR_BLOCK.finditer(page.read_text()):
+            heading = found["heading"] or heading
+            if found["language"] in languages:
+                yield Block(str(page.relative_to(ROOT)), heading, found["language"], found["code"])
+
+
+def commands() -> Iterator[Command]:
+    """Yields the commands of all pages, in their order."""
+    for block in blocks("bash"):
+        for line in block.code.replace("\\\n", " ").splitlines():
+            if command := line.partition("#")[0].strip():
+                needs_more = block.code.startswith(_NEEDS) or _NEEDS in line
+                is_run = not needs_more and not command.startswith(("make ", "source "))
+                yield Command(block.page, block.heading, command, is_run)
+
+
+def example(page: str) -> list[str]:
+    """Returns the commands below the heading "Example" of a page."""
+    return [each.line for each in commands() if each.page == page and each.heading.startswith("Example")]
+
+
+def save_files(page: str, folder: Path) -> None:
+    """Writes the files that a reader of the page saves: the blocks whose first line is a comment with a file name."""
+    for block in blocks("python", "yaml"):
+        if block.page == page and (name := _FILE_NAME.match(block.code)):
+            (folder / name[1]).write_text(block.code)

@@ -1,98 +1,200 @@
-"""A reader follows README and docs: each command is given as it stands there, one after the other, but for those that
-say that they want more than this machine. What trains is stopped by Ctrl-C once its peers have averaged."""
+"""Runs the documented commands, page by page and in their order. `tests/pages.py` says which ones.
+
+Long runs are stopped with Ctrl-C once their peers have averaged.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import pytest
 
+from ray_gossip.secret_file import TEXT
 from tests.job.runs import RUN_S, finish_in
 from tests.job.scripts import changed
+from tests.job.test_jobs import Head
 from tests.job.waiting import allowed, wait_for
-from tests.pages import ROOT, shown
+from tests.pages import ROOT, commands, example, save_files
+from tests.published import write_cifar10
 
 pytestmark = pytest.mark.slow
 
-GOES_ON = ("ray-gossip train", "ray-gossip tune", "ray-gossip chaos", "tensorboard")
-STOPPED, OF_WRONG = 130, 3  # exit codes: by Ctrl-C; of `status`, where a run has ended before its time
+LONG = ("ray-gossip train", "ray-gossip tune", "ray-gossip chaos", "tensorboard")
+SHORT = ("ray-gossip train config.yaml", "ray-gossip train mine.yaml")  # exceptions, which run to their end
+INTERRUPTED, UNHEALTHY = 130, 3  # exit codes: after Ctrl-C; of `status` and `why` for an interrupted run
 STOP_S = 20.0
-TRIED = [each for each in shown() if not each.wants_more and not each.line.startswith("make ")]
-
-
-@pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    """What is there once one has read so far."""
-    shutil.copytree(ROOT / "configs", tmp_path / "configs")
-    shutil.copy(ROOT / "configs" / "quickstart.yaml", tmp_path / "my.yaml")
-    (tmp_path / "runs").mkdir()
-    assert finish_in(tmp_path, [*_SHELL, "ray-gossip init"], environment=_PATH).returncode == 0
-    shutil.copy(ROOT / "tests" / "yours" / "loops" / "lightning_script.py", tmp_path / "lightning_script.py")
-    shutil.copy(ROOT / "tests" / "yours" / "loops" / "lightning_script.diff", tmp_path / "lightning_script.diff")
-    changed(tmp_path / "lightning_script.py", to="script.py")
-    return tmp_path
-
+RUN = [command for command in commands() if command.is_run]
 
 _SHELL = ("bash", "-c")
 _PATH = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
 
 
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("page", dict.fromkeys(each.page for each in TRIED))
-def test_a_reader_can_do_what_it_says(page: str, ray: str, folder: Path) -> None:
-    environment = {**_PATH, "RAY_ADDRESS": ray}
-    for line in (each.line for each in TRIED if each.page == page):
-        if "best.yaml" in line:  # a sweep that was not stopped has written it
-            shutil.copy(folder / "my.yaml", folder / "runs" / "sweep" / "best.yaml")
-        if line.startswith(GOES_ON) and "|" not in line:
-            stop_once_it_works(line, folder, environment)
-        else:
-            done = finish_in(folder, [*_SHELL, line], environment=environment)
-            assert done.returncode in (0, OF_WRONG if "status" in line or "why" in line else 0), (line, done)
-            assert done.stdout, line
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """The current folder of a reader."""
+    shutil.copytree(ROOT / "configs", tmp_path / "configs")
+    (tmp_path / "runs").mkdir()
+    return tmp_path
 
 
-def stop_once_it_works(line: str, folder: Path, environment: dict[str, str]) -> None:
-    with tempfile.TemporaryFile("w+") as output:
+def finish(line: str, folder: Path, environment: Mapping[str, str]) -> None:
+    """Runs a command to its end, and checks that it succeeded."""
+    done = finish_in(folder, [*_SHELL, line], environment=_PATH | dict(environment))
+    inspects_a_run = line.startswith(("ray-gossip status", "ray-gossip why"))
+    assert done.returncode in (0, UNHEALTHY if inspects_a_run else 0), (line, done)
+    assert done.stdout, line
 
-        def said() -> str:
-            output.seek(0)
-            return output.read()
 
+class Shell:
+    """A command that runs in the background."""
+
+    def __init__(self, process: subprocess.Popen[bytes], log: Path) -> None:
+        self._process, self._log = process, log
+
+    def output(self) -> str:
+        """Returns what it has printed so far, and checks that it still runs."""
+        assert self._process.poll() is None, self._log.read_text()
+        return self._log.read_text()
+
+    def interrupt(self) -> int:
+        """Presses Ctrl-C and returns the exit code."""
+        os.killpg(self._process.pid, signal.SIGINT)
+        code = self._process.wait(allowed(STOP_S))
+        assert "Traceback" not in self._log.read_text()
+        return code
+
+
+@contextlib.contextmanager
+def start(command: Sequence[str], folder: Path, environment: Mapping[str, str]) -> Iterator[Shell]:
+    with tempfile.NamedTemporaryFile() as log:
         process = subprocess.Popen(
-            [*_SHELL, line],
+            command,
             cwd=folder,
-            env=os.environ | environment,
+            env={**os.environ, **_PATH, **environment},
             stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=output,
+            stdout=log,
+            stderr=log,
             start_new_session=True,
         )
-        rounds = averaged(folder)
-
-        def works() -> bool:
-            assert process.poll() is None, (line, said())
-            return averaged(folder) > rounds or "TensorBoard" in said()
-
         try:
-            wait_for(works, within_s=RUN_S, what=lambda: f"{line}: {said()}")
-            os.killpg(process.pid, signal.SIGINT)
-            code = process.wait(allowed(STOP_S))
+            yield Shell(process, Path(log.name))
         finally:
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
-        assert code == (0 if line.startswith("tensorboard") else STOPPED), (line, said())
-        assert "Traceback" not in said(), line
 
 
-def averaged(folder: Path) -> int:
-    """Rounds of all runs there."""
-    return sum(len(re.findall('"SwarmRound"', log.read_text())) for log in folder.rglob("events.jsonl"))
+def count_events(folder: Path, pattern: str) -> int:
+    """Counts the matches in the events of all runs below a folder."""
+    return sum(len(re.findall(pattern, log.read_text())) for log in folder.rglob("events.jsonl"))
+
+
+def interrupt_once_it_works(line: str, folder: Path, environment: Mapping[str, str]) -> None:
+    num_rounds = count_events(folder, '"SwarmRound"')
+    with start([*_SHELL, line], folder, environment) as shell:
+        wait_for(
+            lambda: "TensorBoard" in shell.output() or count_events(folder, '"SwarmRound"') > num_rounds,
+            within_s=RUN_S,
+            what=lambda: f"{line}: {shell.output()}",
+        )
+        assert shell.interrupt() == (0 if line.startswith("tensorboard") else INTERRUPTED), line
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("page", dict.fromkeys(command.page for command in RUN))
+def test_the_commands_of_a_page_work(page: str, ray: str, folder: Path) -> None:
+    environment = {"RAY_ADDRESS": ray}
+    save_files(page, folder)
+    if page == "docs/sweeps.md":
+        finish("ray-gossip init", folder, environment)
+    if page == "docs/integrations.md":
+        for suffix in (".py", ".diff"):
+            shutil.copy(ROOT / "tests" / "yours" / "loops" / f"lightning_script{suffix}", folder)
+        changed(folder / "lightning_script.py", to="script.py")
+    for line in (command.line for command in RUN if command.page == page):
+        if "best.yaml" in line:  # only a sweep that was not interrupted writes it
+            shutil.copy(folder / "configs" / "quickstart.yaml", folder / "runs" / "sweep" / "best.yaml")
+        if line.startswith(LONG) and line not in SHORT:
+            interrupt_once_it_works(line, folder, environment)
+        else:
+            finish(line, folder, environment)
+
+
+GENERATED_CIFAR10 = """
+from torchvision.datasets import cifar
+
+from ray_gossip import data
+from ray_gossip.config import DataConfig
+
+def load(root):
+    cifar.check_integrity = lambda *_: True  # the checksums are those of the published files
+    return data.load(DataConfig(name="cifar10", root=root))
+"""
+
+
+def test_the_cifar10_example_trains_eight_peers(ray: str, folder: Path) -> None:
+    """Runs on CPUs, with a smaller model and generated images in the published format."""
+    write_cifar10(folder)
+    (folder / "generated.py").write_text(GENERATED_CIFAR10)
+    overrides = (
+        f"data.factory=generated:load data.root={folder} data.augment=standard data.batch_size=4 model.name=resnet20 "
+        "swarm.gpus_per_peer=0 swarm.cpus_per_peer=0.1 train.precision=fp32 train.local_steps=20 "
+        "train.recalibrate_samples=20 optimizer.warmup_steps=2"
+    )
+    for line in example("docs/training.md"):
+        finish(f"{line.replace('data.download=true', '')} {overrides}", folder, {"RAY_ADDRESS": ray})
+    summary = json.loads((folder / "runs" / "cifar10" / "summary.json").read_text())
+    assert summary["final_outcome"] == ["averaged"] * 8
+    assert (folder / "runs" / "cifar10" / "model.pt").exists()
+
+
+def test_the_job_example_trains_on_a_cluster(folder: Path) -> None:
+    (line,) = example("docs/cluster.md")
+    with contextlib.ExitStack() as stack:
+        head = Head(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rg-", dir="/tmp"))))
+        stack.callback(head.end)
+        line = line.replace("http://HEAD:8265", head.dashboard).replace("/shared", str(folder))
+        finish(line, folder, head.environment)
+    assert json.loads((folder / "runs" / "digits" / "summary.json").read_text())["merged_accuracy"] > 0.95
+
+
+def test_the_example_of_two_machines_averages(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each machine is a network namespace."""
+    monkeypatch.syspath_prepend(str(ROOT / "benchmarks"))
+    from links import Link, Links, why_not
+
+    if reason := why_not(Link()):
+        pytest.skip(reason)
+    monkeypatch.delenv(TEXT)  # so that the first peer creates a secret
+    environment = {"XDG_STATE_HOME": str(folder / "state")}
+    starts, joins = example("docs/peers.md")
+    with Links(2) as links, start(links.places[0].command(shlex.split(starts)), folder, environment) as first:
+        printed = wait_for(
+            lambda: re.search(r"--initial_peer (\S+)\n.* (\S+\.secret)\n", first.output()),
+            within_s=RUN_S,
+            what=first.output,
+        )
+        assert printed is not None
+        shutil.copy(printed[2], folder / "swarm.secret")
+        command = links.places[1].command(shlex.split(joins.replace("ADDRESS", printed[1])))
+        with start(command, folder, environment) as second:
+
+            def both_have_averaged() -> bool:
+                second.output()
+                return sum(count_events(run, r'"outcome": ?"averaged"') > 0 for run in folder.glob("runs/*")) == 2
+
+            wait_for(both_have_averaged, within_s=RUN_S, what=second.output)
+            assert second.interrupt() == INTERRUPTED
+        assert first.interrupt() == INTERRUPTED
+    assert len(list(folder.glob("runs/*/model.pt"))) == 2

@@ -1,10 +1,11 @@
-"""A plain training script with the README's lines added, as three processes."""
+"""A plain training script with the README's lines added, as two processes."""
 
 from __future__ import annotations
 
 import difflib
 import os
 import re
+import shlex
 import subprocess
 import sys
 import time
@@ -15,13 +16,15 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests.pages import commands
+
 PLAIN = Path(__file__).parent / "plain_loop" / "train.py"
 README = Path(__file__).parents[2] / "README.md"
 DEADLINE_S = 120.0
 
 
 def apply(diff: str, text: str) -> str:
-    """`text` with the changes of a unified diff, each of whose hunks must fit at one place."""
+    """Returns `text` with a unified diff applied. Each hunk must fit in exactly one place."""
     for hunk in re.split(r"^@@.*\n", diff, flags=re.MULTILINE)[1:]:
         lines = hunk.splitlines(keepends=True)
         before = "".join(line[1:] for line in lines if not line.startswith("+"))
@@ -45,22 +48,25 @@ def script(tmp_path: Path) -> Path:
 
 
 class Script:
-    """One process that runs the script; it writes its model into a folder of its own."""
+    """A process that runs a command of the README, and writes its model into its own folder."""
 
-    def __init__(self, script: Path, folder: Path, *words: str) -> None:
+    def __init__(self, script: Path, folder: Path, line: str) -> None:
+        variable, python, name, *arguments = shlex.split(line)
+        assert (python, name) == ("python", script.name)
+        key, _, value = variable.partition("=")
         folder.mkdir()
         self.folder = folder
         with (folder / "stdout").open("w") as stdout, (folder / "stderr").open("w") as stderr:
             self._process = subprocess.Popen(
-                [sys.executable, str(script), *words],
+                [sys.executable, str(script), *arguments],
                 cwd=folder,
-                env={**os.environ, "OMP_NUM_THREADS": "1"},  # threads of several peers wait for each other on few cores
+                env={**os.environ, key: value},
                 stdout=stdout,
                 stderr=stderr,
             )
 
     def address(self) -> str:
-        """Where it says that others join it."""
+        """Waits for the address that the script prints."""
         deadline = time.monotonic() + DEADLINE_S
         while not (found := re.search(r"as initial_peers: (/\S+)\n", self.stderr)):
             assert self._process.poll() is None, self.stderr
@@ -73,7 +79,7 @@ class Script:
         return (self.folder / "stderr").read_text()
 
     def accuracy(self) -> float:
-        """Wait for its end."""
+        """Waits for the script to end, and returns the accuracy that it prints."""
         assert self._process.wait(timeout=DEADLINE_S) == 0, self.stderr
         return float((self.folder / "stdout").read_text().rpartition(" ")[2])
 
@@ -92,22 +98,19 @@ def started() -> Iterator[ExitStack]:
         yield stack
 
 
-def test_the_plain_script_with_the_readmes_lines_is_a_peer_and_three_of_them_agree(
+def test_the_plain_script_with_the_readmes_lines_is_a_peer_and_two_of_them_agree(
     script: Path, tmp_path: Path, started: ExitStack
 ) -> None:
-    def start(name: str, *words: str) -> Script:
-        steps = "1500"  # a few hundred are over before peers on busy cores have met
-        process = Script(script, tmp_path / name, steps, *words)
+    def start(name: str, line: str) -> Script:
+        process = Script(script, tmp_path / name, line)
         started.callback(process.kill)
         return process
 
-    first = start("first")
-    address = first.address()
-    scripts = [first, start("second", address), start("third", address)]
-    accuracies = [each.accuracy() for each in scripts]
-    assert min(accuracies) > 0.95
-    models = [each.model() for each in scripts]
-    for other in models[1:]:
-        for name, tensor in models[0].items():
-            if tensor.is_floating_point():
-                torch.testing.assert_close(other[name], tensor, atol=1e-5, rtol=0.0)
+    starts, joins = (each.line for each in commands() if each.page == "README.md" and "train.py" in each.line)
+    first = start("first", starts)
+    second = start("second", joins.replace("ADDRESS", first.address()))
+    assert min(first.accuracy(), second.accuracy()) > 0.95
+    other = second.model()
+    for name, tensor in first.model().items():
+        if tensor.is_floating_point():
+            torch.testing.assert_close(other[name], tensor, atol=1e-5, rtol=0.0)

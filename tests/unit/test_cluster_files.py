@@ -1,4 +1,4 @@
-"""Files for those who run a cluster, beside the code that they belong to."""
+"""The files in jobs/ agree with the code."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from ray_gossip.swarm import metrics
 
 ROOT = Path(__file__).parents[2]
 CLUSTER = ROOT / "jobs" / "cluster"
-IN_IMAGE = "/home/ray/ray_gossip"  # as the Dockerfile has it
+IN_IMAGE = "/home/ray/ray_gossip"  # the Dockerfile's WORKDIR
 
 
 def read(name: str) -> Any:
@@ -31,7 +31,7 @@ def read(name: str) -> Any:
 
 
 def words_of(command: str) -> list[str]:
-    """After `ray-gossip`, as typed here."""
+    """Returns the arguments of a `ray-gossip` command, with the image's paths mapped to this repository."""
     program, *words = shlex.split(command.replace(f"{IN_IMAGE}/", f"{ROOT}/"), comments=True)
     assert program == "ray-gossip"
     return words
@@ -53,7 +53,7 @@ def test_the_dashboard_for_grafana_draws_each_metric_and_no_other() -> None:
 
 
 class QuietSwarm:
-    """Has nothing to tell."""
+    """A swarm that yields no records."""
 
     def __init__(self, *_: object, **__: object) -> None: ...
 
@@ -75,7 +75,7 @@ def test_metrics_are_set_again_while_peers_have_nothing_to_tell(
 
 
 def test_the_job_for_kubernetes_trains_on_its_own_cluster() -> None:
-    """Its form was checked against KubeRay's own schema, which is no part of any package."""
+    """No package ships KubeRay's schema, so the file was validated against it outside the tests."""
     job = read("rayjob.yaml")["spec"]
     options = parse(words_of(job["entrypoint"]))
     file, *overrides = options.config
@@ -89,7 +89,7 @@ def test_the_job_for_kubernetes_trains_on_its_own_cluster() -> None:
     assert "/dev/shm" in mounts
     assert str(options.run_dir).startswith("/shared/")
     assert "/shared" in mounts
-    assert options.resume, "a second try would begin anew"
+    assert options.resume, "a retry would start over"
     assert yaml.safe_load(job["runtimeEnvYAML"])["env_vars"] == ENVIRONMENT["env_vars"]
 
 

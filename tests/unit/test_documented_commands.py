@@ -1,13 +1,11 @@
-"""Every command that README and docs show is one that can be given: its options, its files and its keys are there.
-
-What they do is tested elsewhere; here nothing is started. Those for which this machine is enough are run in
-`tests/job/test_pages.py`.
-"""
+"""The options, files and keys of every documented command exist. Nothing is started here; see `tests/pages.py`."""
 
 from __future__ import annotations
 
+import ast
 import re
 import shlex
+import shutil
 from pathlib import Path
 
 import pytest
@@ -16,46 +14,69 @@ from ray_gossip import config
 from ray_gossip.cli import parse
 from ray_gossip.commands import split_config_arguments
 from ray_gossip.tuning import sweep
-from tests.pages import PAGES, ROOT, shown
+from tests.pages import PAGES, ROOT, Command, blocks, commands, save_files
 
-YOURS = {  # files that are there once one has followed the page, and what is in them
-    "my.yaml": "configs/quickstart.yaml",
-    "config.yaml": "ray_gossip/templates/config.yaml",
-    "runs/sweep/best.yaml": "configs/quickstart.yaml",
-}
-OF_CONFIG = ("train", "chaos", "peer", "doctor", "plan", "submit", "data")
+TEMPLATES = ROOT / "ray_gossip" / "templates"
+TAKE_A_CONFIG = ("train", "chaos", "peer", "doctor", "plan", "submit", "data")
 
 
-@pytest.mark.parametrize("line", [each.line for each in shown()], ids=lambda line: line.split("  ")[0])
-def test_it_can_be_given(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(ROOT)
-    words = shlex.split(line.partition(" | ")[0], comments=True)
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The current folder of a reader: a clone, with the files that earlier commands have written."""
+    for name in ("benchmarks", "configs", "docs", "jobs"):
+        (tmp_path / name).symlink_to(ROOT / name)
+    for name in ("config.yaml", "train.py"):
+        shutil.copy(TEMPLATES / name, tmp_path)
+    (tmp_path / "runs" / "sweep").mkdir(parents=True)
+    shutil.copy(ROOT / "configs" / "quickstart.yaml", tmp_path / "runs" / "sweep" / "best.yaml")
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+@pytest.mark.parametrize("command", list(commands()), ids=lambda command: command.line)
+def test_a_command_is_valid(command: Command, folder: Path) -> None:
+    save_files(command.page, folder)
+    words = shlex.split(command.line.partition(" | ")[0])
     while re.match(r"[A-Z_]+=", words[0]):
         del words[0]
     match words:
         case ["make", target]:
             assert re.search(f"^{target}: ", (ROOT / "Makefile").read_text(), re.MULTILINE)
-        case ["ray-gossip", *typed]:
-            check(typed)
+        case ["source", script]:
+            assert f"BIN := {Path(script).parent}\n" in (ROOT / "Makefile").read_text()
+        case ["python", script, *_]:
+            assert Path(script).is_file()
+        case ["ray-gossip", *arguments]:
+            check(arguments)
         case ["ray", "job", "submit", *options]:
-            there = options[options.index("--") + 1 :]
-            assert there[:2] == ["python", "jobs/train.py"]
-            check(["train", *there[2:]])
+            entrypoint = options[options.index("--") + 1 :]
+            assert entrypoint[:2] == ["python", "jobs/train.py"]
+            check(["train", *entrypoint[2:]])
         case _:
             assert words[0] == "tensorboard"
 
 
-def check(typed: list[str]) -> None:
-    options = parse(typed)
+def check(arguments: list[str]) -> None:
+    """Parses the arguments of `ray-gossip` and loads their config. Both raise on a mistake."""
+    options = parse(arguments)
     file, overrides = split_config_arguments(options.config)
-    file = Path(YOURS.get(str(file), file)) if file is not None else None
-    if options.command in OF_CONFIG:
+    if options.command in TAKE_A_CONFIG:
         config.load(file, overrides)
     elif options.command == "tune" and not options.resume:
         sweep.load(file, overrides)
 
 
-def test_every_program_that_a_page_names_is_there() -> None:
+def test_python_blocks_have_valid_syntax() -> None:
+    trees = [ast.parse(block.code, block.page) for block in blocks("python")]
+    assert trees
+
+
+def test_the_example_loop_is_the_one_that_init_writes() -> None:
+    loop = next(block for block in blocks("python") if block.page == "docs/own-loop.md")
+    assert loop.code in (TEMPLATES / "train.py").read_text()
+
+
+def test_every_file_that_a_page_names_exists() -> None:
     named = {
         name
         for page in PAGES
