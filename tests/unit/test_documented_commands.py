@@ -82,5 +82,5 @@ def test_every_file_that_a_page_names_exists() -> None:
         for page in PAGES
         for name in re.findall(r"\b(?:benchmarks|jobs|tests|configs)/[\w/]+\.(?:py|yaml)\b", page.read_text())
     }
-    assert len(named) > 20
+    assert "configs/cifar10.yaml" in named
     assert {name for name in named if not (ROOT / name).exists()} == set()
