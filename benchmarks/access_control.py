@@ -31,7 +31,7 @@ from support.target_swarm import DESCRIPTION, NUM_PEERS, STEP_S, Member, join_al
 
 from ray_gossip.gossip.tokens import TOKEN_BYTES, Secret, Tokens
 from ray_gossip.hive import quiet_hivemind
-from ray_gossip.hive.auth import ClosedClient
+from ray_gossip.hive.auth import TokenClient
 from ray_gossip.testing import Peers
 
 ANSWER_S = 3.0  # a rejected stream sends nothing, so the client has to time out
@@ -98,7 +98,7 @@ class Client:
             AUTHORIZED: Tokens(secret, own=own),
         }[kind]
         if tokens is not None:
-            self._p2p._client = ClosedClient(self._p2p._client, tokens)
+            self._p2p._client = TokenClient(self._p2p._client, tokens)
 
     def count_answers(self, tries: int) -> dict[str, int]:
         """Calls each endpoint `tries` times. Returns the number of answers by endpoint."""

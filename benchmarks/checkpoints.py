@@ -25,7 +25,7 @@ from support.report import conclude, make_parser, print_table
 from torch import nn
 
 from ray_gossip import data
-from ray_gossip.checkpoints.writer import Saving
+from ray_gossip.checkpoints.writer import CheckpointSaver
 from ray_gossip.config import Config, parse
 from ray_gossip.training.saved_state import whole_state
 from ray_gossip.training.trainer import Trainer
@@ -52,7 +52,12 @@ def step(trainer: Trainer) -> None:
 
 
 def steps_in(
-    seconds: float, trainer: Trainer, saving: Saving, begin: Callable[[], Any], *, state: Callable[[], dict[str, Any]]
+    seconds: float,
+    trainer: Trainer,
+    saving: CheckpointSaver,
+    begin: Callable[[], Any],
+    *,
+    state: Callable[[], dict[str, Any]],
 ) -> float:
     """Calls `begin` and trains. Returns the number of local steps that fit into `seconds`."""
     started, num_steps = time.monotonic(), 0
@@ -85,7 +90,7 @@ def main() -> int:
     copy_s: list[float] = []
     num_bytes, failures = 0, []
     with tempfile.TemporaryDirectory() as folder:
-        saving = Saving(folder, every_steps=None, peer_index=0)
+        saving = CheckpointSaver(folder, every_steps=None, peer_index=0)
         kinds: dict[str, Callable[[], Any]] = {
             "without": lambda: None,
             "in the background": lambda: saving.ask(trainer.local_step),
@@ -95,12 +100,12 @@ def main() -> int:
         for _ in range(options.turns):
             for kind, begin in kinds.items():
                 steps[kind].append(steps_in(options.turn_s, trainer, saving, begin, state=state))
-                told = saving.told()
+                told = saving.take_records()
                 saving.finish()
                 if kind == "in the background":
                     num_bytes = sum(saved.num_bytes for saved in told)
                     failures += [] if num_bytes else ["a checkpoint was not on disk when its turn ended"]
-                saving.told()
+                saving.take_records()
     steps_per_s = statistics.median(steps["without"]) / options.turn_s
     lost_s = {
         kind: statistics.median(

@@ -15,7 +15,7 @@ from pathlib import Path
 import base58
 
 from ray_gossip.errors import ConfigError, SwarmError
-from ray_gossip.folders import check_writable, is_possible
+from ray_gossip.folders import check_writable, is_valid_path
 
 _PARTS = re.compile(
     r"/(?P<kind>ip4|ip6|dns|dns4|dns6)/(?P<host>[^/]+)/(?P<transport>tcp|udp)/(?P<port>[0-9]{1,5})"
@@ -129,7 +129,7 @@ class Ports:
 
 def check_identity(option: str, path: Path) -> None:
     """Raises ConfigError unless this file holds the key of a peer id, or can be created."""
-    if not is_possible(path) or path.is_dir():
+    if not is_valid_path(path) or path.is_dir():
         raise ConfigError(f"{option} {path} is not a file; name one, which is created if missing")
     if not os.path.lexists(path):
         if not path.absolute().parent.is_dir():

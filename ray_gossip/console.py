@@ -149,7 +149,7 @@ class LiveView:
             left="".join(time_left(state)),
         )
         lines = Text(f"{rounds_line(state)}\n{distance_line(state)}")
-        warnings = Text("\n".join(f"warning: {each.text}" for each in state.present_troubles()), style="bold red")
+        warnings = Text("\n".join(f"warning: {each.text}" for each in state.active_warnings()), style="bold red")
         self._live.update(Group(table(state), lines, *([warnings] if warnings else []), self._bar))
 
 

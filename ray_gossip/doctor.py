@@ -21,8 +21,8 @@ from ray_gossip.config import Config
 from ray_gossip.gossip.tokens import Secret
 from ray_gossip.preflight import Finding
 from ray_gossip.resources import bundle, num_bundles
-from ray_gossip.resume import place_of
-from ray_gossip.secret_file import forget, given_for, keep
+from ray_gossip.resume import checkpoint_place
+from ray_gossip.secret_file import forget, keep, secret_for_swarm
 from ray_gossip.storage import is_uri
 from ray_gossip.swarm.cluster import cluster
 from ray_gossip.swarm.node_checks import MISSING, Examined, Facts, examine_nodes, package_versions
@@ -94,7 +94,7 @@ def _problems_on_this_node(config: Config) -> list[str]:
 
 def _require_secret(config: Config) -> None:
     """Raises UserError if the secret in the environment is invalid, or if a run could not store its own."""
-    given_for(config.swarm, None)
+    secret_for_swarm(config.swarm, None)
     if not config.swarm.open:
         forget(keep(Secret.new(), run_id=f"doctor-{os.getpid()}"))
 
@@ -107,7 +107,7 @@ def _check_checkpoints(config: Config, run_dir: Path) -> Iterator[Finding]:
             folder = stack.enter_context(tempfile.TemporaryDirectory(prefix=".ray_gossip-", dir=existing))
         except OSError:  # `check_run_dir` reports it
             return
-        if (place := place_of(config, Path(folder))) is None:
+        if (place := checkpoint_place(config, Path(folder))) is None:
             return
         if not is_uri(place):
             stack.callback(shutil.rmtree, place, ignore_errors=True)

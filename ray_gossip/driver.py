@@ -17,7 +17,7 @@ from ray_gossip.factory import NAMED, Factories
 from ray_gossip.folders import held
 from ray_gossip.interrupts import raise_missed_interrupt
 from ray_gossip.preflight import raise_on_error
-from ray_gossip.resume import Resumption, can_go_on, check_is_free, ended, place_of, resumption
+from ray_gossip.resume import Resumption, can_go_on, check_no_checkpoints, checkpoint_place, ended, resumption
 from ray_gossip.status_text import print_summary
 from ray_gossip.storage import is_uri
 from ray_gossip.telemetry import Summary, clear_untrained
@@ -114,7 +114,7 @@ def train(
 
 def _prepare_checkpoints(config: Config, run_dir: Path, *, resume: bool) -> tuple[str | None, Resumption]:
     """Returns where the run saves checkpoints, or None if it saves none, and what it starts from."""
-    place = place_of(config, run_dir)
+    place = checkpoint_place(config, run_dir)
     warnings = [] if place is None else raise_on_error(preflight.check_checkpoint_place(config, place))
     if warnings:
         place = None
@@ -124,7 +124,7 @@ def _prepare_checkpoints(config: Config, run_dir: Path, *, resume: bool) -> tupl
         start = Resumption(notices=[f"--resume: {run_dir} holds no run, so a new one starts there"] if resume else [])
         clear_untrained(run_dir)
         if place is not None:
-            check_is_free(place)
+            check_no_checkpoints(place)
     start.notices.extend(warning.problem for warning in warnings)
     return place, start
 

@@ -16,7 +16,7 @@ _PROBE_BYTES = 65_536  # more than a run's first files, to detect a full disk
 _MAX_NAME_BYTES, _MAX_PATH_BYTES = 255, 2500  # Linux allows paths of 4,096 bytes; the rest is for files in the folder
 
 
-def is_possible(name: str | Path) -> bool:
+def is_valid_path(name: str | Path) -> bool:
     """Returns whether this is a valid path. Python raises for some invalid ones and treats others as missing."""
     if not str(name).isprintable():  # also rejects strings that cannot be encoded
         return False
@@ -30,7 +30,7 @@ def check_writable(folder: Path, option: str = "--run-dir") -> None:
 
     It creates and removes a temporary folder, because permissions do not reveal /proc or a read-only mount.
     """
-    if not is_possible(folder):
+    if not is_valid_path(folder):
         raise ConfigError(f"{option} {folder} is not a valid folder name: name another")
     existing = next(each for each in (folder.absolute(), *folder.absolute().parents) if os.path.lexists(each))
     try:

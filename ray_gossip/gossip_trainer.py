@@ -218,7 +218,7 @@ def _current_trial(*, resume: bool) -> WithinTrial | None:
         return None
     from ray_gossip.tuning.trial import this_trial
 
-    return this_trial(goes_on=resume)
+    return this_trial(resume=resume)
 
 
 def _loop_keys(loop: Factory, argument: Any, *, others: Mapping[str, Any]) -> dict[str, Any]:

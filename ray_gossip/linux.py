@@ -18,7 +18,7 @@ _PIDFD_OPEN = 434  # the same syscall number on every architecture
 _POLL_S = 0.2
 
 
-def memory_file(name: str) -> int:
+def create_memfd(name: str) -> int:
     """Returns a descriptor of anonymous memory, which is freed with its last descriptor. Raises OSError."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
@@ -26,17 +26,17 @@ def memory_file(name: str) -> int:
     return _checked(library.memfd_create(name.encode(), _CLOSE_ON_EXEC))
 
 
-def process_file(pid: int) -> int:
+def open_pidfd(pid: int) -> int:
     """Returns a pidfd, which becomes readable when the process ends. Raises ProcessLookupError or another OSError."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
     return _checked(_c_library().syscall(_PIDFD_OPEN, pid, 0))
 
 
-def end_of(pid: int) -> int:
-    """Like `process_file`, but falls back to a pipe and a polling thread on kernels without pidfd_open."""
+def process_end_fd(pid: int) -> int:
+    """Like `open_pidfd`, but falls back to a pipe and a polling thread on kernels without pidfd_open."""
     try:
-        return process_file(pid)
+        return open_pidfd(pid)
     except OSError as error:
         if error.errno != errno.ENOSYS:
             raise

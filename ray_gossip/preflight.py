@@ -14,7 +14,7 @@ from typing import Any, ParamSpec
 
 from ray_gossip import storage
 from ray_gossip.config import Config, SwarmConfig
-from ray_gossip.config.gossip import OUTVOTED, SMALLER
+from ray_gossip.config.gossip import COMPRESSION_RATIOS, MIN_ROBUST_GROUP
 from ray_gossip.errors import ConfigError, DataError, UserError, one_line
 from ray_gossip.factory import NAMED, Factories
 from ray_gossip.folders import check_writable
@@ -187,7 +187,7 @@ def check_address(address: str | None) -> Iterator[Finding]:
 
 
 def _check_files(config: Config) -> Iterator[Finding]:
-    if (folder := config.data.missing_here()) is not None:
+    if (folder := config.data.missing_folder()) is not None:
         problem = (
             f"data.name={config.data.name}: there is no {folder}; unpack the published archive in "
             f"data.root={folder.parent}, or set data.download=true"
@@ -241,7 +241,7 @@ def check_gossip_settings(config: Config) -> Iterator[Finding]:
     is_robust = gossip.robust != "none" and gossip.schedule != "hivemind"
     if is_robust and not gossip.exact_every and (num_parts := _num_robust_components(config)) > 1:
         problem = (
-            f"gossip.robust={gossip.robust} skips groups of fewer than {OUTVOTED}; without them, "
+            f"gossip.robust={gossip.robust} skips groups of fewer than {MIN_ROBUST_GROUP}; without them, "
             f"gossip.schedule={gossip.schedule} with gossip.group_size={gossip.group_size} leaves {num_peers} peers "
             f"in {num_parts} parts that never average with each other"
         )
@@ -270,7 +270,7 @@ def _check_exact_rounds(config: Config) -> Iterator[Finding]:
         )
         yield Finding("config", problem, f"set swarm.num_peers={fits}, or gossip.exact_every=0", is_fatal=False)
     num_stages = len(sides or (num_peers,))
-    cost = num_stages * gossip.fragments * SMALLER[gossip.compression]  # in normal rounds
+    cost = num_stages * gossip.fragments * COMPRESSION_RATIOS[gossip.compression]  # in normal rounds
     if cost > max(gossip.exact_every, num_stages):
         problem = (
             f"an exact round sends {cost} times the bytes of a normal one, so with "
@@ -295,7 +295,7 @@ def _num_robust_components(config: Config) -> int:
             parent[peer] = peer = parent[parent[peer]]
         return peer
 
-    for first, *others in (group for group in _scheduled_groups(config) if len(group) >= OUTVOTED):
+    for first, *others in (group for group in _scheduled_groups(config) if len(group) >= MIN_ROBUST_GROUP):
         for other in others:
             parent[root(other)] = root(first)
     return len({root(peer) for peer in parent})

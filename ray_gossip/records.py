@@ -183,7 +183,7 @@ class Saved(Record):
     has_diverged: bool = False  # the cause is that its parameters are not finite
 
 
-SCARCE = 0.06  # memory is low if less than this fraction is free; at 0.05 Ray kills processes
+LOW_MEMORY_FRACTION = 0.06  # memory is low if less than this fraction is free; at 0.05 Ray kills processes
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -11,7 +11,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from ray_gossip.checkpoints.manifest import Manifest, assign_files, latest_finished, latest_sound, marks_in
+from ray_gossip.checkpoints.manifest import (
+    Manifest,
+    assign_files,
+    checkpoint_steps,
+    latest_committed_step,
+    latest_intact,
+)
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError
 from ray_gossip.records import Notice, Record, RunResumed
@@ -21,7 +27,7 @@ from ray_gossip.telemetry import Recorded, Summary, config_of, set_earlier_attem
 CHECKPOINTS = "checkpoints"  # subfolder of the run, unless checkpoint.place is set
 
 
-def place_of(config: Config, run_dir: Path) -> str | None:
+def checkpoint_place(config: Config, run_dir: Path) -> str | None:
     """Returns the folder or URI of a run's checkpoints, or None if it saves none."""
     if not config.checkpoint.is_on or config.engine == "hivemind":
         return None
@@ -31,9 +37,9 @@ def place_of(config: Config, run_dir: Path) -> str | None:
     return place if is_uri(place) else str(Path(place).absolute())
 
 
-def check_is_free(place: str) -> None:
+def check_no_checkpoints(place: str) -> None:
     """Raises ConfigError if `place` holds another run's checkpoints, which this run would overwrite."""
-    if marks_in(place):
+    if checkpoint_steps(place):
         raise ConfigError(
             f"{place} already holds checkpoints: continue with --resume, or name another --run-dir or checkpoint.place"
         )
@@ -49,7 +55,7 @@ class Resumption:
     notices: list[str] = field(default_factory=list)
 
     def peers(self, num_peers: int) -> list[dict[str, Any]]:
-        """Returns the fields of `checkpoints.writer.Resumed` for each peer."""
+        """Returns the fields of `checkpoints.writer.ResumeSource` for each peer."""
         if self.manifest is None:
             return []
         common = {"place": self.place, "mark": self.manifest.mark}
@@ -60,7 +66,7 @@ class Resumption:
                 "num_bytes": assignment.file.num_bytes,
                 "samples": assignment.samples,
                 "is_same_shard": assignment.is_same_shard,
-                "same_data": assignment.same_data,
+                "sampler_files": assignment.sampler_files,
             }
             for assignment in assign_files(self.manifest, num_peers=num_peers)
         ]
@@ -79,7 +85,7 @@ class Resumption:
         mean = round(sum(file.local_step for file in files) / len(files))
         return {"swarm": mean, **{f"peer-{file.peer_index:02d}": file.local_step for file in files}}
 
-    def told(self) -> Iterator[Notice]:
+    def notice_records(self) -> Iterator[Notice]:
         """Yields the notices as records."""
         for text in self.notices:
             yield Notice.now(text)
@@ -105,8 +111,8 @@ def ended(config: Config, run_dir: Path) -> Summary | None:
                 f"--resume: the run in {run_dir} has finished, and had other train, model or data settings: to extend "
                 f"it, set train.local_steps above {steps}; for a new run, name a new --run-dir"
             )
-        place = place_of(config, run_dir)
-        if place is None or latest_finished(place) is None:
+        place = checkpoint_place(config, run_dir)
+        if place is None or latest_committed_step(place) is None:
             how = "load it in train.loop" if config.train.loop is not None else f"set model.weights={run_dir}/model.pt"
             raise ConfigError(
                 f"--resume: the run in {run_dir} has finished without a checkpoint to resume from: to start a new run "
@@ -119,7 +125,7 @@ def ended(config: Config, run_dir: Path) -> Summary | None:
 
 def can_go_on(place: str | None, run_dir: Path) -> bool:
     """Returns whether this run has left events or checkpoints."""
-    return (run_dir / "events.jsonl").exists() or (place is not None and bool(marks_in(place)))
+    return (run_dir / "events.jsonl").exists() or (place is not None and bool(checkpoint_steps(place)))
 
 
 def resumption(config: Config, run_dir: Path) -> Resumption:
@@ -132,19 +138,19 @@ def resumption(config: Config, run_dir: Path) -> Resumption:
     if has_events:
         _end_last_line(run_dir / "events.jsonl")
     notices: list[str] = []
-    place = place_of(config, run_dir)
+    place = checkpoint_place(config, run_dir)
     if place is None:
         raise ConfigError(
             "--resume needs checkpoints, but this run saves none: set checkpoint.every_s or .every_steps; "
             "engine=hivemind does not support them"
         )
     previous = _previous_config(run_dir) if has_events else None
-    earlier = None if previous is None else place_of(previous, run_dir)
-    if earlier not in (None, place) and marks_in(earlier):
+    earlier = None if previous is None else checkpoint_place(previous, run_dir)
+    if earlier not in (None, place) and checkpoint_steps(earlier):
         raise ConfigError(
             f"--resume: the checkpoints of this run are in {earlier}, not in {place}: give the same checkpoint.place"
         )
-    manifest = latest_sound(place, model=config.model.model_dump(mode="json"), notices=notices)
+    manifest = latest_intact(place, model=config.model.model_dump(mode="json"), notices=notices)
     if manifest is None and notices:
         raise ConfigError(f"--resume: no checkpoint in {place} can be used: {'; '.join(notices)}; name a new --run-dir")
     if manifest is None:

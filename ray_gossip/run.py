@@ -10,8 +10,8 @@ from pathlib import Path
 
 from ray.util.placement_group import PlacementGroup
 
-from ray_gossip.checkpoints.keeper import Keeper
-from ray_gossip.checkpoints.manifest import latest_sound
+from ray_gossip.checkpoints.keeper import CheckpointCoordinator
+from ray_gossip.checkpoints.manifest import latest_intact
 from ray_gossip.config import Config, skipped
 from ray_gossip.errors import SwarmError, one_line
 from ray_gossip.factory import NAMED, Factories
@@ -69,9 +69,9 @@ class Run:
         self._supervisor = self._new_supervisor(resumption, snapshot=start)
         self._metrics, self._silence = Metrics(run_id), Silence(report_s=config.train.report_s)
         self._restart_step, self._num_restarts = -1, 0  # the checkpoint of the last restart, and the restarts from it
-        self._keeper: Keeper | None = None
+        self._keeper: CheckpointCoordinator | None = None
         if checkpoints is not None:
-            self._keeper = Keeper(
+            self._keeper = CheckpointCoordinator(
                 config,
                 place=checkpoints,
                 run_id=run_id,
@@ -107,16 +107,18 @@ class Run:
         """
         yield from self._logged(self._resumption.begins(self.config.swarm.num_peers))
         remarks = [*skipped(self.config), *map(str, check_gossip_settings(self.config))]
-        yield from self._logged([*self._resumption.told(), *map(Notice.now, remarks)])
+        yield from self._logged([*self._resumption.notice_records(), *map(Notice.now, remarks)])
         while True:
             yield from self._logged(self._supervisor.start())
             if self.config.engine == "gossip":
                 warnings = [OPEN] if self.config.swarm.open else []
                 yield from self._logged(map(Notice.now, [*warnings, self._join_instructions()]))
-            yield from self._logged(self._supervisor.run(None if self._keeper is None else self._keeper.end_mark))
+            yield from self._logged(
+                self._supervisor.run(None if self._keeper is None else self._keeper.step_for_finish)
+            )
             if (restart := self._restart_if_all_were_lost()) is None:
                 break
-            yield from self._logged(restart.told())
+            yield from self._logged(restart.notice_records())
         if num_left := self._faults.num_planned:
             text = f"{num_left} of {len(self.config.faults.plan)} faults of faults.plan did not happen"
             yield from self._logged([Notice.now(text)])
@@ -135,7 +137,7 @@ class Run:
     def stop_faults(self) -> bool:
         """Stops fault injection, and returns whether the swarm has recovered from the faults so far."""
         self._faults.stop()
-        return self._observer.is_whole
+        return self._observer.has_recovered
 
     def finish(self) -> Summary:
         """Saves the averaged model and writes the summary.
@@ -165,7 +167,7 @@ class Run:
         """
         try:
             keeper = self._keeper
-            last_records = self._supervisor.stop(keeper.last_mark if keeper is not None else None)
+            last_records = self._supervisor.stop(keeper.step_for_stop if keeper is not None else None)
             instructions = self._resume_instructions(keeper) if keeper is not None else []
             for _ in self._logged(chain([Notice.now(why)] if why else [], last_records, instructions)):
                 show()
@@ -197,7 +199,7 @@ class Run:
         if keeper is None or supervisor.has_finished or supervisor.would_recur or not self.config.max_replacements:
             return None
         notices: list[str] = []
-        manifest = latest_sound(keeper.place, model=self.config.model.model_dump(mode="json"), notices=notices)
+        manifest = latest_intact(keeper.place, model=self.config.model.model_dump(mode="json"), notices=notices)
         if manifest is None:
             return None
         if manifest.mark > self._restart_step:  # the swarm has made progress since the last restart
@@ -213,7 +215,7 @@ class Run:
         self._supervisor = self._exit_stack.enter_context(self._new_supervisor(restart))
         return restart
 
-    def _resume_instructions(self, keeper: Keeper) -> Iterator[Record]:
+    def _resume_instructions(self, keeper: CheckpointCoordinator) -> Iterator[Record]:
         """Closes the keeper after a stop, and tells the user which checkpoint the run can resume from."""
         yield from keeper.close()
         if keeper.latest >= 0:
@@ -248,7 +250,7 @@ class Run:
                 self._write(repeated)
             self._show_alive()
             if self._keeper is not None:
-                self._keeper.look()
+                self._keeper.poll()
             yield record
 
     def _show_alive(self) -> None:

@@ -40,7 +40,7 @@ def given(
         raise UserError(f"cannot read {source} {path}: {getattr(error, 'strerror', None) or error}") from None
 
 
-def given_for(
+def secret_for_swarm(
     swarm: SwarmConfig, path: Path | str | None, *, option: str = OPTION, initial_peers: Iterable[str] = ()
 ) -> Secret | None:
     """Returns the secret like `given`, or None for an open swarm, whatever the environment says.

@@ -22,7 +22,7 @@ from ray_gossip.gossip.tokens import OPEN, Secret
 from ray_gossip.preflight import check_standalone_peer, raise_on_error
 from ray_gossip.records import PeerFinished, PeerLeft, PeerStarted, Record
 from ray_gossip.resources import machine_id
-from ray_gossip.secret_file import OPTION, given_for, keep
+from ray_gossip.secret_file import OPTION, keep, secret_for_swarm
 from ray_gossip.status_text import print_summary
 from ray_gossip.telemetry import Observer, RunLog
 
@@ -64,22 +64,22 @@ def run_peer(
     started_at = time.time()
     config = alone(config)
     _check_options(config, host_maddrs, announce_maddrs, initial_peers, identity_path)
-    secret = given_for(config.swarm, secret_file, initial_peers=initial_peers)
+    secret = secret_for_swarm(config.swarm, secret_file, initial_peers=initial_peers)
     raise_on_error(check_standalone_peer(config, run_dir or Path("runs") / new_run_id()))
 
     import torch  # only after the checks that need no heavy library
 
-    from ray_gossip.gossip.identity import Founder, Listen
+    from ray_gossip.gossip.identity import InitialPeer, Listen
     from ray_gossip.loop.worker import Assignment, Worker
 
     torch.set_num_threads(max(1, int(config.swarm.cpus_per_peer)))  # as Ray does, since peers may share this machine
-    founder = None if initial_peers else Founder(run_id=new_run_id(), peer_index=0, has_driver=False)
-    if secret is None and founder is not None and not config.swarm.open:
+    role = None if initial_peers else InitialPeer(run_id=new_run_id(), peer_index=0, has_driver=False)
+    if secret is None and role is not None and not config.swarm.open:
         secret = Secret.new()
-        secret_file = keep(secret, run_id=founder.run_id)
+        secret_file = keep(secret, run_id=role.run_id)
     hosts = tuple(host_maddrs) or Listen.towards(initial_peers, announced=announce_maddrs)
     worker = Worker(
-        Assignment(config, founder),
+        Assignment(config, role),
         listen=Listen(hosts, tuple(announce_maddrs), identity_path, secret),
         initial_peers=lambda: initial_peers,
         node=machine_id(),
@@ -164,7 +164,7 @@ def _tell_driver(worker: Worker, records: Sequence[Record]) -> None:
     assert peer is not None and peer.speaker is not None  # noqa: PT018 - the built-in loop has them from the start
     is_last = any(isinstance(record, (PeerFinished, PeerLeft)) for record in records)
     shortened = [replace(record, averaged=()) if isinstance(record, PeerStarted) else record for record in records]
-    peer.speaker.engine.tell_driver(shortened, wait_s=_LAST_RECORDS_S if is_last else 0.0)
+    peer.speaker.engine.send_to_driver(shortened, wait_s=_LAST_RECORDS_S if is_last else 0.0)
 
 
 @contextlib.contextmanager

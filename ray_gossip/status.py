@@ -18,17 +18,17 @@ from rich.table import Table
 from rich.text import Text
 
 from ray_gossip.causes import is_expected
-from ray_gossip.checkpoints.manifest import all_in, latest_finished, marks_in, wrong_with
+from ray_gossip.checkpoints.manifest import checkpoint_steps, describe_damage, latest_committed_step, list_manifests
 from ray_gossip.console import table
 from ray_gossip.errors import ConfigError, UserError, one_line
 from ray_gossip.records import PeerLost, RoundReport, RunResumed
-from ray_gossip.resume import place_of
+from ray_gossip.resume import checkpoint_place
 from ray_gossip.status_text import distance_line, headline, rounds_line
 from ray_gossip.storage import is_uri
 from ray_gossip.telemetry import Replay, Replayer, SwarmState, config_of, replay
 from ray_gossip.telemetry.diagnostics import advice_on
 
-WELL, WRONG, ABANDONED = 0, 3, 4
+HEALTHY, UNHEALTHY, ABANDONED = 0, 3, 4
 _REFRESH_S = 1.0  # how often a watched run is read
 _MAX_PEERS = 16  # in the table of who averaged with whom
 
@@ -69,16 +69,20 @@ def show(run_dir: Path, stream: TextIO, *, watch: bool = False) -> int:
 
 def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
     """Prints a line for each checkpoint, latest first, and returns the exit code."""
-    place = place_of(config_of(run_dir), run_dir)
+    place = checkpoint_place(config_of(run_dir), run_dir)
     notices: list[str] = []
     with _explain_read_errors(place):
-        latest = latest_finished(place) if place is not None else None  # a newer one may appear while these are read
-        manifests = all_in(place, notices=notices) if place is not None else []
+        latest = (
+            latest_committed_step(place) if place is not None else None
+        )  # a newer one may appear while these are read
+        manifests = list_manifests(place, notices=notices) if place is not None else []
     if manifests:
         stream.write(f"{'checkpoint':>10}  {'saved':19}  {'peers':>5}  {'samples':>13}  {'MB':>9}  metrics\n")
     problems = list[str]()
     for manifest in manifests:
-        problems.append(problem := wrong_with(place or "", manifest))  # reads all of its files, which may take minutes
+        problems.append(
+            problem := describe_damage(place or "", manifest)
+        )  # reads all of its files, which may take minutes
         saved = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(manifest.wall_time))
         num_bytes = sum(peer.num_bytes for peer in manifest.peers)
         measured = ", ".join(f"{name} {value:.4g}" for name, value in manifest.metrics.items())
@@ -91,7 +95,7 @@ def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
         notices = notices or [f"{run_dir} has no checkpoint"]
     stream.write("".join(f"{notice}\n" for notice in notices))
     is_valid = bool(manifests) and not problems[0] and manifests[0].mark >= (latest or 0)
-    return WELL if is_valid else WRONG
+    return HEALTHY if is_valid else UNHEALTHY
 
 
 def export_checkpoint(run_dir: Path, path: Path, *, mark: int | None, stream: TextIO) -> int:
@@ -106,11 +110,11 @@ def export_checkpoint(run_dir: Path, path: Path, *, mark: int | None, stream: Te
     from ray_gossip.checkpoints.export import check, export  # loads torch
 
     check(path)
-    place = place_of(config_of(run_dir), run_dir)
+    place = checkpoint_place(config_of(run_dir), run_dir)
     with _explain_read_errors(place):
-        manifests = all_in(place) if place is not None else []
+        manifests = list_manifests(place) if place is not None else []
     candidates = [each for each in manifests if mark in (None, each.mark)]
-    valid = next((each for each in candidates if not wrong_with(place or "", each)), None)
+    valid = next((each for each in candidates if not describe_damage(place or "", each)), None)
     if place is None or valid is None:
         which = "checkpoint" if mark is None else f"checkpoint {mark}"
         raise UserError(f"{run_dir} has no valid {which}; ray-gossip checkpoints {run_dir} lists them")
@@ -119,7 +123,7 @@ def export_checkpoint(run_dir: Path, path: Path, *, mark: int | None, stream: Te
     except OSError as error:
         raise UserError(f"--export {path}: {error.strerror or error}") from error
     stream.write(f"{path}: the model of checkpoint {valid.mark}, the mean of {len(valid.peers)} peers\n")
-    return WELL
+    return HEALTHY
 
 
 @contextlib.contextmanager
@@ -136,7 +140,7 @@ def code_of(run: Replay) -> int:
     if run.is_abandoned:
         return ABANDONED
     has_no_model = run.summary is not None and run.summary["model"] is None
-    return WRONG if run.state.present_troubles() or _lost_peers(run.state) or has_no_model else WELL
+    return UNHEALTHY if run.state.active_warnings() or _lost_peers(run.state) or has_no_model else HEALTHY
 
 
 def as_json(run: Replay) -> dict[str, Any]:
@@ -145,13 +149,13 @@ def as_json(run: Replay) -> dict[str, Any]:
     return {
         "run_dir": str(run.run_dir),
         "stands": _describe_status(run),
-        "is_well": code_of(run) == WELL,
+        "is_well": code_of(run) == HEALTHY,
         "silent_s": run.silent_s,
         "num_unread": run.num_unread,
         "rounds": dict(state.rounds),
         "causes": dict(state.causes.most_common()),
         "consensus_distance": run.summary["consensus_distance"] if run.summary else state.consensus_distance,
-        "troubles": [warning.text for warning in state.present_troubles()],
+        "troubles": [warning.text for warning in state.active_warnings()],
         "lost": {str(lost.peer_index): lost.cause for lost in _lost_peers(state)},
         "peers": [
             {
@@ -213,14 +217,14 @@ def _advice(unaveraged: Sequence[RoundReport], run: Replay) -> list[str]:
     to_fix = [report for report in unaveraged if not is_expected(report.causes)]
     if to_fix:
         return [f"most common cause: {advice_on(to_fix, run.config.gossip)}"]
-    if unaveraged and not run.state.present_troubles():
+    if unaveraged and not run.state.active_warnings():
         return ["nothing to fix: peers were scheduled alone, or their groupmates had finished or left"]
     return []
 
 
 def _render(run: Replay) -> Sequence[Table | Text]:
     state = run.state
-    warning = [Text(f"warning: {each.text}", style="bold red") for each in state.present_troubles()]
+    warning = [Text(f"warning: {each.text}", style="bold red") for each in state.active_warnings()]
     lost = [Text(headline(each), style="red") for each in _lost_peers(state)]
     lines = Text(f"{rounds_line(state)}\n{distance_line(state)}")
     return [
@@ -247,8 +251,8 @@ def _describe_status(run: Replay) -> str:
         return "has ended"
     else:
         how = "has ended without a model: it was interrupted, or failed"
-    place = place_of(run.config, run.run_dir)
-    can_resume = place is not None and not is_uri(place) and marks_in(place)
+    place = checkpoint_place(run.config, run.run_dir)
+    can_resume = place is not None and not is_uri(place) and checkpoint_steps(place)
     return f"{how}{'; continue it with --resume' * bool(can_resume)}"
 
 

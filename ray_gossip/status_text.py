@@ -59,7 +59,7 @@ def status_line(state: SwarmState) -> str:
         *([f"{speed:,.0f} samples/s"] if (speed := sum(peer.samples_per_s for peer in live)) else []),
         rounds_line(state),
         distance_line(state),
-        *(f"WARNING: {each.kind}" for each in state.present_troubles()),
+        *(f"WARNING: {each.kind}" for each in state.active_warnings()),
         *time_left(state),
     ]
     return "; ".join(parts)

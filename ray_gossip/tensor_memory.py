@@ -88,7 +88,7 @@ def unexpanded(tensor: Tensor, *, like: Tensor | None = None) -> Tensor:
     return tensor
 
 
-def copy_of(tensor: Tensor) -> Tensor:
+def cpu_copy(tensor: Tensor) -> Tensor:
     """Returns a copy on the CPU. An expanded tensor stays expanded, and takes no more memory than before."""
     copy = unexpanded(tensor.detach()).to("cpu", copy=True)
     return copy if copy.shape == tensor.shape else copy.expand(tensor.shape)

@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 
 from ray_gossip.errors import ResourceError
-from ray_gossip.records import SCARCE, Usage
+from ray_gossip.records import LOW_MEMORY_FRACTION, Usage
 
 _EVERY_S = 30.0
 _DISK_S = 1.0  # how long to wait for the answer of a disk
@@ -145,14 +145,14 @@ def check_copy(num_bytes: int) -> None:
     if num_bytes < _LARGE_TENSOR_BYTES:
         return
     free, total = memory()
-    if free - num_bytes < SCARCE * total:
+    if free - num_bytes < LOW_MEMORY_FRACTION * total:
         raise ResourceError(
             "its machine has too little memory for a copy of its state: lower swarm.num_peers, or spread the peers "
             "(swarm.placement=SPREAD)"
         )
 
 
-def allow_many_files() -> None:
+def raise_open_file_limit() -> None:
     """Raises the limit of open files, which includes connections, for this process and its children."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = _MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _MAX_OPEN_FILES)

@@ -8,7 +8,16 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 
 from ray_gossip import storage
-from ray_gossip.checkpoints.manifest import BUSY, Manifest, PeerFile, all_in, assign_files, folder_of, prune, save
+from ray_gossip.checkpoints.manifest import (
+    BUSY,
+    Manifest,
+    PeerFile,
+    assign_files,
+    folder_of,
+    list_manifests,
+    prune,
+    save,
+)
 from ray_gossip.config import Config
 from ray_gossip.records import Notice, PeerLeft, PeerLost, PeerStarted, Progress, Record, Saved
 
@@ -18,7 +27,7 @@ _REPEAT_NOTICE_S = 3600.0  # a lasting problem is reported again after this long
 _PENDING_BEFORE_NOTICE = 3  # pending checkpoints after which a peer that saves at other steps is reported
 
 
-class Keeper:
+class CheckpointCoordinator:
     """Coordinates the checkpoints of a run. The driver passes it every record, and polls it regularly.
 
     Args:
@@ -70,7 +79,7 @@ class Keeper:
             # This includes peers that start later.
             self._samples = {index: assignment.samples for index, assignment in enumerate(assignments)}
             self._requested_step = self.latest = self._resumed_step = manifest.mark
-            self._kept_steps = sorted(each.mark for each in all_in(self.place) if each.mark <= manifest.mark)
+            self._kept_steps = sorted(each.mark for each in list_manifests(self.place) if each.mark <= manifest.mark)
 
     def see(self, record: Record) -> Iterator[Notice]:
         """Processes a record. Yields a notice if a checkpoint turns out to be incomplete."""
@@ -111,7 +120,7 @@ class Keeper:
         yield from self._commit_complete()
         self._limit_pending()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Requests a checkpoint if `every_s` has passed and a peer has made progress since the last request.
 
         A peer that has several requests saves only for the last. So this waits for peers that have yet to answer the
@@ -129,7 +138,7 @@ class Keeper:
         self._requested_step = self._timed_step = max(self._requested_step + 1, *self._local_steps.values())
         self._request_save(self._requested_step)
 
-    def last_mark(self, reached: int) -> int:
+    def step_for_stop(self, reached: int) -> int:
         """Returns a new checkpoint step for the final checkpoint of a run that is being stopped.
 
         Args:
@@ -138,13 +147,13 @@ class Keeper:
         self._requested_step = max(reached, self.latest, self._requested_step) + 1
         return self._requested_step
 
-    def end_mark(self) -> int | None:
+    def step_for_finish(self) -> int | None:
         """Returns the checkpoint step for a run that has finished, so that it can be extended later.
 
         Returns None if the last local step is a periodic checkpoint anyway.
         """
         every_steps, reached = self._settings.every_steps, max(self._local_steps.values(), default=0)
-        return None if every_steps is not None and reached % every_steps == 0 else self.last_mark(reached)
+        return None if every_steps is not None and reached % every_steps == 0 else self.step_for_stop(reached)
 
     @property
     def is_up_to_date(self) -> bool:

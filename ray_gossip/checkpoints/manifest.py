@@ -83,20 +83,20 @@ def save(place: str, manifest: Manifest) -> None:
     storage.write(folder_of(place, manifest.mark), _NAME, f"{text}\n".encode())
 
 
-def marks_in(place: str) -> list[int]:
+def checkpoint_steps(place: str) -> list[int]:
     """Returns the steps of all checkpoint folders, complete or not, newest first. Raises OSError."""
     return sorted((int(name) for name in storage.names(place) if _FOLDER.fullmatch(name)), reverse=True)
 
 
-def latest_finished(place: str) -> int | None:
+def latest_committed_step(place: str) -> int | None:
     """Returns the step of the newest checkpoint that has a manifest, readable or not. Raises OSError."""
-    return next((step for step in marks_in(place) if storage.exists(folder_of(place, step), _NAME)), None)
+    return next((step for step in checkpoint_steps(place) if storage.exists(folder_of(place, step), _NAME)), None)
 
 
-def all_in(place: str, *, notices: list[str] | None = None) -> list[Manifest]:
+def list_manifests(place: str, *, notices: list[str] | None = None) -> list[Manifest]:
     """Returns the manifests, newest first. Appends a line to `notices` for each one that cannot be read."""
     found = []
-    for step in marks_in(place):
+    for step in checkpoint_steps(place):
         try:
             found.append(_read(place, step))
         except FileNotFoundError:
@@ -125,7 +125,7 @@ def _read(place: str, step: int) -> Manifest:
     return manifest
 
 
-def wrong_with(place: str, manifest: Manifest) -> str:
+def describe_damage(place: str, manifest: Manifest) -> str:
     """Reads all files of a checkpoint and describes the first damage. Returns "" if they are intact."""
     for peer in manifest.peers:
         try:
@@ -148,13 +148,13 @@ def size_and_digest(chunks: Iterator[bytes]) -> tuple[int, str]:
     return size, digest.hexdigest()
 
 
-def latest_sound(place: str, *, model: dict[str, Any], notices: list[str]) -> Manifest | None:
+def latest_intact(place: str, *, model: dict[str, Any], notices: list[str]) -> Manifest | None:
     """Returns the newest intact checkpoint of this model. Appends a line to `notices` for each one that it skips."""
-    for manifest in all_in(place, notices=notices):
+    for manifest in list_manifests(place, notices=notices):
         if other := {key for key in _MODEL_KEYS if manifest.model.get(key) != model.get(key)}:
             values = ", ".join(f"model.{key}={manifest.model.get(key)}" for key in sorted(other))
             notices.append(f"skipping checkpoint {manifest.mark}: it was saved from a different model: {values}")
-        elif damage := wrong_with(place, manifest):
+        elif damage := describe_damage(place, manifest):
             notices.append(f"skipping checkpoint {manifest.mark}: {damage}")
         else:
             return manifest
@@ -174,12 +174,12 @@ def prune(
     Raises:
         OSError: a folder cannot be listed or removed.
     """
-    manifests = {manifest.mark: manifest for manifest in all_in(place)}
+    manifests = {manifest.mark: manifest for manifest in list_manifests(place)}
     known = [step for step in own_steps if step in manifests]
     kept = set(known[-keep:])
     if score is not None and known:
         kept.add(max((manifests[step] for step in known), key=score).mark)
-    for step in marks_in(place):
+    for step in checkpoint_steps(place):
         is_old = step in known and step not in kept
         is_abandoned = kept and step < min(kept) and not storage.exists(folder_of(place, step), _NAME)
         if is_old or is_abandoned:
@@ -194,7 +194,7 @@ class Assignment:
     file: PeerFile
     samples: int  # counted as already seen by this peer
     is_same_shard: bool  # it resumes its own file, and the number of peers is unchanged
-    same_data: tuple[str, ...]  # the files whose sampler positions it takes over
+    sampler_files: tuple[str, ...]  # the files whose sampler positions it takes over
 
 
 def assign_files(manifest: Manifest, *, num_peers: int) -> list[Assignment]:
@@ -210,7 +210,7 @@ def assign_files(manifest: Manifest, *, num_peers: int) -> list[Assignment]:
             file=files.get(index) or files[others[index % len(others)]],
             samples=samples[index],
             is_same_shard=index in files and num_peers == manifest.num_peers,
-            same_data=tuple(files[other].name for other in others if other % num_peers == index),
+            sampler_files=tuple(files[other].name for other in others if other % num_peers == index),
         )
         for index in range(num_peers)
     ]

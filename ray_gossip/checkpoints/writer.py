@@ -29,7 +29,7 @@ class Writer:
         # Unique to this process, because a file of the peer's earlier incarnation may be part of a checkpoint.
         self._name = f"peer-{peer_index:02d}-{secrets.token_hex(4)}.pt"
         self._thread: threading.Thread | None = None
-        self.told: SimpleQueue[Saved] = SimpleQueue()
+        self.records: SimpleQueue[Saved] = SimpleQueue()
 
     @property
     def is_busy(self) -> bool:
@@ -74,7 +74,7 @@ class Writer:
         self._report(step, state, name=self._name, num_bytes=hashing.num_bytes, digest=hashing.digest.hexdigest())
 
     def _report(self, step: int, state: Mapping[str, Any], **outcome: Any) -> None:
-        self.told.put(
+        self.records.put(
             Saved(
                 peer_index=self._peer_index,
                 wall_time=time.time(),
@@ -139,7 +139,7 @@ class _HashingFile(io.RawIOBase):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Resumed:
+class ResumeSource:
     """The checkpoint file from which a peer resumes."""
 
     place: str  # the folder or URI of the checkpoints
@@ -148,10 +148,10 @@ class Resumed:
     num_bytes: int  # of the file
     samples: int  # counted as already seen by this peer
     is_same_shard: bool  # it resumes its own file, and the number of peers is unchanged
-    same_data: tuple[str, ...] = ()  # the files whose sampler positions it takes over
+    sampler_files: tuple[str, ...] = ()  # the files whose sampler positions it takes over
 
 
-class Saving:
+class CheckpointSaver:
     """Decides when one peer saves: periodically, or at the driver's request.
 
     Args:
@@ -173,7 +173,7 @@ class Saving:
         with self._lock:
             self._requested = step
 
-    def ask_last(self, step: int) -> None:
+    def request_final(self, step: int) -> None:
         """Names the checkpoint step that `last` waits for. Thread-safe."""
         self._final_request.put(step)
 
@@ -210,11 +210,11 @@ class Saving:
         if self._writer is not None:
             self._writer.wait()
 
-    def told(self) -> list[Saved]:
+    def take_records(self) -> list[Saved]:
         """Returns the `Saved` records since the previous call."""
         records: list[Saved] = []
-        while self._writer is not None and not self._writer.told.empty():
-            records.append(self._writer.told.get())
+        while self._writer is not None and not self._writer.records.empty():
+            records.append(self._writer.records.get())
         return records
 
     def _save(self, step: int, state: Callable[[], dict[str, Any]]) -> None:

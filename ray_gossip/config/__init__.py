@@ -15,7 +15,7 @@ run. Sections are frozen and reject unknown keys. The docstring of a field is it
 from __future__ import annotations
 
 from ray_gossip.config.data import DataConfig
-from ray_gossip.config.faults import LASTING, FaultKind, FaultsConfig
+from ray_gossip.config.faults import TIMED_FAULTS, FaultKind, FaultsConfig
 from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.config.loading import (
     check_key,
@@ -38,7 +38,7 @@ from ray_gossip.config.swarm import SwarmConfig
 from ray_gossip.config.train import TrainConfig
 
 __all__ = [
-    "LASTING",
+    "TIMED_FAULTS",
     "Config",
     "DataConfig",
     "FaultKind",

@@ -9,7 +9,7 @@ from pydantic import Field, field_validator, model_validator
 
 from ray_gossip.config.error_text import shown
 from ray_gossip.config.section import Args, Meaning, Seconds, Section, check_factory, name_or_factory, no_args_without
-from ray_gossip.folders import is_possible
+from ray_gossip.folders import is_valid_path
 
 _SHARED, _CHANGEABLE = Meaning(shared=True), Meaning(changeable=True)
 
@@ -85,7 +85,7 @@ class DataConfig(Section):
         """The keyword arguments for `factory`, with ~ in `root` expanded on this node."""
         return {**({} if self.root is None else {"root": self.root.expanduser()}), **self.args}
 
-    def missing_here(self) -> Path | None:
+    def missing_folder(self) -> Path | None:
         """Returns the data set's folder if this machine has neither it nor a decoded cache, and download is off."""
         if self.name not in _FOLDERS or self.root is None or self.download:
             return None
@@ -104,7 +104,7 @@ class DataConfig(Section):
     def _absolute(cls, folder: Path | None) -> Path | None:
         if folder is None:
             return None
-        if not is_possible(folder):
+        if not is_valid_path(folder):
             raise ValueError(f"{shown(str(folder))} is not a valid folder name")
         if not str(folder).startswith("~"):
             return folder.absolute()

@@ -9,7 +9,7 @@ from pydantic import Field, model_validator
 from ray_gossip.config.section import Count, Seconds, Section
 
 FaultKind = Literal["kill", "stop", "slow", "sidecar", "p2pd", "drop"]
-LASTING: tuple[FaultKind, ...] = ("slow", "drop")  # kinds that have a duration
+TIMED_FAULTS: tuple[FaultKind, ...] = ("slow", "drop")  # kinds that have a duration
 NETWORK: tuple[FaultKind, ...] = ("sidecar", "p2pd", "drop")  # kinds that affect only the network process
 
 
@@ -32,8 +32,8 @@ class PlannedFault(Section):
     def _check_timing(cls, values: Any) -> Any:
         if isinstance(values, dict) and (values.get("at_s") is None) == (values.get("at_round") is None):
             raise ValueError("a fault needs either at_s or at_round")
-        if isinstance(values, dict) and values.get("for_s") is not None and values.get("kind") not in LASTING:
-            raise ValueError(f"for_s applies only to {' and '.join(LASTING)}; leave it out")
+        if isinstance(values, dict) and values.get("for_s") is not None and values.get("kind") not in TIMED_FAULTS:
+            raise ValueError(f"for_s applies only to {' and '.join(TIMED_FAULTS)}; leave it out")
         return values
 
 
@@ -51,5 +51,5 @@ class FaultsConfig(Section):
     """Seconds that drop and slow last."""
 
     @property
-    def are_asked_for(self) -> bool:
+    def is_enabled(self) -> bool:
         return bool(self.plan or self.per_peer_hour)

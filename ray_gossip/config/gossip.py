@@ -13,9 +13,13 @@ _PER_PEER = Meaning(changeable=True)  # may differ between peers: it affects nei
 
 _DEFAULT_STEPS = 20
 _MIN_BYTES_PER_S = 250e3  # a slow home connection
-SMALLER = {"none": 1, "fp16": 2, "int8": 4}  # compression ratio, relative to float32
-OUTVOTED = 3  # the smallest group in which a majority can outvote one peer
-_MIN_GROUP_SIZE_BY_RULE = {"none": 1, "clip": OUTVOTED, "trimmed": OUTVOTED + 1}  # trimmed allows for one missing peer
+COMPRESSION_RATIOS = {"none": 1, "fp16": 2, "int8": 4}  # compression ratio, relative to float32
+MIN_ROBUST_GROUP = 3  # the smallest group in which a majority can outvote one peer
+_MIN_GROUP_SIZE_BY_RULE = {
+    "none": 1,
+    "clip": MIN_ROBUST_GROUP,
+    "trimmed": MIN_ROBUST_GROUP + 1,
+}  # trimmed allows for one missing peer
 
 
 class GossipConfig(Section):

@@ -20,7 +20,7 @@ from ray_gossip.config.schema import Config, parse
 from ray_gossip.errors import ConfigError
 
 # (section, key, alternative): overriding the key removes its alternative.
-ONE_OF_TWO = [
+EXCLUSIVE_KEYS = [
     (section, *pair)
     for section, *keys in (
         ("gossip", "steps", "seconds"),
@@ -66,7 +66,7 @@ def _tree_with(config: Config, values: Mapping[str, Any]) -> dict[str, Any]:
         for part in sections:
             section = section[part]
         section[name] = value
-        for *pair, other in ONE_OF_TWO:
+        for *pair, other in EXCLUSIVE_KEYS:
             if key == ".".join(pair) and value is not None:
                 section.pop(other, None)
     return tree
@@ -230,7 +230,7 @@ def load_tree(path: Path | None = None, overrides: Sequence[str] = ()) -> Tree:
     changes: Tree = {}
     for override in overrides:
         _merge(changes, _parse_override(override))
-    for section, one, other in ONE_OF_TWO:
+    for section, one, other in EXCLUSIVE_KEYS:
         overridden, present = changes.get(section), tree.get(section)
         if isinstance(overridden, dict) and overridden.get(one) is not None and isinstance(present, dict):
             present.pop(other, None)  # for example, gossip.seconds=5 replaces the file's gossip.steps

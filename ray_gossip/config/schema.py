@@ -10,7 +10,7 @@ from ray_gossip.config.checkpoint import CheckpointConfig
 from ray_gossip.config.data import DataConfig
 from ray_gossip.config.error_text import explain
 from ray_gossip.config.faults import NETWORK, FaultsConfig
-from ray_gossip.config.gossip import OUTVOTED, GossipConfig
+from ray_gossip.config.gossip import MIN_ROBUST_GROUP, GossipConfig
 from ray_gossip.config.model import ModelConfig
 from ray_gossip.config.optimizer import OptimizerConfig
 from ray_gossip.config.section import Meaning, Section
@@ -67,8 +67,8 @@ class Config(Section):
                 f"gossip.average_momentum needs optimizer.name=SGD with momentum, not {other} with "
                 f"momentum={optimizer.momentum:g}; switch it off"
             )
-        if gossip.robust != "none" and (self.engine == "hivemind" or 1 < self.swarm.num_peers < OUTVOTED):
-            needs = f"swarm.num_peers={OUTVOTED} or more" if self.engine == "gossip" else "engine=gossip"
+        if gossip.robust != "none" and (self.engine == "hivemind" or 1 < self.swarm.num_peers < MIN_ROBUST_GROUP):
+            needs = f"swarm.num_peers={MIN_ROBUST_GROUP} or more" if self.engine == "gossip" else "engine=gossip"
             raise ValueError(f"gossip.robust={gossip.robust} needs {needs}; set it, or gossip.robust=none")
         if self.data.num_train is not None and self.swarm.num_peers > self.data.num_train:
             raise ValueError(

@@ -49,17 +49,17 @@ def server_name(python: str, environment: Mapping[str, str]) -> str:
         [(proc_self / "cgroup").read_text(), (proc_self / "limits").read_text()],
         [sorted(os.sched_getaffinity(0)), os.getpriority(os.PRIO_PROCESS, 0)],
         # A change of the code needs a new server.
-        [str(_PACKAGE), changed_at()],
+        [str(_PACKAGE), code_modified_at()],
     ]
     return f"\0ray_gossip.workers.{hashlib.sha256(json.dumps(identity).encode()).hexdigest()[:24]}"
 
 
-def changed_at() -> int:
+def code_modified_at() -> int:
     """Returns the latest modification time of this package's code, in nanoseconds."""
     return max(path.stat().st_mtime_ns for path in _PACKAGE.rglob("*.py"))
 
 
-def other_end(connection: socket.socket) -> tuple[int, int]:
+def peer_credentials(connection: socket.socket) -> tuple[int, int]:
     """Returns the process id and user id at the other end of a Unix socket."""
     size = _CREDENTIALS.size
     pid, user, _ = _CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size))
@@ -128,7 +128,7 @@ def _connect_to_ready_server(python: str) -> socket.socket:
         connection = None if problem else _connect(name)
         if connection is None:
             raise OSError(problem or "its fork server has ended")
-    pid, user = other_end(connection)
+    pid, user = peer_credentials(connection)
     try:
         if user != os.geteuid():
             raise PermissionError("another user of this machine listens on its fork server's socket")

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ray_gossip.forking.launcher import READY, TAKEN
-from ray_gossip.linux import process_file
+from ray_gossip.linux import open_pidfd
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class ForkServer(ABC):
         """Serves requests until the server has been idle for `idle_s`."""
         last_used = time.monotonic()
         while True:
-            next_poll_s = self._look()
+            next_poll_s = self._housekeeping()
             if not self._children and next_poll_s is None and time.monotonic() - last_used >= self._idle_s:
                 return
             wait_s = next_poll_s if next_poll_s is not None else None if self._children else self._idle_s
@@ -62,7 +62,7 @@ class ForkServer(ABC):
                 for descriptor in (child.ended, child.owner_ended):
                     self._poll.unregister(descriptor)
                 self._children.remove(child)
-                self._over(child, os.waitstatus_to_exitcode(status))
+                self._on_child_exit(child, os.waitstatus_to_exitcode(status))
                 os.close(child.ended)
                 os.close(child.owner_ended)
             for client in [client for client, ended in self._clients.items() if ended in events]:
@@ -84,10 +84,10 @@ class ForkServer(ABC):
         """Forks a child for a connection. Returns None if the request is refused."""
 
     @abstractmethod
-    def _over(self, child: Child, code: int) -> None:
+    def _on_child_exit(self, child: Child, code: int) -> None:
         """Called when a child has ended, with its exit code or the negative number of the signal."""
 
-    def _look(self) -> float | None:
+    def _housekeeping(self) -> float | None:
         """Does periodic work. Returns the seconds until it should be called again, or None if nothing is left."""
         return None
 
@@ -95,10 +95,10 @@ class ForkServer(ABC):
         """Registers a process. Once all registered ones have ended, the server exits without waiting `idle_s`."""
         if client not in self._clients:
             with contextlib.suppress(ProcessLookupError):
-                self._clients[client] = ended = process_file(client)
+                self._clients[client] = ended = open_pidfd(client)
                 self._poll.register(ended, select.POLLIN)
 
-    def _let_go(self) -> None:
+    def _close_inherited(self) -> None:
         """Closes the server's descriptors in a new child."""
         self._listener.close()
         for child in self._children:

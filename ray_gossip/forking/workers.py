@@ -16,9 +16,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from ray_gossip.forking.launcher import MAX_MESSAGE_BYTES, READY, other_end
+from ray_gossip.forking.launcher import MAX_MESSAGE_BYTES, READY, peer_credentials
 from ray_gossip.forking.server import Child, ForkServer, prepared
-from ray_gossip.linux import process_file
+from ray_gossip.linux import open_pidfd
 
 IDLE_S = 60.0  # the server exits after this long without workers, or when the node's Ray does
 _REQUEST_S = 5.0  # for a launcher to send its request
@@ -39,13 +39,13 @@ class _WorkerForkServer(ForkServer):
         self._launchers: dict[int, socket.socket] = {}  # by the process id of their worker
 
     def _fork(self, connection: socket.socket) -> Child | None:
-        owner, user = other_end(connection)
+        owner, user = peer_credentials(connection)
         owner_ended = -1
         try:
             if user != os.geteuid():
                 raise PermissionError
             connection.settimeout(_REQUEST_S)
-            owner_ended = process_file(owner)
+            owner_ended = open_pidfd(owner)
             connection.send(READY)  # fails if the launcher gave up waiting and became the worker itself
             message, output, _, _ = socket.recv_fds(connection, MAX_MESSAGE_BYTES, 2)
             request = json.loads(message)
@@ -56,26 +56,26 @@ class _WorkerForkServer(ForkServer):
             return None
         pid = os.fork()
         if pid == 0:
-            self._let_go()
+            self._close_inherited()
             os.close(owner_ended)
             connection.close()
             _run_worker(request, output)
         for file in output:
             os.close(file)
         connection.settimeout(None)
-        child = Child(pid, process_file(pid), owner_ended)
+        child = Child(pid, open_pidfd(pid), owner_ended)
         with contextlib.suppress(OSError):  # the launcher has died, which `serve` notices next
             socket.send_fds(connection, [b"forked"], [child.ended])
         self._launchers[pid] = connection
         self._exit_after(request["node"])
         return child
 
-    def _over(self, child: Child, code: int) -> None:
+    def _on_child_exit(self, child: Child, code: int) -> None:
         with self._launchers.pop(child.pid) as launcher, contextlib.suppress(OSError):
             launcher.send(json.dumps(code).encode())
 
-    def _let_go(self) -> None:
-        super()._let_go()
+    def _close_inherited(self) -> None:
+        super()._close_inherited()
         for launcher in self._launchers.values():
             launcher.close()
 
@@ -104,11 +104,11 @@ def _reset_process_state() -> None:
 
     np.random.seed(int.from_bytes(os.urandom(4), "little"))
     torch.manual_seed(int.from_bytes(os.urandom(8), "little") >> 1)
-    use_threads()
+    apply_thread_count()
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def use_threads() -> None:
+def apply_thread_count() -> None:
     """Applies OMP_NUM_THREADS to torch, which read it at import, before Ray set it for this worker."""
     import torch
 

@@ -61,7 +61,7 @@ class Absence:
         return self._back_at <= now
 
 
-def caught_up(engine: Engine, local_step: int, reports: list[RoundReport]) -> int:
+def rejoin_if_absent(engine: Engine, local_step: int, reports: list[RoundReport]) -> int:
     """Rejoins the swarm if a report says that this peer was absent. Returns the local step to continue from.
 
     Args:

@@ -16,7 +16,7 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.external_peers import pack
 from ray_gossip.gossip.final_round import Leaving
 from ray_gossip.gossip.identity import PeerIdentity
-from ray_gossip.gossip.joining import Guard, Joining
+from ray_gossip.gossip.joining import DivergenceGuard, Joining
 from ray_gossip.gossip.members import Roster, View
 from ray_gossip.gossip.network import TIMEOUTS, Interrupted, Network
 from ray_gossip.gossip.pace import Pace, Stopwatch, Waiting, clock, resumed
@@ -101,7 +101,7 @@ class GossipEngine:
         self.rest = self._leaving.rest
         self._joining = Joining(network, self.snapshot, swarm=config.swarm, peer_index=self.peer_index, data=data)
         self.is_late = self._joining.is_late
-        self._guard = Guard(self._joining.restore, most=config.train.max_restores, notices=self.notices)
+        self._guard = DivergenceGuard(self._joining.restore, most=config.train.max_restores, notices=self.notices)
 
     @property
     def members(self) -> tuple[int, ...] | None:
@@ -112,15 +112,15 @@ class GossipEngine:
         """Sets the state to average. Call it after the model is on its device."""
         self.snapshot.attach(state)
 
-    def join(self, *, founders: int, local_step: int = 0, has_taken_over: bool = False) -> View:
+    def join(self, *, founders: int, local_step: int = 0, has_swarm_model: bool = False) -> View:
         """Joins a swarm at its start. Waits at most `swarm.start_s` for all `founders` initial peers.
 
         Args:
             local_step: the step at which all initial peers start. With an interval in steps, earlier rounds count as
                 done.
-            has_taken_over: this peer already holds the swarm's model, so it skips the comparison with the first peer.
+            has_swarm_model: this peer already holds the swarm's model, so it skips the comparison with the first peer.
         """
-        view = self._joining.found(founders=founders, local_step=local_step, has_taken_over=has_taken_over)
+        view = self._joining.found(founders=founders, local_step=local_step, has_swarm_model=has_swarm_model)
         self._start(resumed(self.gossip, local_step), view)
         return view
 
@@ -156,7 +156,7 @@ class GossipEngine:
         local_step = self._joining.load_state_before_start()
         if local_step is None:
             return self.join_running()
-        self.join(founders=founders, local_step=local_step, has_taken_over=True)
+        self.join(founders=founders, local_step=local_step, has_swarm_model=True)
         return local_step
 
     def after_step(self, local_step: int) -> list[RoundReport]:
@@ -199,14 +199,14 @@ class GossipEngine:
             self._guard.restore(why)
         return reports
 
-    def say_goodbye(self) -> None:
+    def announce_departure(self) -> None:
         """Announces the departure and stays until the groupmates of the final round have their data."""
-        self._leaving.say_goodbye()
+        self._leaving.announce_departure()
 
-    def tell_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
+    def send_to_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
         """Forwards the records of an external peer to the driver. Waits at most `wait_s` for the delivery."""
         if self._is_external and self._swarm_settings.has_driver and records:
-            *_, last = [self.network.call("tell_driver", record=pack(record)) for record in records]
+            *_, last = [self.network.call("send_to_driver", record=pack(record)) for record in records]
             with contextlib.suppress(*TIMEOUTS, SwarmError):
                 last.result(timeout=wait_s)
 
@@ -305,7 +305,7 @@ class GossipEngine:
             self._guard.restore(f"at local step {pending.local_step} its parameters are not finite")
         if result.allreduce_s and result.outcome == "averaged":  # a failed all-reduce says nothing about durations
             self._allreduce_wait.record(result.allreduce_s)
-            self._guard.is_sound()
+            self._guard.record_averaged_round()
             self._check_drift()
         position = self._position(local_step)
         self.pace.end(

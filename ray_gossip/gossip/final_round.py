@@ -52,7 +52,7 @@ class Leaving:
             self._network.check()
             with contextlib.suppress(Interrupted):  # the next iteration tries again
                 if not has_declared:
-                    self._network.wait(self._network.tell_members(is_done=True, local_step=local_step))
+                    self._network.wait(self._network.update_declaration(is_done=True, local_step=local_step))
                     has_declared = True
             self._snapshot.share(local_step)
             yield
@@ -98,7 +98,7 @@ class Leaving:
             sketch=result.sketch_after,
         )
 
-    def say_goodbye(self) -> None:
+    def announce_departure(self) -> None:
         """Announces the departure and waits a few seconds for the others to do the same.
 
         Leaving at once could cut off data of the final round that is still on its way to them.

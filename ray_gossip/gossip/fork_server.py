@@ -22,13 +22,13 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from ray_gossip.forking.launcher import changed_at, other_end
+from ray_gossip.forking.launcher import code_modified_at, peer_credentials
 from ray_gossip.forking.server import Child, ForkServer, prepared
 from ray_gossip.gossip.tokens import PEER_FOLDERS
 from ray_gossip.gossip.wire import Wire
-from ray_gossip.linux import end_of
+from ray_gossip.linux import process_end_fd
 from ray_gossip.resources import pid_namespace
-from ray_gossip.usage import allow_many_files
+from ray_gossip.usage import raise_open_file_limit
 
 _SERVER = "ray_gossip.hive.process"  # only the fork server imports it, and hivemind with it
 _IDLE_S = 0.5  # it exits after this long without a network process
@@ -43,7 +43,7 @@ def address() -> str:
     """
     package, share = Path(__file__).parents[1], Path("/proc/self/cgroup").read_text()
     files = Path("/proc/self/ns/mnt").stat().st_ino  # a container's files disappear with it
-    identity = f"{os.getuid()}:{pid_namespace()}:{files}:{share}:{sys.executable}:{package}:{changed_at()}"
+    identity = f"{os.getuid()}:{pid_namespace()}:{files}:{share}:{sys.executable}:{package}:{code_modified_at()}"
     return f"\0ray_gossip.{hashlib.sha256(identity.encode()).hexdigest()[:24]}"
 
 
@@ -86,11 +86,11 @@ class NetworkForkServer(ForkServer):
 
     def _fork(self, connection: socket.socket) -> Child | None:
         with connection:
-            parent, user = other_end(connection)
+            parent, user = peer_credentials(connection)
             if user != os.getuid():
                 return None
             try:
-                parent_ended = end_of(parent)
+                parent_ended = process_end_fd(parent)
             except ProcessLookupError:  # it has died meanwhile
                 return None
             try:  # in /tmp, because the path of a socket is limited to 107 characters
@@ -100,7 +100,7 @@ class NetworkForkServer(ForkServer):
             pid = os.fork()
             if pid == 0:
                 try:
-                    self._let_go()
+                    self._close_inherited()
                     os.close(parent_ended)
                     Path("/proc/self/comm").write_text(title(parent))
                     with contextlib.suppress(OSError):  # it has died meanwhile
@@ -113,14 +113,14 @@ class NetworkForkServer(ForkServer):
                     os._exit(1)
         if folder is not None:
             self._folders[pid] = folder
-        return Child(pid, end_of(pid), parent_ended)
+        return Child(pid, process_end_fd(pid), parent_ended)
 
-    def _over(self, child: Child, code: int) -> None:
+    def _on_child_exit(self, child: Child, code: int) -> None:
         folder = self._folders.pop(child.pid, None)
         if folder is not None:
             self._leftovers.add(folder)
 
-    def _look(self) -> float | None:
+    def _housekeeping(self) -> float | None:
         return _AGAIN_S if self._leftovers.remove() else None
 
 
@@ -141,7 +141,7 @@ def import_lazily(name: str) -> None:
 
 def main(name: str, report: int) -> None:
     """Runs the fork server at the socket `name`. `prepared` reports the start to the descriptor `report`."""
-    allow_many_files()  # each connection needs a descriptor
+    raise_open_file_limit()  # each connection needs a descriptor
     import_lazily("scipy.optimize")  # a sixth of the import time; only hivemind's load balancing uses it
     # This imports hivemind and torch. Their OpenBLAS threads are recreated after a fork.
     listener = prepared(name, report, [_SERVER], kind=socket.SOCK_STREAM, has_threads=True)

@@ -124,7 +124,7 @@ class Place(NamedTuple):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Founder:
+class InitialPeer:
     """Describes an initial peer of a swarm, or the replacement of one."""
 
     run_id: str
@@ -132,7 +132,7 @@ class Founder:
     has_driver: bool  # a driver consumes the records that the peer's `run` yields
     incarnation: int = 0  # the number of lost predecessors; above 0, the peer joins a running swarm
     samples: int = 0  # seen by these predecessors
-    begins_again: bool = False  # no other peer is left, so this one restarts the swarm from the model that it brings
+    restarts_swarm: bool = False  # no other peer is left, so this one restarts the swarm from the model that it brings
 
     def place(self, config: Config) -> Place:
         """Returns this peer's place in a swarm with this config."""

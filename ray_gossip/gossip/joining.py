@@ -50,17 +50,17 @@ class Joining:
         self._peer_index, self._data = peer_index, data
         self._has_joined = False
 
-    def found(self, *, founders: int, local_step: int, has_taken_over: bool = False) -> View:
+    def found(self, *, founders: int, local_step: int, has_swarm_model: bool = False) -> View:
         """Starts a swarm together with the other initial peers. Waits at most `swarm.start_s` for them.
 
         Args:
-            has_taken_over: this peer already holds the swarm's model, so it skips the comparison with the first peer.
+            has_swarm_model: this peer already holds the swarm's model, so it skips the comparison with the first peer.
         """
         deadline = self._deadline()
         self._snapshot.take(local_step)
         self._call(self._network.share_state)
         began_as = self._snapshot.state.digest()
-        view: View = self._call(lambda: self._network.declare(from_round=0, is_founder=True, began_as=began_as))
+        view: View = self._call(lambda: self._network.declare(from_round=0, is_initial_peer=True, began_as=began_as))
         while self._num_missing(view, founders) and time.monotonic() < deadline:
             self._network.signals.stepped(0.0)  # not busy: a peer that has seen everybody may call this one
             self._snapshot.share(local_step, within_s=_POLL_S)  # other initial peers may ask for this peer's model
@@ -71,15 +71,15 @@ class Joining:
                 f"swarm.start_s={self._swarm.start_s:g} s: starting without the others"
             )
             # Until the first round, this is the only sign for late peers that the swarm has started.
-            self._call(lambda: self._network.tell_members(local_step=max(1, local_step)))
+            self._call(lambda: self._network.update_declaration(local_step=max(1, local_step)))
         self._check_data(view)
-        view = view if has_taken_over else self._adopt_first_model(view, began_as, deadline)
+        view = view if has_swarm_model else self._adopt_first_model(view, began_as, deadline)
         self._has_joined = True
         return view
 
     def _num_missing(self, view: View, founders: int) -> int:
         """Returns how many initial peers may still come."""
-        known = {member.peer_index for member in view.members} | self._network.lost_founders
+        known = {member.peer_index for member in view.members} | self._network.lost_initial_peers
         return max(0, founders - len(known))
 
     def _adopt_first_model(self, view: View, began_as: str, deadline: float) -> View:
@@ -87,7 +87,7 @@ class Joining:
         while (first := _first_initial_peer(view)).began_as != began_as and first.peer_index != self._peer_index:
             answer = self._download(donor=first.peer_id)
             if isinstance(answer, int):
-                self._call(lambda: self._network.call("restart_mixer", is_founder=True))
+                self._call(lambda: self._network.call("restart_mixer", is_initial_peer=True))
                 self._warn_of_different_start(first.name)
                 break
             self._pause_or_time_out(deadline, answer)
@@ -134,7 +134,7 @@ class Joining:
         view = self._call(self._network.read_members)
         rounds_per_s = (view.latest_round - first) / (time.monotonic() - started)
         from_round = view.latest_round + 2 + math.ceil(2 * REFRESH_S * rounds_per_s)
-        declared: View = self._call(lambda: self._network.declare(from_round, is_founder=False))
+        declared: View = self._call(lambda: self._network.declare(from_round, is_initial_peer=False))
         self._has_joined = True
         return JoinResult(view=declared, local_step=local_step, from_round=from_round)
 
@@ -163,7 +163,7 @@ class Joining:
             why = "there is no other peer"
             for member in sorted(others, key=lambda member: -member.local_step):
                 if isinstance(answer := self._download(donor=member.peer_id), int):
-                    self._call(lambda: self._network.call("restart_mixer", is_founder=False))
+                    self._call(lambda: self._network.call("restart_mixer", is_initial_peer=False))
                     if self._snapshot.state.optimizer is None:
                         self._notify(_NO_OPTIMIZER)
                     return member.name
@@ -262,7 +262,7 @@ def _first_initial_peer(view: View) -> Member:
     return next((member for member in view.present if member.began_as), view.present[0])
 
 
-class Guard:
+class DivergenceGuard:
     """Restores a diverged peer from another peer's model, a limited number of times.
 
     Args:
@@ -284,7 +284,7 @@ class Guard:
         self.count = self._num_recent = 0
         self._restored_at = -math.inf  # time of the last restore
 
-    def is_sound(self) -> None:
+    def record_averaged_round(self) -> None:
         """Records a successful round, and resets the count if the last restore was long ago."""
         if self._clock() - self._restored_at >= _FORGET_RESTORES_S:
             self._num_recent = 0

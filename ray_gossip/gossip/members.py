@@ -15,7 +15,7 @@ from ray_gossip.gossip.consensus import SUMMARY_BYTES, Distance, relative_distan
 MAX_ROUNDS_AHEAD = 2**20  # rounds (twelve days at one per second); a member that claims a larger lead is ignored
 _MAX_ROUND = 2**52  # larger rounds are invalid, which leaves this peer room to count on
 MAX_PEER_INDEX = 10**7  # more peers than any swarm has in its lifetime
-MOST_NOTE_BYTES = 48 * 1024  # a DHT record is limited to 64 KB
+MAX_NOTE_BYTES = 48 * 1024  # a DHT record is limited to 64 KB
 _Number = Annotated[int, Field(ge=-1, lt=2**53)]
 _Multiplier = Annotated[int, Field(ge=1, le=1000)]
 _Text = Annotated[str, Field(max_length=300)]
@@ -48,7 +48,7 @@ class Member:
     began_as: _Text = ""  # a digest of its initial model
     data: _Text = ""  # a digest of its copy of the data set; empty if it brings its own data
     # the message of its samplers to those of other peers
-    note: Annotated[bytes, Field(max_length=MOST_NOTE_BYTES)] = b""
+    note: Annotated[bytes, Field(max_length=MAX_NOTE_BYTES)] = b""
 
     @property
     def name(self) -> str:

@@ -38,7 +38,7 @@ from ray_gossip.gossip.round_types import RoundResult
 from ray_gossip.gossip.shared_memory import Heartbeat, Memory, Signals, num_kept
 from ray_gossip.gossip.snapshot import StateTransfer
 from ray_gossip.gossip.wire import Exit, ModelAnswer, ModelPromise, ModelRequest, Reply, Request, Wire, opened, packed
-from ray_gossip.linux import end_of, memory_file
+from ray_gossip.linux import create_memfd, process_end_fd
 from ray_gossip.records import Notice
 
 Result = TypeVar("Result")
@@ -93,11 +93,11 @@ class Network:
         self.notices: list[Notice] = []  # for the user; the caller removes those that it has shown
         self.first_round = -1  # set after a restart and in a resumed run, else -1
         self.goes_on = False  # `keep` has filled `kept`, and averaging continues from it
-        self.lost_founders: frozenset[int] = frozenset()  # indices of initial peers that will not come
+        self.lost_initial_peers: frozenset[int] = frozenset()  # indices of initial peers that will not come
         self.is_leaving = False  # if set, local steps wait for no round, unless `gossip.overlap` is off
 
         self._config, self._listen, self._ports = config, listen.absolute(), Ports(config.swarm.port_range)
-        self._key_file = memory_file("ray_gossip identity")  # keeps the peer id through restarts
+        self._key_file = create_memfd("ray_gossip identity")  # keeps the peer id through restarts
         self._close_key_file = weakref.finalize(self, os.close, self._key_file)
         self._lock = threading.Lock()  # guards `_process` and `_is_ending`
         self._is_restarting, self._is_ending = threading.Event(), False
@@ -194,17 +194,17 @@ class Network:
 
     # These commands change what the next process must know, so the client records them.
 
-    def declare(self, from_round: int, *, is_founder: bool, began_as: str = "") -> Future[View]:
+    def declare(self, from_round: int, *, is_initial_peer: bool, began_as: str = "") -> Future[View]:
         self._began_as = began_as
-        options = {"is_founder": is_founder, "began_as": began_as, "goes_on": self.goes_on}
+        options = {"is_initial_peer": is_initial_peer, "began_as": began_as, "goes_on": self.goes_on}
         return self._recorded(self.call("declare", from_round=from_round, **options))
 
     def read_members(self) -> Future[View]:
         return self._recorded(self.call("read_members"))
 
-    def tell_members(self, **fields: Any) -> Future[View]:
+    def update_declaration(self, **fields: Any) -> Future[View]:
         self._own = replace(self._own, **fields)
-        return self._recorded(self.call("tell_members", **fields))
+        return self._recorded(self.call("update_declaration", **fields))
 
     def gossip_round(self, round: int, **arguments: Any) -> Future[RoundResult]:
         return self._recorded(self.call("gossip_round", round=round, **arguments))
@@ -239,7 +239,7 @@ class Network:
         hung_s = _HUNG_S + self._shape.size / _ELEMENTS_PER_S
         if self._process.why_dead:
             self._begin_restart(self._process.why_dead)
-        elif self._heartbeat.feel(self.signals.ticked_ns) > hung_s:
+        elif self._heartbeat.silence_s(self.signals.ticked_ns) > hung_s:
             self._begin_restart(f"the network process of this peer has been hung for {hung_s:.0f} s")
         else:
             self._refresh_neighbours()
@@ -388,7 +388,7 @@ class NetworkProcess:
         self.why_dead = ""
         self.copy_for_transfer: Callable[[], StateTransfer] | None = None
         self._wire, self.pid, self._folder = _connect()
-        self._pidfd: int | None = end_of(self.pid)
+        self._pidfd: int | None = process_end_fd(self.pid)
         threading.Thread(target=self._receive, name="network client", daemon=True).start()
 
     def call(self, command: str, *, file: int | None = None, **arguments: Any) -> Future[Any]:

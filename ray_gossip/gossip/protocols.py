@@ -97,7 +97,7 @@ class Engine(Protocol):
     def members(self) -> tuple[int, ...] | None:
         """The indices of the peers that currently get a shard of the data, or None if unknown."""
 
-    def join(self, *, founders: int, local_step: int = 0, has_taken_over: bool = False) -> object:
+    def join(self, *, founders: int, local_step: int = 0, has_swarm_model: bool = False) -> object:
         """Joins a swarm that starts at `local_step`, and waits for the other initial peers, with a deadline."""
 
     def join_running(self, *, own_step: int | None = None) -> int:
@@ -121,7 +121,7 @@ class Engine(Protocol):
     def finish(self, local_step: int) -> FinalResult:
         """Averages with all peers until they agree, with a deadline."""
 
-    def tell_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
+    def send_to_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
         """Forwards the records of an external peer to the driver, if the swarm has one."""
 
     def external_records(self) -> list[Record]:

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from ray_gossip.config.gossip import OUTVOTED
+from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 
 CLIP_RADIUS = 2.0  # clipping radius, in median distances from the median
 OUTLIER_RADIUS = 5.0  # in the same unit; a peer beyond it is reported as an outlier
@@ -39,7 +39,7 @@ def robust_mean(rule: str, parts: Tensor) -> RobustMean:
     """
     is_finite = parts.sum(dim=1).isfinite()
     (rows,), (broken,) = is_finite.nonzero(as_tuple=True), (~is_finite).nonzero(as_tuple=True)
-    if len(rows) < OUTVOTED:
+    if len(rows) < MIN_ROBUST_GROUP:
         return RobustMean(torch.full_like(parts[0], torch.nan), tuple(broken.tolist()))
     whole = parts[rows] if len(broken) else parts
     ranked = whole.sort(dim=0).values

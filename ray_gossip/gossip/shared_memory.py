@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.linux import memory_file
+from ray_gossip.linux import create_memfd
 from ray_gossip.usage import check_memory
 
 _BUSY_S = 2.0  # a trainer is busy if it has taken no step for this long, and for _BUSY_STEPS usual steps
@@ -40,7 +40,7 @@ class Heartbeat:
     def __init__(self) -> None:
         self._beat, self._silent_s, self._checked_at = -1, 0.0, time.monotonic()
 
-    def feel(self, beat: int) -> float:
+    def silence_s(self, beat: int) -> float:
         """Returns the seconds since `beat` last changed.
 
         Args:
@@ -148,7 +148,7 @@ class Memory:
 
     def __init__(self, size: int, *, num_kept: int, file: int | None = None) -> None:
         num_bytes = 8 * _SIGNALS + 2 * 4 * size + 2 * 4 * num_kept
-        self.file = memory_file("ray_gossip") if file is None else file
+        self.file = create_memfd("ray_gossip") if file is None else file
         weakref.finalize(self, os.close, self.file)  # an open descriptor keeps the memory alive, like the mapping
         if file is None:
             # the network process needs as much again

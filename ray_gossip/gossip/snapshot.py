@@ -16,8 +16,13 @@ from torch import Tensor
 from ray_gossip import usage
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.protocols import TrainingState
-from ray_gossip.tensor_memory import bytes_of, copy_of, is_finite
-from ray_gossip.training.optimizer_state import forget_divergence, memory_of, num_bytes_of, take_memory
+from ray_gossip.tensor_memory import bytes_of, cpu_copy, is_finite
+from ray_gossip.training.optimizer_state import (
+    export_optimizer_state,
+    import_optimizer_state,
+    optimizer_state_bytes,
+    reset_if_not_finite,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -141,8 +146,8 @@ class Snapshot:
         """Loads another peer's model. Returns the names of frozen parameters that differed."""
         frozen = [] if state_transfer.rest is None else self.state.take_rest(state_transfer.rest)
         if self.state.optimizer is not None:
-            take_memory(self.state.optimizer, state_transfer.memory)
-            forget_divergence(self.state.optimizer)
+            import_optimizer_state(self.state.optimizer, state_transfer.memory)
+            reset_if_not_finite(self.state.optimizer)
         self.state.write_state(state_transfer.state)
         self.take(state_transfer.local_step)
         return frozen
@@ -193,14 +198,16 @@ class Snapshot:
             state=fresh,
             rest=self._rest(budget),
             kept=kept.clone() if budget.reserve(kept.nbytes) else torch.empty(0, device="cpu"),
-            memory=memory_of(optimizer) if optimizer is not None and budget.reserve(num_bytes_of(optimizer)) else {},
+            memory=export_optimizer_state(optimizer)
+            if optimizer is not None and budget.reserve(optimizer_state_bytes(optimizer))
+            else {},
         )
 
     def _rest(self, budget: _MemoryBudget) -> dict[str, torch.Tensor] | None:
         """Returns a copy of the non-averaged tensors, or None if memory is short. Most joining peers have them."""
         rest = self.state.rest()
         has_room = budget.reserve(sum(tensor.numel() * tensor.element_size() for tensor in rest.values()))
-        return {name: copy_of(tensor) for name, tensor in rest.items()} if has_room else None
+        return {name: cpu_copy(tensor) for name, tensor in rest.items()} if has_room else None
 
 
 class _MemoryBudget:

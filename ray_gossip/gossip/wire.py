@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ray_gossip.forking.launcher import other_end
+from ray_gossip.forking.launcher import peer_credentials
 from ray_gossip.gossip.snapshot import StateTransfer
-from ray_gossip.linux import memory_file
+from ray_gossip.linux import create_memfd
 
 _HEAD = struct.Struct("!Q?")  # payload bytes, and whether a file descriptor is attached
 
@@ -70,7 +70,7 @@ class Wire:
     @property
     def other(self) -> tuple[int, int]:
         """Process id and user id of the other side."""
-        return other_end(self._socket)
+        return peer_credentials(self._socket)
 
     def fileno(self) -> int:
         return self._socket.fileno()
@@ -132,7 +132,7 @@ class Wire:
 
 def packed(state_transfer: StateTransfer) -> int:
     """Writes a model to a memory file and returns its descriptor, which the caller must close."""
-    file = memory_file("ray_gossip model")
+    file = create_memfd("ray_gossip model")
     fields = {field.name: getattr(state_transfer, field.name) for field in dataclasses.fields(state_transfer)}
     try:
         with os.fdopen(os.dup(file), "wb") as stream:

@@ -40,7 +40,7 @@ def require_tokens(secret: Secret | None) -> None:
     async def closed(p2p: P2P) -> None:
         await _original_ping(p2p)
         tokens = Tokens(secret, own=p2p.peer_id.to_bytes()) if secret is not None else None
-        p2p._client = OpenClient(p2p._client) if tokens is None else ClosedClient(p2p._client, tokens)
+        p2p._client = OpenClient(p2p._client) if tokens is None else TokenClient(p2p._client, tokens)
 
     global _refusals_in, _refusals_out
     if _refusals_in < 0:
@@ -116,7 +116,7 @@ def _reason_in(error: str) -> str:
     return "".join(error.partition(Refused.__name__)[2].splitlines()).strip("()'\"")[:200]
 
 
-class ClosedClient(OpenClient):
+class TokenClient(OpenClient):
     """Wraps hivemind's daemon client so that every request carries a token."""
 
     _advice = _SECRET_ADVICE

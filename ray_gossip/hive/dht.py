@@ -39,7 +39,7 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import Listen
 from ray_gossip.hive.auth import refusals, require_tokens
 from ray_gossip.hive.dht_records import BoundedRecords, ReadableRecords, SignedRecords
-from ray_gossip.linux import end_of
+from ray_gossip.linux import process_end_fd
 
 _Command = tuple[str, list[Any], dict[str, Any]]  # method, arguments, keyword arguments (which may hold a future)
 
@@ -350,7 +350,9 @@ class DHTWatcher:
 
     def __init__(self, dht: hivemind.DHT) -> None:
         daemons = [child.pid for child in psutil.Process(dht.pid).children() if child.name() == "p2pd"]
-        self._names = {end_of(dht.pid): "DHT process"} | {end_of(pid): "libp2p daemon" for pid in daemons}
+        self._names = {process_end_fd(dht.pid): "DHT process"} | {
+            process_end_fd(pid): "libp2p daemon" for pid in daemons
+        }
 
     @property
     def dead(self) -> str:

@@ -39,7 +39,7 @@ async def first_silent(dht: DHT, daemon: P2P, *, silent_s: float) -> str:
         while True:
             await asyncio.sleep(_EVERY_S)
             for name, heartbeat in heartbeats.items():
-                if heartbeat.feel(answers[name]) > silent_s:
+                if heartbeat.silence_s(answers[name]) > silent_s:
                     return name
     finally:
         for task in asking:

@@ -36,7 +36,7 @@ class Mixer:
         self._outer: OuterMomentum | None = None
         self.reference_id = NO_REFERENCE
 
-    def start(self, state: torch.Tensor, *, is_founder: bool) -> None:
+    def start(self, state: torch.Tensor, *, is_initial_peer: bool) -> None:
         """Starts outer momentum at `state`. Initial peers share this state, so it also becomes their reference."""
         if self._gossip.outer != "none":
             self._outer = OuterMomentum(
@@ -45,7 +45,7 @@ class Mixer:
                 momentum=self._gossip.outer_momentum,
                 nesterov=self._gossip.outer == "nesterov",
             )
-        if is_founder:
+        if is_initial_peer:
             self.set_reference(state)
 
     def keep(self, out: torch.Tensor) -> None:

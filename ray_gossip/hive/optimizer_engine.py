@@ -228,9 +228,9 @@ class HivemindEngine:
             )
         self._gossip_engine.attach(state)
 
-    def join(self, *, founders: int, local_step: int = 0, has_taken_over: bool = False) -> None:
+    def join(self, *, founders: int, local_step: int = 0, has_swarm_model: bool = False) -> None:
         """Joins like `GossipEngine.join`. hivemind's own rounds always count from 0."""
-        view = self._gossip_engine.join(founders=founders, local_step=local_step, has_taken_over=has_taken_over)
+        view = self._gossip_engine.join(founders=founders, local_step=local_step, has_swarm_model=has_swarm_model)
         self._names = exchange_names(self.dht, self.run_id, self.peer_index, count=len(view.members), within_s=5.0)
         if self._optimizer is not None:  # restart its clock, so that the wait for others is not taken for a slow step
             self._optimizer.tracker.report_local_progress(self._optimizer.local_epoch, samples_accumulated=0)
@@ -247,7 +247,7 @@ class HivemindEngine:
         """Raises UserError: hivemind downloads models only through its progress tracker."""
         raise UserError("engine=hivemind cannot restore a diverged peer; use engine=gossip")
 
-    def tell_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
+    def send_to_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
         """Does nothing, because this engine has no external peers."""
 
     def external_records(self) -> list[Record]:

@@ -58,7 +58,7 @@ from ray_gossip.hive.reconnect import dial, listening_addresses
 from ray_gossip.hive.rendezvous import ANSWER_S, GONE, Rendezvous
 from ray_gossip.hive.rounds import GroupMean, Rounds
 from ray_gossip.hive.state_transfer import fetch
-from ray_gossip.linux import end_of
+from ray_gossip.linux import process_end_fd
 from ray_gossip.records import Record
 from ray_gossip.secret_file import share_with_local_peers
 
@@ -185,11 +185,11 @@ class NetworkServer:
         multiaddrs = tuple(str(address) for address in self._dht.get_visible_maddrs())
         return PeerIdentity(peer_id=peer_id, place=place, secret=listen.secret, multiaddrs=multiaddrs)
 
-    def open(self, memory_file: int, *, shape: StateShape, own: Member) -> None:
+    def open(self, create_memfd: int, *, shape: StateShape, own: Member) -> None:
         """Maps the shared memory, starts the event loop, and begins to answer other peers."""
         gossip = self._config.gossip
         self._shape, self._mixer = shape, Mixer(gossip, num_parameters=shape.num_parameters)
-        self._memory = Memory(shape.size, num_kept=num_kept(gossip, shape.num_parameters), file=memory_file)
+        self._memory = Memory(shape.size, num_kept=num_kept(gossip, shape.num_parameters), file=create_memfd)
         self._signals = Signals(self._memory.signals)
         control = None if gossip.consensus_target is None else ConsensusControl(gossip.consensus_target)
         self._membership = Membership(self._dht, swarm_settings=self._settings, own=own, control=control)
@@ -217,28 +217,28 @@ class NetworkServer:
             self._mixer.keep(self._memory.kept[self._kept_in])
         return replace(result, kept_in=self._kept_in)
 
-    async def declare(self, from_round: int, is_founder: bool, began_as: str, goes_on: bool) -> View:
+    async def declare(self, from_round: int, is_initial_peer: bool, began_as: str, goes_on: bool) -> View:
         """Declares this peer, now and every few seconds. The snapshot must hold the parameters that it starts with."""
-        self._start_mixer(is_founder=is_founder, kept_in=self._kept_in if goes_on else None)
+        self._start_mixer(is_initial_peer=is_initial_peer, kept_in=self._kept_in if goes_on else None)
         return await self._membership.join(from_round, began_as=began_as)
 
     async def declare_again(self, called: int, began_as: str, kept_in: int, before: tuple[Member, ...]) -> int:
         """Takes over from a network process that has died. Returns the first round in which this peer counts."""
-        self._start_mixer(is_founder=False, kept_in=kept_in)
+        self._start_mixer(is_initial_peer=False, kept_in=kept_in)
         return await self._membership.join_again(called=called, began_as=began_as, before=before)
 
-    async def restart_mixer(self, is_founder: bool) -> None:
+    async def restart_mixer(self, is_initial_peer: bool) -> None:
         """Restarts outer momentum from the snapshot, which now holds another peer's model.
 
         Args:
-            is_founder: the whole swarm starts from this model, so it also serves as reference parameters.
+            is_initial_peer: the whole swarm starts from this model, so it also serves as reference parameters.
         """
-        self._start_mixer(is_founder=is_founder)
+        self._start_mixer(is_initial_peer=is_initial_peer)
 
     async def read_members(self) -> View:
         return await self._membership.read()
 
-    async def tell_members(self, **fields: Any) -> View:
+    async def update_declaration(self, **fields: Any) -> View:
         """Declares new values for these fields of `Member`, and reads the others' declarations."""
         if fields.get("is_done"):
             self._rendezvous.go_to(Stage(is_final=True, round=-1), ())
@@ -270,7 +270,7 @@ class NetworkServer:
             await self._membership.reconnect(there)
         return Neighbours(tuple(found), tuple(others), refusals())
 
-    async def tell_driver(self, record: bytes) -> None:
+    async def send_to_driver(self, record: bytes) -> None:
         """Sends a record of this external peer to one of the driver's peers. It is lost if none can be reached."""
         self._unsent.append(record)
         async with self._sending:  # keeps the order; an earlier call may already have sent this record
@@ -405,8 +405,8 @@ class NetworkServer:
         if file is not None:
             os.close(file)
 
-    def _start_mixer(self, *, is_founder: bool, kept_in: int | None = None) -> None:
-        self._mixer.start(self._memory.snapshot, is_founder=is_founder and kept_in is None)
+    def _start_mixer(self, *, is_initial_peer: bool, kept_in: int | None = None) -> None:
+        self._mixer.start(self._memory.snapshot, is_initial_peer=is_initial_peer and kept_in is None)
         if kept_in is not None:
             self._kept_in = kept_in
             self._mixer.restore(self._memory.kept[kept_in])
@@ -459,7 +459,7 @@ class NetworkServer:
     def _watch(self, children: DHTWatcher) -> None:
         """Ends this process when the DHT process, the daemon or the training process dies."""
         try:  # the socket may stay open, because children of the training process inherit it
-            trainer = end_of(self._wire.other[0])
+            trainer = process_end_fd(self._wire.other[0])
         except ProcessLookupError:
             os._exit(0)
         if not (dead := children.wait(trainer)):

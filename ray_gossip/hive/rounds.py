@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from ray_gossip.causes import Cause, Causes, Code, codes_of, of_peers
 from ray_gossip.config import GossipConfig
-from ray_gossip.config.gossip import OUTVOTED, SMALLER
+from ray_gossip.config.gossip import COMPRESSION_RATIOS, MIN_ROBUST_GROUP
 from ray_gossip.gossip.absence import Absence
 from ray_gossip.gossip.consensus import summary
 from ray_gossip.gossip.meeting import Arrival, MeetingResult, check_quorum
@@ -193,7 +193,7 @@ class Rounds:
             finally:
                 run.matchmaking_s += time.monotonic() - started
             absent = of_peers(result.absent, indices)
-            if self._gossip.robust != "none" and len(result.present) < OUTVOTED:
+            if self._gossip.robust != "none" and len(result.present) < MIN_ROBUST_GROUP:
                 raise NoRound("alone", Cause(Code.TOO_FEW, str(len(result.present))), *absent, *run.resting)
             run.group |= {member.peer_index for member in members if member.peer_id in result.present}
             run.causes += absent
@@ -242,7 +242,7 @@ class Rounds:
             return [("all", run.round)]
         if self._is_exact(run.round):
             sides = radices(num_members, self._gossip.group_size)
-            if sides and (self._gossip.robust == "none" or min(sides) >= OUTVOTED):
+            if sides and (self._gossip.robust == "none" or min(sides) >= MIN_ROBUST_GROUP):
                 return [("grid", turn) for turn in range(len(sides))]
             return [("all", run.round)]
         return [(self._gossip.schedule, run.round // self._num_fragments)]
@@ -379,7 +379,7 @@ class GroupMean:
     def _longest_s(self, sent_bytes: float, *, exact: bool) -> float:
         longest_s = self._gossip.longest_s(sent_bytes)
         if exact:  # the whole state travels uncompressed, and a large group sends up to twice as much as a pair
-            times = 2 * self._gossip.fragments * SMALLER[self._gossip.compression]
+            times = 2 * self._gossip.fragments * COMPRESSION_RATIOS[self._gossip.compression]
             longest_s = max(longest_s, times * self._gossip.allreduce_s)
         return longest_s
 

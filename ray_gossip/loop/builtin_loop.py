@@ -12,11 +12,11 @@ import torch
 from torch import Tensor
 
 from ray_gossip import data, models
-from ray_gossip.checkpoints.writer import Resumed, load
+from ray_gossip.checkpoints.writer import ResumeSource, load
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError, DivergedError, OverflowsError, UserError
 from ray_gossip.factory import Factories
-from ray_gossip.gossip.identity import Founder
+from ray_gossip.gossip.identity import InitialPeer
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.saved import Saved
 from ray_gossip.loop.session import Session, Stopped
@@ -43,7 +43,7 @@ class BuiltinLoop:
     """Trains the config's model on this peer's shard. Creating it loads the data and builds the model on the CPU.
 
     Args:
-        founder: this peer's place in a swarm that begins. None: it joins a running swarm.
+        role: this peer's place in a swarm that begins. None: it joins a running swarm.
         snapshot: the state to start from: the same for all initial peers, or this peer's own after a move.
         resumed: the checkpoint to resume from.
 
@@ -56,17 +56,17 @@ class BuiltinLoop:
         config: Config,
         factories: Factories,
         *,
-        founder: Founder | None,
+        role: InitialPeer | None,
         snapshot: bytes | None,
-        resumed: Resumed | None,
+        resumed: ResumeSource | None,
     ) -> None:
         if snapshot is not None and config.engine == "hivemind":
             raise ConfigError("engine=hivemind cannot go on from a snapshot; use engine=gossip")
-        self._config, self._founder, self._snapshot = config, founder, snapshot
-        self._has_swarm_model = snapshot is not None
+        self._config, self._role, self._snapshot = config, role, snapshot
+        self._has_snapshot = snapshot is not None
         self._dataset = dataset = data.load(config.data, factory=factories.data)
         self._model = models.build(config.model, **dataset.shapes, seed=config.seed, factory=factories.model)
-        is_new = founder is not None and not founder.incarnation and snapshot is None and resumed is None
+        is_new = role is not None and not role.incarnation and snapshot is None and resumed is None
         if is_new and config.model.weights is not None:
             models.load_weights(self._model, config.model.weights)
         self._optimizer = build_optimizer(config.optimizer, self._model)
@@ -129,11 +129,11 @@ class BuiltinLoop:
             return snapshot_of(self.trainer, kept=network.kept.clone(), round=network.round)
 
     def _enter(self) -> None:
-        config, session, trainer, founder = self._config, self._session, self.trainer, self._founder
+        config, session, trainer, role = self._config, self._session, self.trainer, self._role
         trainer.distribute()
-        restarts_swarm = founder is not None and founder.begins_again
-        if founder is None or (founder.incarnation and not restarts_swarm):
-            own_step = trainer.local_step if self._has_swarm_model else None
+        restarts_swarm = role is not None and role.restarts_swarm
+        if role is None or (role.incarnation and not restarts_swarm):
+            own_step = trainer.local_step if self._has_snapshot else None
             trainer.skip_to(self._peer.on_speaker(lambda speaker: speaker.engine.join_running(own_step=own_step)))
         else:
             self._peer.on_speaker(lambda speaker: self._start_swarm(speaker, restarts=restarts_swarm))
@@ -154,7 +154,7 @@ class BuiltinLoop:
         speaker.engine.join(
             founders=self._session.num_initial_peers,
             local_step=self.trainer.local_step,
-            has_taken_over=restarts or self._session.resumed is not None,
+            has_swarm_model=restarts or self._session.resumed is not None,
         )
 
     def _train(self) -> None:
@@ -301,14 +301,14 @@ class BuiltinLoop:
 
     def _restore_state(self) -> None:
         """Loads the snapshot or the checkpoint, if there is one, and seeds the random number generators."""
-        session, trainer, founder, resumed = self._session, self.trainer, self._founder, self._session.resumed
+        session, trainer, role, resumed = self._session, self.trainer, self._role, self._session.resumed
         incarnation, rank = session.identity.place.incarnation, session.ranks.rank
         own_state: dict[str, Any] | None = None
         if self._snapshot is not None:
             found, self._snapshot = load_snapshot(trainer, self._snapshot), None
             own_state = found if incarnation else None  # else it is the snapshot of another swarm
-        elif founder is not None and resumed is None:
-            trainer.batches.skip(founder.samples)
+        elif role is not None and resumed is None:
+            trainer.batches.skip(role.samples)
         checkpoint_step = resumed.mark if resumed is not None else 0
         seed_random_numbers(self._config.seed, session.peer_index, incarnation, checkpoint_step, rank=rank)
         if resumed is not None:

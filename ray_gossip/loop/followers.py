@@ -25,7 +25,7 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from ray_gossip.config import Config
 from ray_gossip.errors import RayGossipError, SwarmError, UserError, one_line
 from ray_gossip.interrupts import terminate_after_grace_period
-from ray_gossip.linux import memory_file
+from ray_gossip.linux import create_memfd
 from ray_gossip.training.ranks import COLLECTIVE_TIMEOUT, Ranks
 
 _HOST = "127.0.0.1"
@@ -169,8 +169,8 @@ def _environment(*, rank: int, size: int, port: int) -> dict[str, str]:
 
 
 def _start(rank: int, main: Callable[[], None], assignment: Any, environment: dict[str, str]) -> _Process:
-    error_file = os.fdopen(memory_file("ray_gossip error"), "rb")
-    with os.fdopen(memory_file("ray_gossip assignment"), "w+b") as arguments:
+    error_file = os.fdopen(create_memfd("ray_gossip error"), "rb")
+    with os.fdopen(create_memfd("ray_gossip assignment"), "w+b") as arguments:
         for value in (sys.path, main, (os.getpid(), error_file.fileno(), assignment)):
             pickle.dump(value, arguments)
         arguments.seek(0)

@@ -31,7 +31,7 @@ from ray_gossip.loop.session import Session, Stopped, current
 from ray_gossip.loop.speaker import Speaker
 from ray_gossip.records import Notice
 from ray_gossip.resources import machine_id
-from ray_gossip.secret_file import given_for, keep
+from ray_gossip.secret_file import keep, secret_for_swarm
 from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.named_tensors import unwrapped
 from ray_gossip.training.ranks import Ranks
@@ -161,7 +161,7 @@ def start_swarm(engine: GossipEngine, saved: Saved, *, num_initial_peers: int) -
     if saved.kept is not None:
         engine.network.keep(saved.kept)
         engine.network.first_round = saved.round + 1
-    engine.join(founders=num_initial_peers, local_step=saved.local_step, has_taken_over=saved.own is not None)
+    engine.join(founders=num_initial_peers, local_step=saved.local_step, has_swarm_model=saved.own is not None)
     return saved.local_step
 
 
@@ -258,7 +258,7 @@ def _secret(
     config: Config, secret_file: Path | str | None, initial_peers: Sequence[str], place: Place | None
 ) -> tuple[Secret | None, str]:
     """Returns the swarm's secret, and what the greeting adds about it. Creates one for a new swarm."""
-    secret = given_for(config.swarm, secret_file, option="secret_file", initial_peers=initial_peers)
+    secret = secret_for_swarm(config.swarm, secret_file, option="secret_file", initial_peers=initial_peers)
     if secret is not None:
         return secret, ""
     if place is None or config.swarm.open:

@@ -15,10 +15,10 @@ from ray_gossip.errors import UserError
 from ray_gossip.gossip.protocols import FinalResult
 from ray_gossip.loop.output import farewell
 from ray_gossip.loop.rank_shards import RankSampler, RankStream
-from ray_gossip.loop.sampler import Item, PeerSampler, PeerStream, deck_of
+from ray_gossip.loop.sampler import Item, PeerSampler, PeerStream, epoch_layout
 from ray_gossip.loop.saved import Saved
 from ray_gossip.loop.session import Session
-from ray_gossip.loop.shares import Shares
+from ray_gossip.loop.shares import SamplerCoordinator
 from ray_gossip.loop.speaker import Speaker
 from ray_gossip.records import Outcome, Progress, Record, RoundReport
 from ray_gossip.training.device import free_device
@@ -228,7 +228,7 @@ class LoopPeer:
             return None
         try:
             if self.speaker is not None and self.speaker.shares is not None:
-                self.speaker.shares.tell_last()
+                self.speaker.shares.publish_final()
             if agree:
                 self.final = self.on_speaker(self._agree)
         finally:
@@ -283,10 +283,10 @@ class LoopPeer:
 
     def _new_sampler(self, speaker: Speaker, dataset: Sized, *, shuffle: bool) -> PeerSampler:
         num_initial_peers = speaker.network.identity.swarm_settings.num_peers
-        deck = deck_of(dataset, founders=num_initial_peers, seed=self._seed, shuffle=shuffle)
+        deck = epoch_layout(dataset, founders=num_initial_peers, seed=self._seed, shuffle=shuffle)
         if speaker.shares is None:
-            speaker.shares = Shares(
-                lambda note: speaker.network.tell_members(note=note),
+            speaker.shares = SamplerCoordinator(
+                lambda note: speaker.network.update_declaration(note=note),
                 own=self.peer_index,
                 present=self.status.present,
                 goes_on=self.resumed is not None,
@@ -328,5 +328,5 @@ class LoopPeer:
             for text in farewell(final, speaker.status().rounds, has_met=speaker.output.has_met):
                 speaker.output.say(text)
         if final.outcome == "averaged":
-            speaker.gossip.say_goodbye()
+            speaker.gossip.announce_departure()
         return final

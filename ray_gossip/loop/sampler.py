@@ -13,12 +13,12 @@ from torch.utils.data._utils import worker as torch_worker
 
 from ray_gossip.data.blocks import MAX_BLOCKS, Block, BlockProgress, EpochLayout
 from ray_gossip.errors import UserError
-from ray_gossip.loop.shares import Shares
+from ray_gossip.loop.shares import SamplerCoordinator
 
 Item = TypeVar("Item")
 
 
-def deck_of(dataset: Sized, *, founders: int, seed: int, shuffle: bool) -> EpochLayout:
+def epoch_layout(dataset: Sized, *, founders: int, seed: int, shuffle: bool) -> EpochLayout:
     """Returns the epoch layout for a map-style data set. Raises UserError if it is empty or has no length."""
     if not isinstance(dataset, Sized):
         kind = type(dataset).__name__
@@ -48,7 +48,7 @@ class PeerSampler(Sampler[int]):
     those of a live peer that is mistaken for dead.
     """
 
-    def __init__(self, layout: EpochLayout, coordinator: Shares) -> None:
+    def __init__(self, layout: EpochLayout, coordinator: SamplerCoordinator) -> None:
         self._coordinator, self._tracker = coordinator, coordinator.add(layout)
         self._epoch: int | None = None  # from `set_epoch`
         self._is_known = False

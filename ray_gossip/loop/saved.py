@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ray_gossip.checkpoints.writer import Resumed, load
+from ray_gossip.checkpoints.writer import ResumeSource, load
 from ray_gossip.errors import UserError
 from ray_gossip.tensor_memory import copied
 from ray_gossip.training.named_tensors import without_prefix
-from ray_gossip.training.optimizer_state import follow_parameters, kind_of, lie_as_parameters
+from ray_gossip.training.optimizer_state import match_parameter_strides, move_state_to_parameters, optimizer_signature
 from ray_gossip.training.saved_state import random_states, set_random_states
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ class Saved:
             raise UserError(f"join(resumed=...) is of another model or optimizer: {_line(error)}") from error
 
     @classmethod
-    def of(cls, model: nn.Module, optimizer: Optimizer | None, resumed: Resumed, *, rank: int = 0) -> Saved:
+    def of(cls, model: nn.Module, optimizer: Optimizer | None, resumed: ResumeSource, *, rank: int = 0) -> Saved:
         """Loads a checkpoint.
 
         Raises:
@@ -77,7 +77,9 @@ class Saved:
             SwarmError: it cannot be read.
         """
         state = load(resumed.place, resumed.mark, resumed.name)
-        samplers = [load(resumed.place, resumed.mark, name, only="samplers")["samplers"] for name in resumed.same_data]
+        samplers = [
+            load(resumed.place, resumed.mark, name, only="samplers")["samplers"] for name in resumed.sampler_files
+        ]
         try:
             if rank > 0 or not resumed.is_same_shard:  # processes that load one file need different random numbers
                 state["random"] = None
@@ -126,7 +128,7 @@ class Saved:
             "samples": samples,
             "model": self._plain(self._model, "the model"),
             "optimizer": None if self._optimizer is None else self._plain(self._optimizer, "the optimizer"),
-            "optimizer_kind": None if self._optimizer is None else kind_of(self._optimizer),
+            "optimizer_kind": None if self._optimizer is None else optimizer_signature(self._optimizer),
             "random": random_states(),
             "kept": copied(kept, check=self.check),
             "averaged": [*averaged],
@@ -151,7 +153,7 @@ class Saved:
         if random is not None and random.keys() != random_states().keys():
             raise ValueError(f"random numbers of {', '.join(random) or 'nothing'}")
         self._model.load_state_dict(without_prefix(state["model"], self._model))
-        kind = None if self._optimizer is None else kind_of(self._optimizer)
+        kind = None if self._optimizer is None else optimizer_signature(self._optimizer)
         if kind is not None and state["optimizer_kind"] not in (None, kind):
             (its, *_), (own, *_) = state["optimizer_kind"].split("."), kind.split(".")
             raise ValueError(f"its optimizer is {its}, and this one {own}, for these parameters")
@@ -169,8 +171,8 @@ def _move_state_once() -> Callable[..., None]:
         nonlocal is_first
         if is_first:
             is_first = False
-            follow_parameters(optimizer)
-            lie_as_parameters(optimizer)
+            move_state_to_parameters(optimizer)
+            match_parameter_strides(optimizer)
 
     return hook
 

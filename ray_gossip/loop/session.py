@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from ray_gossip.checkpoints.writer import Resumed, Saving
+from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.errors import one_line
 from ray_gossip.gossip.identity import PeerIdentity
@@ -54,8 +54,8 @@ class Session:
     node: str = ""  # peers with the same node share a machine
     num_initial_peers: int = 1  # the first step waits for them
     samples: int = 0  # that this peer's earlier incarnations have seen
-    saving: Saving | None = None  # None: the run saves no checkpoints
-    resumed: Resumed | None = None  # the checkpoint to resume from
+    saving: CheckpointSaver | None = None  # None: the run saves no checkpoints
+    resumed: ResumeSource | None = None  # the checkpoint to resume from
 
     # Set by the loop.
     peer: LoopPeer | None = None  # once it has joined

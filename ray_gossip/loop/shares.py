@@ -10,7 +10,7 @@ from concurrent.futures import TimeoutError as FutureTimeoutError
 
 from ray_gossip.data.blocks import BlockProgress, BlockTracker, EpochLayout, decode_progress, encode_within
 from ray_gossip.errors import SwarmError, UserError
-from ray_gossip.gossip.members import MOST_NOTE_BYTES, Member, View
+from ray_gossip.gossip.members import MAX_NOTE_BYTES, Member, View
 
 _ALL_NOTES_BYTES = 1 << 20  # the limit for all peers together, because every peer reads them all
 _MIN_NOTE_BYTES = 4096
@@ -24,7 +24,7 @@ _CUT_OFF_PEERS = 2  # if this many others vanish at once, this peer assumes that
 _MAX_WAIT_S = 30.0  # for a peer that does not respond
 
 
-class Shares:
+class SamplerCoordinator:
     """Coordinates one peer's samplers with those of the other peers.
 
     Args:
@@ -79,7 +79,7 @@ class Shares:
         self._apply_view(view)
         return view
 
-    def tell_last(self) -> None:
+    def publish_final(self) -> None:
         """Publishes the final progress before this peer leaves, so that nobody repeats its blocks."""
         deadline, self._has_left = time.monotonic() + _ANSWER_S, True
         while self.exchange_now() is None and time.monotonic() < deadline:
@@ -108,7 +108,7 @@ class Shares:
 
     def _start_exchange(self) -> Future[View]:
         self._published_at = time.monotonic()
-        max_bytes = max(_MIN_NOTE_BYTES, min(MOST_NOTE_BYTES, _ALL_NOTES_BYTES // max(1, len(self._present))))
+        max_bytes = max(_MIN_NOTE_BYTES, min(MAX_NOTE_BYTES, _ALL_NOTES_BYTES // max(1, len(self._present))))
         note, num_peers = encode_within(self._trackers, max_bytes=max_bytes), len(self._present)
         every_s = 2 * len(note) * num_peers * min(num_peers, _REPLICAS) / _BYTES_PER_S
         self._every_s = min(max(_EVERY_S, every_s), _MAX_EVERY_S)

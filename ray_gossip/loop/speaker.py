@@ -10,13 +10,13 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from ray_gossip.config import Config
-from ray_gossip.gossip.absence import caught_up
+from ray_gossip.gossip.absence import rejoin_if_absent
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.network import Network
 from ray_gossip.gossip.protocols import Engine, FinalResult, StateShape
 from ray_gossip.loop.output import Screen
 from ray_gossip.loop.session import Session
-from ray_gossip.loop.shares import Shares
+from ray_gossip.loop.shares import SamplerCoordinator
 from ray_gossip.records import Outcome, PeerDone, RoundReport
 from ray_gossip.training.averaged import ModelState
 
@@ -60,7 +60,7 @@ class Speaker:
             from ray_gossip.hive.optimizer_engine import HivemindEngine
 
             self.engine = HivemindEngine(config, self.gossip, network.identity)
-        self.shares: Shares | None = None  # once the loop has a sampler
+        self.shares: SamplerCoordinator | None = None  # once the loop has a sampler
         self._rounds, self._bytes_sent = Counter[Outcome](), 0
 
     def status(self) -> Status:
@@ -90,7 +90,7 @@ class Speaker:
         if self.shares is not None:
             self.shares.exchange()
         reports = self.engine.after_step(local_step)
-        local_step = caught_up(self.engine, local_step, reports)
+        local_step = rejoin_if_absent(self.engine, local_step, reports)
         self.pass_on(reports)
         # The sketches are for the driver: a loop that keeps its reports would keep 16 KB of each.
         return local_step, [replace(report, sketch_before=(), sketch_after=()) for report in reports]

@@ -12,10 +12,10 @@ from dataclasses import dataclass, replace
 import torch
 
 from ray_gossip.causes import Cause, Code, describe
-from ray_gossip.checkpoints.writer import Resumed, Saving
+from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.factory import NAMED
-from ray_gossip.gossip.identity import Founder, Listen
+from ray_gossip.gossip.identity import InitialPeer, Listen
 from ray_gossip.gossip.network import Network
 from ray_gossip.loop.builtin_loop import BuiltinLoop
 from ray_gossip.loop.followers import Followers, following
@@ -36,24 +36,24 @@ class Assignment:
     """What every process of a peer needs to build its loop.
 
     Attributes:
-        founder: the peer's place in a swarm that begins, or that of its predecessor. None: it joins a running swarm.
+        role: the peer's place in a swarm that begins, or that of its predecessor. None: it joins a running swarm.
         pickled_factories: the user's functions, if they were passed from Python instead of named in the config.
         snapshot: the state to start from, for the built-in loop.
         resumed: the checkpoint to resume from.
     """
 
     config: Config
-    founder: Founder | None
+    role: InitialPeer | None
     pickled_factories: bytes | None = None
     snapshot: bytes | None = None
-    resumed: Resumed | None = None
+    resumed: ResumeSource | None = None
 
     def build_loop(self) -> BuiltinLoop | UserLoop:
         pickled = self.pickled_factories
         factories = NAMED if pickled is None else pickle.loads(pickled)  # noqa: S301 - from the driver
         if self.config.train.loop is not None:
             return UserLoop(self.config, factories)
-        return BuiltinLoop(self.config, factories, founder=self.founder, snapshot=self.snapshot, resumed=self.resumed)
+        return BuiltinLoop(self.config, factories, role=self.role, snapshot=self.snapshot, resumed=self.resumed)
 
 
 class Worker:
@@ -80,19 +80,19 @@ class Worker:
         checkpoint_dir: str | None = None,
     ) -> None:
         self.config = config = assignment.config
-        founder = assignment.founder
+        role = assignment.role
         with contextlib.ExitStack() as on_failure:
             self._followers = Followers(config, assignment, main=follow)
             on_failure.callback(self._followers.kill)
             self._loop = assignment.build_loop()
-            place = founder.place(config) if founder is not None else None
+            place = role.place(config) if role is not None else None
             self._network = network = Network(config, listen=listen, initial_peers=initial_peers(), place=place)
             on_failure.callback(network.end)
             device = reserved_device(config)
             ranks = self._followers.connect(device)
             ranks.call(network, lambda network: replace(network.identity, secret=None))
             index = network.identity.peer_index
-            self._saving = Saving(checkpoint_dir, every_steps=config.checkpoint.every_steps, peer_index=index)
+            self._saving = CheckpointSaver(checkpoint_dir, every_steps=config.checkpoint.every_steps, peer_index=index)
             self.session = Session(
                 config,
                 network.identity,
@@ -100,7 +100,7 @@ class Worker:
                 network=network,
                 ranks=ranks,
                 node=node,
-                samples=founder.samples if founder is not None else 0,
+                samples=role.samples if role is not None else 0,
                 saving=self._saving,
                 resumed=assignment.resumed,
             )
@@ -147,7 +147,7 @@ class Worker:
         yielded_at = began_at
         while not self._is_over and time.monotonic() - began_at < within_s:
             has_news = session.has_news.wait(_POLL_S)
-            saved = self._saving.told()
+            saved = self._saving.take_records()
             # The loop reports its progress more often than this, unless a step takes long.
             if has_news or saved or time.monotonic() - yielded_at > 2 * session.report_every_s:
                 yielded_at = time.monotonic()
@@ -156,7 +156,7 @@ class Worker:
             if not self._has_final_round and (failure := self._followers.failure()) is not None:
                 self._followers.kill()  # with NCCL, the loop would wait for the failed rank forever
                 raise failure
-        if records := [*self._take_records(), *self._saving.told()]:
+        if records := [*self._take_records(), *self._saving.take_records()]:
             yield records
 
     def save(self, step: int, *, is_last: bool = False) -> None:
@@ -165,7 +165,7 @@ class Worker:
         Args:
             is_last: this is the checkpoint for which the loop waits after `stop(saves=True)`.
         """
-        (self._saving.ask_last if is_last else self.session.save)(step)
+        (self._saving.request_final if is_last else self.session.save)(step)
 
     def agree(self, checkpoint_step: int | None = None) -> None:
         """Begins the final round, after saving this checkpoint if the loop's state is that of its last step."""
@@ -175,7 +175,7 @@ class Worker:
 
     def begin_without(self, peer_index: int) -> None:
         """Stops waiting for an initial peer that is lost."""
-        self._network.lost_founders |= {peer_index}
+        self._network.lost_initial_peers |= {peer_index}
 
     def stop(self, *, saves: bool = False) -> int:
         """Asks the loop to end at its next step, and returns the local step that it has reached.

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from ray_gossip.config import Config, GossipConfig
-from ray_gossip.config.gossip import SMALLER
+from ray_gossip.config.gossip import COMPRESSION_RATIOS
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.gossip.pace import BUDGET
 from ray_gossip.mixing import Forecast, OuterMomentum, forecast
@@ -106,7 +106,7 @@ def expected(gossip: GossipConfig, group_size: int, conditions: Conditions) -> E
         fragments=gossip.fragments,
     )
     compressed = 0.5 if gossip.average_momentum else 1.0  # momentum is half of the state, and is not compressed
-    sent_fraction = 1 - compressed * (1 - 1 / SMALLER[gossip.compression])
+    sent_fraction = 1 - compressed * (1 - 1 / COMPRESSION_RATIOS[gossip.compression])
     sent_bytes = mixing.part_sent * conditions.state_bytes * sent_fraction
     round_s = _round_s(sent_bytes, conditions)
     between_s = gossip.seconds or _steps(gossip, round_s, conditions) * conditions.step_s

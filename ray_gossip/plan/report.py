@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError
-from ray_gossip.mixing import MOST_SIMULATED
+from ray_gossip.mixing import MOST_SIMULATED, schedule
 from ray_gossip.plan.expected import MIN_ROUND_S, SENT_BYTE_S, Conditions, Expected, expected, final_round_s
 from ray_gossip.plan.measured import measured
 from ray_gossip.preflight import check_gossip_settings
@@ -109,7 +109,7 @@ def check(config: Config, num_peers: int) -> None:
         raise ConfigError("cannot predict hivemind's matchmaking: use engine=gossip with gossip.schedule=grid")
     if num_peers < 2 or gossip.group_size == 1:
         raise ConfigError("no peers would average: set --peers and gossip.group_size to 2 or more")
-    if gossip.schedule == "ring" and num_peers > MOST_SIMULATED:
+    if schedule.mixes_slowly(gossip.schedule) and num_peers > MOST_SIMULATED:
         raise ConfigError(f"a ring of {num_peers:,} peers mixes too slowly to simulate: set gossip.schedule=grid")
 
 
@@ -144,7 +144,7 @@ def _advice(config: Config, yours: Expected, conditions: Conditions) -> Iterator
     if not math.isfinite(yours.mixing.fresh.distance):
         other = ", or set gossip.outer=nesterov" if gossip.outer == "heavy_ball" else ""
         yield f"the peers drift apart without bound: lower gossip.outer_lr or gossip.outer_momentum{other}"
-    if gossip.schedule == "ring" and conditions.num_peers > gossip.group_size:
+    if schedule.mixes_slowly(gossip.schedule) and conditions.num_peers > gossip.group_size:
         yield "a ring mixes more slowly as the swarm grows: gossip.schedule=grid does not"
     skipped = [f"gossip.{key}" for key in _IGNORED_KEYS if getattr(gossip, key) not in (0, None, False, "none")]
     if skipped:

@@ -23,7 +23,7 @@ from ray.util import get_node_ip_address
 from ray_gossip.config import Config
 from ray_gossip.errors import DivergedError, RayGossipError, SwarmError, UserError, one_line
 from ray_gossip.factory import Factories
-from ray_gossip.forking.workers import use_threads
+from ray_gossip.forking.workers import apply_thread_count
 from ray_gossip.interrupts import terminate_after_grace_period
 from ray_gossip.records import PeerStarted, Record
 from ray_gossip.resources import machine_id
@@ -60,14 +60,14 @@ class PeerActor:
     """Hosts one peer. Ray runs `__init__` on the main thread, which `engine=hivemind` needs in order to fork.
 
     Args:
-        identity: the fields of this peer's `Founder`.
+        identity: the fields of this peer's `InitialPeer`.
         initial_peers: the multiaddrs to dial, or a reference to those of the first peer. The reference is nested in a
             list so that Ray starts this actor without waiting for its value.
         loopback: listen on 127.0.0.1 only, because all peers are on one machine.
         pickled_user_code: the result of `pack_user_code`.
         snapshot: the state to start from, if any.
         checkpoint_dir: the folder or URI to save checkpoints to, if any.
-        resumed: the fields of the `Resumed` checkpoint to load, if any.
+        resumed: the fields of the `ResumeSource` checkpoint to load, if any.
         secret: the secret of the run, or None if anybody may join.
     """
 
@@ -95,16 +95,16 @@ class PeerActor:
         elif os.environ.get(_RAY_SHOWS_ALL_GPUS):
             os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, ray.get_gpu_ids()))
         try:
-            use_threads()
+            apply_thread_count()
             pickled_factories = _unpack_user_code(pickled_user_code)
-            from ray_gossip.checkpoints.writer import Resumed
-            from ray_gossip.gossip.identity import Founder, Listen
+            from ray_gossip.checkpoints.writer import ResumeSource
+            from ray_gossip.gossip.identity import InitialPeer, Listen
             from ray_gossip.loop.worker import Assignment, Worker
 
-            founder = Founder(**identity, has_driver=True)
-            checkpoint = None if resumed is None else Resumed(**resumed)
+            role = InitialPeer(**identity, has_driver=True)
+            checkpoint = None if resumed is None else ResumeSource(**resumed)
             self._peer = Worker(
-                Assignment(config, founder, pickled_factories, snapshot, checkpoint),
+                Assignment(config, role, pickled_factories, snapshot, checkpoint),
                 listen=Listen.at("127.0.0.1" if loopback else get_node_ip_address(), secret=secret),
                 initial_peers=lambda: _resolve_multiaddrs(initial_peers),
                 node=machine_id(),

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import psutil
 
-from ray_gossip.config import LASTING, FaultsConfig
+from ray_gossip.config import TIMED_FAULTS, FaultsConfig
 from ray_gossip.gossip.fork_server import title
 from ray_gossip.records import Fault
 
@@ -95,7 +95,7 @@ class FaultInjector:
     def _fault(self, kind: str, peer_index: int, for_s: float | None) -> Fault:
         if kind in _FATAL_KINDS:
             self._dying.add(peer_index)
-        duration_s = (for_s or self._faults.for_s) if kind in LASTING else 0.0
+        duration_s = (for_s or self._faults.for_s) if kind in TIMED_FAULTS else 0.0
         return Fault(peer_index=peer_index, wall_time=time.time(), kind=kind, for_s=duration_s)
 
 

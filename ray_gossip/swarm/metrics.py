@@ -75,5 +75,5 @@ _GAUGES: Mapping[tuple[str, str], Callable[[SwarmState], float | None]] = {
         peer.samples_per_s for peer in state.live_peers()
     ),
     ("consensus_distance", "Consensus distance after the latest round"): lambda state: state.consensus_distance,
-    ("troubles", "Number of active warnings"): lambda state: len(state.present_troubles()),
+    ("troubles", "Number of active warnings"): lambda state: len(state.active_warnings()),
 }

@@ -144,7 +144,7 @@ class Supervisor:
         placement: where the peers run. The supervisor reserves and releases it.
         snapshot: the state that all initial peers start from. None: they start with a new model.
         checkpoint_dir: the folder or URI to which the peers save checkpoints. None: they save none.
-        resumed: for each peer, the fields of the `Resumed` checkpoint that it loads. Empty for a new run.
+        resumed: for each peer, the fields of the `ResumeSource` checkpoint that it loads. Empty for a new run.
         secret: what a peer must know to join. None: anybody may join.
 
     Raises:
@@ -408,7 +408,7 @@ class Supervisor:
                 "peer_index": peer.index,
                 "incarnation": peer.incarnation,
                 "samples": peer.samples,
-                "begins_again": peer.restarts_swarm,
+                "restarts_swarm": peer.restarts_swarm,
             },
             initial_peers=initial_peers,
             loopback=self._loopback,

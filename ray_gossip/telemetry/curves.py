@@ -58,7 +58,7 @@ def custom_scalars(config: Config) -> Any:
         _lines("samples per second", "swarm/samples_per_s"),
         _lines("live peers", "swarm/peers"),
         _lines("MB sent so far", "swarm/sent_mb"),
-        *([_lines("injected faults so far", "swarm/faults")] if config.faults.are_asked_for else []),
+        *([_lines("injected faults so far", "swarm/faults")] if config.faults.is_enabled else []),
     ]
     peers = [_lines(f"{title}, by peer", f"^{tag}$") for tag, title in measures.items()]
     machines = [
@@ -174,7 +174,7 @@ class Curves:
                 live = self._state.live_peers()
                 count = sum(isinstance(each, Fault) for each in self._state.news)
                 return {"swarm/faults": count}, self._step("train", [peer.local_step for peer in live])
-            case RoundReport() | Notice() if len(self._state.present_troubles()) != self._num_warnings:
+            case RoundReport() | Notice() if len(self._state.active_warnings()) != self._num_warnings:
                 return self._warning_count(), self._step(
                     "train", []
                 )  # immediately, because there may be no further report
@@ -248,7 +248,7 @@ class Curves:
         return _aggregate(ended) | self._totals() | last
 
     def _warning_count(self) -> dict[str, float]:
-        self._num_warnings = len(self._state.present_troubles())
+        self._num_warnings = len(self._state.active_warnings())
         return {"swarm/trouble": self._num_warnings}
 
     def _totals(self) -> dict[str, float]:

@@ -15,7 +15,7 @@ from itertools import pairwise
 from ray_gossip.causes import CHECK_NETWORK, Causes, Code, codes_of, is_expected, main_code, peers_of
 from ray_gossip.config import GossipConfig
 from ray_gossip.records import (
-    SCARCE,
+    LOW_MEMORY_FRACTION,
     Notice,
     PeerFinished,
     PeerLeft,
@@ -433,7 +433,7 @@ class LowMemory(ResourceDetector):
     kind = "memory"
 
     def shortage(self, usage: Usage, peer: str) -> str:
-        if usage.memory_free_bytes >= SCARCE * usage.memory_bytes:
+        if usage.memory_free_bytes >= LOW_MEMORY_FRACTION * usage.memory_bytes:
             return ""
         free, total = format_bytes(usage.memory_free_bytes), format_bytes(usage.memory_bytes)
         training, network = format_bytes(usage.trainer_bytes + usage.helper_bytes), format_bytes(usage.network_bytes)

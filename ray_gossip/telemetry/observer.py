@@ -26,7 +26,7 @@ class Observer:
         indices = range(config.swarm.num_peers) if peers is None else peers
         total_steps = config.train.local_steps if config.train.loop is None else None
         self.state = SwarmState(peers=indices, total_steps=total_steps)
-        self._recovery = Recovery() if config.faults.are_asked_for else None
+        self._recovery = Recovery() if config.faults.is_enabled else None
         self._diagnostics = Diagnostics(self.state, config.gossip)
 
     def see(self, record: Record) -> list[Record]:
@@ -41,7 +41,7 @@ class Observer:
         return [*records, *self._fold_notices(notice for each in records for notice in self._diagnostics.see(each))]
 
     @property
-    def is_whole(self) -> bool:
+    def has_recovered(self) -> bool:
         """Whether the run has recovered from all injected faults."""
         return self._recovery is None or self._recovery.has_recovered
 

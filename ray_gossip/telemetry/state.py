@@ -295,7 +295,7 @@ class SwarmState:
         peer = self.peers.get(peer_index)
         return peer is not None and peer_index not in self.initial_peers and bool(peer.left or peer.finished)
 
-    def present_troubles(self) -> list[RunWarning]:
+    def active_warnings(self) -> list[RunWarning]:
         return [warning for warning in self.warnings.values() if not warning.is_over]
 
     def live_peers(self) -> list[PeerState]:

@@ -18,7 +18,7 @@ from ray_gossip.training.criterion import BatchSum, Criterion, Measured, map_ten
 from ray_gossip.training.modes import evaluating
 
 
-def measured_layers(model: nn.Module) -> list[_BatchNorm]:
+def tracking_batch_norms(model: nn.Module) -> list[_BatchNorm]:
     """Returns the BatchNorm layers whose statistics training updates. Layers in evaluation mode are left out."""
     return [
         module
@@ -28,7 +28,7 @@ def measured_layers(model: nn.Module) -> list[_BatchNorm]:
 
 
 @torch.no_grad()
-def measure_afresh(
+def recalibrate_batch_norm(
     layers: Sequence[_BatchNorm], forward: Callable[[Tensor], object], batches: Iterable[Tensor]
 ) -> None:
     """Replaces the layers' running statistics with their mean over `batches`. No module changes its mode.

@@ -23,7 +23,7 @@ _COMPILER = "torch._dynamo"
 _STEP_WRAPPER = "_use_grad"  # torch's wrapper around Optimizer.step, which imports the compiler
 
 
-def keep_compiler_out() -> None:
+def avoid_dynamo_import() -> None:
     """Stops torch's optimizers from importing torch._dynamo in this process. Models can still be compiled later.
 
     Does nothing if it is already imported, or if this version of torch wraps its optimizers differently.
@@ -61,14 +61,14 @@ _OPTIONS = ("momentum", "weight_decay")  # config keys that only some optimizers
 
 def check_optimizer(config: OptimizerConfig) -> None:
     """Builds an optimizer of torch.optim for a dummy tensor. Raises ConfigError for a bad name or bad arguments."""
-    keep_compiler_out()
+    avoid_dynamo_import()
     if config.factory is None:
         _build_named(config, [nn.Parameter(torch.zeros(2, 2))])
 
 
 def build_optimizer(config: OptimizerConfig, model: nn.Module) -> tuple[Optimizer, list[str]]:
     """Returns the optimizer of the trainable parameters, and a notice for each ignored setting. Raises ConfigError."""
-    keep_compiler_out()
+    avoid_dynamo_import()
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     if config.factory is None:
         return _build_named(config, trained)

@@ -13,10 +13,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ray_gossip.checkpoints.writer import Resumed
+from ray_gossip.checkpoints.writer import ResumeSource
 from ray_gossip.errors import ConfigError
 from ray_gossip.tensor_memory import copied
-from ray_gossip.training.optimizer_state import lie_as_parameters
+from ray_gossip.training.optimizer_state import match_parameter_strides
 from ray_gossip.training.trainer import Trainer
 from ray_gossip.usage import check_copy
 
@@ -70,7 +70,7 @@ def whole_state(trainer: Trainer, *, kept: Tensor) -> dict[str, Any]:
 
 
 def load_checkpoint(
-    trainer: Trainer, state: Mapping[str, Any], resumed: Resumed, *, sharded_among: Sequence[int]
+    trainer: Trainer, state: Mapping[str, Any], resumed: ResumeSource, *, sharded_among: Sequence[int]
 ) -> None:
     """Loads a result of `whole_state` before the first local step. Keeps the hyperparameters of the current config.
 
@@ -83,7 +83,7 @@ def load_checkpoint(
     try:
         is_same_shard = resumed.is_same_shard and state["dealt_to"] == list(sharded_among)
         trainer.load_state({**state, "samples": resumed.samples, "position": state["position"] if is_same_shard else 0})
-        lie_as_parameters(trainer.optimizer)
+        match_parameter_strides(trainer.optimizer)
         if is_same_shard and trainer.ranks.rank == 0:  # processes that load one file need different random numbers
             set_random_states(state["random"])
     except (RuntimeError, ValueError, KeyError, TypeError) as error:

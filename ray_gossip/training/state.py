@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.device import synchronize
 from ray_gossip.training.modes import evaluated_parameters
-from ray_gossip.training.optimizer_state import forget, memory_of, take_memory
+from ray_gossip.training.optimizer_state import export_optimizer_state, forget, import_optimizer_state
 from ray_gossip.training.ranks import Ranks
 
 
@@ -71,7 +71,7 @@ class LoopState:
             self.averaged.write(flat)
         rest, self._taken_rest = self._taken_rest, None
         if self.ranks.is_connected:  # a state transfer sets the rest and the optimizer first
-            self._lead(_Transfer(rest, {} if self.optimizer is None else memory_of(self.optimizer)))
+            self._lead(_Transfer(rest, {} if self.optimizer is None else export_optimizer_state(self.optimizer)))
 
     def rest(self) -> dict[str, Tensor]:
         return self.averaged.rest()
@@ -97,5 +97,5 @@ class LoopState:
             self.averaged.take_rest(transfer.rest)
         if transfer is not None and self.optimizer is not None:
             forget(self.optimizer)
-            take_memory(self.optimizer, transfer.optimizer)
+            import_optimizer_state(self.optimizer, transfer.optimizer)
         self.ranks.broadcast(self.averaged.current_tensors())

@@ -23,11 +23,16 @@ from ray_gossip.tensor_memory import copied
 from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.criterion import Criterion, Measured
 from ray_gossip.training.device import layout_of
-from ray_gossip.training.evaluation import EvaluationSplit, measure_afresh, measured_layers
+from ray_gossip.training.evaluation import EvaluationSplit, recalibrate_batch_norm, tracking_batch_norms
 from ray_gossip.training.modes import evaluating, set_training
 from ray_gossip.training.named_tensors import unwrapped, without_prefix
 from ray_gossip.training.optimizer import build_optimizer, lr_schedule
-from ray_gossip.training.optimizer_state import counts_of, follow_parameters, groups_with, lie_as_parameters
+from ray_gossip.training.optimizer_state import (
+    group_counters_of,
+    match_parameter_strides,
+    move_state_to_parameters,
+    param_groups_with,
+)
 from ray_gossip.training.ranks import Ranks
 from ray_gossip.training.state import LoopState
 from ray_gossip.training.update import Update
@@ -88,8 +93,8 @@ class Trainer(LoopState):
         self._layout = layout_of(config, dataset, device)
         if self._layout == torch.channels_last:
             self.model = self.model.to(memory_format=self._layout)
-        follow_parameters(self.optimizer)  # some, such as Adagrad, have state before the first step
-        lie_as_parameters(self.optimizer)
+        move_state_to_parameters(self.optimizer)  # some, such as Adagrad, have state before the first step
+        match_parameter_strides(self.optimizer)
         set_training(self.optimizer)
         torch.backends.cudnn.benchmark = True  # batches have one size: the fastest algorithm is worth a search
         self._config, self._dataset, self._criterion = config, dataset, Criterion(config.train, dataset)
@@ -227,13 +232,13 @@ class Trainer(LoopState):
 
         The seed draws the samples from all shards, so that all peers get the same statistics.
         """
-        layers = measured_layers(self.model)
+        layers = tracking_batch_norms(self.model)
         if not layers:
             return "none"
         if self._calibration is None:
             return "averaged"
         with self.evaluated(), self._precision():
-            measure_afresh(layers, self.model, self._test_split.in_pieces(self._calibration))
+            recalibrate_batch_norm(layers, self.model, self._test_split.in_pieces(self._calibration))
         return "recalibrated"
 
     def write_state(self, flat: Tensor) -> None:
@@ -249,7 +254,7 @@ class Trainer(LoopState):
             "samples": self.samples,
             "model": self.model.state_dict(),
             "optimizer": self.optimizer.state_dict()["state"],
-            "groups": counts_of(self.optimizer),
+            "groups": group_counters_of(self.optimizer),
             "scaler": self._update.state(),
         }
 
@@ -263,7 +268,7 @@ class Trainer(LoopState):
         """
         self.model.load_state_dict(without_prefix(found["model"], self.model))
         counts = found.get("groups", [{}] * len(self.optimizer.param_groups))  # older states have none
-        groups = groups_with(self.optimizer, counts)
+        groups = param_groups_with(self.optimizer, counts)
         self.optimizer.load_state_dict({"state": found["optimizer"], "param_groups": groups})
         set_training(self.optimizer)
         self._update.load(found["scaler"])
@@ -329,7 +334,7 @@ class Trainer(LoopState):
         """Returns [num_samples, *in_shape] on the device, or None if BatchNorm is not recalibrated."""
         num_samples = config.train.recalibrate_samples
         is_default = num_samples == TrainConfig.model_fields["recalibrate_samples"].default
-        has_measured = bool(measured_layers(self.model))
+        has_measured = bool(tracking_batch_norms(self.model))
         if num_samples and not is_default and not has_measured:
             self.notices.append(
                 f"train.recalibrate_samples={num_samples} is skipped: the model has no BatchNorm in training mode"

@@ -19,7 +19,7 @@ from typing import Any, Literal
 
 from ray_gossip import config as configs
 from ray_gossip.config import Config
-from ray_gossip.config.loading import ONE_OF_TWO
+from ray_gossip.config.loading import EXCLUSIVE_KEYS
 from ray_gossip.errors import ConfigError
 
 Space = Mapping[str, "Distribution"]
@@ -173,7 +173,7 @@ def _check_keys(keys: Sequence[str]) -> None:
             configs.check_key(key)
         except ConfigError as error:
             raise ConfigError(f"space: {error}") from None
-    for section, one, other in ONE_OF_TWO:
+    for section, one, other in EXCLUSIVE_KEYS:
         if {f"{section}.{one}", f"{section}.{other}"} <= set(keys):
             raise ConfigError(f"space.{section}.{one} and {other} are both swept, but a run uses only one; keep one")
 

@@ -16,7 +16,7 @@ from typing import Any
 from ray_gossip import config as configs
 from ray_gossip import storage
 from ray_gossip.config import Config, SwarmConfig, meanings
-from ray_gossip.config.loading import ONE_OF_TWO
+from ray_gossip.config.loading import EXCLUSIVE_KEYS
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import space as spaces
 from ray_gossip.tuning.settings import UNDECIDED, Baseline, SweepConfig
@@ -44,7 +44,7 @@ def _check(sweep: Sweep) -> None:
         _check_rungs(sweep)
     _check_size(sweep)
     if tune.searcher == "optuna" and find_spec("optuna") is None:
-        raise ConfigError("tune.searcher=optuna needs the package optuna: pip install 'ray_gossip[optuna]'")
+        raise ConfigError("tune.searcher=optuna needs the package optuna: pip install optuna")
 
 
 def _check_changeable(sweep: Sweep) -> None:
@@ -271,7 +271,7 @@ def load(path: Path | None, overrides: Sequence[str]) -> Sweep:
     """
     sweep = _parse(configs.load_tree(path, overrides))
     pinned = {override.partition("=")[0] for override in overrides}
-    pinned |= {f"{section}.{other}" for section, one, other in ONE_OF_TWO if f"{section}.{one}" in pinned} - {
+    pinned |= {f"{section}.{other}" for section, one, other in EXCLUSIVE_KEYS if f"{section}.{one}" in pinned} - {
         key for key in sweep.space if any(_adds_to_space(override, key) for override in overrides)
     }
     sweep = replace(sweep, space={key: sweep.space[key] for key in sweep.space if key not in pinned})

@@ -25,7 +25,7 @@ from ray_gossip.config import Config, SwarmConfig
 from ray_gossip.errors import ConfigError, RayGossipError
 from ray_gossip.records import Record
 from ray_gossip.resources import bundle
-from ray_gossip.resume import Resumption, place_of, resumption
+from ray_gossip.resume import Resumption, checkpoint_place, resumption
 from ray_gossip.run import Run
 from ray_gossip.telemetry import Summary, SwarmState, set_earlier_attempt_aside
 from ray_gossip.tuning import earlier
@@ -152,7 +152,7 @@ class SwarmTrial(tune.Trainable):
 
     def _find_checkpoint(self) -> tuple[str | None, Resumption]:
         """Returns where the peers save checkpoints, or None if they do not, and what they resume from."""
-        place = place_of(self._config, self._run_dir) if self._peers_save else None
+        place = checkpoint_place(self._config, self._run_dir) if self._peers_save else None
         try:
             if place is not None and (self._run_dir / "events.jsonl").exists():
                 return place, resumption(self._config, self._run_dir)
@@ -198,16 +198,16 @@ def resources(config: Config) -> tune.PlacementGroupFactory:
 _runs: Counter[str] = Counter()  # runs started in this process, by trial, because Tune reuses processes
 
 
-def this_trial(*, goes_on: bool) -> WithinTrial | None:
+def this_trial(*, resume: bool) -> WithinTrial | None:
     """Returns the Tune trial that this process runs in, or None.
 
     Args:
-        goes_on: resume from the files of an earlier attempt.
+        resume: resume from the files of an earlier attempt.
     """
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # Tune warns if it is asked outside of a trial
         trial_id = tune.get_context().get_trial_id()
-    return WithinTrial(trial_id, goes_on=goes_on) if trial_id is not None else None
+    return WithinTrial(trial_id, resume=resume) if trial_id is not None else None
 
 
 class WithinTrial:
@@ -217,14 +217,14 @@ class WithinTrial:
     Schedulers count these as `training_iteration`.
     """
 
-    def __init__(self, trial_id: str, *, goes_on: bool = False) -> None:
+    def __init__(self, trial_id: str, *, resume: bool = False) -> None:
         storage = tune.get_context().get_storage()
         is_local = storage.storage_filesystem.type_name == "local"
         # Tune uploads the working directory to a URI if the Tuner's SyncConfig has sync_artifacts=True
         folder = Path(storage.trial_fs_path if is_local else storage.trial_working_directory)
         _runs[trial_id] += 1
         self.run_dir = folder if _runs[trial_id] == 1 else folder / f"run-{_runs[trial_id]}"
-        if not goes_on:
+        if not resume:
             set_earlier_attempt_aside(self.run_dir, with_checkpoints=True)
         self._num_sent: dict[int, int] = {}  # by live peer: how many measurements Tune has received
         self._scores: Scores | None = None

@@ -22,7 +22,7 @@ def start_machines(places: Sequence[Any], scripts: Sequence[str], *, folder: Pat
     """A cluster with a node at each place, the head first. Returns its address.
 
     Args:
-        places: of `benchmarks/links.py`.
+        places: of `benchmarks/support/links.py`.
         scripts: lines for the shell, before Ray starts there; what they mount is seen by nobody else. `$OPTIONS` are
             more words for `ray start`.
         folder: for logs.

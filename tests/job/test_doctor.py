@@ -58,7 +58,7 @@ class BrokenCluster:
 def broken(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokenCluster]:
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(str(ROOT / "benchmarks"))
-        from links import Link, Links, why_not
+        from support.links import Link, Links, why_not
 
         if reason := why_not(Link()):
             pytest.skip(reason)

@@ -31,7 +31,7 @@ class Machines:
     """Three, and a swarm of four peers on two of them: a third one could take the peers of another."""
 
     run: Run
-    links: Any  # of `benchmarks/links.py`
+    links: Any  # of `benchmarks/support/links.py`
 
     def peers_at(self, place: Any) -> set[int]:
         where = {each["peer_index"]: each["node"] for each in self.run.events("PeerStarted")}
@@ -56,7 +56,7 @@ class Machines:
 def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(str(ROOT / "benchmarks"))
-        from links import Link, Links, why_not
+        from support.links import Link, Links, why_not
     if reason := why_not(Link()):
         pytest.skip(reason)
     folder = tmp_path_factory.mktemp("machines")

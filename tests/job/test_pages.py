@@ -172,7 +172,7 @@ def test_the_job_example_trains_on_a_cluster(folder: Path) -> None:
 def test_the_example_of_two_machines_averages(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each machine is a network namespace."""
     monkeypatch.syspath_prepend(str(ROOT / "benchmarks"))
-    from links import Link, Links, why_not
+    from support.links import Link, Links, why_not
 
     if reason := why_not(Link()):
         pytest.skip(reason)

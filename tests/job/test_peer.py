@@ -185,9 +185,9 @@ def test_guests_join_a_swarm_that_runs_under_ray_leave_it_and_die(ray: str, tmp_
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        (["--initial_peer", "nonsense"], "--initial_peer nonsense is no multiaddr"),
-        (["--initial_peer", "/ip4/127.0.0.1/tcp/4011"], "names no peer id"),
-        (["--host_maddr", "127.0.0.1:4011"], "--host_maddr 127.0.0.1:4011 is no multiaddr"),
+        (["--initial_peer", "nonsense"], "--initial_peer nonsense is not a multiaddr"),
+        (["--initial_peer", "/ip4/127.0.0.1/tcp/4011"], "lacks a peer id"),
+        (["--host_maddr", "127.0.0.1:4011"], "--host_maddr 127.0.0.1:4011 is not a multiaddr"),
         (["--gossip_alpha", "2"], "gossip.alpha=2"),
         (["--gosip_alpha", "2"], "unknown option --gosip_alpha"),
         (["engine=hivemind"], "give engine=gossip"),

@@ -101,7 +101,7 @@ def test_more_gpus_than_a_node_has_are_refused_in_one_line(tmp_path):
 def test_a_worker_with_two_gpus_is_a_peer_of_two_processes(folder):
     (folder / "with_gpus.py").write_text(WITH_GPUS)
     with start_cluster({"num_cpus": 2, "num_gpus": 2}) as cluster:
-        done = finish_forked(folder, ["with_gpus.py"], environment={"RAY_ADDRESS": cluster.address})
+        done = finish_in(folder, [sys.executable, "with_gpus.py"], environment={"RAY_ADDRESS": cluster.address})
     assert done.returncode == 0, done
     (end,) = finished(folder / "run")
     assert (end["local_step"], end["samples"]) == (10 * 57, 10 * 1798)  # 1,797 samples in batches of 2 times 16

@@ -65,5 +65,5 @@ def test_a_job_that_times_out_saves_a_checkpoint_and_resumes_when_requeued(tmp_p
         output = (tmp_path / "log").read_text()
         assert code == (1 if is_first else 0), output
         assert scontrol_log.read_text() == f"requeue {environment['SLURM_JOB_ID']}\n"
-        assert ("it goes on from checkpoint" in output) != is_first
+        assert ("resuming from checkpoint" in output) != is_first
     assert json.loads((run / "summary.json").read_text())["final_outcome"] == ["averaged", "averaged"]

@@ -21,7 +21,7 @@ from ray_gossip.config import Config
 from ray_gossip.gossip.identity import Listen
 from ray_gossip.gossip.tokens import Secret, Tokens
 from ray_gossip.hive import guard_forks, quiet_hivemind, start_dht
-from ray_gossip.hive.auth import ClosedClient
+from ray_gossip.hive.auth import TokenClient
 from ray_gossip.hive.dht import renew_locks
 from ray_gossip.records import RoundReport
 from ray_gossip.testing import GossipPeer, Peers, RemotePeer
@@ -68,7 +68,7 @@ async def start_daemon(**options: Any) -> P2P:
 
 def let_in(p2p: P2P, secret: str) -> None:
     """Makes a bare daemon send tokens for this secret. The swarms of the tests use `os.environ[TEXT]`."""
-    p2p._client = ClosedClient(p2p._client, Tokens(Secret.parse(secret), own=p2p.peer_id.to_bytes()))
+    p2p._client = TokenClient(p2p._client, Tokens(Secret.parse(secret), own=p2p.peer_id.to_bytes()))
 
 
 def notices(peer: GossipPeer) -> list[str]:

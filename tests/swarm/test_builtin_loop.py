@@ -15,7 +15,7 @@ from torch import nn
 
 from ray_gossip import config, data, models
 from ray_gossip.causes import Code
-from ray_gossip.checkpoints.writer import Resumed
+from ray_gossip.checkpoints.writer import ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError
 from ray_gossip.loop.worker import Assignment, Worker
@@ -116,7 +116,7 @@ def test_round_numbers_go_on_through_two_resumptions(tmp_path):
             records = peer.call(run)
         (saved,) = only(Saved, records)
         file = {"mark": saved.mark, "name": saved.name, "num_bytes": saved.num_bytes}
-        resumed = Resumed(place=str(tmp_path), **file, samples=saved.samples, is_same_shard=True)
+        resumed = ResumeSource(place=str(tmp_path), **file, samples=saved.samples, is_same_shard=True)
         first_rounds.append(only(RoundReport, records)[0].round)
     assert first_rounds == [0, 6, 12]
 

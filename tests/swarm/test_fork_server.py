@@ -61,7 +61,7 @@ def test_a_network_process_inherits_the_cpu_affinity_of_its_training_process(tmp
     owner = subprocess.Popen(["sleep", "60"])
     os.sched_setaffinity(owner.pid, theirs)
     with owner, there, socket.socket(socket.AF_UNIX) as listener, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(fork_server, "other_end", lambda _: (owner.pid, os.getuid()))
+        patch.setattr(fork_server, "peer_credentials", lambda _: (owner.pid, os.getuid()))
         patch.setattr(tempfile, "mkdtemp", lambda **_: str(tmp_path))
         born = fork_server.NetworkForkServer(listener, serve)._fork(here)
         assert born is not None

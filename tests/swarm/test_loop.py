@@ -285,7 +285,7 @@ def test_of_two_peers_that_lose_each_other_both_say_so_in_the_end(start: Start) 
     outcome, told = first.call(Loop.leave_and_tell)
     assert outcome == "alone"
     assert "no agreement in the end: the final round was alone (no other member in the swarm)" in told
-    assert "the final average lacks peer-01, lately there and gone without a goodbye" in told
+    assert "the final average lacks peer-01, which vanished shortly before it" in told
     assert re.search(r"^ray_gossip: rounds of this peer: [1-9]\d* averaged\b", told, re.MULTILINE)
 
 
@@ -300,7 +300,7 @@ def test_a_joining_peer_is_told_which_of_its_frozen_parameters_were_others(start
     assert any(re.fullmatch(r"ray_gossip: peers? 0(, \d)? (is|are) here", line) for line in same.call(told_at_start))
     assert same.call(mistakes_at_start) == []
     assert other.call(mistakes_at_start) == [
-        "ray_gossip: frozen parameters were others here than in the swarm, and are the swarm's now: 0.weight"
+        "ray_gossip: frozen parameters differed from the swarm's and were overwritten: 0.weight"
     ]
 
 

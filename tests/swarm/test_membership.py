@@ -332,7 +332,7 @@ def tell_of_many_classes(peer: GossipPeer) -> None:
         num_samples=1,
         class_counts=tuple(range(100_000, 108_000)),
     )
-    peer.engine.tell_driver([started], wait_s=10.0)
+    peer.engine.send_to_driver([started], wait_s=10.0)
 
 
 def heard_of_classes(peer: GossipPeer) -> int:

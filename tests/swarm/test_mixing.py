@@ -70,7 +70,7 @@ class Swarm:
     indirect=True,
     scope="module",
 )
-def test_real_rounds_agree_with_the_twin_keep_the_mean_and_never_widen_the_spread(swarm: Swarm) -> None:
+def test_real_rounds_match_the_simulation_keep_the_mean_and_never_widen_the_spread(swarm: Swarm) -> None:
     mean = swarm.values().mean(axis=0, dtype=np.float64)
     spread = squared_spread(swarm.values())
     for _ in range(NUM_ROUNDS):

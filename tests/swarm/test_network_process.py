@@ -132,13 +132,13 @@ def disturb(peers: Peers, victim: RemotePeer, kind: str, number: signal.Signals,
     until_recovered(peers, lambda: os.kill(pid, number), notified={victim: 1}, step_s=step_s)
 
 
-@pytest.mark.parametrize("is_founder", [True, False])
+@pytest.mark.parametrize("is_initial_peer", [True, False])
 @pytest.mark.parametrize("kind", KINDS)
-def test_one_that_is_killed_is_replaced_and_only_the_round_in_flight_is_lost(kind: str, is_founder: bool) -> None:
+def test_a_killed_process_is_replaced_and_only_the_round_in_flight_is_lost(kind: str, is_initial_peer: bool) -> None:
     with start_swarm(settings(), SIZE) as peers:
         state = torch.linspace(-1, 1, SIZE)
         peers.each(GossipPeer.set, [state, state])
-        victim = peers[0 if is_founder else 1]
+        victim = peers[0 if is_initial_peer else 1]
         before = peers.all(ports)
         assert all(PORTS[0] <= port <= PORTS[1] for each in before for port in each)
         disturb(peers, victim, kind, signal.SIGKILL)
@@ -149,7 +149,7 @@ def test_one_that_is_killed_is_replaced_and_only_the_round_in_flight_is_lost(kin
             assert torch.equal(found, state)  # identical peers that average stay so, bit for bit
 
 
-def test_one_that_is_killed_while_local_steps_wait_for_its_round_costs_that_round_only() -> None:
+def test_a_process_killed_while_local_steps_wait_costs_only_that_round() -> None:
     with start_swarm(settings("gossip.steps=1"), SIZE) as peers:
         disturb(peers, peers[1], "network process", signal.SIGKILL, step_s=0.001)
         (notified,) = peers[1].call(notices)
@@ -278,7 +278,7 @@ def mistaken() -> None:
     raise ZeroDivisionError("of a test")
 
 
-def test_one_that_fails_for_an_unforeseen_reason_is_replaced_and_says_so() -> None:
+def test_a_process_that_raises_is_replaced_and_reported() -> None:
     with start_swarm(settings(), SIZE, build=BuggyPeer) as peers:
         until_recovered(peers, lambda: None, notified={peers[1]: 3})
         notified = peers[1].call(notices)
@@ -307,7 +307,7 @@ def paced_until(peer: GossipPeer, enough: Path) -> list[RoundReport]:
     return reports
 
 
-def test_one_that_dies_while_its_peer_comes_in_is_replaced_at_any_moment(tmp_path: Path) -> None:
+def test_a_process_that_dies_at_any_step_of_joining_is_replaced(tmp_path: Path) -> None:
     options, state = settings(), torch.linspace(-1, 1, SIZE)
     with start_swarm(options, SIZE, build=FrailPeer) as starters:
         assert len(starters[1].call(notices)) == 3  # one more died during a restart
@@ -327,7 +327,7 @@ def test_one_that_dies_while_its_peer_comes_in_is_replaced_at_any_moment(tmp_pat
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_one_that_stands_still_is_replaced(kind: str) -> None:
+def test_a_hung_process_is_replaced(kind: str) -> None:
     with start_swarm(settings(), SIZE, build=ImpatientPeer) as peers:
         disturb(peers, peers[1], kind, signal.SIGSTOP)
         (notified,) = peers[1].call(notices)
@@ -354,7 +354,7 @@ def finish_later(peer: GossipPeer) -> FinalResult:
 
 
 @pytest.mark.parametrize("killed", [[0], [1], [0, 2], [1, 2]], ids=str)
-def test_peers_whose_sidecars_die_in_the_final_round_agree_with_the_others_all_the_same(killed: list[int]) -> None:
+def test_peers_whose_network_processes_die_in_the_final_round_still_agree(killed: list[int]) -> None:
     """The last peer arrives late, so its network process may die before the round. The first peer leads."""
     with start_swarm(blocking(NUM_PEERS, f"gossip.group_size={NUM_PEERS}", "gossip.steps=1000"), 1000) as peers:
         peers.each(fill, [1, 2, 3])

@@ -34,7 +34,7 @@ def test_each_peer_gets_its_own_port_of_a_narrow_range(peers: Peers) -> None:
     assert all(PORTS[0] <= port <= PORTS[1] for port in ports)
 
 
-def test_the_others_hardly_move_name_it_and_agree(peers: Peers) -> None:
+def test_an_outlier_is_reported_and_hardly_moves_the_others(peers: Peers) -> None:
     for index, peer in enumerate(peers):
         peer.call(fill, index)
     peers[BAD].call(spoil)

@@ -1,6 +1,6 @@
 """Peers that lack the secret, lie, or refuse to store records.
 
-`benchmarks/stranger.py` tries more endpoints, more often, and with replayed tokens.
+`benchmarks/access_control.py` tries more endpoints, more often, and with replayed tokens.
 """
 
 from __future__ import annotations

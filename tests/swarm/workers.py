@@ -2,7 +2,7 @@
 
 import torch
 
-from ray_gossip.gossip.identity import Founder, Listen
+from ray_gossip.gossip.identity import InitialPeer, Listen
 from ray_gossip.loop.worker import Assignment, Worker
 from ray_gossip.testing import Peers, RemotePeer
 
@@ -13,9 +13,9 @@ def start_workers(config, *, checkpoint_dir=None, **assignment):
     """Starts the initial peers of a swarm."""
     peers = []
     for index in range(config.swarm.num_peers):
-        founder = Founder(run_id="test", peer_index=index, has_driver=False)
+        role = InitialPeer(run_id="test", peer_index=index, has_driver=False)
         addresses = peers[0].call(Worker.multiaddrs) if peers else []
-        peers.append(RemotePeer(_build, Assignment(config, founder, **assignment), addresses, checkpoint_dir))
+        peers.append(RemotePeer(_build, Assignment(config, role, **assignment), addresses, checkpoint_dir))
         peers[-1].receive(RUN_S)
     return Peers(peers)
 

@@ -20,18 +20,18 @@ from ray_gossip.checkpoints.manifest import (
     BUSY,
     Manifest,
     PeerFile,
-    all_in,
     assign_files,
-    latest_sound,
+    describe_damage,
+    latest_intact,
+    list_manifests,
     prune,
     save,
-    wrong_with,
 )
-from ray_gossip.checkpoints.writer import Saving, Writer, load
+from ray_gossip.checkpoints.writer import CheckpointSaver, Writer, load
 from ray_gossip.config import Config, parse
 from ray_gossip.config.loading import dump
 from ray_gossip.errors import ConfigError, SwarmError
-from ray_gossip.resume import can_go_on, ended, place_of, resumption
+from ray_gossip.resume import can_go_on, checkpoint_place, ended, resumption
 from ray_gossip.telemetry import Observer, RunLog
 from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.saved_state import in_pieces
@@ -46,7 +46,7 @@ def write_checkpoint(place, step, states=({}, {}), *, model=MODEL, **fields):
         writer = Writer(str(place), peer_index=index)
         writer.write(step, {"local_step": step, "samples": 10 * step + index, **state})
         writer.wait()
-        files.append(PeerFile.of(writer.told.get()))
+        files.append(PeerFile.of(writer.records.get()))
     manifest = Manifest(
         mark=step, run_id="r", wall_time=1.0, model=model, num_peers=len(files), peers=tuple(files), **fields
     )
@@ -59,9 +59,9 @@ class TestManifest:
         first, second = write_checkpoint(tmp_path, 100), write_checkpoint(tmp_path, 1000)
         (tmp_path / "000002000").mkdir()
         (tmp_path / "²").mkdir()  # a digit to str.isdigit, but not to int
-        assert all_in(str(tmp_path)) == [second, first]
-        assert all_in(str(tmp_path / "nowhere")) == []
-        assert wrong_with(str(tmp_path), second) == ""
+        assert list_manifests(str(tmp_path)) == [second, first]
+        assert list_manifests(str(tmp_path / "nowhere")) == []
+        assert describe_damage(str(tmp_path), second) == ""
         assert load(str(tmp_path), 1000, second.peers[1].name)["samples"] == 10001
 
     @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ class TestManifest:
         write_checkpoint(tmp_path, 200)
         (tmp_path / "000000200" / "manifest.json").write_bytes(content)
         notices = []
-        assert latest_sound(str(tmp_path), model=MODEL, notices=notices) == before
+        assert latest_intact(str(tmp_path), model=MODEL, notices=notices) == before
         assert len(notices) == 1
         assert notices[0].startswith("skipping checkpoint 200: its manifest is damaged")
 
@@ -89,7 +89,7 @@ class TestManifest:
         file = next((tmp_path / "000000400").glob("peer-01-*"))
         file.write_bytes(file.read_bytes()[:-100])
         notices = []
-        assert latest_sound(str(tmp_path), model=MODEL, notices=notices) == before
+        assert latest_intact(str(tmp_path), model=MODEL, notices=notices) == before
         expected = ["500: .*different model", "400: .*bytes instead of", "300: .*checksum differs", "200: .*read"]
         for notice, pattern in zip(notices, expected, strict=True):
             assert re.search(pattern, notice), notice
@@ -101,7 +101,7 @@ class TestManifest:
         (tmp_path / "000000500").mkdir()
         own = prune(str(tmp_path), [100, 200, 300, 400], keep=2, score=lambda each: each.metrics["accuracy"])
         assert own == [200, 300, 400]
-        assert manifests.marks_in(str(tmp_path)) == [500, 400, 300, 200]
+        assert manifests.checkpoint_steps(str(tmp_path)) == [500, 400, 300, 200]
 
     def test_prune_leaves_other_checkpoints_alone(self, tmp_path):
         """Such as those that `--resume` skipped: they may be damaged, and must not displace intact ones."""
@@ -109,7 +109,7 @@ class TestManifest:
             write_checkpoint(tmp_path, step)
         (tmp_path / "2023").mkdir()
         assert prune(str(tmp_path), [150], keep=1) == [150]
-        assert manifests.marks_in(str(tmp_path)) == [300, 200, 150, 100]
+        assert manifests.checkpoint_steps(str(tmp_path)) == [300, 200, 150, 100]
         assert (tmp_path / "2023").is_dir()
 
     @pytest.mark.parametrize(
@@ -133,7 +133,7 @@ class TestManifest:
         values["peers"][0][key] = value
         file.write_text(json.dumps(values))
         notices = []
-        assert latest_sound(str(tmp_path), model=MODEL, notices=notices) == before
+        assert latest_intact(str(tmp_path), model=MODEL, notices=notices) == before
         assert notices[0].startswith("skipping checkpoint 200: its manifest is damaged: ")
 
 
@@ -163,7 +163,11 @@ def test_what_was_seen_is_counted_once_whatever_the_number_of_peers(samples, num
 
 class TestWriter:
     def test_skips_a_checkpoint_without_copying_while_it_is_busy(self, tmp_path):
-        saving, entered, release = Saving(str(tmp_path), every_steps=1, peer_index=0), Queue[None](), Queue[None]()
+        saving, entered, release = (
+            CheckpointSaver(str(tmp_path), every_steps=1, peer_index=0),
+            Queue[None](),
+            Queue[None](),
+        )
 
         class Slow:
             def __reduce__(self):
@@ -176,14 +180,14 @@ class TestWriter:
         saving.after_step(2, lambda: pytest.fail("it made a copy"))
         release.put(None)
         saving.finish()
-        assert [(saved.mark, saved.cause) for saved in saving.told()] == [(2, BUSY), (1, "")]
+        assert [(saved.mark, saved.cause) for saved in saving.take_records()] == [(2, BUSY), (1, "")]
 
     def test_reports_a_failed_write(self, tmp_path):
         (tmp_path / "000000001").write_text("in the way")
         writer = Writer(str(tmp_path), peer_index=0)
         writer.write(1, {"local_step": 1, "samples": 1})
         writer.wait()
-        assert writer.told.get(timeout=10).cause.startswith("could not be saved: ")
+        assert writer.records.get(timeout=10).cause.startswith("could not be saved: ")
 
     @pytest.mark.parametrize("value", [torch.nan, torch.inf])
     def test_refuses_diverged_parameters(self, tmp_path, value):
@@ -193,7 +197,7 @@ class TestWriter:
             model = {"weight": weight, "mask": mask}
             writer.write(step, {"local_step": 1, "samples": 1, "model": model, "averaged": ["weight"]})
             writer.wait()
-        causes = [writer.told.get(timeout=10).cause for _ in range(2)]
+        causes = [writer.records.get(timeout=10).cause for _ in range(2)]
         assert causes == ["", "could not be saved: the parameters of peer 3 are not finite"]
         assert not (tmp_path / "000000001").exists()
 
@@ -218,7 +222,7 @@ def test_the_settings_are_checked():
 def test_a_run_whose_folder_is_gone_resumes_from_checkpoint_place(tmp_path):
     config = parse({"model": MODEL, "swarm": {"num_peers": 2}, "checkpoint": {"place": str(tmp_path / "elsewhere")}})
     run_dir = tmp_path / "on-a-disk-that-is-gone" / "a"
-    place = place_of(config, run_dir)
+    place = checkpoint_place(config, run_dir)
     assert place is not None
     assert not can_go_on(place, run_dir)
     write_checkpoint(Path(place), 100, model=config.model.model_dump(mode="json"))

@@ -75,7 +75,7 @@ class Watched:
             self.round(number, **fields)
 
     def active(self):
-        return [warning.kind for warning in self.state.present_troubles()]
+        return [warning.kind for warning in self.state.active_warnings()]
 
 
 class TestFailedRounds:

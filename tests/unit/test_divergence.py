@@ -5,7 +5,7 @@ import math
 import pytest
 
 from ray_gossip.errors import DivergedError
-from ray_gossip.gossip.joining import Guard
+from ray_gossip.gossip.joining import DivergenceGuard
 from ray_gossip.training.loss_spikes import SpikeGuard
 
 HOUR_S = 3600.0
@@ -46,16 +46,16 @@ def test_with_other_samples_another_loss_is_usual():
 
 def test_restores_before_an_hour_of_sound_training_do_not_count():
     now, notices = [0.0], []
-    guard = Guard(lambda: "peer-01", most=2, notices=notices, clock=lambda: now[0])
+    guard = DivergenceGuard(lambda: "peer-01", most=2, notices=notices, clock=lambda: now[0])
     for _ in range(10):
         guard.restore("its training loss is not finite")
         now[0] += HOUR_S
-        guard.is_sound()
+        guard.record_averaged_round()
     assert guard.count == len(notices) == 10
     for _ in range(2):
         guard.restore("its training loss is not finite")
         now[0] += HOUR_S - 1.0
-        guard.is_sound()
+        guard.record_averaged_round()
     now[0] += HOUR_S  # in which it has diverged all the time
     with pytest.raises(DivergedError, match=r"train\.max_restores=2"):
         guard.restore("its training loss is not finite")
@@ -63,4 +63,4 @@ def test_restores_before_an_hour_of_sound_training_do_not_count():
 
 def test_a_peer_that_may_not_be_restored_ends_at_once():
     with pytest.raises(DivergedError, match=r"train\.max_restores=0"):
-        Guard(lambda: "peer-01", most=0, notices=[]).restore("its training loss is not finite")
+        DivergenceGuard(lambda: "peer-01", most=0, notices=[]).restore("its training loss is not finite")

@@ -10,9 +10,9 @@ import torch
 STEPS = """
 import json, sys
 import torch
-from ray_gossip.training.optimizer import keep_compiler_out
+from ray_gossip.training.optimizer import avoid_dynamo_import
 if sys.argv[1] == "without":
-    keep_compiler_out()
+    avoid_dynamo_import()
 torch.manual_seed(1)
 ends = {}
 for name in sys.argv[2:]:

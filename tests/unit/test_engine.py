@@ -127,7 +127,7 @@ def test_a_peer_that_is_done_rests_until_the_run_is_over():
     for turn, _ in enumerate(resting(network, place(1), over)):
         if turn == 2:
             over.set()
-    assert network.asked == 2 * [("tell_members", {"is_done": True, "local_step": 7})]
+    assert network.asked == 2 * [("update_declaration", {"is_done": True, "local_step": 7})]
     assert network.num_checks == 3, "each check would restart a dead process"
 
 

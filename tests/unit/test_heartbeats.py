@@ -34,7 +34,7 @@ def test_silence_counts_from_the_last_heartbeat(monkeypatch: pytest.MonkeyPatch)
     heartbeat = Heartbeat()
     for beat in (1, 1, 1, 2, 2):
         clock.now += 0.5
-        silences.append(heartbeat.feel(beat))
+        silences.append(heartbeat.silence_s(beat))
     assert silences == [0.0, 0.5, 1.0, 0.0, 0.5]
 
 
@@ -42,20 +42,20 @@ def test_a_suspended_process_does_not_take_the_other_for_dead(monkeypatch: pytes
     """The whole machine is suspended for an hour, and this process resumes first."""
     clock = Clock(monkeypatch)
     heartbeat = Heartbeat()
-    heartbeat.feel(1)
+    heartbeat.silence_s(1)
     clock.now += 3600.0
-    assert heartbeat.feel(1) <= 5.0
+    assert heartbeat.silence_s(1) <= 5.0
     clock.now += 0.5
-    assert heartbeat.feel(2) == 0.0
+    assert heartbeat.silence_s(2) == 0.0
 
 
 def test_silence_is_noticed_however_long_a_local_step_takes(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(monkeypatch)
     heartbeat = Heartbeat()
-    heartbeat.feel(1)
+    heartbeat.silence_s(1)
     for _ in range(7):
         clock.now += 60.0
-        silent_s = heartbeat.feel(1)
+        silent_s = heartbeat.silence_s(1)
     assert silent_s > 30.0
 
 

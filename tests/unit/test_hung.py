@@ -4,7 +4,7 @@ import pytest
 
 from ray_gossip.config import parse
 from ray_gossip.records import Notice, PeerDone
-from ray_gossip.status import WELL, WRONG, code_of
+from ray_gossip.status import HEALTHY, UNHEALTHY, code_of
 from ray_gossip.status_text import status_line, time_left
 from ray_gossip.telemetry import Observer, RunLog, Silence, replay
 from tests.unit.telemetry_records import lost, progress, started
@@ -66,21 +66,21 @@ def test_it_is_named_with_its_process_until_it_goes_on_or_is_lost(last):
     assert "peer 3" in text
     assert "process 103 on node-a" in text
     driver.see([last])
-    assert driver.state.present_troubles() == []
+    assert driver.state.active_warnings() == []
 
 
 def test_who_reads_the_folder_of_the_run_sees_it_too(tmp_path):
     driver = Driver()
     driver.let_train(PEERS, seconds=MINUTE_S)
     with RunLog(tmp_path, Observer(CONFIG), run_id="a") as log:
-        for seconds, code in ((0, WELL), (20 * MINUTE_S, WRONG)):
+        for seconds, code in ((0, HEALTHY), (20 * MINUTE_S, UNHEALTHY)):
             driver.let_train(EVERYBODY_ELSE, seconds=seconds)
             for record in driver.written:
                 log.write(record)
             driver.written.clear()
             found = replay(tmp_path)
             assert code_of(found) == code
-    assert [trouble.kind for trouble in found.state.present_troubles()] == ["hung"]
+    assert [trouble.kind for trouble in found.state.active_warnings()] == ["hung"]
     assert found.state.peers[3].samples_per_s == 0
 
 

@@ -13,7 +13,7 @@ from ray_gossip.gossip.members import View
 from ray_gossip.gossip.network import Interrupted
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
 from ray_gossip.loop.join_swarm import start_swarm
-from ray_gossip.training.optimizer_state import memory_of
+from ray_gossip.training.optimizer_state import export_optimizer_state
 from tests.unit.dictionary_dht import member
 from tests.unit.fake_network import FakeNetwork, answered
 from tests.unit.trainers import make_trainer, state_of
@@ -92,7 +92,7 @@ def test_a_joining_peer_waits_at_most_start_s_for_its_network_process(answers, e
 def test_an_initial_peer_does_not_wait_for_lost_peers():
     own, other = member("A", 0, began_as="own"), member("B", 1, began_as="own")
     network = ScriptedNetwork("done", View((own, other)))
-    network.lost_founders = frozenset({1, 2})  # peer 1 had declared itself before it was lost
+    network.lost_initial_peers = frozenset({1, 2})  # peer 1 had declared itself before it was lost
     assert entry(network, Models()).found(founders=3, local_step=0) == View((own, other))
     assert not network.notices
 
@@ -113,13 +113,13 @@ def test_a_restored_peer_forgets_the_state_of_its_optimizer(gives_memory):
         trainer.step()
     for remembered in sick.optimizer.state.values():
         remembered["exp_avg"].fill_(1e30)
-    memory = memory_of(donor.optimizer) if gives_memory else {}
+    memory = export_optimizer_state(donor.optimizer) if gives_memory else {}
     given = StateTransfer(local_step=1, state=state_of(donor), memory=memory, rest=None)
     snapshot = Snapshot(torch.empty(sick.averaged.size), kept=lambda: torch.empty(0), usual_step_s=lambda: 0.0)
     snapshot.attach(sick)
     assert entry(ScriptedNetwork(View((member("B", 1),)), given, "done"), snapshot).restore() == "peer-01"
     assert torch.equal(state_of(sick), state_of(donor))
-    found = memory_of(sick.optimizer)
+    found = export_optimizer_state(sick.optimizer)
     assert found.keys() == memory.keys()
     assert all(torch.equal(found[name], memory[name]) for name in found)
 

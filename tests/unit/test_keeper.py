@@ -6,8 +6,8 @@ import pytest
 
 from ray_gossip import storage
 from ray_gossip.checkpoints import manifest as manifests
-from ray_gossip.checkpoints.keeper import Keeper
-from ray_gossip.checkpoints.manifest import all_in, wrong_with
+from ray_gossip.checkpoints.keeper import CheckpointCoordinator
+from ray_gossip.checkpoints.manifest import describe_damage, list_manifests
 from ray_gossip.config import parse
 from ray_gossip.records import Saved
 from tests.unit.telemetry_records import TOTAL_STEPS, lost, progress, started
@@ -20,7 +20,7 @@ class Driver:
 
     def __init__(self, place, *, num_peers=2, **settings):
         self.place, self.requested = place, []
-        self.keeper = Keeper(
+        self.keeper = CheckpointCoordinator(
             parse({"swarm": {"num_peers": num_peers}, "checkpoint": settings}),
             place=str(place),
             run_id="r",
@@ -36,7 +36,7 @@ class Driver:
 
     def look(self, now):
         self.now = now
-        self.keeper.look()
+        self.keeper.poll()
 
     def saves(self, *steps, peers=(0, 1), **failure):
         return [text for step in steps for peer in peers for text in self.send(self.saved(peer, step, **failure))]
@@ -50,7 +50,7 @@ class Driver:
         return Saved(**fields, name=name, num_bytes=size, digest=digest, cause=cause, has_diverged=has_diverged)
 
     def steps(self):
-        return [manifest.mark for manifest in all_in(str(self.place))]
+        return [manifest.mark for manifest in list_manifests(str(self.place))]
 
 
 @pytest.fixture
@@ -62,9 +62,9 @@ def test_a_checkpoint_is_complete_when_every_live_peer_has_saved(driver):
     assert driver.saves(100, peers=[0]) == []
     assert driver.steps() == []
     assert driver.saves(100, peers=[1]) == []
-    (manifest,) = all_in(str(driver.place))
+    (manifest,) = list_manifests(str(driver.place))
     assert ([peer.peer_index for peer in manifest.peers], manifest.metrics) == ([0, 1], {"accuracy": 0.5})
-    assert wrong_with(str(driver.place), manifest) == ""
+    assert describe_damage(str(driver.place), manifest) == ""
     driver.saves(50)
     assert driver.steps() == [100], "an earlier checkpoint that completes late does not count"
 
@@ -134,7 +134,7 @@ def test_late_records_do_not_remove_a_complete_checkpoint(tmp_path):
 def test_the_samples_of_lost_peers_are_counted(driver):
     driver.send(progress(1, 70), lost(1))
     driver.saves(100, peers=[0])
-    (manifest,) = all_in(str(driver.place))
+    (manifest,) = list_manifests(str(driver.place))
     assert (manifest.num_peers, len(manifest.peers)) == (2, 1)
     assert manifest.samples == 100 + manifest.other_samples > 100
 
@@ -144,7 +144,7 @@ def test_a_rollback_keeps_the_checkpoint_that_it_resumes_from(tmp_path):
     driver.saves(100, 200, 300)
     assert driver.steps() == [300, 200]
     (tmp_path / "000000300" / "peer-00-0123abcd.pt").write_bytes(b"y")
-    driver.keeper.resume(all_in(str(tmp_path))[1])
+    driver.keeper.resume(list_manifests(str(tmp_path))[1])
     driver.send(*(replace(started(peer), local_step=200) for peer in range(2)))
     driver.saves(250)
     assert driver.steps() == [300, 250, 200], "300 is damaged, and is not pruned"
@@ -153,7 +153,7 @@ def test_a_rollback_keeps_the_checkpoint_that_it_resumes_from(tmp_path):
 def test_a_lagging_peer_triggers_a_new_checkpoint_after_a_resume(tmp_path):
     Driver(tmp_path, every_steps=50).saves(401)
     later = Driver(tmp_path, every_steps=50)
-    later.keeper.resume(all_in(str(tmp_path))[0])
+    later.keeper.resume(list_manifests(str(tmp_path))[0])
     later.send(replace(started(0), local_step=400), replace(started(1), local_step=120))
     later.saves(150, peers=[1])
     assert later.requested == [402]
@@ -213,7 +213,7 @@ def test_a_peer_that_joins_during_a_timed_checkpoint_is_not_awaited(tmp_path):
 @pytest.mark.parametrize(("reached", "latest"), [(90, 100), (100, 100), (130, 100), (0, -1)])
 def test_the_final_checkpoint_is_later_than_any_periodic_one(driver, reached, latest):
     driver.saves(*[latest] * (latest > 0))
-    step = driver.keeper.last_mark(reached)
+    step = driver.keeper.step_for_stop(reached)
     assert step == max(reached, latest) + 1
     for peer in (0, 1):
         assert not driver.keeper.is_up_to_date
@@ -224,7 +224,7 @@ def test_the_final_checkpoint_is_later_than_any_periodic_one(driver, reached, la
 
 def test_the_final_checkpoint_is_not_reported_as_a_step_mismatch(driver):
     driver.saves(50, peers=[0])
-    step = driver.keeper.last_mark(50)
+    step = driver.keeper.step_for_stop(50)
     assert driver.saves(step, peers=(1, 0)) == []
     assert [*driver.steps(), *driver.keeper.close()] == [step]
 

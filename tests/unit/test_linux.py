@@ -13,7 +13,7 @@ import pytest
 from ray_gossip import linux
 from ray_gossip.forking.launcher import is_ready, send_signal
 from ray_gossip.gossip.shared_memory import Memory
-from ray_gossip.linux import end_of, memory_file, process_file
+from ray_gossip.linux import create_memfd, open_pidfd, process_end_fd
 
 
 @pytest.fixture(autouse=True, params=[False, True], ids=["native", "fallback"])
@@ -38,12 +38,12 @@ def test_memory_is_shared_by_descriptor_and_not_inherited():
     memory = Memory(4, num_kept=0)
     memory.snapshot.fill_(3.0)
     assert Memory(4, num_kept=0, file=os.dup(memory.file)).snapshot.tolist() == [3.0] * 4
-    assert not os.get_inheritable(memory_file("a name"))
+    assert not os.get_inheritable(create_memfd("a name"))
 
 
 def test_a_process_can_be_waited_for_and_signalled_by_its_descriptor():
     with sleeping() as process:
-        file = process_file(process.pid)
+        file = open_pidfd(process.pid)
         poll = select.poll()
         poll.register(file, select.POLLIN)
         assert not poll.poll(0)
@@ -53,7 +53,7 @@ def test_a_process_can_be_waited_for_and_signalled_by_its_descriptor():
         with pytest.raises(ProcessLookupError):
             send_signal(file, signal.SIGTERM)
     with pytest.raises(ProcessLookupError):
-        process_file(process.pid)
+        open_pidfd(process.pid)
     os.close(file)
 
 
@@ -61,9 +61,9 @@ def test_the_end_of_a_process_is_detected_on_kernels_without_pidfd(monkeypatch):
     def none(pid):
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
 
-    monkeypatch.setattr(linux, "process_file", none)
+    monkeypatch.setattr(linux, "open_pidfd", none)
     with sleeping() as process:
-        file = end_of(process.pid)
+        file = process_end_fd(process.pid)
         assert not is_ready(file, within_s=0.5)
         send_signal(file, signal.SIGTERM, pid=process.pid)
         assert is_ready(file, within_s=10.0)
@@ -71,5 +71,5 @@ def test_the_end_of_a_process_is_detected_on_kernels_without_pidfd(monkeypatch):
             send_signal(file, signal.SIGTERM, pid=process.pid)
         process.wait()
     with pytest.raises(ProcessLookupError):
-        end_of(process.pid)
+        process_end_fd(process.pid)
     os.close(file)

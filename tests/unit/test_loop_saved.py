@@ -17,7 +17,7 @@ import torch
 from torch import nn
 
 from ray_gossip import usage
-from ray_gossip.checkpoints.writer import Saving
+from ray_gossip.checkpoints.writer import CheckpointSaver
 from ray_gossip.config import Config
 from ray_gossip.errors import UserError
 from ray_gossip.loop.loop_peer import LoopPeer
@@ -174,31 +174,31 @@ def test_a_state_that_does_not_fit_is_one_line(state: dict[str, Any]) -> None:
 
 def test_what_is_saved_for_a_mark_is_not_written_over(tmp_path: Path) -> None:
     """The driver may have counted it among the files of a checkpoint meanwhile."""
-    saving = Saving(str(tmp_path), every_steps=20, peer_index=0)
+    saving = CheckpointSaver(str(tmp_path), every_steps=20, peer_index=0)
     for step in (20, 21):
         saving.after_step(step, lambda step=step: {"local_step": step, "samples": step})  # type: ignore[misc]
         saving.finish()
         saving.ask(20)
-    assert [(told.mark, told.local_step) for told in saving.told()] == [(20, 20)]
+    assert [(told.mark, told.local_step) for told in saving.take_records()] == [(20, 20)]
 
 
 def test_a_copy_for_which_there_is_no_memory_is_told_and_the_next_one_is_made(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model = nn.Linear(2048, 2048)  # 2^24 bytes
-    saved, saving = Saved(model, None), Saving(str(tmp_path), every_steps=20, peer_index=0)
+    saved, saving = Saved(model, None), CheckpointSaver(str(tmp_path), every_steps=20, peer_index=0)
     saved.check = usage.check_copy  # as `join` does for a loop that a driver has started
     for step, free in ((20, 2**24 + 50), (40, 2**24 + 70)):
         monkeypatch.setattr(usage, "memory", lambda free=free: (free, 1000))
         saving.after_step(step, lambda: saved.state({}, **OF_STATE))
         saving.finish()
-    lacking, whole = saving.told()
+    lacking, whole = saving.take_records()
     assert lacking.cause.startswith("could not be saved: its machine has too little memory for a copy of its state: ")
     assert (whole.mark, whole.cause) == (40, "")
 
 
 def test_a_stop_that_comes_while_the_loop_saves_itself_lets_it_save_itself_once_more(tmp_path: Path) -> None:
-    saving = Saving(str(tmp_path), every_steps=None, peer_index=0)
+    saving = CheckpointSaver(str(tmp_path), every_steps=None, peer_index=0)
     session = Session(Config(), SimpleNamespace(peer_index=0), torch.device("cpu"), saving=saving)
     state = {"local_step": 2, "samples": 2}
 
@@ -211,11 +211,11 @@ def test_a_stop_that_comes_while_the_loop_saves_itself_lets_it_save_itself_once_
     session.checkpoint(2, stopped_meanwhile)
     session.check()
     saving.ask(45)  # by time, on its way when the run was stopped
-    threading.Timer(0.1, saving.ask_last, [50]).start()
+    threading.Timer(0.1, saving.request_final, [50]).start()
     with pytest.raises(Stopped):
         session.checkpoint(3, lambda: state)
     saving.finish()
-    assert [(told.mark, told.cause) for told in saving.told()] == [(40, ""), (50, "")]
+    assert [(told.mark, told.cause) for told in saving.take_records()] == [(40, ""), (50, "")]
 
 
 def test_its_hook_is_not_in_the_way_of_others() -> None:

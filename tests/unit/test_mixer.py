@@ -17,9 +17,9 @@ START = torch.linspace(-5, 5, NUM_PARAMETERS + NUM_OTHERS)
 STATE = START + 0.01 * torch.sin(torch.arange(len(START), dtype=torch.float32))
 
 
-def mixer(start=START, *, is_founder=True, **gossip):
+def mixer(start=START, *, is_initial_peer=True, **gossip):
     made = Mixer(GossipConfig.model_validate(gossip), num_parameters=NUM_PARAMETERS)
-    made.start(start, is_founder=is_founder)
+    made.start(start, is_initial_peer=is_initial_peer)
     return made
 
 
@@ -166,18 +166,18 @@ def test_an_exact_round_is_lossless_and_becomes_the_next_reference():
     np.testing.assert_allclose(later, 1.0, rtol=1e-5)
 
 
-@pytest.mark.parametrize("is_founder", [True, False])
+@pytest.mark.parametrize("is_initial_peer", [True, False])
 @pytest.mark.parametrize("outer", ["none", "nesterov"])
 @pytest.mark.parametrize("compression", ["none", "int8"])
-def test_a_restarted_mixer_continues_from_the_kept_state(compression, outer, is_founder):
+def test_a_restarted_mixer_continues_from_the_kept_state(compression, outer, is_initial_peer):
     gossip = GossipConfig.model_validate({"compression": compression, "outer": outer})
-    first = mixer(is_founder=is_founder, **gossip.model_dump())
+    first = mixer(is_initial_peer=is_initial_peer, **gossip.model_dump())
     kept = torch.full((num_kept(gossip, NUM_PARAMETERS),), math.nan)
     for turn in range(3):
         changed(first, STATE + turn, torch.full_like(STATE, 0.1))
     first.keep(kept)
-    assert torch.isfinite(kept).all() or not is_founder  # only initial peers start with a reference
-    second = mixer(torch.zeros_like(START), is_founder=False, **gossip.model_dump())
+    assert torch.isfinite(kept).all() or not is_initial_peer  # only initial peers start with a reference
+    second = mixer(torch.zeros_like(START), is_initial_peer=False, **gossip.model_dump())
     second.restore(kept)
     assert second.reference_id == first.reference_id
     for (sent, codec), (again, same_codec) in zip(sent_by(first), sent_by(second), strict=True):

@@ -64,9 +64,9 @@ def test_an_old_snapshot_is_only_used_where_nobody_trains():
         cluster.run_for()
         first, second = cluster.actors.values()
         assert snapshot_given_to(first) == "snapshot of 0.1", "nobody has a newer one"
-        assert (first.arguments["identity"]["begins_again"], first.arguments["initial_peers"]) == (True, [])
+        assert (first.arguments["identity"]["restarts_swarm"], first.arguments["initial_peers"]) == (True, [])
         assert (second.incarnation, snapshot_given_to(second)) == (1, None)
-        assert not second.arguments["identity"]["begins_again"]
+        assert not second.arguments["identity"]["restarts_swarm"]
 
         first.die()
         cluster.run_for()

@@ -7,8 +7,14 @@ from torch import nn
 from ray_gossip.config import dump, load, parse, read_yaml
 from ray_gossip.errors import ConfigError
 from ray_gossip.training.modes import set_training
-from ray_gossip.training.optimizer import build_optimizer, check_optimizer, keep_compiler_out, lr_factor
-from ray_gossip.training.optimizer_state import follow_parameters, forget, forget_divergence, memory_of, take_memory
+from ray_gossip.training.optimizer import avoid_dynamo_import, build_optimizer, check_optimizer, lr_factor
+from ray_gossip.training.optimizer_state import (
+    export_optimizer_state,
+    forget,
+    import_optimizer_state,
+    move_state_to_parameters,
+    reset_if_not_finite,
+)
 from ray_gossip.user_code_checks import check_in_process, check_source
 from tests.unit.trainers import ScheduleFree, make_trainer, state_of, with_batch_norm
 
@@ -193,7 +199,7 @@ def test_only_trainable_parameters_are_optimized():
     assert unchanged == ["codes", "1.weight", "1.bias"]
 
 
-keep_compiler_out()
+avoid_dynamo_import()
 
 KINDS = {
     name: getattr(torch.optim, name)
@@ -225,10 +231,10 @@ def test_imported_state_continues_bit_for_bit(kind):
     donor, joining_peer = model_and_optimizer(kind, 0), model_and_optimizer(kind, 1)
     trained(*donor, steps=5)
     joining_peer[0].load_state_dict(donor[0].state_dict())
-    exported = memory_of(donor[1])
+    exported = export_optimizer_state(donor[1])
     assert exported
     expected = trained(*donor, steps=5)  # before the import, so the exported state must be a copy
-    take_memory(joining_peer[1], exported)
+    import_optimizer_state(joining_peer[1], exported)
     assert all(map(torch.equal, trained(*joining_peer, steps=5), expected))
 
 
@@ -238,7 +244,9 @@ def test_imported_state_has_the_strides_of_the_parameters():
     donor, joining_peer = (torch.optim.Adam(model.parameters()) for model in models)
     models[0](torch.randn(1, 3, 8, 8)).sum().backward()
     donor.step()
-    take_memory(joining_peer, {name: tensor.contiguous() for name, tensor in memory_of(donor).items()})
+    import_optimizer_state(
+        joining_peer, {name: tensor.contiguous() for name, tensor in export_optimizer_state(donor).items()}
+    )
     weight, theirs = models[1].weight, donor.state[models[0].weight]
     assert joining_peer.state[weight]["exp_avg"].stride() == weight.stride()
     assert torch.equal(joining_peer.state[weight]["exp_avg"], theirs["exp_avg"])
@@ -248,7 +256,7 @@ def test_importing_keeps_the_hyperparameters():
     donor, joining_peer = model_and_optimizer("AdamW", 0), model_and_optimizer("AdamW", 1)
     trained(*donor, steps=2)
     joining_peer[1].param_groups[0]["lr"] = 0.5
-    take_memory(joining_peer[1], memory_of(donor[1]))
+    import_optimizer_state(joining_peer[1], export_optimizer_state(donor[1]))
     assert joining_peer[1].param_groups[0]["lr"] == 0.5
 
 
@@ -264,13 +272,13 @@ def test_state_of_another_class_or_other_parameters_is_ignored(kind, model):
     donor = model_and_optimizer("Adam", 0)
     trained(*donor, steps=2)
     optimizer = KINDS[kind](model.parameters())
-    take_memory(optimizer, memory_of(donor[1]))
+    import_optimizer_state(optimizer, export_optimizer_state(donor[1]))
     assert optimizer.state_dict()["state"] == {}
 
 
 def test_new_or_unsupported_state_is_exported_as_empty():
     _, fresh = model_and_optimizer("Adam", 0)
-    assert memory_of(fresh) == {}
+    assert export_optimizer_state(fresh) == {}
 
     class Odd(torch.optim.SGD):
         def step(self, closure=None):
@@ -280,7 +288,7 @@ def test_new_or_unsupported_state_is_exported_as_empty():
     model = nn.Linear(2, 2)
     odd = Odd(model.parameters(), lr=0.1)
     odd.step()
-    assert memory_of(odd) == {}
+    assert export_optimizer_state(odd) == {}
 
 
 def test_state_follows_a_model_to_another_device():
@@ -288,14 +296,14 @@ def test_state_follows_a_model_to_another_device():
     model, optimizer = model_and_optimizer("Adam", 0)
     trained(model, optimizer, steps=1)
     before = optimizer.state
-    follow_parameters(optimizer)
+    move_state_to_parameters(optimizer)
     assert optimizer.state is before, "nothing has moved"
     moved, elsewhere = model_and_optimizer("Adam", 0)
     moved.to("meta")  # a device that every machine has
     elsewhere.param_groups[0]["params"] = list(moved.parameters())
     for parameter, state in zip(moved.parameters(), before.values(), strict=True):
         elsewhere.state[parameter] = state
-    follow_parameters(elsewhere)
+    move_state_to_parameters(elsewhere)
     for state in elsewhere.state.values():
         assert (state["exp_avg"].device.type, state["step"].device.type) == ("meta", "cpu")
 
@@ -307,8 +315,8 @@ def test_state_is_reset_only_if_it_is_not_finite(kind):
         optimizer.zero_grad()
         model(inputs).sum().backward()
         optimizer.step()
-        forget_divergence(optimizer)
-        assert bool(memory_of(optimizer)) is is_kept
+        reset_if_not_finite(optimizer)
+        assert bool(export_optimizer_state(optimizer)) is is_kept
 
 
 @pytest.mark.parametrize("kind", KINDS)

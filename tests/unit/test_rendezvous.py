@@ -87,7 +87,7 @@ async def gather(tasks, names):
 
 @pytest.mark.parametrize("names", ["AB", "ABC", "ABCD"])
 @pytest.mark.parametrize("stage", [Stage(False, 3), Stage(True, 0)], ids=["usual", "final"])
-def test_a_group_meets_though_its_host_is_unreachable_for_a_moment(names, stage):
+def test_a_group_meets_although_its_leader_is_briefly_unreachable(names, stage):
     """Otherwise two leaders would each wait for members that are waiting at the other."""
 
     async def test():

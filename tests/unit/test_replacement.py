@@ -142,4 +142,4 @@ def test_that_nobody_is_met_while_the_only_other_peer_comes_in_again_is_no_troub
             at = 1010.2 + seconds * (1 + number)
             alone = rounds_of([0], number, outcome="alone", cause=Code.NO_OTHERS)
             swarm.see(replace(each, wall_time=at) for each in alone)
-        assert bool(swarm.told) is told
+        assert bool(swarm.warnings) is told

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ray_gossip.config import GossipConfig, parse
-from ray_gossip.config.gossip import OUTVOTED
+from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.errors import ConfigError
 from ray_gossip.gossip.robust import CLIP_RADIUS, robust_mean
 from ray_gossip.hive.rounds import Rounds
@@ -119,4 +119,4 @@ def test_no_group_of_an_exact_round_is_too_small_for_a_robust_mean(group_size):
     for num_peers in range(3, 40):
         for schedule, turn in Rounds._schedules(rounds, SimpleNamespace(is_final=False, round=5), num_peers):
             found = groups(schedule, round=turn, num_members=num_peers, group_size=group_size)
-            assert min(map(len, found)) >= OUTVOTED
+            assert min(map(len, found)) >= MIN_ROBUST_GROUP

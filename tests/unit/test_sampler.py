@@ -22,7 +22,7 @@ from ray_gossip.errors import SwarmError, UserError
 from ray_gossip.gossip.members import Member, View
 from ray_gossip.loop import shares
 from ray_gossip.loop.sampler import PeerSampler, PeerStream
-from ray_gossip.loop.shares import Shares
+from ray_gossip.loop.shares import SamplerCoordinator
 
 EXPIRES_S = 15.0  # a dead peer stays in the member list for this long
 
@@ -39,7 +39,7 @@ class Peer:
         self._declare(Member(peer_id=str(index), peer_index=index))
         world.sleep(world.lag_s)  # joining takes at least this long
         present = {member.peer_index for member in self._view().present}
-        self.shares = Shares(self._publish, own=index, present=present)
+        self.shares = SamplerCoordinator(self._publish, own=index, present=present)
         self.sampler = PeerSampler(EpochLayout(world.num_samples, num_initial_peers, seed=world.seed), self.shares)
         self._samples = (sample for _ in self.sampler.epochs(num_epochs) for sample in self.sampler)
 
@@ -55,7 +55,7 @@ class Peer:
 
     def leave(self):
         self.has_left = True
-        self.shares.tell_last()
+        self.shares.publish_final()
         self._declare(replace(self.declared[-1][1], left=True))
 
     def _declare(self, member):
@@ -222,7 +222,9 @@ def test_only_the_last_seconds_of_a_killed_peer_are_repeated(world):
 def alone(num_samples, *, seed=0, shuffle=True):
     own = Member(peer_id="0", peer_index=0)
     layout = EpochLayout(num_samples, num_initial_peers=1, seed=seed, shuffle=shuffle)
-    return PeerSampler(layout, Shares(lambda note: done(View((replace(own, note=note),))), own=0, present=[0]))
+    return PeerSampler(
+        layout, SamplerCoordinator(lambda note: done(View((replace(own, note=note),))), own=0, present=[0])
+    )
 
 
 @pytest.mark.parametrize("num_samples", [1, 7, 5000, 9001])
@@ -324,7 +326,7 @@ def test_after_a_resume_each_peer_waits_for_the_progress_of_the_others():
     def publish(note):
         return done(View((replace(own, note=note), views.pop(0) if len(views) > 1 else views[0])))
 
-    sampler = PeerSampler(before.layout, Shares(publish, own=0, present=[0, 1], goes_on=True))
+    sampler = PeerSampler(before.layout, SamplerCoordinator(publish, own=0, present=[0, 1], goes_on=True))
     sampler.set_epoch(0)
     begun = {sample for number in range(0, 100, 3) for sample in before.samples((0, number)).tolist()}
     assert not begun & set(sampler)
@@ -333,7 +335,7 @@ def test_after_a_resume_each_peer_waits_for_the_progress_of_the_others():
 
 def test_a_peer_that_has_left_gets_no_samples():
     swarm = Swarm(1)
-    swarm.shares[0].tell_last()
+    swarm.shares[0].publish_final()
     with pytest.raises(UserError, match="this peer has left"):
         list(swarm.samplers[0])
 
@@ -388,7 +390,8 @@ class Swarm:
         self._members = {index: Member(peer_id=str(index), peer_index=index) for index in range(num_peers)}
         layout = EpochLayout(NUM_SAMPLES, num_initial_peers=num_peers, seed=0)
         self.shares = [
-            Shares(partial(self._publish, index), own=index, present=self._members) for index in self._members
+            SamplerCoordinator(partial(self._publish, index), own=index, present=self._members)
+            for index in self._members
         ]
         self.samplers = [PeerSampler(layout, shares) for shares in self.shares]
 

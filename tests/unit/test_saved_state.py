@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from ray_gossip.checkpoints.writer import Resumed
+from ray_gossip.checkpoints.writer import ResumeSource
 from ray_gossip.training.saved_state import load_checkpoint, seed_random_numbers, whole_state
 from tests.unit.trainers import EVERYTHING, make_trainer
 
@@ -32,7 +32,7 @@ def trainer(**sections):
 
 
 def resume(trainer, state, *, samples, is_same_shard):
-    resumed = Resumed(place="", mark=1, name="", num_bytes=0, samples=samples, is_same_shard=is_same_shard)
+    resumed = ResumeSource(place="", mark=1, name="", num_bytes=0, samples=samples, is_same_shard=is_same_shard)
     load_checkpoint(trainer, state | {"dealt_to": [0]}, resumed, sharded_among=[0])
 
 

@@ -14,7 +14,7 @@ import pytest
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import UserError
 from ray_gossip.gossip.tokens import PEER_FOLDERS, Secret
-from ray_gossip.secret_file import TEXT, forget, given_for, keep, share_with_local_peers
+from ray_gossip.secret_file import TEXT, forget, keep, secret_for_swarm, share_with_local_peers
 
 
 @pytest.fixture
@@ -63,9 +63,9 @@ def test_a_local_peer_of_the_same_user_finds_the_secret_by_address(monkeypatch: 
         share_with_local_peers(secret, folder=folder, peer_id="b")
         share_with_local_peers(Secret.new(), folder=before, peer_id="b")  # the same peer in an earlier swarm
         os.utime(before / "b.secret", (0, 0))
-        assert given_for(SwarmConfig(), None, initial_peers=[stranger, neighbour]) == secret
-        assert given_for(SwarmConfig(), None, initial_peers=[stranger]) is None
-        assert given_for(SwarmConfig(open=True), None, initial_peers=[neighbour]) is None
+        assert secret_for_swarm(SwarmConfig(), None, initial_peers=[stranger, neighbour]) == secret
+        assert secret_for_swarm(SwarmConfig(), None, initial_peers=[stranger]) is None
+        assert secret_for_swarm(SwarmConfig(open=True), None, initial_peers=[neighbour]) is None
         for each in (before, folder):
             each.chmod(0o755)  # no longer private
-        assert given_for(SwarmConfig(), None, initial_peers=[neighbour]) is None
+        assert secret_for_swarm(SwarmConfig(), None, initial_peers=[neighbour]) is None

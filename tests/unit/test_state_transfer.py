@@ -21,9 +21,9 @@ from ray_gossip.gossip.messages import TensorInfo, TransferHeader, to_wire
 from ray_gossip.gossip.snapshot import BadTransfer, Sharing, Snapshot, StateTransfer, digest_of
 from ray_gossip.hive import state_transfer as transfer
 from ray_gossip.hive.state_transfer import fetch, receive, send
-from ray_gossip.training.state import LoopState
 from ray_gossip.tensor_memory import is_finite
 from ray_gossip.training.averaged import ModelState
+from ray_gossip.training.state import LoopState
 
 
 def sent(state_transfer: StateTransfer) -> AsyncIterator[averaging_pb2.DownloadData]:

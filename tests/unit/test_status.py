@@ -95,7 +95,7 @@ def test_a_run_with_a_lost_peer(tmp_path: Path, run: Command) -> None:
 def test_a_run_that_does_not_mix(tmp_path: Path, run: Command) -> None:
     rounds = [alone(peer, number, f"peer-0{peer ^ 1} {Code.BUSY}") for number in range(8) for peer in PEERS]
     write(tmp_path, [*training(0), *rounds, *(progress(peer, 30) for peer in PEERS)], ends=False)
-    (warning,) = replay(tmp_path).state.present_troubles()
+    (warning,) = replay(tmp_path).state.active_warnings()
     assert f"\nwarning: {warning.text}\n" in run("status", code=3)
     why = run("why", "--peer", "1", code=3)
     assert f"32 times: {Code.BUSY}\n" in why

@@ -16,7 +16,7 @@ from tensorboard.plugins.custom_scalar.layout_pb2 import Layout
 
 from ray_gossip.config import load, parse
 from ray_gossip.records import PeerLeft, Record, RunResumed
-from ray_gossip.resume import check_is_free
+from ray_gossip.resume import check_no_checkpoints
 from ray_gossip.telemetry import Observer, RunLog, clear_untrained, is_untrained, set_earlier_attempt_aside
 from ray_gossip.telemetry.curves import Curves, custom_scalars
 from tests.unit.telemetry_records import (
@@ -432,7 +432,7 @@ def test_an_attempt_is_moved_aside_with_its_checkpoints_but_without_other_files(
         (tmp_path / name).write_text("mine")
     for _ in range(2):
         set_earlier_attempt_aside(tmp_path, with_checkpoints=True)
-    check_is_free(str(tmp_path / "checkpoints"))  # otherwise a retried trial would be refused
+    check_no_checkpoints(str(tmp_path / "checkpoints"))  # otherwise a retried trial would be refused
     left = {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file()}
     assert {path for path in left if not path.startswith("attempt-1/")} == {"swarm/honey.txt", "result.json"}
     assert {"attempt-1/events.jsonl", "attempt-1/config.yaml", "attempt-1/summary.json"} < left

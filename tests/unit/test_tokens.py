@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from ray_gossip.errors import UserError
 from ray_gossip.gossip.tokens import TOKEN_BYTES, WINDOW_S, RateLimiter, Refused, Secret, Tokens
-from ray_gossip.hive.auth import ClosedClient, refusals, require_tokens
+from ray_gossip.hive.auth import TokenClient, refusals, require_tokens
 from tests.unit.simulated_swarm import asynchronous
 
 SECRET, OTHER = Secret(bytes(32)), Secret(bytes(31) + b"\x01")
@@ -153,7 +153,7 @@ def test_requests_of_members_are_answered_and_those_of_strangers_are_not(monkeyp
     wires = Wires()
 
     def client(name, secret):
-        return ClosedClient(wires, tokens(name, secret))
+        return TokenClient(wires, tokens(name, secret))
 
     async def answer(request, caller):
         return request.upper() + b" of " + caller
@@ -206,7 +206,7 @@ async def test_open_streams_are_limited_per_peer():
         opened.append(stream)
         await end.wait()
 
-    await ClosedClient(daemon, Tokens(secret, own=b"callee")).stream_handler("endpoint", handler)
+    await TokenClient(daemon, Tokens(secret, own=b"callee")).stream_handler("endpoint", handler)
 
     def open_one(name):
         stream = Stream()

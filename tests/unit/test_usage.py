@@ -100,8 +100,8 @@ def test_the_limit_of_a_nested_cgroup_bounds_the_memory(tmp_path, monkeypatch):
 
 
 def test_the_open_file_limit_is_raised_to_the_hard_limit():
-    words = "import resource; from ray_gossip.usage import allow_many_files; resource.setrlimit(7, (64, 2000)); "
-    words += "allow_many_files(); print(*resource.getrlimit(7))"
+    words = "import resource; from ray_gossip.usage import raise_open_file_limit; resource.setrlimit(7, (64, 2000)); "
+    words += "raise_open_file_limit(); print(*resource.getrlimit(7))"
     done = subprocess.run([sys.executable, "-c", words], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout == "2000 2000\n"
 
@@ -116,7 +116,7 @@ def test_a_shortage_is_reported_once_and_clears_when_it_ends(kind):
     assert "peer-00" in notice.text
     assert watch.see(replace(short, peer_index=1)) == []
     watch.see(HEALTHY)
-    assert [trouble.kind for trouble in state.present_troubles()] == [kind], "the other machine is still short"
+    assert [trouble.kind for trouble in state.active_warnings()] == [kind], "the other machine is still short"
     watch.see(started(1))  # a restarted process is measured anew
     watch.see(HEALTHY)
-    assert state.present_troubles() == []
+    assert state.active_warnings() == []
