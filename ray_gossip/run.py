@@ -10,7 +10,7 @@ from pathlib import Path
 
 from ray.util.placement_group import PlacementGroup
 
-from ray_gossip.checkpoints.keeper import CheckpointCoordinator
+from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
 from ray_gossip.checkpoints.manifest import latest_intact
 from ray_gossip.config import Config, skipped
 from ray_gossip.errors import SwarmError, one_line
@@ -69,16 +69,16 @@ class Run:
         self._supervisor = self._new_supervisor(resumption, snapshot=start)
         self._metrics, self._silence = Metrics(run_id), Silence(report_s=config.train.report_s)
         self._restart_step, self._num_restarts = -1, 0  # the checkpoint of the last restart, and the restarts from it
-        self._keeper: CheckpointCoordinator | None = None
+        self._coordinator: CheckpointCoordinator | None = None
         if checkpoints is not None:
-            self._keeper = CheckpointCoordinator(
+            self._coordinator = CheckpointCoordinator(
                 config,
                 place=checkpoints,
                 run_id=run_id,
                 ask=lambda step: self._supervisor.save(step),  # a restart replaces the supervisor
                 measured=lambda: means(peer.measures for peer in self.state.live_peers()),
             )
-            self._keeper.resume(resumption.manifest)
+            self._coordinator.resume(resumption.manifest)
         self._exit_stack: ExitStack
 
     def __enter__(self) -> Run:
@@ -114,7 +114,7 @@ class Run:
                 warnings = [OPEN] if self.config.swarm.open else []
                 yield from self._logged(map(Notice.now, [*warnings, self._join_instructions()]))
             yield from self._logged(
-                self._supervisor.run(None if self._keeper is None else self._keeper.step_for_finish)
+                self._supervisor.run(None if self._coordinator is None else self._coordinator.step_for_finish)
             )
             if (restart := self._restart_if_all_were_lost()) is None:
                 break
@@ -166,9 +166,9 @@ class Run:
             show: called after every record, and regularly while there is none.
         """
         try:
-            keeper = self._keeper
-            last_records = self._supervisor.stop(keeper.step_for_stop if keeper is not None else None)
-            instructions = self._resume_instructions(keeper) if keeper is not None else []
+            coordinator = self._coordinator
+            last_records = self._supervisor.stop(coordinator.step_for_stop if coordinator is not None else None)
+            instructions = self._resume_instructions(coordinator) if coordinator is not None else []
             for _ in self._logged(chain([Notice.now(why)] if why else [], last_records, instructions)):
                 show()
         except BaseException:
@@ -195,11 +195,11 @@ class Run:
 
         Returns the point from which it continues, or None if the run is over.
         """
-        keeper, supervisor = self._keeper, self._supervisor
-        if keeper is None or supervisor.has_finished or supervisor.would_recur or not self.config.max_replacements:
+        coordinator, supervisor = self._coordinator, self._supervisor
+        if coordinator is None or supervisor.has_finished or supervisor.would_recur or not self.config.max_replacements:
             return None
         notices: list[str] = []
-        manifest = latest_intact(keeper.place, model=self.config.model.model_dump(mode="json"), notices=notices)
+        manifest = latest_intact(coordinator.place, model=self.config.model.model_dump(mode="json"), notices=notices)
         if manifest is None:
             return None
         if manifest.mark > self._restart_step:  # the swarm has made progress since the last restart
@@ -207,24 +207,24 @@ class Run:
         if self._num_restarts >= self.config.max_replacements:
             return None
         self._num_restarts += 1
-        keeper.resume(manifest)
-        notices.append(f"every peer was lost: all go on from checkpoint {manifest.mark}")
-        restart = Resumption(manifest=manifest, place=keeper.place, notices=notices)
+        coordinator.resume(manifest)
+        notices.append(f"every peer was lost: restarting from checkpoint {manifest.mark}")
+        restart = Resumption(manifest=manifest, place=coordinator.place, notices=notices)
         self._log.go_back(restart.steps())
         supervisor.close()
         self._supervisor = self._exit_stack.enter_context(self._new_supervisor(restart))
         return restart
 
-    def _resume_instructions(self, keeper: CheckpointCoordinator) -> Iterator[Record]:
-        """Closes the keeper after a stop, and tells the user which checkpoint the run can resume from."""
-        yield from keeper.close()
-        if keeper.latest >= 0:
+    def _resume_instructions(self, coordinator: CheckpointCoordinator) -> Iterator[Record]:
+        """Closes the coordinator after a stop, and tells the user which checkpoint the run can resume from."""
+        yield from coordinator.close()
+        if coordinator.latest >= 0:
             options = shlex.join(["--run-dir", str(self.run_dir), "--resume"])
-            status = "is saved" if keeper.is_up_to_date else "is the latest, and what came after it is lost"
+            status = "is saved" if coordinator.is_up_to_date else "is the latest, and what came after it is lost"
             is_trial = self._group is not None  # a sweep is resumed as a whole
             how = "" if is_trial else f"; to go on, give the same command with {options}"
-            yield Notice.now(f"checkpoint {keeper.latest} {status}{how}")
-        elif not keeper.is_up_to_date:
+            yield Notice.now(f"checkpoint {coordinator.latest} {status}{how}")
+        elif not coordinator.is_up_to_date:
             yield Notice.now("no checkpoint was saved before or during the stop: the run cannot be resumed")
 
     def _join_instructions(self) -> str:
@@ -249,8 +249,8 @@ class Run:
             for repeated in self._silence.look(self.state):
                 self._write(repeated)
             self._show_alive()
-            if self._keeper is not None:
-                self._keeper.poll()
+            if self._coordinator is not None:
+                self._coordinator.poll()
             yield record
 
     def _show_alive(self) -> None:
@@ -261,5 +261,5 @@ class Run:
     def _write(self, record: Record) -> None:
         self._log.write(record)
         self._metrics.count(record)
-        for notice in self._keeper.see(record) if self._keeper is not None else ():
+        for notice in self._coordinator.see(record) if self._coordinator is not None else ():
             self._log.write(notice)

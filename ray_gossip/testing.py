@@ -213,7 +213,7 @@ class GossipPeer:
         return list(self.network.identity.multiaddrs)
 
     def join(self) -> int:
-        return len(self.engine.join(founders=self.engine.swarm.num_peers).members)
+        return len(self.engine.join(num_initial_peers=self.engine.swarm.num_peers).members)
 
     def set(self, values: torch.Tensor) -> None:
         self.state.values = values.clone()

@@ -96,7 +96,7 @@ class Peer:
 
     def join(self) -> None:
         """Joins as one of the initial peers, and waits for the others."""
-        self.engine.join(founders=self.config.swarm.num_peers)
+        self.engine.join(num_initial_peers=self.config.swarm.num_peers)
 
     def join_running(self) -> int:
         """Joins a running swarm. Returns the local step at which this peer starts."""

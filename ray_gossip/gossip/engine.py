@@ -112,15 +112,17 @@ class GossipEngine:
         """Sets the state to average. Call it after the model is on its device."""
         self.snapshot.attach(state)
 
-    def join(self, *, founders: int, local_step: int = 0, has_swarm_model: bool = False) -> View:
-        """Joins a swarm at its start. Waits at most `swarm.start_s` for all `founders` initial peers.
+    def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> View:
+        """Joins a swarm at its start. Waits at most `swarm.start_s` for all initial peers.
 
         Args:
             local_step: the step at which all initial peers start. With an interval in steps, earlier rounds count as
                 done.
             has_swarm_model: this peer already holds the swarm's model, so it skips the comparison with the first peer.
         """
-        view = self._joining.found(founders=founders, local_step=local_step, has_swarm_model=has_swarm_model)
+        view = self._joining.start_swarm(
+            num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=has_swarm_model
+        )
         self._start(resumed(self.gossip, local_step), view)
         return view
 
@@ -144,7 +146,7 @@ class GossipEngine:
         self._start(pace, joined.view)
         return joined.local_step
 
-    def enter(self, *, founders: int) -> int:
+    def enter(self, *, num_initial_peers: int) -> int:
         """Joins a swarm that is running or about to start, and loads its model in both cases.
 
         Returns:
@@ -156,7 +158,7 @@ class GossipEngine:
         local_step = self._joining.load_state_before_start()
         if local_step is None:
             return self.join_running()
-        self.join(founders=founders, local_step=local_step, has_swarm_model=True)
+        self.join(num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=True)
         return local_step
 
     def after_step(self, local_step: int) -> list[RoundReport]:

@@ -50,7 +50,7 @@ class Joining:
         self._peer_index, self._data = peer_index, data
         self._has_joined = False
 
-    def found(self, *, founders: int, local_step: int, has_swarm_model: bool = False) -> View:
+    def start_swarm(self, *, num_initial_peers: int, local_step: int, has_swarm_model: bool = False) -> View:
         """Starts a swarm together with the other initial peers. Waits at most `swarm.start_s` for them.
 
         Args:
@@ -61,13 +61,13 @@ class Joining:
         self._call(self._network.share_state)
         began_as = self._snapshot.state.digest()
         view: View = self._call(lambda: self._network.declare(from_round=0, is_initial_peer=True, began_as=began_as))
-        while self._num_missing(view, founders) and time.monotonic() < deadline:
+        while self._num_missing(view, num_initial_peers) and time.monotonic() < deadline:
             self._network.signals.stepped(0.0)  # not busy: a peer that has seen everybody may call this one
             self._snapshot.share(local_step, within_s=_POLL_S)  # other initial peers may ask for this peer's model
             view = self._call(self._network.read_members)
-        if self._num_missing(view, founders):
+        if self._num_missing(view, num_initial_peers):
             self._notify(
-                f"only {len(view.members)} of {founders} initial peers arrived within "
+                f"only {len(view.members)} of {num_initial_peers} initial peers arrived within "
                 f"swarm.start_s={self._swarm.start_s:g} s: starting without the others"
             )
             # Until the first round, this is the only sign for late peers that the swarm has started.
@@ -77,10 +77,10 @@ class Joining:
         self._has_joined = True
         return view
 
-    def _num_missing(self, view: View, founders: int) -> int:
+    def _num_missing(self, view: View, num_initial_peers: int) -> int:
         """Returns how many initial peers may still come."""
         known = {member.peer_index for member in view.members} | self._network.lost_initial_peers
-        return max(0, founders - len(known))
+        return max(0, num_initial_peers - len(known))
 
     def _adopt_first_model(self, view: View, began_as: str, deadline: float) -> View:
         """Downloads the first peer's model if this peer's differs. If that peer dies, the next one takes its place."""

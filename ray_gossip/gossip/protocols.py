@@ -97,7 +97,7 @@ class Engine(Protocol):
     def members(self) -> tuple[int, ...] | None:
         """The indices of the peers that currently get a shard of the data, or None if unknown."""
 
-    def join(self, *, founders: int, local_step: int = 0, has_swarm_model: bool = False) -> object:
+    def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> object:
         """Joins a swarm that starts at `local_step`, and waits for the other initial peers, with a deadline."""
 
     def join_running(self, *, own_step: int | None = None) -> int:

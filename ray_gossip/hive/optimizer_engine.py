@@ -228,9 +228,11 @@ class HivemindEngine:
             )
         self._gossip_engine.attach(state)
 
-    def join(self, *, founders: int, local_step: int = 0, has_swarm_model: bool = False) -> None:
+    def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> None:
         """Joins like `GossipEngine.join`. hivemind's own rounds always count from 0."""
-        view = self._gossip_engine.join(founders=founders, local_step=local_step, has_swarm_model=has_swarm_model)
+        view = self._gossip_engine.join(
+            num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=has_swarm_model
+        )
         self._names = exchange_names(self.dht, self.run_id, self.peer_index, count=len(view.members), within_s=5.0)
         if self._optimizer is not None:  # restart its clock, so that the wait for others is not taken for a slow step
             self._optimizer.tracker.report_local_progress(self._optimizer.local_epoch, samples_accumulated=0)

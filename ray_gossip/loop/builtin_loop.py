@@ -152,7 +152,7 @@ class BuiltinLoop:
 
     def _start_swarm(self, speaker: Speaker, *, restarts: bool) -> None:
         speaker.engine.join(
-            founders=self._session.num_initial_peers,
+            num_initial_peers=self._session.num_initial_peers,
             local_step=self.trainer.local_step,
             has_swarm_model=restarts or self._session.resumed is not None,
         )
@@ -287,7 +287,7 @@ class BuiltinLoop:
             self.trainer.take_shard(self._shard())
         self._spikes.reset()
         if own == peers[0]:  # one peer says it for all
-            self._session.say(f"the samples are dealt anew, to {len(peers)} peers: {self.trainer.num_samples:,} here")
+            self._session.say(f"the data is now sharded among {len(peers)} peers: {self.trainer.num_samples:,} here")
 
     def _pass_on_notices(self) -> None:
         while self.trainer.notices:

@@ -140,7 +140,7 @@ def join(
     def enter(speaker: Speaker) -> int:
         speaker.output.say(greeting)
         if initial_peers:
-            return speaker.gossip.enter(founders=founders)
+            return speaker.gossip.enter(num_initial_peers=founders)
         return start_swarm(speaker.gossip, saved, num_initial_peers=founders)
 
     try:
@@ -155,13 +155,13 @@ def start_swarm(engine: GossipEngine, saved: Saved, *, num_initial_peers: int) -
     """Starts a swarm with the other initial peers, or resumes one from their saved models. Returns the local step."""
     if saved.own is None and engine.is_late():  # its untrained model would undo some of what the others have learned
         local_step = engine.join_running()
-        text = f"the others have begun without it: it goes on from theirs, at local step {local_step}"
+        text = f"the other peers started without it, so it continues from their model at local step {local_step}"
         engine.notices.append(Notice.now(text))
         return local_step
     if saved.kept is not None:
         engine.network.keep(saved.kept)
         engine.network.first_round = saved.round + 1
-    engine.join(founders=num_initial_peers, local_step=saved.local_step, has_swarm_model=saved.own is not None)
+    engine.join(num_initial_peers=num_initial_peers, local_step=saved.local_step, has_swarm_model=saved.own is not None)
     return saved.local_step
 
 

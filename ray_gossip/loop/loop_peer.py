@@ -16,9 +16,9 @@ from ray_gossip.gossip.protocols import FinalResult
 from ray_gossip.loop.output import farewell
 from ray_gossip.loop.rank_shards import RankSampler, RankStream
 from ray_gossip.loop.sampler import Item, PeerSampler, PeerStream, epoch_layout
+from ray_gossip.loop.sampler_coordinator import SamplerCoordinator
 from ray_gossip.loop.saved import Saved
 from ray_gossip.loop.session import Session
-from ray_gossip.loop.shares import SamplerCoordinator
 from ray_gossip.loop.speaker import Speaker
 from ray_gossip.records import Outcome, Progress, Record, RoundReport
 from ray_gossip.training.device import free_device
@@ -227,8 +227,8 @@ class LoopPeer:
         if os.getpid() != self._pid:
             return None
         try:
-            if self.speaker is not None and self.speaker.shares is not None:
-                self.speaker.shares.publish_final()
+            if self.speaker is not None and self.speaker.samplers is not None:
+                self.speaker.samplers.publish_final()
             if agree:
                 self.final = self.on_speaker(self._agree)
         finally:
@@ -283,16 +283,16 @@ class LoopPeer:
 
     def _new_sampler(self, speaker: Speaker, dataset: Sized, *, shuffle: bool) -> PeerSampler:
         num_initial_peers = speaker.network.identity.swarm_settings.num_peers
-        deck = epoch_layout(dataset, founders=num_initial_peers, seed=self._seed, shuffle=shuffle)
-        if speaker.shares is None:
-            speaker.shares = SamplerCoordinator(
+        layout = epoch_layout(dataset, num_initial_peers=num_initial_peers, seed=self._seed, shuffle=shuffle)
+        if speaker.samplers is None:
+            speaker.samplers = SamplerCoordinator(
                 lambda note: speaker.network.update_declaration(note=note),
                 own=self.peer_index,
                 present=self.status.present,
                 goes_on=self.resumed is not None,
                 num_told=lambda: self._samples_seen,
             )
-        sampler = PeerSampler(deck, speaker.shares)
+        sampler = PeerSampler(layout, speaker.samplers)
         self._saved.add(sampler)
         return sampler
 
@@ -318,7 +318,7 @@ class LoopPeer:
             self._session.check()
         if self.speaker is not None and not self._has_warned_after_leaving:
             self._has_warned_after_leaving = True
-            self.speaker.output.say("it trains on after leave(): nobody averages with it any more")
+            self.speaker.output.say("the loop trains on after leave(), so its steps are no longer averaged")
 
     def _agree(self, speaker: Speaker) -> FinalResult:
         speaker.finish_round(self.local_step)

@@ -13,19 +13,19 @@ from torch.utils.data._utils import worker as torch_worker
 
 from ray_gossip.data.blocks import MAX_BLOCKS, Block, BlockProgress, EpochLayout
 from ray_gossip.errors import UserError
-from ray_gossip.loop.shares import SamplerCoordinator
+from ray_gossip.loop.sampler_coordinator import SamplerCoordinator
 
 Item = TypeVar("Item")
 
 
-def epoch_layout(dataset: Sized, *, founders: int, seed: int, shuffle: bool) -> EpochLayout:
+def epoch_layout(dataset: Sized, *, num_initial_peers: int, seed: int, shuffle: bool) -> EpochLayout:
     """Returns the epoch layout for a map-style data set. Raises UserError if it is empty or has no length."""
     if not isinstance(dataset, Sized):
         kind = type(dataset).__name__
         raise UserError(f"peer.sampler(dataset): a {kind} has no length; use peer.shard_of(...) for an iterable one")
     if not len(dataset):
         raise UserError("peer.sampler(dataset): the data set has no samples")
-    return EpochLayout(len(dataset), founders, seed, shuffle)
+    return EpochLayout(len(dataset), num_initial_peers, seed, shuffle)
 
 
 class _YieldedBlock(NamedTuple):

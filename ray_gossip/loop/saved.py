@@ -66,7 +66,9 @@ class Saved:
             state = state if rank == 0 else {**state, "random": None}
             return cls(model, optimizer, state=state, samplers=[state["samplers"]])
         except _MISFITS as error:
-            raise UserError(f"join(resumed=...) is of another model or optimizer: {_line(error)}") from error
+            raise UserError(
+                f"join(resumed=...) was saved from a different model or optimizer: {_line(error)}"
+            ) from error
 
     @classmethod
     def of(cls, model: nn.Module, optimizer: Optimizer | None, resumed: ResumeSource, *, rank: int = 0) -> Saved:
@@ -85,7 +87,9 @@ class Saved:
                 state["random"] = None
             return cls(model, optimizer, state=state, samplers=samplers)
         except _MISFITS as error:
-            raise UserError(f"checkpoint {resumed.mark} is of another model or optimizer: {_line(error)}") from error
+            raise UserError(
+                f"checkpoint {resumed.mark} was saved from a different model or optimizer: {_line(error)}"
+            ) from error
 
     def begin(self) -> None:
         """Restores the random number generators. The optimizer's state moves to the model's device at its next step."""

@@ -180,7 +180,7 @@ class Session:
         elif not self._has_warned_of_old_state:
             self._has_warned_of_old_state = True
             self.say(
-                "no checkpoint is whole until the end: its loop has not called peer.checkpoint after its last step"
+                "no further checkpoint can be completed: its loop has not called peer.checkpoint after its last step"
             )
 
     def stop(self, *, saves_within_s: float = 0.0) -> None:

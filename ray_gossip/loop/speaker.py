@@ -15,8 +15,8 @@ from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.network import Network
 from ray_gossip.gossip.protocols import Engine, FinalResult, StateShape
 from ray_gossip.loop.output import Screen
+from ray_gossip.loop.sampler_coordinator import SamplerCoordinator
 from ray_gossip.loop.session import Session
-from ray_gossip.loop.shares import SamplerCoordinator
 from ray_gossip.records import Outcome, PeerDone, RoundReport
 from ray_gossip.training.averaged import ModelState
 
@@ -60,7 +60,7 @@ class Speaker:
             from ray_gossip.hive.optimizer_engine import HivemindEngine
 
             self.engine = HivemindEngine(config, self.gossip, network.identity)
-        self.shares: SamplerCoordinator | None = None  # once the loop has a sampler
+        self.samplers: SamplerCoordinator | None = None  # once the loop has a sampler
         self._rounds, self._bytes_sent = Counter[Outcome](), 0
 
     def status(self) -> Status:
@@ -70,7 +70,7 @@ class Speaker:
             sharing_data=self.engine.members,
             rounds=self._rounds,
             bytes_sent=self._bytes_sent,
-            num_sampled=self.shares.num_given if self.shares is not None else 0,
+            num_sampled=self.samplers.num_given if self.samplers is not None else 0,
         )
 
     def after_step(self, local_step: int) -> tuple[int, list[RoundReport]]:
@@ -87,8 +87,8 @@ class Speaker:
             self._session.check()
             if self._session.is_report_due():
                 self._report_progress(self._session)
-        if self.shares is not None:
-            self.shares.exchange()
+        if self.samplers is not None:
+            self.samplers.exchange()
         reports = self.engine.after_step(local_step)
         local_step = rejoin_if_absent(self.engine, local_step, reports)
         self.pass_on(reports)

@@ -88,7 +88,7 @@ def load_checkpoint(
             set_random_states(state["random"])
     except (RuntimeError, ValueError, KeyError, TypeError) as error:
         why = "; ".join(map(str.strip, str(error).splitlines()))
-        raise ConfigError(f"checkpoint {resumed.mark} is of another model or optimizer: {why}") from error
+        raise ConfigError(f"checkpoint {resumed.mark} was saved from a different model or optimizer: {why}") from error
 
 
 def snapshot_of(trainer: Trainer, **more: Any) -> bytes:

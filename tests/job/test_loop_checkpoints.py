@@ -80,7 +80,7 @@ def test_a_swarm_of_loops_goes_on_with_other_numbers_of_peers_and_each_sample_is
     other = loop(tmp_path / "cut", epochs=2, width=8)
     with Run(tmp_path / "run", *other, "swarm.num_peers=1", "--resume", address=ray) as run:
         assert run.finish().code == 2, run
-    assert "is of another model or optimizer: Error(s) in loading state_dict for Sequential" in run.stderr
+    assert "was saved from a different model or optimizer: Error(s) in loading state_dict for Sequential" in run.stderr
     last = ("swarm.num_peers=1", "swarm.cpus_per_peer=2")
     with Run(tmp_path / "run", *words, *last, "--resume", address=ray) as run:
         assert run.finish().code == 0, run

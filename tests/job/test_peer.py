@@ -72,7 +72,7 @@ def test_two_shells_found_a_swarm_join_it_and_end_with_one_model(
     assert all(torch.allclose(models[0][name], models[1][name], atol=1e-5) for name in models[0])
     begun = second.events("RoundReport")[0]["local_step"]
     assert begun > 0  # the joining peer counts on from where the swarm is
-    assert any("dealt anew, to 2 peers" in notice["text"] for notice in first.events("Notice"))
+    assert any("sharded among 2 peers" in notice["text"] for notice in first.events("Notice"))
 
 
 @pytest.mark.slow

@@ -190,7 +190,7 @@ def test_a_swarm_that_loses_all_peers_at_once_restarts_from_its_checkpoint(ray: 
                 os.kill(pid, number)
         assert run.finish().code == 0, run
     (notice,) = (each["text"] for each in run.events("Notice") if "every peer was lost" in each["text"])
-    step = int(notice.removeprefix("every peer was lost: all go on from checkpoint "))
+    step = int(notice.removeprefix("every peer was lost: restarting from checkpoint "))
     assert step >= 100
     assert [peer["local_step"] for peer in run.events("PeerStarted")[2:]] == [step, step]
     assert samples(run) == {0: 600 * BATCH, 1: 600 * BATCH}

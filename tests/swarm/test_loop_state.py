@@ -101,5 +101,5 @@ def test_rounds_on_a_clock_in_seconds_are_counted_on() -> None:
 @pytest.mark.slow
 def test_a_state_of_another_model_is_refused_before_anything_starts() -> None:
     _, _, state = train(until=1)
-    with pytest.raises(UserError, match=r"join\(resumed=\.\.\.\) is of another model or optimizer: Error"):
+    with pytest.raises(UserError, match=r"join\(resumed=\.\.\.\) was saved from a different model or optimizer: Error"):
         ray_gossip.join(nn.Linear(2, 2), resumed=state)

@@ -64,7 +64,7 @@ def engine_on(network: Rounds, *overrides: str) -> GossipEngine:
     place = Place(SwarmSettings.of(settings, run_id="r", has_driver=True), 0)
     engine = GossipEngine(settings, network, PeerIdentity(peer_id="A", place=place, multiaddrs=()))
     engine.attach(VectorState(torch.zeros(4)))
-    engine.join(founders=2)
+    engine.join(num_initial_peers=2)
     return engine
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from ray_gossip.checkpoints.keeper import CheckpointCoordinator
+from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
 from ray_gossip.checkpoints.manifest import describe_damage, list_manifests
 from ray_gossip.checkpoints.writer import Writer
 from ray_gossip.config import Config
@@ -21,14 +21,14 @@ SMALL_DISK = 'mount -t tmpfs -o size=5m tmpfs "$1" && shift && exec "$@"'
 
 def save_twice(place):
     """Saves two checkpoints of 4 MB, of which only one fits. Prints the notices and the valid checkpoints."""
-    keeper = CheckpointCoordinator(Config(), place=place, run_id="r", ask=lambda mark: None, measured=dict)
-    notices = [notice.text for notice in keeper.see(started(0))]
+    coordinator = CheckpointCoordinator(Config(), place=place, run_id="r", ask=lambda mark: None, measured=dict)
+    notices = [notice.text for notice in coordinator.see(started(0))]
     writer = Writer(place, peer_index=0)
     for mark in (100, 200):
-        list(keeper.see(progress(0, mark)))
+        list(coordinator.see(progress(0, mark)))
         writer.write(mark, {"local_step": mark, "samples": mark, "values": torch.rand(1_000_000)})
         writer.wait()
-        notices += [notice.text for notice in keeper.see(writer.records.get())]
+        notices += [notice.text for notice in coordinator.see(writer.records.get())]
     valid = [manifest.mark for manifest in list_manifests(place) if not describe_damage(place, manifest)]
     files = sorted(path.name for path in Path(place).rglob("000000200*"))
     print(json.dumps({"notices": notices, "valid": valid, "left_of_the_second": files}))

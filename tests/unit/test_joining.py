@@ -72,7 +72,7 @@ def test_if_the_first_peer_dies_an_initial_peer_loads_the_model_of_the_next(othe
     given = StateTransfer(local_step=0, state=torch.zeros(0))
     answers = ["done", View((first, *others, own)), "it cannot be reached", View((*others, own)), given, "done"]
     models = Models()
-    view = entry(ScriptedNetwork(*answers), models, peer_index=2).found(founders=2, local_step=0)
+    view = entry(ScriptedNetwork(*answers), models, peer_index=2).start_swarm(num_initial_peers=2, local_step=0)
     assert view == View((*others, own))
     assert models.num_taken == len(others)
 
@@ -93,7 +93,7 @@ def test_an_initial_peer_does_not_wait_for_lost_peers():
     own, other = member("A", 0, began_as="own"), member("B", 1, began_as="own")
     network = ScriptedNetwork("done", View((own, other)))
     network.lost_initial_peers = frozenset({1, 2})  # peer 1 had declared itself before it was lost
-    assert entry(network, Models()).found(founders=3, local_step=0) == View((own, other))
+    assert entry(network, Models()).start_swarm(num_initial_peers=3, local_step=0) == View((own, other))
     assert not network.notices
 
 
@@ -144,7 +144,9 @@ def test_joining_fails_if_no_other_peer_is_present():
 def test_initial_peers_do_not_load_the_model_of_a_joining_peer():
     joining_peer, own = member("A", 0, began_as=""), member("C", 2, began_as="own")
     models = Models()
-    entry(ScriptedNetwork("done", View((joining_peer, own))), models, peer_index=2).found(founders=2, local_step=0)
+    entry(ScriptedNetwork("done", View((joining_peer, own))), models, peer_index=2).start_swarm(
+        num_initial_peers=2, local_step=0
+    )
     assert models.num_taken == 0
 
 

@@ -162,13 +162,17 @@ def test_a_state_of_another_optimizer_is_refused() -> None:
 
 @pytest.mark.parametrize("damage", [{"random": {}}, {"kept": 3}, {"local_step": -5}])
 def test_a_state_that_is_damaged_is_one_line(damage: dict[str, Any]) -> None:
-    with pytest.raises(UserError, match=r"join\(resumed=\.\.\.\) is of another model or optimizer: [^\n]+$"):
+    with pytest.raises(
+        UserError, match=r"join\(resumed=\.\.\.\) was saved from a different model or optimizer: [^\n]+$"
+    ):
         Saved.given(*stepped(1), state_of(Saved(*stepped(0))) | damage)
 
 
 @pytest.mark.parametrize("state", [{}, {"model": {}}, {"samplers": [], "model": {"0.weight": torch.ones(1)}}])
 def test_a_state_that_does_not_fit_is_one_line(state: dict[str, Any]) -> None:
-    with pytest.raises(UserError, match=r"join\(resumed=\.\.\.\) is of another model or optimizer: [^\n]+$"):
+    with pytest.raises(
+        UserError, match=r"join\(resumed=\.\.\.\) was saved from a different model or optimizer: [^\n]+$"
+    ):
         Saved.given(*stepped(0), state)
 
 

@@ -14,7 +14,7 @@ import ray_gossip
 
 ROOT = Path(ray_gossip.__file__).parent
 PUBLIC = {"_exit", "_asdict", "_replace"}  # of os and of named tuples: documented, whatever they begin with
-SECTION = re.compile(r"^## What we reach into$(.*?)(?=^## |\Z)", re.M | re.S)
+SECTION = re.compile(r"^## Private names of other libraries$(.*?)(?=^## |\Z)", re.M | re.S)
 
 
 def is_private(name):

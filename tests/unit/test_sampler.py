@@ -20,9 +20,9 @@ from ray_gossip.data import blocks
 from ray_gossip.data.blocks import BlockTracker, EpochLayout, decode_progress, encode_progress, encode_within
 from ray_gossip.errors import SwarmError, UserError
 from ray_gossip.gossip.members import Member, View
-from ray_gossip.loop import shares
+from ray_gossip.loop import sampler_coordinator
 from ray_gossip.loop.sampler import PeerSampler, PeerStream
-from ray_gossip.loop.shares import SamplerCoordinator
+from ray_gossip.loop.sampler_coordinator import SamplerCoordinator
 
 EXPIRES_S = 15.0  # a dead peer stays in the member list for this long
 
@@ -156,7 +156,7 @@ def world(request, monkeypatch):
     drawn = random.Random(seed)
     world = World(seed, num_samples=drawn.randint(20, 150))
     clock = SimpleNamespace(monotonic=lambda: world.now, sleep=world.sleep)
-    monkeypatch.setattr(shares, "time", clock)
+    monkeypatch.setattr(sampler_coordinator, "time", clock)
     return world
 
 
@@ -206,7 +206,7 @@ def test_only_the_last_seconds_of_a_killed_peer_are_repeated(world):
         nonlocal again
         peer = next(peer for peer in world.peers if peer.index == index)
         peer.is_killed = True
-        heard_s = 2 * shares._EVERY_S + world.lag_s + 2 * peer.step_s  # one exchange may fail
+        heard_s = 2 * sampler_coordinator._EVERY_S + world.lag_s + 2 * peer.step_s  # one exchange may fail
         again += sum(at >= world.now - heard_s for at, _ in peer.seen)
 
     # A peer that loses sight of several others at once would assume that it is cut off.

@@ -6,7 +6,7 @@ import pytest
 
 from ray_gossip import storage
 from ray_gossip.checkpoints import manifest as manifests
-from ray_gossip.checkpoints.keeper import CheckpointCoordinator
+from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
 from ray_gossip.checkpoints.manifest import describe_damage, list_manifests
 from ray_gossip.config import parse
 from ray_gossip.records import Saved
@@ -20,7 +20,7 @@ class Driver:
 
     def __init__(self, place, *, num_peers=2, **settings):
         self.place, self.requested = place, []
-        self.keeper = CheckpointCoordinator(
+        self.coordinator = CheckpointCoordinator(
             parse({"swarm": {"num_peers": num_peers}, "checkpoint": settings}),
             place=str(place),
             run_id="r",
@@ -32,11 +32,11 @@ class Driver:
 
     def send(self, *records):
         """Passes on records, and returns the texts of the notices."""
-        return [notice.text for record in records for notice in self.keeper.see(record)]
+        return [notice.text for record in records for notice in self.coordinator.see(record)]
 
     def look(self, now):
         self.now = now
-        self.keeper.poll()
+        self.coordinator.poll()
 
     def saves(self, *steps, peers=(0, 1), **failure):
         return [text for step in steps for peer in peers for text in self.send(self.saved(peer, step, **failure))]
@@ -144,7 +144,7 @@ def test_a_rollback_keeps_the_checkpoint_that_it_resumes_from(tmp_path):
     driver.saves(100, 200, 300)
     assert driver.steps() == [300, 200]
     (tmp_path / "000000300" / "peer-00-0123abcd.pt").write_bytes(b"y")
-    driver.keeper.resume(list_manifests(str(tmp_path))[1])
+    driver.coordinator.resume(list_manifests(str(tmp_path))[1])
     driver.send(*(replace(started(peer), local_step=200) for peer in range(2)))
     driver.saves(250)
     assert driver.steps() == [300, 250, 200], "300 is damaged, and is not pruned"
@@ -153,7 +153,7 @@ def test_a_rollback_keeps_the_checkpoint_that_it_resumes_from(tmp_path):
 def test_a_lagging_peer_triggers_a_new_checkpoint_after_a_resume(tmp_path):
     Driver(tmp_path, every_steps=50).saves(401)
     later = Driver(tmp_path, every_steps=50)
-    later.keeper.resume(list_manifests(str(tmp_path))[0])
+    later.coordinator.resume(list_manifests(str(tmp_path))[0])
     later.send(replace(started(0), local_step=400), replace(started(1), local_step=120))
     later.saves(150, peers=[1])
     assert later.requested == [402]
@@ -213,20 +213,20 @@ def test_a_peer_that_joins_during_a_timed_checkpoint_is_not_awaited(tmp_path):
 @pytest.mark.parametrize(("reached", "latest"), [(90, 100), (100, 100), (130, 100), (0, -1)])
 def test_the_final_checkpoint_is_later_than_any_periodic_one(driver, reached, latest):
     driver.saves(*[latest] * (latest > 0))
-    step = driver.keeper.step_for_stop(reached)
+    step = driver.coordinator.step_for_stop(reached)
     assert step == max(reached, latest) + 1
     for peer in (0, 1):
-        assert not driver.keeper.is_up_to_date
+        assert not driver.coordinator.is_up_to_date
         driver.saves(step, peers=[peer])
-    assert driver.keeper.is_up_to_date
+    assert driver.coordinator.is_up_to_date
     assert max(driver.steps()) == step
 
 
 def test_the_final_checkpoint_is_not_reported_as_a_step_mismatch(driver):
     driver.saves(50, peers=[0])
-    step = driver.keeper.step_for_stop(50)
+    step = driver.coordinator.step_for_stop(50)
     assert driver.saves(step, peers=(1, 0)) == []
-    assert [*driver.steps(), *driver.keeper.close()] == [step]
+    assert [*driver.steps(), *driver.coordinator.close()] == [step]
 
 
 def test_an_interrupted_commit_is_finished_by_close(driver, monkeypatch):
@@ -234,11 +234,11 @@ def test_an_interrupted_commit_is_finished_by_close(driver, monkeypatch):
         raise KeyboardInterrupt
 
     with monkeypatch.context() as interrupted:
-        interrupted.setattr("ray_gossip.checkpoints.keeper.save", press_ctrl_c)
+        interrupted.setattr("ray_gossip.checkpoints.coordinator.save", press_ctrl_c)
         with pytest.raises(KeyboardInterrupt):
             driver.saves(100)
     assert driver.steps() == []
-    assert list(driver.keeper.close()) == []
+    assert list(driver.coordinator.close()) == []
     assert driver.steps() == [100]
 
 
@@ -254,7 +254,7 @@ def test_an_interrupted_commit_is_finished_by_close(driver, monkeypatch):
 def test_incomplete_checkpoints_are_reported_once(driver, steps_by_peer, message):
     in_order = sorted((step, peer) for peer, steps in enumerate(steps_by_peer) for step in steps)
     texts = [text for step, peer in in_order for text in driver.saves(step, peers=[peer])]
-    (text,) = texts or [notice.text for notice in driver.keeper.close()]
+    (text,) = texts or [notice.text for notice in driver.coordinator.close()]
     assert message in text
     assert driver.steps() == []
 
@@ -262,6 +262,6 @@ def test_incomplete_checkpoints_are_reported_once(driver, steps_by_peer, message
 def test_checkpoints_skipped_as_busy_are_reported_once_and_then_counted(tmp_path):
     driver = Driver(tmp_path, num_peers=1)
     assert len(driver.saves(1, 2, 4, peers=[0], cause=manifests.BUSY) + driver.saves(5, peers=[0])) == 1
-    (count,) = driver.keeper.close()
+    (count,) = driver.coordinator.close()
     assert "2 more" in count.text
     assert driver.steps() == [5]
