@@ -69,7 +69,7 @@ def training(num_processes: int, rounds: str, *, step_s: float) -> Iterator[Run]
     with tempfile.TemporaryDirectory() as folder:
         words = [*paced_overrides(2, step_s), f"swarm.processes_per_peer={num_processes}", ROUNDS[rounds]]
         command = [*RAY_GOSSIP, "train", *words, "--json", "--run-dir", f"{folder}/run"]
-        output = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+        output: dict[str, Any] = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
         with subprocess.Popen(command, cwd=Path(__file__).parent, env=ProcessTag().environment(), **output) as process:
             try:
                 run = Run(Path(folder, "run"))

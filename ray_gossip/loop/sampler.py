@@ -103,7 +103,7 @@ class PeerSampler(Sampler[int]):
 
     def rest_of_block(self) -> list[int]:
         """Returns the indices that the running iteration yields next, up to the end of their block."""
-        return self._rest[::-1]
+        return self._remaining[::-1]
 
     @property
     def num_seen(self) -> int | None:
