@@ -266,7 +266,7 @@ def checkpoints(options: Namespace, _: GracefulStop) -> int:
 
     run_dir = status.latest_run(options.run_dir)
     if options.export is not None:
-        return status.export_checkpoint(run_dir, options.export, mark=options.checkpoint, stream=screen(sys.stdout))
+        return status.export_checkpoint(run_dir, options.export, step=options.checkpoint, stream=screen(sys.stdout))
     return status.show_checkpoints(run_dir, screen(sys.stdout))
 
 

@@ -98,11 +98,11 @@ def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
     return HEALTHY if is_valid else UNHEALTHY
 
 
-def export_checkpoint(run_dir: Path, path: Path, *, mark: int | None, stream: TextIO) -> int:
+def export_checkpoint(run_dir: Path, path: Path, *, step: int | None, stream: TextIO) -> int:
     """Saves the averaged model of a checkpoint to a new file, and returns the exit code.
 
     Args:
-        mark: the step of the checkpoint. If None, uses the latest valid one.
+        step: the step of the checkpoint. If None, uses the latest valid one.
 
     Raises:
         UserError: there is no such checkpoint, or the file cannot be written.
@@ -113,10 +113,10 @@ def export_checkpoint(run_dir: Path, path: Path, *, mark: int | None, stream: Te
     place = checkpoint_place(config_of(run_dir), run_dir)
     with _explain_read_errors(place):
         manifests = list_manifests(place) if place is not None else []
-    candidates = [each for each in manifests if mark in (None, each.mark)]
+    candidates = [each for each in manifests if step in (None, each.mark)]
     valid = next((each for each in candidates if not describe_damage(place or "", each)), None)
     if place is None or valid is None:
-        which = "checkpoint" if mark is None else f"checkpoint {mark}"
+        which = "checkpoint" if step is None else f"checkpoint {step}"
         raise UserError(f"{run_dir} has no valid {which}; ray-gossip checkpoints {run_dir} lists them")
     try:
         export(place, valid, path)

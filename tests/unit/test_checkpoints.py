@@ -299,7 +299,7 @@ def test_export_writes_the_mean_of_the_latest_intact_checkpoint_and_overwrites_n
     assert export(str(path)) == 2
     assert "already exists" in capsys.readouterr().err
     assert export(f"{run_dir}/other.pt", "--checkpoint", "200") == 2
-    assert "no checkpoint 200 that is sound" in capsys.readouterr().err
+    assert "has no valid checkpoint 200" in capsys.readouterr().err
     assert export(f"{run_dir}/model.onnx") == 2
     assert ".safetensors" in capsys.readouterr().err
 

@@ -135,7 +135,7 @@ REFUSED = {"date": datetime.date(2026, 1, 1), "object": [{"deep": object()}], "s
 
 @pytest.mark.parametrize("kind", REFUSED)
 def test_what_could_not_be_read_again_is_refused_by_name(kind: str) -> None:
-    with pytest.raises(UserError, match=rf"checkpoint\(mine=\.\.\.\) holds a {kind}, which nothing can be read from"):
+    with pytest.raises(UserError, match=rf"checkpoint\(mine=\.\.\.\) holds a {kind}, which a checkpoint cannot store"):
         state_of(Saved(*stepped(0)), mine=REFUSED[kind])
 
 
