@@ -23,6 +23,7 @@ _CONTENTS = {
         "own-model",
         "own-loop",
         "integrations",
+        "multi-gpu",
         "sweeps",
         "cluster",
         "peers",

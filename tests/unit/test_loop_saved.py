@@ -116,7 +116,7 @@ def test_a_copy_is_saved() -> None:
     model, optimizer = stepped(0)
     weight = torch.ones(2)
     state = Saved(model, optimizer).state(
-        {"weight": weight}, local_step=1, samples=1, is_told=False, kept=torch.ones(1), averaged=[]
+        {"weight": weight}, local_step=1, samples=1, counts_samples=False, kept=torch.ones(1), averaged=[]
     )
     before = state["model"]["0.weight"].clone()
     weight.zero_()
