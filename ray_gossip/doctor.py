@@ -85,7 +85,7 @@ def check_nodes(config: Config, nodes: Mapping[str, Examined]) -> Iterator[Findi
         if node.facts is not None:
             yield from _check_software(name, node.facts, driver_versions, num_gpus=int(node.resources["GPU"]))
             num_peers = int(min(max_peers, num_bundles(bundle(swarm), node.resources)))
-            yield from _check_limits(name, node.facts, num_peers=num_peers, has_loop=config.train.loop is not None)
+            yield from _check_limits(name, node.facts, config, num_peers=num_peers)
 
 
 def _problems_on_this_node(config: Config) -> list[str]:
@@ -159,8 +159,9 @@ def _check_software(name: str, facts: Facts, driver_versions: Mapping[str, str],
         yield Finding(name, problem, fix)
 
 
-def _check_limits(name: str, facts: Facts, *, num_peers: int, has_loop: bool) -> Iterator[Finding]:
-    if num_peers * _PEER_BYTES > facts.memory_free:
+def _check_limits(name: str, facts: Facts, config: Config, *, num_peers: int) -> Iterator[Finding]:
+    peer_bytes = config.processes_per_peer * _PEER_BYTES
+    if num_peers * peer_bytes > facts.memory_free:
         problem = (
             f"{format_bytes(facts.memory_free)} of memory are free, but Ray would place {num_peers} peers there, and "
             f"each needs {format_bytes(_PEER_BYTES)} plus its model and data"
@@ -172,7 +173,7 @@ def _check_limits(name: str, facts: Facts, *, num_peers: int, has_loop: bool) ->
     if facts.most_open_files < _MIN_OPEN_FILES:
         problem = f"a process may open {facts.most_open_files} files, and each connection counts as one"
         yield Finding(name, problem, f"raise the limit to {_MIN_OPEN_FILES} or more before Ray starts (ulimit -Hn)")
-    if has_loop and facts.shared_free < _MIN_SHM_BYTES:
+    if config.train.loop is not None and facts.shared_free < _MIN_SHM_BYTES:
         problem = f"/dev/shm has {format_bytes(facts.shared_free)} free, and DataLoader workers pass batches there"
         fix = "give the container more (docker run --shm-size=2g), or set num_workers=0"
         yield Finding(name, problem, fix, is_fatal=False)

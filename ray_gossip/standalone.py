@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import itertools
+import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -151,10 +152,12 @@ def _stop(worker: Worker, error: BaseException, write: Callable[[Iterable[Record
     session = worker.session
     worker.stop()
     has_begun = session.peer is not None and session.peer.has_begun
-    if has_begun and session.last_step is None:  # else it waits for other peers, and its model does not change
+    if has_begun and session.last_step is None:  # else it may wait for other peers for long
         for records in worker.records(within_s=worker.config.swarm.stop_s / 2):
             write(records)
     write([PeerLeft(peer_index=session.peer_index, wall_time=time.time(), local_step=worker.local_step)])
+    if session.device.type == "cuda" and worker.rank_failed_at < math.inf:
+        return False  # a copy from the GPU would wait behind a collective that never ends
     return has_begun and isinstance(error, (KeyboardInterrupt, SwarmError)) and not isinstance(error, DivergedError)
 
 

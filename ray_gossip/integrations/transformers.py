@@ -36,7 +36,7 @@ def prepare_trainer(trainer: Trainer, **options: Any) -> Trainer:
     _check_processes(trainer.args)
     if any(isinstance(callback, GossipCallback) for callback in trainer.callback_handler.callbacks):
         raise UserError("this trainer has a GossipCallback already: prepare it once, and leave the callback out")
-    if trainer.train_dataset is not None:
+    if trainer.train_dataset is not None:  # no callback could do this: the Trainer fixes max_steps before it calls any
         trainer.train_dataset = shard_of(trainer.train_dataset)
     folder, of_all = own_folder(), Path(trainer.args.output_dir)
     if folder is not None:

@@ -36,6 +36,7 @@ from ray_gossip.training.saved_state import (
 from ray_gossip.training.trainer import Trainer, averaged_state
 
 _LAST_ROUND_S = 2.0  # a peer that moves to another node waits this long for its round
+_CHANGE_S = 2.0  # to apply the final mean and recalibrate BatchNorm
 _EVALUATING_S = 1.0  # between two reports of how far an evaluation is
 
 
@@ -118,8 +119,9 @@ class BuiltinLoop:
             raise
 
     def model(self) -> dict[str, Any]:
-        """Returns a copy of the model's state_dict."""
-        return self.trainer.model_state()
+        """Returns a copy of the model's state_dict. Waits for a change to end, but not for the other peers."""
+        with self._between_steps.held(timeout_s=_CHANGE_S):
+            return self.trainer.model_state()
 
     def snapshot(self) -> bytes:
         """Returns the state from which other peers can start. Waits for the current step, or for the final round."""
@@ -203,9 +205,9 @@ class BuiltinLoop:
         peer.on_speaker(lambda speaker: speaker.wait_for_others(local_step))
         with self._between_steps.held():
             peer.final = final = peer.on_speaker(lambda speaker: speaker.finish(local_step))
-            if peer.speaker is None:
-                return
-            batch_norm = self.trainer.finish_statistics() if final.agreed else "none"
+            batch_norm = self.trainer.finish_statistics() if final.agreed else "none"  # SyncBatchNorm needs all ranks
+        if peer.speaker is None:
+            return
         if final.agreed:
             self._evaluate("merged", batch_norm=batch_norm)
         if final.silent and not session.identity.swarm_settings.has_driver:  # a driver reports lost peers itself
@@ -326,10 +328,12 @@ class _FairLock:
         self._lock, self._next_in_line = threading.Lock(), threading.Lock()
 
     @contextlib.contextmanager
-    def held(self) -> Iterator[None]:
+    def held(self, *, timeout_s: float = -1) -> Iterator[None]:
+        """Holds the lock. After the timeout, if there is one, it goes on without."""
         with self._next_in_line:
-            self._lock.acquire()
+            is_held = self._lock.acquire(timeout=timeout_s)
         try:
             yield
         finally:
-            self._lock.release()
+            if is_held:
+                self._lock.release()

@@ -84,12 +84,13 @@ class Followers:
             return Ranks()
         start_s = self._config.swarm.start_s
         deadline = time.monotonic() + start_s
-        while not self._store.check([_ready_key(process.rank) for process in self._processes]):
-            if (failure := self.failure(within_s=_POLL_S)) is not None:
+        while True:
+            if (failure := self.failure(within_s=_POLL_S)) is not None:  # it may have died since it was ready
                 raise failure
+            if self._store.check([_ready_key(process.rank) for process in self._processes]):
+                return _init_process_group(self._config, self._store, device, rank=0)
             if time.monotonic() > deadline:
                 raise SwarmError(f"the other processes of this peer did not come up within swarm.start_s={start_s:g}")
-        return _init_process_group(self._config, self._store, device, rank=0)
 
     def failure(self, *, within_s: float = 0.0) -> RayGossipError | None:
         """Returns the error of a rank that has raised, died or been stopped, now or within this time."""

@@ -83,7 +83,7 @@ def join(
             prints its path. None: use RAY_GOSSIP_SECRET_FILE or RAY_GOSSIP_SECRET, look the secret up by the address,
             or create one for a new swarm.
         resumed: the result of `peer.state_dict()` to resume from. A peer that joins a running swarm still takes over
-            the swarm's model.
+            the swarm's model. Every rank passes the same state.
         process_group: the ranks that form this peer, which must average their gradients among themselves. None: the
             group of a `DistributedDataParallel` model, or else this process alone. Only rank 0 uses the addresses.
 
@@ -144,6 +144,8 @@ def join(
         return start_swarm(speaker.gossip, saved, num_initial_peers=founders)
 
     try:
+        if peer.on_speaker(lambda _: saved.local_step) != saved.local_step:
+            raise UserError("join(resumed=...) differs from that of rank 0: pass the same state in every rank")
         _begin(peer, optimizer, enter)
     except BaseException:
         peer.leave(agree=False)

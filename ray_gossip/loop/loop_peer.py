@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import math
 import os
+import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from typing import Any, TypeVar
@@ -213,7 +214,8 @@ class LoopPeer:
 
         Args:
             agree: first average with all peers that finish too, so that all hold the same model. It waits for them
-                for at most `swarm.final_s`, and under a driver until all are done. False: leave at once.
+                for at most `swarm.final_s`, and under a driver until all are done. False: leave at once. A peer of
+                several processes also leaves at once while an exception is being handled.
 
         Returns:
             The outcome of the final round: "averaged", or "alone" if no other peer came. None without `agree`.
@@ -226,6 +228,10 @@ class LoopPeer:
             self._step_hook.remove()
         if os.getpid() != self._pid:
             return None
+        if agree and self._ranks.size > 1 and sys.exc_info()[1] is not None:
+            agree = False  # in a `finally`, the other ranks may never come: they wait for this one's gradients
+            if self.speaker is not None:
+                self.speaker.output.say("leave() skips the final round, because an exception is being handled")
         try:
             if self.speaker is not None and self.speaker.samplers is not None:
                 self.speaker.samplers.publish_final()

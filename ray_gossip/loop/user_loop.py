@@ -45,7 +45,7 @@ class UserLoop:
             session.report_progress()
             raise
         except BaseException as error:
-            if session.peer is None or session.peer.final is None:
+            if session.peer is None or session.peer.final is None or session.ranks.rank > 0:
                 session.report_progress()
                 raise
             raised = one_line(f"{type(error).__name__}: {error}".rstrip(": "))

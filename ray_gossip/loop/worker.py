@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import pickle
 import threading
 import time
@@ -112,6 +113,7 @@ class Worker:
         self._error: BaseException | None = None
         self._ending: list[Record] = []
         self._is_over = False
+        self.rank_failed_at = math.inf  # when another rank was found to have failed
 
     @property
     def local_step(self) -> int:
@@ -141,7 +143,7 @@ class Worker:
         if self._error is not None and not isinstance(self._error, Stopped):
             raise self._error
 
-    def records(self, *, within_s: float = float("inf")) -> Iterator[list[Record]]:
+    def records(self, *, within_s: float = math.inf) -> Iterator[list[Record]]:
         """Yields the records of the running loop until it ends, or for at most this long."""
         session, began_at = self.session, time.monotonic()
         yielded_at = began_at
@@ -153,9 +155,7 @@ class Worker:
                 yielded_at = time.monotonic()
                 if records := [*self._take_records(), *saved]:
                     yield records
-            if not self._has_final_round and (failure := self._followers.failure()) is not None:
-                self._followers.kill()  # with NCCL, the loop would wait for the failed rank forever
-                raise failure
+            self._check_followers()
         if records := [*self._take_records(), *self._saving.take_records()]:
             yield records
 
@@ -211,9 +211,20 @@ class Worker:
         finally:
             self._followers.kill()
 
-    @property
-    def _has_final_round(self) -> bool:
-        return self.session.peer is not None and self.session.peer.final is not None
+    def _check_followers(self) -> None:
+        """Raises the failure of another rank, for which the loop would wait forever with NCCL.
+
+        After the final round the model is safe, so the failure is only a notice, and the loop gets some time to end.
+        """
+        session = self.session
+        if (failure := self._followers.failure()) is not None:
+            self._followers.kill()
+            self.rank_failed_at = time.monotonic()
+            if session.peer is None or session.peer.final is None:
+                raise failure
+            session.say(f"its training is done and its model is kept; after that, {failure}")
+        elif session.peer is not None and time.monotonic() > self.rank_failed_at + self.config.swarm.final_s:
+            self._ending, self._is_over = [_finished(session.peer, samples_before=session.samples)], True
 
     def _run_loop(self) -> None:
         try:
@@ -231,9 +242,10 @@ class Worker:
         session = self.session
         try:
             _run(self._loop, session)
-        except Stopped:
-            if not session.is_moving:
-                return []
+        except BaseException as error:
+            # The SIGTERM that moves a peer may also have ended the DataLoader workers of a user's loop.
+            if not session.is_moving or not (isinstance(error, Stopped) or isinstance(self._loop, UserLoop)):
+                raise
             self.shutdown()
             return [PeerLeft(peer_index=session.peer_index, wall_time=time.time(), local_step=self.local_step)]
         self._followers.wait(self.config.swarm.final_s)  # a user's script may have more to do in every rank

@@ -110,7 +110,9 @@ def check(config: Config, num_peers: int) -> None:
     if num_peers < 2 or gossip.group_size == 1:
         raise ConfigError("no peers would average: set --peers and gossip.group_size to 2 or more")
     if schedule.mixes_slowly(gossip.schedule) and num_peers > MOST_SIMULATED:
-        raise ConfigError(f"a ring of {num_peers:,} peers mixes too slowly to simulate: set gossip.schedule=grid")
+        raise ConfigError(
+            f"{num_peers:,} peers mix too slowly with this schedule to simulate: set gossip.schedule=grid"
+        )
 
 
 def _advice(config: Config, yours: Expected, conditions: Conditions) -> Iterator[str]:
@@ -145,7 +147,7 @@ def _advice(config: Config, yours: Expected, conditions: Conditions) -> Iterator
         other = ", or set gossip.outer=nesterov" if gossip.outer == "heavy_ball" else ""
         yield f"the peers drift apart without bound: lower gossip.outer_lr or gossip.outer_momentum{other}"
     if schedule.mixes_slowly(gossip.schedule) and conditions.num_peers > gossip.group_size:
-        yield "a ring mixes more slowly as the swarm grows: gossip.schedule=grid does not"
+        yield "this schedule mixes more slowly as the swarm grows: gossip.schedule=grid does not"
     skipped = [f"gossip.{key}" for key in _IGNORED_KEYS if getattr(gossip, key) not in (0, None, False, "none")]
     if skipped:
         yield f"this prediction ignores: {', '.join(skipped)}"

@@ -6,6 +6,9 @@ The vector holds, in this order:
   torch's norm layers, and of any other module that has them and a `momentum`;
 - optionally, SGD's momentum of the trainable parameters.
 
+A bfloat16 parameter rounds the mean once. Keeping the remainder changed nothing measurable, because the optimizer's
+small updates are lost first.
+
 Tied tensors count once. All other tensors are *the rest*: frozen parameters, masks, position tables, counters, the
 vectors of spectral norm, integers and non-persistent buffers. A joining peer copies the rest; rounds do not touch it.
 

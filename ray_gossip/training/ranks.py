@@ -11,7 +11,7 @@ from typing import Any, Literal, TypeVar
 import torch
 from torch import Tensor, distributed
 
-from ray_gossip.errors import RayGossipError, SwarmError, one_line
+from ray_gossip.errors import RayGossipError, SwarmError, UserError, one_line
 from ray_gossip.training.device import loads
 
 _Target = TypeVar("_Target")
@@ -55,7 +55,12 @@ class Ranks:
 
         Args:
             target: an object that only rank 0 has. None in the other ranks.
+
+        Raises:
+            UserError: the ranks are no longer connected.
         """
+        if self.size > 1 and not self.is_connected:
+            raise UserError("this peer has left its swarm: use its samplers before leave()")
         if target is None:
             result: _Result = self._receive()
             return result
@@ -110,8 +115,6 @@ class Ranks:
             distributed.broadcast_object_list([(kind, value)], self._source, group=self._messages)
 
     def _receive(self) -> Any:
-        if self._messages is None:
-            raise SwarmError("this peer has left its swarm")
         while True:
             message: list[Any] = [None]
             distributed.broadcast_object_list(message, self._source, group=self._messages)

@@ -157,11 +157,14 @@ def test_a_peer_fails_as_a_whole_when_one_rank_does(tmp_path, number, cause):
 def failing_loop():
     model = DistributedDataParallel(nn.Linear(2, 2))
     peer = ray_gossip.join(model)
-    for step in range(100):
-        if step == 3 and distributed.get_rank() == 1:
-            raise ArithmeticError("only here")
-        model(torch.ones(1, 2)).sum().backward()
-        peer.step()
+    try:
+        for step in range(100):
+            if step == 3 and distributed.get_rank() == 1:
+                raise ArithmeticError("only here")
+            model(torch.ones(1, 2)).sum().backward()
+            peer.step()
+    finally:
+        peer.leave()  # must not wait for rank 0
 
 
 def plain_loop():
@@ -225,3 +228,19 @@ def test_the_ranks_of_all_peers_share_the_samples_of_an_epoch(tmp_path):
         assert len(samples) == 102  # the peer with an odd share repeats one
     assert (len(stream_00), len(stream_10)) == (len(stream_01), len(stream_11))
     assert sorted([*stream_00, *stream_01, *stream_10, *stream_11]) == list(range(22))
+
+
+def loop_that_fails_late():
+    model = DistributedDataParallel(nn.Linear(2, 2))
+    ray_gossip.join(model).leave()
+    if distributed.get_rank() == 1:
+        raise ArithmeticError("only here")
+    time.sleep(1000)  # as a collective with NCCL would
+
+
+@pytest.mark.slow
+def test_a_peer_finishes_although_another_rank_fails_after_the_final_round():
+    with start_workers(loop_settings("loop_that_fails_late", "swarm.num_peers=1", "swarm.final_s=2")) as (peer,):
+        records = peer.call(run)
+    assert any("rank 1 of this peer raised ArithmeticError" in notice.text for notice in only(Notice, records))
+    assert len(only(PeerFinished, records)) == 1
