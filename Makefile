@@ -27,9 +27,9 @@ setup: $(READY) ## install everything into .venv, once and after a change of pyp
 demo: setup ## train a swarm of four peers on this machine, then say where to look
 	$(BIN)/ray-gossip train configs/quickstart.yaml $(ARGS)
 
-test: lint unit swarm job ## what every change must pass: lint, types, and each feature once; under ten minutes
+test: lint unit swarm job ## what every change must pass: lint, types, and each feature once; about 15 minutes on two cores
 
-test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; about half an hour
+test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; about an hour on two cores
 	$(MAKE) --keep-going unit swarm job WHICH=slow
 
 lint: setup ## ruff, mypy, and the links of the docs
@@ -42,7 +42,7 @@ docs: setup ## these pages as a site, in build/docs
 	$(SPHINX) -b html . build/docs
 	@echo "open build/docs/README.html"
 
-format: setup ## let ruff lay out the code, and mend what it can
+format: setup ## let ruff lay out the code, and fix what it can
 	$(BIN)/ruff format
 	$(BIN)/ruff check --fix
 
@@ -93,7 +93,8 @@ clean: ## remove what make made; runs/ is yours and stays
 
 $(READY): pyproject.toml constraints.txt | $(UV)
 	@test -x $(BIN)/python || { $(CHECK_PYTHON) && $(UV) venv --quiet --python "$$(command -v $(PYTHON))" .venv; }
-	# bytecode at once: else each of a swarm's processes compiles torch, hivemind and Ray for itself (5.8 s against 2.5 s)
+	@echo "installing into .venv: this takes several minutes the first time"
+	@# bytecode at once: else each of a swarm's processes compiles torch, hivemind and Ray for itself (5.8 s against 2.5 s)
 	$(UV) pip install --compile-bytecode --python $(BIN)/python -c constraints.txt -e '.[dev]'
 	@touch $@
 

@@ -164,7 +164,7 @@ def _check_limits(name: str, facts: Facts, config: Config, *, num_peers: int) ->
     if num_peers * peer_bytes > facts.memory_free:
         problem = (
             f"{format_bytes(facts.memory_free)} of memory are free, but Ray would place {num_peers} peers there, and "
-            f"each needs {format_bytes(_PEER_BYTES)} plus its model and data"
+            f"each needs {format_bytes(peer_bytes)} plus its model and data"
         )
         yield Finding(name, problem, "lower swarm.num_peers, raise swarm.cpus_per_peer, or set swarm.placement=SPREAD")
     if facts.temporary_free < _MIN_TMP_BYTES:

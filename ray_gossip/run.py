@@ -236,10 +236,10 @@ class Run:
             self._exit_stack.callback(forget, secret_file)
         if self.config.train.loop is not None:
             argument = f", secret_file='{secret_file}'" if secret_file is not None else ""
-            return f"a loop elsewhere joins with ray_gossip.join(model, initial_peers=['{address}']{argument})"
+            return f"optional: another loop can join with ray_gossip.join(model, initial_peers=['{address}']{argument})"
         command = ["ray-gossip", "peer", str((self.run_dir / "config.yaml").absolute()), "--initial_peer", address]
         command += [OPTION, str(secret_file)] if secret_file is not None else []
-        return f"from another shell, join with: {shlex.join(command)}"
+        return f"optional: add a peer from another shell with: {shlex.join(command)}"
 
     def _logged(self, records: Iterable[Record | None]) -> Iterator[Record | None]:
         """Logs and yields each record, and does the driver's periodic work between them."""

@@ -216,7 +216,7 @@ def explain(run_dir: Path, stream: TextIO, *, peer: int | None, round: int | Non
 def _advice(unaveraged: Sequence[RoundReport], run: Replay) -> list[str]:
     to_fix = [report for report in unaveraged if not is_expected(report.causes)]
     if to_fix:
-        return [f"most common cause: {advice_on(to_fix, run.config.gossip)}"]
+        return [f"most common avoidable cause: {advice_on(to_fix, run.config.gossip)}"]
     if unaveraged and not run.state.active_warnings():
         return ["nothing to fix: peers were scheduled alone, or their groupmates had finished or left"]
     return []

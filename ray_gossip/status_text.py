@@ -132,7 +132,7 @@ def headline(news: News) -> str:
                 return f"peer {news.peer_index} is up on {news.node}: {news.device}; starting its loop"
             return (
                 f"peer {news.peer_index} is up on {news.node}: {news.device}, "
-                f"{news.num_parameters:,} parameters, {news.averaged_bytes / 1e6:.3g} MB averaged, "
+                f"{news.num_parameters:,} parameters, {news.averaged_bytes / 1e6:.3g} MB to average, "
                 f"{f'{news.num_samples:,} samples' if news.num_samples else 'its own loop'}"
             )
         case PeerLost():

@@ -126,7 +126,7 @@ def join(
             secret, secret_hint = _secret(settings, secret_file, initial_peers, place)
             earlier = _replace_earlier_peer(model)  # only now that the arguments are known to be valid
             speaker = _start_speaker(settings, state, replace(listen, secret=secret), initial_peers, place)
-            greeting = _greeting(speaker, settings, num_awaited=0 if initial_peers else founders - 1) + secret_hint
+            greeting = _greeting(speaker, settings, secret_hint, num_awaited=0 if initial_peers else founders - 1)
     else:
         earlier = _replace_earlier_peer(model)
     try:
@@ -264,10 +264,10 @@ def _secret(
     if secret is not None:
         return secret, ""
     if place is None or config.swarm.open:
-        return None, f"; {OPEN}"
+        return None, f"{OPEN}; "
     secret = Secret.new()
     path = keep(secret, run_id=place.swarm_settings.run_id)
-    return secret, f"; other users and machines also need a copy of {path}, as secret_file"
+    return secret, f"other users and machines need a copy of {path}, as secret_file; "
 
 
 def _new_swarm_settings(config: Config) -> SwarmSettings:
@@ -285,11 +285,11 @@ def _start_speaker(
         raise
 
 
-def _greeting(speaker: Speaker, config: Config, *, num_awaited: int) -> str:
+def _greeting(speaker: Speaker, config: Config, secret_hint: str, *, num_awaited: int) -> str:
     identity = speaker.network.identity
     waits = f"waits for {num_awaited} more, at most swarm.start_s={config.swarm.start_s:g} s; " if num_awaited else ""
     how = f"others join with its address as initial_peers: {' '.join(identity.multiaddrs)}"
-    return f"this is peer {identity.peer_index}; {waits}{how}"
+    return f"this is peer {identity.peer_index}; {waits}{secret_hint}{how}"  # the address is last, for copying
 
 
 def _replace_earlier_peer(model: nn.Module) -> WeakSet[LoopPeer]:

@@ -88,7 +88,7 @@ def test_a_run_with_a_lost_peer(tmp_path: Path, run: Command) -> None:
     assert status.splitlines()[3].split()[:2] == ["2", "lost"]
     assert all("peer 2 is lost: its process died\n" in output for output in (status, why))
     assert "1 time: could not be reached\n" in why
-    assert "\nmost common cause: peer-02 could not be reached; " in why
+    assert "\nmost common avoidable cause: peer-02 could not be reached; " in why
     assert "\nround 3, peer 3: alone after 0.75 s: peer-02 could not be reached\n" in why
 
 
