@@ -118,6 +118,7 @@ class Session:
         """Describes this peer. A user's loop has no model until it joins."""
         identity = self.network.identity if self.network is not None else self.identity  # a restart may change it
         is_cuda = self.device.type == "cuda"
+        device = f"{self.device} ({torch.cuda.get_device_name(self.device)})" if is_cuda else "cpu"
         started = PeerStarted(
             peer_index=self.peer_index,
             wall_time=time.time(),
@@ -125,7 +126,7 @@ class Session:
             multiaddrs=identity.multiaddrs,
             pid=os.getpid(),
             node=socket.gethostname(),
-            device=f"{self.device} ({torch.cuda.get_device_name(self.device)})" if is_cuda else "cpu",
+            device=device if self.ranks.size == 1 else f"{device} with {self.ranks.size} processes",
             num_parameters=0,
             num_samples=self.shard_size,
             class_counts=self.class_counts,
