@@ -13,6 +13,7 @@ from ray_gossip.loop.sampler import PeerSampler
 from ray_gossip.training.ranks import Ranks
 
 _Item = TypeVar("_Item")
+_CHUNK = 128  # indices for each rank in one message, so that a step needs at most about one
 
 
 class RankSampler(Sampler[int]):
@@ -61,12 +62,13 @@ class RankSampler(Sampler[int]):
         return -(-self._num_of_peer // self._ranks.size)
 
     def _indices_of_peer(self) -> Iterator[int]:
-        """Sends a block of indices at a time. Rank 0 still takes them one by one, so that its position stays exact."""
+        """Sends many indices at a time. A checkpoint counts those that are not passed on yet as unseen."""
         indices = iter(self._sampler if self._sampler is not None else ())
-        while block := self._call(lambda sampler: [*islice(indices, 1), *sampler.rest_of_block()]):
-            yield block[0]
-            for index in block[1:]:
-                yield next(indices, index)
+        while chunk := self._call(lambda _: list(islice(indices, _CHUNK * self._ranks.size))):
+            for num_passed, index in enumerate(chunk, start=1):
+                if self._sampler is not None:
+                    self._sampler.hold_back(len(chunk) - num_passed)
+                yield index
 
     def _call(self, action: Callable[[PeerSampler], _Item]) -> _Item:
         """Also refreshes `epoch` and the length, which a single rank may then read, as a progress bar does."""

@@ -54,6 +54,7 @@ class PeerSampler(Sampler[int]):
         self._is_known = False
         self._remaining: list[int] = []  # of the current block, reversed
         self._num_yielded = 0  # since the sampler was created or loaded
+        self._num_held_back = 0
         self._iteration_start = (0, 0)  # samples yielded and reported when this iteration began
         self._yielded: deque[_YieldedBlock] = deque(maxlen=2 * MAX_BLOCKS)
         self._offsets: dict[Block, int] = {}  # where to resume in blocks that a loaded state left unfinished
@@ -101,9 +102,10 @@ class PeerSampler(Sampler[int]):
         """Returns the number of samples that this peer owns in the epoch, with the current members."""
         return self._tracker.num_own(self.epoch)
 
-    def rest_of_block(self) -> list[int]:
-        """Returns the indices that the running iteration yields next, up to the end of their block."""
-        return self._remaining[::-1]
+    def hold_back(self, num_samples: int) -> None:
+        """Counts the latest yielded samples as not yielded yet, for a caller that has fetched them ahead."""
+        self._coordinator.num_given += self._num_held_back - num_samples
+        self._num_held_back = num_samples
 
     @property
     def num_seen(self) -> int | None:
@@ -129,7 +131,7 @@ class PeerSampler(Sampler[int]):
         Raises:
             ValueError: `seen` is more than was yielded, or too far back.
         """
-        seen = self._num_yielded if seen is None else seen
+        seen = self._num_yielded - self._num_held_back if seen is None else seen
         if not self._can_rewind_to(seen):
             raise ValueError(
                 f"state_dict(seen={seen}): expected {self._num_yielded}, the samples yielded, or a few less"

@@ -244,3 +244,20 @@ def test_a_peer_finishes_although_another_rank_fails_after_the_final_round():
         records = peer.call(run)
     assert any("rank 1 of this peer raised ArithmeticError" in notice.text for notice in only(Notice, records))
     assert len(only(PeerFinished, records)) == 1
+
+
+def interrupted_loop():
+    peer = ray_gossip.join(DistributedDataParallel(nn.Linear(1, 1)))
+    sampler = peer.sampler(range(1000))
+    indices = iter(sampler)
+    for _ in range(10):
+        next(indices)
+    peer.step()
+    if distributed.get_rank() == 0:
+        assert sampler.state_dict() == sampler.state_dict(seen=10)
+
+
+@pytest.mark.slow
+def test_indices_that_were_sent_ahead_do_not_count_as_seen():
+    with start_workers(loop_settings("interrupted_loop", "swarm.num_peers=1")) as (peer,):
+        assert only(PeerFinished, peer.call(run))[0].samples == 20
