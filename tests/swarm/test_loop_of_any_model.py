@@ -89,5 +89,7 @@ def test_two_loops_average_what_trains_and_end_with_one_model(pair: tuple[Remote
 @pytest.mark.parametrize("pair", [zoo.Frozen], ids=["Frozen"], indirect=True)
 def test_what_is_unfrozen_after_the_loop_has_joined_is_one_line(pair: tuple[RemotePeer, RemotePeer]) -> None:
     pair[0].call(Loop.unfreeze)
-    with pytest.raises(AssertionError, match=r"UserError: norm\.weight is not averaged, .*: unfreeze it before\n"):
+    with pytest.raises(
+        AssertionError, match=r"UserError: norm\.weight is not averaged, .*: unfreeze it before join\(\)\n"
+    ):
         pair[0].call(Loop.steps, 1)
