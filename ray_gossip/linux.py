@@ -1,6 +1,7 @@
-"""memfd_create and pidfd_open, with fallbacks.
+"""Linux system calls: memfd_create and pidfd_open with fallbacks, and the parent-death signal.
 
-Pythons built for old C libraries, such as conda's, lack both. Kernels before 5.3, such as RHEL 8's, lack pidfd_open.
+Pythons built for old C libraries, such as conda's, lack the first two.
+Kernels before 5.3, such as RHEL 8's, lack pidfd_open.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Any
 
 _CLOSE_ON_EXEC = 1  # MFD_CLOEXEC
 _PIDFD_OPEN = 434  # the same syscall number on every architecture
+_PR_SET_PDEATHSIG = 1  # linux/prctl.h
 _POLL_S = 0.2
 
 
@@ -54,6 +56,11 @@ def process_end_fd(pid: int) -> int:
 
     threading.Thread(target=watch, name=f"end of {pid}", daemon=True).start()
     return ended
+
+
+def signal_on_parent_death(number: int) -> None:
+    """Makes the kernel send this signal to this process when the thread that started it ends, even by SIGKILL."""
+    _c_library().prctl(_PR_SET_PDEATHSIG, number)
 
 
 def _start_time(pid: int) -> str | None:

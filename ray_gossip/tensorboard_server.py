@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import re
 import signal
 import subprocess
@@ -14,11 +13,11 @@ from pathlib import Path
 from typing import TextIO
 
 from ray_gossip.errors import UserError
+from ray_gossip.linux import signal_on_parent_death
 
 _START_S = 60.0  # enough for a busy machine
 _END_S = 5.0
 _LINK = re.compile(r"http://\S+")
-_PR_SET_PDEATHSIG = 1  # linux/prctl.h
 
 
 @contextlib.contextmanager
@@ -38,7 +37,7 @@ def board(logdir: Path, stream: TextIO) -> Iterator[None]:
         stderr=subprocess.STDOUT,
         text=True,
         start_new_session=True,  # Ctrl-C stops only the run, so the curves stay available meanwhile
-        preexec_fn=_end_with_parent,
+        preexec_fn=lambda: signal_on_parent_death(signal.SIGTERM),
     ) as process:
         try:
             output = _OutputReader(process)
@@ -81,8 +80,3 @@ class _OutputReader:
                 self._link = found[0]
                 self._is_known.set()
         self._is_known.set()
-
-
-def _end_with_parent() -> None:
-    """Makes the kernel stop this process when its parent dies, even by SIGKILL."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)

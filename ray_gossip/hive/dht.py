@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import gc
 import logging
 import multiprocessing.util
@@ -39,7 +38,7 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import Listen
 from ray_gossip.hive.auth import refusals, require_tokens
 from ray_gossip.hive.dht_records import BoundedRecords, ReadableRecords, SignedRecords
-from ray_gossip.linux import process_end_fd
+from ray_gossip.linux import process_end_fd, signal_on_parent_death
 
 _Command = tuple[str, list[Any], dict[str, Any]]  # method, arguments, keyword arguments (which may hold a future)
 
@@ -129,7 +128,6 @@ class _RemoteFuture:
         self._is_done = True
 
 
-_PR_SET_PDEATHSIG = 1  # linux/prctl.h
 _CREDENTIALS = struct.Struct("3i")  # struct ucred: pid, uid, gid
 _OPEN_FILES = 65_536
 _MAX_FOLDER_BYTES = 107 - len("/pymp-12345678/listener-12345678")  # a socket's path holds 107 bytes
@@ -154,10 +152,9 @@ def guard_forks() -> None:
     _allow_open_files(_OPEN_FILES)  # that takes one file per tensor, and engine=hivemind shares a whole model
     parent = os.getpid()
     inherited = _open_sockets()
-    libc = ctypes.CDLL(None, use_errno=True)
 
     def in_child() -> None:
-        libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        signal_on_parent_death(signal.SIGKILL)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the parent's handler is Ray's, which raises
         # A terminal sends these to all its processes. The parent handles them and shuts its children down.
         for number in (signal.SIGINT, signal.SIGHUP):

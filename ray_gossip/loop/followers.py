@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import datetime
 import os
 import pickle
@@ -25,13 +24,12 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from ray_gossip.config import Config
 from ray_gossip.errors import RayGossipError, SwarmError, UserError, one_line
 from ray_gossip.interrupts import terminate_after_grace_period
-from ray_gossip.linux import create_memfd
+from ray_gossip.linux import create_memfd, signal_on_parent_death
 from ray_gossip.training.ranks import COLLECTIVE_TIMEOUT, Ranks
 
 _HOST = "127.0.0.1"
 _POLL_S = 0.05
 _STOPPED_TIMEOUT_S = 5.0  # whoever stopped a process may be about to resume it
-_PR_SET_PDEATHSIG = 1
 # Standard input holds the import path of rank 0, then the main function, then the arguments of `following`.
 _BOOTSTRAP = """# a rank of a ray_gossip peer
 import pickle, sys
@@ -136,7 +134,7 @@ def following() -> Iterator[Follower]:
     """Ties this process to rank 0, and passes an error of the block to it. For the main function of a follower."""
     parent_pid, error_fd, assignment = pickle.load(sys.stdin.buffer)  # noqa: S301 - from rank 0
     os.dup2(os.open(os.devnull, os.O_RDONLY), sys.stdin.fileno())  # releases the memory of the assignment
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    signal_on_parent_death(signal.SIGKILL)
     if os.getppid() != parent_pid:  # rank 0 has died before that
         os._exit(1)
     # A node that shuts down signals all processes, and rank 0 needs this one for its last step.
@@ -148,7 +146,6 @@ def following() -> Iterator[Follower]:
         if follower.ranks is not None and follower.ranks.has_received_error:  # rank 0 reports it
             os._exit(0)
         os.write(error_fd, pickle.dumps(_portable(error, follower.rank)))
-        sys.stdout.flush()
         os._exit(1)  # an orderly exit may wait for a collective that never completes
     if distributed.is_initialized():
         distributed.destroy_process_group()
@@ -193,7 +190,7 @@ def _open_store(config: Config, port: int, *, master_listen_fd: int | None = Non
         timeout=datetime.timedelta(seconds=config.swarm.start_s),
         wait_for_workers=False,
         master_listen_fd=master_listen_fd,
-        use_libuv=False,  # torch 2.4 ignores master_listen_fd with libuv
+        use_libuv=False,  # older versions of torch take master_listen_fd only without libuv
     )
 
 

@@ -15,6 +15,7 @@ import torch
 from ray_gossip.causes import Cause, Code, describe
 from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
 from ray_gossip.config import Config
+from ray_gossip.errors import one_line
 from ray_gossip.factory import NAMED
 from ray_gossip.gossip.identity import InitialPeer, Listen
 from ray_gossip.gossip.network import Network
@@ -246,6 +247,8 @@ class Worker:
             # The SIGTERM that moves a peer may also have ended the DataLoader workers of a user's loop.
             if not session.is_moving or not (isinstance(error, Stopped) or isinstance(self._loop, UserLoop)):
                 raise
+            if not isinstance(error, Stopped):
+                session.say(one_line(f"its loop raised while the peer was leaving: {type(error).__name__}: {error}"))
             self.shutdown()
             return [PeerLeft(peer_index=session.peer_index, wall_time=time.time(), local_step=self.local_step)]
         self._followers.wait(self.config.swarm.final_s)  # a user's script may have more to do in every rank

@@ -17,7 +17,6 @@ from tests.swarm.faults import FaultyPeer
 from tests.swarm.swarms import blocking, gossip, network_processes, wait_until
 
 DEADLINE_S = 5.0
-HUNG_S = 3.0
 
 
 def is_running(process: psutil.Process) -> bool:

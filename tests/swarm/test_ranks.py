@@ -119,7 +119,9 @@ def run_until(worker, num_steps):
 
 def run_in_background(worker):
     threading.Thread(target=run, args=[worker], daemon=True).start()
+    deadline = time.monotonic() + RUN_S
     while worker.local_step < 5:
+        assert time.monotonic() < deadline
         time.sleep(0.05)
 
 
