@@ -115,7 +115,9 @@ class RemotePeer:
         """Kills the process. Its children exit with it; those that a test left stopped are resumed so that they can."""
         atexit.unregister(self.close)
         if self.process.is_alive():
-            below = psutil.Process(self.process.pid).children(recursive=True)
+            below: list[psutil.Process] = []
+            with contextlib.suppress(psutil.NoSuchProcess):  # a peer that failed to start exits by itself
+                below = psutil.Process(self.process.pid).children(recursive=True)
             self.process.kill()
             for each in below:
                 with contextlib.suppress(psutil.NoSuchProcess):

@@ -27,21 +27,6 @@ def next_characters(length: int = 32, num_characters: int = 100_000) -> Dataset:
     )
 
 
-def topics_of_pieces(names: tuple[str, ...] = ("strings", "integers"), length: int = 16) -> Dataset:
-    """Pieces of text; the label of a piece is the topic that it comes from."""
-    pieces = [_encode(topics[name]).unfold(0, length, length) for name in names]
-    inputs = torch.cat(pieces)
-    labels = torch.cat([torch.full((len(piece),), index) for index, piece in enumerate(pieces)])
-    is_test = torch.arange(len(inputs)) % 4 == 0
-    return Dataset(
-        train_inputs=inputs[~is_test],
-        train_labels=labels[~is_test],
-        test_inputs=inputs[is_test],
-        test_labels=labels[is_test],
-        num_classes=len(names),
-    )
-
-
 def _encode(text: str) -> Tensor:
     """Places in the alphabet, [characters it has in it] int64."""
     return torch.tensor([ALPHABET.index(character) for character in text.lower() if character in ALPHABET])
