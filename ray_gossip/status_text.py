@@ -48,12 +48,12 @@ def status_line(state: SwarmState) -> str:
     peers = list(state.peers.values())
     live = [peer for peer in peers if peer.is_live]
     if all(peer.progress is None for peer in peers):
-        return f"starting: {len(live)} of {len(peers)} peers are up"
+        return f"waiting for the peers to start: {len(live)} of {len(peers)} are up"
     steps = [peer.local_step for peer in live] or [0]
-    span = f"{min(steps)}" if min(steps) == max(steps) else f"{min(steps)}..{max(steps)}"
+    span = f"{min(steps)}" if min(steps) == max(steps) else f"{min(steps)} to {max(steps)}"
     parts = [
         f"{len(live)} of {len(peers)} peers",
-        f"step {span}" + (f"/{state.total_steps}" if state.total_steps is not None else ""),
+        f"step {span}" + (f" of {state.total_steps}" if state.total_steps is not None else ""),
         *([phase] if (phase := phase_without_steps(state)) else []),
         *(f"{each.name} {number(mean([each.of(peer) for peer in live]), '.3f')}" for each in measures(state)),
         *([f"{speed:,.0f} samples/s"] if (speed := sum(peer.samples_per_s for peer in live)) else []),
@@ -164,13 +164,14 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) 
     reported = ", ".join([*values[:_MAX_REPORTED], *more])
     merged_metrics = "".join(f", {each} {number(value, '.4g')}" for each, value in summary["merged_metrics"].items())
     rounds = ", ".join(f"{count} {outcome}" for outcome, count in summary["rounds"].items())
+    had_lone_rounds = bool(summary["rounds"].get("alone"))
     distance = number(summary["consensus_distance"], ".3g")
     speed = f"{number(summary['samples_per_s'], ',.0f')} samples/s, " * (summary["samples_per_s"] != 0)  # 0: not known
     all_runs = run_dir.parent if run_dir.parent.name == "runs" else run_dir
     lines = [
         *([("reported", f"{reported}: mean over the peers")] if reported else []),
         *([] if reported else [(name, f"averaged model {merged}{merged_metrics}, {peers}")]),
-        ("rounds", rounds),
+        ("rounds", rounds + " (alone: no group formed, as when the others have finished)" * had_lone_rounds),
         *(("warning", each["text"] + "; resolved" * each["is_over"]) for each in summary["troubles"]),
         ("distance", f"consensus distance {distance} at the end"),
         ("averaged", f"{summary['averaged_tensors'] or '-'} tensors, {(summary['averaged_bytes'] or 0) / 1e6:.3g} MB"),

@@ -128,7 +128,7 @@ class TestPlainView:
             for clock.now in (1.0, 4.9, 5.0, 5.1, 9.9):
                 view.update(state)
             (status,) = stream.getvalue().removeprefix(before).splitlines()
-        for part in ("4 of 4 peers", "step 20/40", "loss 0.500", "accuracy 0.875", "400 samples/s", "4 averaged"):
+        for part in ("4 of 4 peers", "step 20 of 40", "loss 0.500", "accuracy 0.875", "400 samples/s", "4 averaged"):
             assert part in status
 
     def test_estimates_the_time_left_from_the_slowest_peer(self):
