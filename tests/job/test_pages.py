@@ -143,15 +143,19 @@ def load(root):
 """
 
 
-def test_the_cifar10_example_trains_eight_peers(ray: str, folder: Path) -> None:
-    """Runs on CPUs, with a smaller model and generated images in the published format."""
+def without_gpus(folder: Path) -> str:
+    """Returns overrides that run configs/cifar10.yaml on CPUs, with a smaller model and generated images."""
     write_cifar10(folder)
     (folder / "generated.py").write_text(GENERATED_CIFAR10)
-    overrides = (
+    return (
         f"data.factory=generated:load data.root={folder} data.augment=standard data.batch_size=4 model.name=resnet20 "
         "swarm.gpus_per_peer=0 swarm.cpus_per_peer=0.1 train.precision=fp32 train.local_steps=20 "
         "train.recalibrate_samples=20 optimizer.warmup_steps=2"
     )
+
+
+def test_the_cifar10_example_trains_eight_peers(ray: str, folder: Path) -> None:
+    overrides = without_gpus(folder)
     for line in example("docs/training.md"):
         finish(f"{line.replace('data.download=true', '')} {overrides}", folder, {"RAY_ADDRESS": ray})
     summary = json.loads((folder / "runs" / "cifar10" / "summary.json").read_text())
@@ -159,14 +163,23 @@ def test_the_cifar10_example_trains_eight_peers(ray: str, folder: Path) -> None:
     assert (folder / "runs" / "cifar10" / "model.pt").exists()
 
 
-def test_the_job_example_trains_on_a_cluster(folder: Path) -> None:
-    (line,) = example("docs/cluster.md")
+def test_the_commands_for_a_cluster_work(folder: Path) -> None:
+    shutil.copytree(ROOT / "jobs", folder / "jobs")
+    overrides = without_gpus(folder)
     with contextlib.ExitStack() as stack:
         head = Head(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rg-", dir="/tmp"))))
         stack.callback(head.end)
-        line = line.replace("http://HEAD:8265", head.dashboard).replace("/shared", str(folder))
-        finish(line, folder, head.environment)
+        submit, ray_job_submit, doctor = (
+            command.line.replace("http://HEAD:8265", head.dashboard)
+            .replace("RAY_ADDRESS=auto", f"RAY_ADDRESS={head.address}")
+            .replace("/shared", str(folder))
+            for command in commands()
+            if command.page == "docs/cluster.md" and not command.is_run
+        )
+        for line in (f"{doctor} {overrides}", submit, f"{ray_job_submit} {overrides} swarm.num_peers=2"):
+            finish(line, folder, head.environment)
     assert json.loads((folder / "runs" / "digits" / "summary.json").read_text())["merged_accuracy"] > 0.95
+    assert json.loads((folder / "runs" / "cifar10" / "summary.json").read_text())["final_outcome"] == ["averaged"] * 2
 
 
 def test_the_example_of_two_machines_averages(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
