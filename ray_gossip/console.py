@@ -129,9 +129,8 @@ class LiveView:
         for news in state.news[max(self._num_shown, state.num_old_news) :]:
             if not isinstance(news, PeerStarted):  # the table shows which peers are up
                 style = "red" if isinstance(news, PeerLost) else "yellow"
-                self._console.print(
-                    Text(headline(news), style=style), soft_wrap=True
-                )  # so that a command can be copied
+                # soft wrapping lets the user copy a command
+                self._console.print(Text(headline(news), style=style), soft_wrap=True)
         self._num_shown = len(state.news)
         if self._clock() - self._drawn_at >= 1 / _REFRESH_PER_S:
             self._drawn_at = self._clock()

@@ -72,17 +72,15 @@ def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
     place = checkpoint_place(config_of(run_dir), run_dir)
     notices: list[str] = []
     with _explain_read_errors(place):
-        latest = (
-            latest_committed_step(place) if place is not None else None
-        )  # a newer one may appear while these are read
+        # a newer one may appear while these are read
+        latest = latest_committed_step(place) if place is not None else None
         manifests = list_manifests(place, notices=notices) if place is not None else []
     if manifests:
         stream.write(f"{'checkpoint':>10}  {'saved':19}  {'peers':>5}  {'samples':>13}  {'MB':>9}  metrics\n")
     problems = list[str]()
     for manifest in manifests:
-        problems.append(
-            problem := describe_damage(place or "", manifest)
-        )  # reads all of its files, which may take minutes
+        # reads all of its files, which may take minutes
+        problems.append(problem := describe_damage(place or "", manifest))
         saved = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(manifest.wall_time))
         num_bytes = sum(peer.num_bytes for peer in manifest.peers)
         measured = ", ".join(f"{name} {value:.4g}" for name, value in manifest.metrics.items())

@@ -14,8 +14,7 @@ _CHUNK_ELEMENTS = 2**24  # elements, 64 MB
 
 
 class Memory(NamedTuple):
-    """The addresses that a tensor occupies. Equal for views of the same elements, such as a matrix and its
-    transpose."""
+    """The addresses that a tensor occupies. Views of the same elements, such as a transpose, have equal ones."""
 
     device: torch.device
     start: int  # address of the first element; the object's id if it has no address, as for sparse tensors
@@ -133,6 +132,5 @@ def bytes_of(tensor: Tensor) -> bytes:
 
 
 def is_finite(values: Tensor) -> bool:
-    """Returns whether all `values`, [size], are finite. Works in chunks, because isfinite allocates temporary
-    copies."""
+    """Returns whether all `values`, [size], are finite. Works in chunks, because isfinite allocates copies."""
     return all(bool(chunk.isfinite().all()) for chunk in torch.split(values, _CHUNK_ELEMENTS))

@@ -18,8 +18,8 @@ MIN_ROBUST_GROUP = 3  # the smallest group in which a majority can outvote one p
 _MIN_GROUP_SIZE_BY_RULE = {
     "none": 1,
     "clip": MIN_ROBUST_GROUP,
-    "trimmed": MIN_ROBUST_GROUP + 1,
-}  # trimmed allows for one missing peer
+    "trimmed": MIN_ROBUST_GROUP + 1,  # allows for one missing peer
+}
 
 
 class GossipConfig(Section):

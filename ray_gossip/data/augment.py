@@ -138,8 +138,10 @@ class Augmenter:
 
 
 def _flip_some(images: Tensor, flipped: Tensor) -> Tensor:
-    """Flips the images for which `flipped`, [batch_size], is 1. On a CPU, a ^ ((a ^ b) & mask) is five times faster
-    than torch.where."""
+    """Flips the images for which `flipped`, [batch_size], is 1.
+
+    On a CPU, a ^ ((a ^ b) & mask) is five times faster than torch.where.
+    """
     mask = flipped.to(torch.uint8).neg_().view(-1, 1, 1, 1)  # 255 or 0
     bits = images.view(torch.uint8)
     return images.flip(3).view(torch.uint8).bitwise_xor_(bits).bitwise_and_(mask).bitwise_xor_(bits).view(images.dtype)

@@ -32,8 +32,10 @@ def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Datase
 
 
 def _file() -> Path:
-    """Returns the file that `sklearn.datasets.load_digits` reads. Importing scikit-learn would cost every peer 3.5 s on
-    a slow core; reading the file takes 0.25 s."""
+    """Returns the file that `sklearn.datasets.load_digits` reads.
+
+    Importing scikit-learn would cost every peer 3.5 s on a slow core; reading the file takes 0.25 s.
+    """
     sklearn = importlib.util.find_spec("sklearn")
     if sklearn is None or sklearn.origin is None:
         raise DataError("data.name=digits is shipped with scikit-learn: pip install scikit-learn")

@@ -134,8 +134,7 @@ class GossipEngine:
                 one.
 
         Returns:
-            The local step at which the swarm is: The swarm's local step. This peer counts on from there, so that it
-                finishes with the others.
+            The swarm's local step. This peer counts on from there, so that it finishes with the others.
 
         Raises:
             SwarmError: no peer answered or shared its model within `swarm.start_s`.

@@ -19,7 +19,8 @@ MAX_NOTE_BYTES = 48 * 1024  # a DHT record is limited to 64 KB
 _Number = Annotated[int, Field(ge=-1, lt=2**53)]
 _Multiplier = Annotated[int, Field(ge=1, le=1000)]
 _Text = Annotated[str, Field(max_length=300)]
-REFRESH_S = 2.0  # a younger view is not read again, unless a member is missing or new
+# A younger view is not read again, unless a member is missing or new. A joining peer waits up to three times this long.
+REFRESH_S = 2.0
 
 
 def _check_summary(summary: bytes) -> bytes:

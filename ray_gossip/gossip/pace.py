@@ -154,9 +154,7 @@ class Pace:
         if gossip.seconds is not None:
             return self.interval_multiplier * gossip.seconds * share
         steps = self.cost.interval if gossip.is_auto else gossip.fixed_steps
-        return self.interval_multiplier * max(
-            1, int(steps * share + 0.5)
-        )  # unlike `round`, this always rounds halves up
+        return self.interval_multiplier * max(1, int(steps * share + 0.5))  # `round` would round halves to even
 
     def is_due(self, position: float) -> bool:
         """Whether the next round is due by this peer's own count."""

@@ -114,8 +114,7 @@ class Signals:
 
     @property
     def busy_s(self) -> float:
-        """The seconds since the last local step if the trainer is busy with something else, such as evaluation, or
-        0."""
+        """The seconds since the last local step if the trainer is busy, for example with evaluation. Otherwise 0."""
         silent_s = (time.monotonic_ns() - int(self._values[_Slot.STEPPED_NS])) / 1e9
         return silent_s if silent_s > max(_BUSY_S, _BUSY_STEPS * self.usual_step_s) else 0.0
 

@@ -84,9 +84,8 @@ class ReadableRecords(RecordValidatorBase):
     """Rejects records that are too large, expire too late, or cannot be unpacked."""
 
     def validate(self, record: DHTRecord) -> bool:
-        if (
-            len(record.value) > _MAX_RECORD_BYTES or not record.expiration_time - get_dht_time() <= _MAX_LIFETIME_S
-        ):  # also for NaN
+        # the negation also rejects NaN
+        if len(record.value) > _MAX_RECORD_BYTES or not record.expiration_time - get_dht_time() <= _MAX_LIFETIME_S:
             return False
         try:
             plain(record.value)

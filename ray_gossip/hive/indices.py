@@ -54,9 +54,8 @@ def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: f
         looked_at = time.monotonic()
         record = look_up(dht, key, within_s=max(1.0, deadline - time.monotonic()))
         values = record.value if record is not None and isinstance(record.value, dict) else {}
-        least = (
-            get_dht_time() + SHORT_LIVED_S
-        )  # short-lived records have a larger quota, which would allow too many claims
+        # short-lived records have a larger quota, which would allow too many claims
+        least = get_dht_time() + SHORT_LIVED_S
         return living | {
             peer: entry.value
             for peer, entry in values.items()

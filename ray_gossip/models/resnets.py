@@ -31,8 +31,10 @@ def build(config: ModelConfig, *, in_shape: tuple[int, ...], num_outputs: int) -
 
 
 class ResNet20(nn.Sequential):
-    """He et al., Deep Residual Learning for Image Recognition, 2015, section 4.2: 3 stages of 3 blocks with 16, 32
-    and 64 channels; shortcuts without parameters (option A)."""
+    """Three stages of three blocks with 16, 32 and 64 channels, and shortcuts without parameters.
+
+    See He et al., Deep Residual Learning for Image Recognition, 2015, section 4.2, option A.
+    """
 
     def __init__(self, in_channels: int, num_outputs: int, norm: Callable[[int], nn.Module]) -> None:
         blocks: list[nn.Module] = []

@@ -150,9 +150,8 @@ class Curves:
     def __init__(self, state: SwarmState) -> None:
         self._state = state
         self._latest: dict[str, dict[int, _Measure]] = defaultdict(dict)  # by kind and peer
-        self._updated: dict[str, set[int]] = defaultdict(
-            set
-        )  # by kind: peers that reported since the swarm's last point
+        # by kind: peers that reported since the swarm's last point
+        self._updated: dict[str, set[int]] = defaultdict(set)
         self._plotted_at: dict[int, float] = {}  # by peer: the Unix time of its last plotted round
         self._last_step: dict[str, int] = defaultdict(int)
         self._num_warnings = 0
@@ -175,9 +174,8 @@ class Curves:
                 count = sum(isinstance(each, Fault) for each in self._state.news)
                 return {"swarm/faults": count}, self._step("train", [peer.local_step for peer in live])
             case RoundReport() | Notice() if len(self._state.active_warnings()) != self._num_warnings:
-                return self._warning_count(), self._step(
-                    "train", []
-                )  # immediately, because there may be no further report
+                # immediately, because there may be no further report
+                return self._warning_count(), self._step("train", [])
             case Progress() | Evaluation() | Reported():
                 kind = _kind(record)
                 latest = self._collect(kind, record)

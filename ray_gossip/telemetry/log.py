@@ -261,8 +261,7 @@ class RunLog:
 
     @contextmanager
     def writing(self, name: str) -> Iterator[IO[bytes]]:
-        """Opens a file in the run's folder, which appears only if the context exits without error. Raises like
-        `save`."""
+        """Opens a file in the run's folder, which appears only if the block succeeds. Raises like `save`."""
         with _or_swarm_error(self.run_dir / name), writing(str(self.run_dir), name) as file:
             yield file
 

@@ -64,9 +64,8 @@ class Replayer:
 
     def read(self) -> Replay:
         """Returns the current state. It shares its mutable state and lists with earlier results."""
-        if (
-            not self._has_peer or self._events.stat().st_ino != self._inode
-        ):  # a new inode means that the run has restarted
+        # a new inode means that the run has restarted
+        if not self._has_peer or self._events.stat().st_ino != self._inode:
             self._begin()
         with self._events.open("rb") as file:
             file.seek(self._position)
@@ -194,9 +193,8 @@ def _with_codes(values: dict[str, Any]) -> dict[str, Any]:
 
 
 def _value(value: Any, field: dataclasses.Field[Any]) -> Any:
-    if value is None and (
-        field.type == "float" or field.default is None
-    ):  # an unknown value would be absent, so null is nan
+    # an unknown value would be absent, so null is nan
+    if value is None and (field.type == "float" or field.default is None):
         return math.nan
     if field.name == "metrics":
         return {name: math.nan if each is None else each for name, each in value.items()}

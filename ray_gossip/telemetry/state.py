@@ -208,10 +208,8 @@ class SwarmState:
         self.news: list[News] = []  # the events to show to the user, in order
         self.num_old_news = 0  # how many of them were shown before the run was resumed
         self.first_step_time: float | None = None  # the Unix time of the first local step of an initial peer
-        self._first_record_at, self._last_record_at = (
-            math.inf,
-            -math.inf,
-        )  # first and last record of initial peers since the resume
+        # first and last record of initial peers since the resume
+        self._first_record_at, self._last_record_at = math.inf, -math.inf
         self._open_rounds: dict[int, dict[int, RoundReport]] = {}  # round -> peer_index -> report
 
     def fold(self, record: Record) -> list[SwarmRound]:
@@ -236,9 +234,8 @@ class SwarmState:
             peer.evaluating = record if isinstance(record, Evaluating) else None
         match record:
             case PeerStarted():
-                self.last_round = (
-                    self.last_round if self.live_peers() else None
-                )  # all peers restart from an earlier round
+                # all peers restart from an earlier round
+                self.last_round = self.last_round if self.live_peers() else None
                 self.peers[peer.peer_index] = self._new_peer(peer.peer_index, started=record)
             case Progress():
                 self.samples += record.samples - peer.progress.samples if peer.progress else 0
@@ -303,8 +300,7 @@ class SwarmState:
 
     @property
     def consensus_distance(self) -> float | None:
-        """The distance of the final parameters once all peers have finished, else that after the last complete
-        round."""
+        """The distance of the final parameters, or until all peers have finished, that after the latest round."""
         if (final := self.final_consensus_distance) is not None:
             return final
         if len(self.peers) == 1 and any(end.final_outcome == "averaged" for end in self._final_records() if end):
@@ -320,8 +316,10 @@ class SwarmState:
         return distance_of_sketches(sketches) if sketches and is_complete else None
 
     def _final_records(self) -> list[PeerFinished | None]:
-        """Returns the final record of each live peer, or None. Skips unfinished external peers, which may report
-        late."""
+        """Returns the final record of each live peer, or None.
+
+        Skips unfinished external peers, which may report late.
+        """
         return [peer.finished for peer in self.live_peers() if peer.finished or peer.peer_index in self.initial_peers]
 
     def _new_peer(self, index: int, *, started: PeerStarted | None = None) -> PeerState:

@@ -29,10 +29,9 @@ def ray_environment() -> Iterator[None]:
         tempfile.TemporaryDirectory(prefix="rg-", dir="/tmp", ignore_cleanup_errors=True) as folder,
         pytest.MonkeyPatch.context() as environment,
     ):
-        if (
-            signal.getsignal(signal.SIGINT) is signal.SIG_IGN
-        ):  # as a shell sets it for what it starts in the background:
-            signal.signal(signal.SIGINT, signal.default_int_handler)  # the runs would inherit it
+        # a shell ignores SIGINT in background jobs, and the runs would inherit that
+        if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
         environment.setenv("RAY_AUTH_MODE", "disabled")
         environment.setenv("RAY_TMPDIR", folder)
         environment.setenv("RAY_prestart_worker_first_driver", "0")  # for nodes that are not started by ray-gossip

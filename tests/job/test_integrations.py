@@ -70,7 +70,7 @@ def test_a_lightning_script_changes_three_lines_and_alone_gives_what_it_gave(ray
     alone = merged(train(ray, folder, ours, 1))
     assert {name: tensor.tolist() for name, tensor in theirs.items()} == {
         name: tensor.tolist() for name, tensor in alone.items()
-    }  # bit for bit
+    }
     run = train(ray, folder, ours, NUM_PEERS)
     check_swarm(run, curve="val_loss", num_points=5, local_steps=235, samples=3750)
     assert merged(run).keys() == alone.keys()

@@ -103,9 +103,8 @@ def test_slow_links_give_advice_with_the_keys_to_set(capsys):
     found = planned(capsys, *slow_link, "gossip.steps=20")
     assert found["yours"]["round_s"] == pytest.approx(0.01 + 6e6 * 8 / 10e6)
     assert found["yours"]["interval_s"] == found["yours"]["round_s"]
-    assert found["yours"]["steps_kept"] == pytest.approx(
-        2 / found["yours"]["round_s"], rel=0.01
-    )  # local steps wait for the round
+    # local steps wait for the round
+    assert found["yours"]["steps_kept"] == pytest.approx(2 / found["yours"]["round_s"], rel=0.01)
     assert "gossip.steps=97" in found["advice"][0]
     chosen = planned(capsys, *slow_link)["yours"]
     assert chosen["steps_kept"] == pytest.approx(1.0, rel=0.01), "peers choose an interval in which nobody waits"
