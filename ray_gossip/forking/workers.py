@@ -82,7 +82,8 @@ class _WorkerForkServer(ForkServer):
 
 def _run_worker(request: dict[str, Any], output: Sequence[int]) -> NoReturn:
     """Runs the worker's program, and exits normally so that its atexit handlers run."""
-    os.setsid()
+    # Not setsid: Linux shares the cores equally among sessions, and all network processes have only one.
+    os.setpgid(0, 0)
     for target, file in enumerate(output, start=1):
         os.dup2(file, target)
         os.close(file)

@@ -89,6 +89,15 @@ def test_a_worker_begins_as_python_would_start_it(folder: Path, first: Worker) -
     worker.end()
 
 
+def test_workers_share_a_session_but_no_process_group(folder: Path, first: Worker) -> None:
+    """With a session each, they would take the cores from the network processes."""
+    worker = Worker(folder, "wait", {})
+    pids = first.report["pid"], worker.report["pid"]
+    sessions, groups = {*map(os.getsid, pids)}, {*map(os.getpgid, pids)}
+    worker.end()
+    assert (len(sessions), len(groups)) == (1, 2)
+
+
 def test_a_signal_reaches_the_worker_and_a_launcher_that_dies_takes_it_along(folder: Path, first: Worker) -> None:
     for number, expected in ((signal.SIGTERM, None), (signal.SIGKILL, -signal.SIGKILL)):
         worker = Worker(folder, "wait", {})
