@@ -20,8 +20,7 @@ import torch
 
 from ray_gossip.config import Config
 from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.gossip.fork_server import title
-from ray_gossip.gossip.identity import Listen, Place, SwarmSettings
+from ray_gossip.gossip.identity import Listen, Place, SwarmSettings, network_process_name
 from ray_gossip.gossip.network import Network
 from ray_gossip.gossip.protocols import StateShape
 from ray_gossip.records import RoundReport
@@ -34,11 +33,11 @@ CALL_S = 60.0
 def processes_of(pid: int) -> list[psutil.Process]:
     """Returns a training process, its network process, and the descendants of both.
 
-    The network process is not a child of the training process, so it is found by its title.
+    The network process is not a child of the training process, so it is found by its name.
     """
     found: dict[int, psutil.Process] = {}
     for process in psutil.process_iter(["name"]):
-        if process.pid == pid or process.info["name"] == title(pid):
+        if process.pid == pid or process.info["name"] == network_process_name(pid):
             with contextlib.suppress(psutil.NoSuchProcess):  # it may exit meanwhile
                 found |= {each.pid: each for each in (process, *process.children(recursive=True))}
     return [*found.values()]

@@ -24,6 +24,7 @@ from typing import Any
 
 from ray_gossip.forking.launcher import code_modified_at, peer_credentials
 from ray_gossip.forking.server import Child, ForkServer, prepared
+from ray_gossip.gossip.identity import network_process_name
 from ray_gossip.gossip.tokens import PEER_FOLDERS
 from ray_gossip.gossip.wire import Wire
 from ray_gossip.linux import process_end_fd
@@ -45,11 +46,6 @@ def address() -> str:
     files = Path("/proc/self/ns/mnt").stat().st_ino  # a container's files disappear with it
     identity = f"{os.getuid()}:{pid_namespace()}:{files}:{share}:{sys.executable}:{package}:{code_modified_at()}"
     return f"\0ray_gossip.{hashlib.sha256(identity.encode()).hexdigest()[:24]}"
-
-
-def title(parent: int) -> str:
-    """Returns the name that `ps` shows for a network process and its children. Linux allows 15 characters."""
-    return f"sidecar {parent}"
 
 
 class FolderCleanup:
@@ -102,7 +98,7 @@ class NetworkForkServer(ForkServer):
                 try:
                     self._close_inherited()
                     os.close(parent_ended)
-                    Path("/proc/self/comm").write_text(title(parent))
+                    Path("/proc/self/comm").write_text(network_process_name(parent))
                     with contextlib.suppress(OSError):  # it has died meanwhile
                         # each task of a job may have its own cores
                         os.sched_setaffinity(0, os.sched_getaffinity(parent))

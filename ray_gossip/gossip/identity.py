@@ -156,3 +156,8 @@ class PeerIdentity:
     @property
     def peer_index(self) -> int:
         return self.place.peer_index
+
+
+def network_process_name(parent: int) -> str:
+    """Returns the name that `ps` shows for the network process of `parent` and its children: at most 15 characters."""
+    return f"sidecar {parent}"

@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 
 from ray_gossip.config import TIMED_FAULTS, FaultsConfig
-from ray_gossip.gossip.fork_server import title
+from ray_gossip.gossip.identity import network_process_name
 from ray_gossip.records import Fault
 
 _FATAL_KINDS = ("kill", "stop")  # the peer is lost
@@ -125,7 +125,11 @@ def apply_fault(kind: str, *, for_s: float) -> None:
 
 def _find_network_process(pid: int) -> psutil.Process | None:
     """Returns the network process of this training process. Its own children have the same name."""
-    named = {process.pid: process for process in psutil.process_iter(["name"]) if process.info["name"] == title(pid)}
+    named = {
+        process.pid: process
+        for process in psutil.process_iter(["name"])
+        if process.info["name"] == network_process_name(pid)
+    }
     with contextlib.suppress(psutil.NoSuchProcess):
         return next((process for process in named.values() if process.ppid() not in named), None)
     return None

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ray_gossip.gossip.fork_server import title
+from ray_gossip.gossip.identity import network_process_name
 from tests.job.forked import WORKERS
 from tests.job.waiting import wait_for
 
@@ -34,7 +34,9 @@ def family(pid: int) -> set[Process]:
     found = {process for process in processes if process.pid == pid}
     while True:
         near = pids(found) | {pid for process in found if _LAUNCHER in process.command for pid in _held(process.pid)}
-        more = {p for p in processes if p.parent in near or p.pid in near or p.name in map(title, near)} - found
+        more = {
+            p for p in processes if p.parent in near or p.pid in near or p.name in map(network_process_name, near)
+        } - found
         if not more:
             return found
         found |= more

@@ -105,3 +105,10 @@ def test_what_answers_mistakes_loads_nothing_heavy(module: str) -> None:
     code = f"import ray_gossip.{module}, sys; print(*(set(sys.modules) & {HEAVY!r}))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120.0)
     assert done.stdout.split() == []
+
+
+def test_the_driver_imports_neither_torch_nor_hivemind() -> None:
+    modules = ", ".join(f"ray_gossip.{name}" for name in ("run", "doctor", "submission", "tuning.session"))
+    code = f"import sys, {modules}; print(*(set(sys.modules) & {HEAVY!r}))"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120.0)
+    assert done.stdout.split() == ["ray"]
