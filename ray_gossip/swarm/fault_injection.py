@@ -111,14 +111,12 @@ def apply_fault(kind: str, *, for_s: float) -> None:
         os.kill(own_pid, signal.SIGKILL if kind == "kill" else signal.SIGSTOP)
     elif kind == "slow":
         _suspend([own_pid], for_s=for_s, share=_SLOW_SHARE)
-    else:
-        network = _find_network_process(own_pid)
-        children = [] if network is None else network.children(recursive=True)
-        daemons = [process.pid for process in children if process.name() == "p2pd"]
-        if kind == "drop":
-            _suspend(daemons, for_s=for_s, share=1.0)
+    elif (network := _find_network_process(own_pid)) is not None:
+        daemons = [process.pid for process in network.children(recursive=True) if process.name() == "p2pd"]
+        if kind == "drop":  # the daemon alone is not enough: rounds use the network process's direct connections
+            _suspend([network.pid, *daemons], for_s=for_s, share=1.0)
             return
-        for pid in daemons if kind == "p2pd" or network is None else [network.pid]:
+        for pid in daemons if kind == "p2pd" else [network.pid]:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from tests.job.networks import PACED
@@ -45,3 +47,15 @@ def test_it_ends_in_order_after_its_minutes(chaos: Run) -> None:
     assert any("0.15 minutes are over" in notice for notice in notices)
     assert any("is saved; to go on" in notice for notice in notices)
     assert "faults    kill: 1 of 1 back" in chaos.stderr
+
+
+def test_no_round_averages_while_the_network_is_dropped(ray: str, tmp_path: Path) -> None:
+    words = ("faults.plan=[{kind: drop, peer: 0, at_round: 3, for_s: 8}]", "--minutes", "0.4", *PACED)
+    overrides = ("train.local_steps=1000000", "swarm.num_peers=2", "gossip.steps=2")
+    with Run(tmp_path / "run", *words, *overrides, command="chaos", address=ray) as run:
+        assert run.finish().code == 0, run
+    (fault,) = run.events("Fault")
+    averaged = [each for each in run.events("RoundReport") if each["outcome"] == "averaged"]
+    seconds = [each["wall_time"] - fault["wall_time"] for each in averaged]
+    assert not [each for each in seconds if 3 < each < 8]  # the fault takes a moment to reach the peer
+    assert max(seconds) > 8
