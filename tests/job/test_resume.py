@@ -75,7 +75,8 @@ def test_one_peer_that_is_interrupted_ends_bit_for_bit_as_if_it_never_was(
         run.look()
         run.send(signal.SIGKILL)
         run.finish()
-    before = max(record["local_step"] for record in run.events("Progress"))
+    # Progress is reported twice a second, so the latest save may be ahead of it.
+    before = max(record["local_step"] for record in [*run.events("Progress"), *run.events("Saved")])
     often = "checkpoint.every_steps=5"  # so that a periodic save races with the driver's request to stop
     with Run(tmp_path / "run", *paced, often, "--resume", address=ray) as run:
         wait_for(
