@@ -123,17 +123,18 @@ class Joining:
             time.sleep(_POLL_S)
             view = self._call(self._network.read_members)
         self._check_data(view, unanimous=False)
-        started, first = time.monotonic(), view.latest_round
+        started = time.monotonic()
         if own_step is None:
             local_step = self._load_state(deadline)
         else:
             local_step = max(own_step, view.local_step)  # the others declare their step only when they begin a round
             self._snapshot.take(local_step)
         self._call(self._network.share_state)
-        time.sleep(max(0.0, REFRESH_S - (time.monotonic() - started)))  # members declare their round this often
+        if not view.rounds_per_s:  # the swarm has just begun, and the next declarations may hold the rate
+            time.sleep(max(0.0, REFRESH_S - (time.monotonic() - started)))
         view = self._call(self._network.read_members)
-        rounds_per_s = (view.latest_round - first) / (time.monotonic() - started)
-        from_round = view.latest_round + 2 + math.ceil(2 * REFRESH_S * rounds_per_s)
+        # The declarations may be REFRESH_S old, and the others may need as long to see this peer's.
+        from_round = view.latest_round + 2 + math.ceil(2 * REFRESH_S * view.rounds_per_s)
         declared: View = self._call(lambda: self._network.declare(from_round, is_initial_peer=False))
         self._has_joined = True
         return JoinResult(view=declared, local_step=local_step, from_round=from_round)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import statistics
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 from typing import Annotated, Any, NamedTuple
@@ -19,7 +20,8 @@ MAX_NOTE_BYTES = 48 * 1024  # a DHT record is limited to 64 KB
 _Number = Annotated[int, Field(ge=-1, lt=2**53)]
 _Multiplier = Annotated[int, Field(ge=1, le=1000)]
 _Text = Annotated[str, Field(max_length=300)]
-# A younger view is not read again, unless a member is missing or new. A joining peer waits up to three times this long.
+MAX_ROUNDS_PER_S = 100.0  # the most that a swarm can run
+# A younger view is not read again, unless a member is missing or new. It also delays a joining peer's first round.
 REFRESH_S = 2.0
 
 
@@ -40,6 +42,7 @@ class Member:
     from_round: _Number = 0  # the first round in which it takes part
     round: _Number = -1  # the last round that it began
     local_step: _Number = 0  # at which it began that round
+    rounds_per_s: Annotated[float, Field(ge=0.0, le=MAX_ROUNDS_PER_S)] = 0.0  # recently; 0: not known yet
     # consensus control: norm and sketch of its parameters at that round
     summary: Annotated[bytes, AfterValidator(_check_summary)] = b""
     stretch: _Multiplier = 1  # consensus control: the proposed interval multiplier; the name is part of the protocol
@@ -97,6 +100,12 @@ class View:
     def local_step(self) -> int:
         """The highest local step of any present member."""
         return max((member.local_step for member in self.present), default=0)
+
+    @property
+    def rounds_per_s(self) -> float:
+        """The median rate of the members that train and know theirs, or 0 if there are none."""
+        rates = [member.rounds_per_s for member in self.members if member.trains and member.rounds_per_s]
+        return statistics.median_low(rates) if rates else 0.0
 
     @property
     def distance(self) -> Distance | None:

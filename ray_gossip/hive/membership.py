@@ -22,7 +22,15 @@ from hivemind.utils import MAX_DHT_TIME_DISCREPANCY_SECONDS, ValueWithExpiration
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.consensus import ConsensusControl
 from ray_gossip.gossip.identity import SwarmSettings
-from ray_gossip.gossip.members import MAX_ROUNDS_AHEAD, REFRESH_S, Member, View, median_round, plausible
+from ray_gossip.gossip.members import (
+    MAX_ROUNDS_AHEAD,
+    MAX_ROUNDS_PER_S,
+    REFRESH_S,
+    Member,
+    View,
+    median_round,
+    plausible,
+)
 from ray_gossip.hive.reconnect import Reconnector
 from ray_gossip.hive.swarm_settings import declare_swarm_settings, renew_swarm_settings
 
@@ -35,7 +43,6 @@ _RENEWAL_ATTEMPTS = 3  # attempts to renew a declaration before it expires
 _MAX_TTL_S = 8 * MEMBER_TTL_S  # declarations with a longer lifetime are ignored
 _MAX_OWN_TTL_S = _MAX_TTL_S - MAX_DHT_TIME_DISCREPANCY_SECONDS  # stays valid for peers whose clock is behind
 _AHEAD = 2  # rounds until all peers have seen a new declaration
-_MAX_ROUNDS_PER_S = 100.0  # the most rounds per second that a swarm can run
 _REBASE_S = 600.0  # how often the base round of `max_round` moves forward
 _SUSPECT_REFRESH_S = 0.5  # replaces REFRESH_S after a round that lacked a member
 _READ_S = 1.0  # a round waits this long for a fresh view; the DHT takes 3 s if one of its nodes hangs
@@ -96,6 +103,7 @@ class Membership:
         self._assumed = set[str]()  # those taken over from the previous process, until the DHT confirms them
         self._base: tuple[int, float] | None = None  # the base of `max_round`: a round and its time
         self._next_base = (-1, 0.0)  # the next base
+        self._rate_since: tuple[int, float] | None = None  # a round and its time, from which the rate is measured
         self._read_at = float("-inf")
         self.is_view_suspect = False  # a round lacked a member, so the view may be outdated
         self._vanished: dict[str, tuple[Member, float]] = {}  # by peer id, with the time of expiry
@@ -258,6 +266,7 @@ class Membership:
         if self.own.round < self.own.from_round and round > self.max_round:  # only a resumed run starts there
             self._base = self._next_base = (round, monotonic())
         self.own = replace(self.own, round=round, local_step=local_step, summary=summary)
+        self._measure_rate()
         age_s = monotonic() - self._read_at
         if self._control is not None or age_s > (_SUSPECT_REFRESH_S if self.is_view_suspect else REFRESH_S):
             if self._declaring is None or self._declaring.done():
@@ -269,6 +278,14 @@ class Membership:
         if self.is_superseded:
             raise SwarmError("the swarm considered this peer dead, and has replaced it")
         return self.view
+
+    def _measure_rate(self) -> None:
+        """Updates this peer's rounds per second, from which a joining peer chooses its first round."""
+        round, now = self.own.round, monotonic()
+        first_round, since = self._rate_since = self._rate_since or (round, now)
+        if round > first_round and now - since >= REFRESH_S / 2:  # so that a declaration rarely holds an older rate
+            self.own = replace(self.own, rounds_per_s=min((round - first_round) / (now - since), MAX_ROUNDS_PER_S))
+            self._rate_since = (round, now)
 
     @property
     def interval_multiplier(self) -> int:
@@ -314,4 +331,4 @@ class Membership:
 
 def _max_round_from(round: int, at: float) -> int:
     """Returns the latest round that a swarm can have reached if it was in `round` at the monotonic time `at`."""
-    return round + MAX_ROUNDS_AHEAD + int(_MAX_ROUNDS_PER_S * (monotonic() - at))
+    return round + MAX_ROUNDS_AHEAD + int(MAX_ROUNDS_PER_S * (monotonic() - at))

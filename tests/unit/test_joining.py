@@ -9,7 +9,7 @@ import torch
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.gossip.joining import Joining
-from ray_gossip.gossip.members import View
+from ray_gossip.gossip.members import REFRESH_S, View
 from ray_gossip.gossip.network import Interrupted
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
 from ray_gossip.loop.join_swarm import start_swarm
@@ -103,6 +103,14 @@ def test_a_peer_that_brings_a_model_continues_at_the_latest_step():
         others = View((member("B", 1, local_step=declared),))
         coming = entry(ScriptedNetwork(others, "shared", others, others), Models())
         assert coming.join_running(own_step=70).local_step == goes_on_at
+
+
+def test_a_joining_peer_chooses_its_first_round_from_the_declared_rates_without_waiting(monkeypatch):
+    monkeypatch.setattr(time, "sleep", lambda _: pytest.fail("it waits"))
+    rates = {"B": 5.0, "C": 5.0, "D": 100.0, "E": 0.0}  # one exaggerates, and one has just joined
+    others = View(tuple(member(name, ord(name), round=30, rounds_per_s=rate) for name, rate in rates.items()))
+    joined = entry(ScriptedNetwork(others, "shared", others, others), Models()).join_running(own_step=0)
+    assert joined.from_round == 30 + 2 + 2 * REFRESH_S * 5
 
 
 @pytest.mark.parametrize("gives_memory", [True, False])

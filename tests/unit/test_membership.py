@@ -361,3 +361,14 @@ def test_a_peer_that_was_led_too_far_ahead_is_followed_within_minutes(began, clo
         assert other.view.latest_round == misled.own.round
 
     asyncio.run(test())
+
+
+@pytest.mark.parametrize("interval_s", [0.05, 0.5, 10.0])
+@simulated
+async def test_members_declare_their_rounds_per_second(interval_s):
+    _, first, second = await joined("AB")
+    assert (await second.read()).rounds_per_s == 0
+    for round in range(max(2, int(3 * REFRESH_S / interval_s))):
+        await first.at_round(round, local_step=round)
+        await asyncio.sleep(interval_s)
+    assert (await second.read()).rounds_per_s == pytest.approx(1 / interval_s, rel=0.1)
