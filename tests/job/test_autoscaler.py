@@ -125,7 +125,8 @@ def is_there(port: int) -> bool:
 def test_a_swarm_waits_for_nodes_that_an_autoscaler_brings(autoscaled: str, tmp_path: Path) -> None:
     words = ("swarm.num_peers=2", "swarm.cpus_per_peer=2", "train.local_steps=60", "swarm.start_s=600")
     with Run(tmp_path / "run", *words, address=autoscaled) as run:
-        assert run.finish().code == 0, run
+        # As long as swarm.start_s: on busy cores, two new nodes and their peers can take three minutes to start.
+        assert run.finish(within_s=600.0).code == 0, run
     assert run.summary["final_outcome"] == ["averaged", "averaged"]
     (notice,) = (n["text"] for n in run.events("Notice") if "waiting" in n["text"])
     assert notice.endswith("the autoscaler has yet to add nodes")
