@@ -164,14 +164,15 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) 
     reported = ", ".join([*values[:_MAX_REPORTED], *more])
     merged_metrics = "".join(f", {each} {number(value, '.4g')}" for each, value in summary["merged_metrics"].items())
     rounds = ", ".join(f"{count} {outcome}" for outcome, count in summary["rounds"].items())
-    had_lone_rounds = bool(summary["rounds"].get("alone"))
+    if summary["rounds"].get("alone"):
+        rounds += " (alone: no group formed, as when the others have finished)"
     distance = number(summary["consensus_distance"], ".3g")
     speed = f"{number(summary['samples_per_s'], ',.0f')} samples/s, " * (summary["samples_per_s"] != 0)  # 0: not known
     all_runs = run_dir.parent if run_dir.parent.name == "runs" else run_dir
     lines = [
         *([("reported", f"{reported}: mean over the peers")] if reported else []),
         *([] if reported else [(name, f"averaged model {merged}{merged_metrics}, {peers}")]),
-        ("rounds", rounds + " (alone: no group formed, as when the others have finished)" * had_lone_rounds),
+        ("rounds", rounds),
         *(("warning", each["text"] + "; resolved" * each["is_over"]) for each in summary["troubles"]),
         ("distance", f"consensus distance {distance} at the end"),
         ("averaged", f"{summary['averaged_tensors'] or '-'} tensors, {(summary['averaged_bytes'] or 0) / 1e6:.3g} MB"),

@@ -21,7 +21,7 @@ _Number = Annotated[int, Field(ge=-1, lt=2**53)]
 _Multiplier = Annotated[int, Field(ge=1, le=1000)]
 _Text = Annotated[str, Field(max_length=300)]
 MAX_ROUNDS_PER_S = 100.0  # the most that a swarm can run
-# A younger view is not read again, unless a member is missing or new. It also delays a joining peer's first round.
+# A younger view is not read again, unless a member is missing or new. Raising it delays a joining peer's first round.
 REFRESH_S = 2.0
 
 

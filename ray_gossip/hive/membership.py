@@ -282,7 +282,9 @@ class Membership:
     def _measure_rate(self) -> None:
         """Updates this peer's rounds per second, from which a joining peer chooses its first round."""
         round, now = self.own.round, monotonic()
-        first_round, since = self._rate_since = self._rate_since or (round, now)
+        if self._rate_since is None:
+            self._rate_since = (round, now)
+        first_round, since = self._rate_since
         if round > first_round and now - since >= REFRESH_S / 2:  # so that a declaration rarely holds an older rate
             self.own = replace(self.own, rounds_per_s=min((round - first_round) / (now - since), MAX_ROUNDS_PER_S))
             self._rate_since = (round, now)
