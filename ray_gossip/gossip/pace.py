@@ -110,9 +110,11 @@ def _sample_cpu(local_step: int) -> _CpuSample:
 
 def _scheduled() -> tuple[int, int]:
     """Returns the nanoseconds that this thread has run, and has waited for a core."""
-    if not _SCHEDULED.exists():  # some kernels lack schedstat
+    try:
+        with _SCHEDULED.open("rb", buffering=0) as file:  # unbuffered, because each round reads it five times
+            ran_ns, waited_ns, _ = map(int, file.read(100).split())
+    except FileNotFoundError:  # some kernels lack schedstat
         return 0, 0
-    ran_ns, waited_ns, _ = map(int, _SCHEDULED.read_text().split())
     return ran_ns, waited_ns
 
 

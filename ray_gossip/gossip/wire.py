@@ -88,10 +88,10 @@ class Wire:
         head = _HEAD.pack(len(payload), file is not None)
         with self._sending:
             if file is None:
-                self._socket.sendall(head)
+                self._socket.sendall(head + payload)  # in one call, so that the other side wakes once
             else:
                 socket.send_fds(self._socket, [head], [file])  # a message this short is sent atomically
-            self._socket.sendall(payload)
+                self._socket.sendall(payload)
 
     def receive(self) -> tuple[Any, int | None]:
         """Returns the next message and its attached file descriptor, if any.

@@ -239,21 +239,20 @@ class AllReduce:
             self._blame(member, Cause(Code.LOST))
         loop, began = asyncio.get_running_loop(), time.monotonic()
         works = [(work, *to) for to in self._channels.items() for work in (self._send, self._receive)]
-        left, ended = itertools.count(len(works) - 1, -1), asyncio.Event()
+        left, ended = itertools.count(len(works) - 1, -1), loop.create_future()
 
         def run(work: Callable[[str, Channel], None], member: str, channel: Channel) -> None:
             self._guard(work, member, channel)
             if next(left) == 0:  # only the last thread wakes the event loop
-                loop.call_soon_threadsafe(ended.set)
+                loop.call_soon_threadsafe(ended.set_result, None)
 
         for work in works:
             threads.submit(run, *work)
         num_moved, moved_at = -1, began
         try:
-            while works and not ended.is_set():
+            while works and not ended.done():
                 left_s = min(moved_at + silent_s, began + longest_s) - time.monotonic()
-                with contextlib.suppress(asyncio.TimeoutError):
-                    await asyncio.wait_for(ended.wait(), _POLL_S if self._void_at else min(_POLL_S, max(0.0, left_s)))
+                await asyncio.wait([ended], timeout=_POLL_S if self._void_at else min(_POLL_S, max(0.0, left_s)))
                 now, before = time.monotonic(), num_moved
                 num_moved = sum(channel.num_moved for channel in self._channels.values())
                 moved_at = now if num_moved > before else moved_at
@@ -264,8 +263,7 @@ class AllReduce:
                     self._blame_late_ones()
         except asyncio.CancelledError:
             self._blame(self._own, Cause(Code.GAVE_UP))
-            with contextlib.suppress(asyncio.TimeoutError):  # time to send the verdict
-                await asyncio.wait_for(ended.wait(), _VERDICT_S)
+            await asyncio.wait([ended], timeout=_VERDICT_S)  # time to send the verdict
             self._abort()
             raise
 

@@ -28,7 +28,6 @@ from ray_gossip.hive.rendezvous import NoMeeting, Rendezvous
 from ray_gossip.mixing import Sketch
 from ray_gossip.mixing.schedule import group_of, radices
 from ray_gossip.records import Outcome
-from ray_gossip.tensor_memory import is_finite
 
 _MIN_DEADLINE_S = 5.0  # a machine may stall for a second or two
 _DEADLINE_FACTOR = 4.0  # times the slowest recent all-reduce
@@ -181,7 +180,8 @@ class Rounds:
         begin, end = (0, len(snapshot)) if is_exact else self._fragment(run.round)
         own = state = snapshot[begin:end]
         total = self._delta[begin:end]
-        self._delta[:begin] = self._delta[end:] = 0.0
+        if self._num_fragments > 1:
+            self._delta[:begin] = self._delta[end:] = 0.0
         stages = self._schedules(run, len(members))
         needs_state = len(stages) > 1 or (is_exact and self._mixer.uses_reference)
         for index, (schedule, turn) in enumerate(stages):
@@ -225,8 +225,9 @@ class Rounds:
         Running statistics are left out because their scale is arbitrary, and momentum because it stays noisy even when
         peers agree.
         """
-        found = self._sketch(state[: self._num_parameters].numpy())
-        return found if is_finite(state[self._num_parameters :]) else np.full_like(found, np.nan)
+        values = state.numpy()  # numpy's calls cost a fraction of torch's, which matters for small models
+        found = self._sketch(values[: self._num_parameters])
+        return found if np.isfinite(values[self._num_parameters :]).all() else np.full_like(found, np.nan)
 
     def _fragment(self, round: int) -> tuple[int, int]:
         """Returns where the fragment of this round begins and ends."""
