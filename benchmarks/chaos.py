@@ -47,16 +47,18 @@ class Outcome:
     summary: dict[str, Any]
     leaked: list[str]  # processes that outlived the run
 
-    def samples_per_s(self, seconds: float) -> float:
-        """Returns the swarm's throughput from when every peer has had a round. Repeated samples count once."""
+    @property
+    def samples_per_s(self) -> float:
+        """The swarm's throughput from when every peer has had a round until the end. Repeated samples count once."""
         rounds = [each for each in self.events if each["event"] == "RoundReport"]
         first = {each["peer_index"]: each["wall_time"] for each in reversed(rounds)}
-        since = max(first.values())
+        since, progress = max(first.values()), self._progress().values()
+        until: float = max(records[-1]["wall_time"] for records in progress)
         seen = 0
-        for records in self._progress().values():
-            inside = [each["samples"] for each in records if since <= each["wall_time"] <= since + seconds]
+        for records in progress:
+            inside = [each["samples"] for each in records if each["wall_time"] >= since]
             seen += max(inside, default=0) - min(inside, default=0)
-        return seen / seconds
+        return seen / float(until - since)
 
     @property
     def losses(self) -> list[float]:
@@ -127,7 +129,7 @@ def random_faults(num_peers: int, *, minutes: float, rate: float, step_s: float,
         ["", "faults", "recovered", "detected, median s", "recovered, median s", "p90 s", "samples lost"],
         [_row(kind, figures) for kind, figures in [*recovery["by_kind"].items(), ("all", recovery)]],
     )
-    speeds = [each.samples_per_s(60 * minutes) for each in (quiet, faulty)]
+    speeds = [each.samples_per_s for each in (quiet, faulty)]
     print_table(
         f"{num_peers} peers",
         ["", "samples/s", "averaged", "training loss", "test loss"],

@@ -1,9 +1,9 @@
 """Measures how the cost of a peer grows with the size of the swarm.
 
-All peers run on this machine with default settings. A local step sleeps, as if it waited for a GPU. The table gives,
-per peer: its speed relative to no communication, the duration of a round, its traffic other than parameters, the CPU
-load of its processes, and its share of the CPU load of the driver of `ray-gossip train`. Traffic is counted on the
-loopback interface, which must otherwise be idle.
+All peers run on this machine. A local step sleeps, as if it waited for a GPU. The interval is fixed, so that swarms of
+all sizes have the same number of rounds. The table gives, per peer: its speed relative to no communication, the
+duration of a round, its traffic other than parameters, the CPU load of its processes, and its share of the CPU load of
+the driver of `ray-gossip train`. Traffic is counted on the loopback interface, which must otherwise be idle.
 
 Targets: up to 8 peers keep 0.97 of their speed, and the driver's load per peer at most doubles from 2 to 8 peers.
 
@@ -31,7 +31,7 @@ from support.training import paced_overrides
 from ray_gossip.config import parse
 from ray_gossip.testing import RemotePeer, processes_of
 
-STEP_S, SIZE, POLL_S = 0.5, 1_000_000, 0.5
+STEP_S, INTERVAL_STEPS, SIZE, POLL_S = 0.5, 20, 1_000_000, 0.5
 MIN_SPEED, MAX_DRIVER_GROWTH = 0.97, 2.0
 
 
@@ -63,8 +63,9 @@ def driver(number: int, seconds: float) -> float:
     tag = ProcessTag()
     with tempfile.TemporaryDirectory() as folder:
         events = Path(folder) / "run" / "events.jsonl"
+        overrides = [*paced_overrides(number, STEP_S), f"gossip.steps={INTERVAL_STEPS}"]
         process = subprocess.Popen(
-            [*RAY_GOSSIP, "train", "--run-dir", str(events.parent), *paced_overrides(number, STEP_S)],
+            [*RAY_GOSSIP, "train", "--run-dir", str(events.parent), *overrides],
             cwd=Path(__file__).parent,
             env=tag.environment(),
             stdout=subprocess.DEVNULL,
@@ -105,7 +106,7 @@ def main() -> int:
     for number in options.peers:
         with start_peers(FlatPeer, number) as peers:
             alone = train(peers, {"group_size": 1}, options.seconds)
-            found[number] = train(peers, {}, options.seconds)
+            found[number] = train(peers, {"steps": INTERVAL_STEPS}, options.seconds)
         found[number]["relative_speed"] = found[number]["steps_per_s"] / alone["steps_per_s"]
         if not options.no_driver:
             found[number]["driver"] = driver(number, options.seconds)
@@ -115,7 +116,7 @@ def main() -> int:
         [number, *(each[key] for key in keys), each["driver"] / number if "driver" in each else "-"]
         for number, each in found.items()
     ]
-    title = f"per peer; local steps of {STEP_S:g} s, {SIZE:,} parameters, a round every {20 * STEP_S:g} s"
+    title = f"per peer; local steps of {STEP_S:g} s, {SIZE:,} parameters, a round every {INTERVAL_STEPS * STEP_S:g} s"
     print_table(title, header, rows)
     failures = [
         f"{number} peers kept {each['relative_speed']:.3f} of their speed"
