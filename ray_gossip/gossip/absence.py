@@ -35,12 +35,16 @@ class Absence:
 
     def __init__(self, swarm_settings: SwarmSettings, *, clock: Callable[[], float] = time.time) -> None:
         self._num_driven, self._clock = swarm_settings.num_peers if swarm_settings.has_driver else 0, clock
-        self._from_round = -1
+        self._from_round, self._came_at = -1, clock()
 
     def reset(self, round: int, own: Member) -> None:
-        """Resets the tracking, after this peer has averaged or joined."""
+        """Resets the tracking, after this peer has averaged or joined.
+
+        The time counts from when the peer came to the round: one that is suspended just before the end of an all-reduce
+        completes it when it wakes, with a mean that is as old as its own parameters.
+        """
         self._round, self._from_round, self._step = round, own.from_round, own.local_step
-        self._at, self._back_at, self._num_missed = self._clock(), math.inf, 0
+        self._at, self._back_at, self._num_missed = self._came_at, math.inf, 0
 
     def is_stale(self, round: int, own: Member, *, step_s: float) -> bool:
         """Returns whether this peer comes to `round` with stale parameters, after missing many rounds entirely.
@@ -50,7 +54,7 @@ class Absence:
         """
         if own.peer_index < self._num_driven:
             return False
-        now = self._clock()
+        self._came_at = now = self._clock()
         if own.from_round > self._from_round or now - self._back_at > _RETRY_S:
             self.reset(round, own)
         self._num_missed += max(0, round - self._round - 1)  # a peer that wakes may catch up in several jumps

@@ -52,6 +52,14 @@ def test_a_peer_that_missed_many_rounds_is_stale(away_s, rounds, is_stale):
     assert not peer.comes_to(8 + rounds)
 
 
+def test_a_peer_that_completes_an_old_round_when_it_wakes_is_stale():
+    peer = Peer()
+    assert not peer.comes_to(1)
+    peer.now += HOUR
+    peer.averages()
+    assert peer.comes_to(1800)
+
+
 def test_a_peer_that_reconnects_a_minute_after_waking_is_stale():
     peer = Peer()
     peer.now += 8 * HOUR
