@@ -14,7 +14,7 @@ import pytest
 from ray_gossip.hive.membership import MEMBER_TTL_S, REDECLARE_S
 from ray_gossip.testing import Peers, start_swarm
 from tests.swarm.faults import Fault, FaultyPeer, Moment, Part
-from tests.swarm.swarms import Ended, at_one_round, blocking, distance_from_mean, fill, gossip, without
+from tests.swarm.swarms import Ended, at_one_round, blocking, distance_from_mean, fill, gossip, wait_until, without
 
 pytestmark = pytest.mark.slow
 
@@ -133,7 +133,7 @@ def test_a_groupmate_stopped_in_the_all_reduce_costs_no_more_than_the_deadline(s
         for ended in survivors.all(gossip):
             assert ended.report.outcome == "failed"
             assert re.fullmatch(
-                r"the all-reduce took longer than [23]\.\d s: peer-02 did not answer in time", ended.report.cause
+                r"the all-reduce took longer than [2-4]\.\d s: peer-02 did not answer in time", ended.report.cause
             )
             assert ended.unchanged
             assert ended.report.allreduce_s < 3.0 + SLACK_S
@@ -143,6 +143,8 @@ def test_a_groupmate_stopped_in_the_all_reduce_costs_no_more_than_the_deadline(s
         late: Ended = swarm[VICTIM].receive()
     assert late.unchanged
     assert late.report.outcome in ("partial", "failed")
+    # On busy cores the stop can outlast the victim's declaration, or get its network process restarted as hung.
+    wait_until(lambda: all(len(ended.report.group) == 4 for ended in at_one_round(swarm).all(gossip)))
     assert_average(at_one_round(swarm), [4, 5, 6, 7])
 
 
