@@ -93,7 +93,7 @@ clean: ## remove what make made; runs/ is yours and stays
 
 $(READY): pyproject.toml constraints.txt | $(UV)
 	@test -x $(BIN)/python || { $(CHECK_PYTHON) && $(UV) venv --quiet --python "$$(command -v $(PYTHON))" .venv; }
-	@echo "installing into .venv: this takes several minutes the first time"
+	@echo "installing into .venv: this takes several minutes the first time, with long pauses in the output"
 	@# bytecode at once: else each of a swarm's processes compiles torch, hivemind and Ray for itself (5.8 s against 2.5 s)
 	$(UV) pip install --compile-bytecode --python $(BIN)/python -c constraints.txt -e '.[dev]'
 	@touch $@

@@ -33,6 +33,7 @@ _SLOW_NETWORK = "the network is slow, or a groupmate stalls: {compress}{interval
 _OVERLOADED = "machines are overloaded, or peers stall: start fewer on each machine, or {interval}"
 _OTHER_RELEASE = "give all peers the same release of ray_gossip, and the same gossip.*"
 CHECK_NETWORK = "check the network between their machines"
+WHAT_ALONE_MEANS = "alone: no group formed, as when the others have finished"
 
 
 class Code(str, Enum):

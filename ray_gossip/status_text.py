@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TextIO
 
+from ray_gossip.causes import WHAT_ALONE_MEANS
 from ray_gossip.records import Fault, Notice, PeerLeft, PeerLost, PeerStarted
 from ray_gossip.telemetry import News, PeerState, SwarmState
 
@@ -31,8 +32,8 @@ def rounds_line(state: SwarmState) -> str:
     counts = ", ".join(f"{count} {outcome}" for outcome, count in state.rounds.items() if count)
     latest = [peer.round for peer in state.peers.values() if peer.round is not None]
     intervals = [each.interval_steps for each in latest if each.interval_steps is not None]
-    interval = f", one every {statistics.median(intervals):.0f} steps" if intervals else ""
-    return f"rounds: {counts or 'none yet'}{interval}; {state.bytes_sent / 1e6:,.1f} MB sent"
+    interval = f", now one every {statistics.median(intervals):.0f} steps" if intervals else ""
+    return f"rounds of all peers: {counts or 'none yet'}{interval}; {state.bytes_sent / 1e6:,.1f} MB sent"
 
 
 def distance_line(state: SwarmState) -> str:
@@ -40,7 +41,7 @@ def distance_line(state: SwarmState) -> str:
     if state.last_round is None:
         return "consensus distance -"
     before, after = state.last_round.consensus_distance_before, state.last_round.consensus_distance
-    return f"consensus distance {before:.3g} -> {after:.3g} in round {state.last_round.round}"
+    return f"consensus distance {before:.3g} before the last round, {after:.3g} after it"
 
 
 def status_line(state: SwarmState) -> str:
@@ -50,10 +51,11 @@ def status_line(state: SwarmState) -> str:
     if all(peer.progress is None for peer in peers):
         return f"waiting for the peers to start: {len(live)} of {len(peers)} are up"
     steps = [peer.local_step for peer in live] or [0]
-    span = f"{min(steps)}" if min(steps) == max(steps) else f"{min(steps)} to {max(steps)}"
+    total = f" of {state.total_steps}" if state.total_steps is not None else ""
+    fastest = f" (fastest peer: {max(steps)})" if max(steps) > min(steps) else ""
     parts = [
         f"{len(live)} of {len(peers)} peers",
-        f"step {span}" + (f" of {state.total_steps}" if state.total_steps is not None else ""),
+        f"step {min(steps)}{total}{fastest}",
         *([phase] if (phase := phase_without_steps(state)) else []),
         *(f"{each.name} {number(mean([each.of(peer) for peer in live]), '.3f')}" for each in measures(state)),
         *([f"{speed:,.0f} samples/s"] if (speed := sum(peer.samples_per_s for peer in live)) else []),
@@ -130,11 +132,10 @@ def headline(news: News) -> str:
                 return f"peer {news.peer_index} {verb} on {news.node}, at local step {news.local_step}"
             if not news.num_parameters:
                 return f"peer {news.peer_index} is up on {news.node}: {news.device}; starting its loop"
-            return (
-                f"peer {news.peer_index} is up on {news.node}: {news.device}, "
-                f"{news.num_parameters:,} parameters, {news.averaged_bytes / 1e6:.3g} MB to average, "
-                f"{f'{news.num_samples:,} samples' if news.num_samples else 'its own loop'}"
-            )
+            model = f"{news.num_parameters:,} parameters, {news.averaged_bytes / 1e6:.3g} MB to average"
+            if not news.num_samples:  # a user's loop, which has called `join`
+                return f"peer {news.peer_index} has joined on {news.node}: {news.device}, {model}"
+            return f"peer {news.peer_index} is up on {news.node}: {news.device}, {model}, {news.num_samples:,} samples"
         case PeerLost():
             suffix = "; it will be replaced" if news.is_replaced else ""
             return f"peer {news.peer_index} is lost: {_first_line(news.cause)}{suffix}"
@@ -165,8 +166,9 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) 
     merged_metrics = "".join(f", {each} {number(value, '.4g')}" for each, value in summary["merged_metrics"].items())
     rounds = ", ".join(f"{count} {outcome}" for outcome, count in summary["rounds"].items())
     if summary["rounds"].get("alone"):
-        rounds += " (alone: no group formed, as when the others have finished)"
+        rounds += f" ({WHAT_ALONE_MEANS})"
     distance = number(summary["consensus_distance"], ".3g")
+    averaged_mb = (summary["averaged_bytes"] or 0) / 1e6
     speed = f"{number(summary['samples_per_s'], ',.0f')} samples/s, " * (summary["samples_per_s"] != 0)  # 0: not known
     all_runs = run_dir.parent if run_dir.parent.name == "runs" else run_dir
     lines = [
@@ -175,7 +177,7 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) 
         ("rounds", rounds),
         *(("warning", each["text"] + "; resolved" * each["is_over"]) for each in summary["troubles"]),
         ("distance", f"consensus distance {distance} at the end"),
-        ("averaged", f"{summary['averaged_tensors'] or '-'} tensors, {(summary['averaged_bytes'] or 0) / 1e6:.3g} MB"),
+        ("size", f"{summary['averaged_tensors'] or '-'} tensors, {averaged_mb:.3g} MB, in each average"),
         ("speed", f"{speed}{summary['bytes_sent'] / 1e6:,.1f} MB sent, {summary['wall_s']:.1f} s in total"),
         *(("lost", _lost_line(lost)) for lost in summary["peers_lost"]),
         *(("faults", text) for text in _recovery_lines(summary.get("recovery"))),

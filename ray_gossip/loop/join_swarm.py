@@ -118,7 +118,7 @@ def join(
     saved = (
         Saved(model, optimizer) if resumed is None else Saved.given(model, optimizer, resumed, rank=state.ranks.rank)
     )
-    speaker, greeting = None, ""
+    speaker, greeting = None, list[str]()
     if state.ranks.rank == 0:
         with state.ranks.sharing_errors():
             place = None if initial_peers else Place(_new_swarm_settings(settings), 0)
@@ -138,7 +138,8 @@ def join(
     peer.earlier, _joined[peer] = earlier, os.getpid()
 
     def enter(speaker: Speaker) -> int:
-        speaker.output.say(greeting)
+        for line in greeting:
+            speaker.output.say(line)
         if initial_peers:
             return speaker.gossip.enter(num_initial_peers=founders)
         return start_swarm(speaker.gossip, saved, num_initial_peers=founders)
@@ -264,10 +265,10 @@ def _secret(
     if secret is not None:
         return secret, ""
     if place is None or config.swarm.open:
-        return None, f"{OPEN}; "
+        return None, OPEN
     secret = Secret.new()
     path = keep(secret, run_id=place.swarm_settings.run_id)
-    return secret, f"other users and machines need a copy of {path}, as secret_file; "
+    return secret, f"other users and machines also need a copy of {path}, as secret_file"
 
 
 def _new_swarm_settings(config: Config) -> SwarmSettings:
@@ -285,11 +286,17 @@ def _start_speaker(
         raise
 
 
-def _greeting(speaker: Speaker, config: Config, secret_hint: str, *, num_awaited: int) -> str:
+def _greeting(speaker: Speaker, config: Config, secret_hint: str, *, num_awaited: int) -> list[str]:
+    """Returns the first lines that a peer prints. The address ends its line, so that it is easy to copy."""
     identity = speaker.network.identity
-    waits = f"waits for {num_awaited} more, at most swarm.start_s={config.swarm.start_s:g} s; " if num_awaited else ""
-    how = f"others join with its address as initial_peers: {' '.join(identity.multiaddrs)}"
-    return f"this is peer {identity.peer_index}; {waits}{secret_hint}{how}"  # the address is last, for copying
+    addresses = " ".join(identity.multiaddrs)
+    lines = [f"this is peer {identity.peer_index}; others join with this address as initial_peers: {addresses}"]
+    if secret_hint:
+        lines.append(secret_hint)
+    if num_awaited:
+        peers = "peer" if num_awaited == 1 else "peers"
+        lines.append(f"waiting for {num_awaited} more {peers}, for at most {config.swarm.start_s:g} s (swarm.start_s)")
+    return lines
 
 
 def _replace_earlier_peer(model: nn.Module) -> WeakSet[LoopPeer]:

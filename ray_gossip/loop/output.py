@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping, Sequence
 
-from ray_gossip.causes import Code, codes_of
+from ray_gossip.causes import WHAT_ALONE_MEANS, Code, codes_of
 from ray_gossip.config import Config
 from ray_gossip.gossip.members import Roster
 from ray_gossip.gossip.protocols import FinalResult
@@ -65,6 +65,8 @@ class Screen:
 def farewell(final: FinalResult, rounds: Mapping[Outcome, int], *, has_met: bool) -> list[str]:
     """Returns the last lines to print: the number of rounds by outcome, and what went wrong in the final round."""
     counted = ", ".join(f"{rounds[outcome]} {outcome}" for outcome in OUTCOMES if rounds.get(outcome))
+    if rounds.get("alone"):
+        counted += f" ({WHAT_ALONE_MEANS})"
     return [*([f"rounds of this peer: {counted}"] if has_met and counted else []), *_wrong_with(final, has_met=has_met)]
 
 

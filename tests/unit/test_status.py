@@ -65,7 +65,7 @@ def test_a_healthy_running_run(tmp_path: Path, run: Command) -> None:
     write(tmp_path, training(), ends=False)
     status, why = run("status"), run("why")
     assert " ".join(status.splitlines()[3].split()) == "2 training cpu 20 1.000 - 100 2 averaged 3"
-    assert "rounds: 12 averaged; 12.0 MB sent\nconsensus distance " in status
+    assert "rounds of all peers: 12 averaged; 12.0 MB sent\nconsensus distance " in status
     assert f"\n{tmp_path}: is running; last update " in status
     assert "all rounds have averaged" in why
     assert ["".join(line.split()) for line in why.splitlines()[-5:]] == ["0123", "0.3..", "13...", "2...3", "3..3."]
@@ -223,7 +223,7 @@ def test_unreadable_lines_are_skipped_and_counted(line: bytes, tmp_path: Path, r
     events.write_bytes(b"\n".join([first.replace(b"{", b'{"a_new_field": 3, ', 1), line, *others, b""]))
     status = run("status")
     assert "\nskipped 1 unreadable line of events.jsonl\n" in status
-    assert "rounds: 12 averaged;" in status
+    assert "rounds of all peers: 12 averaged;" in status
     assert json.loads(run("status", "--json"))["num_unread"] == 1
 
 
