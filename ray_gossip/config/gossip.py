@@ -37,8 +37,8 @@ class GossipConfig(Section):
     peers apart."""
     steps: Annotated[Positive | Literal["auto"] | None, _OPTION] = "auto"
     """Local steps between rounds (H). Fewer learn more from the same samples; more send fewer bytes. auto: as few as
-    the network allows, or 20 with `outer`. It waits for the mean if that costs at most 10 % of the time, and otherwise
-    applies it one step later."""
+    the network allows, or 20 with `outer`. With a round at every step, it waits for the mean if that costs at most 10 %
+    of the time. Otherwise it applies the mean one step later."""
     seconds: Annotated[Seconds | None, _OPTION] = None
     """Seconds between rounds, instead of `steps`, if the network is the limit. With either key, fast peers do not wait
     for slow ones."""

@@ -263,13 +263,14 @@ class GossipEngine:
         return bool(pending.result.done())
 
     def _wait_if_cheap(self) -> bool:
-        """With `gossip.steps=auto`, waits briefly for the new round. Returns whether it has ended."""
+        """Waits briefly for the new round if `gossip.steps=auto` has chosen every step. Returns whether it has ended.
+
+        With a longer interval the peers drift apart for several steps anyway, and one more hardly matters.
+        """
         assert self._pending is not None
-        if not self.gossip.is_auto:
+        if not self.gossip.is_auto or self.pace.interval(self.pace.round) > 1:
             return False
-        self._pending.waited_s = self._waiting.wait(
-            self._pending.result, usual_step_s=self.pace.usual_step_s, interval_s=self.pace.interval_s
-        )
+        self._pending.waited_s = self._waiting.wait(self._pending.result, usual_step_s=self.pace.usual_step_s)
         return self._pending.result.done()
 
     def _begin(self, local_step: int) -> None:

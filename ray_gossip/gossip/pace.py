@@ -73,12 +73,8 @@ class Waiting:
         self._recent_s: deque[float] = deque(maxlen=_TRIAL_ROUNDS)
         self._pause, self._next_pause = 0, _PAUSE_ROUNDS
 
-    def wait(self, result: Future[Any], *, usual_step_s: float, interval_s: float) -> float:
-        """Waits until the round has ended or waiting becomes too costly. Returns the seconds lost.
-
-        Args:
-            interval_s: the time from one round to the next.
-        """
+    def wait(self, result: Future[Any], *, usual_step_s: float) -> float:
+        """Waits until the round has ended or waiting becomes too costly. Returns the seconds lost."""
         if self._pause:
             self._pause -= 1
             return 0.0
@@ -87,7 +83,7 @@ class Waiting:
             wait([result], timeout=max(longest_s - lost_s, longest_s / 4))  # the floor limits the polling rate
             lost_s = min(time.monotonic() - started, _idle_s() - idle_s)
         self._recent_s.append(lost_s)
-        if len(self._recent_s) == _TRIAL_ROUNDS and sum(self._recent_s) > _WAIT_BUDGET * _TRIAL_ROUNDS * interval_s:
+        if len(self._recent_s) == _TRIAL_ROUNDS and sum(self._recent_s) > _WAIT_BUDGET * _TRIAL_ROUNDS * usual_step_s:
             self._pause, self._next_pause = self._next_pause, 2 * self._next_pause
             self._recent_s.clear()
         return lost_s

@@ -68,6 +68,28 @@ def engine_on(network: Rounds, *overrides: str) -> GossipEngine:
     return engine
 
 
+class Slow(Rounds):
+    """Takes 0.2 s for each round."""
+
+    def call(self, method: str, **arguments: Any) -> Future[Any]:
+        answer = super().call(method, **arguments)
+        if method != "gossip_round":
+            return answer
+        later = Future[Any]()
+        threading.Timer(0.2, later.set_result, args=[answer.result()]).start()
+        return later
+
+
+@pytest.mark.parametrize(("interval", "num_ended"), [(1, 1), (2, 0)])
+def test_local_steps_wait_for_the_mean_only_with_a_round_at_every_step(
+    interval: int, num_ended: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ray_gossip.gossip.pace.Pace.usual_step_s", 60.0)  # so that waiting is cheap
+    engine = engine_on(Slow((0, 1)), "gossip.steps=auto")
+    engine.pace.cost.interval = interval
+    assert len(engine.after_step(interval)) == num_ended
+
+
 def test_local_steps_do_not_wait_for_late_groupmates_after_a_network_process_was_killed() -> None:
     engine = engine_on(KilledInItsAllReduce(()))
     started = time.monotonic()

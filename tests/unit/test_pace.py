@@ -260,7 +260,7 @@ def test_local_steps_wait_for_a_fast_mean(monkeypatch):
     waiting = Waiting()
     for _ in range(50):
         result = mean_after(0.002)
-        waiting.wait(result, usual_step_s=0.5, interval_s=0.5)
+        waiting.wait(result, usual_step_s=0.5)
         assert result.done()
 
 
@@ -268,7 +268,7 @@ def test_local_steps_stop_waiting_if_it_costs_too_much(monkeypatch):
     monkeypatch.setattr("ray_gossip.gossip.pace._idle_s", time.monotonic)
     waiting, never, lost = Waiting(), Future(), []
     for _ in range(200):
-        lost.append(waiting.wait(never, usual_step_s=0.01, interval_s=0.01) > 0.0)
+        lost.append(waiting.wait(never, usual_step_s=0.01) > 0.0)
     assert lost == [True] * 16 + [False] * 64 + [True] * 16 + [False] * 104
 
 
@@ -277,7 +277,7 @@ def test_waiting_is_free_on_a_saturated_machine(monkeypatch):
     waiting = Waiting()
     for _ in range(20):
         result = mean_after(0.005)
-        assert waiting.wait(result, usual_step_s=0.02, interval_s=0.02) == 0.0
+        assert waiting.wait(result, usual_step_s=0.02) == 0.0
         assert result.done()
 
 
