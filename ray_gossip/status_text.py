@@ -32,7 +32,10 @@ def rounds_line(state: SwarmState) -> str:
     counts = ", ".join(f"{count} {outcome}" for outcome, count in state.rounds.items() if count)
     latest = [peer.round for peer in state.peers.values() if peer.round is not None]
     intervals = [each.interval_steps for each in latest if each.interval_steps is not None]
-    interval = f", now one every {statistics.median(intervals):.0f} steps" if intervals else ""
+    interval = ""
+    if intervals:
+        steps = round(statistics.median(intervals))
+        interval = ", now one every step" if steps == 1 else f", now one every {steps} steps"
     return f"rounds of all peers: {counts or 'none yet'}{interval}; {state.bytes_sent / 1e6:,.1f} MB sent"
 
 
