@@ -33,14 +33,14 @@ are of one seed. [Evidence](../evidence.md) has the other measurements.
 | memory MB | peak per process, with its helper processes; shared pages count once |
 | relative speed | samples/s divided by those without communication |
 
-- **Methods.** *ours* is ray_gossip with default settings; the words after it set `gossip.steps`, `gossip.compression`
-  or `gossip.schedule`. *DDP, fp16* uses torch's `fp16_compress_hook`. torchft's lighthouse waits 1 s for late replicas,
-  which worked better than 0.1 s and 5 s. `hivemind_optimizer.py` explains two settings that differ from hivemind's
-  defaults.
+- **Methods.** *ours* is ray_gossip with default settings; the words after it set `gossip.steps` or
+  `gossip.compression`. torchft's lighthouse waits 1 s for late replicas, which worked better than 0.1 s and 5 s.
+  `hivemind_optimizer.py` explains two settings that differ from hivemind's defaults.
 - **Conditions.** *quiet*: no disturbance. *slow 3*, *slow 10*: one process is that many times slower. *killed*: one
-  process is killed after a third of the time, and nothing is restarted. *far*: 20 ms of latency and 1 % packet loss.
-- **Hosts.** Each process has its own network address, except under *one machine*. ray_gossip's peers then cannot share
-  the processes that peers on one machine share, which costs start-up time and memory.
+  process is killed after a third of the time, and nothing is restarted. `compare.py --help` lists more methods and
+  conditions.
+- **Hosts.** Each process has its own network address. ray_gossip's peers therefore cannot share the processes that
+  peers on one machine share, which costs start-up time and memory.
 
 | library | who averages | when a process dies |
 | --- | --- | --- |
@@ -50,18 +50,16 @@ are of one seed. [Evidence](../evidence.md) has the other measurements.
 | torchft | all replica groups, coordinated by a lighthouse | its replica group restarts |
 """
 SECTIONS = {  # by the name of the JSON file, in the order of the page
-    "digits": """A round comes every 1.2 s, and the final rounds take 0.4 s. Together they cost ray_gossip 1 to 2 %
-of its speed on an idle machine, and 5 to 10 % under other load.""",
+    "digits": """Each local step sleeps for 50 ms, as if it waited for a GPU. All times include ray_gossip's final
+average.""",
+    "slow-link": "The digits with a network of 270,000 parameters, because a smaller one does not fill the link.",
+    "skewed-shards": "Each process has images of two or three digits, in shares drawn from Dirichlet(0.1).",
     "cifar10-jpeg-copy": """One epoch of a JPEG copy of CIFAR-10, which keeps both cores busy. With default settings,
 peers average after nearly every step here. The second and third seed ran under other load: compare only the
-accuracy.""",
+accuracy. All CIFAR-10 sections are of an earlier version of the code.""",
     "cifar10-jpeg-copy-three-epochs": "DDP ran under other load: compare only the accuracy.",
     "cifar10-jpeg-copy-faults": """Each method trains for 180 s, over which its learning rate falls to zero. The slow
 process spends three times the CPU time on a step.""",
-    "slow-link": "The digits with a network of 270,000 parameters, because a smaller one does not fill the link.",
-    "far-link": "The same task as in slow-link.",
-    "skewed-shards": "Each process has images of two or three digits, in shares drawn from Dirichlet(0.1).",
-    "all-methods": "The output of `make bench` (19 minutes on these two cores), with torchft installed.",
 }
 
 

@@ -12,7 +12,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "docs" / "benchmarks"
-METHODS = ("ours, every 20 steps", "DDP", "torchft, LocalSGD")  # the columns of the README's table
+METHODS = ("ours", "ours, every 20 steps", "DDP", "torchft, LocalSGD")  # the columns of the README's table
 
 Row = dict[str, Any]
 
@@ -76,21 +76,21 @@ def _seconds_on_a_slow_link(method: str) -> str:
     from support.methods.tables import TARGET, reached
 
     target = TARGET * max(row["marks"][-1]["merged"] for row in _rows("slow-link", "10 Mbit"))
-    seconds = [reached(row["marks"], target, "seconds") for row in _three_seeds("slow-link", "10 Mbit", method)]
-    return f"{statistics.fmean(seconds):.1f}"
+    (row,) = _rows("slow-link", "10 Mbit", method)
+    return f"{reached(row['marks'], target, 'seconds'):.0f}"
 
 
 def _relative_speed(method: str, condition: str) -> str:
-    alone = {row["seed"]: row["samples_per_s"] for row in _rows("digits", condition, "no communication")}
-    shares = [row["samples_per_s"] / alone[row["seed"]] for row in _rows("digits", condition, method)]
-    return f"{statistics.fmean(shares):.3f}"
+    (alone,) = _rows("digits", condition, "no communication")
+    rates = [row["samples_per_s"] for row in _rows("digits", condition, method)]
+    return f"{statistics.fmean(rates) / alone['samples_per_s']:.2f}"
 
 
 def test_the_readme_says_what_the_files_say() -> None:
     readme = (ROOT / "README.md").read_text()
     for figures in (
         [_digits_accuracy(method) for method in METHODS],
-        [_cifar10_accuracy(method) for method in ("ours", "DDP")],
+        [_cifar10_accuracy("ours"), "-", _cifar10_accuracy("DDP"), "-"],
         *([_relative_speed(method, condition) for method in METHODS] for condition in ("quiet", "killed", "slow 10")),
         [_seconds_on_a_slow_link(method) for method in METHODS],
     ):

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from support.methods.tables import ALONE, best_rows
+from support.methods.tables import ALONE, best_rows, by_method
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -63,7 +63,7 @@ def draw(path: Path) -> None:
 
 
 def _methods(rows: Sequence[dict[str, Any]]) -> list[str]:
-    return list(dict.fromkeys(row["method"] for row in rows))
+    return [name for name, _ in by_method(rows)]
 
 
 def _accuracy(axes: Axes, rows: Sequence[dict[str, Any]]) -> None:
