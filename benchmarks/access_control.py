@@ -39,7 +39,6 @@ CONCURRENCY = 8
 MIN_SPEED, MIN_AVERAGED = 0.97, 0.99
 UNAUTHORIZED = ("plain", "random", "other run", "replayed")
 AUTHORIZED = "with the secret"
-ALWAYS_ANSWER = ("get", "store", "tell", "download")  # these answer any authorized client, also outside a round
 
 
 class UncheckedTokens(Tokens):
@@ -176,9 +175,7 @@ def main() -> int:
         for name, count in answers[kind].items()
         if count
     ]
-    failures += [
-        f"{name} did not answer a client {AUTHORIZED}" for name in ALWAYS_ANSWER if not answers[AUTHORIZED][name]
-    ]
+    failures += [f"{name} did not answer a client {AUTHORIZED}" for name in ENDPOINTS if not answers[AUTHORIZED][name]]
     speed = probed.steps_per_s / baseline.steps_per_s
     if speed < MIN_SPEED:
         failures.append(f"the swarm kept {speed:.3f} of its speed")

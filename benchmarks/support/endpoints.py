@@ -8,10 +8,11 @@ from typing import Any
 import msgpack
 from hivemind.dht.protocol import DHTProtocol
 from hivemind.dht.routing import DHTID
-from hivemind.p2p import P2P, PeerID
+from hivemind.p2p import P2P, P2PHandlerError, PeerID
 from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils import MSGPackSerializer, get_dht_time
 
+from ray_gossip.causes import Code
 from ray_gossip.gossip.external_peers import pack
 from ray_gossip.hive.averager import GossipAverager
 from ray_gossip.records import Notice
@@ -21,7 +22,6 @@ Endpoint = Callable[[P2P, PeerID], Awaitable[Any]]
 KEY, NODE = DHTID.generate("probe").to_bytes(), dht_pb2.NodeInfo(node_id=DHTID.generate().to_bytes())
 EXPIRES = get_dht_time() + 3600  # constant, because a replayed token covers the content
 NOTICE = pack(Notice(peer_index=100, wall_time=0.0, text="sent by the benchmark"))
-ARRIVAL = msgpack.packb([[False, 10**6, 0], ["nobody"], "", -1, 0.1, 0.1])
 
 
 def _dht_stub(p2p: P2P, callee: PeerID) -> Any:
@@ -45,7 +45,12 @@ def _averager_stub(p2p: P2P, callee: PeerID) -> Any:
 
 
 async def _meet(p2p: P2P, callee: PeerID) -> None:
-    await _averager_stub(p2p, callee).rpc_meet(averaging_pb2.JoinRequest(gather=ARRIVAL))
+    """The client has no model, so the answer is a complaint about that. Only the endpoint itself can make it."""
+    try:
+        await _averager_stub(p2p, callee).rpc_meet(averaging_pb2.JoinRequest())
+    except P2PHandlerError as error:
+        if f"{Code.OTHER_MODEL}" not in str(error):
+            raise
 
 
 async def _coming(p2p: P2P, callee: PeerID) -> None:
