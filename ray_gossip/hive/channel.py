@@ -21,6 +21,7 @@ KEY_BYTES = 16
 MAX_MESSAGE_BYTES = 2**20  # per message
 _HEAD = struct.Struct("!BI")  # kind, number of encrypted bytes that follow
 _TAG_BYTES = 16  # the authentication tag that encryption adds
+_TCP_INFO = struct.Struct("8xI")  # the beginning of Linux's tcp_info, up to tcpi_rto in microseconds
 _KEEPALIVE_S = 30  # routers drop idle connections
 
 
@@ -59,6 +60,14 @@ class Channel:
     def num_moved(self) -> int:
         """The number of messages so far, in both directions."""
         return self._num_sent + self._num_received
+
+    @property
+    def retransmit_s(self) -> float:
+        """The time after which TCP sends a lost packet again. It grows with the latency. 0 for a libp2p stream."""
+        if self._socket.family == socket.AF_UNIX:
+            return 0.0
+        (microseconds,) = _TCP_INFO.unpack(self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
+        return float(microseconds) / 1e6
 
     def fileno(self) -> int:
         return self._socket.fileno()

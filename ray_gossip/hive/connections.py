@@ -97,6 +97,10 @@ class Connections:
         """Returns whether an idle connection to this peer is open, as far as is known."""
         return peer_id in self._idle
 
+    def retransmit_s(self, peer_id: str) -> float:
+        """Returns how long a lost packet delays a message to a connected peer."""
+        return self._idle[peer_id].retransmit_s
+
     def tell(self, peer_id: str, message: Ready) -> None:
         """Sends a message to a connected peer between rounds. A lost connection is reported to `hear`."""
         if peer_id in self._idle:

@@ -328,6 +328,7 @@ class NetworkServer:
             on_call=self._on_call,
             max_round=lambda: membership.max_round,
             is_connected=connections.is_open,
+            retransmit_s=connections.retransmit_s,
             tell=connections.tell,
         )
         window_s = gossip.matchmaking_s or WINDOW_S

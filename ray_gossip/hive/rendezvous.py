@@ -121,6 +121,7 @@ _PROBE_ANSWER_S = 1.0  # a missing member that takes longer may be busy, and is 
 _SILENT_ANSWER_S = 0.5  # shorter timeout for a peer that was silent last time
 _LEADER_ANSWER_S = 2.0  # a leader that takes longer is replaced
 _READY_S = 1.0  # timeout of the ready check, after which the group meets at its leader
+_READY_RETRANSMITS = 4  # lengthens it on far links, because a timeout after the others have begun voids the round
 _FANOUT = 2  # random peers to notify when this peer first hears of a round
 _RESTART_WAIT_S = 8.0  # how long a final round waits for a member whose network process restarts
 _MAX_OPEN, _MAX_OPEN_PER_CALLER = 100, 8  # open meetings: in total, and opened by one caller
@@ -164,6 +165,7 @@ class Rendezvous:
         on_call: called when a groupmate calls this peer to a stage. Returns a cause if this peer cannot come soon.
         max_round: returns the latest round to which this peer accepts a call.
         is_connected: returns whether a direct connection to a peer is open, in which case it is presumed alive.
+        retransmit_s: returns how long a lost packet delays a message to a connected peer.
         tell: sends a message of the ready check to a connected peer.
     """
 
@@ -178,10 +180,12 @@ class Rendezvous:
         on_call: Callable[[Stage], Cause | None],
         max_round: Callable[[], int],
         is_connected: Callable[[str], bool] = lambda _: False,
+        retransmit_s: Callable[[str], float] = lambda _: 0.0,
         tell: Callable[[str, Ready], None] = lambda *_: None,
     ) -> None:
         self._peer_id, self._schema_hash, self._cap_s, self._stub = peer_id, schema_hash, cap_s, stub
         self._others, self._on_call, self._max_round, self._is_connected = others, on_call, max_round, is_connected
+        self._retransmit_s = retransmit_s
         self._stage = Stage(is_final=False, round=-1)
         self._ready_check = ReadyCheck(peer_id, at=lambda: self._stage, tell=tell, on_call=self._is_called)
         self.hear = self._ready_check.hear
@@ -223,7 +227,8 @@ class Rendezvous:
             self._spread(stage, skip=others if can_check_ready else frozenset())
         result = None
         if can_check_ready:
-            within_s = min(arrival.wait_s, _READY_S)
+            retransmit_s = max(map(self._retransmit_s, others), default=0.0)
+            within_s = min(arrival.wait_s, max(_READY_S, _READY_RETRANSMITS * retransmit_s))
             result = await self._ready_check.all_ready(
                 stage, group, reference_id=arrival.reference_id, within_s=within_s
             )

@@ -295,3 +295,27 @@ async def test_a_silent_peer_is_waited_for_until_the_timeout():
     found = await asyncio.gather(*(peers.come(name, SECOND, "AB") for name in "AB"))
     assert found[0] is not None
     assert found[0] == found[1], "messages of the previous round are ignored"
+
+
+def test_the_ready_check_waits_longer_on_a_far_link():
+    async def attend():
+        sent = []
+        peer = Rendezvous(
+            peer_id="A",
+            schema_hash=b"",
+            cap_s=lambda _: 60.0,
+            stub=lambda _: pytest.fail("the group needs no meeting"),
+            others=list,
+            on_call=lambda _: None,
+            max_round=lambda: 100,
+            is_connected=lambda _: True,
+            retransmit_s=lambda _: 10.0,
+            tell=lambda _, message: sent.append(message),
+        )
+        peer.go_to(FIRST, ["B", "A"])
+        asyncio.get_running_loop().call_later(1.5, lambda: peer.hear("B", sent[0]))
+        return await peer.attend(FIRST, ["B", "A"], PATIENT), sent
+
+    result, sent = asyncio.run(attend())
+    assert sorted(result.present) == ["A", "B"]
+    assert [message.is_ready for message in sent] == [True]
