@@ -57,7 +57,7 @@ def test_the_terminal_shows_no_logs_of_ray_or_hivemind(quickstart: Run) -> None:
     assert len(quickstart.stdout.splitlines()) == 1
     timed, summary = (
         re.compile(r" *\d+\.\d s  "),
-        re.compile(r"(accuracy|rounds|distance|averaged|speed|files|curves|model) +"),
+        re.compile(r"(accuracy|rounds|distance|size|speed|files|curves|model) +"),
     )
     strange = [
         line for line in quickstart.stderr.splitlines() if line and not (timed.match(line) or summary.match(line))
