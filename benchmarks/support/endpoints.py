@@ -45,7 +45,7 @@ def _averager_stub(p2p: P2P, callee: PeerID) -> Any:
 
 
 async def _meet(p2p: P2P, callee: PeerID) -> None:
-    """The client has no model, so the answer is a complaint about that. Only the endpoint itself can make it."""
+    """Counts the error about another model as an answer, because a peer raises it only after the token check."""
     try:
         await _averager_stub(p2p, callee).rpc_meet(averaging_pb2.JoinRequest())
     except P2PHandlerError as error:
