@@ -19,6 +19,7 @@ from typing import Any, TextIO
 
 from ray_gossip import config as configs
 from ray_gossip.config import Config
+from ray_gossip.config.section import UNLIMITED
 from ray_gossip.environment import RAY, TUNE, set_environment
 from ray_gossip.errors import ConfigError
 from ray_gossip.interrupts import GracefulStop
@@ -29,7 +30,6 @@ FAULTS_PER_HOUR = 125.0  # the default of `chaos`, and the rate at which fault i
 STEP_MS, MBIT_PER_S, MTBF_HOURS = 100.0, 1000.0, 100.0  # the defaults of `plan`
 PEER_OPTION_KEYS = [key for key, meaning in configs.meanings(Config).items() if meaning.option]
 
-_UNLIMITED_STEPS = 1_000_000_000
 _MAX_FAULTS_PER_PEER_HOUR = 3600
 _TEMPLATES = ("config.yaml", "train.py")
 
@@ -40,7 +40,7 @@ def train(options: Namespace, stop: GracefulStop) -> int:
 
 def chaos(options: Namespace, stop: GracefulStop) -> int:
     config = _load_config(options.config)
-    overrides = [] if config.train.loop else [f"train.local_steps={_UNLIMITED_STEPS}"]
+    overrides = [] if config.train.loop else [f"train.local_steps={UNLIMITED}"]
     if options.rate is not None or not config.faults.is_enabled:
         rate = FAULTS_PER_HOUR if options.rate is None else options.rate
         max_rate = _MAX_FAULTS_PER_PEER_HOUR * config.swarm.num_peers

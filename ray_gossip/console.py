@@ -144,7 +144,7 @@ class LiveView:
             self._task,
             description=phase_without_steps(state) or phase,
             completed=sum(peer.local_step for peer in peers),
-            total=None if phase == "starting" or state.total_steps is None else len(peers) * state.total_steps,
+            total=None if phase == "starting" or state.final_step is None else len(peers) * state.final_step,
             left="".join(time_left(state)),
         )
         lines = Text(f"{rounds_line(state)}\n{distance_line(state)}")
@@ -158,7 +158,7 @@ def table(state: SwarmState) -> Table:
     shown = peers if len(peers) <= _MAX_ROWS else peers[: _MAX_ROWS - 1]
     grid = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), expand=False)
     shown_measures = measures(state)
-    step = "step" if state.total_steps is None else f"step/{state.total_steps}"
+    step = "step" if state.final_step is None else f"step/{state.final_step}"
     for name in ("peer", "state", "device", step, *(measure.name for measure in shown_measures), "samples/s"):
         grid.add_column(name, justify="left" if name in ("state", "device") else "right", no_wrap=True)
     grid.add_column("last round", no_wrap=True, min_width=13)

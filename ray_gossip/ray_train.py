@@ -7,11 +7,9 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from ray_gossip.config.section import UNLIMITED
 from ray_gossip.errors import ConfigError
 from ray_gossip.storage import is_uri
-
-_UNLIMITED = 1_000_000_000
-
 
 _TORCH_TRAINER_ONLY = {  # argument -> what to do instead
     "datasets": "give them in train_loop_config, and have each peer read its share: "
@@ -74,7 +72,7 @@ def failures_of(run: Any) -> dict[str, Any]:
     most = failure.max_failures
     if most == 0:  # the default
         return {}
-    return {"max_replacements": _UNLIMITED if most == -1 else most}
+    return {"max_replacements": UNLIMITED if most == -1 else most}
 
 
 def checkpoints_of(run: Any) -> dict[str, Any]:

@@ -54,7 +54,7 @@ def status_line(state: SwarmState) -> str:
     if all(peer.progress is None for peer in peers):
         return f"waiting for the peers to start: {len(live)} of {len(peers)} are up"
     steps = [peer.local_step for peer in live] or [0]
-    total = f" of {state.total_steps}" if state.total_steps is not None else ""
+    total = f" of {state.final_step}" if state.final_step is not None else ""
     fastest = f" (fastest peer: {max(steps)})" if max(steps) > min(steps) else ""
     parts = [
         f"{len(live)} of {len(peers)} peers",

@@ -31,8 +31,9 @@ class Meaning:
 # General bounds. A key that needs narrower ones sets its own.
 Seconds = Annotated[float, Field(ge=0.001, le=1_000_000)]  # timers count milliseconds in 31 bits
 Peers = Annotated[int, Field(ge=1, le=10_000)]
-Count = Annotated[int, Field(ge=0, le=1_000_000_000)]  # of steps, rounds, samples
-Positive = Annotated[int, Field(ge=1, le=1_000_000_000)]
+UNLIMITED = 1_000_000_000  # the largest count, which stands for no limit
+Count = Annotated[int, Field(ge=0, le=UNLIMITED)]  # of steps, rounds, samples
+Positive = Annotated[int, Field(ge=1, le=UNLIMITED)]
 
 
 class Section(BaseModel):

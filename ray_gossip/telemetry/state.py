@@ -11,6 +11,7 @@ from typing import Literal
 import numpy as np
 
 from ray_gossip.causes import codes_of
+from ray_gossip.config.section import UNLIMITED
 from ray_gossip.mixing import spread_of_sketches
 from ray_gossip.records import (
     OUTCOMES,
@@ -195,6 +196,7 @@ class SwarmState:
 
     def __init__(self, *, peers: Iterable[int], total_steps: int | None) -> None:
         self.total_steps = total_steps
+        self.final_step = None if total_steps == UNLIMITED else total_steps  # also None in a run of fixed duration
         self.peers = {index: self._new_peer(index) for index in peers}
         self.initial_peers = frozenset(self.peers)
         self.rounds: dict[Outcome, int] = dict.fromkeys(OUTCOMES, 0)  # peer-rounds: a group of M counts M times

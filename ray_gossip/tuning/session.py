@@ -22,6 +22,7 @@ from ray.tune.experiment import Trial
 from ray.tune.logger import CSVLoggerCallback, JsonLoggerCallback
 
 from ray_gossip import storage
+from ray_gossip.config.section import UNLIMITED
 from ray_gossip.errors import ConfigError
 from ray_gossip.folders import held
 from ray_gossip.preflight import check_capacity, raise_on_error
@@ -38,7 +39,6 @@ from ray_gossip.tuning.sweep import SWEEP_FILE, Point, Sweep
 from ray_gossip.tuning.trial import SwarmTrial, resources
 
 _NUM_CHECKPOINTS = 4  # per trial
-_UNLIMITED_STEPS = 1_000_000_000  # for a user's loop, whose length is unknown
 
 
 def run_sweep(
@@ -194,7 +194,7 @@ def _name(trial: Trial) -> str:
 
 def _max_steps(sweep: Sweep, points: list[Point]) -> int:
     if sweep.base.train.loop is not None:
-        return _UNLIMITED_STEPS
+        return UNLIMITED  # the length of a user's loop is unknown
     varied = sweep.space.get("train.local_steps")
     longest = max(varied.checked()) if varied else 0
     return max(int(longest), sweep.base.train.local_steps)

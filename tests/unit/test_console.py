@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
+from ray_gossip.config.section import UNLIMITED
 from ray_gossip.console import LiveView, PlainView, open_view, table
 from ray_gossip.records import Evaluating, Notice, PeerDone
 from ray_gossip.status_text import duration, print_summary, status_line, time_left
@@ -130,6 +131,12 @@ class TestPlainView:
             (status,) = stream.getvalue().removeprefix(before).splitlines()
         for part in ("4 of 4 peers", "step 20 of 40", "loss 0.500", "accuracy 0.875", "400 samples/s", "4 averaged"):
             assert part in status
+
+    def test_a_run_of_fixed_duration_shows_no_final_step(self):
+        state = SwarmState(peers=[0], total_steps=UNLIMITED)
+        fold(state, [started(0), progress(0, 20)])
+        assert "; step 20; loss " in status_line(state)
+        assert "step" in [column.header for column in table(state).columns]
 
     def test_estimates_the_time_left_from_the_slowest_peer(self):
         state = SwarmState(peers=range(2), total_steps=100)
