@@ -22,12 +22,13 @@ HEAD = """# Comparison with other libraries
 All methods train the same network on the same batches in four processes, each through its public interface
 (`benchmarks/support/methods/`). `python benchmarks/compare.py` measures, with the settings that each section lists, and
 `python benchmarks/page.py` writes this page. Rows with ± give means and standard deviations over seeds; the others
-are of one seed. [Evidence](../evidence.md) has the other measurements.
+are of one seed. The CIFAR-10 sections ran on an AMD EPYC, and the others on a Xeon at 2.0 GHz.
+[Evidence](../evidence.md) has the other measurements.
 
 | column | meaning |
 | --- | --- |
-| accuracy | mean over the processes' own models |
-| averaged model | accuracy of the mean of their parameters |
+| accuracy | mean over the processes' own models, on at most 1,000 test images |
+| averaged model | accuracy of the mean of their parameters, on all test images |
 | s, samples, MB to target | until *accuracy* reaches 0.97 of the best final accuracy in the table |
 | MB sent | by all processes, counted by the kernel |
 | memory MB | peak per process, with its helper processes; shared pages count once |
@@ -55,10 +56,9 @@ average.""",
     "slow-link": "The digits with a network of 270,000 parameters, because a smaller one does not fill the link.",
     "skewed-shards": "Each process has images of two or three digits, in shares drawn from Dirichlet(0.1).",
     "cifar10-jpeg-copy": """One epoch of a JPEG copy of CIFAR-10, which keeps both cores busy. With default settings,
-peers average after nearly every step here. The second and third seed ran under other load: compare only the
-accuracy. All CIFAR-10 sections are of an earlier version of the code.""",
-    "cifar10-jpeg-copy-three-epochs": "DDP ran under other load: compare only the accuracy.",
-    "cifar10-jpeg-copy-faults": """Each method trains for 180 s, over which its learning rate falls to zero. The slow
+peers average after nearly every step here.""",
+    "cifar10-jpeg-copy-three-epochs": "Three epochs, with the learning rate that was best for one.",
+    "cifar10-jpeg-copy-faults": """Each method trains for 120 s, over which its learning rate falls to zero. The slow
 process spends three times the CPU time on a step.""",
 }
 
