@@ -196,7 +196,6 @@ class SwarmState:
 
     def __init__(self, *, peers: Iterable[int], total_steps: int | None) -> None:
         self.total_steps = total_steps
-        self.final_step = None if total_steps == UNLIMITED else total_steps  # also None in a run of fixed duration
         self.peers = {index: self._new_peer(index) for index in peers}
         self.initial_peers = frozenset(self.peers)
         self.rounds: dict[Outcome, int] = dict.fromkeys(OUTCOMES, 0)  # peer-rounds: a group of M counts M times
@@ -213,6 +212,11 @@ class SwarmState:
         # first and last record of initial peers since the resume
         self._first_record_at, self._last_record_at = math.inf, -math.inf
         self._open_rounds: dict[int, dict[int, RoundReport]] = {}  # round -> peer_index -> report
+
+    @property
+    def final_step(self) -> int | None:
+        """The step at which each peer finishes. None for a user's loop and for a run of fixed duration."""
+        return None if self.total_steps == UNLIMITED else self.total_steps
 
     def fold(self, record: Record) -> list[SwarmRound]:
         """Updates the state with a record, and returns the rounds that it completes."""
