@@ -126,6 +126,7 @@ class RoundReport(Record):
     allreduce_s: float  # from the complete group until the last part
     blocked_s: float  # how long local steps waited for this round
     bytes_sent: int
+    indirect_peers: tuple[int, ...] = ()  # members, of any group, that it reaches only through a libp2p stream
     interval_steps: int | None = None  # local steps since this peer's previous round began; None if unknown
     moved: float | None = None  # L2 norm of the change to this peer's parameters; None if not measured
     sketch_before: tuple[float, ...] = ()  # projection of the snapshot (mixing.Sketch); empty when not taken
@@ -252,7 +253,7 @@ def to_json(record: Record, *, with_sketches: bool = False) -> dict[str, Any]:
     unknown = {
         field.name for field in dataclasses.fields(record) if field.default is getattr(record, field.name) is None
     }
-    unknown |= {name for name in ("causes", "final_causes") if not getattr(record, name, None)}
+    unknown |= {name for name in ("causes", "final_causes", "indirect_peers") if not getattr(record, name, None)}
     fields = {
         name: value
         for name, value in dataclasses.asdict(record).items()
