@@ -126,7 +126,7 @@ def plan(options: Namespace, _: GracefulStop) -> int:
             latest_run(options.run), bytes_per_s=bytes_per_s, peers_per_node=options.peers_per_node, stream=stream
         )
     else:
-        config = _load_config(options.config)
+        config = _load_config(options.config, needs_secrets=False)
         num_peers = options.peers or config.swarm.num_peers
         plans.check(config, num_peers)
         conditions = plans.Conditions(
@@ -156,6 +156,7 @@ def submit(options: Namespace, _: GracefulStop) -> int:
     is_sweep = not {"space", "tune"}.isdisjoint(configs.load_tree(file, overrides))
     _extend_module_path(file)
     config = sweeps.load(file, overrides).base if is_sweep else configs.load(file, overrides)
+    configs.check_unmasked(config)
     from ray_gossip import preflight
 
     preflight.raise_on_error(preflight.check_user_source(config))  # the job runs the other checks on the cluster
@@ -188,7 +189,7 @@ def peer(options: Namespace, stop: GracefulStop) -> int:
         secret_file=options.secret_file,
         run_dir=options.run_dir,
         stream=_progress_stream(options),
-        join_command=shlex.join(["ray-gossip", "peer", *arguments, "--initial_peer"]),
+        join_command=shlex.join(["ray-gossip", "peer", *map(configs.mask_override, arguments), "--initial_peer"]),
     )
     _print_json(options, summary)
     return 0
@@ -278,10 +279,13 @@ def split_config_arguments(arguments: Sequence[str]) -> tuple[Path | None, list[
     return (Path(files[0]) if files else None), [argument for argument in arguments if argument not in files]
 
 
-def _load_config(arguments: Sequence[str]) -> Config:
+def _load_config(arguments: Sequence[str], *, needs_secrets: bool = True) -> Config:
     file, overrides = split_config_arguments(arguments)
     _extend_module_path(file)
-    return configs.load(file, overrides)
+    config = configs.load(file, overrides)
+    if needs_secrets:
+        configs.check_unmasked(config)
+    return config
 
 
 def _extend_module_path(file: Path | None) -> None:

@@ -1,4 +1,4 @@
-"""The exceptions of this package.
+"""The exceptions of this package, and what makes their messages safe to print: one line, without secrets.
 
     RayGossipError
     ├── UserError          the user can fix it: one line, exit code 2, nothing was trained
@@ -12,9 +12,15 @@
 A round that fails is not an error but a value: `records.RoundReport.outcome`.
 """
 
+import re
+from collections.abc import Callable
+
 
 class RayGossipError(Exception):
     """The base class of all exceptions that this package raises on purpose."""
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*(mask_text(each) if isinstance(each, str) else each for each in args))
 
 
 class UserError(RayGossipError):
@@ -52,7 +58,8 @@ _MAX_LENGTH = 2000  # characters in a message, which may quote input of any leng
 
 
 def one_line(text: str) -> str:
-    """Escapes line breaks and other control characters, and cuts out the middle of a long text."""
+    """Masks secrets, escapes line breaks and other control characters, and cuts out the middle of a long text."""
+    text = mask_text(text)
     if len(text) > _MAX_LENGTH:
         text = f"{text[: _MAX_LENGTH // 2]} ... {text[-_MAX_LENGTH // 2 :]}"
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
@@ -62,3 +69,85 @@ def last_line(error: BaseException) -> str:
     """Returns the last line of a traceback from another process, which names the error."""
     lines = [line.strip() for line in str(error).splitlines() if line.strip()] or [type(error).__name__]
     return one_line(lines[-1])
+
+
+# Secrets in text. `config/masking.py` applies these functions to a config.
+
+MASK = "***"
+
+_MIN_REMEMBERED_LENGTH = 8  # a shorter secret would also match parts of ordinary words
+_MAX_TOKEN_ID_DIGITS = 6  # no language model has a larger vocabulary
+_remembered: set[str] = set()
+
+_WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
+_SECRET_NAME = re.compile(  # the end of a name, in lower case and with _ before each word
+    r"(pass(word|wd|phrase)s?|secrets?|token|credentials?|authorization|_(auth|pwd|cookie)|_(db|user|smtp)_pass"
+    r"|(api|access|secret|private|account|auth|app|client|license|encryption|signing|subscription|wandb|openai)_?keys?"
+    r"|(api|access|auth|hf)_?tokens)\Z"
+)
+_VOCABULARY_NAME = re.compile(
+    r"_(eos|bos|eot|eod|sos|pad|padding|unk|unknown|oov|sep|cls|class|mask|blank|start|end|stop|special|prefix|suffix"
+    r"|delimiter|image|video|audio|placeholder|per|by|next|first|last)_?token\Z"
+)
+_SECRET_PARAMETERS = ("key", "sig", "signature", "x-amz-signature", "x-goog-signature")  # only in the query of a URI
+# These two match even without an @, so that no part of a text is scanned twice.
+_PASSWORD = re.compile(  # a password may contain / and @; Path collapses the two slashes; digits are a port
+    r"(://?[^\s/:@\[]*:)(?![0-9]{1,5}[/?,])([^\s@]*(?:@[^\s@/?]*(?=@))*)(@?)"
+)
+_TOKEN_AS_USER = re.compile(r"(https?://)([^\s/:@?]*)(@?)")
+_NAME = re.compile(r"""(?<![\w.-])([\w.-]+)(?:=|["']: ?(?=["']))""")
+_VALUE = re.compile(r"""'([^']+)|"([^"]+)|([^\s&'"]*[^\s&'",;:)}])""")
+
+
+def is_secret_name(name: str) -> bool:
+    """Returns whether a key names a secret, as `hf_token` and `apiKey` do, but `eos_token` and `secret_file` do not."""
+    words = "".join(f"_{word.lower()}" for word in _WORD.findall(name))
+    return _SECRET_NAME.search(words) is not None and _VOCABULARY_NAME.search(words) is None
+
+
+def is_secret_value(name: str, value: object) -> bool:
+    """Returns whether the value of a key that names a secret is one. `token: true` and `token: <s>` are not."""
+    if value is None or isinstance(value, bool) or value in ("", "..."):
+        return False
+    if not name.lower().endswith("token"):
+        return True
+    text = str(value)
+    is_token_id = len(text) <= _MAX_TOKEN_ID_DIGITS and text.lstrip("-").isdigit()
+    return not is_token_id and text[0] + text[-1] not in ("<>", "[]")
+
+
+def mask_secrets_in(text: str, *, on_secret: Callable[[str], object] = lambda _: None) -> str:
+    """Masks the passwords of URIs, and the values in `token=...` and `'token': '...'`, also in the query of a URI."""
+
+    def mask_user_info(match: re.Match[str]) -> str:
+        before, secret, at_sign = match.groups()
+        if not (secret and at_sign):
+            return match.group()
+        on_secret(secret)
+        return f"{before}{MASK}@"
+
+    text = _TOKEN_AS_USER.sub(mask_user_info, _PASSWORD.sub(mask_user_info, text))
+    parts, copied, position = [], 0, 0
+    while name := _NAME.search(text, position):
+        position = name.end()
+        is_parameter = text.endswith(("?", "&"), 0, name.start()) and name[1].lower() in _SECRET_PARAMETERS
+        if (is_parameter or is_secret_name(name[1])) and (value := _VALUE.match(text, position)):
+            start, position = value.span(value.lastindex or 0)
+            if is_secret_value(name[1], text[start:position]):
+                on_secret(text[start:position])
+                parts += [text[copied:start], MASK]
+                copied = position
+    return "".join([*parts, text[copied:]])
+
+
+def remember_secret(secret: str) -> None:
+    """Makes `mask_text` mask this string wherever it occurs, for the rest of this process."""
+    if len(secret) >= _MIN_REMEMBERED_LENGTH:
+        _remembered.add(secret)
+
+
+def mask_text(text: str) -> str:
+    """Returns a message, a URI or a command for printing: like `mask_secrets_in`, and without remembered secrets."""
+    for secret in sorted(_remembered, key=len, reverse=True):
+        text = text.replace(secret, MASK)
+    return mask_secrets_in(text)

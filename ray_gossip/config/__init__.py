@@ -7,6 +7,7 @@ run. Sections are frozen and reject unknown keys. The docstring of a field is it
     section.py      the base class, field types and validators that sections share
     schema.py       the whole config, and the checks across sections
     loading.py      reads and writes YAML, and applies overrides
+    masking.py      masks secrets in what is written or printed
     error_text.py   turns a validation error into one line
     skipped.py      finds settings that have no effect on a run
     reference.py    the text of `ray-gossip keys`
@@ -23,12 +24,14 @@ from ray_gossip.config.loading import (
     dump,
     load,
     load_tree,
+    mask_override,
     parse_text,
     read,
     read_yaml,
     replace,
     write_yaml,
 )
+from ray_gossip.config.masking import check_unmasked, mask, masked, masked_keys
 from ray_gossip.config.model import ModelConfig
 from ray_gossip.config.optimizer import OptimizerConfig
 from ray_gossip.config.schema import Config, parse, parse_as
@@ -50,10 +53,15 @@ __all__ = [
     "SwarmConfig",
     "TrainConfig",
     "check_key",
+    "check_unmasked",
     "check_value",
     "dump",
     "load",
     "load_tree",
+    "mask",
+    "mask_override",
+    "masked",
+    "masked_keys",
     "meanings",
     "parse",
     "parse_as",

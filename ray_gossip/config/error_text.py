@@ -9,6 +9,8 @@ from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
 
+from ray_gossip.config.masking import mask
+
 
 def explain(error: ValidationError, schema: type[BaseModel]) -> str:
     """Describes the first error in one line, and names the keys of the other errors."""
@@ -48,9 +50,9 @@ _YAML_TERMS = {  # replace Python terms in pydantic's messages
 _MAX_KEYS = 5  # named in one message
 
 
-def shown(value: Any) -> str:
-    """Returns the repr of a value, shortened to fit one line."""
-    return _short_repr.repr(value)
+def shown(value: Any, key: str = "") -> str:
+    """Returns the repr of the value of a key, with its secrets masked, and shortened to fit one line."""
+    return _short_repr.repr(mask(value, key))
 
 
 _short_repr = reprlib.Repr()

@@ -5,6 +5,7 @@ Strings are taken literally. OmegaConf is not used because it would interpolate 
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -16,8 +17,9 @@ from yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 from yaml.reader import Reader
 
 from ray_gossip.config.error_text import explain, keys, mistake_in, shown
+from ray_gossip.config.masking import mask
 from ray_gossip.config.schema import Config, parse
-from ray_gossip.errors import ConfigError
+from ray_gossip.errors import MASK, ConfigError, is_secret_name, mask_text
 
 # (section, key, alternative): overriding the key removes its alternative.
 EXCLUSIVE_KEYS = [
@@ -250,8 +252,23 @@ def read(source: Config | Mapping[str, Any] | Path | str | None) -> Config:
 
 
 def dump(config: Config) -> str:
-    """Returns the resolved config as YAML, from which `load` restores the same config."""
-    return write_yaml(config.model_dump(mode="json"))
+    """Returns the resolved config as YAML, from which `load` restores the same config, but with its secrets masked."""
+    return write_yaml(mask(config.model_dump(mode="json")))
+
+
+def mask_override(argument: str) -> str:
+    """Returns an argument of a command line for printing, with the secrets in its value masked."""
+    key, equals, text = argument.partition("=")
+    if not equals or "/" in key:
+        return mask_text(argument)
+    try:
+        value = read_yaml(text)
+    except YamlError:
+        return f"{key}={MASK}" if _mentions_secret(argument) else mask_text(argument)
+    safe = mask(value, key)
+    if safe == value:
+        return argument
+    return f"{key}={safe if isinstance(safe, str) else json.dumps(safe, ensure_ascii=False)}"
 
 
 def parse_text(content: bytes, *, called: str) -> Tree:
@@ -298,10 +315,13 @@ def _parse_override(override: str) -> Tree:
     key, equals, text = override.partition("=")
     names = key.split(".")
     if not equals or not all(names):
-        raise ConfigError(f"cannot read the override {override!r}: write key=value, such as gossip.group_size=2")
+        safe = MASK if _mentions_secret(override) else override
+        raise ConfigError(f"cannot read the override {safe!r}: write key=value, such as gossip.group_size=2")
     try:
-        value = read_yaml(text)
+        value: Any = MASK if text == MASK else read_yaml(text)  # YAML would read the mask as an alias
     except YamlError as error:
+        if _mentions_secret(override):  # the parser's message may quote it, too
+            raise ConfigError(f"{key}: cannot read its value as YAML; if it is a string, put it in quotes") from None
         raise ConfigError(
             f"{key}: cannot read {shown(text)} as YAML: {error.problem}; if it is a string, put it in quotes"
         ) from None
@@ -311,6 +331,10 @@ def _parse_override(override: str) -> Tree:
     return tree
 
 
+def _mentions_secret(text: str) -> bool:
+    return any(map(is_secret_name, re.findall(r"[\w-]+", text)))
+
+
 def _merge(tree: Tree, changes: Tree, prefix: str = "") -> None:
     """Applies `changes` to `tree` in place. Mappings are merged key by key, and other values are replaced."""
     for name, value in changes.items():
@@ -318,7 +342,7 @@ def _merge(tree: Tree, changes: Tree, prefix: str = "") -> None:
         if name in tree and isinstance(value, dict):
             if not isinstance(tree[name], dict):
                 inner = next(iter(value), "")
-                raise ConfigError(f"{key}={shown(tree[name])} is not a mapping, so {key}.{inner} cannot be set")
+                raise ConfigError(f"{key}={shown(tree[name], key)} is not a mapping, so {key}.{inner} cannot be set")
             _merge(tree[name], value, f"{key}.")
         else:
             tree[name] = value

@@ -11,6 +11,7 @@ from ray_gossip.config.data import DataConfig
 from ray_gossip.config.error_text import explain
 from ray_gossip.config.faults import NETWORK, FaultsConfig
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP, GossipConfig
+from ray_gossip.config.masking import remember_secrets
 from ray_gossip.config.model import ModelConfig
 from ray_gossip.config.optimizer import OptimizerConfig
 from ray_gossip.config.section import Meaning, Section
@@ -39,6 +40,17 @@ class Config(Section):
     train: TrainConfig = TrainConfig()
     checkpoint: CheckpointConfig = CheckpointConfig()
     faults: FaultsConfig = FaultsConfig()
+
+    def model_post_init(self, context: Any, /) -> None:
+        self._remember_secrets()
+
+    def __setstate__(self, state: dict[Any, Any]) -> None:
+        super().__setstate__(state)
+        self._remember_secrets()  # peers get their config by pickle
+
+    def _remember_secrets(self) -> None:
+        arguments = [self.data.args, self.model.args, self.optimizer.args, self.train.loop_args]
+        remember_secrets([*arguments, self.checkpoint.place])
 
     @property
     def max_replacements(self) -> int:
