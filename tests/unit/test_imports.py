@@ -14,6 +14,7 @@ PACKAGE = Path(__file__).parents[2] / "ray_gossip"
 
 # A module may import those on lines above its own, and those of its own folder.
 ORDER = """
+text
 errors causes
 records storage folders screen interrupts tensor_memory environment linux
 addresses tensorboard_server forking
