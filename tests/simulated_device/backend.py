@@ -1,0 +1,191 @@
+"""Registers the simulated device as torch's PrivateUse1 backend. Each operator runs the CPU's kernel on its memory."""
+
+import contextlib
+import functools
+import threading
+import types
+from collections import Counter
+
+import torch
+from torch.utils._pytree import tree_leaves, tree_map
+from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
+
+from tests.simulated_device.collectives import BACKEND, SimulatedProcessGroup
+from tests.simulated_device.memory import device_view, host_view, is_on_device, run_cpu_kernel
+
+aten = torch.ops.aten
+_VIEWS = {aten.as_strided.default, aten.view.default, aten._reshape_alias.default, aten.unfold.default}
+_INDEXING = {aten.index.Tensor, aten.index.Tensor_out, aten._index_put_impl_.default}  # CUDA takes indices of the CPU
+_READ_BY_HOST = {aten._local_scalar_dense.default, aten.nonzero.default, aten.equal.default, aten.masked_select.default}
+_libraries = []  # torch removes the kernels of a library that is garbage collected
+
+
+class Event:
+    """The device runs no work late, so an event only counts."""
+
+    def record(self, stream=None):
+        pass
+
+    def synchronize(self):
+        torch.sim.counts["event_waits"] += 1
+
+
+class DeviceModule(types.ModuleType):
+    """`torch.sim`: the part of `torch.cuda` that every accelerator has.
+
+    Attributes:
+        counts: `bytes_to_device`, `bytes_to_host`, `transfers`, `waits` (for all queued work), `event_waits` and
+            `collectives`.
+        has_bfloat16, is_capturing: tests set these to imitate an old GPU, or the capture of a graph.
+    """
+
+    Event = Event
+
+    def __init__(self):
+        super().__init__("torch.sim")
+        self.counts = Counter()
+        self.generator = torch.Generator()
+        self.has_bfloat16 = True
+        self.is_capturing = False
+        self._of_thread = threading.local()
+
+    def is_available(self):
+        return True
+
+    is_initialized = is_available
+
+    def _is_in_bad_fork(self):
+        return False
+
+    def init(self):
+        pass
+
+    def device_count(self):
+        return 2
+
+    def current_device(self):
+        return getattr(self._of_thread, "index", 0)
+
+    def set_device(self, device):
+        self._of_thread.index = device if isinstance(device, int) else torch.device(device).index or 0
+
+    def current_stream(self, device=None):
+        return None
+
+    def is_current_stream_capturing(self):
+        return self.is_capturing
+
+    def synchronize(self, device=None):
+        self.counts["waits"] += 1
+
+    def get_device_name(self, device=None):
+        return "Simulated"
+
+    def max_memory_reserved(self, device=None):
+        return 0
+
+    def get_amp_supported_dtype(self):
+        return [torch.float16, torch.bfloat16]
+
+    def is_bf16_supported(self):
+        return self.has_bfloat16
+
+    def manual_seed_all(self, seed):
+        self.generator.manual_seed(seed)
+
+    def get_rng_state(self, device=None):
+        return self.generator.get_state()
+
+    def set_rng_state(self, state, device=None):
+        self.generator.set_state(state)
+
+    def get_rng_state_all(self):
+        return [self.get_rng_state(index) for index in range(self.device_count())]
+
+    def set_rng_state_all(self, states):
+        self.set_rng_state(states[0])
+
+
+def register():
+    _setup_privateuseone_for_python_backend("sim", backend_module=DeviceModule())
+    torch.distributed.Backend.register_backend(BACKEND, SimulatedProcessGroup, devices=["sim"])
+    fallbacks, kernels = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")
+    _libraries.extend([fallbacks, kernels])
+    fallbacks.fallback(_dispatch, "PrivateUse1")
+    fallbacks.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")  # autocast changes no dtype
+    kernels.impl(aten.copy_.default, _copy, "PrivateUse1")
+    kernels.impl(aten._foreach_copy_.default, _foreach_copy, "PrivateUse1")
+    # As with CUDA, `model.to(device)` then keeps the Parameter objects, which an optimizer may hold.
+    kernels.impl(aten._has_compatible_shallow_copy_type.default, lambda *_: True, "PrivateUse1")
+    for operator in (aten.convolution.default, aten.convolution_backward.default):  # their defaults pick a backend
+        kernels.impl(operator, functools.partial(_dispatch, operator), "PrivateUse1")
+    torch.Tensor.pin_memory = torch.Tensor.clone  # a backend in Python has no allocator for pinned memory
+
+
+def _copy(target, source, non_blocking=False):
+    if is_on_device(target) != is_on_device(source):
+        counts = torch.sim.counts
+        counts["transfers"] += 1
+        counts["bytes_to_device" if is_on_device(target) else "bytes_to_host"] += source.nbytes
+        counts["waits"] += not non_blocking
+    views = [host_view(tensor) if is_on_device(tensor) else tensor.detach() for tensor in (target, source)]
+    views[0].copy_(views[1])
+    return target
+
+
+def _foreach_copy(targets, sources, non_blocking=False):
+    if len({target.dtype for target in targets}) > 1:
+        raise RuntimeError("_foreach_copy_ got several dtypes: up to torch 2.10, CUDA writes all as the first one")
+    for target, source in zip(targets, sources, strict=True):
+        target.copy_(source, non_blocking)
+
+
+def _dispatch(operator, *args, **kwargs):
+    if operator in _VIEWS:
+        return run_cpu_kernel(operator, *args, **kwargs)
+    tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
+    is_mixed = any(not is_on_device(tensor) and tensor.dim() for tensor in tensors)  # CUDA takes scalars of the CPU
+    if is_mixed and not (operator in _INDEXING and is_on_device(args[0])):
+        raise RuntimeError(f"Expected all tensors to be on the same device, but found sim:0 and cpu in {operator}")
+    torch.sim.counts["waits"] += is_mixed or operator in _READ_BY_HOST
+    if operator is aten.resize_.default and torch.Size(args[1]).numel() > args[0].numel():
+        args[0].data = device_view(torch.empty(args[1], dtype=args[0].dtype, **kwargs))
+        return args[0]
+    is_random = torch.Tag.nondeterministic_seeded in operator.tags
+    with torch.no_grad(), _device_generator() if is_random else contextlib.nullcontext():
+        return _run_on_host(operator, args, kwargs)
+
+
+def _run_on_host(operator, args, kwargs):
+    arguments = {}  # the id of a host view -> that view, and its tensor of the device
+
+    def to_host(value):
+        if not is_on_device(value):
+            return torch.device("cpu") if isinstance(value, torch.device) else value
+        view = host_view(value)
+        arguments[id(view)] = view, value
+        return view
+
+    def to_device(value):
+        if not isinstance(value, torch.Tensor):
+            return value
+        if id(value) not in arguments:
+            return device_view(value)
+        _, argument = arguments[id(value)]  # an operator in place, or with `out=`, returns its argument
+        if (argument.shape, argument.stride()) != (value.shape, value.stride()):
+            argument.data = device_view(value)
+        return argument
+
+    return tree_map(to_device, operator(*tree_map(to_host, args), **tree_map(to_host, kwargs)))
+
+
+@contextlib.contextmanager
+def _device_generator():
+    """Lets the CPU's kernels draw from the device's generator."""
+    of_cpu = torch.get_rng_state()
+    torch.set_rng_state(torch.sim.generator.get_state())
+    try:
+        yield
+    finally:
+        torch.sim.generator.set_state(torch.get_rng_state())
+        torch.set_rng_state(of_cpu)
