@@ -156,7 +156,7 @@ def _stop(worker: Worker, error: BaseException, write: Callable[[Iterable[Record
         for records in worker.records(within_s=worker.config.swarm.stop_s / 2):
             write(records)
     write([PeerLeft(peer_index=session.peer_index, wall_time=time.time(), local_step=worker.local_step)])
-    if session.device.type == "cuda" and worker.rank_failed_at < math.inf:
+    if session.device.type != "cpu" and worker.rank_failed_at < math.inf:
         return False  # a copy from the GPU would wait behind a collective that never ends
     return has_begun and isinstance(error, (KeyboardInterrupt, SwarmError)) and not isinstance(error, DivergedError)
 

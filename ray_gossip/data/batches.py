@@ -121,4 +121,4 @@ class Batches(Iterator[Batch]):
         draws = torch.stack([order, *self._inputs.draw(self.num_samples, generator)])
         device = self._labels.device
         # A transfer from pinned memory does not wait for queued GPU work.
-        return draws.pin_memory().to(device, non_blocking=True) if device.type == "cuda" else draws
+        return draws if device.type == "cpu" else draws.pin_memory().to(device, non_blocking=True)

@@ -8,7 +8,6 @@ import time
 from collections.abc import Iterator
 from typing import Any, Literal
 
-import torch
 from torch import Tensor
 
 from ray_gossip import data, models
@@ -23,6 +22,7 @@ from ray_gossip.loop.session import Session, Stopped
 from ray_gossip.loop.speaker import Speaker
 from ray_gossip.records import Evaluating, Evaluation, Progress, Statistics
 from ray_gossip.training.criterion import Measured
+from ray_gossip.training.device import is_gpu_initialized
 from ray_gossip.training.loss_spikes import SpikeGuard
 from ray_gossip.training.modes import has_modes
 from ray_gossip.training.optimizer import build_optimizer
@@ -72,9 +72,9 @@ class BuiltinLoop:
             models.load_weights(self._model, config.model.weights)
         self._optimizer = build_optimizer(config.optimizer, self._model)
         self._averaged = averaged_state(config, self._model, self._optimizer[0])
-        if config.engine == "hivemind" and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        if config.engine == "hivemind" and is_gpu_initialized():
             raise ConfigError(
-                "data.factory or model.factory has used CUDA before engine=hivemind forks: leave all on the CPU"
+                "data.factory or model.factory has used the GPU before engine=hivemind forks: leave all on the CPU"
             )
         self._between_steps, self._spikes = _FairLock(), SpikeGuard(config.train.loss_spike)
 
@@ -146,7 +146,7 @@ class BuiltinLoop:
         trainer.take_progress()  # keeps the wait for the others out of the first rate
         if config.swarm.gpus_per_peer > 0 and trainer.device.type == "cpu":
             reserved = f"swarm.gpus_per_peer={config.swarm.gpus_per_peer:g} is reserved"
-            session.say(f"{reserved}, but torch finds no CUDA here: it trains on the CPU")
+            session.say(f"{reserved}, but torch finds no GPU here: it trains on the CPU")
         elif config.swarm.gpus_per_peer > session.ranks.size:
             session.say(
                 f"it trains on {session.ranks.size} of its {config.swarm.gpus_per_peer:g} GPUs, one per process"

@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
@@ -25,6 +26,7 @@ from ray_gossip.config import Config
 from ray_gossip.errors import RayGossipError, SwarmError, UserError, one_line
 from ray_gossip.interrupts import terminate_after_grace_period
 from ray_gossip.linux import create_memfd, signal_on_parent_death
+from ray_gossip.training.device import collective_backend
 from ray_gossip.training.ranks import COLLECTIVE_TIMEOUT, Ranks
 
 _HOST = "127.0.0.1"
@@ -100,8 +102,11 @@ class Followers:
             time.sleep(_POLL_S)
         return None
 
-    def wait(self, timeout_s: float) -> None:
-        """Waits for all processes to exit, for at most this long."""
+    def finish(self, timeout_s: float) -> None:
+        """Destroys the process group together with the other ranks, and waits at most this long for them to exit."""
+        if self._processes and distributed.is_initialized():
+            # NCCL's shutdown waits for every rank and has no deadline, so it needs a thread of its own.
+            threading.Thread(target=distributed.destroy_process_group, name="destroy group", daemon=True).start()
         deadline = time.monotonic() + timeout_s
         for process in self._processes:
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -200,8 +205,8 @@ def _ready_key(rank: int) -> str:
 
 def _init_process_group(config: Config, store: TCPStore, device: torch.device, *, rank: int) -> Ranks:
     size = config.processes_per_peer
-    has_own_gpu = device.type == "cuda" and config.swarm.gpus_per_peer >= size  # NCCL refuses ranks that share one
-    backend = "nccl" if has_own_gpu else "gloo"
+    has_own_gpu = config.swarm.gpus_per_peer >= size  # NCCL refuses ranks that share one
+    backend = collective_backend(device) if has_own_gpu else "gloo"
     distributed.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=COLLECTIVE_TIMEOUT)
     return Ranks(distributed.group.WORLD)
 

@@ -26,6 +26,7 @@ from ray_gossip.gossip.network import Network
 from ray_gossip.records import Notice, PeerStarted, Record, Reported, RoundReport
 from ray_gossip.resources import pid_namespace
 from ray_gossip.tensor_memory import copied
+from ray_gossip.training.device import describe_device
 from ray_gossip.training.ranks import Ranks
 
 if TYPE_CHECKING:
@@ -117,8 +118,7 @@ class Session:
     def started(self) -> PeerStarted:
         """Describes this peer. A user's loop has no model until it joins."""
         identity = self.network.identity if self.network is not None else self.identity  # a restart may change it
-        is_cuda = self.device.type == "cuda"
-        device = f"{self.device} ({torch.cuda.get_device_name(self.device)})" if is_cuda else "cpu"
+        device = describe_device(self.device)
         started = PeerStarted(
             peer_index=self.peer_index,
             wall_time=time.time(),

@@ -10,8 +10,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
-import torch
-
 from ray_gossip.causes import Cause, Code, describe
 from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
 from ray_gossip.config import Config
@@ -25,7 +23,7 @@ from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import Session, Stopped, within
 from ray_gossip.loop.user_loop import UserLoop
 from ray_gossip.records import PeerFinished, PeerLeft, PeerStarted, Record
-from ray_gossip.training.device import reserved_device
+from ray_gossip.training.device import peak_memory_bytes, reserved_device, set_current_device
 from ray_gossip.training.saved_state import in_pieces
 from ray_gossip.usage import Meter
 
@@ -108,7 +106,7 @@ class Worker:
             )
             self._loop.prepare(self.session)
             on_failure.pop_all()
-        gpu_bytes = (lambda: int(torch.cuda.max_memory_reserved(device))) if device.type == "cuda" else None
+        gpu_bytes = None if device.type == "cpu" else lambda: peak_memory_bytes(device)
         self._meter = Meter(network_pid=lambda: network.pid, place=checkpoint_dir, device_bytes=gpu_bytes)
         self._thread = threading.Thread(target=self._run_loop, name="train loop", daemon=True)
         self._error: BaseException | None = None
@@ -251,7 +249,7 @@ class Worker:
                 session.say(one_line(f"its loop raised while the peer was leaving: {type(error).__name__}: {error}"))
             self.shutdown()
             return [PeerLeft(peer_index=session.peer_index, wall_time=time.time(), local_step=self.local_step)]
-        self._followers.wait(self.config.swarm.final_s)  # a user's script may have more to do in every rank
+        self._followers.finish(self.config.swarm.final_s)  # a user's script may have more to do in every rank
         assert session.peer is not None
         return [_finished(session.peer, samples_before=session.samples)]
 
@@ -268,8 +266,9 @@ def follow() -> None:
     """Runs the same loop as rank 0. This is the main function of a peer's other ranks."""
     with following() as follower:
         assignment: Assignment = follower.assignment
-        loop = assignment.build_loop()
         device = reserved_device(assignment.config, rank=follower.rank)
+        set_current_device(device)  # before any code of the user, which would else run on the GPU of rank 0
+        loop = assignment.build_loop()
         ranks = follower.connect(assignment.config, device)
         identity = ranks.call(None, lambda network: network.identity)
         session = Session(assignment.config, identity, device, ranks=ranks, resumed=assignment.resumed)
@@ -279,8 +278,7 @@ def follow() -> None:
 
 
 def _run(loop: BuiltinLoop | UserLoop, session: Session) -> None:
-    if session.device.type == "cuda" and session.ranks.size > 1:
-        torch.cuda.set_device(session.device)  # each thread has its own current device
+    set_current_device(session.device)
     try:
         with within(session):
             loop.run()

@@ -290,16 +290,22 @@ class ModelState:
         return buffer
 
     def _upload_chunks(self, flat: Tensor, tensors: list[Tensor]) -> Iterator[tuple[list[Tensor], list[Tensor]]]:
-        """Yields chunks of `tensors` with the matching pieces of `flat`, on their device and in their shapes.
+        """Yields groups of `tensors` with the matching pieces of `flat`, on their device and in their shapes.
 
-        The pieces stay float32, so that a sum is rounded only once.
+        The pieces stay float32, so that a sum is rounded only once. Each group has one dtype and one device: up to
+        torch 2.10, CUDA's `_foreach_copy_` writes all tensors as if they had the dtype of the first.
         """
         if self._upload is None or self._upload.device != tensors[0].device:
             self._upload = Upload(tensors[0].device)
         arriving = self._upload(flat, [span for _, span in self._chunks])
         for own, chunk in zip([tensors[indices] for indices, _ in self._chunks], arriving, strict=True):
             pieces = torch.split(chunk, [tensor.numel() for tensor in own])
-            yield own, [piece.view(like.shape).to(like.device) for piece, like in zip(pieces, own, strict=True)]
+            groups: dict[tuple[torch.dtype, torch.device], tuple[list[Tensor], list[Tensor]]] = {}
+            for tensor, piece in zip(own, pieces, strict=True):
+                targets, sources = groups.setdefault((tensor.dtype, tensor.device), ([], []))
+                targets.append(tensor)
+                sources.append(piece.view(tensor.shape).to(tensor.device))
+            yield from groups.values()
 
 
 def _identities(model: nn.Module) -> Iterator[Any]:

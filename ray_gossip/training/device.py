@@ -1,17 +1,43 @@
-"""Picks the device of a peer, and copies flat vectors between it and host memory."""
+"""The only module that talks to an accelerator: picks a peer's device, and copies vectors between it and the host.
+
+It asks torch for the accelerator's module, so CUDA, ROCm, XPU and backends outside of torch are all the same to it.
+"""
 
 from __future__ import annotations
 
 import math
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor, distributed, nn
 
 from ray_gossip.config import Config
 from ray_gossip.data import Dataset
-from ray_gossip.errors import ResourceError, SwarmError
+from ray_gossip.errors import ConfigError, ResourceError, SwarmError
+
+CPU = torch.device("cpu")
+
+
+def _accelerator() -> Any:
+    """Returns the module of the accelerator that torch was built for, such as torch.cuda. It may have no device."""
+    module = torch.get_device_module()
+    return torch.cuda if module is torch.cpu else module  # torch 2.4 answers torch.cpu if the GPU is broken
+
+
+def _accelerator_type() -> str:
+    return str(_accelerator().__name__).rpartition(".")[2]
+
+
+def gpu_count() -> int:
+    """Returns the number of devices that this process can use."""
+    return int(_accelerator().device_count()) if _accelerator().is_available() else 0
+
+
+def is_gpu_initialized() -> bool:
+    """Returns whether this process has used its accelerator. A process that is forked after that cannot."""
+    return bool(_accelerator().is_initialized())
 
 
 def reserved_device(config: Config, *, rank: int = 0) -> torch.device:
@@ -22,35 +48,89 @@ def reserved_device(config: Config, *, rank: int = 0) -> torch.device:
         SwarmError: the GPU cannot be used. On the CPU, this peer would hold up all others.
     """
     gpus, num_ranks = math.ceil(config.swarm.gpus_per_peer), config.processes_per_peer
-    if not gpus or not torch.cuda.device_count():  # which asks the driver, and not the GPU
-        return torch.device("cpu")
-    if not torch.cuda.is_available():
+    if not gpus or not _accelerator().device_count():  # which asks the driver, and not the GPU
+        return CPU
+    if not gpu_count():
         raise SwarmError("the GPU of this peer cannot be used: see nvidia-smi on its machine, and the driver's version")
-    if num_ranks > 1 and gpus > torch.cuda.device_count():
-        raise ResourceError(f"swarm.gpus_per_peer={gpus} but torch sees {torch.cuda.device_count()}: lower it")
-    return torch.device("cuda", rank * gpus // num_ranks)
+    if num_ranks > 1 and gpus > gpu_count():
+        raise ResourceError(f"swarm.gpus_per_peer={gpus} but torch sees {gpu_count()}: lower it")
+    return torch.device(_accelerator_type(), rank * gpus // num_ranks)
+
+
+def free_device() -> torch.device:
+    """Returns the device of a process without a driver: the current GPU, or its rank's under torchrun or srun."""
+    if not gpu_count():
+        return CPU
+    rank = os.environ.get("LOCAL_RANK") or os.environ.get("SLURM_LOCALID") or "0"
+    if not rank.isdecimal() or not int(rank):  # rank 0 may be a plain batch script that has set its own device
+        return torch.device(_accelerator_type())
+    return torch.device(_accelerator_type(), int(rank) % gpu_count())
+
+
+def set_current_device(device: torch.device) -> None:
+    """Makes this the device of `.cuda()` and of Triton's kernels. Each thread has its own current device."""
+    if device.type != "cpu" and device.index is not None:
+        torch.get_device_module(device).set_device(device)
+
+
+def describe_device(device: torch.device) -> str:
+    """Returns "cpu", or a text such as "cuda:0 (NVIDIA H200)"."""
+    return "cpu" if device.type == "cpu" else f"{device} ({torch.get_device_module(device).get_device_name(device)})"
+
+
+def peak_memory_bytes(device: torch.device) -> int:
+    """Returns the most memory that torch has reserved on a GPU."""
+    return int(torch.get_device_module(device).max_memory_reserved(device))
+
+
+def collective_backend(device: torch.device) -> str:
+    """Returns the backend of torch.distributed for ranks that each have such a device: nccl for CUDA."""
+    return distributed.Backend.default_device_backend_map.get(device.type, "gloo")
+
+
+def supports_bfloat16(device: torch.device) -> bool:
+    """Returns whether the device computes in bfloat16. A T4 or V100 only emulates it, more slowly than float32."""
+    if device.type == "cuda":  # `is_bf16_supported` knows the current device only
+        return bool(torch.version.hip) or torch.cuda.get_device_capability(device)[0] >= 8
+    is_supported = getattr(torch.get_device_module(device), "is_bf16_supported", None)
+    return is_supported is None or bool(is_supported())
+
+
+def check_precision(config: Config, device: torch.device) -> None:
+    """Raises ConfigError if the device lacks `train.precision`."""
+    if config.train.precision == "bf16" and not supports_bfloat16(device):
+        raise ConfigError(f"train.precision=bf16, but {describe_device(device)} has no bfloat16: use fp16")
 
 
 def synchronize(model: nn.Module) -> None:
     """Waits for the queued work of the model's GPU, if it is on one."""
     device = next(model.parameters()).device
-    if device.type == "cuda":
-        torch.cuda.synchronize(device)
+    if device.type != "cpu":
+        torch.get_device_module(device).synchronize(device)
 
 
-def free_device() -> torch.device:
-    """Returns the device of a process without a driver: the current GPU, or its rank's under torchrun or srun."""
-    if not torch.cuda.is_available():
-        return torch.device("cpu")
-    rank = os.environ.get("LOCAL_RANK") or os.environ.get("SLURM_LOCALID") or "0"
-    if not rank.isdecimal() or not int(rank):  # rank 0 may be a plain batch script that has set its own device
-        return torch.device("cuda")
-    return torch.device("cuda", int(rank) % torch.cuda.device_count())
+def is_capturing_graph() -> bool:
+    """Returns whether the current stream records a CUDA graph instead of running its work."""
+    is_capturing = getattr(_accelerator(), "is_current_stream_capturing", None)
+    return is_capturing is not None and is_gpu_initialized() and bool(is_capturing())
+
+
+def gpu_random_states() -> dict[str, list[Tensor]]:
+    """Returns the states of the GPUs' generators under the accelerator's name, or none if no GPU is in use."""
+    return {_accelerator_type(): _accelerator().get_rng_state_all() if is_gpu_initialized() else []}
+
+
+def set_gpu_random_states(saved: Mapping[str, Any]) -> None:
+    """Loads a result of `gpu_random_states`, if this process has as many GPUs of the same kind."""
+    states = saved.get(_accelerator_type())
+    if states and len(states) == gpu_count():
+        _accelerator().init()  # else a seed that was set before would come later
+        _accelerator().set_rng_state_all(states)
 
 
 def layout_of(config: Config, dataset: Dataset, device: torch.device) -> torch.memory_format:
     """Returns channels_last for built-in image models on a GPU. A user's model may call `view`, which fails on it."""
-    is_fast = device.type == "cuda" and dataset.has_images and config.model.factory is None
+    is_fast = device.type != "cpu" and dataset.has_images and config.model.factory is None
     return torch.channels_last if is_fast else torch.contiguous_format
 
 
@@ -88,7 +168,7 @@ class Upload:
     def __init__(self, device: torch.device) -> None:
         self.device = device
         self._pinned: Tensor | None = None
-        self._done = torch.cuda.Event() if device.type == "cuda" else None  # type: ignore[no-untyped-call]
+        self._done = None if device.type == "cpu" else torch.get_device_module(device).Event()
 
     def __call__(self, flat: Tensor, loads: Sequence[slice]) -> Iterator[Tensor]:
         """Yields these ranges of the vector on the device, one at a time, so that they can share memory."""
@@ -99,11 +179,12 @@ class Upload:
         stages = [slice(0, len(flat))] if len(flat) <= _MOST_PINNED else loads
         most = max(stage.stop - stage.start for stage in stages)
         if self._pinned is None or len(self._pinned) < most:
-            self._pinned = torch.empty_like(flat[:most], pin_memory=True)
+            self._pinned = torch.empty_like(flat[:most]).pin_memory()
         for stage in stages:
             self._done.synchronize()  # earlier transfers are done with the pinned memory
             staged = self._pinned[: stage.stop - stage.start].copy_(flat[stage])
             for where in loads if stages is not loads else [stage]:
                 part = staged[where.start - stage.start : where.stop - stage.start].to(self.device, non_blocking=True)
-                self._done.record(torch.cuda.current_stream(self.device))  # before the caller, which may raise
+                stream = torch.get_device_module(self.device).current_stream(self.device)
+                self._done.record(stream)  # before the caller, which may raise
                 yield part

@@ -16,6 +16,7 @@ from torch import Tensor
 from ray_gossip.checkpoints.writer import ResumeSource
 from ray_gossip.errors import ConfigError
 from ray_gossip.tensor_memory import copied
+from ray_gossip.training.device import gpu_random_states, set_gpu_random_states
 from ray_gossip.training.optimizer_state import match_parameter_strides
 from ray_gossip.training.trainer import Trainer
 from ray_gossip.usage import check_copy
@@ -115,13 +116,13 @@ def seed_random_numbers(*entropy: int, rank: int = 0) -> None:
 
 
 def random_states() -> dict[str, Any]:
-    """Returns the states of the generators of torch, CUDA (if it is in use), numpy and Python."""
+    """Returns the states of the generators of torch, its GPUs (if they are in use), numpy and Python."""
     legacy: Any = np.random.get_state(legacy=True)
     kind, keys, position, has_gauss, gauss = legacy
     version, numbers, next_gauss = random.getstate()
     return {
         "torch": torch.get_rng_state(),
-        "cuda": torch.cuda.get_rng_state_all() if torch.cuda.is_initialized() else [],  # type: ignore[no-untyped-call]
+        **gpu_random_states(),
         "numpy": [kind, torch.from_numpy(keys.astype(np.int64)), position, has_gauss, gauss],
         "python": [version, list(numbers), next_gauss],
     }
@@ -129,9 +130,7 @@ def random_states() -> dict[str, Any]:
 
 def set_random_states(found: Mapping[str, Any]) -> None:
     torch.set_rng_state(found["torch"])
-    if found["cuda"] and len(found["cuda"]) == torch.cuda.device_count():
-        torch.cuda.init()  # type: ignore[no-untyped-call]  # else a seed that was set before would come later
-        torch.cuda.set_rng_state_all(found["cuda"])
+    set_gpu_random_states(found)
     kind, keys, position, has_gauss, gauss = found["numpy"]
     np.random.set_state((kind, keys.numpy().astype(np.uint32), position, has_gauss, gauss))
     version, numbers, next_gauss = found["python"]

@@ -22,7 +22,7 @@ from ray_gossip.records import Statistics
 from ray_gossip.tensor_memory import copied
 from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.criterion import Criterion, Measured
-from ray_gossip.training.device import layout_of
+from ray_gossip.training.device import check_precision, layout_of
 from ray_gossip.training.evaluation import EvaluationSplit, recalibrate_batch_norm, tracking_batch_norms
 from ray_gossip.training.modes import evaluating, set_training
 from ray_gossip.training.named_tensors import unwrapped, without_prefix
@@ -81,6 +81,7 @@ class Trainer(LoopState):
         optimizer: tuple[Optimizer, list[str]] | None = None,
         ranks: Ranks | None = None,
     ) -> None:
+        check_precision(config, device)
         self.device = device
         own_optimizer, self.notices = optimizer or build_optimizer(config.optimizer, model)
         averaged = averaged_state(config, model, own_optimizer)  # before the move, which may untie tensors

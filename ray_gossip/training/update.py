@@ -16,7 +16,7 @@ class Update:
     """Applies the updates of one model.
 
     Args:
-        device_type: of the gradients, "cpu" or "cuda".
+        device_type: of the gradients, as in `torch.device.type`.
     """
 
     def __init__(self, train: TrainConfig, *, device_type: str) -> None:
