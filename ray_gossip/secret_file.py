@@ -7,7 +7,6 @@ import os
 import stat
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import chain
 from pathlib import Path
 
 from ray_gossip.config import SwarmConfig
@@ -59,15 +58,16 @@ def secret_for_swarm(
 def keep(secret: Secret, *, run_id: str, run_dir: Path | None = None) -> Path:
     """Writes the secret to a file that only this user can read, and returns its path.
 
-    Run folders may be shared or uploaded, so it uses `run_dir` only if that is private, and else the user's state
-    folder.
+    The file is in the user's state folder, or else in a temporary one.
+
+    Args:
+        run_dir: the file is never below this folder, which may be shared or uploaded.
 
     Raises:
         UserError: no private folder is writable.
     """
-    given = [run_dir / "secret"] if run_dir is not None and _is_private(run_dir) else []
     why = f"there is no private folder for the secret of this run: set XDG_STATE_HOME, or {FILE}"
-    for path in chain(given, (folder / f"{run_id}.secret" for folder in _own_folders())):
+    for path in (folder / f"{run_id}.secret" for folder in _own_folders(outside=run_dir)):
         try:
             path.unlink(missing_ok=True)  # left by an interrupted attempt of the same run
             _write(secret, path)
@@ -120,12 +120,16 @@ def _parsed(text: str, source: str) -> Secret:
         raise UserError(f"{source}: {error}") from None
 
 
-def _own_folders() -> Iterator[Path]:
+def _own_folders(*, outside: Path | None) -> Iterator[Path]:
     """Yields the folders that only this user can access."""
-    home = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
+    home = os.environ.get("XDG_STATE_HOME", "")
+    if not home.startswith(("/", "~")):  # a relative path would be in the working directory, which Ray uploads
+        home = "~/.local/state"
     for folder in (Path(home) / "ray_gossip", Path(tempfile.gettempdir()) / f"ray_gossip-{os.geteuid()}"):
         try:
             folder = folder.expanduser()
+            if outside is not None and folder.resolve().is_relative_to(outside.resolve()):
+                continue
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         except (OSError, RuntimeError):  # no such place, or no home
             continue

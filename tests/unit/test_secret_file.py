@@ -45,12 +45,36 @@ def test_a_full_home_falls_back_on_the_temporary_folder(folders: list[Path], mon
         keep(secret, run_id="a")
 
 
-def test_the_secret_goes_into_the_run_folder_only_if_that_is_private(folders: list[Path], tmp_path: Path) -> None:
-    run = tmp_path / "run"
+@pytest.mark.parametrize("umask", [0o000, 0o022, 0o027, 0o077])
+def test_secret_is_not_in_the_run_folder(folders: list[Path], tmp_path: Path, umask: int) -> None:
+    run, before = tmp_path / "run", os.umask(umask)
+    try:
+        run.mkdir()
+        path = keep(Secret.new(), run_id="a", run_dir=run)
+    finally:
+        os.umask(before)
+    assert path == folders[0] / "a.secret"
+    assert path.stat().st_mode & 0o777 == 0o600
+    assert list(run.iterdir()) == []
+
+
+def test_state_folder_inside_the_run_folder_is_not_used(folders: list[Path], tmp_path: Path) -> None:
+    assert keep(Secret.new(), run_id="a", run_dir=tmp_path / "home") == folders[1] / "a.secret"
+
+
+def test_relative_state_folder_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", "state")
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    assert keep(Secret.new(), run_id="a") == tmp_path / "home/.local/state/ray_gossip/a.secret"
+
+
+def test_secret_file_of_an_earlier_version_still_works(folders: list[Path], tmp_path: Path) -> None:
+    secret, run = Secret.new(), tmp_path / "run"
     run.mkdir(mode=0o700)
-    assert keep(Secret.new(), run_id="a", run_dir=run) == run / "secret"
-    run.chmod(0o755)
-    assert keep(Secret.new(), run_id="a", run_dir=run) == folders[0] / "a.secret"
+    (run / "secret").write_text(f"{secret.text()}\n")
+    forget(keep(Secret.new(), run_id="a", run_dir=run))
+    assert secret_for_swarm(SwarmConfig(), run / "secret") == secret
 
 
 def test_a_local_peer_of_the_same_user_finds_the_secret_by_address(monkeypatch: pytest.MonkeyPatch) -> None:
