@@ -11,16 +11,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from ray_gossip import preflight
+from ray_gossip.checkpoints.best import check_best_by
 from ray_gossip.config import Config
 from ray_gossip.console import View, open_view
+from ray_gossip.errors import ConfigError
 from ray_gossip.factory import NAMED, Factories
 from ray_gossip.folders import held
 from ray_gossip.interrupts import raise_missed_interrupt
 from ray_gossip.preflight import raise_on_error
-from ray_gossip.resume import Resumption, can_go_on, check_no_checkpoints, checkpoint_place, ended, resumption
+from ray_gossip.resume import COMMAND_LINE, Resumption, Terms, checkpoint_place, ended, shared_place, starting_point
 from ray_gossip.status_text import print_summary
 from ray_gossip.storage import is_uri
-from ray_gossip.telemetry import Summary, clear_untrained
+from ray_gossip.telemetry import Summary
 from ray_gossip.tuning.sweep import REPORT_FILES, SWEEP_FILE, Sweep
 
 if TYPE_CHECKING:
@@ -47,6 +49,7 @@ def train(
     trial: WithinTrial | None = None,
     resume: bool = False,
     duration_s: float | None = None,
+    terms: Terms = COMMAND_LINE,
 ) -> Summary:
     """Trains one swarm, writes its results to `run_dir`, and shows its progress on `stream`.
 
@@ -61,6 +64,7 @@ def train(
             config has more steps.
         duration_s: stop gracefully after this much training, once the swarm has recovered from injected faults. If
             None, stop after `train.local_steps`.
+        terms: how messages name `resume` and `run_dir`.
 
     Returns:
         The content of `summary.json`.
@@ -72,10 +76,11 @@ def train(
     """
     started_at, run_id = time.time(), new_run_id()
     run_dir = run_dir or Path("runs") / run_id
-    if resume and (summary := ended(config, run_dir)) is not None:
+    if resume and (summary := ended(config, run_dir, terms)) is not None:
         stream.write(f"the run in {run_dir} has finished: there is nothing to resume\n")
         print_summary(summary, run_dir, stream=stream)
         return summary
+    check_best_by(config)
     raise_on_error(preflight.check_run_dir(run_dir, resume=resume))
     raise_on_error(preflight.check_configs([config], address=address, factories=factories))
     if resume and (run_dir / "events.jsonl").exists():
@@ -91,7 +96,9 @@ def train(
                 raise_on_error(preflight.check_capacity([config.swarm]))
                 group = trial.group(config.swarm) if trial is not None else None
                 stack.enter_context(held(run_dir))
-                checkpoints, start = _prepare_checkpoints(config, run_dir, resume=resume)
+                checkpoints, start = _prepare_checkpoints(
+                    config, run_dir, run_id=run_id, resume=resume, terms=terms, trial=trial
+                )
                 run = Run(
                     config,
                     run_id=run_id,
@@ -101,6 +108,7 @@ def train(
                     factories=factories,
                     checkpoints=checkpoints,
                     resumption=start,
+                    terms=terms,
                 )
                 with run:
                     summary = _run_to_end(run, view, trial, duration_s)
@@ -112,21 +120,20 @@ def train(
                 print_summary(run.summary, run_dir, stream=stream)
 
 
-def _prepare_checkpoints(config: Config, run_dir: Path, *, resume: bool) -> tuple[str | None, Resumption]:
+def _prepare_checkpoints(
+    config: Config, run_dir: Path, *, run_id: str, resume: bool, terms: Terms, trial: WithinTrial | None
+) -> tuple[str | None, Resumption]:
     """Returns where the run saves checkpoints, or None if it saves none, and what it starts from."""
-    place = checkpoint_place(config, run_dir)
-    warnings = [] if place is None else raise_on_error(preflight.check_checkpoint_place(config, place))
-    if warnings:
-        place = None
-    if resume and can_go_on(place, run_dir):
-        start = resumption(config, run_dir)
-    else:
-        start = Resumption(notices=[f"--resume: {run_dir} holds no run, so a new one starts there"] if resume else [])
-        clear_untrained(run_dir)
-        if place is not None:
-            check_no_checkpoints(place)
+    shared = shared_place(config, run_dir)
+    root = checkpoint_place(config, run_dir) if shared is None else shared.root
+    warnings = [] if root is None else raise_on_error(preflight.check_checkpoint_place(config, root))
+    trial_path = trial.stored_path if trial is not None and trial.run_dir == run_dir else None
+    try:
+        place, start = starting_point(config, run_dir, run_id=run_id, resume=resume, terms=terms, trial_path=trial_path)
+    except OSError as error:
+        raise ConfigError(f"cannot use the checkpoints in {root}: {error}") from None
     start.notices.extend(warning.problem for warning in warnings)
-    return place, start
+    return None if warnings else place, start
 
 
 def _run_to_end(run: Run, view: View, trial: WithinTrial | None, duration_s: float | None) -> Summary:
@@ -178,7 +185,11 @@ def tune(sweep: Sweep, *, address: str | None, place: str | None, resume: bool, 
     if not is_uri(place):
         place = str(Path(place).absolute())
     points, notices = sweep.points()
-    raise_on_error(preflight.check_configs(sweep.configs(points), address=address, swarms=sweep.swarms(points)))
+    configs = sweep.configs(points)
+    if not resume:  # the config of a sweep that has begun cannot be corrected
+        for config in configs:
+            check_best_by(config)
+    raise_on_error(preflight.check_configs(configs, address=address, swarms=sweep.swarms(points)))
     from ray_gossip.tuning.session import run_sweep  # imports Ray, so it comes after the checks that do not need it
 
     return run_sweep(sweep, points, notices, address=address, place=place, resume=resume, stream=stream)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shlex
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -18,30 +19,60 @@ from ray_gossip.checkpoints.manifest import (
     latest_committed_step,
     latest_intact,
 )
+from ray_gossip.checkpoints.shared_place import SharedPlace
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError
 from ray_gossip.records import Notice, Record, RunResumed
-from ray_gossip.storage import inside, is_uri
-from ray_gossip.telemetry import Recorded, Summary, config_of, set_earlier_attempt_aside
+from ray_gossip.telemetry import Recorded, Summary, clear_untrained, config_of, set_earlier_attempt_aside
 
 CHECKPOINTS = "checkpoints"  # subfolder of the run, unless checkpoint.place is set
 
 
-def checkpoint_place(config: Config, run_dir: Path) -> str | None:
-    """Returns the folder or URI of a run's checkpoints, or None if it saves none."""
-    if not config.checkpoint.is_on or config.engine == "hivemind":
+@dataclass(frozen=True)
+class Terms:
+    """How messages name the caller's options."""
+
+    resume: str
+    run_dir: str
+
+    def how_to_resume(self, run_dir: Path) -> str:
+        if self == COMMAND_LINE:
+            return f"give the same command with {shlex.join([self.run_dir, str(run_dir), self.resume])}"
+        return f"give GossipTrainer {self.run_dir}={str(run_dir)!r} and {self.resume}"
+
+
+COMMAND_LINE = Terms(resume="--resume", run_dir="--run-dir")
+PYTHON = Terms(resume="resume=True", run_dir="run_dir")
+
+
+def shared_place(config: Config, run_dir: Path, *, identity: str | None = None) -> SharedPlace | None:
+    """Returns the run's view of `checkpoint.place`, or None if it saves nothing there."""
+    if not _saves(config) or config.checkpoint.place is None:
         return None
-    if config.checkpoint.place is None:
-        return str(run_dir.absolute() / CHECKPOINTS)
-    place = inside(config.checkpoint.place, run_dir.absolute().name)
-    return place if is_uri(place) else str(Path(place).absolute())
+    return SharedPlace(config.checkpoint.place, run_dir, identity=identity)
 
 
-def check_no_checkpoints(place: str) -> None:
-    """Raises ConfigError if `place` holds another run's checkpoints, which this run would overwrite."""
+def checkpoint_place(config: Config, run_dir: Path) -> str | None:
+    """Returns the folder or URI of a run's latest checkpoints, or None if it saves none."""
+    shared = shared_place(config, run_dir)
+    if shared is None:
+        return str(run_dir.absolute() / CHECKPOINTS) if _saves(config) else None
+    with contextlib.suppress(OSError):  # the caller gets the same error when it reads the folder
+        if (latest := shared.latest()) is not None:
+            return latest[0]
+    return shared.folder("new")
+
+
+def _saves(config: Config) -> bool:
+    return config.checkpoint.is_on and config.engine != "hivemind"
+
+
+def check_no_checkpoints(place: str, terms: Terms = COMMAND_LINE) -> None:
+    """Raises ConfigError if `place` holds the checkpoints of an earlier run in the same run folder."""
     if checkpoint_steps(place):
         raise ConfigError(
-            f"{place} already holds checkpoints: continue with --resume, or name another --run-dir or checkpoint.place"
+            f"{place} already holds checkpoints: continue with {terms.resume}, or name another {terms.run_dir} or "
+            "checkpoint.place"
         )
 
 
@@ -91,7 +122,7 @@ class Resumption:
             yield Notice.now(text)
 
 
-def ended(config: Config, run_dir: Path) -> Summary | None:
+def ended(config: Config, run_dir: Path, terms: Terms = COMMAND_LINE) -> Summary | None:
     """Returns the summary of a finished run, or None if it has not finished or `config` extends it.
 
     Raises:
@@ -108,27 +139,73 @@ def ended(config: Config, run_dir: Path) -> Summary | None:
         steps = previous.train.local_steps
         if config.train.loop is None and config.train.local_steps <= steps:
             raise ConfigError(
-                f"--resume: the run in {run_dir} has finished, and had other train, model or data settings: to extend "
-                f"it, set train.local_steps above {steps}; for a new run, name a new --run-dir"
+                f"{terms.resume}: the run in {run_dir} has finished, and had other train, model or data settings: to "
+                f"extend it, set train.local_steps above {steps}; for a new run, name a new {terms.run_dir}"
             )
         place = checkpoint_place(config, run_dir)
         if place is None or latest_committed_step(place) is None:
-            how = "load it in train.loop" if config.train.loop is not None else f"set model.weights={run_dir}/model.pt"
+            weights = shlex.quote(f"model.weights={run_dir}/model.pt")
+            how = "load it in train.loop" if config.train.loop is not None else f"set {weights}"
             raise ConfigError(
-                f"--resume: the run in {run_dir} has finished without a checkpoint to resume from: to start a new run "
-                f"from its model, name a new --run-dir and {how}"
+                f"{terms.resume}: the run in {run_dir} has finished without a checkpoint to resume from: to start a "
+                f"new run from its model, name a new {terms.run_dir} and {how}"
             )
         return None
     summary |= {"run_dir": str(run_dir), "model": str(run_dir / "model.pt")}  # the folder may have been moved
     return summary
 
 
-def can_go_on(place: str | None, run_dir: Path) -> bool:
-    """Returns whether this run has left events or checkpoints."""
-    return (run_dir / "events.jsonl").exists() or (place is not None and bool(checkpoint_steps(place)))
+def starting_point(
+    config: Config,
+    run_dir: Path,
+    *,
+    run_id: str,
+    resume: bool,
+    terms: Terms = COMMAND_LINE,
+    trial_path: str | None = None,
+) -> tuple[str | None, Resumption]:
+    """Returns where a run saves its checkpoints, or None if it saves none, and what it starts from.
+
+    Args:
+        trial_path: the path of `run_dir` in Tune's storage, if it is the folder of a trial.
+
+    Raises:
+        ConfigError: as in `resumption` and `check_no_checkpoints`.
+        OSError: the checkpoints cannot be listed, or the run's folder cannot be written.
+    """
+    shared = shared_place(config, run_dir, identity=trial_path)
+    if not resume:
+        clear_untrained(run_dir)
+    source, _ = _source(config, run_dir, shared)
+    if resume and ((run_dir / "events.jsonl").exists() or (source is not None and checkpoint_steps(source))):
+        start = resumption(config, run_dir, terms, shared=shared)
+    else:
+        notice = f"{terms.resume}: {run_dir} holds no run, so a new one starts there"
+        start = Resumption(notices=[notice] if resume else [])
+        # In a shared place nothing would be overwritten, but the user may have forgotten to resume. Tune has not.
+        if source is not None and (shared is None or (trial_path is None and shared.is_named_after_path(source))):
+            check_no_checkpoints(source, terms)
+    if shared is None:
+        return source, start
+    place = shared.claim(run_id, resume=start.manifest is not None)
+    if start.place not in (None, place):
+        start.notices.append(
+            f"that checkpoint is in {start.place}, which this run leaves as it is, because another run may own it; "
+            f"new checkpoints go to {place}"
+        )
+    return place, start
 
 
-def resumption(config: Config, run_dir: Path) -> Resumption:
+def _source(config: Config, run_dir: Path, shared: SharedPlace | None) -> tuple[str | None, list[str] | None]:
+    """Returns the folder to resume from, if any, and the run ids that count there, or None if all do."""
+    if shared is None:
+        return checkpoint_place(config, run_dir), None
+    return shared.latest() or (shared.folder("new"), None)
+
+
+def resumption(
+    config: Config, run_dir: Path, terms: Terms = COMMAND_LINE, *, shared: SharedPlace | None = None
+) -> Resumption:
     """Finds the starting point of the run in `run_dir`. A run that never saved starts from scratch.
 
     Raises:
@@ -138,21 +215,26 @@ def resumption(config: Config, run_dir: Path) -> Resumption:
     if has_events:
         _end_last_line(run_dir / "events.jsonl")
     notices: list[str] = []
-    place = checkpoint_place(config, run_dir)
+    shared = shared or shared_place(config, run_dir)
+    place, run_ids = _source(config, run_dir, shared)
     if place is None:
         raise ConfigError(
-            "--resume needs checkpoints, but this run saves none: set checkpoint.every_s or .every_steps; "
+            f"{terms.resume} needs checkpoints, but this run saves none: set checkpoint.every_s or .every_steps; "
             "engine=hivemind does not support them"
         )
     previous = _previous_config(run_dir) if has_events else None
-    earlier = None if previous is None else checkpoint_place(previous, run_dir)
-    if earlier not in (None, place) and checkpoint_steps(earlier):
-        raise ConfigError(
-            f"--resume: the checkpoints of this run are in {earlier}, not in {place}: give the same checkpoint.place"
-        )
-    manifest = latest_intact(place, model=config.model.model_dump(mode="json"), notices=notices)
+    if previous is not None and previous.checkpoint.place != config.checkpoint.place:
+        earlier = checkpoint_place(previous, run_dir)
+        if earlier not in (None, place) and checkpoint_steps(earlier):
+            raise ConfigError(
+                f"{terms.resume}: the checkpoints of this run are in {earlier}, not in "
+                f"{place if shared is None else shared.root}: give the same checkpoint.place"
+            )
+    manifest = latest_intact(place, model=config.model.model_dump(mode="json"), notices=notices, run_ids=run_ids)
     if manifest is None and notices:
-        raise ConfigError(f"--resume: no checkpoint in {place} can be used: {'; '.join(notices)}; name a new --run-dir")
+        raise ConfigError(
+            f"{terms.resume}: no checkpoint in {place} can be used: {'; '.join(notices)}; name a new {terms.run_dir}"
+        )
     if manifest is None:
         set_earlier_attempt_aside(run_dir)
         return Resumption(notices=["there is no checkpoint to resume from: the run starts from scratch"])
@@ -160,7 +242,7 @@ def resumption(config: Config, run_dir: Path) -> Resumption:
     local_step = min(assignment.file.local_step for assignment in assign_files(manifest, num_peers=num_peers))
     if config.train.loop is None and local_step > config.train.local_steps:
         raise ConfigError(
-            f"--resume: the run has done {local_step:,} local steps, more than train.local_steps="
+            f"{terms.resume}: the run has done {local_step:,} local steps, more than train.local_steps="
             f"{config.train.local_steps:,}: raise it"
         )
     text = (

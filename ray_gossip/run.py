@@ -18,7 +18,7 @@ from ray_gossip.factory import NAMED, Factories
 from ray_gossip.gossip.tokens import OPEN, Secret
 from ray_gossip.preflight import check_gossip_settings
 from ray_gossip.records import Fault, Notice, Record
-from ray_gossip.resume import Resumption
+from ray_gossip.resume import COMMAND_LINE, Resumption, Terms
 from ray_gossip.secret_file import OPTION, forget, keep
 from ray_gossip.swarm.fault_injection import FaultInjector
 from ray_gossip.swarm.metrics import Metrics
@@ -39,6 +39,7 @@ class Run:
         start: a snapshot that all peers start from, at its local step. None: they start with a new model.
         checkpoints: the folder or URI for checkpoints. None: the run saves none.
         resumption: the point from which an interrupted run continues.
+        terms: how messages name the options that resume it.
     """
 
     def __init__(
@@ -53,8 +54,10 @@ class Run:
         start: bytes | None = None,
         checkpoints: str | None = None,
         resumption: Resumption = _NEW_RUN,
+        terms: Terms = COMMAND_LINE,
     ) -> None:
         self.config, self.run_dir = config, run_dir
+        self._terms = terms
         self.summary: Summary | None = None  # set by `finish` or `stop`
         self._run_id, self._group, self._factories, self._checkpoint_dir = run_id, group, factories, checkpoints
         self._observer, self._resumption = Observer(config), resumption
@@ -199,7 +202,10 @@ class Run:
         if coordinator is None or supervisor.has_finished or supervisor.would_recur or not self.config.max_replacements:
             return None
         notices: list[str] = []
+        place: str | None = coordinator.place
         manifest = latest_intact(coordinator.place, model=self.config.model.model_dump(mode="json"), notices=notices)
+        if manifest is None and self._resumption.place != place:  # it has saved nothing since its folder was moved
+            manifest, place = self._resumption.manifest, self._resumption.place
         if manifest is None:
             return None
         if manifest.mark > self._restart_step:  # the swarm has made progress since the last restart
@@ -209,7 +215,7 @@ class Run:
         self._num_restarts += 1
         coordinator.resume(manifest)
         notices.append(f"every peer was lost: restarting from checkpoint {manifest.mark}")
-        restart = Resumption(manifest=manifest, place=coordinator.place, notices=notices)
+        restart = Resumption(manifest=manifest, place=place, notices=notices)
         self._log.go_back(restart.steps())
         supervisor.close()
         self._supervisor = self._exit_stack.enter_context(self._new_supervisor(restart))
@@ -219,10 +225,9 @@ class Run:
         """Closes the coordinator after a stop, and tells the user which checkpoint the run can resume from."""
         yield from coordinator.close()
         if coordinator.latest >= 0:
-            options = shlex.join(["--run-dir", str(self.run_dir), "--resume"])
             status = "is saved" if coordinator.is_up_to_date else "is the latest, and what came after it is lost"
             is_trial = self._group is not None  # a sweep is resumed as a whole
-            how = "" if is_trial else f"; to go on, give the same command with {options}"
+            how = "" if is_trial else f"; to go on, {self._terms.how_to_resume(self.run_dir)}"
             yield Notice.now(f"checkpoint {coordinator.latest} {status}{how}")
         elif not coordinator.is_up_to_date:
             yield Notice.now("no checkpoint was saved before or during the stop: the run cannot be resumed")
@@ -235,8 +240,8 @@ class Run:
             secret_file = keep(self._secret, run_id=self._run_id, run_dir=self.run_dir)
             self._exit_stack.callback(forget, secret_file)
         if self.config.train.loop is not None:
-            argument = f", secret_file='{secret_file}'" if secret_file is not None else ""
-            return f"optional: another loop can join with ray_gossip.join(model, initial_peers=['{address}']{argument})"
+            argument = f", secret_file={str(secret_file)!r}" if secret_file is not None else ""
+            return f"optional: another loop can join with ray_gossip.join(model, initial_peers=[{address!r}]{argument})"
         command = ["ray-gossip", "peer", str((self.run_dir / "config.yaml").absolute()), "--initial_peer", address]
         command += [OPTION, str(secret_file)] if secret_file is not None else []
         return f"optional: add a peer from another shell with: {shlex.join(command)}"

@@ -148,6 +148,17 @@ def names(place: str) -> list[str]:
     return [each.name for each in Path(place).iterdir()] if Path(place).is_dir() else []
 
 
+def folder_names(place: str) -> list[str]:
+    """Like `names`, but only of the folders."""
+    if is_uri(place):
+        from pyarrow import fs
+
+        filesystem, path = _filesystem(place)
+        entries = filesystem.get_file_info(fs.FileSelector(path, allow_not_found=True))
+        return [info.base_name for info in entries if not info.is_file]
+    return [name for name in names(place) if Path(place, name).is_dir()]
+
+
 def exists(place: str, name: str) -> bool:
     """Returns whether `place` has an entry of this name. Raises OSError."""
     return name in names(place)

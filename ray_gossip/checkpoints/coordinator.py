@@ -6,8 +6,10 @@ import contextlib
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 
 from ray_gossip import storage
+from ray_gossip.checkpoints.best import describe_doubt, possibly_best
 from ray_gossip.checkpoints.manifest import (
     BUSY,
     Manifest,
@@ -52,6 +54,7 @@ class CheckpointCoordinator:
         self._num_peers = config.swarm.num_peers
         self._requested_at = clock()
         self._samples: dict[int, int] = {}  # by peer, including its earlier incarnations
+        self._last_doubt = ""  # about checkpoint.best_by
         self.resume(None)
 
     def resume(self, manifest: Manifest | None) -> None:
@@ -264,16 +267,20 @@ class CheckpointCoordinator:
                 return [self._incomplete_notice(step, f"{reason}: set checkpoint.place")]
             save(self.place, manifest)
             self.latest = step
-            self._kept_steps = [*(kept for kept in self._kept_steps if kept != step), step]
-            self._kept_steps = prune(self.place, self._kept_steps, keep=self._settings.keep, score=self._score)
+            return self._prune(step)
         except OSError as error:
             return [Notice.now(f"checkpoint {step}: {error.strerror or error}; training goes on")]
-        return []
 
-    @property
-    def _score(self) -> Callable[[Manifest], float] | None:
-        if self._settings.best_by is None:
-            return None
-        direction, _, name = self._settings.best_by.partition(":")
-        sign = 1 if direction == "max" else -1
-        return lambda manifest: sign * manifest.metrics.get(name, -sign * math.inf)
+    def _prune(self, new_step: int) -> list[Notice]:
+        """Removes the checkpoints that a new one replaces. Returns a notice if it is unclear which is the best."""
+        best_by = self._settings.best_by
+        best = None if best_by is None else partial(possibly_best, best_by)
+        steps = [*(step for step in self._kept_steps if step != new_step), new_step]
+        self._kept_steps = steps  # in case the removal fails
+        kept = prune(self.place, steps, keep=self._settings.keep, best=best)
+        self._kept_steps = [manifest.mark for manifest in kept]
+        doubt = "" if best_by is None else describe_doubt(best_by, self._metrics(), kept)
+        if doubt in ("", self._last_doubt):
+            return []
+        self._last_doubt = doubt
+        return [Notice.now(f"checkpoint.best_by={best_by}: {doubt}")]

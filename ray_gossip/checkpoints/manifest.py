@@ -6,7 +6,7 @@ import functools
 import hashlib
 import json
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Annotated, Any
 
@@ -148,10 +148,18 @@ def size_and_digest(chunks: Iterator[bytes]) -> tuple[int, str]:
     return size, digest.hexdigest()
 
 
-def latest_intact(place: str, *, model: dict[str, Any], notices: list[str]) -> Manifest | None:
-    """Returns the newest intact checkpoint of this model. Appends a line to `notices` for each one that it skips."""
+def latest_intact(
+    place: str, *, model: dict[str, Any], notices: list[str], run_ids: Collection[str] | None = None
+) -> Manifest | None:
+    """Returns the newest intact checkpoint of this model. Appends a line to `notices` for each one that it skips.
+
+    Args:
+        run_ids: if given, checkpoints of other runs are skipped.
+    """
     for manifest in list_manifests(place, notices=notices):
-        if other := {key for key in _MODEL_KEYS if manifest.model.get(key) != model.get(key)}:
+        if run_ids is not None and manifest.run_id not in run_ids:
+            notices.append(f"skipping checkpoint {manifest.mark}: it was saved by another run, {manifest.run_id}")
+        elif other := {key for key in _MODEL_KEYS if manifest.model.get(key) != model.get(key)}:
             values = ", ".join(f"model.{key}={manifest.model.get(key)}" for key in sorted(other))
             notices.append(f"skipping checkpoint {manifest.mark}: it was saved from a different model: {values}")
         elif damage := describe_damage(place, manifest):
@@ -162,14 +170,18 @@ def latest_intact(place: str, *, model: dict[str, Any], notices: list[str]) -> M
 
 
 def prune(
-    place: str, own_steps: Sequence[int], *, keep: int, score: Callable[[Manifest], float] | None = None
-) -> list[int]:
-    """Removes old checkpoints of this run, and older folders without a manifest. Returns the steps that remain.
+    place: str,
+    own_steps: Sequence[int],
+    *,
+    keep: int,
+    best: Callable[[list[Manifest]], Iterable[Manifest]] | None = None,
+) -> list[Manifest]:
+    """Removes old checkpoints of this run, and older folders without a manifest. Returns those that remain.
 
     Args:
         own_steps: the checkpoints of this run, newest last. Other checkpoints are not touched.
         keep: how many of the newest to keep.
-        score: if given, the checkpoint with the highest score is kept as well.
+        best: selects further ones to keep.
 
     Raises:
         OSError: a folder cannot be listed or removed.
@@ -177,14 +189,14 @@ def prune(
     manifests = {manifest.mark: manifest for manifest in list_manifests(place)}
     known = [step for step in own_steps if step in manifests]
     kept = set(known[-keep:])
-    if score is not None and known:
-        kept.add(max((manifests[step] for step in known), key=score).mark)
+    if best is not None:
+        kept.update(manifest.mark for manifest in best([manifests[step] for step in known]))
     for step in checkpoint_steps(place):
         is_old = step in known and step not in kept
         is_abandoned = kept and step < min(kept) and not storage.exists(folder_of(place, step), _NAME)
         if is_old or is_abandoned:
             storage.remove_folder(folder_of(place, step))
-    return [step for step in known if step in kept]
+    return [manifests[step] for step in known if step in kept]
 
 
 @dataclass(frozen=True, kw_only=True)

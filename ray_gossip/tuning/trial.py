@@ -182,7 +182,7 @@ def _earlier_metrics(place: str, trial: str) -> Metrics:
 
 
 def _without_checkpoint_place(config: Config) -> Config:
-    """Unsets `checkpoint.place`, in which trials of different sweeps would collide."""
+    """Unsets `checkpoint.place`: a trial keeps its checkpoints in its own folder, where `Spent` removes them."""
     return config.model_copy(update={"checkpoint": config.checkpoint.model_copy(update={"place": None})})
 
 
@@ -224,6 +224,7 @@ class WithinTrial:
         folder = Path(storage.trial_fs_path if is_local else storage.trial_working_directory)
         _runs[trial_id] += 1
         self.run_dir = folder if _runs[trial_id] == 1 else folder / f"run-{_runs[trial_id]}"
+        self.stored_path = str(Path(storage.trial_fs_path, self.run_dir.relative_to(folder)))
         if not resume:
             set_earlier_attempt_aside(self.run_dir, with_checkpoints=True)
         self._num_sent: dict[int, int] = {}  # by live peer: how many measurements Tune has received

@@ -20,12 +20,13 @@ class Driver:
 
     def __init__(self, place, *, num_peers=2, **settings):
         self.place, self.requested = place, []
+        self.measured = {"accuracy": 0.5, "loss": float("nan")}
         self.coordinator = CheckpointCoordinator(
             parse({"swarm": {"num_peers": num_peers}, "checkpoint": settings}),
             place=str(place),
             run_id="r",
             ask=self.requested.append,
-            measured=lambda: {"accuracy": 0.5, "loss": float("nan")},
+            measured=lambda: self.measured,
             clock=lambda: self.now,
         )
         self.send(*map(started, range(num_peers)))

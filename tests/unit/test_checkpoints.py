@@ -3,7 +3,8 @@
 import io
 import json
 import re
-from pathlib import Path
+import time
+from functools import partial
 from queue import Queue
 
 import pytest
@@ -15,6 +16,7 @@ from torch import nn
 
 from ray_gossip import cli
 from ray_gossip.checkpoints import manifest as manifests
+from ray_gossip.checkpoints.best import possibly_best
 from ray_gossip.checkpoints.export import averaged_state_dict, export
 from ray_gossip.checkpoints.manifest import (
     BUSY,
@@ -31,7 +33,7 @@ from ray_gossip.checkpoints.writer import CheckpointSaver, Writer, load
 from ray_gossip.config import Config, parse
 from ray_gossip.config.loading import dump
 from ray_gossip.errors import ConfigError, SwarmError
-from ray_gossip.resume import can_go_on, checkpoint_place, ended, resumption
+from ray_gossip.resume import ended
 from ray_gossip.telemetry import Observer, RunLog
 from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.saved_state import in_pieces
@@ -39,7 +41,7 @@ from ray_gossip.training.saved_state import in_pieces
 MODEL = {"name": "mlp"}
 
 
-def write_checkpoint(place, step, states=({}, {}), *, model=MODEL, **fields):
+def write_checkpoint(place, step, states=({}, {}), *, model=MODEL, run_id="r", **fields):
     """Writes a complete checkpoint, with one peer for each of `states`."""
     files = []
     for index, state in enumerate(states):
@@ -48,7 +50,7 @@ def write_checkpoint(place, step, states=({}, {}), *, model=MODEL, **fields):
         writer.wait()
         files.append(PeerFile.of(writer.records.get()))
     manifest = Manifest(
-        mark=step, run_id="r", wall_time=1.0, model=model, num_peers=len(files), peers=tuple(files), **fields
+        mark=step, run_id=run_id, wall_time=time.time(), model=model, num_peers=len(files), peers=tuple(files), **fields
     )
     save(str(place), manifest)
     return manifest
@@ -99,8 +101,8 @@ class TestManifest:
             write_checkpoint(tmp_path, step, metrics={"accuracy": accuracy})
         (tmp_path / "000000050").mkdir()  # left by a peer that was lost while saving
         (tmp_path / "000000500").mkdir()
-        own = prune(str(tmp_path), [100, 200, 300, 400], keep=2, score=lambda each: each.metrics["accuracy"])
-        assert own == [200, 300, 400]
+        own = prune(str(tmp_path), [100, 200, 300, 400], keep=2, best=partial(possibly_best, "max:accuracy"))
+        assert [each.mark for each in own] == [200, 300, 400]
         assert manifests.checkpoint_steps(str(tmp_path)) == [500, 400, 300, 200]
 
     def test_prune_leaves_other_checkpoints_alone(self, tmp_path):
@@ -108,7 +110,7 @@ class TestManifest:
         for step in (100, 150, 200, 300):
             write_checkpoint(tmp_path, step)
         (tmp_path / "2023").mkdir()
-        assert prune(str(tmp_path), [150], keep=1) == [150]
+        assert [each.mark for each in prune(str(tmp_path), [150], keep=1)] == [150]
         assert manifests.checkpoint_steps(str(tmp_path)) == [300, 200, 150, 100]
         assert (tmp_path / "2023").is_dir()
 
@@ -217,19 +219,6 @@ def test_the_settings_are_checked():
     for wrong in ({"every_s": 5, "every_steps": 5}, {"best_by": "accuracy"}, {"keep": 0}, {"every_s": 0}):
         with pytest.raises(ConfigError, match="checkpoint"):
             parse({"checkpoint": wrong})
-
-
-def test_a_run_whose_folder_is_gone_resumes_from_checkpoint_place(tmp_path):
-    config = parse({"model": MODEL, "swarm": {"num_peers": 2}, "checkpoint": {"place": str(tmp_path / "elsewhere")}})
-    run_dir = tmp_path / "on-a-disk-that-is-gone" / "a"
-    place = checkpoint_place(config, run_dir)
-    assert place is not None
-    assert not can_go_on(place, run_dir)
-    write_checkpoint(Path(place), 100, model=config.model.model_dump(mode="json"))
-    assert can_go_on(place, run_dir)
-    before = resumption(config, run_dir)
-    assert before.manifest is not None
-    assert (before.manifest.mark, before.records, len(before.peers(2))) == (100, (), 2)
 
 
 def test_listing_exits_with_3_if_the_latest_checkpoint_is_damaged(tmp_path):
