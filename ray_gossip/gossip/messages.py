@@ -76,7 +76,8 @@ class Ready(NamedTuple):
 class ConnectRequest(NamedTuple):
     """Requests a direct connection to the IP address at which the sender sees the receiver."""
 
-    address: _Text
+    address: _Text  # empty: the sender only wants the key for a libp2p stream
+    is_successor: bool = False  # the connection is to replace a stream that is in use
 
 
 class ConnectReply(NamedTuple):
@@ -92,6 +93,7 @@ class AllReduceHeader(NamedTuple):
     group_id: bytes
     size: _Size  # elements of the state
     weight: Annotated[float, Field(ge=0, allow_inf_nan=False)]
+    will_switch: bool = False  # the sender has a direct connection that can replace this libp2p stream afterwards
 
 
 class Verdict(NamedTuple):

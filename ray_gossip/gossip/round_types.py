@@ -47,6 +47,7 @@ class RoundResult:
     roster: Roster  # the members in this round, including this peer
     is_diverged: bool = False  # this peer's parameters were not finite before the round
     silent: tuple[str, ...] = ()  # names of peers whose declaration expired recently although they had not left
+    indirect_peers: tuple[int, ...] = ()  # members that this peer reaches only through a libp2p stream
     processor_s: float = 0.0  # CPU time that the network process spent on this round
     kept_in: int = 0  # the half of `Memory.kept` that becomes current when this round is applied
 
@@ -106,6 +107,7 @@ class RoundResult:
             allreduce_s=self.allreduce_s,
             blocked_s=blocked_s,
             bytes_sent=self.bytes_sent,
+            indirect_peers=self.indirect_peers,
             interval_steps=interval_steps,
             moved=self.moved,
             sketch_before=self.sketch_before,

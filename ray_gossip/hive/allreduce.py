@@ -322,7 +322,8 @@ class AllReduce:
             self._blame(self._own, Cause(Code.DECODING_FAILED, f"{type(error).__name__}: {error}"[:MAX_DETAIL_CHARS]))
 
     def _send(self, member: str, channel: Channel) -> None:
-        channel.send(Kind.BEGIN, to_wire(AllReduceHeader(self._group_id, self._size, self._weights[self._own])))
+        header = AllReduceHeader(self._group_id, self._size, self._weights[self._own], channel.will_switch)
+        channel.send(Kind.BEGIN, to_wire(header))
         for block in self._blocks[member]:
             if self._void_at:
                 break
@@ -356,7 +357,9 @@ class AllReduce:
             self._give_up()
 
     def _receive_all(self, member: str, channel: Channel) -> None:
-        self._check(member, self._read_header(channel))
+        header = self._read_header(channel)
+        self._check(member, header)
+        channel.will_switch &= header.will_switch
         for reduction in self._reductions:
             reduction.add(member, reduction.block.decode(_payload(channel, Kind.PART)))
         for block in self._blocks[member]:

@@ -51,7 +51,10 @@ class Channel:
         self.bytes_sent = 0
         self.begun: Any = None  # the header of an all-reduce that the other end has begun before this end
         self._incoming = memoryview(b"")  # reused, because page faults in fresh memory cost more than the copy
-        if connection.family != socket.AF_UNIX:
+        self.is_direct = connection.family != socket.AF_UNIX  # a libp2p stream is a socket to the local daemon
+        self.successor: Channel | None = None  # a direct channel that is to replace this stream
+        self.will_switch = False  # to the successor, after the current all-reduce
+        if self.is_direct:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
@@ -64,10 +67,25 @@ class Channel:
     @property
     def retransmit_s(self) -> float:
         """The time after which TCP sends a lost packet again. It grows with the latency. 0 for a libp2p stream."""
-        if self._socket.family == socket.AF_UNIX:
+        if not self.is_direct:
             return 0.0
         (microseconds,) = _TCP_INFO.unpack(self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
         return float(microseconds) / 1e6
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether this end has closed the channel."""
+        return self.fileno() < 0
+
+    def has_successor(self) -> bool:
+        """Returns whether there is a successor, and drops one that the other end has closed."""
+        if self.successor is not None:
+            try:
+                self.successor.next_kind()
+            except OSError:
+                self.successor.close()
+                self.successor = None
+        return self.successor is not None
 
     def fileno(self) -> int:
         return self._socket.fileno()
@@ -142,6 +160,8 @@ class Channel:
     def close(self) -> None:
         self.abort()
         self._socket.close()
+        if self.successor is not None:
+            self.successor.close()
 
     def _write(self, head: bytes, encrypted: bytes) -> None:
         """Writes both with one system call, so that the other end wakes once."""

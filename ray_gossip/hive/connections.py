@@ -3,6 +3,10 @@
 Two peers open a connection when they first average together, and keep it. The peer with the smaller id asks over
 libp2p. The other answers with a fresh key and a port on which it listens briefly. If no direct connection is possible
 (NAT, firewall, `swarm.port_range` used up), a libp2p stream takes its place.
+
+Both ends of a stream keep dialing in the background, because a firewall may let only one of them through. A connection
+that succeeds becomes the stream's *successor*. The headers of the next all-reduce say whether both ends have it. If so,
+they switch when that all-reduce is complete, so that no message is lost in the switch.
 """
 
 from __future__ import annotations
@@ -11,9 +15,9 @@ import asyncio
 import contextlib
 import ipaddress
 import os
+import random
 import secrets
 import socket
-import time
 from collections.abc import Callable, Collection
 from concurrent.futures import Executor
 from typing import Any
@@ -38,7 +42,8 @@ from ray_gossip.hive.channel import KEY_BYTES, Channel, Kind, accept, dial, gree
 
 _DIAL_S = 2.0  # a firewall may drop the attempt silently
 _CONNECT_S = 10.0  # for the whole setup
-_RETRY_S = 600.0  # until a failed direct connection is tried again
+_MIN_RETRY_S, _MAX_RETRY_S = 1.0, 600.0  # until a direct connection is tried again; the pause doubles each time
+_LINGER_S = 60.0  # a replaced stream stays open this long, because libp2p may drop data in flight when it is closed
 _MAX_CONTROL_BYTES = 200  # of a message between two rounds
 _REREAD_S = 0.02  # pause before reading on when a message is incomplete
 _MAX_IDLE = 256  # connections to keep; with random groups, each peer eventually meets all others
@@ -74,7 +79,8 @@ class Connections:
         self._awaited: dict[str, asyncio.Future[Channel]] = {}
         self._keys: dict[str, bytes] = {}  # by the id of the peer that asked to connect
         self._listening: dict[str, socket.socket] = {}  # by the same id, until that peer connects
-        self._unreachable: dict[str, float] = {}  # peers behind a firewall, and when that was found
+        self._streams: dict[str, Channel] = {}  # by peer id, if the latest connection is a stream, open or not
+        self._retries: dict[str, asyncio.Task[None]] = {}  # by the same ids
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_expecting = False
 
@@ -97,6 +103,10 @@ class Connections:
         """Returns whether an idle connection to this peer is open, as far as is known."""
         return peer_id in self._idle
 
+    def is_indirect(self, peer_id: str) -> bool:
+        """Returns whether the latest connection to this peer is a libp2p stream."""
+        return peer_id in self._streams
+
     def retransmit_s(self, peer_id: str) -> float:
         """Returns how long a lost packet delays a message to a connected peer."""
         return self._idle[peer_id].retransmit_s
@@ -112,10 +122,18 @@ class Connections:
     async def take(self, peer_ids: Collection[str], group_id: bytes) -> dict[str, Channel]:
         """Returns channels to these peers for one all-reduce. Unreachable peers are left out."""
         found = await asyncio.gather(*(self._take(peer_id, group_id) for peer_id in peer_ids))
-        return {peer_id: channel for peer_id, channel in zip(peer_ids, found, strict=True) if channel is not None}
+        channels = {peer_id: channel for peer_id, channel in zip(peer_ids, found, strict=True) if channel is not None}
+        for channel in channels.values():
+            channel.will_switch = channel.has_successor()
+        return channels
 
     def give_back(self, peer_id: str, channel: Channel) -> None:
         """Keeps a channel for later rounds. It must have no unread data."""
+        if channel.will_switch and channel.successor is not None:
+            stream, channel = channel, channel.successor
+            stream.successor = None
+            self._loop.call_later(_LINGER_S, stream.close)
+            self._track(peer_id, channel)
         if peer_id in self._idle:
             self._forget(peer_id).close()
         self._idle[peer_id] = channel
@@ -124,6 +142,8 @@ class Connections:
             self._forget(next(iter(self._idle))).close()
 
     def close(self) -> None:
+        for retry in self._retries.values():
+            retry.cancel()
         for peer_id in list(self._idle):
             self._forget(peer_id).close()
 
@@ -177,7 +197,9 @@ class Connections:
             self._end(channel, Code.HAD_ENDED)
         with contextlib.suppress(*_ERRORS):
             if self._own < peer_id:
-                return await asyncio.wait_for(self._open(peer_id), _CONNECT_S)
+                channel = await asyncio.wait_for(self._open(peer_id), _CONNECT_S)
+                self._track(peer_id, channel)
+                return channel
             self._awaited[peer_id] = self._loop.create_future()
             try:
                 return await asyncio.wait_for(self._awaited[peer_id], _CONNECT_S)
@@ -188,43 +210,87 @@ class Connections:
     # ---- the dialing side -----------------------------------------------------------------------------------------
 
     async def _open(self, peer_id: str) -> Channel:
-        address = ""
-        if time.monotonic() - self._unreachable.get(peer_id, -_RETRY_S) >= _RETRY_S:
-            address = await self._address_of(peer_id)
-        answer = await self._stub(peer_id).rpc_connect(JoinRequest(gather=to_wire(ConnectRequest(address))))
-        message = from_wire(ConnectReply, b"".join(answer.gathered))
-        if message.port:
-            with contextlib.suppress(OSError):
-                return await self._run(dial, address, message.port, message.key, _DIAL_S)
-        self._unreachable[peer_id] = time.monotonic()
+        """Opens a connection for a round, which must not wait for a direct one that has failed before."""
+        if not self.is_indirect(peer_id) and (channel := await self._dial(peer_id, is_successor=False)) is not None:
+            return channel
+        reply = await self._request(peer_id, ConnectRequest(""))
         *_, writer = await self._p2p.call_binary_stream_handler(PeerID.from_base58(peer_id), self._name)
         writer.transport.pause_reading()  # the channel reads from here on
         writer.write(b"\0")  # the first write carries the token
-        return await self._run(greet, await _detached(writer), message.key, True)
+        return await self._run(greet, await _detached(writer), reply.key, True)
+
+    async def _dial(self, peer_id: str, *, is_successor: bool) -> Channel | None:
+        """Returns a direct connection, or None if the peer cannot listen or cannot be reached."""
+        if not (address := await self._address_of(peer_id)):
+            await self._request(peer_id, ConnectRequest("", is_successor))  # any request connects the two daemons
+            address = await self._address_of(peer_id)
+        reply = await self._request(peer_id, ConnectRequest(address, is_successor))
+        if reply.port:
+            with contextlib.suppress(OSError):
+                return await self._run(dial, address, reply.port, reply.key, _DIAL_S)
+        return None
+
+    async def _request(self, peer_id: str, request: ConnectRequest) -> ConnectReply:
+        answer = await self._stub(peer_id).rpc_connect(JoinRequest(gather=to_wire(request)))
+        return from_wire(ConnectReply, b"".join(answer.gathered))
 
     async def _address_of(self, peer_id: str) -> str:
-        """Returns the IP address at which this peer sees another one, or an empty string."""
-        for peer in await self._p2p.list_peers():
-            if peer.peer_id.to_base58() == peer_id:
-                for address in peer.addrs:
-                    kind, _, rest = str(address).strip("/").partition("/")
-                    if kind in ("ip4", "ip6"):
-                        return rest.partition("/")[0]
-        return ""
+        """Returns an IP address at which this peer's daemon is connected to another one, or an empty string."""
+        connected = [peer for peer in await self._p2p.list_peers() if peer.peer_id.to_base58() == peer_id]
+        multiaddrs = [str(address).strip("/").split("/") for peer in connected for address in peer.addrs]
+        addresses = [parts[1] for parts in multiaddrs if parts[0] in ("ip4", "ip6")]
+        return random.choice(addresses) if addresses else ""  # a firewall may block only some
+
+    # ---- from a stream to a direct connection ---------------------------------------------------------------------
+
+    def _track(self, peer_id: str, channel: Channel) -> None:
+        """Records a peer's new connection, and starts or stops the retries."""
+        if not channel.is_direct:
+            self._streams[peer_id] = channel
+            if peer_id not in self._retries:
+                self._retries[peer_id] = asyncio.create_task(self._retry(peer_id))
+        elif self._streams.pop(peer_id, None) is not None:
+            self._retries.pop(peer_id).cancel()
+
+    async def _retry(self, peer_id: str) -> None:
+        """Dials a successor for the stream to this peer, with growing pauses, until a direct connection is in use."""
+        pause_s = _MIN_RETRY_S if self._own < peer_id else 1.5 * _MIN_RETRY_S  # the two ends take turns
+        while self._retries.get(peer_id) is asyncio.current_task():  # `wait_for` can swallow a cancellation
+            await asyncio.sleep(pause_s)
+            if self._needs_successor(peer_id):
+                with contextlib.suppress(*_ERRORS):
+                    channel = await asyncio.wait_for(self._dial(peer_id, is_successor=True), _CONNECT_S)
+                    if channel is not None:
+                        self._add_successor(peer_id, channel)
+            elif pause_s == _MAX_RETRY_S and self._streams[peer_id].is_closed:  # the peer is probably gone
+                del self._streams[peer_id], self._retries[peer_id]
+            pause_s = min(2 * pause_s, _MAX_RETRY_S)
+
+    def _needs_successor(self, peer_id: str) -> bool:
+        stream = self._streams.get(peer_id)
+        return stream is not None and not (stream.is_closed or stream.will_switch or stream.has_successor())
+
+    def _add_successor(self, peer_id: str, channel: Channel) -> None:
+        if self._needs_successor(peer_id):
+            self._streams[peer_id].successor = channel
+        else:
+            channel.close()
 
     # ---- the accepting side ---------------------------------------------------------------------------------------
 
     async def answer_connect(self, request: JoinRequest, peer_id: str) -> MessageFromLeader:
         """Listens on the address at which the caller sees this peer. Behind a NAT that fails, and the port is 0."""
-        address, key = from_wire(ConnectRequest, request.gather).address, secrets.token_bytes(KEY_BYTES)
-        self._keys[peer_id], port = key, 0
+        address, is_successor = from_wire(ConnectRequest, request.gather)
+        key, port = secrets.token_bytes(KEY_BYTES), 0
+        if not is_successor:
+            self._keys[peer_id] = key
         if (before := self._listening.pop(peer_id, None)) is not None:  # a repeated request replaces the earlier one
             with contextlib.suppress(OSError):
                 before.shutdown(socket.SHUT_RDWR)
         with contextlib.suppress(OSError, ValueError, SwarmError):
             listening, ports = self._listen(address)
             port, self._listening[peer_id] = listening.getsockname()[1], listening
-            task = asyncio.create_task(self._accept(peer_id, listening, ports, key))
+            task = asyncio.create_task(self._accept(peer_id, listening, ports, key, is_successor=is_successor))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         return MessageFromLeader(code=NO_CODE, gathered=[to_wire(ConnectReply(port, key))])
@@ -239,10 +305,13 @@ class Connections:
             ports.release()
             raise
 
-    async def _accept(self, peer_id: str, listening: socket.socket, ports: Ports, key: bytes) -> None:
+    async def _accept(
+        self, peer_id: str, listening: socket.socket, ports: Ports, key: bytes, *, is_successor: bool
+    ) -> None:
+        arrive = self._add_successor if is_successor else self._arrive
         try:
             with contextlib.suppress(OSError):
-                self._arrive(peer_id, await self._run(accept, listening, key, _CONNECT_S / 2))
+                arrive(peer_id, await self._run(accept, listening, key, _CONNECT_S / 2))
         finally:
             ports.release()
             if self._listening.get(peer_id) is listening:
@@ -256,6 +325,7 @@ class Connections:
             self._arrive(peer_id, await self._run(greet, connection, self._keys.pop(peer_id), False))
 
     def _arrive(self, peer_id: str, channel: Channel) -> None:
+        self._track(peer_id, channel)
         awaited = self._awaited.get(peer_id)
         if awaited is not None and not awaited.done():
             awaited.set_result(channel)

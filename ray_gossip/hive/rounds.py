@@ -122,6 +122,7 @@ class Rounds:
             self._absence.reset(run.round, self._membership.own)
             moved, after = float(torch.linalg.vector_norm(self._delta)), before + change
         members = view.at(run.round, is_final=is_final)
+        indirect_peers = [member.peer_index for member in members if self._connections.is_indirect(member.peer_id)]
         return RoundResult(
             round=run.round,
             outcome=outcome,
@@ -139,6 +140,7 @@ class Rounds:
             is_diverged=not np.isfinite(before).all(),
             roster=Roster.of(members),
             silent=self._membership.silent,
+            indirect_peers=tuple(sorted(indirect_peers)),
             processor_s=time.process_time() - processor_s,
         )
 

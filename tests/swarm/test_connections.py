@@ -2,18 +2,31 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import socket
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
+from hivemind.p2p import PeerID
 
 from ray_gossip.addresses import check_free
+from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError
-from ray_gossip.testing import GossipPeer, start_swarm
-from tests.swarm.swarms import blocking, distance_from_mean, fill, gossip, network_pid
+from ray_gossip.hive import connections
+from ray_gossip.hive.connections import Connections
+from ray_gossip.testing import GossipPeer, Peers, start_swarm
+from tests.swarm.changed import patch_network_processes
+from tests.swarm.swarms import blocking, distance_from_mean, fill, gossip, network_pid, wait_until
 
 SIZE = 2**20
 TOLERANCE = 1e-5
+PATIENT = "gossip.matchmaking_s=30"  # so that a busy machine cannot change the groups
 
 
 def free_ports(number: int) -> tuple[int, int]:
@@ -26,15 +39,115 @@ def free_ports(number: int) -> tuple[int, int]:
     raise AssertionError("no port is free")
 
 
+def average(peers: Peers) -> list[tuple[int, ...]]:
+    """Runs a round that must give the mean, and returns the indirect peers that each peer reports."""
+    seeds = list(range(len(peers)))
+    peers.each(fill, seeds)
+    reports = [ended.report for ended in peers.all(gossip)]
+    assert [(report.outcome, report.cause) for report in reports] == [("averaged", "")] * len(peers)
+    assert max(peers.all(distance_from_mean, seeds)) < TOLERANCE
+    return [report.indirect_peers for report in reports]
+
+
+def average_until_direct(peers: Peers) -> None:
+    """Runs rounds back to back, none of which may fail, until all connections are direct."""
+    deadline = time.monotonic() + 90
+    while any(average(peers)):
+        assert time.monotonic() < deadline
+    assert not any(average(peers))
+    assert peers.all(connections_of) == [len(peers) - 1] * len(peers)
+
+
+class PatchedPeer(GossipPeer):
+    """A peer whose network process calls `patch(folder, peer_index)` first. Files in the folder serve as signals."""
+
+    def __init__(
+        self,
+        patch: Callable[[Path, int], None],
+        folder: Path,
+        config: Config,
+        peer_index: int,
+        size: int,
+        initial_peers: Sequence[str],
+    ) -> None:
+        patch_network_processes(partial(patch, folder, peer_index))
+        super().__init__(config, peer_index, size, initial_peers)
+
+    def peer_id(self) -> str:
+        return self.network.identity.peer_id
+
+
+def disconnect_daemons(folder: Path, peer_index: int) -> None:
+    """Disconnects the libp2p daemons of a pair after it has met, just before it opens its connection."""
+    take = Connections._take
+
+    async def disconnect_and_take(self: Connections, peer_id: str, group_id: bytes) -> Any:
+        (folder / self._own).touch()
+        if self._own < peer_id:
+            while not (folder / peer_id).exists():
+                await asyncio.sleep(0.01)
+            await self._p2p._client.disconnect(PeerID.from_base58(peer_id))
+        return await take(self, peer_id, group_id)
+
+    Connections._take = disconnect_and_take  # type: ignore[method-assign]
+
+
+def add_firewall(folder: Path, peer_index: int) -> None:
+    """Fails this peer's direct dials while the file `blocked-INDEX` exists. They hang while `hangs` exists."""
+    dial = connections.dial  # type: ignore[attr-defined]
+
+    def dial_through_firewall(*arguments: Any) -> Any:
+        if not (folder / f"blocked-{peer_index}").exists():
+            return dial(*arguments)
+        while (folder / "hangs").exists():
+            (folder / f"hanging-{peer_index}").touch()
+            time.sleep(0.05)
+        raise TimeoutError
+
+    connections.dial = dial_through_firewall  # type: ignore[attr-defined,assignment]
+
+
+def test_first_connection_is_direct_when_daemons_are_not_connected(tmp_path: Path) -> None:
+    with start_swarm(blocking(2, PATIENT), SIZE, build=partial(PatchedPeer, disconnect_daemons, tmp_path)) as peers:
+        assert average(peers) == [(), ()]
+        assert peers.all(connections_of) == [1, 1]
+
+
 @pytest.mark.slow
-def test_peers_without_a_free_port_average_over_libp2p() -> None:
-    first, last = free_ports(3)
-    with start_swarm(blocking(3, f"swarm.port_range=[{first}, {last}]"), SIZE) as peers:
-        for seeds in ([0, 1, 2], [3, 4, 5]):
-            peers.each(fill, seeds)
-            assert {ended.report.outcome for ended in peers.all(gossip)} == {"averaged"}
-            assert max(peers.all(distance_from_mean, seeds)) < TOLERANCE
+def test_peers_average_over_libp2p_until_a_port_is_free() -> None:
+    first, last = free_ports(4)
+    with (
+        socket.create_server(("127.0.0.1", last)) as last_port,
+        start_swarm(blocking(3, PATIENT, f"swarm.port_range=[{first}, {last}]"), SIZE) as peers,
+    ):
+        for _ in range(2):
+            assert average(peers) == [(1, 2), (0, 2), (0, 1)]
         assert peers.all(connections_of) == [0, 0, 0]
+        last_port.close()
+        average_until_direct(peers)
+
+
+def test_connection_becomes_direct_when_only_the_other_peer_can_dial(tmp_path: Path) -> None:
+    with start_swarm(blocking(2, PATIENT), SIZE, build=partial(PatchedPeer, add_firewall, tmp_path)) as peers:
+        peer_ids = peers.all(PatchedPeer.peer_id)
+        (tmp_path / f"blocked-{peer_ids.index(min(peer_ids))}").touch()  # the peer that opens the connection
+        assert average(peers) == [(1,), (0,)]
+        average_until_direct(peers)
+
+
+@pytest.mark.slow
+def test_rounds_do_not_wait_for_retries(tmp_path: Path) -> None:
+    with start_swarm(blocking(2, PATIENT), SIZE, build=partial(PatchedPeer, add_firewall, tmp_path)) as peers:
+        for index in range(2):
+            (tmp_path / f"blocked-{index}").touch()
+        assert average(peers) == [(1,), (0,)]
+        (tmp_path / "hangs").touch()
+        wait_until(lambda: len([*tmp_path.glob("hanging-*")]) == 2)
+        for _ in range(3):
+            assert average(peers) == [(1,), (0,)]
+        for name in ("blocked-0", "blocked-1", "hangs"):
+            (tmp_path / name).unlink()
+        average_until_direct(peers)
 
 
 def listening_ports(peer: GossipPeer) -> set[int]:
