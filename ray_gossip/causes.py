@@ -1,4 +1,4 @@
-"""The reasons why a round did not average, or lacked a peer.
+"""The reasons why a round did not average, or lacked a peer or a stage.
 
 Code passes a `Cause` around and compares its `Code`. The table in `Code` is the only place that turns one into a
 sentence and into advice.
@@ -134,6 +134,9 @@ class Code(str, Enum):
     RESTARTS = Row("its network side is started again", "its network process restarts: {}", is_expected=True)
     WAS_AWAY = Row("was away for long", "this peer was away for long", is_expected=True)
     LEFT_BY_ITSELF = Row("the loop left by itself", final_advice="end it with peer.leave(), or by returning")
+
+    # The round averaged, but only within a part of the swarm.
+    NOT_EXACT = Row("stages of the exact round completed", "only {} stages of the exact round completed:")
 
     # These only introduce other causes.
     NO_GROUP = Row("no group of", "no group of {}:", is_counted=False)

@@ -113,12 +113,16 @@ class Reported(Record):
 
 @dataclass(frozen=True, kw_only=True)
 class RoundReport(Record):
-    """One gossip round as this peer saw it. Parameters are bitwise unchanged unless `outcome == "averaged"`."""
+    """One gossip round as this peer saw it. Its groupmates may report another outcome.
+
+    This peer's parameters are bitwise unchanged unless `outcome == "averaged"`. An exact round counts as averaged once
+    its first stage is complete. If a later one fails, `causes` says so, and `group` covers the completed stages.
+    """
 
     round: int
     outcome: Outcome
     cause: str  # `causes` in words
-    causes: Causes = ()  # why the round did not average, or why a peer was missing
+    causes: Causes = ()  # why the round did not average, or why a peer or a stage was missing
     group: tuple[int, ...]  # the sorted indices of the peers that averaged together, including this one
     local_step: int  # local step at which the snapshot was taken
     staleness_steps: int  # local steps taken between snapshot and delta

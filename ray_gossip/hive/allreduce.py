@@ -1,11 +1,12 @@
-"""A strict all-reduce: a group averages its states, and the round is void unless every part arrives.
+"""A strict all-reduce: a group averages its states, and a member uses the mean only if it gets every part.
 
 The state is cut into one slice per member. Each member sends every other member that member's slice, averages its own
 slice, and sends the mean back, block by block. Sending and receiving block, so each channel has two threads, and the
 event loop stays free to answer other peers.
 
-A member that misses anything gives up and tells the others which member caused it. They give up too, so the whole group
-knows within one round trip and nobody waits for a timeout.
+A member that misses anything gives up and tells the others which member caused it. Those that still miss a part give up
+too, so nobody waits for a timeout. There is no commit step: a member that has already sent and received everything
+keeps the mean, although the others give up. ARCHITECTURE.md says how far that moves the swarm's mean.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from ray_gossip.hive.compression import Codec
 
 _BLOCK = 2**16  # elements: a core's cache holds a few such blocks
 _POLL_S = 0.25  # how often to check for progress
-_VERDICT_S = 0.5  # to exchange verdicts after the round has become void
+_VERDICT_S = 0.5  # to exchange verdicts after this peer has given up
 
 Array = NDArray[np.float32]
 

@@ -87,6 +87,10 @@ class Mixer:
         if self._gossip.compression == "int8":
             self._reference = state[: self._num_parameters].clone()
             self.reference_id = reference_id(self._reference)
+        self.restart_outer(state)
+
+    def restart_outer(self, state: torch.Tensor) -> None:
+        """Continues outer momentum from `state` after a plain mean, which must not count as a pseudo-gradient."""
         if self._outer is not None:
             self._outer.restart(state[: self._num_parameters].numpy())
 

@@ -157,13 +157,15 @@ class Rounds:
     async def _run_stages(
         self, view: View, snapshot: torch.Tensor, sketch: NDArray[np.float64], weight: float, run: RoundState
     ) -> NDArray[np.float64]:
-        """Runs all stages of a round, writes the change of the state into `delta`, and returns a sketch of it.
+        """Runs the stages of a round, writes the change of the state into `delta`, and returns a sketch of it.
+
+        If a later stage of an exact round fails, the change is that of the completed stages.
 
         Args:
             sketch: of the snapshot.
 
         Raises:
-            NoRound: the round ended without averaging.
+            NoRound: no stage was completed.
             Behind: this peer came too late.
         """
         # the others do not see this peer, but would follow its calls
@@ -174,7 +176,6 @@ class Rounds:
         run.resting = [Cause(Code.IS_DONE, peer_index=each.peer_index) for each in resting]
         if self._membership.own.left:  # it left just as this round began
             raise NoRound("alone", Cause(Code.HAS_LEFT, peer_index=self._membership.own.peer_index))
-        indices = {member.peer_id: member.peer_index for member in members}
         is_exact = run.is_final or self._is_exact(run.round)
         excuse = None if is_exact else self._mixer.refusal(snapshot)
         if not np.isfinite(sketch).all():
@@ -186,29 +187,23 @@ class Rounds:
             self._delta[:begin] = self._delta[end:] = 0.0
         stages = self._schedules(run, len(members))
         needs_state = len(stages) > 1 or (is_exact and self._mixer.uses_reference)
+        is_complete = True
         for index, (schedule, turn) in enumerate(stages):
-            started = time.monotonic()
-            self._connections.expect(True)
-            try:
-                stage = Stage(run.is_final, run.round, index)
-                result = await self._meet(stage, members, schedule, turn, excuse, run)
-            finally:
-                run.matchmaking_s += time.monotonic() - started
-            absent = of_peers(result.absent, indices)
-            if self._gossip.robust != "none" and len(result.present) < MIN_ROBUST_GROUP:
-                raise NoRound("alone", Cause(Code.TOO_FEW, str(len(result.present))), *absent, *run.resting)
-            run.group |= {member.peer_index for member in members if member.peer_id in result.present}
-            run.causes += absent
-            started = time.monotonic()
             out = total if index == 0 else torch.empty_like(total)
-            self._signals.reduce(begins=True)
+            earlier_group = set(run.group)
             try:
-                # Exact rounds are unweighted: later stages would need the weights of whole groups.
-                run.causes += await self._group_mean.difference(
-                    result, state, 1.0 if is_exact else weight, indices, out=out, exact=is_exact, begin=begin
-                )
-            finally:
-                run.allreduce_s += time.monotonic() - started
+                result = await self._meet(Stage(run.is_final, run.round, index), members, schedule, turn, excuse, run)
+                await self._reduce(result, members, state, run, out=out, weight=weight, is_exact=is_exact, begin=begin)
+                if len(stages) > 1 and not np.isfinite(out.numpy()).all():
+                    raise NoRound("failed", Cause(Code.MEAN_NOT_FINITE))
+            except NoRound as ended:
+                if index == 0:
+                    raise
+                # The groupmates of the completed stages keep them. Taking them back here would move the swarm's mean.
+                run.causes[:0] = [Cause(Code.NOT_EXACT, f"{index} of {len(stages)}"), *ended.causes]
+                run.group = earlier_group
+                is_complete = False
+                break
             if index > 0:
                 total += out
             if needs_state:  # avoids a needless copy of a large model
@@ -218,8 +213,40 @@ class Rounds:
         if not np.isfinite(change).all():
             raise NoRound("failed", Cause(Code.MEAN_NOT_FINITE))
         if is_exact and needs_state:
-            self._mixer.set_reference(state)
+            if is_complete:
+                self._mixer.set_reference(state)
+            else:
+                self._mixer.restart_outer(state)
         return change
+
+    async def _reduce(
+        self,
+        result: MeetingResult,
+        members: Sequence[Member],
+        state: torch.Tensor,
+        run: RoundState,
+        *,
+        out: torch.Tensor,
+        weight: float,
+        is_exact: bool,
+        begin: int,
+    ) -> None:
+        """Runs the all-reduce of one stage, and writes the group's mean minus `state` into `out`. Raises NoRound."""
+        indices = {member.peer_id: member.peer_index for member in members}
+        absent = of_peers(result.absent, indices)
+        if self._gossip.robust != "none" and len(result.present) < MIN_ROBUST_GROUP:
+            raise NoRound("alone", Cause(Code.TOO_FEW, str(len(result.present))), *absent, *run.resting)
+        run.group |= {member.peer_index for member in members if member.peer_id in result.present}
+        run.causes += absent
+        started = time.monotonic()
+        self._signals.reduce(begins=True)
+        try:
+            # Exact rounds are unweighted: later stages would need the weights of whole groups.
+            run.causes += await self._group_mean.difference(
+                result, state, 1.0 if is_exact else weight, indices, out=out, exact=is_exact, begin=begin
+            )
+        finally:
+            run.allreduce_s += time.monotonic() - started
 
     def _sketch_of(self, state: torch.Tensor) -> NDArray[np.float64]:
         """Returns a sketch of the parameters, which is finite only if the whole state is.
@@ -259,9 +286,19 @@ class Rounds:
         excuse: Cause | None,
         run: RoundState,
     ) -> MeetingResult:
-        if schedule == "hivemind":
-            return await self._match(stage, excuse)
-        group = self._scheduled_group(members, schedule, turn)
+        """Forms the group of one stage. Raises NoRound or Behind."""
+        started = time.monotonic()
+        self._connections.expect(True)
+        try:
+            if schedule == "hivemind":
+                return await self._match(stage, excuse)
+            return await self._attend(stage, members, self._scheduled_group(members, schedule, turn), excuse, run)
+        finally:
+            run.matchmaking_s += time.monotonic() - started
+
+    async def _attend(
+        self, stage: Stage, members: Sequence[Member], group: Sequence[str], excuse: Cause | None, run: RoundState
+    ) -> MeetingResult:
         self._rendezvous.go_to(stage, group)
         run.is_scheduled_alone = len(group) == 1
         if run.is_scheduled_alone:

@@ -1,0 +1,222 @@
+"""Exact rounds that complete only some stages, and rounds that only some members of a group apply."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import pytest
+import torch
+
+from ray_gossip.causes import Code, codes_of
+from ray_gossip.config import Config
+from ray_gossip.hive import rounds
+from ray_gossip.hive.allreduce import AllReduce
+from ray_gossip.hive.channel import Channel, Kind
+from ray_gossip.records import RoundReport
+from ray_gossip.testing import GossipPeer, Peers, start_swarm
+from tests.swarm.changed import patch_network_processes
+from tests.swarm.swarms import at_one_round, blocking, gossip
+
+SIZE = 2**16  # each slice is one block
+VALUES = [0.0, 100.0, 200.0, 900.0]  # on the grid, stage 1 pairs 0 with 2 and 1 with 3
+BEFORE_PARTS, AFTER_SENDING = 1, 2  # when connections break
+
+
+class BreakingPeer(GossipPeer):
+    """A peer whose connections break in a chosen all-reduce."""
+
+    def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
+        self.plan = torch.zeros(2, dtype=torch.int64).share_memory_()  # all-reduces until the break, and its moment
+        patch_network_processes(lambda: break_connections(self.plan))
+        super().__init__(config, peer_index, size, initial_peers)
+
+    def break_in(self, allreduce: int, moment: int = BEFORE_PARTS) -> None:
+        """Plans a break. The next all-reduce is number 1."""
+        self.plan[:] = torch.tensor([allreduce, moment])
+
+
+class LosesMean:
+    """A channel that breaks on the incoming mean, once all channels of the barrier have sent theirs."""
+
+    def __init__(self, channel: Channel, barrier: threading.Barrier) -> None:
+        self._channel = channel
+        self._barrier = barrier
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._channel, name)
+
+    def send(self, kind: Kind, payload: Any = b"") -> None:
+        self._channel.send(kind, payload)
+        if kind == Kind.MEAN:
+            self._barrier.wait()
+
+    def receive(self) -> tuple[Kind, bytes]:
+        kind, payload = self._channel.receive()
+        if kind == Kind.MEAN:
+            self._barrier.wait()
+            self._channel.abort()
+            raise ConnectionResetError
+        return kind, payload
+
+
+def break_connections(plan: torch.Tensor) -> None:
+    def create_allreduce(*, channels: dict[str, Channel], **options: Any) -> AllReduce:
+        plan[0] -= 1
+        if plan.tolist() == [0, BEFORE_PARTS]:
+            for channel in channels.values():
+                channel.abort()
+        if plan.tolist() == [0, AFTER_SENDING]:
+            barrier = threading.Barrier(2 * len(channels), timeout=30)
+            channels = {member: LosesMean(channel, barrier) for member, channel in channels.items()}
+        return AllReduce(channels=channels, **options)
+
+    rounds.AllReduce = create_allreduce
+
+
+@contextlib.contextmanager
+def swarm_of(num_peers: int, *overrides: str) -> Iterator[Peers]:
+    config = blocking(num_peers, "gossip.schedule=grid", "gossip.group_size=2", "gossip.matchmaking_s=30", *overrides)
+    with start_swarm(config, SIZE, build=BreakingPeer) as peers:
+        yield peers
+
+
+def set_values(peers: Peers, values: Sequence[float]) -> None:
+    peers.each(GossipPeer.set, [torch.full((SIZE,), value) for value in values])
+
+
+def get_values(peers: Peers) -> list[float]:
+    states = peers.all(GossipPeer.get)
+    assert all(len(state.unique()) == 1 for state in states)
+    return [float(state[0]) for state in states]
+
+
+def run_round(peers: Peers) -> list[RoundReport]:
+    """Runs one round, and checks that only peers that report `averaged` have changed."""
+    results = at_one_round(peers).all(gossip)
+    assert all(ended.unchanged for ended in results if ended.report.outcome != "averaged")
+    return [ended.report for ended in results]
+
+
+def num_stages(report: RoundReport, *, total: int) -> int:
+    """Returns how many stages of an exact round the report says were completed."""
+    if report.outcome != "averaged":
+        return 0
+    return int(report.causes[0].detail.split()[0]) if Code.NOT_EXACT in codes_of(report.causes) else total
+
+
+@pytest.fixture(scope="module")
+def exact_swarm() -> Iterator[Peers]:
+    with swarm_of(4, "gossip.exact_every=1") as peers:
+        yield peers
+
+
+def test_broken_connection_in_second_stage_keeps_the_mean(exact_swarm: Peers) -> None:
+    set_values(exact_swarm, VALUES)
+    exact_swarm[0].call(BreakingPeer.break_in, 2)
+    reports = run_round(exact_swarm)
+    assert get_values(exact_swarm) == [100, 500, 300, 300]
+    assert [report.outcome for report in reports] == ["averaged"] * 4
+    assert [report.group for report in reports] == [(0, 2), (1, 3), (0, 2, 3), (1, 2, 3)]
+    assert [report.moved / SIZE**0.5 for report in reports] == pytest.approx([100, 400, 100, 600], rel=1e-4)
+    assert [num_stages(report, total=2) for report in reports] == [1, 1, 2, 2]
+    assert reports[1].cause == (
+        "only 1 of 2 stages of the exact round completed: 0% of the mean arrived: peer-00 was lost in the all-reduce"
+    )
+    assert [report.cause for report in run_round(exact_swarm)] == [""] * 4
+    assert get_values(exact_swarm) == [300] * 4
+
+
+def test_second_stage_that_does_not_meet_keeps_the_first(exact_swarm: Peers) -> None:
+    set_values(exact_swarm, VALUES)
+    exact_swarm[0].call(BreakingPeer.break_in, 1)
+    reports = run_round(exact_swarm)
+    assert get_values(exact_swarm) == [0, 500, 200, 500]
+    assert [num_stages(report, total=2) for report in reports] == [0, 1, 0, 1]
+    assert Code.NO_GROUP in codes_of(reports[1].causes)
+
+
+def test_overflow_in_first_stage_does_not_reach_the_second(exact_swarm: Peers) -> None:
+    states = [torch.full((SIZE,), value) for value in VALUES]
+    states[0][0] = states[2][0] = 2e38  # their sum exceeds float32
+    exact_swarm.each(GossipPeer.set, states)
+    reports = run_round(exact_swarm)
+    assert [num_stages(report, total=2) for report in reports] == [0, 1, 0, 1]
+    assert codes_of(reports[0].causes) == {Code.MEAN_NOT_FINITE}
+    assert get_values(Peers(exact_swarm[1::2])) == [500, 500]
+
+
+@pytest.mark.slow
+def test_exact_round_of_three_stages_keeps_the_mean() -> None:
+    with swarm_of(8, "gossip.exact_every=1") as peers:
+        for stage, completed in {
+            1: [0, 2, 1, 2, 0, 2, 1, 2],
+            2: [1, 2, 1, 2, 3, 3, 3, 3],
+            3: [2, 2, 3, 3, 3, 3, 3, 3],
+        }.items():
+            set_values(peers, [8.0 * 2**index for index in range(8)])
+            peers[0].call(BreakingPeer.break_in, stage)
+            reports = run_round(peers)
+            values = get_values(peers)
+            assert sum(values) / 8 == 255
+            assert [num_stages(report, total=3) for report in reports] == completed
+            assert [value == 255 for value in values] == [count == 3 for count in completed]
+
+
+@pytest.mark.slow
+def test_outer_momentum_continues_from_the_completed_stages() -> None:
+    """Without local steps, the pseudo-gradients of the swarm sum to zero, so an outer step keeps the mean."""
+    with swarm_of(4, "gossip.exact_every=2", "gossip.outer=nesterov") as peers:
+        run_round(peers)
+        set_values(peers, VALUES)
+        peers[0].call(BreakingPeer.break_in, 2)
+        run_round(peers)
+        assert get_values(peers) == [100, 500, 300, 300]
+        assert [report.outcome for report in run_round(peers)] == ["averaged"] * 4
+        assert sum(get_values(peers)) / 4 == pytest.approx(300)
+
+
+@pytest.mark.slow
+def test_int8_falls_back_on_float16_until_an_exact_round_completes() -> None:
+    with swarm_of(4, "gossip.exact_every=2", "gossip.compression=int8") as peers:
+        int8_bytes = run_round(peers)[0].bytes_sent
+        set_values(peers, VALUES)
+        peers[0].call(BreakingPeer.break_in, 2)
+        run_round(peers)
+        assert min(report.bytes_sent for report in run_round(peers)) > 1.5 * int8_bytes
+        assert get_values(peers) == pytest.approx([200, 400, 200, 400])
+        run_round(peers)
+        assert max(report.bytes_sent for report in run_round(peers)) < 1.2 * int8_bytes
+        assert get_values(peers) == pytest.approx([300] * 4)
+
+
+@pytest.mark.parametrize(
+    ("group_size", "alpha", "failing", "expected"),
+    [
+        (2, 1.0, [3], [100, 500, 100, 900]),
+        pytest.param(4, 0.5, [0, 1], [0, 100, 250, 600], marks=pytest.mark.slow),
+    ],
+)
+def test_split_round_moves_the_mean_within_its_bound(
+    group_size: int, alpha: float, failing: list[int], expected: list[float]
+) -> None:
+    with swarm_of(4, f"gossip.group_size={group_size}", f"gossip.alpha={alpha}") as peers:
+        set_values(peers, VALUES)
+        for index in failing:
+            peers[index].call(BreakingPeer.break_in, 1, AFTER_SENDING)
+        reports = run_round(peers)
+        assert [report.peer_index for report in reports if report.outcome != "averaged"] == failing
+        assert get_values(peers) == expected
+
+        before = torch.tensor(VALUES)
+        group = before[list(reports[failing[0]].group)]
+        shift = sum(expected) / 4 - float(before.mean())
+        assert shift == float(alpha * (before[failing] - group.mean()).sum() / 4)
+        bound = float(alpha * group_size * group.std(correction=0) / (2 * 4))
+        assert abs(shift) == bound if group_size == 2 else 0 < abs(shift) < bound
+
+        for _ in range(2):
+            assert [report.outcome for report in run_round(peers)] == ["averaged"] * 4
+        assert sum(get_values(peers)) == sum(expected)
