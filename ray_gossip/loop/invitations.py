@@ -6,7 +6,7 @@ import json
 from dataclasses import asdict
 from typing import Any, NamedTuple
 
-from torch import distributed
+from torch.distributed import Store  # type: ignore[attr-defined]
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import PeerIdentity, Place, SwarmSettings
@@ -29,7 +29,7 @@ class Invitations:
             each peer has its own copy and deletes it on receipt.
     """
 
-    def __init__(self, store: distributed.Store, *, peer_index: int, num_peers: int, sends_secret: bool) -> None:
+    def __init__(self, store: Store, *, peer_index: int, num_peers: int, sends_secret: bool) -> None:
         self.peer_index = peer_index
         self.num_peers = num_peers
         self._store = store
