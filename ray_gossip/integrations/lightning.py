@@ -2,23 +2,33 @@
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Mapping
-from typing import Any, cast
-
-from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import BaseFinetuning, ModelCheckpoint
-from lightning.pytorch.loggers import CSVLogger, Logger, TensorBoardLogger
-from lightning.pytorch.loggers.logger import DummyLogger
-from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any, cast
 
 from ray_gossip.errors import UserError
 from ray_gossip.integrations.callback import Membership, check_processes, own_folder, size_of
 from ray_gossip.loop import shard_of
 
+if TYPE_CHECKING:
+    from lightning.pytorch import LightningModule, Trainer
+
 __all__ = ["GossipCallback", "shard_of"]
 
+# Lightning is published under two names, each with its own copy of every class. A script may use either.
+_PACKAGES = [name for name in ("lightning.pytorch", "pytorch_lightning") if find_spec(name.partition(".")[0])]
+if not _PACKAGES:
+    raise ModuleNotFoundError("ray_gossip.integrations.lightning needs Lightning: pip install lightning")
 
-class GossipCallback(Callback):
+
+def _classes(module: str, *names: str) -> tuple[Any, ...]:
+    """Returns these classes of a module of Lightning, from each package that has them."""
+    modules = [importlib.import_module(f"{package}.{module}") for package in _PACKAGES]
+    return tuple(getattr(each, name) for each in modules for name in names if hasattr(each, name))
+
+
+class GossipCallback(*_classes("callbacks", "Callback")):  # type: ignore[misc]
     """Joins the swarm when training begins, and runs the final round when it ends.
 
     It counts optimizer steps, so accumulated batches are one step, and a step that a gradient scaler skips is none.
@@ -42,10 +52,11 @@ class GossipCallback(Callback):
         if stage != "fit":  # it evaluates the averaged model
             self._listen(trainer)
             return
-        is_ddp = isinstance(trainer.strategy, DDPStrategy) and not isinstance(trainer.strategy, DeepSpeedStrategy)
-        check_processes(trainer.world_size, is_ddp=is_ddp, fix='use Trainer(strategy="ddp")')
+        is_ddp = isinstance(trainer.strategy, _classes("strategies", "DDPStrategy"))
+        is_sharded = isinstance(trainer.strategy, _classes("strategies", "DeepSpeedStrategy"))
+        check_processes(trainer.world_size, is_ddp=is_ddp and not is_sharded, fix='use Trainer(strategy="ddp")')
         for callback in trainer.callbacks:
-            if isinstance(callback, BaseFinetuning):
+            if isinstance(callback, _classes("callbacks", "BaseFinetuning")):
                 raise UserError(
                     f"{type(callback).__name__} unfreezes parameters during training, and a peer averages those that "
                     "train when it begins: leave this callback out, and unfreeze them before Trainer.fit"
@@ -121,14 +132,16 @@ def _keep_apart(trainer: Trainer, folder: str) -> None:
     All peers of a machine would pick the same next version number, and delete each other's checkpoints.
     """
     for logger in trainer.loggers:
-        if isinstance(logger, (TensorBoardLogger, CSVLogger)) and not isinstance(logger.version, str):
+        has_versions = isinstance(logger, _classes("loggers", "TensorBoardLogger", "CSVLogger"))
+        if has_versions and not isinstance(logger.version, str):
             logger._version, logger._experiment = folder, None
     for callback in trainer.checkpoint_callbacks:
-        if isinstance(callback, ModelCheckpoint) and (callback.dirpath or not trainer.loggers):  # else: the logger's
+        has_own_folder = getattr(callback, "dirpath", None) or not trainer.loggers  # else it uses the logger's
+        if isinstance(callback, _classes("callbacks", "ModelCheckpoint")) and has_own_folder:
             callback.dirpath = f"{callback.dirpath or f'{trainer.default_root_dir}/checkpoints'}/{folder}"
 
 
-class _Reporter(DummyLogger):
+class _Reporter(*_classes("loggers.logger", "DummyLogger")):  # type: ignore[misc]
     """Receives what the module logs. As a DummyLogger, it accepts any call that a script makes to all its loggers."""
 
     name = "ray_gossip"
@@ -143,7 +156,7 @@ class _Reporter(DummyLogger):
     def __init__(self, membership: Membership) -> None:
         super().__init__()
         self._membership = membership
-        self.others: list[Logger] = []
+        self.others: list[Any] = []
 
     def log_metrics(self, metrics: Mapping[str, float], step: int | None = None) -> None:
         ours = self._membership.report(metrics)

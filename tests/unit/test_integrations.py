@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 from collections.abc import Iterator
 from contextlib import nullcontext
 from pathlib import Path
@@ -233,11 +234,11 @@ def test_a_peer_that_trains_on_all_data_beside_others_says_so(joined: list[Peer]
         assert alone.records.empty()
 
 
-def fit(folder: Path, *callbacks: Any, ckpt_path: Any = None, **options: Any) -> Any:
+def fit(
+    folder: Path, *callbacks: Any, ckpt_path: Any = None, package: str = "lightning.pytorch", **options: Any
+) -> Any:
     """Two batches of Lightning's own small model; returns its Trainer."""
-    lightning = pytest.importorskip("lightning.pytorch")
-    from lightning.pytorch.demos.boring_classes import BoringModel
-
+    lightning = pytest.importorskip(package)
     from ray_gossip.integrations.lightning import GossipCallback
 
     trainer = lightning.Trainer(
@@ -251,24 +252,24 @@ def fit(folder: Path, *callbacks: Any, ckpt_path: Any = None, **options: Any) ->
         callbacks=[GossipCallback(), *callbacks],
         **options,
     )
-    trainer.fit(BoringModel(), ckpt_path=ckpt_path)
+    trainer.fit(importlib.import_module(f"{package}.demos.boring_classes").BoringModel(), ckpt_path=ckpt_path)
     return trainer
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("package", ["lightning.pytorch", "pytorch_lightning"])
 def test_what_lightning_writes_is_in_folders_of_each_peer_whatever_the_script_has_named(
-    joined: list[Peer], tmp_path: Path
+    joined: list[Peer], tmp_path: Path, package: str
 ) -> None:
-    pytest.importorskip("lightning")
-    from lightning.pytorch.callbacks import LearningRateMonitor, ModelCheckpoint
-    from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
-
+    lightning = pytest.importorskip(package)
+    callbacks, loggers = lightning.callbacks, lightning.loggers
+    both = [loggers.TensorBoardLogger(tmp_path / "tb"), loggers.CSVLogger(tmp_path / "csv", name="mine", prefix="my")]
+    chosen = loggers.CSVLogger(tmp_path / "csv", version="chosen")
     with within(session_of(1, 2)):
-        loggers = [TensorBoardLogger(tmp_path / "tb"), CSVLogger(tmp_path / "csv", name="mine", prefix="my")]
-        fit(tmp_path, LearningRateMonitor(), logger=loggers, log_every_n_steps=1)
-        fit(tmp_path, ModelCheckpoint(dirpath=tmp_path / "own"), logger=CSVLogger(tmp_path / "csv", version="chosen"))
-        fit(tmp_path, logger=False)
+        fit(tmp_path, callbacks.LearningRateMonitor(), logger=both, log_every_n_steps=1, package=package)
+        fit(tmp_path, callbacks.ModelCheckpoint(dirpath=tmp_path / "own"), logger=chosen, package=package)
+        fit(tmp_path, logger=False, package=package)
     checkpoints = [str(path.parent.relative_to(tmp_path)) for path in sorted(tmp_path.rglob("*.ckpt"))]
     assert checkpoints == [
         "checkpoints/a-run-peer-01",
