@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
 
 from ray_gossip.addresses import Ports, address_towards, free_port_of
-from ray_gossip.config import Config, meanings
+from ray_gossip.config import Config, mask, meanings
 from ray_gossip.errors import ConfigError
 from ray_gossip.gossip.tokens import Secret
 
@@ -49,7 +49,7 @@ class SwarmSettings:
 
 
 def _shared(config: Config) -> dict[str, Any]:
-    values = config.model_dump(mode="json")
+    values = mask(config.model_dump(mode="json"))
     return {key: _look_up(values, key) for key, meaning in meanings(Config).items() if meaning.shared}
 
 
