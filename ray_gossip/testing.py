@@ -70,9 +70,6 @@ class VectorState:
         assert not rest
         return []
 
-    def drifting(self) -> list[str]:
-        return []
-
     def digest(self) -> str:
         return str(self.values.double().sum().item())
 

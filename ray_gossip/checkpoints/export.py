@@ -28,7 +28,7 @@ def averaged_state_dict(place: str, manifest: Manifest) -> dict[str, Tensor]:
     state = load(place, manifest.mark, first.name)
     state_dict: dict[str, Tensor] = state["model"]
     # Tied parameters share memory, so each name gets a sum of its own.
-    sums = {name: _accumulator(state_dict[name]) for name in state["averaged"]}
+    sums = {name: _accumulator(state_dict[name]) for name in state["averaged"] if name in state_dict}
     for peer in others:
         other = load(place, manifest.mark, peer.name)["model"]
         for name, total in sums.items():

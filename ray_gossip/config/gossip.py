@@ -57,6 +57,9 @@ class GossipConfig(Section):
     skew or very unequal speeds."""
     average_momentum: bool = False
     """Also average SGD's momentum, uncompressed. For short intervals and skewed shards."""
+    extra_tensors: Annotated[tuple[str, ...], _PER_PEER] = ()
+    """Tensors to average although they do not train at the start: an EMA, a codebook, layers that are unfrozen later.
+    Give their names or those of their modules, in which * matches any text."""
     compression: Literal["none", "fp16", "int8"] = "none"
     """Compresses parameters only. fp16: half the bytes, for values up to 65504. int8: a quarter; it sends the
     difference from the start or the last exact round, so set exact_every."""
@@ -108,6 +111,13 @@ class GossipConfig(Section):
             return check(value)
         except ValidationError:
             raise ValueError(f"expected auto or an integer of at least 1, got {value!r}") from None
+
+    @field_validator("extra_tensors", mode="before")
+    @classmethod
+    def _list_of_names(cls, value: Any) -> Any:
+        """Accepts a single name, and the numbers that name the modules of an nn.Sequential."""
+        names = value if isinstance(value, (list, tuple)) else [value]
+        return [str(name) if type(name) is int else name for name in names]
 
     @model_validator(mode="before")
     @classmethod

@@ -23,7 +23,7 @@ from ray_gossip.gossip.pace import Pace, Stopwatch, Waiting, clock, resumed
 from ray_gossip.gossip.protocols import FinalResult, TrainingState
 from ray_gossip.gossip.round_types import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
-from ray_gossip.records import Notice, Record, RoundReport
+from ray_gossip.records import Record, RoundReport
 
 _ALLREDUCE_WAIT_FACTOR = 2.0  # times the median duration of recent all-reduces
 _FIRST_ALLREDUCE_WAIT_S = 5.0  # until the first all-reduce has finished
@@ -91,7 +91,7 @@ class GossipEngine:
         self.roster: Roster | None = None  # confirmed by two rounds in a row; None until the peer has joined
         self.notices = network.notices
         self._swarm_settings, self._last_roster = identity.swarm_settings, Roster()
-        self._is_external = self._has_checked_drift = False
+        self._is_external = False
         self._external_records: Future[list[Record]] | None = None
         self._pending: _Pending | None = None
         self._began_at: int | None = None  # local step of the latest round
@@ -308,7 +308,6 @@ class GossipEngine:
         if result.allreduce_s and result.outcome == "averaged":  # a failed all-reduce says nothing about durations
             self._allreduce_wait.record(result.allreduce_s)
             self._guard.record_averaged_round()
-            self._check_drift()
         position = self._position(local_step)
         self.pace.end(
             result.round, interval_multiplier=result.interval_multiplier, position=position, is_early=result.is_early
@@ -329,16 +328,6 @@ class GossipEngine:
             interval_steps=pending.interval_steps,
             blocked_s=blocked_s + pending.waited_s,
         )
-
-    def _check_drift(self) -> None:
-        """Warns once if training changes tensors that are not averaged."""
-        has_checked, self._has_checked_drift = self._has_checked_drift, True
-        if not has_checked and (names := self.snapshot.state.drifting()):
-            text = (
-                f"training changes {', '.join(names)}, which is not averaged: each peer has its own, and the "
-                "averaged model gets the first peer's; see ray_gossip/training/averaged.py for what is averaged"
-            )
-            self.notices.append(Notice.now(text))
 
     def _update_roster(self, result: RoundResult) -> None:
         """Accepts a change of members once two rounds in a row show it, because one view may be incomplete.

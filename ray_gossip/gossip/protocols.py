@@ -55,9 +55,6 @@ class TrainingState(Protocol):
     def take_rest(self, rest: Mapping[str, torch.Tensor]) -> list[str]:
         """Loads another peer's non-averaged tensors. Returns the names of frozen parameters that differed."""
 
-    def drifting(self) -> list[str]:
-        """Returns the names of tensors that training changes although they are not averaged."""
-
     def digest(self) -> str:
         """Returns a digest that is equal on peers that start from the same model."""
 

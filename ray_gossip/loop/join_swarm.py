@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
+import torch
 from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
@@ -23,12 +24,13 @@ from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.identity import Listen, Place, SwarmSettings
 from ray_gossip.gossip.network import Network
 from ray_gossip.gossip.tokens import OPEN, Secret
+from ray_gossip.loop.invitations import Invitations
 from ray_gossip.loop.loop_peer import LoopPeer
-from ray_gossip.loop.other_optimizers import warn_of_other_optimizers
 from ray_gossip.loop.output import say
 from ray_gossip.loop.saved import Saved
 from ray_gossip.loop.session import Session, Stopped, current
 from ray_gossip.loop.speaker import Speaker
+from ray_gossip.loop.uncounted_steps import warn_of_uncounted_steps
 from ray_gossip.records import Notice
 from ray_gossip.resources import machine_id
 from ray_gossip.secret_file import keep, secret_for_swarm
@@ -39,6 +41,10 @@ from ray_gossip.training.state import LoopState
 from ray_gossip.usage import check_copy
 
 _SHARED_KEYS = ("engine", "seed", "gossip.")  # the data, the model and the number of steps are each loop's own
+_ONE_PEER_OF_MACHINES = (
+    "the machines of this job are one peer, so they all-reduce in every step and nothing gossips between them: to "
+    "make each a peer, call model, peer = ray_gossip.join_torchrun(model) in place of DistributedDataParallel and join"
+)
 _joined: WeakKeyDictionary[LoopPeer, int] = WeakKeyDictionary()  # the peers without a driver, and their process ids
 
 
@@ -46,6 +52,7 @@ def join(
     model: nn.Module,
     *,
     optimizer: Optimizer | None = None,
+    extra_tensors: Sequence[str] = (),
     initial_peers: Sequence[str] = (),
     founders: int = 1,
     config: Config | Mapping[str, Any] | Path | str | None = None,
@@ -55,11 +62,12 @@ def join(
     secret_file: Path | str | None = None,
     resumed: Mapping[str, Any] | None = None,
     process_group: distributed.ProcessGroup | None = None,
+    invitations: Invitations | None = None,
 ) -> LoopPeer:
     """Starts a swarm or joins one, and prints to standard error how other peers can join.
 
     In a loop that a driver has started (`GossipTrainer(train_loop)`, `train.loop`), it joins the driver's swarm and
-    takes only `model`, `optimizer` and `process_group`.
+    takes only `model`, `optimizer`, `extra_tensors` and `process_group`.
 
     It works in any thread and with the model on any device. If the same model has joined before, as in a notebook
     cell that runs again, the earlier peer leaves.
@@ -69,6 +77,8 @@ def join(
             are averaged, so freeze parameters before joining. A peer that joins a running swarm takes over the swarm's
             model. With a `DistributedDataParallel` model, every rank calls `join`, and the ranks form one peer.
         optimizer: each of its steps counts as a local step. None: the loop calls `peer.step()`.
+        extra_tensors: further tensors to average, besides those of `gossip.extra_tensors`: an EMA, a codebook, layers
+            that are unfrozen later. Give their names or those of their modules, in which * matches any text.
         initial_peers: multiaddrs of peers of the swarm; one is enough. Empty: start a new swarm.
         founders: the number of peers that begin together, including this one. `join` waits for them for at most
             `swarm.start_s`. A peer that joins a running swarm does not wait.
@@ -86,6 +96,7 @@ def join(
             the swarm's model. Every rank passes the same state.
         process_group: the ranks that form this peer, which must average their gradients among themselves. None: the
             group of a `DistributedDataParallel` model, or else this process alone. Only rank 0 uses the addresses.
+        invitations: for `join_torchrun`, whose peers find each other through them.
 
     Raises:
         UserError: the model, the config or an address is invalid.
@@ -108,25 +119,35 @@ def join(
             raise UserError(
                 f"join({name}=...): this loop was started by a driver, which has a swarm for it: leave it out"
             )
-        return _join_driver(session, model, optimizer, group)
+        return _join_driver(session, model, optimizer, extra_tensors, group)
 
     settings = read(config)
     _check(model, optimizer, settings)
     if not isinstance(founders, int) or founders < 1:
         raise UserError(f"founders={founders!r}: it counts this peer, so give 1 or more")
-    state = LoopState(model, ModelState(model), optimizer, Ranks(group))
+    state = LoopState(model, _averaged_state(model, extra_tensors, settings), optimizer, Ranks(group))
     saved = (
         Saved(model, optimizer) if resumed is None else Saved.given(model, optimizer, resumed, rank=state.ranks.rank)
     )
     speaker, greeting = None, list[str]()
     if state.ranks.rank == 0:
         with state.ranks.sharing_errors():
-            place = None if initial_peers else Place(_new_swarm_settings(settings), 0)
+            place, secret, secret_hint = None, None, ""
+            if invitations is not None and invitations.peer_index > 0:
+                place, initial_peers, secret = invitations.receive()
+                place.swarm_settings.check(settings, only=_SHARED_KEYS)
+            elif not initial_peers:
+                place = Place(_new_swarm_settings(settings, 1 if invitations is None else invitations.num_peers), 0)
             listen = _listen(initial_peers, host_maddrs, announce_maddrs, identity_path)
-            secret, secret_hint = _secret(settings, secret_file, initial_peers, place)
+            if secret is None:
+                secret, secret_hint = _secret(settings, secret_file, initial_peers, place)
             earlier = _replace_earlier_peer(model)  # only now that the arguments are known to be valid
             speaker = _start_speaker(settings, state, replace(listen, secret=secret), initial_peers, place)
             greeting = _greeting(speaker, settings, secret_hint, num_awaited=0 if initial_peers else founders - 1)
+            if invitations is not None:
+                invitations.send(speaker.network.identity)
+            if _spans_machines(group):
+                greeting.append(_ONE_PEER_OF_MACHINES)
     else:
         earlier = _replace_earlier_peer(model)
     try:
@@ -140,7 +161,7 @@ def join(
     def enter(speaker: Speaker) -> int:
         for line in greeting:
             speaker.output.say(line)
-        if initial_peers:
+        if initial_peers and invitations is None:
             return speaker.gossip.enter(num_initial_peers=founders)
         return start_swarm(speaker.gossip, saved, num_initial_peers=founders)
 
@@ -169,16 +190,22 @@ def start_swarm(engine: GossipEngine, saved: Saved, *, num_initial_peers: int) -
 
 
 def _begin(peer: LoopPeer, optimizer: Optimizer | None, enter: Callable[[Speaker], int]) -> None:
+    for name in ("step", "saw", "report", "checkpoint"):  # a compiled training step may call them
+        setattr(peer, name, torch.compiler.disable(getattr(peer, name)))  # not as decorators: it imports the compiler
     peer.begin_at(peer.on_speaker(enter))
-    if optimizer is not None and peer.speaker is not None:
-        warn_of_other_optimizers(peer, optimizer, peer.speaker.output.say)
+    if peer.speaker is not None:
+        warn_of_uncounted_steps(peer, optimizer, peer.speaker.output.say)
 
 
 # Under a driver
 
 
 def _join_driver(
-    session: Session, model: nn.Module, optimizer: Optimizer | None, group: distributed.ProcessGroup | None
+    session: Session,
+    model: nn.Module,
+    optimizer: Optimizer | None,
+    extra_tensors: Sequence[str],
+    group: distributed.ProcessGroup | None,
 ) -> LoopPeer:
     if session.peer is not None:
         raise UserError(
@@ -186,7 +213,8 @@ def _join_driver(
             "or Trainer.train; several networks join as one, join(nn.ModuleList([first, second]))"
         )
     _check(model, optimizer, session.config)
-    state = LoopState(model, ModelState(model), optimizer, _ranks_of(session, group))
+    averaged = _averaged_state(model, extra_tensors, session.config)
+    state = LoopState(model, averaged, optimizer, _ranks_of(session, group))
     resumed, rank = session.resumed, session.ranks.rank
     saved = Saved(model, optimizer) if resumed is None else Saved.of(model, optimizer, resumed, rank=rank)
     saved.check = check_copy  # skips a checkpoint for which there is no memory
@@ -264,15 +292,25 @@ def _secret(
     secret = secret_for_swarm(config.swarm, secret_file, option="secret_file", initial_peers=initial_peers)
     if secret is not None:
         return secret, ""
-    if place is None or config.swarm.open:
+    if place is None or initial_peers or config.swarm.open:
         return None, OPEN
     secret = Secret.new()
     path = keep(secret, run_id=place.swarm_settings.run_id)
     return secret, f"other users and machines also need a copy of {path}, as secret_file"
 
 
-def _new_swarm_settings(config: Config) -> SwarmSettings:
-    return replace(SwarmSettings.of(config, run_id=f"loop-{secrets.token_hex(4)}", has_driver=False), num_peers=1)
+def _new_swarm_settings(config: Config, num_peers: int) -> SwarmSettings:
+    settings = SwarmSettings.of(config, run_id=f"loop-{secrets.token_hex(4)}", has_driver=False)
+    return replace(settings, num_peers=num_peers)
+
+
+def _spans_machines(group: distributed.ProcessGroup | None) -> bool:
+    """Returns whether the group has ranks that torchrun has started on other machines."""
+    if group is None or not {"LOCAL_RANK", "LOCAL_WORLD_SIZE"} <= os.environ.keys():
+        return False
+    first = distributed.get_rank() - int(os.environ["LOCAL_RANK"])
+    local = range(first, first + int(os.environ["LOCAL_WORLD_SIZE"]))
+    return any(rank not in local for rank in distributed.get_process_group_ranks(group))
 
 
 def _start_speaker(
@@ -354,6 +392,13 @@ def _check(model: nn.Module, optimizer: Optimizer | None, config: Config) -> Non
     if _is_sharded(model):
         raise UserError("the model is sharded (FSDP, DTensor), but a peer needs all of it: use DistributedDataParallel")
     models.check(model, called="the model")
+
+
+def _averaged_state(model: nn.Module, extra_tensors: Sequence[str], config: Config) -> ModelState:
+    names = [extra_tensors] if isinstance(extra_tensors, (str, torch.Tensor, nn.Module)) else list(extra_tensors)
+    if not all(isinstance(name, str) for name in names):
+        raise UserError("extra_tensors takes names, as in model.state_dict(), not tensors or modules: give their names")
+    return ModelState(model, extra_tensors=[*config.gossip.extra_tensors, *map(str, names)])
 
 
 def _is_sharded(model: nn.Module) -> bool:

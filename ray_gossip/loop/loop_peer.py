@@ -6,15 +6,17 @@ import atexit
 import math
 import os
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from typing import Any, TypeVar
 
+import torch
 from torch.optim import Optimizer
 
 from ray_gossip.errors import UserError
 from ray_gossip.gossip.protocols import FinalResult
-from ray_gossip.loop.output import farewell
+from ray_gossip.loop.output import NO_STEPS, farewell
 from ray_gossip.loop.rank_shards import RankSampler, RankStream
 from ray_gossip.loop.sampler import Item, PeerSampler, PeerStream, epoch_layout
 from ray_gossip.loop.sampler_coordinator import SamplerCoordinator
@@ -22,7 +24,8 @@ from ray_gossip.loop.saved import Saved
 from ray_gossip.loop.session import Session
 from ray_gossip.loop.speaker import Speaker
 from ray_gossip.records import Outcome, Progress, Record, RoundReport
-from ray_gossip.training.device import free_device
+from ray_gossip.training.device import free_device, is_capturing_graph
+from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.state import LoopState
 
 _Result = TypeVar("_Result")
@@ -68,13 +71,16 @@ class LoopPeer:
         self.final: FinalResult | None = None
         self.earlier: Iterable[LoopPeer] = ()
         self.has_begun = self.has_left = self._has_warned_after_leaving = False
+        self.has_stepped_or_left = threading.Event()
         self._pid = os.getpid()  # a forked child inherits this object, but is no peer
         self._counts_samples = False  # the loop has called `saw` or `step(samples=...)`
         self._samples_seen = self._samples_at_last_step = 0
         self._began_at = self._stepped_at = self._reported_at = time.monotonic()
         self._reported_step = self._reported_samples = 0
         self.peer_index, self.multiaddrs = self.on_speaker(self._attach)
-        self._step_hook = None if optimizer is None else optimizer.register_step_post_hook(self._stepped)
+        self._step_hook = None
+        if optimizer is not None:  # torch.compile(optimizer.step) would trace through the hook, and all of the engine
+            self._step_hook = optimizer.register_step_post_hook(torch.compiler.disable(self._stepped))
         atexit.register(self.leave, agree=False)  # else the others would wait for a loop that has failed
 
     @property
@@ -110,6 +116,7 @@ class LoopPeer:
         self._began_at = self._stepped_at = self._reported_at = time.monotonic()
         if self.speaker is not None:
             self.speaker.pass_on()
+            self.speaker.drift = DriftCheck(self.averaged, self._optimizer)
         self._saved.begin()
 
     def step(self, *, samples: int | None = None) -> list[RoundReport]:
@@ -223,6 +230,7 @@ class LoopPeer:
         if self.has_left:
             return None
         self.has_left = True
+        self.has_stepped_or_left.set()
         atexit.unregister(self.leave)
         if self._step_hook is not None:
             self._step_hook.remove()
@@ -237,6 +245,8 @@ class LoopPeer:
                 self.speaker.samplers.publish_final()
             if agree:
                 self.final = self.on_speaker(self._agree)
+            elif self.speaker is not None and self._can_read_model():
+                self.speaker.warn_of_drift()
         finally:
             self._ranks.disconnect()
             if self.speaker is not None:
@@ -283,6 +293,12 @@ class LoopPeer:
         """Includes the samples of this peer's earlier incarnations."""
         return self.samples + (self._session.samples if self._session is not None else 0)
 
+    def _can_read_model(self) -> bool:
+        """Returns whether the device surely answers: after an error it may be broken, or wait for a dead rank."""
+        is_stopped = self._session is not None and self._session.stopping.is_set()
+        has_crashed = sys.exc_info()[1] is not None or hasattr(sys, "last_value")  # the latter at exit
+        return not is_stopped and not has_crashed
+
     def _attach(self, speaker: Speaker) -> tuple[int, tuple[str, ...]]:
         speaker.engine.attach(self._state)
         return speaker.network.identity.peer_index, speaker.network.identity.multiaddrs
@@ -312,6 +328,12 @@ class LoopPeer:
         if self.has_left:
             self._warn_after_leaving()
             return []
+        if is_capturing_graph():
+            raise UserError(
+                "a CUDA graph is capturing this step, but its replays run no Python, so nothing would be averaged: "
+                "join without optimizer=, and call peer.step() after each replay"
+            )
+        self.has_stepped_or_left.set()
         self.local_step += 1
         self._state.count(self._samples_seen - self._samples_at_last_step if self._counts_samples else 1)
         self._samples_at_last_step = self._samples_seen
@@ -327,6 +349,8 @@ class LoopPeer:
             self.speaker.output.say("the loop trains on after leave(), so its steps are no longer averaged")
 
     def _agree(self, speaker: Speaker) -> FinalResult:
+        if self.local_step == 0:
+            speaker.output.say(NO_STEPS)
         speaker.finish_round(self.local_step)
         speaker.wait_for_others(self.local_step)
         final = speaker.finish(self.local_step)

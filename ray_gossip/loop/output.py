@@ -15,6 +15,10 @@ from ray_gossip.telemetry import Observer, peers_named
 
 _LONE_ROUNDS = 5
 HOW_TO_MEET = "give all but the first one initial_peers, the address that it prints"
+NO_STEPS = (
+    "this peer has counted no local step: if its loop trains, pass optimizer= to join, or call peer.step() after each "
+    "step, also after each replay of a CUDA graph"
+)
 
 
 def say(text: str) -> None:

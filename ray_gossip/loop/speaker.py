@@ -19,6 +19,7 @@ from ray_gossip.loop.sampler_coordinator import SamplerCoordinator
 from ray_gossip.loop.session import Session
 from ray_gossip.records import Outcome, PeerDone, RoundReport
 from ray_gossip.training.averaged import ModelState
+from ray_gossip.training.drift import DriftCheck
 
 
 class Status(NamedTuple):
@@ -61,6 +62,7 @@ class Speaker:
 
             self.engine = HivemindEngine(config, self.gossip, network.identity)
         self.samplers: SamplerCoordinator | None = None  # once the loop has a sampler
+        self.drift: DriftCheck | None = None  # once the peer has the swarm's model
         self._rounds, self._bytes_sent = Counter[Outcome](), 0
 
     def status(self) -> Status:
@@ -92,6 +94,7 @@ class Speaker:
         reports = self.engine.after_step(local_step)
         local_step = rejoin_if_absent(self.engine, local_step, reports)
         self.pass_on(reports)
+        self.warn_of_drift(only_if_due=True)
         # The sketches are for the driver: a loop that keeps its reports would keep 16 KB of each.
         return local_step, [replace(report, sketch_before=(), sketch_after=()) for report in reports]
 
@@ -124,6 +127,7 @@ class Speaker:
 
     def finish(self, local_step: int) -> FinalResult:
         """Runs the final round, in which all peers average."""
+        self.warn_of_drift()
         final = self.engine.finish(local_step)
         self._bytes_sent += final.bytes_sent
         self.pass_on(final.reports)
@@ -136,6 +140,12 @@ class Speaker:
         self.output.rounds(reports, self.gossip.roster)
         while self.engine.notices:
             self.output.notice(self.engine.notices.pop(0))
+
+    def warn_of_drift(self, *, only_if_due: bool = False) -> None:
+        """Warns of tensors that training has changed although they are not averaged."""
+        if self.drift is not None:
+            for text in self.drift.check_if_due() if only_if_due else self.drift.check():
+                self.output.say(text)
 
     def _report_progress(self, session: Session) -> None:
         session.report_progress()

@@ -6,20 +6,25 @@ The vector holds, in this order:
   torch's norm layers, and of any other module that has them and a `momentum`;
 - optionally, SGD's momentum of the trainable parameters.
 
+The user can name *extra tensors*, such as an EMA, a codebook or layers that are unfrozen later. A parameter among them
+is treated as if it were trainable, and a buffer as a statistic, so a peer that joins after unfreezing fits in.
+
 A bfloat16 parameter rounds the mean once. Keeping the remainder changed nothing measurable, because the optimizer's
 small updates are lost first.
 
 Tied tensors count once. All other tensors are *the rest*: frozen parameters, masks, position tables, counters, the
-vectors of spectral norm, integers and non-persistent buffers. A joining peer copies the rest; rounds do not touch it.
+vectors of spectral norm, integers and non-persistent buffers. A joining peer copies the rest; rounds do not touch it,
+and `drift.py` warns if training does.
 
 The selection is fixed when the state is created. A tensor that is frozen later is still averaged. One that becomes
-trainable later is a UserError.
+trainable later is a UserError, unless it is an extra tensor.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
 import torch
@@ -27,13 +32,14 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
+from ray_gossip.config.error_text import hint
 from ray_gossip.errors import UserError
 from ray_gossip.records import AveragedTensor, Kind
 from ray_gossip.tensor_memory import Memory, bytes_of, first_overlap, unexpanded
 from ray_gossip.training.device import Upload, download, loads
 from ray_gossip.training.named_tensors import NamedTensor, unwrapped, walk
 
-_SPECTRAL_NORM_SUFFIXES = ("_u", "_v")  # these vectors change in every forward pass, but follow from the weights
+HOW_TO_ADD = "name it or its module in join(extra_tensors=[...]) or in gossip.extra_tensors"
 
 
 class _Part(NamedTuple):
@@ -59,17 +65,28 @@ class ModelState:
     other change raises a UserError that names the tensor, before anything is modified.
 
     Args:
+        extra_tensors: names of further tensors or of their modules, in which * matches any text.
         momentum_of: an SGD optimizer whose momentum is part of the state.
+
+    Attributes:
+        num_transfers: how often the rest was replaced by another peer's.
 
     Raises:
         UserError: no parameter is trainable, or one has an unsupported dtype, is lazy, or overlaps itself or another.
+            Or a name in `extra_tensors` matches nothing that can be averaged.
     """
 
-    def __init__(self, model: nn.Module, *, momentum_of: Optimizer | None = None) -> None:
-        self._model, self._optimizer = (model := unwrapped(model)), momentum_of
+    def __init__(
+        self, model: nn.Module, *, extra_tensors: Sequence[str] = (), momentum_of: Optimizer | None = None
+    ) -> None:
+        self.model = model = unwrapped(model)
+        self.num_transfers = 0
+        self._optimizer = momentum_of
+        self._extra_patterns = extra_tensors
+        self._extra_names = _select_extra_tensors(model, extra_tensors)
         parts: dict[Memory, _Part] = {}
         self._tied: dict[str, str] = {}  # other names of a tied tensor -> its first name
-        for kind, name, tensor in _averaged_tensors(model):
+        for kind, name, tensor in _averaged_tensors(model, self._extra_names):
             first = parts.setdefault(Memory.of(tensor), _Part(kind, name, tensor.shape, tensor.dtype))
             if first.name != name:
                 self._tied[name] = first.name
@@ -83,7 +100,6 @@ class ModelState:
         self._upload: Upload | None = None
         self._checked: list[Any] = []  # the identities of the model's tensors at the last check
         self._tensors: list[Tensor] = []  # the tensors of the vector at the last check
-        self._joined_fingerprints: dict[str, bytes] | None = None  # of the rest, at the first read
         self.current_tensors()  # validates the model
 
     @property
@@ -106,8 +122,6 @@ class ModelState:
     @torch.no_grad()
     def read(self, out: Tensor) -> None:
         """Copies the state into `out`, [size] float32 on the CPU. Waits for queued GPU work."""
-        if self._joined_fingerprints is None:
-            self._joined_fingerprints = self._fingerprints()
         tensors = self.current_tensors()
         for indices, span in self._chunks:
             download(tensors[indices], out[span])
@@ -136,7 +150,7 @@ class ModelState:
 
     def rest(self) -> dict[str, Tensor]:
         """Returns all other parameters and buffers by their first names. They are not copied, to save host memory."""
-        return {found.name: found.tensor for found in self._rest()}
+        return {found.name: found.tensor for found in self.unaveraged_tensors()}
 
     @torch.no_grad()
     def take_rest(self, rest: Mapping[str, Tensor]) -> list[str]:
@@ -151,8 +165,9 @@ class ModelState:
             UserError: a frozen parameter or persistent buffer is missing or has another shape or dtype. Nothing is
                 modified then.
         """
+        self.current_tensors()  # validates the model
         pairs = []
-        for found in self._rest():
+        for found in self.unaveraged_tensors():
             given, own = rest.get(found.name), found.tensor
             if given is not None and (given.shape, given.dtype) == (own.shape, own.dtype):
                 pairs.append((found, given))
@@ -167,29 +182,8 @@ class ModelState:
             if isinstance(own, nn.Parameter) and bytes_of(own) != bytes_of(given):
                 differing.append(found.name)
             unexpanded(own).copy_(unexpanded(given, like=own))
-        self._joined_fingerprints = self._fingerprints()
+        self.num_transfers += 1
         return differing
-
-    @torch.no_grad()
-    def drifting(self) -> list[str]:
-        """Names the frozen parameters and persistent float buffers that have changed since this peer joined.
-
-        They are not averaged, so they differ between peers, also in the final model. A long list is cut after three.
-        """
-        current = self._fingerprints()
-        if self._joined_fingerprints is None:
-            self._joined_fingerprints = current
-        names = [name for name, value in current.items() if self._joined_fingerprints.get(name, value) != value]
-        return [*names[:3], f"{len(names) - 3} more"] if len(names) > 4 else names
-
-    def _fingerprints(self) -> dict[str, bytes]:
-        return {
-            found.name: hashlib.blake2b(bytes_of(found.sample), digest_size=8).digest()
-            for found in self._rest()
-            if found.is_persistent
-            and found.tensor.is_floating_point()
-            and not found.name.endswith(_SPECTRAL_NORM_SUFFIXES)
-        }
 
     @torch.no_grad()
     def digest(self) -> str:
@@ -199,7 +193,7 @@ class ModelState:
         training mode. It takes 0.5 s for 100 million parameters.
         """
         digest = hashlib.blake2b(digest_size=8)
-        for found in walk(self._model):
+        for found in walk(self.model):
             if found.is_persistent and not found.is_moving:
                 digest.update(f"{found.name} {list(found.tensor.shape)} {found.tensor.dtype}".encode())
                 digest.update(bytes_of(found.tensor))
@@ -207,14 +201,14 @@ class ModelState:
 
     def current_tensors(self) -> list[Tensor]:
         """Returns the current tensors of the vector. Raises UserError if the model has changed since the start."""
-        present = list(_identities(self._model))
+        present = list(_identities(self.model))
         if present != self._checked or self._optimizer is not None:  # the full check takes longer than a small round
             self._tensors = self._look_up_tensors()
             self._checked = present
         return self._tensors
 
     def _look_up_tensors(self) -> list[Tensor]:
-        named = {found.name: found.tensor for found in walk(self._model)}
+        named = {found.name: found.tensor for found in walk(self.model)}
         tensors = []
         for part in self._parts:
             tensor = named.get(part.name)
@@ -245,7 +239,7 @@ class ModelState:
 
     def _check_complete(self, memories: set[Memory]) -> None:
         """Raises UserError if a tensor should be averaged now, but was not at the start."""
-        for kind, name, tensor in _averaged_tensors(self._model):
+        for kind, name, tensor in _averaged_tensors(self.model, self._extra_names):
             if Memory.of(tensor) in memories:
                 continue
             if name in self._tied:
@@ -253,15 +247,22 @@ class ModelState:
                     f"{name} no longer shares memory with {self._tied[name]}: tie them by assigning the parameter "
                     "itself, which survives .to(), not its .data"
                 )
-            fix = "unfreeze it" if kind == "parameter" else "call model.train()"
+            if self.is_extra(name):
+                raise UserError(f"{name} is not averaged, because it is new: create it before join()")
+            other_fix = "freeze it only after join()" if kind == "parameter" else "call model.train() before join()"
             raise UserError(
-                f"{name} is not averaged, because it did not train when this peer joined: {fix} before join()"
+                f"{name} is not averaged, because it did not train when this peer joined: {HOW_TO_ADD}, or {other_fix}"
             )
 
-    def _rest(self) -> Iterator[NamedTensor]:
-        """Yields the tensors that are not averaged, tied ones once."""
-        seen = set(map(Memory.of, self.current_tensors()))
-        for found in walk(self._model):
+    def is_extra(self, name: str) -> bool:
+        """Returns whether `extra_tensors` covers this name."""
+        return any(_matches(pattern, name) for pattern in self._extra_patterns)
+
+    def unaveraged_tensors(self) -> Iterator[NamedTensor]:
+        """Yields the rest, tied tensors once."""
+        tensors, names = list(walk(self.model)), set(self.names())
+        seen = {Memory.of(found.tensor) for found in tensors if found.name in names}
+        for found in tensors:
             memory = Memory.of(found.tensor)
             if memory not in seen:
                 seen.add(memory)
@@ -273,7 +274,7 @@ class ModelState:
         stepped = {id(parameter) for group in self._optimizer.param_groups for parameter in group["params"]}
         return [
             _Part("momentum", name, parameter.shape, parameter.dtype)
-            for name, parameter in self._model.named_parameters()
+            for name, parameter in self.model.named_parameters()
             if parameter.requires_grad and parameter.numel() and id(parameter) in stepped
         ]
 
@@ -317,8 +318,37 @@ def _identities(model: nn.Module) -> Iterator[Any]:
                 yield id(tensor), address, tensor.shape, tensor.requires_grad, module.training
 
 
-def _averaged_tensors(model: nn.Module) -> Iterator[tuple[Kind, str, Tensor]]:
-    """Yields the trainable parameters, then the statistics, under every name. Raises UserError for unsupported ones."""
+def _matches(pattern: str, name: str) -> bool:
+    """Returns whether a pattern covers a tensor or one of its modules. torch.compile's prefix does not matter."""
+    pattern, name = (text.replace("_orig_mod.", "") for text in (pattern, name))
+    return fnmatchcase(f"{name}.", f"{pattern.replace('[', '[[]')}.*")
+
+
+def _select_extra_tensors(model: nn.Module, patterns: Sequence[str]) -> set[str]:
+    """Returns the names of the tensors that the patterns select. A non-persistent buffer needs its full name."""
+    tensors = list(walk(model))
+    selected = set()
+    for pattern in patterns:
+        matched = [found for found in tensors if _matches(pattern, found.name)]
+        if not matched:
+            names = {found.name for found in tensors} | {found.name.rpartition(".")[0] for found in tensors} - {""}
+            raise UserError(f"extra_tensors: the model has no tensor or module {pattern!r}; {hint(pattern, names)}")
+        usable = [
+            found for found in matched if found.can_be_averaged and (found.is_persistent or found.name == pattern)
+        ]
+        if not usable:
+            raise UserError(
+                f"extra_tensors: {pattern!r} matches no dense floating-point tensor of the state_dict: leave it out"
+            )
+        for found in usable:
+            if not is_lazy(found.tensor) and not found.tensor.isfinite().all():  # it would count as divergence
+                raise UserError(f"extra_tensors: {found.name} is not finite, so it cannot be averaged: leave it out")
+        selected |= {found.name for found in usable}
+    return selected
+
+
+def _averaged_tensors(model: nn.Module, extra_names: set[str]) -> Iterator[tuple[Kind, str, Tensor]]:
+    """Yields the parameters, then the statistics, under every name. Raises UserError for unsupported ones."""
     statistics: list[tuple[Kind, str, Tensor]] = []
     for found in walk(model):
         name, tensor = found.name, found.tensor
@@ -332,8 +362,8 @@ def _averaged_tensors(model: nn.Module) -> Iterator[tuple[Kind, str, Tensor]]:
             if tensor.requires_grad and tensor.dtype not in (torch.float32, torch.bfloat16):
                 fix = "load the model with dtype=torch.float32, and use autocast (by config: train.precision=bf16)"
                 raise UserError(f"{name} is {tensor.dtype}, but only float32 and bfloat16 can be averaged: {fix}")
-            if tensor.requires_grad:
+            if tensor.requires_grad or name in extra_names:
                 yield "parameter", name, tensor
-        elif found.is_statistic:
+        elif found.is_statistic or name in extra_names:
             statistics.append(("statistic", name, tensor))
     yield from statistics

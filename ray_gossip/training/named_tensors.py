@@ -32,23 +32,21 @@ class NamedTensor(NamedTuple):
     @property
     def is_statistic(self) -> bool:
         """Whether it is a running statistic that a forward pass updates in the current mode."""
-        is_running = self.is_persistent and self.tensor.is_floating_point() and self._attribute in _STATISTICS
+        is_running = self.is_persistent and self.tensor.is_floating_point() and self.attribute in _STATISTICS
         return is_running and self._is_tracked
 
     @property
     def is_moving(self) -> bool:
         """Whether it is a running statistic, or its count, that a forward pass updates in the current mode."""
-        return self._is_tracked and self._attribute in _MOVED_BY_A_FORWARD_PASS
+        return self._is_tracked and self.attribute in _MOVED_BY_A_FORWARD_PASS
 
     @property
-    def sample(self) -> Tensor:
-        """A part that is cheap to read and shows whether the tensor changes: the first row of a matrix."""
-        tensor = self.tensor
-        is_large = isinstance(tensor, nn.Parameter) and tensor.dim() > 1 and tensor.layout is torch.strided
-        return tensor[(0,) * (tensor.dim() - 1)] if is_large and tensor.numel() else tensor
+    def can_be_averaged(self) -> bool:
+        """Whether it is a dense floating-point tensor. Quantized weights, such as those in float8, are not."""
+        return self.tensor.layout is torch.strided and self.tensor.is_floating_point() and self.tensor.itemsize > 1
 
     @property
-    def _attribute(self) -> str:
+    def attribute(self) -> str:
         return self.name.rpartition(".")[2]
 
     @property

@@ -81,9 +81,6 @@ class LoopState:
         self._taken_rest = rest
         return differing
 
-    def drifting(self) -> list[str]:
-        return self.averaged.drifting()
-
     def digest(self) -> str:
         return self.averaged.digest()
 

@@ -349,4 +349,5 @@ class Trainer(LoopState):
 
 def averaged_state(config: Config, model: nn.Module, optimizer: Optimizer) -> ModelState:
     """Returns the tensors of a model and its optimizer that this config averages."""
-    return ModelState(model, momentum_of=optimizer if config.gossip.average_momentum else None)
+    momentum_of = optimizer if config.gossip.average_momentum else None
+    return ModelState(model, extra_tensors=config.gossip.extra_tensors, momentum_of=momentum_of)

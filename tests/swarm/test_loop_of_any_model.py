@@ -90,6 +90,6 @@ def test_two_loops_average_what_trains_and_end_with_one_model(pair: tuple[Remote
 def test_what_is_unfrozen_after_the_loop_has_joined_is_one_line(pair: tuple[RemotePeer, RemotePeer]) -> None:
     pair[0].call(Loop.unfreeze)
     with pytest.raises(
-        AssertionError, match=r"UserError: norm\.weight is not averaged, .*: unfreeze it before join\(\)\n"
+        AssertionError, match=r"UserError: norm\.weight is not averaged, .*extra_tensors.* after join\(\)\n"
     ):
         pair[0].call(Loop.steps, 1)

@@ -20,31 +20,6 @@ def vector(state):
     return flat
 
 
-def test_frozen_parameters_that_a_loop_changes_are_reported():
-    """Such as the teacher of MoCo, BYOL or DINO."""
-    student, teacher = (nn.Sequential(*(nn.Linear(3, 3) for _ in range(3))) for _ in range(2))
-    state = ModelState(nn.ModuleDict({"student": student, "teacher": teacher.requires_grad_(False)}))
-    assert state.drifting() == []
-    for parameter in teacher.parameters():
-        parameter.mul_(0.9)
-    assert state.drifting() == ["teacher.0.weight", "teacher.0.bias", "teacher.1.weight", "3 more"]
-
-
-def test_persistent_buffers_that_training_changes_are_reported():
-    model = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2), nn.Linear(2, 2))
-    model[0].register_buffer("codebook", torch.zeros(3))
-    model[0].register_buffer("mask", torch.ones(3))
-    model[0].register_buffer("cache", torch.zeros(3), persistent=False)
-    state = ModelState(model)
-    model(torch.randn(4, 2))  # moves statistics, which are averaged, and their count
-    model[0].get_buffer("cache").add_(1.0)
-    assert state.drifting() == []
-    model[0].get_buffer("codebook").add_(0.1)
-    assert state.drifting() == ["0.codebook"]
-    state.take_rest(state.rest())
-    assert state.drifting() == [], "a joining peer starts from the swarm's values"
-
-
 def test_the_state_follows_a_model_that_moves_to_another_device():
     model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4))
     state = ModelState(model)

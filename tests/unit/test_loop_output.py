@@ -12,7 +12,6 @@ from torch import nn
 
 from ray_gossip.config import Config
 from ray_gossip.gossip.members import Roster
-from ray_gossip.loop.other_optimizers import TRAINS_INSTEAD, warn_of_other_optimizers
 from ray_gossip.loop.output import Screen
 from ray_gossip.loop.session import curve_points
 
@@ -51,28 +50,3 @@ def test_what_cannot_be_drawn_is_skipped_with_one_line_and_ends_nothing(value: A
         points, skipped = curve_points(metrics)
         assert (points, list(skipped)) == ({"loss": 0.5}, ["'a metric'"])
         assert skipped["'a metric'"].isprintable()
-
-
-def test_an_optimizer_that_steps_instead_of_the_one_that_was_given_is_told_once() -> None:
-    model, told = nn.Linear(2, 1), list[str]()
-    peer: Any = type("APeer", (), {"model": model, "local_step": 0, "has_left": False})()
-    given, other, elsewhere = (
-        torch.optim.SGD(parameters, lr=0.1) for parameters in (model.parameters(), [model.bias], [nn.Parameter()])
-    )
-    warn_of_other_optimizers(peer, given, told.append)
-    for _ in range(250):  # in turn, as for a GAN
-        given.step()
-        peer.local_step += 1
-        other.step()
-    for _ in range(250):
-        elsewhere.step()
-    assert not told
-    for _ in range(450):
-        other.step()
-    assert told == [TRAINS_INSTEAD]
-    peer.has_left = True
-    second: Any = type(peer)()
-    warn_of_other_optimizers(second, given, told.append)
-    for _ in range(3):
-        given.step()  # as torch goes through all hooks, that of the first is gone
-    assert told == [TRAINS_INSTEAD]

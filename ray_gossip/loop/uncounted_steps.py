@@ -1,22 +1,26 @@
-"""Warns when another optimizer than the one given to `join` trains the model: the peer would count no steps."""
+"""Warns when a loop trains but its peer counts no steps, so that no round begins."""
 
 from __future__ import annotations
 
 import functools
+import threading
 from collections.abc import Callable
 from typing import Any
 from weakref import WeakKeyDictionary, ref
 
+import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ray_gossip.loop.loop_peer import LoopPeer
+from ray_gossip.loop.output import NO_STEPS
 
 _MANY = 200  # steps in a row
 TRAINS_INSTEAD = (
     f"for {_MANY} steps another optimizer has trained its model than the one that was given to join, whose steps alone "
     "are counted: no round begins; join without one, and call peer.step() after each step"
 )
+_FIRST_STEP_S = 300.0  # a model may take minutes to compile
 
 
 class _Watch:
@@ -41,16 +45,27 @@ class _Watch:
 _watches: WeakKeyDictionary[LoopPeer, _Watch] = WeakKeyDictionary()
 
 
-def warn_of_other_optimizers(peer: LoopPeer, optimizer: Optimizer, warn: Callable[[str], None]) -> None:
-    """Calls `warn` once if that happens, as with a new optimizer for a second stage, or one that `optimizer` wraps."""
-    _register_hook()
-    _watches[peer] = _Watch(peer, optimizer, warn)
+def warn_of_uncounted_steps(peer: LoopPeer, optimizer: Optimizer | None, warn: Callable[[str], None]) -> None:
+    """Calls `warn` once if no step is counted for long after joining, and once if another optimizer trains the model.
+
+    That may be a new optimizer for a second stage, or one that `optimizer` wraps.
+    """
+    has_stepped_or_left = peer.has_stepped_or_left  # the thread must not keep the peer alive
+
+    def wait_for_first_step() -> None:
+        if not has_stepped_or_left.wait(_FIRST_STEP_S):
+            warn(NO_STEPS)
+
+    threading.Thread(target=wait_for_first_step, name="first step", daemon=True).start()
+    if optimizer is not None:
+        _register_hook()
+        _watches[peer] = _Watch(peer, optimizer, warn)
 
 
 @functools.cache
 def _register_hook() -> None:
     """The hook stays for the life of the process: torch fails if one is removed while it calls them."""
-    register_optimizer_step_post_hook(_stepped)
+    register_optimizer_step_post_hook(torch.compiler.disable(_stepped))
 
 
 def _stepped(optimizer: Optimizer, *_: Any) -> None:

@@ -1,0 +1,153 @@
+"""Finds the tensors that training changes although they are not averaged, so that they drift apart between peers."""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Iterator
+from typing import Literal, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from ray_gossip.tensor_memory import Memory, bytes_of, unexpanded
+from ray_gossip.training.averaged import HOW_TO_ADD, ModelState
+from ray_gossip.training.named_tensors import NamedTensor, walk
+
+_TIME_SHARE = 0.002  # of training, for checks: each reads all frozen tensors, and waits for the device
+_MIN_INTERVAL_S = 1.0
+_ROW_WORDS = 1024
+_MAX_NAMES = 3
+
+_Fix = Literal["name", "register", "convert", "join"]
+_FIXES: dict[_Fix, str] = {
+    "name": f"to average it, {HOW_TO_ADD}",
+    "register": f"to average it, make it a buffer with register_buffer, and {HOW_TO_ADD}",
+    "convert": f"only dense floating-point tensors can be: if peers must share it, make it one, and {HOW_TO_ADD}",
+    "join": "to average it, make it part of the model, as in join(nn.ModuleList([model, other]))",
+}
+
+
+class _Fingerprint(NamedTuple):
+    shape: torch.Size
+    dtype: torch.dtype
+    digest: bytes
+
+
+class DriftCheck:
+    """Compares all tensors that are not averaged with their values when this peer got its model.
+
+    Args:
+        optimizer: its parameters must be part of the model. None if the loop keeps it to itself.
+    """
+
+    def __init__(self, averaged: ModelState, optimizer: Optimizer | None = None) -> None:
+        self._averaged = averaged
+        self._optimizer = optimizer
+        self._reported: set[str] = set()
+        self._reset()
+
+    def check_if_due(self) -> list[str]:
+        """Returns the result of `check` if the last one was long enough ago, or else no warnings."""
+        if self._num_transfers != self._averaged.num_transfers:
+            self._reset()
+        return self.check() if time.monotonic() >= self._due_at else []
+
+    def check(self) -> list[str]:
+        """Returns warnings about the tensors that have changed. Each tensor is reported once."""
+        if self._num_transfers != self._averaged.num_transfers:
+            self._reset()
+        changed: dict[_Fix, list[str]] = {}
+        for name, fix in [*self._changed_tensors(), *self._parameters_outside_model()]:
+            if name not in self._reported:
+                self._reported.add(name)
+                changed.setdefault(fix, []).append(name)
+        return [
+            f"training changes {_shorten(names)}, which is not averaged, so each peer has its own; {_FIXES[fix]}"
+            for fix, names in changed.items()
+        ]
+
+    def _reset(self) -> None:
+        """Starts from the current values: another peer's model has replaced this one."""
+        self._num_transfers = self._averaged.num_transfers
+        self._fingerprints: dict[str, _Fingerprint] = {}
+        self._changed_tensors()
+
+    def _changed_tensors(self) -> list[tuple[str, _Fix]]:
+        began_at = time.monotonic()
+        changed: list[tuple[str, _Fix]] = []
+        for found, is_registered in self._watched_tensors():
+            before = self._fingerprints.get(found.name)
+            now = self._fingerprints[found.name] = _fingerprint(found.tensor)
+            if before is None or before.shape != now.shape:
+                has_changed = found.is_persistent  # a tensor outside the state_dict that appears or grows is a cache
+            else:
+                has_changed = before.dtype == now.dtype and before.digest != now.digest
+            if has_changed:
+                fix: _Fix = "name" if found.can_be_averaged else "convert"
+                changed.append((found.name, fix if is_registered else "register"))
+        ended_at = time.monotonic()
+        self._due_at = ended_at + max(_MIN_INTERVAL_S, (ended_at - began_at) / _TIME_SHARE)
+        return changed
+
+    def _watched_tensors(self) -> Iterator[tuple[NamedTensor, bool]]:
+        """Yields the tensors that are not averaged, and whether each is a parameter or buffer."""
+        model = self._averaged.model
+        registered = {Memory.of(found.tensor) for found in walk(model)}
+        for found in self._averaged.unaveraged_tensors():
+            is_counter = found.tensor.numel() == 1 and not found.tensor.is_floating_point()
+            is_expected = is_counter and (found.is_moving or self._averaged.is_extra(found.name))
+            if not is_expected and not _is_derived(found):
+                yield found, True
+        for path, module in model.named_modules():
+            for attribute, value in vars(module).items():
+                if isinstance(value, Tensor) and not value.requires_grad and Memory.of(value) not in registered:
+                    found = NamedTensor(f"{path}.{attribute}".lstrip("."), value, module, is_persistent=False)
+                    if not _is_derived(found):
+                        yield found, False
+
+    def _parameters_outside_model(self) -> list[tuple[str, _Fix]]:
+        groups = [] if self._optimizer is None else self._optimizer.param_groups
+        of_model = set(map(Memory.of, self._averaged.model.parameters()))
+        return [
+            (f"optimizer.param_groups[{group_index}]['params'][{index}]", "join")
+            for group_index, group in enumerate(groups)
+            for index, parameter in enumerate(group["params"])
+            if parameter.requires_grad and Memory.of(parameter) not in of_model
+        ]
+
+
+def _is_derived(found: NamedTensor) -> bool:
+    """Returns whether a tensor is no state of the model: it follows from the weights, or belongs to a metric."""
+    classes = {kind.__name__ for kind in type(found.module).__mro__}
+    if not classes.isdisjoint({"_SpectralNorm", "Metric"}):  # of torch's parametrizations, and of torchmetrics
+        return True
+    # The older spectral_norm, weight_norm and prune compute `weight` from `weight_orig` or `weight_g`.
+    weight = found.attribute.removesuffix("_u").removesuffix("_v")
+    is_computed = hasattr(found.module, f"{weight}_orig") or hasattr(found.module, f"{weight}_g")
+    return is_computed and not isinstance(found.tensor, nn.Parameter)
+
+
+@torch.no_grad()
+def _fingerprint(tensor: Tensor) -> _Fingerprint:
+    """Reads all values on their device. Of a large tensor only the sums of its rows and columns go to the host."""
+    digest = hashlib.blake2b(digest_size=8)
+    values = unexpanded(tensor.detach())
+    is_plain = type(values) is Tensor and values.layout is torch.strided and not values.is_quantized
+    if is_plain and not values.is_complex() and values.numel() > 4 * _ROW_WORDS:
+        raw = values.reshape(-1).view(torch.uint8)
+        raw = raw.clone() if raw.storage_offset() % 4 else raw  # an int32 must be aligned
+        end = len(raw) - len(raw) % (4 * _ROW_WORDS)
+        rows = raw[:end].view(torch.int32).view(-1, _ROW_WORDS)
+        sums = [rows.sum(dim, dtype=torch.int32) for dim in (0, 1)]  # exact in any order, unlike sums of floats
+        values = torch.cat([*(each.view(torch.uint8) for each in sums), raw[end:]])
+    if not values.is_meta:
+        digest.update(bytes_of(values))
+    return _Fingerprint(tensor.shape, tensor.dtype, digest.digest())
+
+
+def _shorten(names: list[str]) -> str:
+    if len(names) > _MAX_NAMES + 1:
+        names = [*names[:_MAX_NAMES], f"{len(names) - _MAX_NAMES} more"]
+    return ", ".join(names)

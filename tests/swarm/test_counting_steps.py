@@ -1,0 +1,62 @@
+"""A peer counts the steps of a compiled loop, and warns if a loop trains without counted steps."""
+
+import time
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+import ray_gossip
+from ray_gossip.loop import uncounted_steps
+from ray_gossip.loop.output import NO_STEPS
+
+
+@pytest.mark.parametrize("passes_optimizer", [True, False])
+def test_compiler_does_not_trace_into_peer(passes_optimizer):
+    model = nn.Linear(2, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+
+    def update():
+        peer.saw(4)
+        optimizer.step()
+        if not passes_optimizer:
+            peer.step()
+
+    compiled = torch.compile(update, backend="eager")
+    with ray_gossip.join(model, optimizer=optimizer if passes_optimizer else None) as peer:
+        for _ in range(12):
+            model(torch.ones(4, 2)).sum().backward()
+            compiled()
+    assert (peer.local_step, peer.samples) == (12, 48)
+    traced = {Path(code().co_filename) for code in torch._dynamo.convert_frame.input_codes.seen if code()}
+    assert Path(__file__) in traced
+    assert not [path for path in traced if path.is_relative_to(Path(ray_gossip.__file__).parent)]
+
+
+def test_loop_without_counted_steps_is_warned_while_running_and_at_leave(capsys, monkeypatch):
+    monkeypatch.setattr(uncounted_steps, "_FIRST_STEP_S", 0.01)
+    with ray_gossip.join(nn.Linear(2, 1)):
+        deadline = time.monotonic() + 60
+        while NO_STEPS not in capsys.readouterr().err:
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+    assert NO_STEPS in capsys.readouterr().err
+
+
+def test_other_optimizer_that_trains_model_is_reported_once(capsys):
+    model = nn.Linear(2, 1)
+    given, other, elsewhere = (
+        torch.optim.SGD(parameters, lr=0.1) for parameters in (model.parameters(), [model.bias], [nn.Parameter()])
+    )
+    with ray_gossip.join(model, optimizer=given):
+        for _ in range(250):  # in turn, as for a GAN
+            given.step()
+            other.step()
+        for _ in range(250):
+            elsewhere.step()
+        assert uncounted_steps.TRAINS_INSTEAD not in capsys.readouterr().err
+        for _ in range(450):
+            other.step()
+        assert capsys.readouterr().err.count(uncounted_steps.TRAINS_INSTEAD) == 1
+    given.step()  # torch calls all global hooks, which must not mind a peer that has left
