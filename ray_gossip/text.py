@@ -1,0 +1,31 @@
+"""Formats counts and shell commands for messages."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Iterable
+
+
+def plural(count: float, noun: str) -> str:
+    """Returns a count with its noun: "1 tensor", "1,200 tensors", "0.5 GPUs", "10 classes"."""
+    number = f"{count:,.0f}" if float(count).is_integer() else f"{count:g}"
+    ending = "es" if noun.endswith(("s", "ch")) else "s"
+    return f"{number} {noun}" if count == 1 else f"{number} {noun}{ending}"
+
+
+def shell_command(arguments: Iterable[str]) -> str:
+    """Returns a command as one printable line that gives a shell exactly these arguments."""
+    return " ".join(map(_quote, arguments))
+
+
+def _quote(argument: str) -> str:
+    if argument.isprintable():
+        return shlex.quote(argument)
+    # Only $'...' can spell out line breaks, escape codes and bytes that are no text.
+    escaped = (each if each.isprintable() and each not in "\\'" else _as_bytes(each) for each in argument)
+    return f"$'{''.join(escaped)}'"
+
+
+def _as_bytes(character: str) -> str:
+    return "".join(f"\\{byte:03o}" for byte in os.fsencode(character))
