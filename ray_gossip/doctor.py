@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from ray_gossip import preflight
+from ray_gossip.checkpoints.best import check_best_by
 from ray_gossip.config import Config
 from ray_gossip.gossip.tokens import Secret
 from ray_gossip.preflight import Finding
@@ -27,6 +28,7 @@ from ray_gossip.storage import is_uri
 from ray_gossip.swarm.cluster import cluster
 from ray_gossip.swarm.node_checks import MISSING, Examined, Facts, examine_nodes, package_versions
 from ray_gossip.telemetry.diagnostics import format_bytes
+from ray_gossip.text import plural
 
 _PEER_BYTES = 300_000_000  # without model and data: `benchmarks/start_up.py`
 _MIN_OPEN_FILES = 1024
@@ -51,6 +53,7 @@ def diagnose(config: Config, *, address: str | None, run_dir: Path, stream: Text
     preflight.raise_on_error(preflight.check_address(address))
     findings = [
         *preflight.check_gossip_settings(config),
+        *preflight.attempt("config", check_best_by, config),
         *preflight.check_run_dir(run_dir, must_be_unused=False),  # the run may be resumed
         *preflight.check_user_source(config),
         *preflight.attempt("here", _require_secret, config),
@@ -86,6 +89,8 @@ def check_nodes(config: Config, nodes: Mapping[str, Examined]) -> Iterator[Findi
             yield from _check_software(name, node.facts, driver_versions, num_gpus=int(node.resources["GPU"]))
             num_peers = int(min(max_peers, num_bundles(bundle(swarm), node.resources)))
             yield from _check_limits(name, node.facts, config, num_peers=num_peers)
+            if num_peers:
+                yield from preflight.check_bfloat16(name, config, node.facts.gpus_without_bfloat16)
 
 
 def _problems_on_this_node(config: Config) -> list[str]:
@@ -151,10 +156,10 @@ def _check_software(name: str, facts: Facts, driver_versions: Mapping[str, str],
     for problem in facts.mistakes:
         yield Finding(name, problem, "if only some nodes report this, put the same files on all of them")
     if facts.num_gpus is not None and facts.num_gpus < num_gpus:
-        problem = f"torch sees {facts.num_gpus} GPUs but Ray has {num_gpus}, so peers would train on the CPU"
+        problem = f"torch sees {plural(facts.num_gpus, 'GPU')} but Ray has {num_gpus}, so peers would train on the CPU"
         fix = (
-            'run `python -c "import torch; torch.cuda.init()"` there; usually the GPU driver is too old, or torch was '
-            "installed without CUDA"
+            'run `python -c "import torch; torch.get_device_module().init()"` there; usually the GPU driver is too '
+            "old, or torch was installed without support for this GPU"
         )
         yield Finding(name, problem, fix)
 
@@ -163,8 +168,8 @@ def _check_limits(name: str, facts: Facts, config: Config, *, num_peers: int) ->
     peer_bytes = config.processes_per_peer * _PEER_BYTES
     if num_peers * peer_bytes > facts.memory_free:
         problem = (
-            f"{format_bytes(facts.memory_free)} of memory are free, but Ray would place {num_peers} peers there, and "
-            f"each needs {format_bytes(peer_bytes)} plus its model and data"
+            f"{format_bytes(facts.memory_free)} of memory are free, but Ray would place {plural(num_peers, 'peer')} "
+            f"there, and each needs {format_bytes(peer_bytes)} plus its model and data"
         )
         yield Finding(name, problem, "lower swarm.num_peers, raise swarm.cpus_per_peer, or set swarm.placement=SPREAD")
     if facts.temporary_free < _MIN_TMP_BYTES:
@@ -195,8 +200,9 @@ def _print_findings(findings: Sequence[Finding], nodes: Sequence[Examined], stre
     num_cpus = sum(node.resources["CPU"] for node in nodes)
     num_gpus = sum(node.resources["GPU"] for node in nodes)
     num_checked = sum(node.facts is not None for node in nodes)
-    checked = f"{num_checked} of {len(nodes)}" if num_checked < len(nodes) else f"{len(nodes)}"
-    stream.write(f"checked {checked} node{'s' * (len(nodes) > 1)} with {num_cpus:g} CPUs and {num_gpus:g} GPUs\n")
+    part = f"{num_checked} of " if num_checked < len(nodes) else ""
+    resources = f"{plural(num_cpus, 'CPU')} and {plural(num_gpus, 'GPU')}"
+    stream.write(f"checked {part}{plural(len(nodes), 'node')} with {resources}\n")
     for finding in findings:
         stream.write(f"{'error' if finding.is_fatal else 'warning'}  {finding}\n")
     if not findings:

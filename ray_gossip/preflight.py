@@ -19,7 +19,8 @@ from ray_gossip.errors import ConfigError, DataError, UserError, one_line
 from ray_gossip.factory import NAMED, Factories
 from ray_gossip.folders import check_writable
 from ray_gossip.mixing import schedule
-from ray_gossip.resources import check_fits, this_machine
+from ray_gossip.resources import check_fits, list_gpus, this_machine
+from ray_gossip.resume import COMMAND_LINE, Terms
 from ray_gossip.telemetry import RUN_FILES, is_untrained
 from ray_gossip.user_code_checks import check_in_process, check_in_subprocess, check_optimizer_name, check_source
 
@@ -82,16 +83,25 @@ def attempt(where: str, check: Callable[_P, object], *args: _P.args, **kwargs: _
 # Output folders
 
 
-def check_run_dir(run_dir: Path, *, resume: bool = False, must_be_unused: bool = True) -> Iterator[Finding]:
+def check_run_dir(
+    run_dir: Path,
+    *,
+    resume: bool = False,
+    must_be_unused: bool = True,
+    can_resume: bool = True,
+    terms: Terms = COMMAND_LINE,
+) -> Iterator[Finding]:
     """Checks that a run can write to `run_dir` and overwrites nothing there.
 
     Args:
         must_be_unused: if False, existing files are only a warning.
+        can_resume: whether the caller has an option to resume, which a message may then suggest.
+        terms: how messages name the caller's options.
     """
-    if unwritable := list(attempt("here", check_writable, run_dir)):
+    if unwritable := list(attempt("here", check_writable, run_dir, terms.run_dir)):
         yield from unwritable
         return
-    for finding in attempt("here", _require_unused_run_dir, run_dir, resume=resume):
+    for finding in attempt("here", _require_unused_run_dir, run_dir, terms, resume=resume, can_resume=can_resume):
         yield finding if must_be_unused else finding.as_warning()
 
 
@@ -105,11 +115,12 @@ def check_sweep_dir(place: str, *, resume: bool, sweep_file: str, report_files: 
         yield from attempt("here", _require_unused_sweep_dir, place, sweep_file, report_files)
 
 
-def _require_unused_run_dir(run_dir: Path, *, resume: bool) -> None:
+def _require_unused_run_dir(run_dir: Path, terms: Terms, *, resume: bool, can_resume: bool) -> None:
     if not (run_dir / "events.jsonl").exists():
-        _require_absent(run_dir, RUN_FILES)
+        _require_absent(run_dir, RUN_FILES, option=terms.run_dir)
     elif not resume and not is_untrained(run_dir):
-        raise ConfigError(f"--run-dir {run_dir} already holds a run: add --resume, or name a new folder")
+        fix = f"add {terms.resume}, or name a new folder" if can_resume else "name a new folder"
+        raise ConfigError(f"{terms.run_dir} {run_dir} already holds a run: {fix}")
 
 
 def _require_unused_sweep_dir(place: str, sweep_file: str, report_files: Sequence[str]) -> None:
@@ -122,10 +133,10 @@ def _require_unused_sweep_dir(place: str, sweep_file: str, report_files: Sequenc
         raise ConfigError(f"--run-dir {place} already holds a sweep: add --resume, or name a new folder")
 
 
-def _require_absent(folder: Path, names: Sequence[str]) -> None:
+def _require_absent(folder: Path, names: Sequence[str], *, option: str = "--run-dir") -> None:
     for name in names:
         if (folder / name).exists():
-            raise ConfigError(f"--run-dir {folder} would overwrite the {name} that is there: name a new folder")
+            raise ConfigError(f"{option} {folder} would overwrite the {name} that is there: name a new folder")
 
 
 # Configs, before Ray is imported
@@ -151,11 +162,27 @@ def check_configs(
     for config in configs:
         yield from check_user_source(config, factories)
     yield from attempt("here", check_in_subprocess, configs, factories=factories, import_modules=address is None)
+    # On a cluster, or with GPUs of several kinds, it depends on where a peer is placed. The peer checks it there.
+    if address is None and (in_bfloat16 := [*filter(_needs_bfloat16, configs)]):
+        gpus = list_gpus()
+        if not any(gpu.has_bfloat16 for gpu in gpus):
+            yield from check_bfloat16("here", in_bfloat16[0], [gpu.name for gpu in gpus])
+
+
+def check_bfloat16(where: str, config: Config, gpus_without_bfloat16: Sequence[str]) -> Iterator[Finding]:
+    """Checks that peers can be placed on the GPUs with these names."""
+    if _needs_bfloat16(config) and gpus_without_bfloat16:
+        problem, fix = f"train.precision=bf16, but {gpus_without_bfloat16[0]} has no bfloat16", "use fp16"
+        yield Finding(where, problem, fix, error=ConfigError(f"{problem}: {fix}"))
+
+
+def _needs_bfloat16(config: Config) -> bool:
+    return config.train.precision == "bf16" and config.swarm.gpus_per_peer > 0 and config.train.loop is None
 
 
 def check_standalone_peer(config: Config, run_dir: Path) -> Iterator[Finding]:
     """Checks a peer that runs in this process. Its last check imports torch and the user's modules here."""
-    yield from check_run_dir(run_dir)
+    yield from check_run_dir(run_dir, can_resume=False)
     yield from check_user_source(config)
     yield from attempt("here", check_optimizer_name, config.optimizer.name)
     yield from attempt("here", check_in_process, config)

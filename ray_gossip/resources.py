@@ -2,20 +2,41 @@
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import shutil
+import subprocess
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import ResourceError
+from ray_gossip.text import plural
 
 Node = Mapping[str, float]  # Ray's resources of one node; without the key "GPU", its GPUs are not known yet
 
 _CONFIG_KEYS = {"CPU": "cpus_per_peer", "GPU": "gpus_per_peer"}
+_DEVICES = ("GPU", "TPU", "NPU", "HPU", "neuron_cores")  # Ray takes a fraction of these from a single device
+_ROUNDING = 1e-9  # 100 * 0.07 is more than 7 in floating point
 _ACCELERATOR = "accelerator_type:"  # prefix of Ray's resource for a GPU model; a node with that model has 1 of it
 _ACCELERATOR_SHARE = 0.001  # what Ray itself requests to be placed on such a node
+_LIST_GPUS_TIMEOUT_S = 60.0
+_LIST_GPUS = """
+import json, sys
+sys.path[:] = json.loads(sys.argv[1])
+import torch
+from ray_gossip.training.device import describe_device, free_device, gpu_count, supports_bfloat16
+gpus = [torch.device(free_device().type, index) for index in range(gpu_count())]
+print("\\n" + json.dumps([[describe_device(gpu), supports_bfloat16(gpu)] for gpu in gpus]))
+"""
+
+
+class Gpu(NamedTuple):
+    name: str  # the device and its model, such as Tesla T4
+    has_bfloat16: bool
 
 
 def bundle(config: SwarmConfig) -> dict[str, float]:
@@ -33,6 +54,19 @@ def this_machine() -> Node:
     return {"CPU": float(len(os.sched_getaffinity(0))), **({} if may_have_gpus else {"GPU": 0.0})}
 
 
+def list_gpus(environment: Mapping[str, str] | None = None) -> list[Gpu]:
+    """Returns the GPUs that torch can use, or none if it fails or hangs. Takes seconds.
+
+    Asks a subprocess with this environment, because a process cannot release a GPU that it has initialized.
+    """
+    command = [sys.executable, "-c", _LIST_GPUS, json.dumps([*map(str, sys.path)])]
+    try:
+        result = subprocess.run(command, env=environment, capture_output=True, check=True, timeout=_LIST_GPUS_TIMEOUT_S)
+    except (OSError, subprocess.SubprocessError):
+        return []
+    return [Gpu(*gpu) for gpu in json.loads(result.stdout.splitlines()[-1])]
+
+
 def machine_id() -> str:
     """Returns an id that all processes on this machine share, across containers and Ray nodes."""
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
@@ -45,8 +79,21 @@ def pid_namespace() -> int:
 
 def num_bundles(per_peer: Node, node: Node) -> float:
     """Returns how many peers fit on a node: infinity if the node's amounts of their resources are all unknown."""
-    shares = [_amount(node, resource) / amount for resource, amount in per_peer.items()]
-    return min((share if math.isinf(share) else math.floor(share + 1e-9) for share in shares), default=math.inf)
+    counts = (_num_shares(resource, amount, _amount(node, resource)) for resource, amount in per_peer.items())
+    return min(counts, default=math.inf)
+
+
+def _num_shares(resource: str, amount: float, available: float) -> float:
+    if math.isinf(available):
+        return available
+    if resource in _DEVICES and amount < 1 <= available:
+        return math.floor(available) * math.floor(1 / amount + _ROUNDING)
+    return math.floor(available / amount + _ROUNDING)
+
+
+def describe_bundle(per_peer: Node) -> str:
+    """Returns the resources of a peer in words, such as "2 CPUs and 1 GPU"."""
+    return " and ".join(_format_amount(resource, amount) for resource, amount in per_peer.items())
 
 
 def num_that_fit(config: SwarmConfig, nodes: Sequence[Node]) -> int:
@@ -67,26 +114,28 @@ def check_fits(config: SwarmConfig, nodes: Sequence[Node]) -> None:
     key = "swarm.num_peers" if config.min_peers is None else "swarm.min_peers"
     if config.accelerator_type is not None:
         _check_accelerator(config.accelerator_type, nodes)
-    most_gpus = max((_amount(node, "GPU") for node in nodes), default=0.0)
-    if 0 < most_gpus < config.gpus_per_peer:
-        raise ResourceError(
-            f"swarm.gpus_per_peer={config.gpus_per_peer:g} but the largest node has {most_gpus:g}, and a peer cannot "
-            "span nodes: lower it"
-        )
+    for resource, amount in per_peer.items():
+        most = max((_amount(node, resource) for node in nodes), default=0.0)
+        if 0 < most < amount and (len(nodes) > 1 or resource == "GPU"):
+            raise ResourceError(
+                f"{_config_key(resource)}={amount:g} but the largest node has {most:g}, and a peer cannot span nodes: "
+                "lower it"
+            )
     _check_totals(per_peer, nodes, key=key, num_peers=num_peers)
     if config.port_range is not None:
         first, last = config.port_range
         if (last - first + 1) * len(nodes) < num_peers:
             raise ResourceError(
                 f"swarm.port_range=[{first}, {last}] has fewer ports than {key}={num_peers} needs on "
-                f"{len(nodes)} node{'s' * (len(nodes) > 1)}, one for each peer: widen it"
+                f"{plural(len(nodes), 'node')}, one for each peer: widen it"
             )
     slots = [num_bundles(per_peer, node) for node in nodes]
     if sum(slots) < num_peers:
-        needs = " and ".join(_format_amount(resource, amount) for resource, amount in per_peer.items())
+        shared = [resource for resource, amount in per_peer.items() if resource in _DEVICES and amount < 1]
+        limits = " or ".join([*(f"{resource.removesuffix('s')}s" for resource in shared), "nodes"])
         raise ResourceError(
-            f"{key}={num_peers} but only {sum(slots):g} peers fit on the {len(nodes)} nodes of the cluster, because "
-            f"each needs {needs} on a single node: lower {key} or the resources per peer"
+            f"{key}={num_peers} but the cluster has room for only {plural(sum(slots), 'peer')}, because each needs "
+            f"{describe_bundle(per_peer)} and cannot span {limits}: lower {key} or the resources per peer"
         )
     num_usable = sum(slot >= 1 for slot in slots)
     if config.placement == "STRICT_SPREAD" and num_usable < config.num_peers:
@@ -107,8 +156,8 @@ def _check_totals(per_peer: Node, nodes: Sequence[Node], *, key: str, num_peers:
     shortages, resource_keys, one_peer_fits = [], [], True
     for resource, amount in per_peer.items():
         needed, total = num_peers * amount, sum(_amount(node, resource) for node in nodes)
-        if needed > total and not resource.startswith(_ACCELERATOR):
-            resource_key = f"swarm.{_CONFIG_KEYS.get(resource, f'resources_per_peer.{resource}')}"
+        if needed > total + _ROUNDING and not resource.startswith(_ACCELERATOR):
+            resource_key = _config_key(resource)
             shortages.append(
                 f"with {resource_key}={amount:g} needs {_format_amount(resource, needed)} but the cluster has {total:g}"
             )
@@ -117,6 +166,10 @@ def _check_totals(per_peer: Node, nodes: Sequence[Node], *, key: str, num_peers:
     if shortages:
         fewer = f"{key} or " if one_peer_fits else ""
         raise ResourceError(f"{key}={num_peers} {', and '.join(shortages)}: lower {fewer}{' and '.join(resource_keys)}")
+
+
+def _config_key(resource: str) -> str:
+    return f"swarm.{_CONFIG_KEYS.get(resource, f'resources_per_peer.{resource}')}"
 
 
 def _amount(node: Node, resource: str) -> float:
@@ -129,4 +182,4 @@ def _amount(node: Node, resource: str) -> float:
 def _format_amount(resource: str, amount: float) -> str:
     if resource.startswith(_ACCELERATOR):
         return f"a {resource.removeprefix(_ACCELERATOR)}"
-    return f"{amount:g} {resource}{'s' if resource in _CONFIG_KEYS else ''}"
+    return plural(amount, resource) if resource in _CONFIG_KEYS else f"{amount:g} {resource}"

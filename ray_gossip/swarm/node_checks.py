@@ -12,7 +12,6 @@ import secrets
 import shutil
 import socket
 import subprocess
-import sys
 import tempfile
 import threading
 import time
@@ -30,19 +29,17 @@ from ray_gossip import storage
 from ray_gossip.addresses import Ports, free_port_of
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError, SwarmError, last_line
-from ray_gossip.resources import Node
+from ray_gossip.resources import Node, list_gpus
 from ray_gossip.usage import memory
 
 MISSING = "missing"  # the version of a package that is not installed
 
 _CALL_TIMEOUT_S = 60.0  # a node may have to start a worker first
-_FACTS_TIMEOUT_S = 120.0  # includes counting GPUs and importing the user's modules
-_COUNT_GPUS_TIMEOUT_S = 30.0
+_FACTS_TIMEOUT_S = 150.0  # includes counting GPUs and importing the user's modules
 _DAEMON_TIMEOUT_S = 10.0
 _DIAL_TIMEOUT_S = 5.0
 _NUM_PARALLEL_DIALS = 32
 _NUM_CLOCK_SAMPLES = 3
-_COUNT_GPUS = "import torch; print(torch.cuda.device_count() if torch.cuda.is_available() else 0)"
 
 
 def check_storage(place: str, *, key: str = "--run-dir ") -> None:
@@ -110,6 +107,7 @@ class Facts:
     most_open_files: int
     num_gpus: int | None  # that torch can use; None if the run needs none on this node
     mistakes: Sequence[str]  # the result of the `check` of `examine_nodes`
+    gpus_without_bfloat16: Sequence[str] = ()  # their names
 
 
 @dataclass
@@ -221,14 +219,18 @@ class _NodeProbe:
         return time.time()
 
     def facts(self, config: Config, check: Callable[[Config], list[str]], *, has_gpus: bool) -> Facts:
+        # Ray hides the GPUs that were not reserved.
+        environment = {name: value for name, value in os.environ.items() if name != "CUDA_VISIBLE_DEVICES"}
+        gpus = list_gpus(environment) if has_gpus and config.swarm.gpus_per_peer > 0 else None
         return Facts(
             versions=package_versions(),
             memory_free=memory()[0],
             shared_free=_free_bytes("/dev/shm"),
             temporary_free=_free_bytes("/tmp"),
             most_open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
-            num_gpus=_count_gpus() if has_gpus and config.swarm.gpus_per_peer > 0 else None,
+            num_gpus=None if gpus is None else len(gpus),
             mistakes=check(config),
+            gpus_without_bfloat16=[gpu.name for gpu in gpus or () if not gpu.has_bfloat16],
         )
 
     def close(self) -> None:
@@ -288,17 +290,6 @@ def _clock_offset_s(actor: Any) -> float:
         round_trip_s = time.time() - sent
         samples.append((round_trip_s, remote - (sent + round_trip_s / 2)))
     return min(samples)[1]
-
-
-def _count_gpus() -> int:
-    """Counts in a subprocess, because it initializes CUDA, and because Ray hides GPUs that were not reserved."""
-    environment = {name: value for name, value in os.environ.items() if name != "CUDA_VISIBLE_DEVICES"}
-    command = [sys.executable, "-c", _COUNT_GPUS]
-    try:
-        result = subprocess.run(command, env=environment, capture_output=True, timeout=_COUNT_GPUS_TIMEOUT_S)
-        return int(result.stdout or 0)
-    except (OSError, ValueError, subprocess.TimeoutExpired):
-        return 0
 
 
 def _free_bytes(folder: str) -> int:

@@ -25,9 +25,10 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import SwarmError
 from ray_gossip.records import Notice, PeerStarted
-from ray_gossip.resources import bundle, num_that_fit, pid_namespace
+from ray_gossip.resources import bundle, describe_bundle, num_that_fit, pid_namespace
 from ray_gossip.swarm.actor import PeerActor
 from ray_gossip.swarm.cluster import Launchers, cluster_status, nodes
+from ray_gossip.text import plural
 
 # Ray takes these three timeouts in whole seconds.
 _RESERVE_POLL_S = 1
@@ -195,7 +196,7 @@ class Placement:
     def _wait_until(self, is_ready: Callable[[int], bool], deadline: float) -> Iterator[Notice | None]:
         """Polls `is_ready(timeout_s)`, and tells the user what the run is waiting for."""
         swarm = self._swarm
-        wanted = f"{swarm.least} times {bundle(swarm)}"
+        wanted = f"{plural(swarm.least, 'peer')} with {describe_bundle(bundle(swarm))} per peer"
         if num_that_fit(swarm.model_copy(update={"num_peers": swarm.least}), nodes()):
             why, fix = "other jobs hold the resources", "wait for them, or ask for less"
         else:

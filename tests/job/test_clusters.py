@@ -97,7 +97,7 @@ def test_a_swarm_waits_for_room_says_so_and_ctrl_c_ends_the_wait(cluster: Cluste
     cluster.reserve({"GPU": 1})
     with Run(tmp_path / "run", *TWO_GPUS, address=cluster.address) as run:
         (notice,) = run.wait_for("Notice", within_s=30.0)
-        assert "waiting for Ray to find room for 2 times" in notice["text"]
+        assert "waiting for Ray to find room for 2 peers with " in notice["text"]
         run.press_ctrl_c()
         assert run.finish(within_s=15.0).code == 130, run
 

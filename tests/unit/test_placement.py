@@ -145,6 +145,32 @@ def test_peers_are_placed_on_the_kind_of_gpu_that_was_asked_for_and_only_there()
     assert "only 8 peers" in complaint(swarm(gpus_per_peer=1, accelerator_type="H100", num_peers=9), A100, H100)
 
 
+@pytest.mark.parametrize(
+    ("share", "gpus_by_node", "num_fit"),
+    [(0.4, [2], 4), (0.6, [8], 8), (0.3, [3, 1], 12), (0.5, [2], 4), (0.1, [3], 30), (2, [3, 3], 2)],
+)
+def test_peer_spans_neither_gpus_nor_nodes(share, gpus_by_node, num_fit):
+    nodes = [{"CPU": 64.0, "GPU": float(gpus)} for gpus in gpus_by_node]
+    check_fits(swarm(gpus_per_peer=share, num_peers=num_fit).swarm, nodes)
+    assert num_that_fit(swarm(gpus_per_peer=share, num_peers=1).swarm, nodes) == num_fit
+    assert "lower swarm.num_peers" in complaint(swarm(gpus_per_peer=share, num_peers=num_fit + 1), *nodes)
+
+
+def test_error_says_what_a_peer_cannot_span():
+    node = {"CPU": 8.0, "GPU": 2.0}
+    assert complaint(swarm(gpus_per_peer=0.4, num_peers=5), node) == (
+        "swarm.num_peers=5 but the cluster has room for only 4 peers, because each needs 1 CPU and 0.4 GPUs and "
+        "cannot span GPUs or nodes: lower swarm.num_peers or the resources per peer"
+    )
+    assert complaint(swarm(cpus_per_peer=12, num_peers=1), node, node) == (
+        "swarm.cpus_per_peer=12 but the largest node has 8, and a peer cannot span nodes: lower it"
+    )
+
+
+def test_swarm_that_fits_exactly_is_not_refused_by_rounding():
+    check_fits(swarm(cpus_per_peer=0.07, num_peers=100).swarm, [{"CPU": 7.0, "GPU": 0.0}])
+
+
 def test_custom_resources_are_counted_on_the_nodes_that_have_them():
     check_fits(swarm(num_peers=4, resources_per_peer={"fast_network": 1}).swarm, [A100, H100])
     line = complaint(swarm(num_peers=5, resources_per_peer={"fast_network": 1}), A100, H100)

@@ -1,5 +1,7 @@
 """The findings of the preflight and of `doctor`, without a cluster. With real nodes: `tests/job/test_doctor.py`."""
 
+import os
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import get_args
@@ -11,8 +13,16 @@ from hypothesis import strategies as st
 from ray_gossip.config import Config, GossipConfig, load, parse
 from ray_gossip.doctor import check_nodes
 from ray_gossip.errors import ConfigError, DataError, ResourceError
-from ray_gossip.preflight import check_configs, check_gossip_settings, check_run_dir, raise_on_error
+from ray_gossip.preflight import (
+    check_configs,
+    check_gossip_settings,
+    check_run_dir,
+    check_standalone_peer,
+    raise_on_error,
+)
+from ray_gossip.resume import PYTHON
 from ray_gossip.swarm.node_checks import MISSING, Examined, Facts, package_versions
+from tests import simulated_device
 
 ROOT = Path(__file__).parents[2]
 SCHEDULES = get_args(GossipConfig.model_fields["schedule"].annotation)
@@ -99,6 +109,14 @@ def test_a_folder_that_holds_a_run_stops_a_new_run_but_only_warns_in_doctor(tmp_
     assert not warning.is_fatal
 
 
+def test_used_folder_is_refused_in_the_terms_of_the_caller(tmp_path):
+    (tmp_path / "events.jsonl").touch()
+    (in_python,) = check_run_dir(tmp_path, terms=PYTHON)
+    assert in_python.problem == f"run_dir {tmp_path} already holds a run: add resume=True, or name a new folder"
+    of_peer = next(check_standalone_peer(Config(), tmp_path))
+    assert of_peer.problem == f"--run-dir {tmp_path} already holds a run: name a new folder"
+
+
 RESOURCES = {"CPU": 4.0, "GPU": 2.0}
 HEALTHY = Facts(
     versions=package_versions(),
@@ -139,6 +157,29 @@ def test_each_problem_of_a_node_is_one_finding_with_a_fix(examined, problem, is_
     assert (finding.where, finding.is_fatal) == ("faulty", is_fatal)
     assert problem in finding.problem
     assert finding.fix
+
+
+def test_doctor_names_the_nodes_whose_gpus_lack_bfloat16():
+    old = node(gpus_without_bfloat16=["cuda:0 (Tesla T4)"])
+    nodes = {"old": old, "new": replace(node(), resources={**RESOURCES, "accelerator_type:A100": 1.0})}
+    overrides = ["swarm.gpus_per_peer=1", "train.precision=bf16"]
+    (finding,) = check_nodes(load(None, overrides), nodes)
+    assert str(finding) == "old: train.precision=bf16, but cuda:0 (Tesla T4) has no bfloat16; use fp16"
+    assert not [*check_nodes(load(None, [*overrides, "swarm.accelerator_type=A100"]), nodes)]
+    assert not [*check_nodes(load(None, [*overrides, "train.precision=fp16"]), nodes)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_bfloat16", [False, True])
+def test_local_run_is_refused_if_no_gpu_has_bfloat16(has_bfloat16, tmp_path, monkeypatch):
+    (tmp_path / "sitecustomize.py").write_text(f"import torch\ntorch.sim.has_bfloat16 = {has_bfloat16}\n")
+    (tmp_path / "nvidia-smi").touch(mode=0o755)  # so the machine may have GPUs
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setenv("PYTHONPATH", simulated_device.environment()["PYTHONPATH"] + os.pathsep + str(tmp_path))
+    config = load(None, ["swarm.num_peers=2", "swarm.gpus_per_peer=1", "train.precision=bf16"])
+    errors = [str(finding.error) for finding in check_configs([config], address=None)]
+    assert len(errors) == (0 if has_bfloat16 else 1)
+    assert all(re.fullmatch(r"train.precision=bf16, but sim:0 .+ has no bfloat16: use fp16", each) for each in errors)
 
 
 def test_who_is_not_reached_is_named_once_with_those_that_try():

@@ -47,7 +47,7 @@ def test_a_scaling_config_is_the_swarm() -> None:
 
 def test_a_swarm_that_does_not_fit_is_told_in_the_words_in_which_it_was_given(tmp_path: Path) -> None:
     trainer = GossipTrainer(loop, scaling_config=ScalingConfig(num_workers=1000), run_dir=tmp_path / "run")
-    with pytest.raises(ResourceError, match=r"needs 1000 CPUs .*resources_per_worker=\{'CPU': 0\.25\}$"):
+    with pytest.raises(ResourceError, match=r"needs 1,000 CPUs .*resources_per_worker=\{'CPU': 0\.25\}$"):
         trainer.fit()
 
 
