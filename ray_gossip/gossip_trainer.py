@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ray_gossip.config import Config, parse, read
+from ray_gossip.config.masking import remember_secrets
 from ray_gossip.errors import ConfigError, ResourceError
 from ray_gossip.factory import Factories, Factory, loop_arguments, name_of
 from ray_gossip.interrupts import exits_on_sigterm
@@ -116,6 +117,7 @@ class GossipTrainer:
         **of_torch_trainer: Any,
     ) -> None:
         refuse_arguments(of_torch_trainer)
+        remember_secrets(train_loop_config)  # it is not part of the config if it holds more than plain data
         if run_dir is not None and is_uri(run_dir):
             raise ConfigError(f"run_dir={run_dir} is a URI, which only a sweep writes to; name a folder")
         values = read(config).model_dump()
@@ -164,6 +166,7 @@ class GossipTrainer:
             KeyboardInterrupt, SystemExit: after a graceful stop by Ctrl-C or SIGTERM.
         """
         from ray_gossip import driver
+        from ray_gossip.resume import PYTHON
         from ray_gossip.swarm.cluster import connected_address
 
         trial = _current_trial(resume=self._resume)
@@ -187,6 +190,7 @@ class GossipTrainer:
                 resume=self._resume,
                 stream=stream,
                 factories=self._factories,
+                terms=PYTHON,
             )
         path = Path(summary["run_dir"]).absolute()
         places = {key: str(Path(summary[key]).absolute()) for key in ("run_dir", "model") if summary[key]}

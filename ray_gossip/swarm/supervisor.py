@@ -22,7 +22,7 @@ from typing import IO, Any
 import ray
 
 from ray_gossip.config import Config
-from ray_gossip.errors import SwarmError, UserError
+from ray_gossip.errors import SwarmError, UserError, mask_text
 from ray_gossip.factory import NAMED, Factories
 from ray_gossip.gossip.tokens import Secret
 from ray_gossip.records import (
@@ -542,7 +542,7 @@ class Supervisor:
         if not is_replaced and self._may_replace and budget and not self._replacements_left:
             first_line, newline, details = cause.partition("\n")
             cause = f"{first_line}; swarm.max_replacements_per_run={budget} is used up{newline}{details}"
-        peer.loss_cause = cause
+        peer.loss_cause = cause = mask_text(cause)  # the user's exception may quote a secret
         return PeerLost(peer_index=peer.index, wall_time=time.time(), cause=cause, is_replaced=is_replaced)
 
     def _schedule_replacement(self, peer: SupervisedPeer) -> None:

@@ -5,6 +5,7 @@ import pickle
 
 import pytest
 
+from ray_gossip import GossipTrainer
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.records import PeerFinished, PeerLost, PeerStarted
 from ray_gossip.swarm.actor import Failure
@@ -20,6 +21,14 @@ def test_without_the_first_peer_nobody_comes_up_and_its_error_is_raised():
     assert [lost.is_replaced for lost in cluster.reported(PeerLost)] == [False] * 3
     assert all(actor.is_killed for actor in cluster.actors.values())
     assert cluster.supervisor.would_recur
+
+
+def test_cause_of_a_loss_hides_the_secrets_of_the_loop_config():
+    GossipTrainer(lambda config: None, train_loop_config={"hf_token": "hf_0123456789", "not_plain": object()})
+    with fake_cluster(num_peers=2, max_replacements=0) as cluster:
+        cluster.start_failures[1] = Failure("ValueError", "ValueError: hf_0123456789 is expired", None, False)
+        cluster.start()
+    assert cluster.reported(PeerLost)[0].cause.endswith("ValueError: *** is expired")
 
 
 def test_a_peer_without_room_joins_when_there_is_some():
