@@ -18,25 +18,32 @@ from rich.progress import (
 from rich.table import Table
 from rich.text import Text
 
+from ray_gossip.errors import RayGossipError, one_line
 from ray_gossip.records import PeerLost, PeerStarted
 from ray_gossip.status_text import (
+    LINE_WIDTH,
     Measure,
     distance_line,
-    headline,
+    headlines,
     mean,
     measures,
+    metric_value,
     number,
+    per_second,
     phase_without_steps,
     rounds_line,
+    shorten,
     status_line,
     time_left,
 )
-from ray_gossip.telemetry import PeerState, SwarmState
+from ray_gossip.telemetry import News, PeerState, SwarmState
 
 _REFRESH_PER_S = 4
 _MAX_ROWS = 16
 _MAX_GROUPMATES = 3  # listed in a row; the rest are counted
+_NAME_WIDTH = 12  # of a metric in the header of the table
 _STATUS_LINE_S = 5.0  # between two status lines without a terminal
+_HOLD_BACK_S = 30.0  # peers that fail to start for the same reason do so within this time
 
 
 class View(Protocol):
@@ -44,19 +51,63 @@ class View(Protocol):
 
     def __enter__(self) -> View: ...
 
-    def __exit__(self, *_: object) -> None: ...
+    def __exit__(self, kind: object, error: object, traceback: object, /) -> None: ...
 
     def update(self, state: SwarmState) -> None:
         """Shows the state, now or soon. It is cheap: call it after every record, and also when none arrives."""
 
 
+def open_console(stream: TextIO) -> Console:
+    """Returns a console that prints text as it is, also if it looks like `[markup]` or an `:emoji:`."""
+    return Console(file=stream, markup=False, emoji=False, highlight=False)
+
+
 def open_view(stream: TextIO) -> View:
     """Returns a live view for a terminal that can move its cursor, and a plain view otherwise."""
     if stream.isatty():
-        console = Console(file=stream)
+        console = open_console(stream)
         if not console.is_dumb_terminal:
             return LiveView(console)
     return PlainView(stream)
+
+
+class _Events:
+    """Hands out each event of a run once, with its line.
+
+    Holds back peers that are lost before the first local step. Usually all peers have the same error then, and the run
+    raises it.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._num_seen = 0
+        self._previous: News | None = None
+        self._held: list[News] = []
+        self._held_until = 0.0
+
+    def take_new(self, state: SwarmState) -> list[tuple[News, str]]:
+        due: list[News] = []
+        has_trained = state.first_step_time is not None
+        if has_trained or self._clock() >= self._held_until:
+            due, self._held = self._held, []
+        for news in state.news[max(self._num_seen, state.num_old_news) :]:
+            if isinstance(news, PeerLost) and not news.is_replaced and not has_trained:
+                if not self._held:
+                    self._held_until = self._clock() + _HOLD_BACK_S
+                self._held.append(news)
+            else:
+                due.append(news)
+        self._num_seen = len(state.news)
+        return self._with_lines(due)
+
+    def take_rest(self, error: object) -> list[tuple[News, str]]:
+        """Returns the events that were held back, unless the run ends with an error that names their cause."""
+        return [] if isinstance(error, RayGossipError) else self._with_lines(self._held)
+
+    def _with_lines(self, events: list[News]) -> list[tuple[News, str]]:
+        lines = headlines(events, previous=self._previous)
+        self._previous = events[-1] if events else self._previous
+        return list(zip(events, lines, strict=True))
 
 
 class PlainView:
@@ -66,27 +117,35 @@ class PlainView:
         self._stream, self._clock = stream, clock
         self._started = clock()
         self._last_status = self._started
-        self._num_shown = 0
+        self._events = _Events(clock)
         self._state: SwarmState | None = None
 
     def __enter__(self) -> View:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        if self._state is not None:
-            self._line(status_line(self._state))
+    def __exit__(self, _: object, error: object, __: object) -> None:
+        for _, line in self._events.take_rest(error):
+            self._print(self._timestamp() + line)
+        if self._state is not None and self._state.first_step_time is not None:
+            self._print_status(self._state)
 
     def update(self, state: SwarmState) -> None:
         self._state = state
-        for news in state.news[max(self._num_shown, state.num_old_news) :]:
-            self._line(headline(news))
-        self._num_shown = len(state.news)
+        for _, line in self._events.take_new(state):
+            self._print(self._timestamp() + line)
         if self._clock() - self._last_status >= _STATUS_LINE_S:
             self._last_status = self._clock()
-            self._line(status_line(state))
+            self._print_status(state)
 
-    def _line(self, text: str) -> None:
-        self._stream.write(f"{self._clock() - self._started:6.1f} s  {text}\n")
+    def _print_status(self, state: SwarmState) -> None:
+        timestamp = self._timestamp()
+        self._print(timestamp + status_line(state, width=LINE_WIDTH - len(timestamp)))
+
+    def _timestamp(self) -> str:
+        return f"{self._clock() - self._started:6.1f} s  "
+
+    def _print(self, line: str) -> None:
+        self._stream.write(f"{line}\n")
         self._stream.flush()
 
 
@@ -108,33 +167,35 @@ class LiveView:
         self._task = self._bar.add_task("starting", total=None, left="")
         self._live = Live(self._bar, console=console, refresh_per_second=_REFRESH_PER_S)
         self._drawn_at = float("-inf")
-        self._num_shown = 0
+        self._events = _Events(clock)
         self._state: SwarmState | None = None
 
     def __enter__(self) -> View:
         self._live.start(refresh=True)
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, _: object, error: object, __: object) -> None:
         try:
-            if self._state is not None:
-                self._draw(self._state)
+            self._print(self._events.take_rest(error))
+            if self._state is None or (error is not None and self._state.first_step_time is None):
+                self._live.transient = True  # the run never started, so remove the table and the bar
             else:
-                self._live.transient = True  # the run never started, so remove the bar
+                self._draw(self._state)
         finally:
             self._live.stop()  # restores the cursor
 
     def update(self, state: SwarmState) -> None:
         self._state = state
-        for news in state.news[max(self._num_shown, state.num_old_news) :]:
-            if not isinstance(news, PeerStarted):  # the table shows which peers are up
-                style = "red" if isinstance(news, PeerLost) else "yellow"
-                # soft wrapping lets the user copy a command
-                self._console.print(Text(headline(news), style=style), soft_wrap=True)
-        self._num_shown = len(state.news)
+        self._print(self._events.take_new(state))
         if self._clock() - self._drawn_at >= 1 / _REFRESH_PER_S:
             self._drawn_at = self._clock()
             self._draw(state)
+
+    def _print(self, events: Sequence[tuple[News, str]]) -> None:
+        for news, line in events:
+            if not isinstance(news, PeerStarted):  # the table shows which peers are up
+                style = "red" if isinstance(news, PeerLost) else "yellow"
+                self._console.print(Text(line, style=style), soft_wrap=True)  # unwrapped, a command can be copied
 
     def _draw(self, state: SwarmState) -> None:
         # rich repaints from its own thread, so it gets finished tables and never the mutable state
@@ -148,8 +209,12 @@ class LiveView:
             left="".join(time_left(state)),
         )
         lines = Text(f"{rounds_line(state)}\n{distance_line(state)}")
-        warnings = Text("\n".join(f"warning: {each.text}" for each in state.active_warnings()), style="bold red")
-        self._live.update(Group(table(state), lines, *([warnings] if warnings else []), self._bar))
+        self._live.update(Group(table(state), lines, *warning_lines(state), self._bar))
+
+
+def warning_lines(state: SwarmState) -> list[Text]:
+    """Returns a line for each active warning."""
+    return [Text(one_line(f"warning: {each.text}"), style="bold red") for each in state.active_warnings()]
 
 
 def table(state: SwarmState) -> Table:
@@ -159,7 +224,9 @@ def table(state: SwarmState) -> Table:
     grid = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), expand=False)
     shown_measures = measures(state)
     step = "step" if state.final_step is None else f"step/{state.final_step}"
-    for name in ("peer", "state", "device", step, *(measure.name for measure in shown_measures), "samples/s"):
+    metrics = [Text(shorten(measure.name, _NAME_WIDTH)) for measure in shown_measures]
+    headers: list[str | Text] = ["peer", "state", "device", step, *metrics, "samples/s"]
+    for name in headers:
         grid.add_column(name, justify="left" if name in ("state", "device") else "right", no_wrap=True)
     grid.add_column("last round", no_wrap=True, min_width=13)
     grid.add_column("with", no_wrap=True)
@@ -181,10 +248,10 @@ def _cells(peer: PeerState, shown: Sequence[Measure]) -> list[str | Text]:
     return [
         str(peer.peer_index),
         peer.status,
-        peer.device.split(" ")[0],  # without the GPU's name, which is too wide
+        Text(one_line(peer.device.split(" ")[0])),  # without the GPU's name, which is too wide
         str(peer.local_step),
-        *(number(measure.of(peer), ".3f") for measure in shown),
-        number(peer.samples_per_s or None, ",.0f"),
+        *(metric_value(measure.of(peer)) for measure in shown),
+        per_second(peer.samples_per_s or None),
         _last_round(peer),
         _groupmates(peer),
     ]
@@ -197,8 +264,8 @@ def _summary_cells(peers: Sequence[PeerState], shown: Sequence[Measure]) -> list
         f"{num_lost} lost" if num_lost else "",
         "mean",
         number(mean([peer.local_step for peer in peers]), ".0f"),
-        *(number(mean([measure.of(peer) for peer in peers]), ".3f") for measure in shown),
-        number(mean([peer.samples_per_s or None for peer in peers]), ",.0f"),
+        *(metric_value(mean([measure.of(peer) for peer in peers])) for measure in shown),
+        per_second(mean([peer.samples_per_s or None for peer in peers])),
         "",
         "",
     ]

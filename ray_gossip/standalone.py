@@ -18,7 +18,7 @@ from ray_gossip.config import Config
 from ray_gossip.config.faults import FaultsConfig
 from ray_gossip.console import open_view
 from ray_gossip.driver import new_run_id
-from ray_gossip.errors import ConfigError, DivergedError, SwarmError
+from ray_gossip.errors import ConfigError, DivergedError, SwarmError, one_line
 from ray_gossip.gossip.tokens import OPEN, Secret
 from ray_gossip.preflight import check_standalone_peer, raise_on_error
 from ray_gossip.records import PeerFinished, PeerLeft, PeerStarted, Record
@@ -26,6 +26,7 @@ from ray_gossip.resources import machine_id
 from ray_gossip.secret_file import OPTION, keep, secret_for_swarm
 from ray_gossip.status_text import print_summary
 from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.text import shell_command
 
 if TYPE_CHECKING:
     from ray_gossip.loop.worker import Worker
@@ -200,8 +201,14 @@ def _print_addresses(worker: Worker, join_command: str, stream: TextIO, *, hint:
         f"peer {identity.peer_index} of run {identity.swarm_settings.run_id} listens on",
         *(f"  {each}" for each in addresses),
     ]
-    lines += ["others join it with", f"  {join_command} {addresses[0]}", *([hint] if hint else []), "", ""]
-    stream.write("\n".join(lines))
+    lines += [
+        "others join it with",
+        f"  {join_command} {shell_command(addresses[:1])}",
+        *([hint] if hint else []),
+        "",
+        "",
+    ]
+    stream.write("\n".join(map(one_line, lines)))
     stream.flush()
 
 

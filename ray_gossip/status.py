@@ -12,21 +12,22 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, TextIO
 
-from rich.console import Console, Group
+from rich.console import Group
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
 from ray_gossip.causes import is_expected
 from ray_gossip.checkpoints.manifest import checkpoint_steps, describe_damage, latest_committed_step, list_manifests
-from ray_gossip.console import table
-from ray_gossip.errors import ConfigError, UserError, one_line
+from ray_gossip.console import open_console, table, warning_lines
+from ray_gossip.errors import MASK, ConfigError, UserError, one_line
 from ray_gossip.records import PeerLost, RoundReport, RunResumed
 from ray_gossip.resume import checkpoint_place
-from ray_gossip.status_text import distance_line, headline, rounds_line
+from ray_gossip.status_text import distance_line, headlines, indirect_lines, rounds_line
 from ray_gossip.storage import is_uri
 from ray_gossip.telemetry import Replay, Replayer, SwarmState, config_of, replay
 from ray_gossip.telemetry.diagnostics import advice_on
+from ray_gossip.text import plural, shell_command
 
 HEALTHY, UNHEALTHY, ABANDONED = 0, 3, 4
 _REFRESH_S = 1.0  # how often a watched run is read
@@ -54,7 +55,7 @@ def show(run_dir: Path, stream: TextIO, *, watch: bool = False) -> int:
         watch: refresh until the run has ended.
     """
     replayer = Replayer(run_dir)
-    run, console = replayer.read(), Console(file=stream)
+    run, console = replayer.read(), open_console(stream)
     if not watch or run.summary is not None or run.is_abandoned:
         for part in _render(run):
             console.print(part, soft_wrap=True)
@@ -69,7 +70,7 @@ def show(run_dir: Path, stream: TextIO, *, watch: bool = False) -> int:
 
 def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
     """Prints a line for each checkpoint, latest first, and returns the exit code."""
-    place = checkpoint_place(config_of(run_dir), run_dir)
+    place = _readable_place(run_dir)
     notices: list[str] = []
     with _explain_read_errors(place):
         # a newer one may appear while these are read
@@ -86,12 +87,12 @@ def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
         measured = ", ".join(f"{name} {value:.4g}" for name, value in manifest.metrics.items())
         stream.write(
             f"{manifest.mark:>10}  {saved}  {len(manifest.peers):>5}  {manifest.samples:>13,}  "
-            f"{num_bytes / 1e6:>9,.1f}  {problem or measured}\n"
+            f"{num_bytes / 1e6:>9,.1f}  {one_line(problem or measured)}\n"
         )
         stream.flush()
     if not manifests:
         notices = notices or [f"{run_dir} has no checkpoint"]
-    stream.write("".join(f"{notice}\n" for notice in notices))
+    stream.write("".join(f"{one_line(notice)}\n" for notice in notices))
     is_valid = bool(manifests) and not problems[0] and manifests[0].mark >= (latest or 0)
     return HEALTHY if is_valid else UNHEALTHY
 
@@ -108,20 +109,33 @@ def export_checkpoint(run_dir: Path, path: Path, *, step: int | None, stream: Te
     from ray_gossip.checkpoints.export import check, export  # loads torch
 
     check(path)
-    place = checkpoint_place(config_of(run_dir), run_dir)
+    place = _readable_place(run_dir)
     with _explain_read_errors(place):
         manifests = list_manifests(place) if place is not None else []
     candidates = [each for each in manifests if step in (None, each.mark)]
     valid = next((each for each in candidates if not describe_damage(place or "", each)), None)
     if place is None or valid is None:
         which = "checkpoint" if step is None else f"checkpoint {step}"
-        raise UserError(f"{run_dir} has no valid {which}; ray-gossip checkpoints {run_dir} lists them")
+        command = shell_command(["ray-gossip", "checkpoints", str(run_dir)])
+        raise UserError(f"{run_dir} has no valid {which}; {command} lists them")
     try:
         export(place, valid, path)
     except OSError as error:
         raise UserError(f"--export {path}: {error.strerror or error}") from error
-    stream.write(f"{path}: the model of checkpoint {valid.mark}, the mean of {len(valid.peers)} peers\n")
+    peers = plural(len(valid.peers), "peer")
+    stream.write(f"{one_line(str(path))}: the model of checkpoint {valid.mark}, the mean of {peers}\n")
     return HEALTHY
+
+
+def _readable_place(run_dir: Path) -> str | None:
+    """Returns where a run's checkpoints are. Raises ConfigError if its config.yaml lacks the password for that."""
+    config = config_of(run_dir)
+    if is_uri(place := config.checkpoint.place or "") and MASK in place:
+        raise ConfigError(
+            f"checkpoint.place={place} needs a secret, which runs do not save: remove the credentials from it in "
+            f"{run_dir / 'config.yaml'}, and give them as environment variables"
+        )
+    return checkpoint_place(config, run_dir)
 
 
 @contextlib.contextmanager
@@ -155,6 +169,7 @@ def as_json(run: Replay) -> dict[str, Any]:
         "consensus_distance": run.summary["consensus_distance"] if run.summary else state.consensus_distance,
         "troubles": [warning.text for warning in state.active_warnings()],
         "lost": {str(lost.peer_index): lost.cause for lost in _lost_peers(state)},
+        "indirect_connections": state.indirect_connections(),
         "peers": [
             {
                 "peer_index": peer.peer_index,
@@ -191,9 +206,10 @@ def explain(run_dir: Path, stream: TextIO, *, peer: int | None, round: int | Non
     if round is not None and not chosen:
         raise ConfigError(f"--round {round}: no such round{f' for peer {peer}' if peer is not None else ''}")
     lines = [rounds_line(state)]
-    lines += [f"{count} time{'s' * (count > 1)}: {cause}" for cause, count in state.causes.most_common()]
+    lines += [f"{plural(count, 'time')}: {cause}" for cause, count in state.causes.most_common()]
     lines += [f"warning: {each.text}{'; resolved' * each.is_over}" for each in state.warnings.values()]
-    lines += [headline(lost) for lost in _lost_peers(state)]
+    lines += headlines(_lost_peers(state))
+    lines += indirect_lines(state.indirect_connections())
     lines += _unread_lines(run)
     if run.is_abandoned or (run.summary is not None and run.summary["model"] is None):
         lines.append(f"the run {_describe_status(run)}")
@@ -204,8 +220,8 @@ def explain(run_dir: Path, stream: TextIO, *, peer: int | None, round: int | Non
         if chosen
         else ["", _nothing_to_explain(peer, num_rounds=num_rounds)]
     )
-    console = Console(file=stream)
-    console.print(Text("\n".join(lines)), soft_wrap=True)
+    console = open_console(stream)
+    console.print("\n".join(map(one_line, lines)), soft_wrap=True)
     if peer is None and round is None and state.pair_counts:
         console.print("\nrounds averaged together", _pair_table(state), sep="\n")
     return code_of(run)
@@ -222,22 +238,22 @@ def _advice(unaveraged: Sequence[RoundReport], run: Replay) -> list[str]:
 
 def _render(run: Replay) -> Sequence[Table | Text]:
     state = run.state
-    warning = [Text(f"warning: {each.text}", style="bold red") for each in state.active_warnings()]
-    lost = [Text(headline(each), style="red") for each in _lost_peers(state)]
+    lost = [Text(line, style="red") for line in headlines(_lost_peers(state))]
     lines = Text(f"{rounds_line(state)}\n{distance_line(state)}")
     return [
         table(state),
         lines,
         *map(Text, _unread_lines(run)),
+        *map(Text, indirect_lines(state.indirect_connections())),
         *lost,
-        *warning,
-        Text(f"{run.run_dir}: {_describe_status(run)}"),
+        *warning_lines(state),
+        Text(one_line(f"{run.run_dir}: {_describe_status(run)}")),
     ]
 
 
 def _unread_lines(run: Replay) -> list[str]:
     count = run.num_unread
-    return [f"skipped {count} unreadable line{'s' * (count != 1)} of events.jsonl"] if count else []
+    return [f"skipped {plural(count, 'unreadable line')} of events.jsonl"] if count else []
 
 
 def _describe_status(run: Replay) -> str:
@@ -249,8 +265,9 @@ def _describe_status(run: Replay) -> str:
         return "has ended"
     else:
         how = "has ended without a model: it was interrupted, or failed"
-    place = checkpoint_place(run.config, run.run_dir)
-    can_resume = place is not None and not is_uri(place) and checkpoint_steps(place)
+    is_remote = is_uri(run.config.checkpoint.place or "")  # it may be slow, or need a secret that is not saved
+    place = None if is_remote else checkpoint_place(run.config, run.run_dir)
+    can_resume = place is not None and checkpoint_steps(place)
     return f"{how}{'; continue it with --resume' * bool(can_resume)}"
 
 
@@ -284,7 +301,7 @@ def _pair_table(state: SwarmState) -> Table:
     for row in shown:
         grid.add_row(str(row), *(str(state.pair_counts[row, column] or ".") for column in shown))
     if len(shown) < len(peers):
-        grid.caption = f"and {len(peers) - len(shown)} more peers"
+        grid.caption = f"and {plural(len(peers) - len(shown), 'more peer')}"
     return grid
 
 

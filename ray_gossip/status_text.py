@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import json
-import shlex
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TextIO
 
-from ray_gossip.causes import WHAT_ALONE_MEANS
-from ray_gossip.records import Fault, Notice, PeerLeft, PeerLost, PeerStarted
-from ray_gossip.telemetry import News, PeerState, SwarmState
+from rich.cells import cell_len
 
+from ray_gossip.causes import WHAT_ALONE_MEANS
+from ray_gossip.errors import one_line
+from ray_gossip.records import Fault, Notice, PeerLeft, PeerLost, PeerStarted
+from ray_gossip.telemetry import News, PeerState, SwarmState, peers_named
+from ray_gossip.text import plural, shell_command
+
+LINE_WIDTH = 120  # of a status line, in columns
 _MAX_TIME_LEFT_S = 1e7  # a longer run is meant to be stopped by the user or by a timer
 _MAX_COLUMNS = 2  # metrics in a status line or a table row
+_NAME_WIDTHS = (32, 20, 10)  # a status line shortens the names of metrics to the first width that fits
+_MAX_PAIRS = 8  # named in a line; the rest are counted
 _MAX_REPORTED = 20  # reported metrics in the summary
 _FAULTS = {
     "kill": "its process is killed",
@@ -47,27 +53,71 @@ def distance_line(state: SwarmState) -> str:
     return f"consensus distance {before:.3g} before the last round, {after:.3g} after it"
 
 
-def status_line(state: SwarmState) -> str:
-    """Returns the status of the swarm in one line."""
-    peers = list(state.peers.values())
-    live = [peer for peer in peers if peer.is_live]
-    if all(peer.progress is None for peer in peers):
-        return f"waiting for the peers to start: {len(live)} of {len(peers)} are up"
-    steps = [peer.local_step for peer in live] or [0]
-    total = f" of {state.final_step}" if state.final_step is not None else ""
-    fastest = f" (fastest peer: {max(steps)})" if max(steps) > min(steps) else ""
-    parts = [
-        f"{len(live)} of {len(peers)} peers",
-        f"step {min(steps)}{total}{fastest}",
-        *([phase] if (phase := phase_without_steps(state)) else []),
-        *(f"{each.name} {number(mean([each.of(peer) for peer in live]), '.3f')}" for each in measures(state)),
-        *([f"{speed:,.0f} samples/s"] if (speed := sum(peer.samples_per_s for peer in live)) else []),
-        rounds_line(state),
-        distance_line(state),
-        *(f"WARNING: {each.kind}" for each in state.active_warnings()),
-        *time_left(state),
+def indirect_lines(pairs: Sequence[Sequence[int]]) -> list[str]:
+    """Returns a line about the pairs of peers that have no direct connection, if there are any."""
+    if not pairs:
+        return []
+    named = ", ".join(f"{one}-{other}" for one, other in pairs[:_MAX_PAIRS])
+    more = f" and {plural(len(pairs) - _MAX_PAIRS, 'more pair')}" if len(pairs) > _MAX_PAIRS else ""
+    return [
+        f"peers {named}{more} have no direct connection and use a slower libp2p stream: "
+        "open swarm.port_range between their machines, or widen it"
     ]
-    return "; ".join(parts)
+
+
+def status_line(state: SwarmState, *, width: int = LINE_WIDTH) -> str:
+    """Returns the step, the metrics, the speed and the time left, and further details as far as `width` allows."""
+    if all(peer.progress is None for peer in state.peers.values()):
+        return _start_line(state)
+    for name_width in _NAME_WIDTHS:
+        parts = _progress_parts(state, name_width=name_width)
+        if _width("; ".join(parts)) <= width:
+            break
+    for detail in _details(state):
+        if _width("; ".join([*parts, detail])) <= width:
+            parts.append(detail)
+    return shorten("; ".join(parts), width)
+
+
+def _start_line(state: SwarmState) -> str:
+    num_up, num_peers = len(state.live_peers()), len(state.peers)
+    if num_lost := sum(peer.lost is not None for peer in state.peers.values()):
+        return f"waiting for the first step: {num_up} of {plural(num_peers, 'peer')} up, {num_lost} lost"
+    if num_up < num_peers:
+        return f"waiting for the peers to start: {num_up} of {num_peers} up"
+    if not all(peer.started and peer.started.num_parameters for peer in state.peers.values()):
+        return "waiting for the training loop to call ray_gossip.join"
+    return "waiting for the first step"
+
+
+def _progress_parts(state: SwarmState, *, name_width: int) -> list[str]:
+    live = state.live_peers()
+    # A peer that is still starting would hold the step at 0.
+    stepped = [peer for peer in live if peer.progress]
+    step = min(peer.local_step for peer in stepped) if stepped else max(p.local_step for p in state.peers.values())
+    parts = [f"step {step}" if state.final_step is None else f"step {step} of {state.final_step}"]
+    if phase := phase_without_steps(state):
+        parts.append(phase)
+    for measure in measures(state):
+        if (value := mean([measure.of(peer) for peer in live])) is not None:
+            parts.append(f"{shorten(measure.name, name_width)} {metric_value(value)}")
+    if speed := sum(peer.samples_per_s for peer in live):
+        parts.append(f"{per_second(speed)} samples/s")
+    elif step_s := mean([_step_s(peer) for peer in live if peer.status == "training" and not peer.idle_s]):
+        parts.append(f"{per_second(1 / step_s)} steps/s")  # a user's loop may not count its samples
+    return parts + time_left(state)
+
+
+def _details(state: SwarmState) -> list[str]:
+    """Returns the optional parts of a status line, the most important first."""
+    details = []
+    if warnings := state.active_warnings():
+        details.append(plural(len(warnings), "warning"))
+    if len(state.live_peers()) < len(state.peers):
+        details.append(f"{len(state.live_peers())} of {plural(len(state.peers), 'peer')}")
+    if num_rounds := sum(state.rounds.values()):
+        details.append(f"{state.rounds['averaged'] * 100 // num_rounds}% of rounds averaged")
+    return details
 
 
 def phase_without_steps(state: SwarmState) -> str:
@@ -84,12 +134,23 @@ def time_left(state: SwarmState) -> list[str]:
     """Returns the time until the slowest peer finishes at its speed so far, or an empty list if that is unknown."""
     left = [0.0]
     for peer in state.live_peers():
-        first, latest = peer.first_progress, peer.progress
-        if state.total_steps is None or first is None or latest is None or latest.local_step <= first.local_step:
-            continue
-        step_s = (latest.wall_time - first.wall_time) / (latest.local_step - first.local_step)
-        left.append(step_s * (state.total_steps - latest.local_step))
+        if state.total_steps is not None and (step_s := _step_s(peer)) is not None:
+            left.append(step_s * (state.total_steps - peer.local_step))
     return [f"{duration(max(left))} left"] if 1 <= max(left) < _MAX_TIME_LEFT_S else []
+
+
+def _step_s(peer: PeerState) -> float | None:
+    """Returns the mean duration of a peer's local steps so far, or None if that is unknown."""
+    first, latest = peer.first_progress, peer.progress
+    if first is None or latest is None or latest.local_step <= first.local_step:
+        return None
+    return (latest.wall_time - first.wall_time) / (latest.local_step - first.local_step)
+
+
+def _size(num_bytes: int) -> str:
+    if num_bytes < 1000:
+        return plural(num_bytes, "byte")
+    return f"{num_bytes / 1e6:.3g} MB" if num_bytes < 999e6 else f"{num_bytes / 1e9:,.1f} GB"
 
 
 def duration(seconds: float) -> str:
@@ -110,12 +171,14 @@ class Measure(NamedTuple):
 def measures(state: SwarmState) -> Sequence[Measure]:
     """Returns the metrics to show: training loss, and accuracy or else test loss.
 
-    For a user's loop, returns the first metrics that it reported.
+    For a user's loop, returns a loss and an accuracy if it reports them, and else its first metrics.
     """
     peers = [peer for _, peer in sorted(state.peers.items())]
     if state.total_steps is None:
         names = dict.fromkeys(name for peer in peers for name in peer.reported)
-        return [Measure(name, partial(_reported, name)) for name in [*names][:_MAX_COLUMNS]]
+        preferred = [name for word in ("loss", "acc") for name in [n for n in names if word in n.lower()][:1]]
+        shown = [*dict.fromkeys([*preferred, *names])][:_MAX_COLUMNS]
+        return [Measure(name, partial(_reported, name)) for name in shown]
     loss = Measure("loss", lambda peer: peer.loss)
     if any(peer.evaluation and peer.evaluation.accuracy is None for peer in peers):
         return [loss, Measure("test loss", lambda peer: peer.evaluation.loss if peer.evaluation else None)]
@@ -127,7 +190,26 @@ def _reported(name: str, peer: PeerState) -> float | None:
 
 
 def headline(news: News) -> str:
-    """Returns an event as one line."""
+    """Returns an event as one printable line."""
+    return one_line(_describe(news))
+
+
+def headlines(events: Sequence[News], *, previous: News | None = None) -> list[str]:
+    """Returns a line for each event. Peers that are lost to the same error one after another do not repeat it."""
+    lines = []
+    for before, news in zip([previous, *events], events, strict=False):
+        if isinstance(news, PeerLost) and isinstance(before, PeerLost) and _has_same_cause(news, before):
+            lines.append(f"peer {news.peer_index} is lost for the same reason")
+        else:
+            lines.append(headline(news))
+    return lines
+
+
+def _has_same_cause(one: PeerLost, other: PeerLost) -> bool:
+    return (_first_line(one.cause), one.is_replaced) == (_first_line(other.cause), other.is_replaced)
+
+
+def _describe(news: News) -> str:
     match news:
         case PeerStarted():
             if news.incarnation:
@@ -135,10 +217,11 @@ def headline(news: News) -> str:
                 return f"peer {news.peer_index} {verb} on {news.node}, at local step {news.local_step}"
             if not news.num_parameters:
                 return f"peer {news.peer_index} is up on {news.node}: {news.device}; starting its loop"
-            model = f"{news.num_parameters:,} parameters, {news.averaged_bytes / 1e6:.3g} MB to average"
+            model = f"{plural(news.num_parameters, 'parameter')}, {_size(news.averaged_bytes)} to average"
             if not news.num_samples:  # a user's loop, which has called `join`
                 return f"peer {news.peer_index} has joined on {news.node}: {news.device}, {model}"
-            return f"peer {news.peer_index} is up on {news.node}: {news.device}, {model}, {news.num_samples:,} samples"
+            samples = plural(news.num_samples, "sample")
+            return f"peer {news.peer_index} is up on {news.node}: {news.device}, {model}, {samples}"
         case PeerLost():
             suffix = "; it will be replaced" if news.is_replaced else ""
             return f"peer {news.peer_index} is lost: {_first_line(news.cause)}{suffix}"
@@ -154,43 +237,54 @@ def headline(news: News) -> str:
 
 
 def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) -> None:
-    """Prints the results of a run, and where to find its files.
+    """Prints the results of a run, and where to find its files. Prints nothing for a run that never began to train.
 
     Args:
         summary: the content of summary.json.
     """
-    accuracies, losses = (_known(summary[key]) for key in ("peer_accuracy", "peer_loss"))
-    name, own = ("accuracy", accuracies) if accuracies or not losses else ("loss", losses)
-    merged = number(summary[f"merged_{name}"], ".4f")
-    peers = f"peers {min(own):.3f} to {max(own):.3f}" if own else "no peer was evaluated"
-    values = [f"{each} {number(value, '.4g')}" for each, value in summary["reported"].items()]
-    more = [f"{len(values) - _MAX_REPORTED} more in summary.json"] if len(values) > _MAX_REPORTED else []
-    reported = ", ".join([*values[:_MAX_REPORTED], *more])
-    merged_metrics = "".join(f", {each} {number(value, '.4g')}" for each, value in summary["merged_metrics"].items())
+    if not summary["model"] and not summary["reported"] and summary["time_to_first_step_s"] is None:
+        return
     rounds = ", ".join(f"{count} {outcome}" for outcome, count in summary["rounds"].items())
     if summary["rounds"].get("alone"):
         rounds += f" ({WHAT_ALONE_MEANS})"
-    distance = number(summary["consensus_distance"], ".3g")
-    averaged_mb = (summary["averaged_bytes"] or 0) / 1e6
-    speed = f"{number(summary['samples_per_s'], ',.0f')} samples/s, " * (summary["samples_per_s"] != 0)  # 0: not known
+    lines = [*_result_lines(summary), ("rounds", rounds)]
+    lines += [("warning", each["text"] + ("; resolved" if each["is_over"] else "")) for each in summary["troubles"]]
+    lines += [("network", text) for text in indirect_lines(summary.get("indirect_connections", ()))]
+    if summary["consensus_distance"] is not None:
+        lines.append(("distance", f"consensus distance {summary['consensus_distance']:.3g} at the end"))
+    if summary["averaged_tensors"]:
+        tensors = plural(summary["averaged_tensors"], "tensor")
+        lines.append(("size", f"{tensors}, {_size(summary['averaged_bytes'])}, in each average"))
+    speed = f"{per_second(summary['samples_per_s'])} samples/s, " if summary["samples_per_s"] else ""
     all_runs = run_dir.parent if run_dir.parent.name == "runs" else run_dir
-    lines = [
-        *([("reported", f"{reported}: mean over the peers")] if reported else []),
-        *([] if reported else [(name, f"averaged model {merged}{merged_metrics}, {peers}")]),
-        ("rounds", rounds),
-        *(("warning", each["text"] + "; resolved" * each["is_over"]) for each in summary["troubles"]),
-        ("distance", f"consensus distance {distance} at the end"),
-        ("size", f"{summary['averaged_tensors'] or '-'} tensors, {averaged_mb:.3g} MB, in each average"),
+    lines += [
         ("speed", f"{speed}{summary['bytes_sent'] / 1e6:,.1f} MB sent, {summary['wall_s']:.1f} s in total"),
-        *(("lost", _lost_line(lost)) for lost in summary["peers_lost"]),
+        *(("lost", text) for text in _lost_lines(summary["peers_lost"])),
         *(("faults", text) for text in _recovery_lines(summary.get("recovery"))),
         ("files", f"{run_dir}: summary.json, events.jsonl, config.yaml"),
-        ("curves", shlex.join(["tensorboard", "--logdir", str(all_runs)])),
+        ("curves", shell_command(["tensorboard", "--logdir", str(all_runs)])),
     ]
     if summary["model"]:
         lines.append(("model", f"torch.load({json.dumps(summary['model'], ensure_ascii=False)}, weights_only=True)"))
-    stream.write("\n" + "".join(f"{name:<9} {text}\n" for name, text in lines))
+    stream.write("\n" + "".join(f"{name:<9} {one_line(text)}\n" for name, text in lines))
     stream.flush()
+
+
+def _result_lines(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Returns the label and text of the reported metrics, or else of the evaluation, if there is either."""
+    if values := [f"{name} {number(value, '.4g')}" for name, value in summary["reported"].items()]:
+        more = [f"{len(values) - _MAX_REPORTED} more in summary.json"] if len(values) > _MAX_REPORTED else []
+        return [("reported", f"{', '.join([*values[:_MAX_REPORTED], *more])}: mean over the peers")]
+    for name in ("accuracy", "loss"):
+        merged, own = summary[f"merged_{name}"], _known(summary[f"peer_{name}"])
+        parts = [] if merged is None else [f"averaged model {merged:.4f}"]
+        if parts:
+            parts += [f"{each} {number(value, '.4g')}" for each, value in summary["merged_metrics"].items()]
+        if own:
+            parts.append(f"peers {min(own):.3f} to {max(own):.3f}")
+        if parts:
+            return [(name, ", ".join(parts))]
+    return []
 
 
 def _recovery_lines(recovery: Mapping[str, Any] | None) -> list[str]:
@@ -211,7 +305,7 @@ def _fault_statistics(figures: Mapping[str, Any]) -> str:
     back = f"{noticed}back after {seconds['back_median']} s (median), {seconds['back_p90']} s (90 %); "
     return (
         f"{figures['back']} of {figures['faults']} back; {back if figures['back'] else ''}"
-        f"{figures['samples_lost']:,} samples and {figures['rounds_lost']} rounds of other peers lost"
+        f"{plural(figures['samples_lost'], 'sample')} and {plural(figures['rounds_lost'], 'round')} of other peers lost"
     )
 
 
@@ -230,9 +324,42 @@ def number(value: float | None, spec: str) -> str:
     return "-" if value is None else format(value, spec)
 
 
-def _lost_line(lost: Mapping[str, Any]) -> str:
-    suffix = "; replaced" if lost.get("is_replaced") else ""
-    return f"peer {lost['peer_index']}: {_first_line(lost['cause'])}{suffix}"
+def metric_value(value: float | None) -> str:
+    """Formats a metric of any magnitude in at most 10 characters."""
+    is_plain = value is None or value == 0 or 0.001 <= abs(value) < 1e5
+    return number(value, ".3f" if is_plain else ".2e")
+
+
+def per_second(speed: float | None) -> str:
+    """Formats a speed, with decimals if it is low."""
+    return number(speed, ".2g" if speed is not None and speed < 10 else ",.0f")
+
+
+def shorten(text: str, width: int) -> str:
+    """Returns the text as one printable line of at most `width` columns, without its middle if it is wider."""
+    text = one_line(text)
+    shortened, num_kept = text, min(len(text), width)
+    while _width(shortened) > width:
+        num_kept -= 1
+        shortened = f"{text[: num_kept // 2]}..{text[len(text) - (num_kept + 1) // 2 :]}"
+    return shortened
+
+
+def _width(text: str) -> int:
+    """Returns the columns on a terminal, or the characters if those are more."""
+    return max(cell_len(text), len(text))
+
+
+def _lost_lines(losses: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Returns one line for each cause."""
+    peers_by_cause: dict[str, list[int]] = {}
+    for lost in losses:
+        cause = _first_line(lost["cause"]) + ("; replaced" if lost.get("is_replaced") else "")
+        peers_by_cause.setdefault(cause, []).append(lost["peer_index"])
+    return [
+        f"{peers_named({*peers})}{f' ({len(peers)} times)' if len(peers) > len({*peers}) else ''}: {cause}"
+        for cause, peers in peers_by_cause.items()
+    ]
 
 
 def _first_line(text: str) -> str:

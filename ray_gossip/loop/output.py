@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from ray_gossip.causes import WHAT_ALONE_MEANS, Code, codes_of
 from ray_gossip.config import Config
+from ray_gossip.errors import one_line
 from ray_gossip.gossip.members import Roster
 from ray_gossip.gossip.protocols import FinalResult
 from ray_gossip.records import OUTCOMES, Notice, Outcome, RoundReport
@@ -22,7 +23,7 @@ NO_STEPS = (
 
 
 def say(text: str) -> None:
-    print(f"ray_gossip: {text}", file=screen(sys.stderr), flush=True)
+    print(f"ray_gossip: {one_line(text)}", file=screen(sys.stderr), flush=True)
 
 
 class Screen:

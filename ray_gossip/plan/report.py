@@ -10,13 +10,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from ray_gossip.config import Config
-from ray_gossip.errors import ConfigError
+from ray_gossip.errors import ConfigError, one_line
 from ray_gossip.mixing import MOST_SIMULATED, schedule
 from ray_gossip.plan.expected import MIN_ROUND_S, SENT_BYTE_S, Conditions, Expected, expected, final_round_s
 from ray_gossip.plan.measured import measured
 from ray_gossip.preflight import check_gossip_settings
 from ray_gossip.storage import write_atomically
 from ray_gossip.telemetry import config_of
+from ray_gossip.text import plural
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -58,7 +59,7 @@ def plan(config: Config, conditions: Conditions, *, plot: Path | None, stream: T
     for line in advice:
         stream.write(f"{line}\n")
     if plot is not None:
-        stream.write(f"saved the plot to {plot}\n")
+        stream.write(f"saved the plot to {one_line(str(plot))}\n")
     return {
         "conditions": dataclasses.asdict(conditions),
         "yours": dataclasses.asdict(yours),
@@ -88,7 +89,7 @@ def compare(run_dir: Path, *, bytes_per_s: float, peers_per_node: int, stream: T
         "MB sent per round": (_amount(planned.sent_bytes / 1e6), _amount(actual.sent_bytes / 1e6)),
         "seconds per round": (f"{planned.round_s:.2f}", f"{actual.round_s:.2f}"),
         "seconds between rounds": (f"{planned.interval_s:.2f}", f"{actual.interval_s:.2f}"),
-        f"rounds aborted by {actual.num_lost} lost peers": (cost, str(actual.rounds_lost)),
+        f"rounds aborted by {plural(actual.num_lost, 'lost peer')}": (cost, str(actual.rounds_lost)),
         "rounds they left without a group": ("not planned", str(actual.rounds_alone)),
     }
     _write_table({"": ("planned", "measured"), **rows}, stream)
@@ -166,7 +167,7 @@ def _show(yours: Expected, others: Sequence[Expected], conditions: Conditions, s
     bandwidth = _amount(8 * conditions.bytes_per_s / 1e6)
     stream.write(
         f"{conditions.num_peers:,} peers that average {_amount(conditions.state_bytes / 1e6)} MB; a local step takes "
-        f"{1000 * conditions.step_s:,.3g} ms, a link carries {bandwidth} Mbit/s, {lifetime}\n\n"
+        f"{_amount(1000 * conditions.step_s)} ms, a link carries {bandwidth} Mbit/s, {lifetime}\n\n"
     )
     columns = sorted([yours, *others], key=lambda each: each.group_size)
     rows = {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import zlib
 from collections.abc import Callable, Mapping
 from typing import TypeVar
 
@@ -12,6 +13,7 @@ from ray_gossip.records import PeerLost, Record, RoundReport
 from ray_gossip.telemetry import PeerState, SwarmState, means
 
 _EVERY_S = 1.0  # computing the gauges takes a while in a large swarm
+_MAX_LABEL = 255  # characters that Ray's exporter accepts
 _ROUND_BUCKETS_S = [0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 60.0]
 
 _AnyMetric = TypeVar("_AnyMetric", bound=Metric)
@@ -58,8 +60,16 @@ class Metrics:
             if (value := read(state)) is not None:
                 gauge.set(value)
         for name, mean in means(map(_measures, state.live_peers())).items():
-            tag = name.encode("ascii", "backslashreplace").decode()  # Ray accepts only ASCII
-            self._measure.set(mean, tags={"measure": tag})
+            self._measure.set(mean, tags={"measure": label_of(name)})
+
+
+def label_of(name: str) -> str:
+    """Returns the name of a metric in printable ASCII, which Ray requires. Different names get different labels."""
+    label = name.encode("unicode_escape").decode()
+    if len(label) <= _MAX_LABEL:
+        return label
+    checksum = f"~{zlib.crc32(label.encode()):08x}"
+    return label[: _MAX_LABEL - len(checksum)] + checksum
 
 
 def _measures(peer: PeerState) -> Mapping[str, float]:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import html
 import math
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -10,6 +12,7 @@ from typing import Any, NamedTuple
 
 from ray_gossip.causes import Code, codes_of
 from ray_gossip.config import Config, dump
+from ray_gossip.errors import one_line
 from ray_gossip.records import (
     OUTCOMES,
     Evaluation,
@@ -29,6 +32,9 @@ from ray_gossip.records import (
 from ray_gossip.telemetry.state import PeerState, SwarmRound, SwarmState
 
 BANDS = "bands"  # a separate tag group for minima and maxima, to keep them out of the main curves
+_REPORTED = "reported"  # the tag group for those of a loop's metrics whose names could be the tags of other curves
+_OWN_GROUPS = (f"{BANDS}/", f"{_REPORTED}/", "round/", "swarm/", "usage/")
+_OWN_TAGS = ("train/lr", "train/samples_per_s", "config", "summary")
 
 
 def band(tag: str) -> tuple[str, str, str]:
@@ -36,7 +42,9 @@ def band(tag: str) -> tuple[str, str, str]:
 
     The mean needs its own tag: if the peers had the same one, Custom Scalars would complain that they lack the others.
     """
-    return f"{BANDS}/{tag}", f"{BANDS}/{tag}_min", f"{BANDS}/{tag}_max"
+    # Without the suffix, the mean of `loss_max` would be drawn into the maximum of `loss`.
+    mean = f"{tag}_mean" if tag.endswith(("_min", "_max", "_mean")) else tag
+    return f"{BANDS}/{mean}", f"{BANDS}/{tag}_min", f"{BANDS}/{tag}_max"
 
 
 def custom_scalars(config: Config) -> Any:
@@ -91,7 +99,9 @@ def summary_text(summary: Mapping[str, Any]) -> Any:
         for key, value in values.items()
         if not isinstance(value, list) or not value or not isinstance(value[0], dict)
     ]
-    warnings = [f"\n**warning**: {each['text']}{' (resolved)' * each['is_over']}" for each in summary["troubles"]]
+    warnings = [
+        f"\n**warning**: {_cell(each['text'])}{' (resolved)' * each['is_over']}" for each in summary["troubles"]
+    ]
     return _value("summary", "text", "\n".join(["| | |", "|---|---|", *rows, *warnings]).encode(errors="replace"))
 
 
@@ -102,10 +112,12 @@ def _cell(value: Any) -> str:
         case float():
             return f"{value:.6g}"
         case dict():
-            return ", ".join(f"{key} {_cell(each)}" for key, each in value.items()) or "-"
+            return ", ".join(f"{_cell(key)} {_cell(each)}" for key, each in value.items()) or "-"
         case list():
             return ", ".join(map(_cell, value)) or "-"
-    return str(value).replace("|", "\\|")
+    # TensorBoard renders Markdown and HTML. An underscore inside a word is no markup.
+    text = html.escape(one_line(str(value)), quote=False)
+    return re.sub(r"[\\`*\[\]|]|(?<![^\W_])_|_(?![^\W_])", lambda found: f"&#{ord(found[0])};", text)
 
 
 def _margin(title: str, tag: str) -> Any:
@@ -268,7 +280,7 @@ def _kind(record: _Measure) -> str:
     if isinstance(record, Progress):
         return "train"
     if isinstance(record, Reported):
-        return " ".join(["reported", *sorted(record.metrics)])  # metrics per epoch do not delay those per step
+        return f"reported {sorted(record.metrics)}"  # metrics per epoch do not delay those per step
     return "eval" if record.model == "peer" else "merged"
 
 
@@ -282,7 +294,7 @@ def _peer_values(record: _Measure | RoundReport | Usage) -> dict[str, float]:
         known = {"train/loss": record.loss, "train/lr": record.lr, "train/samples_per_s": record.samples_per_s}
         return {tag: value for tag, value in known.items() if value is not None}
     if isinstance(record, Reported):
-        return dict(record.metrics)
+        return {_reported_tag(name): value for name, value in record.metrics.items()}
     if isinstance(record, Usage):
         return _usage_values(record)
     if isinstance(record, Evaluation):
@@ -301,6 +313,10 @@ def _peer_values(record: _Measure | RoundReport | Usage) -> dict[str, float]:
         "round/group_size": len(record.group),
         "round/sent_mb": record.bytes_sent / 1e6,
     }
+
+
+def _reported_tag(name: str) -> str:
+    return f"{_REPORTED}/{name}" if name in _OWN_TAGS or name.startswith(_OWN_GROUPS) else name
 
 
 def _usage_values(usage: Usage) -> dict[str, float]:

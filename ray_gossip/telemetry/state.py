@@ -301,6 +301,12 @@ class SwarmState:
     def active_warnings(self) -> list[RunWarning]:
         return [warning for warning in self.warnings.values() if not warning.is_over]
 
+    def indirect_connections(self) -> list[list[int]]:
+        """Returns the sorted pairs of peers that had no direct connection as of their latest rounds."""
+        reports = [peer.round for peer in self.peers.values() if peer.round and not peer.lost]
+        pairs = {frozenset((report.peer_index, other)) for report in reports for other in report.indirect_peers}
+        return sorted(sorted(pair) for pair in pairs if len(pair) == 2)
+
     def live_peers(self) -> list[PeerState]:
         return [peer for _, peer in sorted(self.peers.items()) if peer.is_live]
 

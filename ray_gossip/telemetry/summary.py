@@ -58,6 +58,7 @@ def summarize(
         "consensus_distance": state.consensus_distance,
         "samples_per_s": _samples_per_s(state),
         "bytes_sent": state.bytes_sent,
+        "indirect_connections": state.indirect_connections(),
         "averaged_tensors": len(averaged) or None,
         "averaged_bytes": sum(part.num_bytes for part in averaged) or None,
         "averaged": [dataclasses.asdict(part) | {"shape": list(part.shape)} for part in averaged],

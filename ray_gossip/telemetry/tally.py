@@ -16,6 +16,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from ray_gossip.records import RoundReport
+from ray_gossip.text import plural
 
 SHORT_WINDOW, LONG_WINDOW = 5, 20  # rounds
 IN_A_ROW = 8  # rounds of one peer
@@ -86,7 +87,7 @@ class Tally:
         history = self._affected_rounds()
         num_bad = sum(each.is_bad for each in history)
         peers = peers_named({each.report.peer_index for each in history})
-        return f"{num_bad} of the last {len(history)} rounds of {peers}"
+        return f"{num_bad} of the last {plural(len(history), 'round')} of {peers}"
 
     def _affected_rounds(self) -> list[_Round]:
         """Returns the latest rounds of the peers that have the problem."""

@@ -1,16 +1,20 @@
 """The live table, the plain status lines and the printed summary."""
 
 import io
+import re
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from rich.cells import cell_len
 from rich.console import Console
 
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.console import LiveView, PlainView, open_view, table
+from ray_gossip.errors import ConfigError
 from ray_gossip.records import Evaluating, Notice, PeerDone
 from ray_gossip.status_text import duration, print_summary, status_line, time_left
-from ray_gossip.telemetry import SwarmState
+from ray_gossip.telemetry import RunWarning, SwarmState
 from tests.unit.telemetry_records import (
     TOTAL_STEPS,
     Clock,
@@ -21,6 +25,7 @@ from tests.unit.telemetry_records import (
     lost,
     progress,
     report,
+    reported,
     sketches,
     started,
 )
@@ -129,13 +134,13 @@ class TestPlainView:
             for clock.now in (1.0, 4.9, 5.0, 5.1, 9.9):
                 view.update(state)
             (status,) = stream.getvalue().removeprefix(before).splitlines()
-        for part in ("4 of 4 peers", "step 20 of 40", "loss 0.500", "accuracy 0.875", "400 samples/s", "4 averaged"):
+        for part in ("step 20 of 40", "loss 0.500", "accuracy 0.875", "400 samples/s", "100% of rounds averaged"):
             assert part in status
 
     def test_a_run_of_fixed_duration_shows_no_final_step(self):
         state = SwarmState(peers=[0], total_steps=UNLIMITED)
         fold(state, [started(0), progress(0, 20)])
-        assert "; step 20; loss " in status_line(state)
+        assert status_line(state).startswith("step 20; loss ")
         assert "step" in [column.header for column in table(state).columns]
 
     def test_estimates_the_time_left_from_the_slowest_peer(self):
@@ -157,7 +162,7 @@ class TestPlainView:
             fold(state, [Evaluating(peer_index=peer, wall_time=1003.0, model="merged", share_done=share_done)])
         assert "; evaluating the averaged model: 25%; " in status_line(state)
         fold(state, [*(evaluation(peer, 100, 0.9, merged=True) for peer in range(4)), *map(finished, range(4))])
-        assert "averag" not in status_line(state).partition("rounds")[0]
+        assert "averag" not in status_line(state).removesuffix("of rounds averaged")
 
     def test_is_used_unless_the_terminal_can_move_its_cursor(self, monkeypatch):
         monkeypatch.setenv("TERM", "xterm-256color")
@@ -167,6 +172,91 @@ class TestPlainView:
         assert isinstance(open_view(Terminal()), PlainView)
 
 
+class TestStatusLine:
+    def line(self, state, *, after_s):
+        clock, stream = Clock(), io.StringIO()
+        view = PlainView(stream, clock=clock)
+        clock.now = after_s
+        view.update(state)
+        return stream.getvalue().splitlines()[-1]
+
+    def test_large_swarm_with_warnings_fits_120_columns(self):
+        state = SwarmState(peers=range(1000), total_steps=10_000_000)
+        fold(state, map(started, range(1000)))
+        for step, wall_time in ((1, 1000.0), (1_000_001, 101_000.0)):
+            fold(state, (progress(peer, step + peer, loss=3e30, wall_time=wall_time) for peer in range(1000)))
+        fold(state, [evaluation(0, 20, 0.875), report(0, 1), lost(999)])
+        state.warnings["stall"] = RunWarning(kind="stall", text="slow", first_round=1, count=1, is_over=False)
+        assert self.line(state, after_s=100_000.0) == (
+            "100000.0 s  step 1000001 of 10000000; loss 3.00e+30; accuracy 0.875; 99,900 samples/s; 250 h 0 min left; "
+            "1 warning"
+        )
+
+    @pytest.mark.parametrize("prefix", ["validation/" * 8, "検証" * 40, "e\u0301" * 40])
+    def test_loop_with_many_long_names_shows_loss_and_accuracy(self, prefix):
+        metrics = {f"{prefix}{number}": 7.0 for number in range(50)} | {f"{prefix}Acc": 0.75, f"{prefix}loss": 2e-5}
+        state = SwarmState(peers=[0], total_steps=None)
+        fold(state, [started(0), progress(0, 20), replace(reported(0, 20, 0.0), metrics=metrics)])
+        line = self.line(state, after_s=5.0)
+        assert max(len(line), cell_len(line)) <= 120
+        assert re.fullmatch(r"   5.0 s  step 20; .+loss 2.00e-05; .+Acc 0.750; 100 samples/s", line)
+
+    def test_loop_that_counts_no_samples_shows_steps_per_second(self):
+        state = SwarmState(peers=[0], total_steps=None)
+        steps = [progress(0, 1, wall_time=1000.0), progress(0, 26, wall_time=1010.0)]
+        fold(state, [started(0), *(replace(each, samples_per_s=0.0) for each in steps)])
+        assert status_line(state) == "step 26; 2.5 steps/s"
+
+    def test_names_what_the_run_waits_for_before_the_first_step(self):
+        state = SwarmState(peers=range(2), total_steps=None)
+        fold(state, [replace(started(0), num_parameters=0)])
+        assert status_line(state) == "waiting for the peers to start: 1 of 2 up"
+        fold(state, [started(1)])
+        assert status_line(state) == "waiting for the training loop to call ray_gossip.join"
+        fold(state, [started(0)])
+        assert status_line(state) == "waiting for the first step"
+        fold(state, [lost(0)])
+        assert status_line(state) == "waiting for the first step: 1 of 2 peers up, 1 lost"
+
+
+@pytest.mark.parametrize("is_live", [False, True])
+class TestPeersLostBeforeTraining:
+    CAUSE = "it raised ConfigError: use float32"
+
+    def start(self, is_live, num_lost):
+        clock, stream, state = Clock(), io.StringIO(), a_swarm(3)
+        console = Console(file=stream, width=80, force_terminal=True, legacy_windows=False, _environ={})
+        view = LiveView(console, clock=clock) if is_live else PlainView(stream, clock=clock)
+        fold(state, (lost(peer, self.CAUSE) for peer in range(num_lost)))
+        view.update(state)
+        return view, state, stream, clock
+
+    def test_error_that_the_run_raises_is_not_printed(self, is_live):
+        view, _, stream, _ = self.start(is_live, 3)
+        with pytest.raises(ConfigError), view:
+            raise ConfigError("use float32")
+        assert "float32" not in stream.getvalue()
+
+    def test_error_is_printed_once_when_another_peer_trains(self, is_live):
+        view, state, stream, _ = self.start(is_live, 2)
+        fold(state, [progress(2, 1)])
+        view.update(state)
+        assert stream.getvalue().count(self.CAUSE) == 1
+        assert "peer 1 is lost for the same reason" in stream.getvalue()
+
+    def test_error_is_printed_during_a_long_start(self, is_live):
+        view, state, stream, clock = self.start(is_live, 1)
+        clock.now = 30.0
+        view.update(state)
+        assert stream.getvalue().count(self.CAUSE) == 1
+
+    def test_error_is_printed_after_an_interrupt(self, is_live):
+        view, _, stream, _ = self.start(is_live, 1)
+        with pytest.raises(KeyboardInterrupt), view:
+            raise KeyboardInterrupt
+        assert stream.getvalue().count(self.CAUSE) == 1
+
+
 class TestPrintedSummary:
     def text(self, run_dir, **changes):
         summary = {"merged_accuracy": 0.9694, "merged_loss": 0.1234, "merged_metrics": {}, "reported": {}}
@@ -174,6 +264,7 @@ class TestPrintedSummary:
         summary |= {"rounds": {"averaged": 80, "partial": 0, "alone": 0, "failed": 2}, "consensus_distance": 0.00123}
         summary |= {"samples_per_s": 4321.0, "bytes_sent": 12_300_000, "averaged_tensors": 4, "averaged_bytes": 264_192}
         summary |= {"wall_s": 48.21, "peers_lost": [{"peer_index": 1, "cause": "its process died"}]}
+        summary["time_to_first_step_s"] = 5.0
         summary["model"] = str(run_dir / "model.pt")
         stream = io.StringIO()
         print_summary(summary | changes, run_dir, stream=stream)
@@ -190,7 +281,26 @@ class TestPrintedSummary:
         assert "tensorboard --logdir /data/mine\n" in elsewhere
 
     def test_works_for_a_run_without_results(self):
-        unknown = ["averaged_tensors", "averaged_bytes", "merged_accuracy", "consensus_distance", "model"]
+        unknown = [
+            "averaged_tensors",
+            "averaged_bytes",
+            "merged_accuracy",
+            "merged_loss",
+            "consensus_distance",
+            "model",
+        ]
         text = self.text(Path("runs/a-run"), **dict.fromkeys(unknown), peer_accuracy=[None], peer_loss=[None])
-        assert "no peer was evaluated" in text
-        assert "torch.load" not in text
+        assert [line.split()[0] for line in text.strip().splitlines()] == ["rounds", "speed", "lost", "files", "curves"]
+
+    def test_is_left_out_for_a_run_that_never_trained(self):
+        assert self.text(Path("runs/a-run"), model=None, time_to_first_step_s=None) == ""
+
+    @pytest.mark.parametrize(("num_bytes", "size"), [(32, "32 bytes"), (264_192, "0.264 MB"), (52 * 10**8, "5.2 GB")])
+    def test_size_of_one_tensor(self, num_bytes, size):
+        text = self.text(Path("runs/a-run"), averaged_tensors=1, averaged_bytes=num_bytes)
+        assert f"\nsize      1 tensor, {size}, " in text
+
+    def test_names_each_cause_of_lost_peers_once(self):
+        losses = [{"peer_index": peer, "cause": "its process died"} for peer in (2, 0, 2)]
+        text = self.text(Path("runs/a-run"), peers_lost=losses)
+        assert "\nlost      peers 0, 2 (3 times): its process died\nfiles " in text

@@ -67,6 +67,7 @@ def test_a_healthy_running_run(tmp_path: Path, run: Command) -> None:
     assert " ".join(status.splitlines()[3].split()) == "2 training cpu 20 1.000 - 100 2 averaged 3"
     assert "rounds of all peers: 12 averaged; 12.0 MB sent\nconsensus distance " in status
     assert f"\n{tmp_path}: is running; last update " in status
+    assert "direct connection" not in status
     assert "all rounds have averaged" in why
     assert ["".join(line.split()) for line in why.splitlines()[-5:]] == ["0123", "0.3..", "13...", "2...3", "3..3."]
 
@@ -90,6 +91,15 @@ def test_a_run_with_a_lost_peer(tmp_path: Path, run: Command) -> None:
     assert "1 time: could not be reached\n" in why
     assert "\nmost common avoidable cause: peer-02 could not be reached; " in why
     assert "\nround 3, peer 3: alone after 0.75 s: peer-02 could not be reached\n" in why
+
+
+def test_status_and_summary_name_the_pairs_without_a_direct_connection(tmp_path: Path, run: Command) -> None:
+    indirect = [(0, 3, (1,)), (0, 4, (2,)), (2, 4, (0, 3))]  # peer 0 has reached peer 1 directly by round 4
+    rounds = [replace(report(peer, number), indirect_peers=others) for peer, number, others in indirect]
+    write(tmp_path, [*training(), *rounds, *the_end()], ends=True)
+    assert "\npeers 0-2, 2-3 have no direct connection" in run("status")
+    assert json.loads(run("status", "--json"))["indirect_connections"] == [[0, 2], [2, 3]]
+    assert json.loads((tmp_path / "summary.json").read_text())["indirect_connections"] == [[0, 2], [2, 3]]
 
 
 def test_a_run_that_does_not_mix(tmp_path: Path, run: Command) -> None:
