@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from ray_gossip import preflight
-from ray_gossip.checkpoints.best import check_best_by
-from ray_gossip.config import Config
+from ray_gossip.checkpoints.best import check_best_by, usual_objective
+from ray_gossip.config import Config, check_unmasked
 from ray_gossip.console import View, open_view
 from ray_gossip.errors import ConfigError
 from ray_gossip.factory import NAMED, Factories
@@ -80,6 +80,7 @@ def train(
         stream.write(f"the run in {run_dir} has finished: there is nothing to resume\n")
         print_summary(summary, run_dir, stream=stream)
         return summary
+    check_unmasked(config)
     check_best_by(config)
     raise_on_error(preflight.check_run_dir(run_dir, resume=resume))
     raise_on_error(preflight.check_configs([config], address=address, factories=factories))
@@ -184,7 +185,11 @@ def tune(sweep: Sweep, *, address: str | None, place: str | None, resume: bool, 
     raise_on_error(preflight.check_sweep_dir(place, resume=resume, sweep_file=SWEEP_FILE, report_files=REPORT_FILES))
     if not is_uri(place):
         place = str(Path(place).absolute())
+    sweep.check_unmasked()
     points, notices = sweep.points()
+    for objective in sweep.settings.tune.objectives:
+        if (usual := usual_objective(objective)) != objective:
+            notices.append(f"tune.objectives={objective}: did you mean {usual}?")
     configs = sweep.configs(points)
     if not resume:  # the config of a sweep that has begun cannot be corrected
         for config in configs:

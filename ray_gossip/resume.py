@@ -20,8 +20,8 @@ from ray_gossip.checkpoints.manifest import (
     latest_intact,
 )
 from ray_gossip.checkpoints.shared_place import SharedPlace
-from ray_gossip.config import Config
-from ray_gossip.errors import ConfigError
+from ray_gossip.config import Config, masked, masked_keys
+from ray_gossip.errors import ConfigError, mask_text
 from ray_gossip.records import Notice, Record, RunResumed
 from ray_gossip.telemetry import Recorded, Summary, clear_untrained, config_of, set_earlier_attempt_aside
 
@@ -119,7 +119,7 @@ class Resumption:
     def notice_records(self) -> Iterator[Notice]:
         """Yields the notices as records."""
         for text in self.notices:
-            yield Notice.now(text)
+            yield Notice.now(mask_text(text))
 
 
 def ended(config: Config, run_dir: Path, terms: Terms = COMMAND_LINE) -> Summary | None:
@@ -134,8 +134,8 @@ def ended(config: Config, run_dir: Path, terms: Terms = COMMAND_LINE) -> Summary
             return None
     except (OSError, ValueError, KeyError, TypeError):
         return None
-    previous = config_of(run_dir)
-    if previous.train != config.train or previous.model != config.model or previous.data != config.data:
+    previous, current = masked(config_of(run_dir)), masked(config)  # earlier versions saved the secrets
+    if previous.train != current.train or previous.model != current.model or previous.data != current.data:
         steps = previous.train.local_steps
         if config.train.loop is None and config.train.local_steps <= steps:
             raise ConfigError(
@@ -223,9 +223,13 @@ def resumption(
             "engine=hivemind does not support them"
         )
     previous = _previous_config(run_dir) if has_events else None
-    if previous is not None and previous.checkpoint.place != config.checkpoint.place:
-        earlier = checkpoint_place(previous, run_dir)
-        if earlier not in (None, place) and checkpoint_steps(earlier):
+    if previous is not None and masked(previous).checkpoint.place != masked(config).checkpoint.place:
+        if "checkpoint.place" in masked_keys(previous):  # it cannot be opened without its password
+            earlier, is_elsewhere = previous.checkpoint.place, not checkpoint_steps(place)
+        else:
+            earlier = checkpoint_place(previous, run_dir)
+            is_elsewhere = earlier is not None and earlier != place and bool(checkpoint_steps(earlier))
+        if is_elsewhere:
             raise ConfigError(
                 f"{terms.resume}: the checkpoints of this run are in {earlier}, not in "
                 f"{place if shared is None else shared.root}: give the same checkpoint.place"

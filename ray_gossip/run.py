@@ -12,7 +12,7 @@ from ray.util.placement_group import PlacementGroup
 
 from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
 from ray_gossip.checkpoints.manifest import latest_intact
-from ray_gossip.config import Config, skipped
+from ray_gossip.config import Config, masked, masked_keys, skipped
 from ray_gossip.errors import SwarmError, one_line
 from ray_gossip.factory import NAMED, Factories
 from ray_gossip.gossip.tokens import OPEN, Secret
@@ -242,7 +242,9 @@ class Run:
         if self.config.train.loop is not None:
             argument = f", secret_file={str(secret_file)!r}" if secret_file is not None else ""
             return f"optional: another loop can join with ray_gossip.join(model, initial_peers=[{address!r}]{argument})"
-        command = ["ray-gossip", "peer", str((self.run_dir / "config.yaml").absolute()), "--initial_peer", address]
+        command = ["ray-gossip", "peer", str((self.run_dir / "config.yaml").absolute())]
+        command += [f"{key}=..." for key in masked_keys(masked(self.config))]  # config.yaml has no secrets
+        command += ["--initial_peer", address]
         command += [OPTION, str(secret_file)] if secret_file is not None else []
         return f"optional: add a peer from another shell with: {shlex.join(command)}"
 

@@ -20,7 +20,8 @@ from ray_gossip.checkpoints.manifest import (
     prune,
     save,
 )
-from ray_gossip.config import Config
+from ray_gossip.config import Config, mask
+from ray_gossip.errors import mask_text
 from ray_gossip.records import Notice, PeerLeft, PeerLost, PeerStarted, Progress, Record, Saved
 
 _MAX_PENDING = 8  # checkpoints that wait for a slower peer; beyond this, every second one is abandoned
@@ -49,7 +50,7 @@ class CheckpointCoordinator:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.place = place
-        self._settings, self._model = config.checkpoint, config.model.model_dump(mode="json")
+        self._settings, self._model = config.checkpoint, mask(config.model.model_dump(mode="json"))
         self._run_id, self._request_save, self._metrics, self._clock = run_id, ask, measured, clock
         self._num_peers = config.swarm.num_peers
         self._requested_at = clock()
@@ -263,13 +264,15 @@ class CheckpointCoordinator:
                 self._remove(step)
                 if self._is_repeat("unshared folder"):
                     return []
-                reason = f"the file of peer {lost[0]} is not in {self.place}, because its node does not share it"
+                reason = (
+                    f"the file of peer {lost[0]} is not in {mask_text(self.place)}, because its node does not share it"
+                )
                 return [self._incomplete_notice(step, f"{reason}: set checkpoint.place")]
             save(self.place, manifest)
             self.latest = step
             return self._prune(step)
         except OSError as error:
-            return [Notice.now(f"checkpoint {step}: {error.strerror or error}; training goes on")]
+            return [Notice.now(f"checkpoint {step}: {mask_text(error.strerror or str(error))}; training goes on")]
 
     def _prune(self, new_step: int) -> list[Notice]:
         """Removes the checkpoints that a new one replaces. Returns a notice if it is unclear which is the best."""

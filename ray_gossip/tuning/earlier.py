@@ -13,12 +13,12 @@ from typing import Any
 
 from ray.tune import Callback
 from ray.tune.experiment import Trial
-from ray.tune.result import EXPR_PROGRESS_FILE, EXPR_RESULT_FILE
+from ray.tune.result import EXPR_RESULT_FILE
 
 from ray_gossip import storage
 from ray_gossip.tuning.hparams import FILE
 
-_FILES = (EXPR_RESULT_FILE, EXPR_PROGRESS_FILE, FILE)
+_FILES = (EXPR_RESULT_FILE, FILE)
 
 
 def results(place: str, trial: str) -> Iterator[dict[str, Any]]:

@@ -65,6 +65,12 @@ METRICS = (
 )
 
 
+def reported_names(result: Iterable[str]) -> list[str]:
+    """Returns the keys of a result that are the user's own metrics."""
+    others = {*METRICS, *RESERVED_BY_TUNE, HOPELESS, "rounds_partial", "rounds_alone", "samples_per_s", "live_peers"}
+    return sorted(name for name in result if name.partition("/")[0] not in others)
+
+
 def shown(objectives: Iterable[Objective]) -> tuple[str, ...]:
     """Returns the metrics that HParams and the report show for a sweep with these objectives."""
     return tuple(dict.fromkeys([*METRICS, *(metric_of(each) for each in objectives if is_reported(each))]))

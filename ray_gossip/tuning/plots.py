@@ -9,6 +9,7 @@ from importlib.util import find_spec
 from itertools import count
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from ray_gossip.errors import one_line
 from ray_gossip.telemetry.log import as_png
 from ray_gossip.tuning.metrics import comparable
 from ray_gossip.tuning.outcome import Outcome
@@ -74,15 +75,18 @@ def draw(
     shown = [outcome for outcome in outcomes if outcome.metrics]
     if not shown:
         return {}
+    import matplotlib
+
     measure = _measure_of(sweep)
-    pictures = {
-        PLOT_FILES[0]: _quality_over("bytes_sent", measure, shown, best=best, front=front),
-        PLOT_FILES[1]: _quality_over("train_s", measure, shown, best=best, front=front),
-    }
     varied = [outcome for outcome in shown if outcome.baseline is None]
-    if varied and sweep.space:
-        pictures[PLOT_FILES[2]] = _parallel(sweep, varied)
-    return {name: as_png(figure) for name, figure in pictures.items()}
+    with matplotlib.rc_context({"text.parse_math": False, "text.usetex": False}):  # users' names may contain $
+        pictures = {
+            PLOT_FILES[0]: _quality_over("bytes_sent", measure, shown, best=best, front=front),
+            PLOT_FILES[1]: _quality_over("train_s", measure, shown, best=best, front=front),
+        }
+        if varied and sweep.space:
+            pictures[PLOT_FILES[2]] = _parallel(sweep, varied)
+        return {name: as_png(figure) for name, figure in pictures.items()}
 
 
 class _Measure(NamedTuple):
@@ -182,7 +186,8 @@ def _parallel(sweep: Sweep, outcomes: Sequence[Outcome]) -> Figure:
     axes.set_xlim(-0.15, len(sweep.space) + 0.15)
     axes.spines[["left", "right", "top", "bottom"]].set_visible(False)
     axes.set_title("Every trial's values; dotted: stopped early", fontsize=10)
-    figure.colorbar(ScalarMappable(norm=scale, cmap="viridis"), ax=axes, label=objective.replace("_", " "))
+    label = objective if is_reported(objective) else objective.replace("_", " ")
+    figure.colorbar(ScalarMappable(norm=scale, cmap="viridis"), ax=axes, label=label)
     return figure
 
 
@@ -201,7 +206,7 @@ def _ticks(sweep: Sweep, key: str) -> list[tuple[float, str]]:
     distribution = sweep.space[key]
     if isinstance(distribution, Range):
         return [(0.0, f"{distribution.low:g}"), (1.0, f"{distribution.high:g}")]
-    return [(_height(sweep, key, value), str(value)) for value in _distinct(distribution)]
+    return [(_height(sweep, key, value), one_line(str(value))) for value in _distinct(distribution)]
 
 
 def _distinct(choice: Choice) -> list[Any]:

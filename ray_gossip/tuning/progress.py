@@ -13,6 +13,8 @@ from typing import Any
 from ray.tune import Callback
 from ray.tune.experiment import Trial
 
+from ray_gossip.errors import one_line
+from ray_gossip.tuning.metrics import reported_names
 from ray_gossip.tuning.settings import Objective, is_reported, metric_of
 
 LOG = logging.getLogger("ray_gossip.sweep")  # Tune pickles its callbacks, so they cannot hold a stream
@@ -67,6 +69,9 @@ class Progress(Callback):
 
     def _describe_quality(self, result: Mapping[str, Any], whose: str) -> str:
         """Formats the reported objective, or else the accuracy, or else the loss."""
+        if missing := [name for name in self._reported if name not in result]:
+            others = ", ".join(reported_names(result))
+            return f"{missing[0]} not reported so far" + (f", only {others}" if others else "")
         prefix = "averaged model's " if whose == "merged" else ""
         names = {name: name for name in self._reported} | {
             f"{prefix}{name}": f"{whose}_{name}" for name in ("accuracy", "loss")
@@ -80,7 +85,7 @@ class Progress(Callback):
 
 def describe(point: Mapping[str, Any]) -> str:
     """Returns a point of the space as one line."""
-    return ", ".join(f"{key}={_short(value)}" for key, value in point.items()) or "the base config"
+    return one_line(", ".join(f"{key}={_short(value)}" for key, value in point.items())) or "the base config"
 
 
 def cause_of(trial: Trial) -> str:
@@ -88,7 +93,7 @@ def cause_of(trial: Trial) -> str:
     files = [Path(trial.local_path) / "error.txt"] if trial.local_path else []
     texts = [file.read_text() for file in files if file.is_file()] or [trial.get_error() or ""]
     lines = [line.strip() for line in texts[-1].splitlines() if re.match(r"[\w.]+(Error|Exception|Exit)\b", line)]
-    return re.sub(r"^[\w.]*\.(?=\w+(: |$))", "", lines[-1]) if lines else "its process died"
+    return one_line(re.sub(r"^[\w.]*\.(?=\w+(: |$))", "", lines[-1])) if lines else "its process died"
 
 
 def _short(value: Any) -> str:

@@ -4,37 +4,45 @@ from __future__ import annotations
 
 import json
 import shlex
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TextIO
 
 from rich.console import Console
 from rich.table import Table
+from rich.text import Text
 
 from ray_gossip import config as configs
 from ray_gossip import storage
+from ray_gossip.errors import mask_text, one_line
 from ray_gossip.storage import write_atomically
 from ray_gossip.telemetry import dump_json
 from ray_gossip.tuning.outcome import ENDS, Outcome, pareto, rank, read_outcomes
 from ray_gossip.tuning.plots import draw, importance
 from ray_gossip.tuning.progress import describe
-from ray_gossip.tuning.settings import is_reported, metric_of
+from ray_gossip.tuning.settings import OBJECTIVES, is_reported, metric_of
 from ray_gossip.tuning.sweep import PLOT_FILES, Sweep
 
 Report = dict[str, Any]
 
-_HEADINGS = {"bytes_sent": "MB sent", "bytes_to_target": "MB to target", "train_s": "seconds"}
+_HEADINGS = {  # of the built-in metrics
+    **{name: name.replace("_", " ") for name in OBJECTIVES},
+    **{"bytes_sent": "MB sent", "bytes_to_target": "MB to target", "train_s": "seconds"},
+}
 
 
 def write_report(sweep: Sweep, *, place: str, folder: Path) -> Report:
     """Reads the trials' results from `place`, writes the report into `folder`, and returns it."""
     objectives = sweep.settings.tune.objectives
-    outcomes = read_outcomes(place, objectives)
+    # Sweeps of earlier versions have stored their points with the secrets.
+    outcomes = [replace(each, point=sweep.mask_point(each.point)) for each in read_outcomes(place, objectives)]
+    sweep = sweep.masked()
     ranked = rank(outcomes, objectives[0])
     best = next((each for each in ranked if each.has_trained), None)
     front = pareto(outcomes, objectives) if len(objectives) > 1 else []
     text = dump_json(
         {
-            "run_dir": place,
+            "run_dir": mask_text(place),
             "objectives": objectives,
             "trials": {end: sum(outcome.end == end for outcome in outcomes) for end in ENDS},
             "best": _as_json(best) if best else None,
@@ -44,15 +52,21 @@ def write_report(sweep: Sweep, *, place: str, folder: Path) -> Report:
         },
         indent=2,
     )
-    write_atomically(folder / "report.json", f"{text}\n".encode())
+    write_atomically(folder / "report.json", f"{text}\n".encode(errors="backslashreplace"))
     if best is not None:
-        heading = f"# ray-gossip train best.yaml (from {Path.cwd()} if this config names your own modules)\n#\n"
-        heading += f"# {best.name} of the sweep: {describe(best.point)}\n"
-        write_atomically(folder / "best.yaml", f"{heading}{configs.dump(sweep.config(best.point))}".encode())
+        write_atomically(folder / "best.yaml", _best_yaml(sweep, best).encode())
     for name, png in draw(sweep, outcomes, best=best, front=front).items():
         write_atomically(folder / name, png)
     report: Report = json.loads(text)
     return report
+
+
+def _best_yaml(sweep: Sweep, best: Outcome) -> str:
+    heading = (
+        f"# ray-gossip train best.yaml (from {one_line(str(Path.cwd()))} if this config names your own modules)\n#\n"
+        f"# {best.name} of the sweep: {describe(best.point)}\n"
+    )
+    return heading + configs.dump(sweep.config(best.point))
 
 
 def print_report(report: Report, *, stream: TextIO) -> None:
@@ -64,7 +78,7 @@ def print_report(report: Report, *, stream: TextIO) -> None:
     legend = "; * best" * (report["best"] is not None) + "; + on the Pareto front" * bool(report["pareto"])
     lines = [("trials", f"{counts or 'none'}{legend}")]
     if report["importance"]:
-        shares = ", ".join(f"{key} {share:.0%}" for key, share in report["importance"].items())
+        shares = ", ".join(f"{one_line(key)} {share:.0%}" for key, share in report["importance"].items())
         lines.append(("impact", f"{shares} of the variance of {report['objectives'][0]}"))
     lines += [("failed", f"{each['trial']}: {each['cause']}") for each in report["ranking"] if each["cause"]]
     folder = report["run_dir"]
@@ -86,20 +100,25 @@ def _table(report: Report) -> Table:
     columns = list(dict.fromkeys([*map(metric_of, report["objectives"]), *own, "bytes_sent", "train_s"]))
     table = Table(box=None, pad_edge=False)
     for name in ("trial", "end", *(key.removeprefix("gossip.") for key in keys)):
-        table.add_column(name, overflow="fold")
+        table.add_column(_text(name), overflow="fold")
     for name in (*columns, "step"):
-        table.add_column(_HEADINGS.get(name, name.replace("_", " ")), justify="right")
+        table.add_column(_text(_HEADINGS.get(name, name)), justify="right", overflow="fold")
     for each in report["ranking"]:
         is_best = report["best"] is not None and each["trial"] == report["best"]["trial"]
         table.add_row(
             each["trial"] + "*" * is_best + "+" * (each["trial"] in report["pareto"]),
             _end(each),
-            *(_cell(each["values"].get(key)) for key in keys),
+            *(_text(_cell(each["values"].get(key))) for key in keys),
             *(_metric(name, each["metrics"].get(name)) for name in columns),
             _metric("local_step", each["metrics"].get("local_step")),
             style="bold" if is_best else "red" if each["end"] == "failed" else None,
         )
     return table
+
+
+def _text(text: str) -> Text:
+    """Returns a cell in which rich reads no markup."""
+    return Text(one_line(text))
 
 
 def _end(each: dict[str, Any]) -> str:
@@ -109,7 +128,7 @@ def _end(each: dict[str, Any]) -> str:
 
 
 def _metric(name: str, value: float | None) -> str:
-    if value is not None and name.startswith("bytes"):
+    if value is not None and name in ("bytes_sent", "bytes_to_target"):
         return f"{value / 1e6:.1f}"
     return f"{value:.0f}" if value is not None and name == "local_step" else _cell(value)
 

@@ -19,11 +19,12 @@ from typing import Any, TextIO
 from ray import tune
 from ray.tune.execution.tune_controller import TuneController
 from ray.tune.experiment import Trial
-from ray.tune.logger import CSVLoggerCallback, JsonLoggerCallback
+from ray.tune.logger import JsonLoggerCallback
+from ray.tune.schedulers import TrialScheduler
 
 from ray_gossip import storage
 from ray_gossip.config.section import UNLIMITED
-from ray_gossip.errors import ConfigError
+from ray_gossip.errors import ConfigError, mask_text, one_line
 from ray_gossip.folders import held
 from ray_gossip.preflight import check_capacity, raise_on_error
 from ray_gossip.resources import num_that_fit
@@ -32,6 +33,7 @@ from ray_gossip.swarm.node_checks import check_storage
 from ray_gossip.tuning.earlier import EarlierResults
 from ray_gossip.tuning.hparams import HParamsLogger, write_columns
 from ray_gossip.tuning.progress import LOG, Progress
+from ray_gossip.tuning.progress_csv import ProgressCsv
 from ray_gossip.tuning.report import Report, print_report, write_report
 from ray_gossip.tuning.search import scheduler, searcher
 from ray_gossip.tuning.spent import Spent
@@ -73,16 +75,18 @@ def run_sweep(
         if not storage.is_uri(place):
             stack.enter_context(held(folder))
         check_storage(place)
+        trainable = _trainable(sweep, place)  # only the trials get the secrets: Tune saves all else that it is given
+        masked, points = sweep.masked(), [sweep.mask_point(point) for point in points]
         if resume:
             check_saved_state(place)
-            tuner = tune.Tuner.restore(place, _trainable(sweep, place), resume_errored=True)
+            tuner = _restore_tuner(trainable, masked, points, place)
         else:
             storage.write(place, SWEEP_FILE, sweep.dump().encode())
-            write_columns(folder, sweep, points)
-            tuner = _build_tuner(sweep, points, place)
+            write_columns(folder, masked, points)
+            tuner = _build_tuner(trainable, masked, points, place)
         for notice in notices:
             LOG.info(notice)
-        LOG.info("%s; tensorboard --logdir %s", _describe_capacity(sweep, points), shlex.quote(place))
+        LOG.info("%s; tensorboard --logdir %s", _describe_capacity(sweep, points), shlex.quote(mask_text(place)))
         interrupt = _GracefulInterrupt()
         with interrupt, warnings.catch_warnings():
             # advice for scheduler=pbt: it does not apply, because starting the swarm dominates
@@ -119,19 +123,14 @@ def _local_folder(place: str) -> Iterator[Path]:
                 storage.upload(Path(folder), place)
 
 
-def _build_tuner(sweep: Sweep, points: list[Point], place: str) -> tune.Tuner:
+def _build_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str) -> tune.Tuner:
     settings = sweep.settings.tune
     num_suggested = settings.num_samples if settings.searcher == "optuna" else 0
     return tune.Tuner(
-        _trainable(sweep, place),
+        trainable,
         tune_config=tune.TuneConfig(
             search_alg=searcher(sweep, points),
-            scheduler=scheduler(
-                sweep,
-                max_steps=_max_steps(sweep, points),
-                num_at_once=min(_num_at_once(sweep, points)),
-                place=place,
-            ),
+            scheduler=_scheduler(sweep, points, place),
             num_samples=len(points) + num_suggested,
             max_concurrent_trials=settings.max_concurrent,
             time_budget_s=settings.time_budget_s,
@@ -145,17 +144,38 @@ def _build_tuner(sweep: Sweep, points: list[Point], place: str) -> tune.Tuner:
             # Only scheduler=pbt saves trials. Several are kept, because another trial may be about to load one.
             checkpoint_config=tune.CheckpointConfig(num_to_keep=_NUM_CHECKPOINTS, checkpoint_at_end=False),
             failure_config=tune.FailureConfig(max_failures=settings.max_failures),
-            callbacks=[
-                Progress(sweep.settings.tune.objectives),
-                *([] if storage.is_uri(place) else [Spent(place)]),
-                EarlierResults(place),
-                HParamsLogger(sweep),
-                CSVLoggerCallback(),
-                JsonLoggerCallback(),
-            ],
+            callbacks=_callbacks(sweep, place),
             verbose=0,
         ),
     )
+
+
+def _restore_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str) -> tune.Tuner:
+    """Restores the Tuner with a new scheduler and new callbacks.
+
+    The stored ones know the folder in which the sweep began. In a copy, they would delete the original's files.
+    """
+    tuner = tune.Tuner.restore(place, trainable, resume_errored=True)
+    restored = tuner._local_tuner
+    restored.get_run_config().callbacks = _callbacks(sweep, place)
+    restored._tune_config.scheduler = _scheduler(sweep, points, place)
+    return tuner
+
+
+def _scheduler(sweep: Sweep, points: list[Point], place: str) -> TrialScheduler:
+    num_at_once = min(_num_at_once(sweep, points))
+    return scheduler(sweep, max_steps=_max_steps(sweep, points), num_at_once=num_at_once, place=place)
+
+
+def _callbacks(sweep: Sweep, place: str) -> list[tune.Callback]:
+    return [
+        Progress(sweep.settings.tune.objectives),
+        *([] if storage.is_uri(place) else [Spent(place)]),
+        EarlierResults(place),
+        HParamsLogger(sweep),
+        JsonLoggerCallback(),
+        ProgressCsv(),
+    ]
 
 
 def _trainable(sweep: Sweep, place: str) -> Any:
@@ -241,7 +261,11 @@ def _log_to(stream: TextIO) -> Iterator[None]:
     """Sends the sweep's log to `stream`, and limits Ray's log to critical messages."""
     started = time.monotonic()
     handler = logging.StreamHandler(stream)
-    handler.format = lambda record: f"{time.monotonic() - started:6.1f} s  {record.getMessage()}"  # type: ignore[method-assign]
+
+    def format_line(record: logging.LogRecord) -> str:
+        return f"{time.monotonic() - started:6.1f} s  {one_line(record.getMessage())}"
+
+    handler.format = format_line  # type: ignore[method-assign]
     LOG.addHandler(handler)
     LOG.setLevel(logging.INFO)
     LOG.propagate = False

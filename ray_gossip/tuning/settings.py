@@ -170,9 +170,10 @@ class SweepConfig(Config):
             return self._check_loop()
         for objective in filter(is_reported, self.tune.objectives):
             if metric_of(objective) not in self.train.metrics:
+                known = [*OBJECTIVES, *(f"{objective[:3]}:{name}" for name in self.train.metrics)]
                 raise ValueError(
                     f"tune.objectives={objective}: there is no {metric_of(objective)} in train.metrics; add it, or "
-                    "name an objective such as merged_accuracy"
+                    f"name one of {', '.join(known)}"
                 )
         affected = [objective for objective in self.tune.objectives if objective in ACCURACY_OBJECTIVES]
         if affected and self.train.loss == "mse":

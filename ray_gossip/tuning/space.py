@@ -11,6 +11,7 @@ space:
 from __future__ import annotations
 
 import difflib
+import json
 import math
 import random
 from collections.abc import Mapping, Sequence
@@ -20,7 +21,7 @@ from typing import Any, Literal
 from ray_gossip import config as configs
 from ray_gossip.config import Config
 from ray_gossip.config.loading import EXCLUSIVE_KEYS
-from ray_gossip.errors import ConfigError
+from ray_gossip.errors import MASK, ConfigError
 
 Space = Mapping[str, "Distribution"]
 
@@ -41,6 +42,16 @@ class Choice:
 
     def nearest(self, value: Any) -> Any:
         return value
+
+    def masked(self, key: str) -> Choice:
+        """Returns the values with their secrets masked. Each mask has its value's number, so that they still differ."""
+        values = []
+        for number, value in enumerate(self.values, start=1):
+            safe = configs.mask(value, key)
+            if safe != value or configs.masked_keys({key: value}):
+                safe = frozen(json.loads(json.dumps(safe).replace(MASK, f"{MASK}{number}")))
+            values.append(safe)
+        return Choice(tuple(values), each=self.each)
 
     def checked(self) -> Sequence[Any]:
         """Returns the values to validate before the sweep starts."""

@@ -9,6 +9,7 @@ import math
 import random
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -20,7 +21,7 @@ from ray_gossip.config.loading import EXCLUSIVE_KEYS
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import space as spaces
 from ray_gossip.tuning.settings import UNDECIDED, Baseline, SweepConfig
-from ray_gossip.tuning.space import MAX_POINTS, Choice, Range, Space
+from ray_gossip.tuning.space import MAX_POINTS, Choice, Range, Space, frozen
 
 
 def _check(sweep: Sweep) -> None:
@@ -132,15 +133,49 @@ class Sweep:
     space: Space
 
     def config(self, point: Mapping[str, Any]) -> Config:
-        """Returns the config at a point. Raises ConfigError if its values are invalid together."""
-        return configs.replace(self.base, {key: value for key, value in point.items() if key != BASELINE})
+        """Returns the config at a point, which may be masked. Raises ConfigError if its values are invalid together."""
+        values = {key: value for key, value in point.items() if key != BASELINE}
+        for key, real, masked in self._secrets:
+            if key in point and frozen(point[key]) == masked:
+                values[key] = real
+        return configs.replace(self.base, values)
+
+    def masked(self) -> Sweep:
+        """Returns the sweep without its secrets. `config` of this sweep restores them in the points of that one."""
+        space = {key: each.masked(key) if isinstance(each, Choice) else each for key, each in self.space.items()}
+        return Sweep(configs.masked(self.settings), configs.masked(self.base), space)
+
+    def mask_point(self, point: Point) -> Point:
+        """Returns the same point of the masked sweep."""
+        return point | {key: masked for key, real, masked in self._secrets if key in point and point[key] == real}
+
+    def check_unmasked(self) -> None:
+        """Raises ConfigError if a trial would get a mask in place of a secret."""
+        choices = {key: each.values for key, each in self.space.items() if isinstance(each, Choice)}
+        keys = [*configs.masked_keys(self.base), *(f"space.{key}" for key in configs.masked_keys(choices))]
+        if keys:
+            raise ConfigError(
+                f"this sweep lacks the secrets in {', '.join(keys)}, because they are not saved: give a config that "
+                "has them, also with --resume"
+            )
+
+    @cached_property
+    def _secrets(self) -> list[tuple[str, Any, Any]]:
+        """The key, the real value and the masked one, for each value with a secret that a point may have."""
+        found = [(key, value, configs.mask(value, key)) for key, value in self._base_point().items()]
+        for key, each in self.space.items():
+            if isinstance(each, Choice):
+                found += [(key, *pair) for pair in zip(each.values, each.masked(key).values, strict=True)]
+        return [(key, real, frozen(masked)) for key, real, masked in found if real != masked]
 
     def baselines(self) -> list[Point]:
         """Returns a point for each baseline: the base config's values of the swept keys, plus the baseline's own."""
+        return [self._base_point() | _BASELINES[name] | {BASELINE: name} for name in self.settings.tune.baselines]
+
+    def _base_point(self) -> Point:
         tree = self.base.model_dump(mode="json")
         tree["optimizer"] |= self.base.optimizer.lr_argument  # the effective value, if optimizer.lr is unset
-        point = {key: value for key in self.space if (value := _look_up(tree, key)) is not _UNSET}
-        return [point | _BASELINES[name] | {BASELINE: name} for name in self.settings.tune.baselines]
+        return {key: value for key in self.space if (value := _look_up(tree, key)) is not _UNSET}
 
     def points(self) -> tuple[list[Point], list[str]]:
         """Returns the points to try, baselines first, and notices about skipped points and keys that do not vary.
@@ -210,7 +245,8 @@ class Sweep:
             if len(found) > 1 and len(each.checked()) > 1 and all(point[key] == found[0][key] for point in found)
         }
         return [
-            f"space.{key} is {value} in all {len(found)} trials: raise tune.num_samples" for key, value in same.items()
+            f"space.{key} is {value} in all {len(found)} trials: raise tune.num_samples"
+            for key, value in self.mask_point(same).items()
         ]
 
     def _draws(self) -> Iterator[tuple[Point, list[Point]]]:
@@ -255,9 +291,10 @@ class Sweep:
         return list({swarm.model_dump_json(): swarm for swarm in possible}.values())
 
     def dump(self) -> str:
-        """Returns the sweep as YAML, from which `load` restores it."""
-        space = {key: distribution.tree() for key, distribution in self.space.items()}
-        return configs.write_yaml({**self.settings.model_dump(mode="json"), "space": space})
+        """Returns the sweep as YAML, from which `load` restores it, but with its secrets masked."""
+        masked = self.masked()
+        space = {key: distribution.tree() for key, distribution in masked.space.items()}
+        return configs.write_yaml({**masked.settings.model_dump(mode="json"), "space": space})
 
     def _with_baseline_key(self, point: Point) -> Point:
         return point | ({BASELINE: NO_BASELINE} if self.settings.tune.baselines else {})

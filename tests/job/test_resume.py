@@ -199,3 +199,15 @@ def test_a_swarm_that_loses_all_peers_at_once_restarts_from_its_checkpoint(ray: 
     for folder in ("peer-00", "swarm"):
         steps = [point.step for point in EventAccumulator(str(run.run_dir / folder)).Reload().Scalars("train/loss")]
         assert steps == sorted(set(steps)), "lost steps must not be plotted twice"
+
+
+def test_runs_of_the_same_name_share_a_checkpoint_place(ray: str, tmp_path: Path) -> None:
+    def first_step(run_dir: Path, steps: int) -> int:
+        words = ("swarm.num_peers=1", f"train.local_steps={steps}", f"checkpoint.place=file://{tmp_path}/place")
+        run = train(run_dir, *words, "checkpoint.every_steps=20", "--resume", address=ray)
+        return int(run.events("PeerStarted")[-1]["local_step"])
+
+    first, second = tmp_path / "lr0.1" / "run", tmp_path / "lr0.001" / "run"
+    assert first_step(first, 40) == 0
+    assert first_step(second, 100) == 0
+    assert first_step(first.rename(tmp_path / "moved"), 60) == 40

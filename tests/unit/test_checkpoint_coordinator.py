@@ -18,11 +18,11 @@ class Driver:
 
     now = 0.0
 
-    def __init__(self, place, *, num_peers=2, **settings):
+    def __init__(self, place, *, num_peers=2, model=(), **settings):
         self.place, self.requested = place, []
         self.measured = {"accuracy": 0.5, "loss": float("nan")}
         self.coordinator = CheckpointCoordinator(
-            parse({"swarm": {"num_peers": num_peers}, "checkpoint": settings}),
+            parse({"swarm": {"num_peers": num_peers}, "checkpoint": settings, "model": dict(model)}),
             place=str(place),
             run_id="r",
             ask=self.requested.append,
@@ -266,3 +266,9 @@ def test_checkpoints_skipped_as_busy_are_reported_once_and_then_counted(tmp_path
     (count,) = driver.coordinator.close()
     assert "2 more" in count.text
     assert driver.steps() == [5]
+
+
+def test_manifest_masks_secrets_in_model_args(tmp_path):
+    driver = Driver(tmp_path, model={"factory": "a:b", "args": {"hf_token": "hunter2-model", "width": 3}})
+    driver.saves(100)
+    assert list_manifests(str(tmp_path))[0].model["args"] == {"hf_token": "***", "width": 3}

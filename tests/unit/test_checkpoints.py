@@ -339,3 +339,10 @@ def test_a_model_is_serialized_lazily_in_pieces(monkeypatch):
 def test_an_error_during_serialization_is_raised():
     with pytest.raises(TypeError, match="cannot pickle"):
         list(in_pieces({"weight": torch.ones(3), "lines": (line for line in "ab")}))
+
+
+def test_finished_run_with_a_token_has_nothing_to_resume(tmp_path):
+    config = parse({"data": {"factory": "a:b", "args": {"token": "hunter2-finished"}}})
+    with RunLog(tmp_path, Observer(config), run_id="a") as log:
+        log.write_summary(model=log.save("model.pt", b"a model"))
+    assert ended(config, tmp_path)["run_id"] == "a"

@@ -184,3 +184,15 @@ def test_resume_with_another_place_is_refused(runs, first, tmp_path):
     runs.run(first, 100)
     with pytest.raises(ConfigError, match=r"give the same checkpoint\.place"):
         Runs(str(tmp_path / "elsewhere")).run(first)
+
+
+def test_password_in_the_place_is_neither_saved_nor_needed_from_the_run_folder(first, second, tmp_path):
+    runs = Runs(f"file://{tmp_path}/place?password=hunter2-place")
+    runs.run(first, 100)
+    first.rename(second)
+    _, start = starting_point(runs.config, second, run_id="b", resume=True)
+    assert start.manifest.mark == 100
+    assert "hunter2" not in " ".join(notice.text for notice in start.notice_records())
+    assert not any(b"hunter2" in path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+    with pytest.raises(ConfigError, match=r"password=\*\*\*.*give the same checkpoint\.place"):
+        Runs(str(tmp_path / "elsewhere")).run(second)
