@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch import Tensor, distributed, nn
@@ -51,7 +51,7 @@ class Membership:
     """A trainer's peer, from the beginning of a training to its end.
 
     Args:
-        options: arguments of `ray_gossip.join`, for a script that no driver has started.
+        options: arguments of `ray_gossip.join`.
         how_to_shard: the code that gives each peer its part of the data, for a warning.
     """
 
@@ -60,11 +60,19 @@ class Membership:
         self.peer: LoopPeer | None = None
         self._ended: LoopPeer | None = None  # under a driver, it reports evaluations of the averaged model
 
-    def begin(self, model: nn.Module, optimizer: Optimizer | None, *, num_processes: int = 1) -> None:
+    def begin(
+        self,
+        model: nn.Module,
+        optimizer: Optimizer | None,
+        *,
+        num_processes: int = 1,
+        trained_later: Sequence[str] = (),
+    ) -> None:
         """Joins the swarm. All processes of the trainer form one peer.
 
         Args:
             optimizer: its steps are counted. None: `step` counts them.
+            trained_later: names of tensors to average besides the user's `extra_tensors`.
 
         Raises:
             UserError, SwarmError: as `join` does.
@@ -72,7 +80,11 @@ class Membership:
         if self.peer is not None:  # an earlier training has failed
             self.end(agree=False)
         group = distributed.group.WORLD if num_processes > 1 else None
-        self.peer = join(model, optimizer=optimizer, **{"process_group": group, **self._options})
+        options: dict[str, Any] = {"process_group": group, **self._options}
+        if trained_later:
+            given = options.get("extra_tensors", ())
+            options["extra_tensors"] = [*([given] if isinstance(given, str) else given), *trained_later]
+        self.peer = join(model, optimizer=optimizer, **options)
         session = current()
         if session is not None and session.num_peers > 1 and not session.is_sharded:
             session.say(

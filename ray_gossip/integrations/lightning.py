@@ -7,9 +7,12 @@ from collections.abc import Mapping
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, cast
 
+import torch
+
 from ray_gossip.errors import UserError
 from ray_gossip.integrations.callback import Membership, check_processes, own_folder, size_of
 from ray_gossip.loop import shard_of
+from ray_gossip.training.named_tensors import NamedTensor, walk
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -37,8 +40,10 @@ class GossipCallback(*_classes("callbacks", "Callback")):  # type: ignore[misc]
     It reports what the module logs, and adds `gossip/peers`, `gossip/megabytes_sent` and `gossip/rounds_…` to the
     trainer's own loggers.
 
+    With a fine-tuning callback, it also averages the layers that this may unfreeze.
+
     Args:
-        options: arguments of `ray_gossip.join`, such as `initial_peers`, for a script that no driver has started.
+        options: arguments of `ray_gossip.join`, such as `initial_peers`. Under a driver, only `extra_tensors`.
     """
 
     def __init__(self, **options: Any) -> None:
@@ -55,13 +60,8 @@ class GossipCallback(*_classes("callbacks", "Callback")):  # type: ignore[misc]
         is_ddp = isinstance(trainer.strategy, _classes("strategies", "DDPStrategy"))
         is_sharded = isinstance(trainer.strategy, _classes("strategies", "DeepSpeedStrategy"))
         check_processes(trainer.world_size, is_ddp=is_ddp and not is_sharded, fix='use Trainer(strategy="ddp")')
-        for callback in trainer.callbacks:
-            if isinstance(callback, _classes("callbacks", "BaseFinetuning")):
-                raise UserError(
-                    f"{type(callback).__name__} unfreezes parameters during training, and a peer averages those that "
-                    "train when it begins: leave this callback out, and unfreeze them before Trainer.fit"
-                )
         self._has_begun = False
+        self._run_after_weight_averaging(trainer)
         folder = own_folder()
         if folder is not None:
             _keep_apart(trainer, folder)
@@ -77,7 +77,12 @@ class GossipCallback(*_classes("callbacks", "Callback")):  # type: ignore[misc]
         first, *others = trainer.optimizers
         # With several optimizers, a forward pass may precede a step and its backward pass follow it. So a round may
         # change the parameters only at the end of a batch.
-        self._membership.begin(pl_module, None if others else first, num_processes=trainer.world_size)
+        self._membership.begin(
+            pl_module,
+            None if others else first,
+            num_processes=trainer.world_size,
+            trained_later=_finetuned_tensors(trainer, pl_module),
+        )
         self._num_steps, self._counting = 0, first.register_step_post_hook(self._stepped) if others else None
         self._listen(trainer)
 
@@ -96,16 +101,34 @@ class GossipCallback(*_classes("callbacks", "Callback")):  # type: ignore[misc]
         self._forget(trainer)
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Runs the final round. `WeightAveraging` has copied its weights into the model by now."""
         self._end(trainer, agree=True)
+        for callback in trainer.callbacks:
+            if isinstance(callback, _classes("callbacks", "WeightAveraging")):  # it validates and saves its own copy
+                callback._average_model.module.load_state_dict(pl_module.state_dict())
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Joins for the final round if training resumed at its end, where `on_train_start` is not called."""
-        if not self._has_begun:
+        if self._has_begun:
+            return
+        # Lightning has moved the model to the CPU by now, but NCCL broadcasts only tensors on the GPU.
+        resting_device = pl_module.device
+        _move(trainer, pl_module, trainer.strategy.root_device)
+        try:
             self.on_train_start(trainer, pl_module)
-            self.on_train_end(trainer, pl_module)
+            self._end(trainer, agree=True)
+        finally:
+            _move(trainer, pl_module, resting_device)
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         self._end(trainer, agree=False)
+
+    def _run_after_weight_averaging(self, trainer: Trainer) -> None:
+        """Moves EMA and SWA ahead of this callback, or they would replace the final average by this peer's weights."""
+        averaging = _classes("callbacks", "WeightAveraging", "StochasticWeightAveraging")
+        index = trainer.callbacks.index(self)
+        rest = sorted(trainer.callbacks[index:], key=lambda callback: not isinstance(callback, averaging))
+        trainer.callbacks = trainer.callbacks[:index] + rest  # a new list: the trainer is iterating over the old one
 
     def _end(self, trainer: Trainer, *, agree: bool) -> None:
         self._forget(trainer)
@@ -124,6 +147,32 @@ class GossipCallback(*_classes("callbacks", "Callback")):  # type: ignore[misc]
 
     def _forget(self, trainer: Trainer) -> None:
         trainer.loggers = [logger for logger in trainer.loggers if logger is not self._reporter]
+
+
+def _finetuned_tensors(trainer: Trainer, pl_module: LightningModule) -> list[str]:
+    """Returns the names of the parameters and running statistics that a fine-tuning callback may unfreeze."""
+    callbacks = [each for each in trainer.callbacks if isinstance(each, _classes("callbacks", "BaseFinetuning"))]
+    if not callbacks:
+        return []
+    is_backbone_only = all(type(each) in _classes("callbacks", "BackboneFinetuning") for each in callbacks)
+    unfrozen = pl_module.backbone if is_backbone_only else pl_module  # a subclass may unfreeze anything
+    modules = set(unfrozen.modules())
+    return [found.name for found in walk(pl_module) if found.module in modules and _can_train(found)]
+
+
+def _can_train(found: NamedTensor) -> bool:
+    """Returns False for constants such as masks, and for quantized weights."""
+    is_parameter = isinstance(found.tensor, torch.nn.Parameter)
+    is_statistic = found.is_persistent and found.attribute in ("running_mean", "running_var")
+    return (is_parameter or is_statistic) and found.can_be_averaged
+
+
+def _move(trainer: Trainer, pl_module: LightningModule, device: torch.device) -> None:
+    """Moves the model and the state of its optimizers."""
+    if pl_module.device != device:
+        pl_module.to(device)
+        for optimizer in trainer.optimizers:
+            optimizer.load_state_dict(optimizer.state_dict())  # puts the state on the device of each parameter
 
 
 def _keep_apart(trainer: Trainer, folder: str) -> None:

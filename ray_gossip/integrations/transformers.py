@@ -28,7 +28,7 @@ def prepare_trainer(trainer: Trainer, **options: Any) -> Trainer:
     `output_dir`, or starts anew if there is none.
 
     Args:
-        options: arguments of `ray_gossip.join`, such as `initial_peers`, for a script that no driver has started.
+        options: arguments of `ray_gossip.join`, such as `initial_peers`. Under a driver, only `extra_tensors`.
 
     Raises:
         UserError: it uses several devices without DDP, or is prepared already, or has fewer samples than peers.
@@ -99,7 +99,7 @@ class GossipCallback(TrainerCallback):
     of the callbacks after it.
 
     Args:
-        options: arguments of `ray_gossip.join`.
+        options: arguments of `ray_gossip.join`. Under a driver, only `extra_tensors`.
     """
 
     def __init__(self, **options: Any) -> None:

@@ -235,7 +235,12 @@ def test_a_peer_that_trains_on_all_data_beside_others_says_so(joined: list[Peer]
 
 
 def fit(
-    folder: Path, *callbacks: Any, ckpt_path: Any = None, package: str = "lightning.pytorch", **options: Any
+    folder: Path,
+    *callbacks: Any,
+    ckpt_path: Any = None,
+    package: str = "lightning.pytorch",
+    extra_tensors: Any = (),
+    **options: Any,
 ) -> Any:
     """Two batches of Lightning's own small model; returns its Trainer."""
     lightning = pytest.importorskip(package)
@@ -249,7 +254,7 @@ def fit(
         limit_val_batches=0,
         enable_progress_bar=False,
         enable_model_summary=False,
-        callbacks=[GossipCallback(), *callbacks],
+        callbacks=[GossipCallback(extra_tensors=extra_tensors), *callbacks],
         **options,
     )
     trainer.fit(importlib.import_module(f"{package}.demos.boring_classes").BoringModel(), ckpt_path=ckpt_path)
@@ -280,18 +285,6 @@ def test_what_lightning_writes_is_in_folders_of_each_peer_whatever_the_script_ha
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_a_callback_that_unfreezes_parameters_later_is_refused_before_training(
-    joined: list[Peer], tmp_path: Path
-) -> None:
-    pytest.importorskip("lightning")
-    from lightning.pytorch.callbacks import BackboneFinetuning
-
-    with pytest.raises(UserError, match=r"^BackboneFinetuning unfreezes .*: leave this callback out, and unfreeze"):
-        fit(tmp_path, BackboneFinetuning())
-    assert joined == []
-
-
-@pytest.mark.filterwarnings("ignore")
 def test_a_training_that_goes_on_from_its_own_end_joins_all_the_same(joined: list[Peer], tmp_path: Path) -> None:
     (checkpoint,) = [fit(tmp_path).checkpoint_callback.best_model_path]
     fit(tmp_path, ckpt_path=checkpoint)
@@ -310,7 +303,9 @@ class Line(nn.Module):
         return {"loss": nn.functional.mse_loss(outputs, labels), "logits": outputs}
 
 
-def hugging_faces_trainer(folder: Path, *, max_steps: int = 2, saves: str = "no", **hooks: Any) -> Any:
+def hugging_faces_trainer(
+    folder: Path, *, max_steps: int = 2, saves: str = "no", extra_tensors: Any = (), **hooks: Any
+) -> Any:
     """Each step is logged and followed by an evaluation. `hooks` are those of one more callback."""
     transformers = pytest.importorskip("transformers")
     from ray_gossip.integrations.transformers import prepare_trainer
@@ -330,7 +325,7 @@ def hugging_faces_trainer(folder: Path, *, max_steps: int = 2, saves: str = "no"
     )
     samples = [{"x": torch.ones(1), "labels": torch.ones(1)}] * 8
     trainer = transformers.Trainer(Line(), arguments, train_dataset=samples, eval_dataset=samples, callbacks=[callback])
-    return prepare_trainer(trainer)
+    return prepare_trainer(trainer, extra_tensors=extra_tensors)
 
 
 @pytest.mark.filterwarnings("ignore")
@@ -381,3 +376,13 @@ def test_a_hugging_face_training_goes_on_from_the_furthest_checkpoint_of_any_pee
     notice = again.records.get_nowait()
     assert isinstance(notice, Notice)
     assert notice.text == f"its trainer goes on from {tmp_path}/first-peer-01/checkpoint-2"
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_both_trainers_pass_extra_tensors_to_join_under_a_driver(tmp_path: Path) -> None:
+    pytest.importorskip("lightning")
+    pytest.importorskip("transformers")
+    with within(session_of(0, 1)), pytest.raises(UserError, match="the model has no tensor or module 'lien'"):
+        hugging_faces_trainer(tmp_path, extra_tensors=["lien"]).train()
+    with within(session_of(0, 1)), pytest.raises(UserError, match="the model has no tensor or module 'lyer'"):
+        fit(tmp_path, extra_tensors=["lyer"])
