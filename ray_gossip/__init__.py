@@ -2,6 +2,7 @@
 
 GossipTrainer(...).fit()     a whole run from Python
 join(model, ...)             a peer in a training loop of your own
+join_torchrun(model, ...)    a peer on each machine of a torchrun job
 shard_of(dataset)            this peer's part of it, where a trainer joins later
 UserError, SwarmError        what they raise, see `ray_gossip.errors`
 """
@@ -15,7 +16,7 @@ from ray_gossip.errors import ConfigError, DataError, RayGossipError, ResourceEr
 
 if TYPE_CHECKING:
     from ray_gossip.gossip_trainer import GossipTrainer
-    from ray_gossip.loop import join, shard_of
+    from ray_gossip.loop import join, join_torchrun, shard_of
 
 __version__ = "0.1.0"
 __all__ = [
@@ -27,10 +28,16 @@ __all__ = [
     "SwarmError",
     "UserError",
     "join",
+    "join_torchrun",
     "shard_of",
 ]
 
-_HOMES = {"GossipTrainer": "ray_gossip.gossip_trainer", "join": "ray_gossip.loop", "shard_of": "ray_gossip.loop"}
+_HOMES = {
+    "GossipTrainer": "ray_gossip.gossip_trainer",
+    "join": "ray_gossip.loop",
+    "join_torchrun": "ray_gossip.loop",
+    "shard_of": "ray_gossip.loop",
+}
 
 
 def __getattr__(name: str) -> Any:

@@ -1,27 +1,58 @@
-"""One of several processes that torchrun has started; each is a peer."""
+"""A script for torchrun, whose processes train on different data. Each writes what it saw to `rank-N.json`.
+
+under_torchrun.py [--peer-per machine] [--init] [--device sim] [--options JSON]
+"""
 
 from __future__ import annotations
 
-import torch
-from torch import distributed
+import argparse
+import json
+import os
+import time
+from pathlib import Path
 
-from tests.swarm.anywhere.two_peers import enter, train
+import torch
+from torch import distributed, nn
+from torch.utils.data import DataLoader
+
+import ray_gossip
+
+CONFIG = {"gossip": {"steps": 5}, "swarm": {"final_s": 60}}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--peer-per", default="process")
+    parser.add_argument("--init", action="store_true", help="create the default process group first")
+    parser.add_argument("--options", type=json.loads, default={}, help="more arguments of join")
+    parser.add_argument("--device", default="cpu")
+    arguments = parser.parse_args()
+    if arguments.init:
+        distributed.init_process_group("gloo")
+    rank = int(os.environ["RANK"])
+    torch.manual_seed(rank)
+    layer = nn.Linear(4, 1, bias=False).to(arguments.device)
+    optimizer = torch.optim.SGD(layer.parameters(), lr=0.01)
+
+    options = {"config": CONFIG, **arguments.options}
+    model, peer = ray_gossip.join_torchrun(layer, optimizer=optimizer, peer_per=arguments.peer_per, **options)
+    seen = {"peer": peer.rank, "num_peers": peer.world_size, "start": layer.weight.tolist()}
+    seen["num_batches"] = len(DataLoader(range(240), batch_size=10, sampler=peer.sampler(range(240))))  # type: ignore[arg-type]
+    for _ in range(50):
+        optimizer.zero_grad()
+        model(torch.full((1, 4), float(rank), device=arguments.device)).sum().backward()  # the gradient is the rank
+        time.sleep(0.02)
+        optimizer.step()
+    assert layer.weight.grad is not None
+    seen |= {"gradient": layer.weight.grad.mean().item(), "outcome": peer.leave()}
+    seen |= {"num_averaged": peer.rounds["averaged"], "end": layer.weight.tolist()}
+
+    if seen["outcome"] == "averaged":  # else other ranks have failed
+        distributed.barrier(distributed.new_group())  # the script can still create groups of its own
+    distributed.destroy_process_group()
+    Path(f"rank-{rank}.json").write_text(json.dumps(seen))
+    print("agreed" if seen["outcome"] == "averaged" else "did not agree")
+
 
 if __name__ == "__main__":
-    distributed.init_process_group("gloo")
-    rank, addresses = distributed.get_rank(), [()]
-    if rank == 0:
-        peer, model = enter(1.0)
-        addresses = [peer.multiaddrs]  # type: ignore[list-item]
-    distributed.broadcast_object_list(addresses)
-    if rank > 0:
-        peer, model = enter(1.0 + rank, addresses[0])
-    distributed.barrier()
-    ended: list[str | None] = []
-    train(peer, ended)
-    weights = [torch.empty(1, 4) for _ in range(distributed.get_world_size())]
-    distributed.all_gather(weights, model.weight.detach())
-    torch.testing.assert_close(weights[0], weights[-1], atol=1e-6, rtol=0.0)
-    assert ended == ["averaged"], ended
-    print("agreed")
-    distributed.destroy_process_group()
+    main()
