@@ -82,7 +82,7 @@ def train(
         return summary
     check_unmasked(config)
     check_best_by(config)
-    raise_on_error(preflight.check_run_dir(run_dir, resume=resume))
+    raise_on_error(preflight.check_run_dir(run_dir, resume=resume, terms=terms))
     raise_on_error(preflight.check_configs([config], address=address, factories=factories))
     if resume and (run_dir / "events.jsonl").exists():
         stream.write(f"resuming the run in {run_dir}: checking its latest checkpoint\n")

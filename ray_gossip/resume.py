@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shlex
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -24,6 +23,7 @@ from ray_gossip.config import Config, masked, masked_keys
 from ray_gossip.errors import ConfigError, mask_text
 from ray_gossip.records import Notice, Record, RunResumed
 from ray_gossip.telemetry import Recorded, Summary, clear_untrained, config_of, set_earlier_attempt_aside
+from ray_gossip.text import shell_command
 
 CHECKPOINTS = "checkpoints"  # subfolder of the run, unless checkpoint.place is set
 
@@ -37,7 +37,7 @@ class Terms:
 
     def how_to_resume(self, run_dir: Path) -> str:
         if self == COMMAND_LINE:
-            return f"give the same command with {shlex.join([self.run_dir, str(run_dir), self.resume])}"
+            return f"give the same command with {shell_command([self.run_dir, str(run_dir), self.resume])}"
         return f"give GossipTrainer {self.run_dir}={str(run_dir)!r} and {self.resume}"
 
 
@@ -144,7 +144,7 @@ def ended(config: Config, run_dir: Path, terms: Terms = COMMAND_LINE) -> Summary
             )
         place = checkpoint_place(config, run_dir)
         if place is None or latest_committed_step(place) is None:
-            weights = shlex.quote(f"model.weights={run_dir}/model.pt")
+            weights = shell_command([f"model.weights={run_dir}/model.pt"])
             how = "load it in train.loop" if config.train.loop is not None else f"set {weights}"
             raise ConfigError(
                 f"{terms.resume}: the run in {run_dir} has finished without a checkpoint to resume from: to start a "

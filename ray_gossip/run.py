@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from itertools import chain
@@ -25,6 +24,7 @@ from ray_gossip.swarm.metrics import Metrics
 from ray_gossip.swarm.placement import Placement
 from ray_gossip.swarm.supervisor import Supervisor
 from ray_gossip.telemetry import Observer, RunLog, Silence, Summary, SwarmState, means
+from ray_gossip.text import shell_command
 
 _NEW_RUN = Resumption()
 
@@ -246,7 +246,7 @@ class Run:
         command += [f"{key}=..." for key in masked_keys(masked(self.config))]  # config.yaml has no secrets
         command += ["--initial_peer", address]
         command += [OPTION, str(secret_file)] if secret_file is not None else []
-        return f"optional: add a peer from another shell with: {shlex.join(command)}"
+        return f"optional: add a peer from another shell with: {shell_command(command)}"
 
     def _logged(self, records: Iterable[Record | None]) -> Iterator[Record | None]:
         """Logs and yields each record, and does the driver's periodic work between them."""

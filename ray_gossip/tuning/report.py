@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TextIO
@@ -17,6 +16,7 @@ from ray_gossip import storage
 from ray_gossip.errors import mask_text, one_line
 from ray_gossip.storage import write_atomically
 from ray_gossip.telemetry import dump_json
+from ray_gossip.text import shell_command
 from ray_gossip.tuning.outcome import ENDS, Outcome, pareto, rank, read_outcomes
 from ray_gossip.tuning.plots import draw, importance
 from ray_gossip.tuning.progress import describe
@@ -85,10 +85,12 @@ def print_report(report: Report, *, stream: TextIO) -> None:
     if report["best"] is not None:
         best = storage.inside(folder, "best.yaml")
         is_local = not storage.is_uri(folder)
-        lines.append(("best", shlex.join(["ray-gossip", "train", best]) if is_local else f"{best} (download it first)"))
+        lines.append(
+            ("best", shell_command(["ray-gossip", "train", best]) if is_local else f"{best} (download it first)")
+        )
     lines += [
         ("files", f"{folder}: report.json, {', '.join(PLOT_FILES)}"),
-        ("curves", shlex.join(["tensorboard", "--logdir", folder])),
+        ("curves", shell_command(["tensorboard", "--logdir", folder])),
     ]
     stream.write("\n" + "".join(f"{name:<9} {text}\n" for name, text in lines))
     stream.flush()

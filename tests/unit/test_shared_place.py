@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from ray_gossip import cli, storage
+from ray_gossip import GossipTrainer, cli, storage
 from ray_gossip.checkpoints.manifest import checkpoint_steps, list_manifests, prune
 from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError
@@ -128,6 +128,12 @@ def test_lost_run_without_resume_is_refused_in_the_callers_terms(runs, first, te
     shutil.rmtree(first)
     with pytest.raises(ConfigError, match=f"already holds checkpoints: continue with {text}"):
         runs.run(first, resume=False, terms=terms)
+
+
+def test_gossip_trainer_is_told_to_resume_in_its_own_terms(runs, first):
+    runs.run(first, 100)
+    with pytest.raises(ConfigError, match=r"^run_dir .* already holds a run: add resume=True"):
+        GossipTrainer(run_dir=first, verbose=False).fit()
 
 
 def test_instructions_to_resume_are_in_the_callers_terms():
