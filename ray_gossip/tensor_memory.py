@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -11,6 +12,13 @@ import torch
 from torch import Tensor
 
 _CHUNK_ELEMENTS = 2**24  # elements, 64 MB
+_SPARSE_PARTS = {  # the methods that return the arguments of each layout's constructor
+    torch.sparse_coo: ("indices", "values"),
+    torch.sparse_csr: ("crow_indices", "col_indices", "values"),
+    torch.sparse_bsr: ("crow_indices", "col_indices", "values"),
+    torch.sparse_csc: ("ccol_indices", "row_indices", "values"),
+    torch.sparse_bsc: ("ccol_indices", "row_indices", "values"),
+}
 
 
 class Memory(NamedTuple):
@@ -89,8 +97,51 @@ def unexpanded(tensor: Tensor, *, like: Tensor | None = None) -> Tensor:
 
 def cpu_copy(tensor: Tensor) -> Tensor:
     """Returns a copy on the CPU. An expanded tensor stays expanded, and takes no more memory than before."""
-    copy = unexpanded(tensor.detach()).to("cpu", copy=True)
+    copy = unexpanded(tensor.detach().as_subclass(Tensor)).to("cpu", copy=True)
     return copy if copy.shape == tensor.shape else copy.expand(tensor.shape)
+
+
+def is_plain(tensor: Tensor) -> bool:
+    """Returns whether a tensor is a dense array of numbers, which its dtype, shape and bytes describe."""
+    is_wrapper = type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
+    is_special = is_wrapper or tensor.is_quantized or tensor.is_meta or tensor.is_nested
+    return tensor.layout is torch.strided and not is_special
+
+
+def sparse_parts(tensor: Tensor) -> dict[str, Tensor]:
+    """Returns the indices and the values of a sparse tensor by name, and nothing for any other tensor."""
+    tensor = tensor.detach().coalesce() if tensor.is_sparse else tensor
+    return {name: getattr(tensor, name)().detach() for name in _SPARSE_PARTS.get(tensor.layout, ())}
+
+
+def from_sparse_parts(parts: Sequence[Tensor], *, layout: torch.layout, shape: Sequence[int]) -> Tensor:
+    """Reverses `sparse_parts`. Raises RuntimeError if an index is invalid, because torch would later crash on it."""
+    if layout is torch.sparse_coo:
+        indices, values = parts
+        return torch.sparse_coo_tensor(indices, values, shape, device=values.device, check_invariants=True)
+    compressed, indices, values = parts
+    return torch.sparse_compressed_tensor(
+        compressed, indices, values, shape, layout=layout, device=values.device, check_invariants=True
+    )
+
+
+def split_sparse(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Returns the tensors with each sparse one replaced by its parts, such as `name/indices` and `name/values`."""
+    split = {}
+    for name, tensor in tensors.items():
+        split |= {f"{name}/{part}": value for part, value in sparse_parts(tensor).items()} or {name: tensor}
+    return split
+
+
+def join_sparse(split: Mapping[str, Tensor], *, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Reverses `split_sparse` for the sparse tensors of `like`. Leaves out those whose parts do not fit."""
+    joined = dict(split)
+    for name, own in like.items():
+        keys = [f"{name}/{part}" for part in _SPARSE_PARTS.get(own.layout, ())]
+        if keys and all(key in split for key in keys):
+            with contextlib.suppress(RuntimeError):
+                joined[name] = from_sparse_parts([joined.pop(key) for key in keys], layout=own.layout, shape=own.shape)
+    return joined
 
 
 def copied(value: Any, *, check: Callable[[int], None] = lambda _: None) -> Any:
@@ -125,7 +176,13 @@ def _copied(value: Any, memo: dict[Any, tuple[Tensor, Tensor]], check: Callable[
 
 
 def bytes_of(tensor: Tensor) -> bytes:
-    """Returns the bytes of the elements in row-major order."""
+    """Returns the bytes of the elements in row-major order, or of the tensors that a sparse one or a wrapper holds."""
+    if tensor.is_meta:
+        return b""
+    if parts := sparse_parts(tensor):  # a dense copy may not fit into any memory
+        return b"".join(map(bytes_of, parts.values()))
+    if hasattr(tensor, "__tensor_flatten__"):
+        return b"".join(bytes_of(getattr(tensor, name)) for name in tensor.__tensor_flatten__()[0])
     plain = tensor.detach().to("cpu")
     plain = plain.dequantize() if plain.is_quantized else plain.to_dense()
     return plain.resolve_conj().resolve_neg().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()

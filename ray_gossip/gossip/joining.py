@@ -18,7 +18,6 @@ from ray_gossip.records import Notice, NoticeCode
 from ray_gossip.training.optimizer_state import forget
 
 _POLL_S = 0.2  # how often to read the members while waiting for others
-_MAX_NAMES = 5  # parameter names in a notice
 _LARGE_MB = 100.0  # a model of this size takes noticeable time to download
 _RESTORE_S = 10.0  # how long a diverged peer tries to download a model
 _FORGET_RESTORES_S = 3600.0  # restores are forgotten after this time, or one per week would end a long run
@@ -49,6 +48,7 @@ class Joining:
         self._network, self._snapshot, self._swarm = network, snapshot, swarm
         self._peer_index, self._data = peer_index, data
         self._has_joined = False
+        self._warnings = set[str]()  # about downloads; each is shown once
 
     def start_swarm(self, *, num_initial_peers: int, local_step: int, has_swarm_model: bool = False) -> View:
         """Starts a swarm together with the other initial peers. Waits at most `swarm.start_s` for them.
@@ -222,11 +222,10 @@ class Joining:
             self._network.keep(state_transfer.kept)
         if self._has_joined and self._snapshot.state.optimizer is not None:
             forget(self._snapshot.state.optimizer)  # the donor may send no optimizer state to replace it
-        if frozen := self._snapshot.take_over(state_transfer):
-            self._notify(
-                f"frozen parameters differed from the swarm's and were overwritten: "
-                f"{', '.join(frozen[:_MAX_NAMES])}{', ...' if len(frozen) > _MAX_NAMES else ''}"
-            )
+        for warning in self._snapshot.take_over(state_transfer):
+            if warning not in self._warnings:
+                self._warnings.add(warning)
+                self._notify(warning)
         return state_transfer.local_step
 
     def _pause_or_time_out(self, deadline: float, latest: str) -> None:

@@ -26,6 +26,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
+from ray_gossip import usage
 from ray_gossip.addresses import Ports
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
@@ -385,6 +386,7 @@ class NetworkProcess:
     def __init__(self) -> None:
         self._numbers, self._futures = itertools.count(), dict[int, Future[Any]]()
         self._lock = threading.Lock()  # guards `_futures`, `why_dead` and `_pidfd`
+        self._packing = threading.Lock()  # each request packs a copy of its own, and checks the memory for it
         self.why_dead = ""
         self.copy_for_transfer: Callable[[], StateTransfer] | None = None
         self._wire, self.pid, self._folder = _connect()
@@ -468,16 +470,20 @@ class NetworkProcess:
         with contextlib.suppress(OSError):  # the process may end meanwhile
             self._wire.send(ModelPromise(number))
             try:
-                file = packed(self.copy_for_transfer())
+                file = self._pack(self.copy_for_transfer())
             except BaseException as error:  # includes a Ctrl-C that hits the training thread during the copy
                 self._wire.send(ModelAnswer(number, str(error) or type(error).__name__))
-                if isinstance(error, SwarmError) or not isinstance(error, Exception):  # expected: no model is available
-                    return
-                raise
+                return  # the joining peer shows the reason, and asks another donor
             try:
                 self._wire.send(ModelAnswer(number), file=file)
             finally:
                 os.close(file)
+
+    def _pack(self, state_transfer: StateTransfer) -> int:
+        with self._packing:
+            if state_transfer.num_bytes > usage.memory()[0]:
+                raise SwarmError("its machine has no memory left for a copy of its model")
+            return packed(state_transfer)
 
 
 def _connect() -> tuple[Wire, int, str | None]:

@@ -53,7 +53,7 @@ class TrainingState(Protocol):
         """Returns the tensors that are not averaged, without copying them. Safe in any thread."""
 
     def take_rest(self, rest: Mapping[str, torch.Tensor]) -> list[str]:
-        """Loads another peer's non-averaged tensors. Returns the names of frozen parameters that differed."""
+        """Loads another peer's `split_sparse(rest())`. Returns the names of frozen parameters that differed."""
 
     def digest(self) -> str:
         """Returns a digest that is equal on peers that start from the same model."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import threading
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from dataclasses import dataclass, field, replace
@@ -14,15 +14,18 @@ import torch
 from torch import Tensor
 
 from ray_gossip import usage
-from ray_gossip.errors import SwarmError
+from ray_gossip.errors import SwarmError, one_line
 from ray_gossip.gossip.protocols import TrainingState
-from ray_gossip.tensor_memory import bytes_of, cpu_copy, is_finite
+from ray_gossip.tensor_memory import bytes_of, cpu_copy, is_finite, is_plain, split_sparse
 from ray_gossip.training.optimizer_state import (
+    NotTransferable,
+    export_no_state,
     export_optimizer_state,
     import_optimizer_state,
     optimizer_state_bytes,
-    reset_if_not_finite,
 )
+
+_MAX_NAMES = 5  # tensors in a warning
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,7 +34,8 @@ class StateTransfer:
 
     local_step: int
     state: Tensor  # [state_size] float32
-    # The tensors that are not averaged. None if the receiver has the same, or the donor has no memory to copy them.
+    # The tensors that are not averaged; see `split_sparse`. None if the receiver has the same, or the donor has no
+    # memory to copy them.
     rest: Mapping[str, Tensor] | None = field(default_factory=dict)
     rest_id: str = ""  # see `digest_of`
     memory: Mapping[str, Tensor] = field(default_factory=dict)  # the optimizer's state; see `training.optimizer_state`
@@ -39,6 +43,12 @@ class StateTransfer:
     kept: Tensor = field(default_factory=lambda: torch.empty(0, device="cpu"))
     layout: str = ""  # of the state
     is_current: bool = True  # False if the donor's trainer has stalled and this is its last snapshot
+
+    @property
+    def num_bytes(self) -> int:
+        """The bytes that its tensors occupy."""
+        tensors = [self.state, self.kept, *self.memory.values(), *(self.rest or {}).values()]
+        return sum(tensor.untyped_storage().nbytes() for tensor in tensors)
 
 
 def digest_of(rest: Mapping[str, Tensor]) -> str:
@@ -76,7 +86,10 @@ class Sharing:
         return bool(self._requests) or (within_s > 0 and self._wakeup.wait(within_s))
 
     def answer(self, copy: Callable[[], StateTransfer]) -> None:
-        """Answers all pending requests with one copy. Call it in the training thread, between two local steps."""
+        """Answers all pending requests with one copy. Call it in the training thread, between two local steps.
+
+        If the copy fails, only the requests get the error: no other peer may end this peer's training.
+        """
         self._wakeup.clear()
         asked = [self._requests.popleft() for _ in range(len(self._requests))]
         if waiting := [each for each in asked if each.set_running_or_notify_cancel()]:
@@ -85,9 +98,11 @@ class Sharing:
             except BaseException as error:
                 for each in waiting:
                     each.set_exception(error)
-                raise
-            for each in waiting:
-                each.set_result(state_transfer)
+                if not isinstance(error, Exception):  # Ctrl-C
+                    raise
+            else:
+                for each in waiting:
+                    each.set_result(state_transfer)
 
     def ask(self, *, within_s: float) -> StateTransfer | None:
         """Returns the model after the current local step, or None if no step ends in time. Copying may take longer."""
@@ -143,14 +158,17 @@ class Snapshot:
             self._local_step = local_step
 
     def take_over(self, state_transfer: StateTransfer) -> list[str]:
-        """Loads another peer's model. Returns the names of frozen parameters that differed."""
-        frozen = [] if state_transfer.rest is None else self.state.take_rest(state_transfer.rest)
+        """Loads another peer's model. Returns warnings about what was overwritten, or did not arrive."""
+        warnings = [] if state_transfer.rest is None else self._take_rest(state_transfer.rest)
         if self.state.optimizer is not None:
-            import_optimizer_state(self.state.optimizer, state_transfer.memory)
-            reset_if_not_finite(self.state.optimizer)
+            try:
+                import_optimizer_state(self.state.optimizer, state_transfer.memory)
+            except Exception as error:  # the model is worth having without the optimizer's state
+                if state_transfer.local_step > 0:  # before the first step there is none to miss
+                    warnings.append(f"this peer got the swarm's model, but no optimizer state: {_reason(error)}")
         self.state.write_state(state_transfer.state)
         self.take(state_transfer.local_step)
-        return frozen
+        return warnings
 
     def share(self, local_step: int, *, within_s: float = 0.0) -> None:
         """Copies the model for joining peers that are waiting or ask within `within_s`.
@@ -175,22 +193,30 @@ class Snapshot:
             raise SwarmError("its machine has no memory left for a copy of its model")
         state_transfer = self._sharing.ask(within_s=max(_SHARE_S, 2 * self._usual_step_s()))
         if state_transfer is None:
-            rest = self._rest(budget)
+            rest, memory = self._rest(budget), export_no_state("the donor did not finish a local step in time")
             with self._sharing.lock:
-                state = self.values.clone()
-                state_transfer = StateTransfer(local_step=self._local_step, state=state, rest=rest, is_current=False)
+                state_transfer = StateTransfer(
+                    local_step=self._local_step, state=self.values.clone(), rest=rest, memory=memory, is_current=False
+                )
         if not is_finite(state_transfer.state):
             raise SwarmError("its parameters are not finite")
-        return replace(
-            state_transfer, rest_id=digest_of(self.state.rest() if state_transfer.rest is None else state_transfer.rest)
-        )
+        rest = {**split_sparse(self.state.rest()), **(state_transfer.rest or {})}
+        return replace(state_transfer, rest_id=digest_of(rest))
 
     def rest_id(self) -> str:
         """Returns the digest of this peer's non-averaged tensors."""
-        return digest_of(self.state.rest())
+        return digest_of(split_sparse(self.state.rest()))
+
+    def _take_rest(self, rest: Mapping[str, Tensor]) -> list[str]:
+        warnings = []
+        if frozen := self.state.take_rest(rest):
+            warnings.append(f"frozen parameters differed from the swarm's and were overwritten: {_listed(frozen)}")
+        if unsent := [name for name, tensor in split_sparse(self.state.rest()).items() if not is_plain(tensor)]:
+            warnings.append(f"quantized tensors and tensor subclasses keep this peer's own values: {_listed(unsent)}")
+        return warnings
 
     def _copy(self, local_step: int) -> StateTransfer:
-        budget, kept, optimizer = _MemoryBudget(self.values), self._kept(), self.state.optimizer
+        budget, kept = _MemoryBudget(self.values), self._kept()
         fresh = torch.empty_like(self.values)
         self.state.read_state(fresh)
         return StateTransfer(
@@ -198,16 +224,33 @@ class Snapshot:
             state=fresh,
             rest=self._rest(budget),
             kept=kept.clone() if budget.reserve(kept.nbytes) else torch.empty(0, device="cpu"),
-            memory=export_optimizer_state(optimizer)
-            if optimizer is not None and budget.reserve(optimizer_state_bytes(optimizer))
-            else {},
+            memory=self._optimizer_state(budget),
         )
+
+    def _optimizer_state(self, budget: _MemoryBudget) -> dict[str, Tensor]:
+        """Returns a copy of the optimizer's state, or the reason why there is none."""
+        if (optimizer := self.state.optimizer) is None:
+            return export_no_state("the donor did not pass its optimizer to join")
+        try:
+            if budget.reserve(optimizer_state_bytes(optimizer)):
+                return export_optimizer_state(optimizer)
+        except Exception as error:  # a user's optimizer may raise anything, and the model is worth sending without it
+            return export_no_state(_reason(error))
+        return export_no_state("the donor's machine has no memory left for a copy of it")
 
     def _rest(self, budget: _MemoryBudget) -> dict[str, torch.Tensor] | None:
         """Returns a copy of the non-averaged tensors, or None if memory is short. Most joining peers have them."""
-        rest = self.state.rest()
+        rest = {name: tensor for name, tensor in split_sparse(self.state.rest()).items() if is_plain(tensor)}
         has_room = budget.reserve(sum(tensor.numel() * tensor.element_size() for tensor in rest.values()))
         return {name: cpu_copy(tensor) for name, tensor in rest.items()} if has_room else None
+
+
+def _reason(error: Exception) -> str:
+    return one_line(str(error) if isinstance(error, NotTransferable) else f"{type(error).__name__}: {error}")
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join([*names[:_MAX_NAMES], "..."] if len(names) > _MAX_NAMES else names)
 
 
 class _MemoryBudget:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import datetime
-import itertools
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal, TypeVar
 
@@ -12,13 +11,14 @@ import torch
 from torch import Tensor, distributed
 
 from ray_gossip.errors import RayGossipError, SwarmError, UserError, one_line
-from ray_gossip.training.device import loads
+from ray_gossip.tensor_memory import unexpanded
 
 _Target = TypeVar("_Target")
 _Result = TypeVar("_Result")
 
 # The other ranks wait while rank 0 evaluates or waits for slower peers. A rank that dies ends the wait at once.
 COLLECTIVE_TIMEOUT = datetime.timedelta(days=14)
+_PIECE_BYTES = 2**26  # the most that one broadcast sends, and the extra memory that it takes in each rank
 
 
 class Ranks:
@@ -29,6 +29,7 @@ class Ranks:
     Attributes:
         on_notification: called in the other ranks with what rank 0 passes to `notify`.
         has_received_error: whether this rank has raised an error of rank 0.
+        are_uneven: whether some ranks have run out of batches inside torch's `Join`, and do not listen.
     """
 
     def __init__(self, group: distributed.ProcessGroup | None = None) -> None:
@@ -37,7 +38,8 @@ class Ranks:
         self.rank = 0 if group is None else distributed.get_rank(group)
         self.on_notification: Callable[[Any], None] = lambda _: None
         self.has_received_error = False
-        self._source = members[0]  # the global rank of rank 0
+        self.are_uneven = False
+        self._members = members  # their global ranks
         self._messages: Any = None
         if self.size > 1:
             is_subgroup = self.size < distributed.get_world_size()
@@ -57,10 +59,15 @@ class Ranks:
             target: an object that only rank 0 has. None in the other ranks.
 
         Raises:
-            UserError: the ranks are no longer connected.
+            UserError: the ranks are no longer connected, or some have run out of batches.
         """
         if self.size > 1 and not self.is_connected:
             raise UserError("this peer has left its swarm: use its samplers before leave()")
+        if self.are_uneven:
+            raise UserError(
+                "another rank has run out of batches inside model.join(), but peer.sampler and leave() need all ranks: "
+                "iterate the sampler to its end in every rank, or use a sampler of your own"
+            )
         if target is None:
             result: _Result = self._receive()
             return result
@@ -85,18 +92,40 @@ class Ranks:
         self._send("notification", value)
 
     @torch.no_grad()
-    def broadcast(self, tensors: Sequence[Tensor]) -> None:
-        """Overwrites the tensors of every rank with those of rank 0. Many small tensors travel as one."""
-        for _, alike in itertools.groupby(tensors, key=lambda tensor: (tensor.dtype, tensor.device)):
-            run = list(alike)
-            for which, _ in loads([tensor.numel() for tensor in run]):
-                bucket = run[which]
-                flat = torch.cat([tensor.reshape(-1) for tensor in bucket])
-                distributed.broadcast(flat.view(torch.uint8), self._source, group=self.group)
-                if self.rank > 0:
-                    pieces = torch.split(flat, [tensor.numel() for tensor in bucket])
-                    shaped = [piece.view(tensor.shape) for piece, tensor in zip(pieces, bucket, strict=True)]
-                    torch._foreach_copy_(bucket, shaped)
+    def broadcast(self, tensors: Sequence[Tensor], *, source: int = 0) -> None:
+        """Overwrites the dense tensors of every rank with those of `source`, in pieces of bounded size.
+
+        A tensor that any rank holds on the CPU travels over gloo, because NCCL takes no such tensors.
+        """
+        on_device = torch.tensor([not tensor.is_cpu for tensor in tensors], dtype=torch.int32, device="cpu")
+        distributed.all_reduce(on_device, distributed.ReduceOp.MIN, group=self._messages)
+        alike: dict[tuple[torch.dtype, bool], list[Tensor]] = {}
+        for tensor, is_on_device in zip(tensors, on_device.tolist(), strict=True):
+            alike.setdefault((tensor.dtype, is_on_device), []).extend(_pieces(tensor))
+        for (_, is_on_device), pieces in alike.items():
+            for bucket in _buckets(pieces):
+                if is_on_device:
+                    self._broadcast_bucket(bucket, source, bucket[0].device, self.group)
+                else:
+                    self._broadcast_bucket(bucket, source, torch.device("cpu"), self._messages)
+
+    def value_of(self, source: int, value: _Result) -> _Result:
+        """Returns the value that the rank `source` passes. It is pickled, so it must be small."""
+        message = [value]
+        distributed.broadcast_object_list(message, self._members[source], group=self._messages)
+        return message[0]
+
+    def start_gather(self, *numbers: int) -> Callable[[], list[list[int]]]:
+        """Starts to exchange a few numbers. Returns a function that waits for those of all ranks."""
+        table = torch.zeros(self.size, len(numbers), dtype=torch.int64, device="cpu")
+        table[self.rank] = torch.tensor(numbers, device="cpu")
+        work = distributed.all_reduce(table, group=self._messages, async_op=True)
+
+        def wait() -> list[list[int]]:
+            work.wait()
+            return table.tolist()
+
+        return wait
 
     def mean(self, value: Tensor) -> Tensor:
         """Returns the mean of a tensor over the ranks. On a GPU it only queues work."""
@@ -110,18 +139,52 @@ class Ranks:
         """Stops sending to the other ranks, because they may no longer listen. Not a collective call."""
         self._messages = None
 
+    def _broadcast_bucket(self, bucket: list[Tensor], source: int, device: torch.device, group: Any) -> None:
+        sizes = [tensor.numel() for tensor in bucket]
+        if self.rank == source:
+            flat = torch.cat([tensor.reshape(-1).to(device) for tensor in bucket])
+        else:
+            flat = torch.empty(sum(sizes), dtype=bucket[0].dtype, device=device)
+        distributed.broadcast(flat.view(torch.uint8), self._members[source], group=group)
+        if self.rank != source:
+            pairs = zip(flat.split(sizes), bucket, strict=True)
+            received = [unexpanded(piece.view(own.shape), like=own) for piece, own in pairs]
+            torch._foreach_copy_([*map(unexpanded, bucket)], received)
+
     def _send(self, kind: Literal["result", "error", "notification"], value: Any) -> None:
         if self._messages is not None:
-            distributed.broadcast_object_list([(kind, value)], self._source, group=self._messages)
+            self.value_of(0, (kind, value))
 
     def _receive(self) -> Any:
         while True:
-            message: list[Any] = [None]
-            distributed.broadcast_object_list(message, self._source, group=self._messages)
-            kind, value = message[0]
+            message: Any = self.value_of(0, None)
+            kind, value = message
             if kind == "result":
                 return value
             if kind == "error":
                 self.has_received_error = True
                 raise value
             self.on_notification(value)
+
+
+def _pieces(tensor: Tensor) -> Iterator[Tensor]:
+    """Yields views of at most `_PIECE_BYTES` that cover a tensor. They depend on its shape, but not on its strides."""
+    num_bytes = tensor.numel() * tensor.element_size()
+    if num_bytes > _PIECE_BYTES:
+        for rows in tensor.split(max(1, _PIECE_BYTES // (num_bytes // len(tensor)))):
+            yield from _pieces(rows.squeeze(0))
+    elif num_bytes:
+        yield tensor
+
+
+def _buckets(pieces: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+    """Yields lists of at most `_PIECE_BYTES`, so that many small tensors travel as one."""
+    bucket, num_bytes = list[Tensor](), 0
+    for piece in pieces:
+        if num_bytes + piece.nbytes > _PIECE_BYTES:
+            yield bucket
+            bucket, num_bytes = [], 0
+        bucket.append(piece)
+        num_bytes += piece.nbytes
+    if bucket:
+        yield bucket

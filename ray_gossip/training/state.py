@@ -6,21 +6,35 @@ import contextlib
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from ray_gossip.tensor_memory import is_plain, join_sparse, split_sparse
 from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.device import synchronize
 from ray_gossip.training.modes import evaluated_parameters
-from ray_gossip.training.optimizer_state import export_optimizer_state, forget, import_optimizer_state
+from ray_gossip.training.optimizer_state import flatten_optimizer_state, forget, has_state, load_flattened_state
 from ray_gossip.training.ranks import Ranks
 
 
-class _Transfer(NamedTuple):
-    """What rank 0 has taken over from another peer besides the averaged tensors, in host memory."""
+class _Changed(NamedTuple):
+    """What has changed in one rank besides the averaged tensors."""
 
-    rest: Mapping[str, Tensor] | None  # None: it had the same
-    optimizer: Mapping[str, Tensor]
+    rest: bool = False
+    optimizer: bool = False
+
+
+class _Outline(NamedTuple):
+    """What a rank needs to know to receive a tensor."""
+
+    shape: torch.Size
+    dtype: torch.dtype
+    is_cpu: bool
+
+    @classmethod
+    def of(cls, tensor: Tensor) -> _Outline:
+        return cls(tensor.shape, tensor.dtype, tensor.is_cpu)
 
 
 class LoopState:
@@ -38,8 +52,8 @@ class LoopState:
         self.optimizer: Any = optimizer  # engine=hivemind replaces it by a wrapper
         self._own_optimizer = optimizer
         self._num_counted = 0
-        self._taken_rest: Mapping[str, Tensor] | None = None  # until the other ranks have it
-        self.ranks.on_notification = self._follow
+        self._has_taken_rest = False  # until the other ranks have it
+        self.ranks.on_notification = self._broadcast
 
     @property
     def samples(self) -> int:
@@ -63,36 +77,82 @@ class LoopState:
     def add_to_state(self, delta: Tensor) -> None:
         with self.evaluated():
             self.averaged.add(delta)
-        if self.ranks.is_connected:
-            self._lead(None)
+        self._lead(_Changed())
 
     def write_state(self, flat: Tensor) -> None:
         with self.evaluated():
             self.averaged.write(flat)
-        rest, self._taken_rest = self._taken_rest, None
-        if self.ranks.is_connected:  # a state transfer sets the rest and the optimizer first
-            self._lead(_Transfer(rest, {} if self.optimizer is None else export_optimizer_state(self.optimizer)))
+        self._lead(_Changed(rest=self._has_taken_rest, optimizer=True))  # a state transfer sets these two first
+        self._has_taken_rest = False
 
     def rest(self) -> dict[str, Tensor]:
         return self.averaged.rest()
 
     def take_rest(self, rest: Mapping[str, Tensor]) -> list[str]:
-        differing = self.averaged.take_rest(rest)
-        self._taken_rest = rest
-        return differing
+        self._has_taken_rest = True
+        return self._load_rest(rest)
 
     def digest(self) -> str:
         return self.averaged.digest()
 
-    def _lead(self, transfer: _Transfer | None) -> None:
-        """Sends the changed tensors themselves, not the change, so that all ranks hold the same bits."""
-        self.ranks.notify(transfer)
-        self.ranks.broadcast(self.averaged.current_tensors())
+    def copy_from_rank(self, source: int) -> None:
+        """Gives all ranks the averaged tensors and the optimizer's state of one. A collective call."""
+        self._broadcast(_Changed(optimizer=True), source)
 
-    def _follow(self, transfer: _Transfer | None) -> None:
-        if transfer is not None and transfer.rest is not None:
-            self.averaged.take_rest(transfer.rest)
-        if transfer is not None and self.optimizer is not None:
-            forget(self.optimizer)
-            import_optimizer_state(self.optimizer, transfer.optimizer)
-        self.ranks.broadcast(self.averaged.current_tensors())
+    @torch.no_grad()
+    def _load_rest(self, rest: Mapping[str, Tensor]) -> list[str]:
+        own = self.averaged.rest()
+        unsent = {name: tensor for name, tensor in split_sparse(own).items() if not is_plain(tensor)}
+        given = join_sparse(rest, like=own)
+        for name in given.keys() & own.keys() - unsent.keys():
+            if own[name].layout not in (torch.strided, torch.sparse_coo):  # copy_ needs as many values there
+                own[name].resize_as_sparse_(given[name])
+        return self.averaged.take_rest(given | unsent)
+
+    def _lead(self, changed: _Changed) -> None:
+        """Sends the changed tensors themselves, not the change, so that all ranks hold the same bits."""
+        if self.ranks.is_connected:
+            self.ranks.notify(changed)
+            self._broadcast(changed)
+
+    def _broadcast(self, changed: _Changed, source: int = 0) -> None:
+        if changed.rest:
+            self._broadcast_rest(source)
+        if changed.optimizer:
+            self._broadcast_optimizer(source)
+        self.ranks.broadcast(self.averaged.current_tensors(), source=source)
+
+    def _broadcast_rest(self, source: int) -> None:
+        """Receives each tensor in place, unless it has another shape here, as a cache or a sparse tensor may."""
+        own = {name: tensor for name, tensor in split_sparse(self.rest()).items() if is_plain(tensor)}
+        outlines = self.ranks.value_of(source, {name: _Outline.of(tensor) for name, tensor in own.items()})
+        live, rest = self.rest(), {}
+        for name, outline in outlines.items():
+            fits = name in live and (live[name].shape, live[name].dtype) == (outline.shape, outline.dtype)
+            rest[name] = own[name] if fits or self.ranks.rank == source else self._empty(outline)
+        self.ranks.broadcast([*rest.values()], source=source)
+        if self.ranks.rank != source:
+            self._load_rest(rest)
+
+    def _broadcast_optimizer(self, source: int) -> None:
+        """A state that cannot be sent, such as a sharded one, stays in each rank unless `source` has reset its own."""
+        optimizer, is_source = self._own_optimizer, self.ranks.rank == source
+        description, tensors = "", list[Tensor]()
+        if is_source and optimizer is not None:
+            with contextlib.suppress(Exception):  # a user's optimizer may raise anything; `take_over` has said why
+                description, tensors = flatten_optimizer_state(optimizer)
+        is_reset = optimizer is not None and not has_state(optimizer)
+        description, outlines, is_reset = self.ranks.value_of(
+            source, (description, [*map(_Outline.of, tensors)], is_reset)
+        )
+        if not is_source:
+            if optimizer is not None and (description or is_reset):
+                forget(optimizer)  # first, so that the device never holds two states
+            tensors = [*map(self._empty, outlines)]
+        self.ranks.broadcast(tensors, source=source)
+        if optimizer is not None and description:  # also in `source`, because flattening coalesces sparse tensors
+            load_flattened_state(optimizer, description, tensors)
+
+    def _empty(self, outline: _Outline) -> Tensor:
+        device = "cpu" if outline.is_cpu else next(self.model.parameters()).device
+        return torch.empty(outline.shape, dtype=outline.dtype, device=device)

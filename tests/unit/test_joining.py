@@ -128,8 +128,8 @@ def test_a_restored_peer_forgets_the_state_of_its_optimizer(gives_memory):
     assert entry(ScriptedNetwork(View((member("B", 1),)), given, "done"), snapshot).restore() == "peer-01"
     assert torch.equal(state_of(sick), state_of(donor))
     found = export_optimizer_state(sick.optimizer)
-    assert found.keys() == memory.keys()
-    assert all(torch.equal(found[name], memory[name]) for name in found)
+    assert bool(sick.optimizer.state) == gives_memory
+    assert all(torch.equal(found[name], memory[name]) for name in memory)
 
 
 @pytest.mark.parametrize(

@@ -9,11 +9,11 @@ from ray_gossip.errors import ConfigError
 from ray_gossip.training.modes import set_training
 from ray_gossip.training.optimizer import avoid_dynamo_import, build_optimizer, check_optimizer, lr_factor
 from ray_gossip.training.optimizer_state import (
+    NotTransferable,
     export_optimizer_state,
     forget,
     import_optimizer_state,
     move_state_to_parameters,
-    reset_if_not_finite,
 )
 from ray_gossip.user_code_checks import check_in_process, check_source
 from tests.unit.trainers import ScheduleFree, make_trainer, state_of, with_batch_norm
@@ -260,37 +260,6 @@ def test_importing_keeps_the_hyperparameters():
     assert joining_peer[1].param_groups[0]["lr"] == 0.5
 
 
-@pytest.mark.parametrize(
-    ("kind", "model"),
-    [
-        ("SGD", nn.Sequential(nn.Linear(4, 8), nn.Linear(8, 2))),
-        ("Adam", nn.Sequential(nn.Linear(5, 8), nn.Linear(8, 2))),
-        ("Adam", nn.Linear(4, 8)),
-    ],
-)
-def test_state_of_another_class_or_other_parameters_is_ignored(kind, model):
-    donor = model_and_optimizer("Adam", 0)
-    trained(*donor, steps=2)
-    optimizer = KINDS[kind](model.parameters())
-    import_optimizer_state(optimizer, export_optimizer_state(donor[1]))
-    assert optimizer.state_dict()["state"] == {}
-
-
-def test_new_or_unsupported_state_is_exported_as_empty():
-    _, fresh = model_and_optimizer("Adam", 0)
-    assert export_optimizer_state(fresh) == {}
-
-    class Odd(torch.optim.SGD):
-        def step(self, closure=None):
-            for parameter in self.param_groups[0]["params"]:
-                self.state[parameter]["names"] = ["what", "is", "this"]
-
-    model = nn.Linear(2, 2)
-    odd = Odd(model.parameters(), lr=0.1)
-    odd.step()
-    assert export_optimizer_state(odd) == {}
-
-
 def test_state_follows_a_model_to_another_device():
     """A loop may join, and so import state, before it moves its model to the GPU."""
     model, optimizer = model_and_optimizer("Adam", 0)
@@ -309,14 +278,13 @@ def test_state_follows_a_model_to_another_device():
 
 
 @pytest.mark.parametrize("kind", ["SGD", "AdamW"])
-def test_state_is_reset_only_if_it_is_not_finite(kind):
-    model, optimizer = model_and_optimizer(kind, 0)
-    for inputs, is_kept in ((torch.ones(2, 4), True), (torch.full((2, 4), torch.nan), False)):
-        optimizer.zero_grad()
-        model(inputs).sum().backward()
-        optimizer.step()
-        reset_if_not_finite(optimizer)
-        assert bool(export_optimizer_state(optimizer)) is is_kept
+def test_state_that_is_not_finite_is_not_imported(kind):
+    (model, donor), (_, optimizer) = model_and_optimizer(kind, 0), model_and_optimizer(kind, 1)
+    model(torch.full((2, 4), torch.nan)).sum().backward()
+    donor.step()
+    with pytest.raises(NotTransferable, match="not finite"):
+        import_optimizer_state(optimizer, export_optimizer_state(donor))
+    assert not optimizer.state
 
 
 @pytest.mark.parametrize("kind", KINDS)

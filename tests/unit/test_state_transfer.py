@@ -311,7 +311,7 @@ def test_a_donor_without_memory_for_its_frozen_base_serves_peers_that_have_it(mo
         arrived = received(given, same)
         assert same.take_over(arrived) == []
     arrived = received(whole, another)
-    assert another.take_over(arrived) == ["0.weight"]
+    assert another.take_over(arrived) == ["frozen parameters differed from the swarm's and were overwritten: 0.weight"]
     with pytest.raises(BadTransfer, match="no memory left"):
         received(without, snapshot_of(model()))
 
