@@ -114,7 +114,7 @@ def sparse_parts(tensor: Tensor) -> dict[str, Tensor]:
     return {name: getattr(tensor, name)().detach() for name in _SPARSE_PARTS.get(tensor.layout, ())}
 
 
-def from_sparse_parts(parts: Sequence[Tensor], *, layout: torch.layout, shape: Sequence[int]) -> Tensor:
+def from_sparse_parts(parts: Sequence[Tensor], *, layout: torch.layout, shape: tuple[int, ...]) -> Tensor:
     """Reverses `sparse_parts`. Raises RuntimeError if an index is invalid, because torch would later crash on it."""
     if layout is torch.sparse_coo:
         indices, values = parts
@@ -127,7 +127,7 @@ def from_sparse_parts(parts: Sequence[Tensor], *, layout: torch.layout, shape: S
 
 def split_sparse(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Returns the tensors with each sparse one replaced by its parts, such as `name/indices` and `name/values`."""
-    split = {}
+    split: dict[str, Tensor] = {}
     for name, tensor in tensors.items():
         split |= {f"{name}/{part}": value for part, value in sparse_parts(tensor).items()} or {name: tensor}
     return split

@@ -102,7 +102,8 @@ def join(
         UserError: the model, the config or an address is invalid.
         SwarmError: the peer cannot listen, finds no swarm, or finds one that trains another model.
     """
-    group = process_group if process_group is not None else _process_group_of(model)
+    ddp_models = _ddp_models_in(model)
+    group = process_group if process_group is not None or not ddp_models else ddp_models[0].process_group
     model, optimizer = unwrapped(model), _unwrapped_optimizer(optimizer)
     if (session := current()) is not None:
         is_given = {
@@ -119,7 +120,7 @@ def join(
             raise UserError(
                 f"join({name}=...): this loop was started by a driver, which has a swarm for it: leave it out"
             )
-        return _join_driver(session, model, optimizer, extra_tensors, group)
+        return _join_driver(session, model, optimizer, extra_tensors, group, ddp_models)
 
     settings = read(config)
     _check(model, optimizer, settings)
@@ -151,7 +152,7 @@ def join(
     else:
         earlier = _replace_earlier_peer(model)
     try:
-        peer = LoopPeer(state, speaker, saved, optimizer=optimizer, seed=settings.seed)
+        peer = LoopPeer(state, speaker, saved, optimizer=optimizer, seed=settings.seed, ddp_models=ddp_models)
     except BaseException:
         if speaker is not None:
             speaker.network.end()
@@ -206,6 +207,7 @@ def _join_driver(
     optimizer: Optimizer | None,
     extra_tensors: Sequence[str],
     group: distributed.ProcessGroup | None,
+    ddp_models: Sequence[DistributedDataParallel],
 ) -> LoopPeer:
     if session.peer is not None:
         raise UserError(
@@ -222,11 +224,11 @@ def _join_driver(
     if session.network is not None:
         speaker = Speaker(session.config, session.network, state.averaged, session=session, node=session.node)
     session.peer = peer = LoopPeer(
-        state, speaker, saved, optimizer=optimizer, session=session, seed=session.config.seed
+        state, speaker, saved, optimizer=optimizer, session=session, seed=session.config.seed, ddp_models=ddp_models
     )
     session.progress = peer.progress
     if (own := peer.resumed) is not None:  # it may have no steps left, and so never call `checkpoint`
-        session.state, session.state_step = (lambda: peer.state_dict(**own)), saved.local_step
+        session.state, session.state_step = (lambda: peer.checkpoint_state(own)), saved.local_step
 
     def enter(speaker: Speaker) -> int:
         if session.identity.place.incarnation:
@@ -369,10 +371,10 @@ def _trained(model: nn.Module) -> set[int]:
 # The arguments
 
 
-def _process_group_of(model: nn.Module) -> distributed.ProcessGroup | None:
-    """Returns the group of the first DistributedDataParallel in a model, which may be compiled or hold several."""
+def _ddp_models_in(model: nn.Module) -> list[DistributedDataParallel]:
+    """Returns each DistributedDataParallel in a model, which may be compiled or hold several."""
     modules = model.modules() if isinstance(model, nn.Module) else ()
-    return next((module.process_group for module in modules if isinstance(module, DistributedDataParallel)), None)
+    return [module for module in modules if isinstance(module, DistributedDataParallel)]
 
 
 def _unwrapped_optimizer(optimizer: Any) -> Any:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from typing import Any, TypeVar
 
 import torch
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ray_gossip.errors import UserError
@@ -23,6 +24,7 @@ from ray_gossip.loop.sampler_coordinator import SamplerCoordinator
 from ray_gossip.loop.saved import Saved
 from ray_gossip.loop.session import Session
 from ray_gossip.loop.speaker import Speaker
+from ray_gossip.loop.uneven_inputs import UnevenInputs
 from ray_gossip.records import Outcome, Progress, Record, RoundReport
 from ray_gossip.training.device import free_device, is_capturing_graph
 from ray_gossip.training.drift import DriftCheck
@@ -42,6 +44,7 @@ class LoopPeer:
         optimizer: the optimizer whose steps are counted. None: the loop calls `step`.
         session: None for a script that has called `join` by itself.
         seed: the seed of the swarm.
+        ddp_models: the wrappers of the model, which the loop may pass to torch's `Join`.
 
     Attributes:
         peer_index: the number of this peer in the swarm: 0, 1, 2, ...
@@ -62,6 +65,7 @@ class LoopPeer:
         optimizer: Optimizer | None = None,
         session: Session | None = None,
         seed: int = 0,
+        ddp_models: Sequence[DistributedDataParallel] = (),
     ) -> None:
         self.model, self.averaged, self.speaker = state.model, state.averaged, speaker
         self._state, self._ranks, self._saved = state, state.ranks, saved
@@ -78,6 +82,10 @@ class LoopPeer:
         self._began_at = self._stepped_at = self._reported_at = time.monotonic()
         self._reported_step = self._reported_samples = 0
         self.peer_index, self.multiaddrs = self.on_speaker(self._attach)
+        self._uneven = UnevenInputs(ddp_models if self._ranks.size > 1 else (), self._ranks, catch_up=self._catch_up)
+        self._even_step = 0  # the latest local step that all ranks took together
+        self._unreturned: list[RoundReport] = []  # rounds that ended with a `Join` block, for the next `step`
+        self._has_warned_of_uneven = self._has_warned_of_optimizer = False
         self._step_hook = None
         if optimizer is not None:  # torch.compile(optimizer.step) would trace through the hook, and all of the engine
             self._step_hook = optimizer.register_step_post_hook(torch.compiler.disable(self._stepped))
@@ -113,6 +121,7 @@ class LoopPeer:
     def begin_at(self, local_step: int) -> None:
         """Starts counting at this local step. `join` calls it when the peer has entered the swarm."""
         self.has_begun, self.local_step, self._reported_step = True, local_step, local_step
+        self._even_step = local_step
         self._began_at = self._stepped_at = self._reported_at = time.monotonic()
         if self.speaker is not None:
             self.speaker.pass_on()
@@ -190,13 +199,34 @@ class LoopPeer:
             UserError: a value is of another type.
         """
         if self._session is not None and not self.has_left:
-            self._session.checkpoint(self.local_step, lambda: self.state_dict(**own))
+            self._session.checkpoint(self.local_step, lambda: self.checkpoint_state(own))
 
     def state_dict(self, **own: Any) -> dict[str, Any]:
         """Returns a copy, in host memory, of all that `join(resumed=...)` needs. See `checkpoint` for `own`."""
         if self.speaker is None:
             raise UserError("peer.state_dict() holds the state of the whole peer: call it in rank 0 only")
-        network = self.speaker.network
+        return self._copy_state(self.speaker, own, on_optimizer_error=None)
+
+    def checkpoint_state(self, own: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns `state_dict` for a driver, whose request must not end the loop. Internal.
+
+        It leaves out an optimizer that cannot be saved, and says so once.
+
+        Raises:
+            ResourceError: the model cannot be saved, so this checkpoint is skipped.
+        """
+        assert self.speaker is not None
+        return self._copy_state(self.speaker, own, on_optimizer_error=self._warn_of_unsaved_optimizer)
+
+    def _warn_of_unsaved_optimizer(self, why: str) -> None:
+        if self.speaker is not None and not self._has_warned_of_optimizer:
+            self._has_warned_of_optimizer = True
+            self.speaker.output.say(f"its checkpoints lack the optimizer's state, so a resumed run resets it: {why}")
+
+    def _copy_state(
+        self, speaker: Speaker, own: Mapping[str, Any], *, on_optimizer_error: Callable[[str], None] | None
+    ) -> dict[str, Any]:
+        network = speaker.network
         return self._saved.state(
             own,
             local_step=self.local_step,
@@ -204,6 +234,7 @@ class LoopPeer:
             counts_samples=self._counts_samples,
             kept=network.kept,
             averaged=self.averaged.names(),
+            on_optimizer_error=on_optimizer_error,
         ) | {"round": network.round}
 
     def report(self, metrics: Mapping[str, Any]) -> None:
@@ -234,6 +265,7 @@ class LoopPeer:
         atexit.unregister(self.leave)
         if self._step_hook is not None:
             self._step_hook.remove()
+        self._uneven.close()
         if os.getpid() != self._pid:
             return None
         if agree and self._ranks.size > 1 and sys.exc_info()[1] is not None:
@@ -335,10 +367,31 @@ class LoopPeer:
             )
         self.has_stepped_or_left.set()
         self.local_step += 1
-        self._state.count(self._samples_seen - self._samples_at_last_step if self._counts_samples else 1)
+        return self._after_steps(1) if self._uneven.is_even_step() else []
+
+    def _catch_up(self, is_last_joiner: bool) -> None:
+        """Counts the steps that only some ranks took, and gives all ranks the state of one that took them all."""
+        own_samples = (self._samples_seen - self._samples_at_last_step) // self._ranks.size
+        gathered = self._ranks.start_gather(is_last_joiner, self.local_step, own_samples)()
+        are_last, steps, samples = zip(*gathered, strict=True)
+        self._state.copy_from_rank(are_last.index(True))
+        self.local_step, self._samples_seen = max(steps), self._samples_at_last_step + sum(samples)
+        if not (num_steps := self.local_step - self._even_step):
+            return
+        if self.speaker is not None and not self._has_warned_of_uneven:
+            self._has_warned_of_uneven = True
+            self.speaker.output.say(
+                f"a rank ran out of batches after local step {self._even_step}, and others went on to "
+                f"{self.local_step}: rounds pause from then until the join block ends"
+            )
+        self._unreturned = self._after_steps(num_steps)
+
+    def _after_steps(self, num_steps: int) -> list[RoundReport]:
+        self._state.count(self._samples_seen - self._samples_at_last_step if self._counts_samples else num_steps)
         self._samples_at_last_step = self._samples_seen
         self.local_step, reports = self.on_speaker(lambda speaker: speaker.after_step(self.local_step))
-        self._stepped_at = time.monotonic()
+        self._even_step, self._stepped_at = self.local_step, time.monotonic()
+        reports, self._unreturned = [*self._unreturned, *reports], []
         return reports
 
     def _warn_after_leaving(self) -> None:

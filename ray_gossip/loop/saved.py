@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from torch import Tensor, nn
+from torch import Tensor, distributed, nn
 from torch.optim import Optimizer
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from ray_gossip.checkpoints.writer import ResumeSource, load
-from ray_gossip.errors import UserError
+from ray_gossip.errors import ResourceError, UserError, one_line
 from ray_gossip.tensor_memory import copied
 from ray_gossip.training.named_tensors import without_prefix
 from ray_gossip.training.optimizer_state import match_parameter_strides, move_state_to_parameters, optimizer_signature
@@ -115,6 +117,7 @@ class Saved:
         counts_samples: bool,
         kept: Tensor,
         averaged: Sequence[str],
+        on_optimizer_error: Callable[[str], None] | None = None,
     ) -> dict[str, Any]:
         """Returns a copy of the whole state in host memory.
 
@@ -122,6 +125,8 @@ class Saved:
             own: what the loop adds: objects with a `state_dict()`, and plain values.
             counts_samples: the loop says how many samples it has trained on. Otherwise all count that were sampled.
             averaged: the names of the model's averaged tensors.
+            on_optimizer_error: gets the reason if the optimizer cannot be saved, which is then left out. An error of
+                the model then becomes a ResourceError, which skips a checkpoint. None: raise both.
 
         Raises:
             UserError: a value cannot be loaded again with `weights_only=True`.
@@ -130,8 +135,8 @@ class Saved:
         return {
             "local_step": local_step,
             "samples": samples,
-            "model": self._plain(self._model, "the model"),
-            "optimizer": None if self._optimizer is None else self._plain(self._optimizer, "the optimizer"),
+            "model": self._model_state(may_skip=on_optimizer_error is not None),
+            "optimizer": self._optimizer_state(on_optimizer_error),
             "optimizer_kind": None if self._optimizer is None else optimizer_signature(self._optimizer),
             "random": random_states(),
             "kept": copied(kept, check=self.check),
@@ -140,11 +145,32 @@ class Saved:
             "own": {name: self._plain(value, f"checkpoint({name}=...)") for name, value in own.items()},
         }
 
+    def _model_state(self, *, may_skip: bool) -> Any:
+        try:
+            return self._plain(self._model, "the model")
+        except Exception as error:  # a user's model may raise anything
+            if not may_skip:
+                raise
+            raise ResourceError(one_line(_line(error))) from error
+
+    def _optimizer_state(self, on_error: Callable[[str], None] | None) -> Any:
+        if self._optimizer is None:
+            return None
+        try:
+            return self._plain(self._optimizer, "the optimizer")
+        except Exception as error:  # a user's optimizer may raise anything, as ZeroRedundancyOptimizer does
+            if on_error is None or isinstance(error, ResourceError):
+                raise
+            on_error(one_line(_line(error)))
+            return None
+
     def _plain(self, value: Any, called: str) -> Any:
         """Returns a copy that loads without running code. Raises UserError if there is none."""
         has_state = hasattr(value, "state_dict") and not isinstance(value, type)
         try:
-            found = copied(value.state_dict() if has_state else value, check=self.check)
+            with _RefuseCollectives(called) if distributed.is_initialized() else contextlib.nullcontext():
+                state = value.state_dict() if has_state else value
+            found = copied(state, check=self.check)
         except RecursionError:
             raise UserError(f"{called} holds itself") from None
         _check_plain(found, called)
@@ -157,14 +183,44 @@ class Saved:
         if random is not None and random.keys() != random_states().keys():
             raise ValueError(f"random numbers of {', '.join(random) or 'nothing'}")
         self._model.load_state_dict(without_prefix(state["model"], self._model))
-        kind = None if self._optimizer is None else optimizer_signature(self._optimizer)
-        if kind is not None and state["optimizer_kind"] not in (None, kind):
-            (its, *_), (own, *_) = state["optimizer_kind"].split("."), kind.split(".")
-            raise ValueError(f"its optimizer is {its}, and this one {own}, for these parameters")
         if self._optimizer is not None and state["optimizer"] is not None:
+            _check_same_optimizer(self._optimizer, state["optimizer_kind"], state["optimizer"])
             self._optimizer.load_state_dict(state["optimizer"])
         self._random, self.local_step, self.own, self.kept = random, local_step, dict(state["own"]), kept
         self.round = int(state.get("round", -1))
+
+
+class _RefuseCollectives(TorchDispatchMode):
+    """Raises instead of starting a collective. Only rank 0 saves, so it would wait forever."""
+
+    def __init__(self, called: str) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._called = called
+
+    def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if "c10d" in function.namespace:
+            raise UserError(f"the state_dict() of {self._called} needs all ranks, but only rank 0 saves")
+        return function(*args, **(kwargs or {}))
+
+
+def _check_same_optimizer(optimizer: Optimizer, signature: str | None, state: Mapping[str, Any]) -> None:
+    """Raises ValueError with the first difference between an optimizer and a saved one."""
+    if signature is None:
+        return
+    name, saved_name = type(optimizer).__name__, signature.partition(".")[0]
+    if saved_name != name:
+        raise ValueError(f"its optimizer is {saved_name}, and this one {name}")
+    sizes = [len(group["params"]) for group in optimizer.param_groups]
+    saved_sizes = [len(group["params"]) for group in state.get("param_groups", optimizer.param_groups)]
+    if saved_sizes != sizes:
+        raise ValueError(
+            f"the parameter groups of its {name} hold {saved_sizes} tensors, and those of this one {sizes}: "
+            "build the same groups"
+        )
+    if signature != optimizer_signature(optimizer):
+        raise ValueError(
+            f"the parameter groups of its {name} hold other parameters, or in another order: build the same groups"
+        )
 
 
 def _move_state_once() -> Callable[..., None]:

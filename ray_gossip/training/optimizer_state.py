@@ -155,7 +155,7 @@ def _state_by_index(optimizer: Optimizer) -> dict[int | str, Any]:
     indices = {parameter: index for index, parameter in enumerate(_parameters_of(optimizer))}
     if not all(isinstance(key, str) or key in indices for key in optimizer.state):
         raise NotTransferable(f"{type(optimizer).__name__} keeps state for other objects than its parameters")
-    return {indices.get(key, key): value for key, value in optimizer.state.items()}
+    return {key if isinstance(key, str) else indices[key]: value for key, value in optimizer.state.items()}
 
 
 def _encode(value: Any, tensors: list[Tensor]) -> Any:

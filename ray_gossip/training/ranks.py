@@ -147,7 +147,7 @@ class Ranks:
             flat = torch.empty(sum(sizes), dtype=bucket[0].dtype, device=device)
         distributed.broadcast(flat.view(torch.uint8), self._members[source], group=group)
         if self.rank != source:
-            pairs = zip(flat.split(sizes), bucket, strict=True)
+            pairs = zip(torch.split(flat, sizes), bucket, strict=True)
             received = [unexpanded(piece.view(own.shape), like=own) for piece, own in pairs]
             torch._foreach_copy_([*map(unexpanded, bucket)], received)
 
@@ -171,7 +171,7 @@ def _pieces(tensor: Tensor) -> Iterator[Tensor]:
     """Yields views of at most `_PIECE_BYTES` that cover a tensor. They depend on its shape, but not on its strides."""
     num_bytes = tensor.numel() * tensor.element_size()
     if num_bytes > _PIECE_BYTES:
-        for rows in tensor.split(max(1, _PIECE_BYTES // (num_bytes // len(tensor)))):
+        for rows in torch.split(tensor, max(1, _PIECE_BYTES // (num_bytes // len(tensor)))):
             yield from _pieces(rows.squeeze(0))
     elif num_bytes:
         yield tensor

@@ -14,6 +14,7 @@ from ray_gossip.tensor_memory import is_plain, join_sparse, split_sparse
 from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.device import synchronize
 from ray_gossip.training.modes import evaluated_parameters
+from ray_gossip.training.named_tensors import walk
 from ray_gossip.training.optimizer_state import flatten_optimizer_state, forget, has_state, load_flattened_state
 from ray_gossip.training.ranks import Ranks
 
@@ -99,14 +100,15 @@ class LoopState:
         """Gives all ranks the averaged tensors and the optimizer's state of one. A collective call."""
         self._broadcast(_Changed(optimizer=True), source)
 
-    @torch.no_grad()
     def _load_rest(self, rest: Mapping[str, Tensor]) -> list[str]:
         own = self.averaged.rest()
         unsent = {name: tensor for name, tensor in split_sparse(own).items() if not is_plain(tensor)}
         given = join_sparse(rest, like=own)
-        for name in given.keys() & own.keys() - unsent.keys():
-            if own[name].layout not in (torch.strided, torch.sparse_coo):  # copy_ needs as many values there
-                own[name].resize_as_sparse_(given[name])
+        for found in walk(self.model):
+            new, old = given.get(found.name), found.tensor
+            is_compressed = old.layout not in (torch.strided, torch.sparse_coo) and not isinstance(old, nn.Parameter)
+            if is_compressed and new is not None and new.dtype == old.dtype:  # copy_ cannot change its number of values
+                setattr(found.module, found.name.rpartition(".")[2], new.to(old.device))
         return self.averaged.take_rest(given | unsent)
 
     def _lead(self, changed: _Changed) -> None:

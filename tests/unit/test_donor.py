@@ -95,7 +95,7 @@ class WithoutStateDict(Adam):
 class Wrapper(torch.optim.Optimizer):
     def __init__(self, params):
         super().__init__(params, {})
-        self.inner = Adam(self.param_groups[0]["params"])
+        self.inner = Adam(self.param_groups[0]["params"], lr=0.1)
 
     def step(self, closure):
         self.inner.step(closure)
@@ -128,7 +128,7 @@ class Quantized(torch.Tensor):
         (lambda parameters: SparseAdam(parameters, lr=0.1), True),
         (lambda parameters: LBFGS(parameters, lr=0.1, max_iter=2), False),
         (EightBit, False),
-        (WithoutStateDict, False),
+        (lambda parameters: WithoutStateDict(parameters, lr=0.1), False),
         (Wrapper, False),
     ],
     ids=["sparse momentum", "SparseAdam", "LBFGS", "uint8", "no state_dict", "wrapper"],

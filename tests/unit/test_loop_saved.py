@@ -160,6 +160,23 @@ def test_a_state_of_another_optimizer_is_refused() -> None:
         Saved.given(model, torch.optim.SGD(model.parameters(), lr=0.1), state)
 
 
+@pytest.mark.parametrize(
+    ("groups", "difference"),
+    [
+        ([["bias"], ["weight"]], r"hold \[2\] tensors, and those of this one \[1, 1\]"),
+        ([["weight"], ["bias"]], r"hold \[2\] tensors, and those of this one \[1, 1\]"),
+        ([["weight"]], r"hold \[2\] tensors, and those of this one \[1\]"),
+        ([["bias", "weight"]], "hold other parameters, or in another order"),
+    ],
+)
+def test_other_parameter_groups_are_named(groups: list[list[str]], difference: str) -> None:
+    model = torch.nn.Linear(3, 2)
+    state = state_of(Saved(model, torch.optim.Adam(model.parameters())))
+    optimizer = torch.optim.Adam([{"params": [*map(model.get_parameter, names)]} for names in groups])
+    with pytest.raises(UserError, match=f"the parameter groups of its Adam {difference}"):
+        Saved.given(model, optimizer, state)
+
+
 @pytest.mark.parametrize("damage", [{"random": {}}, {"kept": 3}, {"local_step": -5}])
 def test_a_state_that_is_damaged_is_one_line(damage: dict[str, Any]) -> None:
     with pytest.raises(
