@@ -23,7 +23,9 @@ _PARTS = re.compile(
     re.ASCII,
 )
 _ANY_PORT = re.compile(r"(?<=/(?:tcp|udp)/)0(?=/|\Z)")
-_NAME = re.compile(r"(?=.{1,253}\Z)([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\.?)+", re.ASCII | re.IGNORECASE)
+_LABEL = re.compile(r"(?!..--)[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII | re.IGNORECASE)  # as IDNA, in hivemind
+_MAX_NAME_LENGTH = 253
+_MAX_PEER_ID_LENGTH = 64  # decoding base58 takes quadratic time
 # Prefix and length of the multihashes that are peer ids: SHA-256 of a key, or a short key (Ed25519, secp256k1).
 _PEER_IDS = ((b"\x12\x20", 34), (b"\x00\x24", 38), (b"\x00\x25", 39))
 _RSA_KEY = b"\x08\x00\x12"  # protobuf: field 1, the type, is RSA; field 2, the key, follows
@@ -40,9 +42,13 @@ def check_multiaddr(option: str, address: str, *, names_peer: bool) -> None:
     if parts is None:
         raise ConfigError(f"{option} {address} is not a multiaddr; one looks like {example}")
     if not _is_host(parts["kind"], parts["host"]):
-        raise ConfigError(
-            f"{option} {address}: {parts['host']} is not a valid {_KINDS[parts['kind']]}; one looks like {example}"
+        has_underscore = parts["kind"].startswith("dns") and "_" in parts["host"]
+        fix = (
+            f"hivemind accepts no _, so use its IP address: {example}"
+            if has_underscore
+            else f"one looks like {example}"
         )
+        raise ConfigError(f"{option} {address}: {parts['host']} is not a valid {_KINDS[parts['kind']]}; {fix}")
     lowest = 1 if names_peer else 0
     if not lowest <= int(parts["port"]) <= 65535:
         raise ConfigError(f"{option} {address}: {parts['port']} is not a port; use {lowest}..65535")
@@ -61,7 +67,7 @@ _KINDS = {"ip4": "IPv4 address", "ip6": "IPv6 address"} | dict.fromkeys(("dns", 
 
 def _is_host(kind: str, host: str) -> bool:
     if kind.startswith("dns"):
-        return _NAME.fullmatch(host) is not None
+        return len(host) <= _MAX_NAME_LENGTH and all(map(_LABEL.fullmatch, host.removesuffix(".").split(".")))
     try:
         return "%" not in host and ipaddress.ip_address(host).version == int(kind[-1])
     except ValueError:
@@ -69,6 +75,8 @@ def _is_host(kind: str, host: str) -> bool:
 
 
 def _is_peer_id(word: str) -> bool:
+    if len(word) > _MAX_PEER_ID_LENGTH:
+        return False
     try:
         decoded = base58.b58decode(word)
     except ValueError:
