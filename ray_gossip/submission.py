@@ -10,10 +10,13 @@ import math
 import os
 import shlex
 import sys
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any, TextIO, TypeVar
 
 from aiohttp import ClientError
 from ray._private.runtime_env import packaging
@@ -23,11 +26,14 @@ from ray.exceptions import RayError
 from ray.job_submission import JobStatus, JobSubmissionClient
 
 import ray_gossip
-from ray_gossip.errors import SwarmError, UserError, one_line
+from ray_gossip.config import mask_override
+from ray_gossip.errors import SwarmError, UserError, mask_text, one_line
 
 _DEFAULT_DASHBOARD = "http://127.0.0.1:8265"
 _MAX_UPLOAD_BYTES = 100 * 1024**2  # the dashboard's limit for a request, although Ray's messages say 512 MiB
 _ZIP_ENTRY_BYTES = 76  # per file, plus its name twice and its content, which Ray does not compress
+_ANSWER_S = 30.0  # the deadline of a request to the dashboard
+_MIN_UPLOAD_BYTES_PER_S = 100e3  # an upload gets this much more time
 _MIN_STOP_WAIT_S = 60  # between the stop signal and the kill of a job
 ENVIRONMENT: dict[str, Any] = {  # jobs/runtime_env.yaml has the same values and explains them
     "env_vars": {
@@ -38,6 +44,8 @@ ENVIRONMENT: dict[str, Any] = {  # jobs/runtime_env.yaml has the same values and
     "excludes": [".git", ".venv", "venv", "__pycache__", "/runs/", "*.pt"],
 }
 
+Result = TypeVar("Result")
+
 
 def submit(
     arguments: Sequence[str],
@@ -47,6 +55,7 @@ def submit(
     wait: bool,
     stream: TextIO,
     stop_s: float = 0.0,
+    answer_s: float = _ANSWER_S,
 ) -> int:
     """Uploads the current folder and ray_gossip, and runs `ray-gossip` with these arguments on the head node.
 
@@ -55,12 +64,13 @@ def submit(
         job_id: if None, Ray chooses one.
         wait: copy the job's output to `stream` until it ends. Ctrl-C stops that, but not the job.
         stop_s: the run's `swarm.stop_s`. When the job is stopped, Ray waits longer than this before killing it.
+        answer_s: the deadline of each request. The upload gets more time, according to its size.
 
     Returns:
         The job's exit code, 0 without `wait`, or 130 after Ctrl-C.
 
     Raises:
-        UserError: the cluster cannot be reached or rejects the job, or the folder is too large.
+        UserError: the cluster cannot be reached, does not answer or rejects the job, or the folder is too large.
     """
     address = address or _DEFAULT_DASHBOARD
     # Ray prefers these variables to the address that it is given. Older versions read only RAY_ADDRESS.
@@ -68,15 +78,25 @@ def submit(
     for module in (dashboard_sdk, sdk):  # their messages repeat ours
         module.logger.setLevel(logging.ERROR)
     packaging.default_logger.setLevel(logging.WARNING)  # it logs every .gitignore
+    entrypoint = shlex.join(["python", "-m", "ray_gossip", *arguments])
+    client = None
     try:
-        _check_upload_size(Path.cwd())
-        client = JobSubmissionClient(address)
-        job_id = client.submit_job(
-            entrypoint=shlex.join(["python", "-m", "ray_gossip", *arguments]),
+        upload_s = _checked_upload_bytes(Path.cwd()) / _MIN_UPLOAD_BYTES_PER_S
+        client = _call_within(answer_s, partial(JobSubmissionClient, address))
+        submit_job = partial(
+            client.submit_job,
+            entrypoint=entrypoint,
             submission_id=job_id,
             runtime_env=_runtime_env(stop_s),
             metadata={"job": "ray_gossip"},
         )
+        job_id = str(_call_within(2 * answer_s + upload_s, submit_job))  # it also uploads ray_gossip
+    except TimeoutError as error:
+        if client is None:
+            fix = "check that this is the address of a running dashboard, such as http://HEAD:8265"
+        else:
+            fix = "the job may still start, so look at `ray job list` before you submit it again"
+        raise UserError(f"cannot submit to {address}: {error}; {fix}") from None
     except RayError as error:
         reason = str(error).strip().splitlines()[0].split(". ")[0].rstrip(".")
         if type(error).__name__ == "AuthenticationError":  # older versions lack the class
@@ -88,14 +108,20 @@ def submit(
         ) from None
     except (OSError, RuntimeError, ValueError) as error:
         raise UserError(f"cannot submit to {address}: {one_line(str(error))}") from error
-    ray = f"RAY_ADDRESS={address} RAY_API_SERVER_ADDRESS={address} ray"  # both would override --address
-    hints = f"to follow it: {ray} job logs --follow {job_id}; to stop it: {ray} job stop {job_id}"
+    shown, job = shlex.quote(mask_text(address)), shlex.quote(job_id)
+    ray = f"RAY_ADDRESS={shown} RAY_API_SERVER_ADDRESS={shown} ray"  # both would override --address
+    hints = f"to follow it: {ray} job logs --follow {job}; to stop it: {ray} job stop {job}"
     stream.write(f"submitted; {hints}\n")
     stream.flush()
     if not wait:
         return 0
+    masked_entrypoint = shlex.join(["python", "-m", "ray_gossip", *map(mask_override, arguments)])
+
+    def mask(text: str) -> str:
+        return mask_text(text.replace(entrypoint, masked_entrypoint))  # Ray repeats the command in the job's log
+
     try:
-        return follow_job(client, job_id, stream)
+        return follow_job(client, job_id, stream, answer_s=answer_s, mask=mask)
     except KeyboardInterrupt:
         stream.write(f"\nthe job continues; {hints}\n")
         return 130
@@ -109,6 +135,8 @@ def follow_job(
     retry_s: float = 5.0,
     idle_s: float = 60.0,
     give_up_s: float = 600.0,
+    answer_s: float = _ANSWER_S,
+    mask: Callable[[str], str] = mask_text,
 ) -> int:
     """Copies a job's output to `stream` until the job ends, reconnecting as needed. Returns the job's exit code.
 
@@ -116,6 +144,8 @@ def follow_job(
         retry_s: the pause between connections.
         idle_s: reconnect after this long without output. A connection that broke while a laptop slept raises no error.
         give_up_s: raise SwarmError if the cluster is unreachable for this long.
+        answer_s: the deadline of a request for the job's status.
+        mask: removes secrets from the output.
     """
     num_shown = 0  # characters
 
@@ -124,7 +154,7 @@ def follow_job(
         num_received = 0  # each connection replays the log from its start
         texts = client.tail_job_logs(job_id)
         while (text := await asyncio.wait_for(anext(texts, None), idle_s)) is not None:
-            stream.write(text[max(0, num_shown - num_received) :])
+            stream.write(mask(text[max(0, num_shown - num_received) :]))
             stream.flush()
             num_received += len(text)
             num_shown = max(num_shown, num_received)
@@ -134,7 +164,7 @@ def follow_job(
         with contextlib.suppress(OSError, RuntimeError, ClientError, asyncio.TimeoutError):  # the next call decides
             asyncio.run(copy_log())
         try:
-            job = client.get_job_info(job_id)
+            job = _call_within(answer_s, partial(client.get_job_info, job_id))
         except (OSError, RuntimeError) as error:
             reason = one_line(str(error))
             if lost_at is None:
@@ -156,6 +186,24 @@ def follow_job(
     return 128 - code if code < 0 else code
 
 
+def _call_within(timeout_s: float, function: Callable[[], Result]) -> Result:
+    """Returns what the function returns, or raises TimeoutError and abandons it. Ray's client has no timeouts."""
+    result: Future[Result] = Future()
+
+    def call() -> None:
+        try:
+            result.set_result(function())
+        except BaseException as error:
+            result.set_exception(error)
+
+    thread = threading.Thread(target=call, daemon=True)  # Python would wait for the thread of an executor at exit
+    thread.start()
+    thread.join(timeout_s)
+    if not result.done():
+        raise TimeoutError(f"no answer within {timeout_s:.0f} s")
+    return result.result()
+
+
 def _runtime_env(stop_s: float) -> dict[str, Any]:
     stop_wait_s = max(_MIN_STOP_WAIT_S, math.ceil(stop_s) + 10)  # Ray itself needs a few seconds
     variables = {**ENVIRONMENT["env_vars"], "RAY_JOB_STOP_WAIT_TIME_S": str(stop_wait_s)}
@@ -166,8 +214,8 @@ def _runtime_env(stop_s: float) -> dict[str, Any]:
     return environment
 
 
-def _check_upload_size(folder: Path) -> None:
-    """Raises UserError if Ray's archive of this folder would be larger than the dashboard accepts."""
+def _checked_upload_bytes(folder: Path) -> int:
+    """Returns the size of Ray's archive of this folder. Raises UserError if the dashboard would not accept it."""
     sizes = dict[str, int]()
 
     def add(path: Path) -> None:
@@ -187,3 +235,4 @@ def _check_upload_size(folder: Path) -> None:
             f"{_MAX_UPLOAD_BYTES / 1e6:,.1f} MB: list in .gitignore what the job does not need"
             f"{'; largest: ' if largest else ''}{largest}"
         )
+    return num_bytes

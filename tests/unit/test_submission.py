@@ -109,3 +109,23 @@ def test_a_stopped_job_gets_more_time_than_its_run_needs(
     monkeypatch.setattr(submission, "JobSubmissionClient", AcceptingClient)
     submission.submit([], address=None, job_id=None, wait=False, stream=io.StringIO(), stop_s=stop_s)
     assert submitted["runtime_env"]["env_vars"]["RAY_JOB_STOP_WAIT_TIME_S"] == str(killed_s)
+
+
+def test_secrets_in_the_log_of_a_job_are_masked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class EchoingCluster(Cluster):
+        def submit_job(self, *, entrypoint: str, **_: Any) -> str:
+            self._entrypoint = entrypoint
+            self._end = None
+            return "a-job"
+
+        async def tail_job_logs(self, _job_id: str) -> AsyncIterator[str]:
+            yield f"Running entrypoint: {self._entrypoint}\n"
+
+    monkeypatch.chdir(tmp_path)
+    for name in ("RAY_ADDRESS", "RAY_API_SERVER_ADDRESS"):
+        monkeypatch.setenv(name, "")  # restores what `submit` sets
+    monkeypatch.setattr(submission, "JobSubmissionClient", lambda _: EchoingCluster())
+    stream = io.StringIO()
+    arguments = ["train", "data.args={password: a b}", "--run-dir", "s3://key:abc@bucket"]
+    submission.submit(arguments, address=None, job_id=None, wait=True, stream=stream)
+    assert stream.getvalue().endswith("""train 'data.args={"password": "***"}' --run-dir 's3://key:***@bucket'\n""")
