@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import io
 import itertools
 import json
@@ -17,7 +18,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from ray_gossip.config import dump
-from ray_gossip.errors import SwarmError
+from ray_gossip.errors import SwarmError, mask_text
 from ray_gossip.records import Notice, PeerLost, PeerStarted, Record, to_json
 from ray_gossip.storage import Journal, writing
 from ray_gossip.telemetry.curves import Curves, Point, config_text, custom_scalars, summary_text
@@ -193,7 +194,7 @@ class RunLog:
 
     def write(self, record: Record) -> None:
         """Passes a record to the observer, and writes the result to `events.jsonl` and TensorBoard."""
-        self._append(self._observer.see(record))
+        self._append(self._observer.see(_without_secrets(record)))
         now = time.monotonic()
         if now - self._pictured_at > max(_PICTURE_S, _PICTURE_SHARE * (now - self._opened_at)):
             self._add_picture()
@@ -326,6 +327,13 @@ class RunLog:
             self._event_files[run] = EventFile(self.run_dir / run, kept_until=self._kept_until.get(run))
             self._files.callback(self._event_files[run].close)
         self._event_files[run].add(value, step=step, wall_time=wall_time)
+
+
+def _without_secrets(record: Record) -> Record:
+    """Masks the secrets in a record's sentences, which may quote a URI or an exception of user code."""
+    texts = {name: mask_text(text) for name in ("text", "cause", "final_cause") if (text := getattr(record, name, ""))}
+    changes: dict[str, Any] = {name: text for name, text in texts.items() if text != getattr(record, name)}
+    return dataclasses.replace(record, **changes) if changes else record
 
 
 _ESCAPED = "backslashreplace"  # writes undecodable bytes of a path as JSON escapes, such as \\udc80

@@ -13,6 +13,8 @@ import pytest
 from ray_gossip import cli
 from ray_gossip.config import Config, check_unmasked, dump, load, mask, mask_override, masked, masked_keys, parse
 from ray_gossip.errors import ConfigError, SwarmError, mask_secrets_in
+from ray_gossip.records import Notice
+from ray_gossip.telemetry import Observer, RunLog
 
 
 def config_with(**loop_args: Any) -> Config:
@@ -199,3 +201,13 @@ def test_secret_of_unpickled_config_is_masked_in_any_message() -> None:
     pickled = pickle.dumps(config_with(url="ftp://me:open-sesame@host"))
     command = [sys.executable, "-c", code, "open-sesame is wrong"]
     assert subprocess.check_output(command, input=pickled, timeout=120) == b"*** is wrong\n"
+
+
+def test_no_file_of_run_log_holds_secret(tmp_path: Path) -> None:
+    config = config_with(token="hf_9876543210")
+    with RunLog(tmp_path, Observer(config), run_id="a") as log:
+        log.write(Notice.now("hf_9876543210 cannot read s3://key:XYZ@bucket"))
+        log.write_summary()
+    content = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+    assert b"*** cannot read s3://key:***@bucket" in content
+    assert b"hf_9876543210" not in content
