@@ -27,6 +27,8 @@ _Subparsers = Any  # what `add_subparsers` returns; argparse has no public name 
 
 _MIN_NUMBER, _MAX_NUMBER = 1e-6, 1e12
 _COUNT_SUFFIXES = {"k": 10**3, "M": 10**6, "B": 10**9}
+# A comma separates thousands, so 1,5k is refused. Fraction would take minutes for a long exponent.
+_COUNT = re.compile(r"(?=\.?[0-9])[0-9]{0,20}([,_][0-9]{3}){0,6}(\.[0-9]{0,20})?([eE][-+]?[0-9]{1,2})?")
 _CONFIG_HELP = "one config file, and overrides of its keys"
 _STATUS_EXIT_CODES = "exit codes: 0 healthy, 2 no run found, 3 the run has a problem, 4 its driver stopped writing"
 
@@ -56,6 +58,9 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         known = re.findall(r"(?<!\w)--[a-z][\w-]*", subparsers.choices[options.command].format_help())
         close = difflib.get_close_matches(unknown[0].partition("=")[0], known, n=1)
         parser.error(f"unknown option {unknown[0]}" + (f"; did you mean {close[0]}?" if close else ""))
+    for argument in [*getattr(options, "config", ()), *extra]:
+        if argument.startswith(("–", "—", "−")):
+            parser.error(f"{argument} begins with a typographic dash; type --{argument[1:].lstrip('-')}")
     if extra and "config" not in options:
         parser.error(f"{options.command} takes no {extra[0]}")
     options.config = [*getattr(options, "config", ()), *extra]
@@ -370,10 +375,7 @@ def _positive(text: str) -> float:
 def _count(text: str) -> int:
     """Parses a positive integer such as 1500, 1,500 or 1.5k."""
     number, factor = (text[:-1], _COUNT_SUFFIXES[text[-1]]) if text[-1:] in _COUNT_SUFFIXES else (text, 1)
-    try:
-        value = factor * Fraction(number.replace(",", ""))
-    except (ValueError, ZeroDivisionError):
-        value = Fraction(0)
+    value = factor * Fraction(re.sub("[,_]", "", number)) if _COUNT.fullmatch(number) else Fraction(0)
     if value.denominator != 1 or not 1 <= value <= _MAX_NUMBER:
         raise argparse.ArgumentTypeError(f"expected a whole number from 1 to {_MAX_NUMBER:g}, got {text}")
     return int(value)

@@ -23,7 +23,7 @@ from inspect import Parameter
 from itertools import accumulate
 from typing import Any
 
-from ray_gossip.config import Config, parse, read_yaml, write_yaml
+from ray_gossip.config import Config, parse
 from ray_gossip.config.error_text import hint
 from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.factory import (
@@ -102,7 +102,7 @@ def check_in_subprocess(
     for name in {config.optimizer.name for config in configs}:
         check_optimizer_name(name)
     reduced = (_sections_to_check(config, factories, import_modules=import_modules) for config in configs)
-    texts = dict.fromkeys(write_yaml(config.model_dump(mode="json")) for config in reduced if config != Config())
+    texts = dict.fromkeys(config.model_dump_json() for config in reduced if config != Config())
     if texts:
         _run_subprocess(list(texts), timeout_s=timeout_s)
 
@@ -139,7 +139,7 @@ def main() -> None:
 
     try:
         for text in json.load(sys.stdin):
-            check_in_process(parse(read_yaml(text)), on_import=lambda label: reply(importing=label))
+            check_in_process(parse(json.loads(text)), on_import=lambda label: reply(importing=label))
     except UserError as error:
         reply(error=str(error))
     else:

@@ -28,6 +28,8 @@ def explain(error: ValidationError, schema: type[BaseModel]) -> str:
     message = first["msg"].removeprefix("Value error, ").removeprefix("Input ")
     for python_term, yaml_term in _YAML_TERMS.items():
         message = message.replace(python_term, yaml_term)
+    if first["type"] == "model_type" and isinstance(first["input"], str) and {":", "="} & set(first["input"]):
+        return f"{key}={shown(first['input'])}: write each key of this section as 'key: value', with the space{more}"
     if first["type"] == "model_type":
         example = next((known for known in keys(schema) if known.startswith(f"{key}.")), "gossip.group_size")
         return f"{key}={shown(first['input'])}: {key} is a section; set a key in it, such as {example}{more}"

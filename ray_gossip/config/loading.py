@@ -6,8 +6,11 @@ Strings are taken literally. OmegaConf is not used because it would interpolate 
 from __future__ import annotations
 
 import json
+import math
 import re
-from collections.abc import Iterator, Mapping, Sequence
+import unicodedata
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +29,7 @@ EXCLUSIVE_KEYS = [
     (section, *pair)
     for section, *keys in (
         ("gossip", "steps", "seconds"),
+        ("checkpoint", "every_s", "every_steps"),
         ("data", "name", "factory"),
         ("model", "name", "factory"),
         ("optimizer", "name", "factory"),
@@ -67,18 +71,28 @@ def _tree_with(config: Config, values: Mapping[str, Any]) -> dict[str, Any]:
         section = tree
         for part in sections:
             section = section[part]
+        for replaced in _replaced_by(key, value):
+            section.pop(replaced, None)
         section[name] = value
-        for *pair, other in EXCLUSIVE_KEYS:
-            if key == ".".join(pair) and value is not None:
-                section.pop(other, None)
     return tree
 
 
+def _replaced_by(key: str, value: Any) -> list[str]:
+    """Returns the names in the key's section that would contradict an override, and so give way to it."""
+    if value is None:
+        return []
+    names = [other for section, one, other in EXCLUSIVE_KEYS if key == f"{section}.{one}"]
+    if key in ("data.name", "model.name"):
+        names.append("args")  # they were for the factory
+    if key == "data.shards" and value != "by_size":
+        names.append("shard_sizes")
+    return names
+
+
 try:
-    from yaml import CSafeDumper as SafeDumper
     from yaml import CSafeLoader as SafeLoader
 except ImportError:  # a PyYAML that was built without libyaml
-    from yaml import SafeDumper, SafeLoader  # type: ignore[assignment]
+    from yaml import SafeLoader  # type: ignore[assignment]
 
 MAX_BYTES = 100_000  # longer than any config, and parsed in 0.2 s
 _MAX_NODES = 100_000  # after expanding aliases: ten lines of aliases can expand to a billion nodes
@@ -90,9 +104,13 @@ _SCALAR_PATTERNS = (  # tag, pattern, and possible first characters ("" for the 
     ("null", r"~|null|Null|NULL|", [*"~nN", ""]),
     ("bool", r"yes|Yes|YES|no|No|NO|true|True|TRUE|false|False|FALSE|on|On|ON|off|Off|OFF", [*"yYnNtTfFoO"]),
     ("int", r"[-+]?(0x[0-9a-fA-F][0-9a-fA-F_]*|0o[0-7][0-7_]*|0b[01][01_]*|[0-9][0-9_]*)", [*"-+0123456789"]),
-    ("float", r"[-+]?(\.[0-9]|[0-9])[0-9_]*(\.[0-9_]*)?([eE][-+]?[0-9]+)?", [*"-+.0123456789"]),
+    ("float", r"[-+]?(\.[0-9][0-9_]*|[0-9][0-9_]*(\.[0-9_]*)?)([eE][-+]?[0-9]+)?", [*"-+.0123456789"]),
     ("float", r"[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)", [*"-+."]),
+    ("merge", r"<<", ["<"]),
 )
+_QUOTES, _DASHES, _PUNCTUATION = "“”„‘’‚«´", "‐‑‒–—−•", "：，＝"
+_NUMBER_WITH_DASH = re.compile(rf"[0-9.]+[eE][{_DASHES}][0-9]+")
+_QUOTED_OR_COMMENT = re.compile(r""""[^"]*"|'[^']*'|#.*""")
 
 
 class YamlError(Exception):
@@ -103,13 +121,23 @@ class YamlError(Exception):
         self.problem, self.line = problem, line
 
 
-def read_yaml(text: str) -> Any:
-    """Parses YAML into plain dicts with string keys, lists and scalars. Raises YamlError."""
+def read_yaml(text: str, *, known_keys: Collection[str] | None = None) -> Any:
+    """Parses YAML into plain dicts with string keys, lists and scalars. Raises YamlError.
+
+    Args:
+        known_keys: if given, other top-level keys are left out if they only hold an anchor that is used elsewhere.
+    """
     try:
         _check_syntax(text)
         loader = _Loader(text)
         root = loader.get_single_node()
-        _check_duplicate_keys(root)
+        aliased = _aliased_nodes(root)
+        if known_keys is not None and isinstance(root, MappingNode):
+            root.value = [
+                (key, value)
+                for key, value in root.value
+                if value not in aliased or key.tag == f"{_TAG}merge" or str(key.value) in known_keys
+            ]
         return None if root is None else _expand_aliases(loader.construct_document(root), nodes_left=[_MAX_NODES])
     except yaml.MarkedYAMLError as error:
         raise YamlError(_describe(error), error.problem_mark.line + 1 if error.problem_mark else None) from None
@@ -117,19 +145,18 @@ def read_yaml(text: str) -> Any:
 
 def write_yaml(tree: Any) -> str:
     """Returns YAML from which `read_yaml` restores the same tree."""
-    written: str = yaml.dump(tree, Dumper=_Dumper, sort_keys=False)
+    written: str = yaml.dump(tree, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=math.inf)
     return written
 
 
 def _check_syntax(text: str) -> None:
-    """Raises YamlError for unprintable characters, deep nesting and explicit tags."""
+    """Raises YamlError for unprintable and mistyped characters, deep nesting and explicit tags."""
     unprintable = Reader.NON_PRINTABLE.search(text)
     if unprintable:
         line = text.count("\n", 0, unprintable.start()) + 1
         raise YamlError(f"the character U+{ord(unprintable.group()):04X} is not allowed", line)
     depth = 0
-    events: Iterator[Any] = yaml.parse(text, Loader=_Loader)
-    for event in events:
+    for event in _events(text):
         line = event.start_mark.line + 1
         depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
         if depth > _MAX_DEPTH:
@@ -138,25 +165,70 @@ def _check_syntax(text: str) -> None:
             raise YamlError(f"the tag {event.tag} is not supported; leave it out", line)
 
 
-def _check_duplicate_keys(root: Node | None) -> None:
-    """Raises YamlError for a duplicate key, which PyYAML would silently overwrite."""
-    nodes, seen = [root], set[int]()
+def _events(text: str) -> Iterator[Any]:
+    """Yields the parser's events. Raises YamlError for a character that only looks like a part of YAML's syntax."""
+    lines, num_parsed = text.splitlines(), 0
+    try:
+        events: Iterator[Any] = yaml.parse(text, Loader=_Loader)
+        for event in events:
+            num_parsed = event.end_mark.line
+            first = event.start_mark.line
+            if isinstance(event, yaml.ScalarEvent) and not event.style and (character := _lookalike(event.value)):
+                index = next((index for index in range(first, len(lines)) if character in lines[index]), first)
+                raise YamlError(_describe_lookalike(character), index + 1)
+            yield event
+    except yaml.MarkedYAMLError as error:
+        last = error.problem_mark.line if error.problem_mark else num_parsed
+        for number, line in enumerate(lines[num_parsed : last + 1], start=num_parsed + 1):
+            code = _QUOTED_OR_COMMENT.sub("", line)
+            if "\t" in code.removesuffix(code.lstrip()):
+                raise YamlError("it is indented with a tab; use spaces", number) from None
+            if code.startswith("```"):
+                raise YamlError("``` is a code fence of Markdown; remove it", number) from None
+            if character := _lookalike(code.strip(" ")):
+                raise YamlError(_describe_lookalike(character), number) from None
+        raise
+
+
+def _lookalike(text: str) -> str | None:
+    """Returns a character of unquoted text that a word processor or a web page has put in place of an ASCII one."""
+    if text.isascii():
+        return None
+    if text[0] in _QUOTES + _DASHES:
+        return text[0]
+    is_number = _NUMBER_WITH_DASH.fullmatch(text) is not None
+    others = [each for each in text if not each.isascii()]
+    suspects = [each for each in others if not each.isprintable() or each in _PUNCTUATION or is_number]
+    is_other_script = any(each.isprintable() and each not in suspects for each in others)  # it may need them
+    return next((each for each in suspects if not is_other_script or each in (text[0], text[-1])), None)
+
+
+def _describe_lookalike(character: str) -> str:
+    name = unicodedata.name(character, "a special character").lower()
+    return f"it contains U+{ord(character):04X} ({name}); type that place again in ASCII, or quote the text"
+
+
+def _aliased_nodes(root: Node | None) -> set[Node | None]:
+    """Returns the nodes that aliases refer to. Raises YamlError for a duplicate key, which PyYAML would overwrite."""
+    nodes, seen, aliased = [root], set[Node | None](), set[Node | None]()
     while nodes:
         node = nodes.pop()
-        if id(node) in seen:
+        if node in seen:
+            aliased.add(node)
             continue
-        seen.add(id(node))
+        seen.add(node)
         if isinstance(node, MappingNode):
             first: dict[str, int] = {}
             for key, value in node.value:
                 line = key.start_mark.line + 1
-                if isinstance(key, ScalarNode):
+                if isinstance(key, ScalarNode) and key.tag != f"{_TAG}merge":
                     if key.value in first:
                         raise YamlError(f"duplicate key {key.value}, first in line {first[key.value]}", line)
                     first[key.value] = line
                 nodes += [key, value]
         elif isinstance(node, SequenceNode):
             nodes += node.value
+    return aliased
 
 
 def _expand_aliases(value: Any, *, nodes_left: list[int], depth: int = 0) -> Any:
@@ -166,10 +238,17 @@ def _expand_aliases(value: Any, *, nodes_left: list[int], depth: int = 0) -> Any
         raise YamlError("its aliases expand to too many values; write them out")
     match value:
         case dict():
-            return {
-                _string_key(key): _expand_aliases(each, nodes_left=nodes_left, depth=depth + 1)
-                for key, each in value.items()
-            }
+            own: dict[str, Any] = {}
+            merged: dict[str, Any] = {}
+            for key, each in value.items():
+                expanded = _expand_aliases(each, nodes_left=nodes_left, depth=depth + 1)
+                if isinstance(key, _MergeKey):
+                    merged |= key.merge(expanded)
+                else:
+                    own[_string_key(key)] = expanded
+            return merged | own
+        case _MergeKey():
+            return "<<"
         case list():
             return [_expand_aliases(each, nodes_left=nodes_left, depth=depth + 1) for each in value]
     return value
@@ -178,7 +257,8 @@ def _expand_aliases(value: Any, *, nodes_left: list[int], depth: int = 0) -> Any
 def _string_key(key: Any) -> str:
     if isinstance(key, str):
         return key
-    raise YamlError(f"the key {key!r} is not a string; put it in quotes")
+    fix = "put it in quotes, or write 0.5 for 0,5" if type(key) is int else "put it in quotes"  # {lr: 0,5} has two keys
+    raise YamlError(f"the key {key!r} is not a string; {fix}")
 
 
 def _describe(error: yaml.MarkedYAMLError) -> str:
@@ -188,7 +268,24 @@ def _describe(error: yaml.MarkedYAMLError) -> str:
     return problem
 
 
+@dataclass(frozen=True, eq=False)
+class _MergeKey:
+    """The key `<<`."""
+
+    line: int
+
+    def merge(self, value: Any) -> dict[str, Any]:
+        """Returns the entries that this key adds. The first mapping of a list takes precedence."""
+        mappings = [each for each in (value if isinstance(value, list) else [value]) if each is not None]
+        if not all(isinstance(each, dict) for each in mappings):
+            raise YamlError("<< takes a mapping or a list of mappings, such as *name or [*one, *other]", self.line)
+        return {key: each for mapping in reversed(mappings) for key, each in mapping.items()}
+
+
 class _Loader(SafeLoader):
+    def flatten_mapping(self, node: MappingNode) -> None:
+        """Leaves `<<` to `_expand_aliases`, because PyYAML sets no limit on what it expands to."""
+
     def construct_yaml_int(self, node: ScalarNode) -> int:
         text, line = node.value.replace("_", ""), node.start_mark.line + 1
         if len(text) > _MAX_DIGITS:
@@ -199,7 +296,11 @@ class _Loader(SafeLoader):
         return number
 
 
-class _Dumper(SafeDumper):
+class _Dumper(yaml.SafeDumper):
+    def represent_str(self, data: str) -> ScalarNode:
+        needs_quotes = not data.isprintable() or _lookalike(data) is not None
+        return self.represent_scalar(f"{_TAG}str", data, style='"' if needs_quotes else None)
+
     def ignore_aliases(self, data: Any) -> bool:
         return True
 
@@ -209,9 +310,12 @@ for _yaml_class in (_Loader, _Dumper):
     for _tag, _pattern, _first in _SCALAR_PATTERNS:
         _yaml_class.add_implicit_resolver(f"{_TAG}{_tag}", re.compile(rf"(?:{_pattern})\Z"), _first)
 _Loader.add_constructor(f"{_TAG}int", _Loader.construct_yaml_int)
+_Loader.add_constructor(f"{_TAG}merge", lambda _, node: _MergeKey(node.start_mark.line + 1))
+_Dumper.add_representer(str, _Dumper.represent_str)
 
 
 Tree = dict[str, Any]
+_SWEEP_SECTIONS = {"space", "tune"}
 
 
 def load(path: Path | None = None, overrides: Sequence[str] = ()) -> Config:
@@ -221,7 +325,7 @@ def load(path: Path | None = None, overrides: Sequence[str] = ()) -> Config:
         ConfigError: one line that names the key and the fix.
     """
     tree = load_tree(path, overrides)
-    if tree.keys() & {"space", "tune"}:
+    if tree.keys() & _SWEEP_SECTIONS:
         raise ConfigError(f"{path or 'this'} is a sweep, with space: or tune: in it; run it with ray-gossip tune")
     return parse(tree)
 
@@ -232,10 +336,11 @@ def load_tree(path: Path | None = None, overrides: Sequence[str] = ()) -> Tree:
     changes: Tree = {}
     for override in overrides:
         _merge(changes, _parse_override(override))
-    for section, one, other in EXCLUSIVE_KEYS:
-        overridden, present = changes.get(section), tree.get(section)
-        if isinstance(overridden, dict) and overridden.get(one) is not None and isinstance(present, dict):
-            present.pop(other, None)  # for example, gossip.seconds=5 replaces the file's gossip.steps
+    for section, overridden in changes.items():
+        if isinstance(overridden, dict) and isinstance(present := tree.get(section), dict):
+            for name, value in overridden.items():
+                for replaced in _replaced_by(f"{section}.{name}", value):
+                    present.pop(replaced, None)  # for example, gossip.seconds=5 replaces the file's gossip.steps
     _merge(tree, changes)
     return tree
 
@@ -262,7 +367,7 @@ def mask_override(argument: str) -> str:
     if not equals or "/" in key:
         return mask_text(argument)
     try:
-        value = read_yaml(text)
+        value = _parse_value(text)
     except YamlError:
         return f"{key}={MASK}" if _mentions_secret(argument) else mask_text(argument)
     safe = mask(value, key)
@@ -282,11 +387,14 @@ def parse_text(content: bytes, *, called: str) -> Tree:
     """
     if len(content) > MAX_BYTES:
         raise ConfigError(f"{called} is too large for a config: more than {MAX_BYTES:,} bytes; name another file")
+    encoding = json.detect_encoding(content)  # YAML has the same rules; Windows PowerShell writes UTF-16
     try:
-        tree = read_yaml(content.decode("utf-8-sig"))
+        tree = read_yaml(content.decode(encoding), known_keys=[*Config.model_fields, *_SWEEP_SECTIONS])
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
-        raise ConfigError(f"{called}, line {line}: invalid UTF-8; save the file as UTF-8") from None
+        raise ConfigError(
+            f"{called}, line {line}: invalid {encoding.upper().removesuffix('-SIG')}; save the file as UTF-8"
+        ) from None
     except YamlError as error:
         where = called if error.line is None else f"{called}, line {error.line}"
         raise ConfigError(f"{where} is not readable as YAML: {error.problem}") from None
@@ -318,7 +426,7 @@ def _parse_override(override: str) -> Tree:
         safe = MASK if _mentions_secret(override) else override
         raise ConfigError(f"cannot read the override {safe!r}: write key=value, such as gossip.group_size=2")
     try:
-        value: Any = MASK if text == MASK else read_yaml(text)  # YAML would read the mask as an alias
+        value = _parse_value(text)
     except YamlError as error:
         if _mentions_secret(override):  # the parser's message may quote it, too
             raise ConfigError(f"{key}: cannot read its value as YAML; if it is a string, put it in quotes") from None
@@ -331,6 +439,14 @@ def _parse_override(override: str) -> Tree:
     return tree
 
 
+def _parse_value(text: str) -> Any:
+    """Reads the value of an override as YAML without comments. Raises YamlError."""
+    is_plain = not text.lstrip().startswith(("'", '"', "[", "{"))
+    if text == MASK or (is_plain and "#" in text):  # YAML would read the mask as an alias
+        return text
+    return read_yaml(text)
+
+
 def _mentions_secret(text: str) -> bool:
     return any(map(is_secret_name, re.findall(r"[\w-]+", text)))
 
@@ -339,7 +455,7 @@ def _merge(tree: Tree, changes: Tree, prefix: str = "") -> None:
     """Applies `changes` to `tree` in place. Mappings are merged key by key, and other values are replaced."""
     for name, value in changes.items():
         key = f"{prefix}{name}"
-        if name in tree and isinstance(value, dict):
+        if tree.get(name) is not None and isinstance(value, dict):
             if not isinstance(tree[name], dict):
                 inner = next(iter(value), "")
                 raise ConfigError(f"{key}={shown(tree[name], key)} is not a mapping, so {key}.{inner} cannot be set")

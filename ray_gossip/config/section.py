@@ -51,6 +51,15 @@ class Section(BaseModel):
 
     @field_validator("*", mode="before")
     @classmethod
+    def _allow_empty(cls, value: Any, info: ValidationInfo) -> Any:
+        """Accepts a section, mapping or list whose entries are all commented out, which YAML reads as null."""
+        if value is not None:
+            return value
+        default = cls.model_fields[info.field_name or ""].get_default(call_default_factory=True)
+        return default if isinstance(default, Section) or default in ({}, ()) else None
+
+    @field_validator("*", mode="before")
+    @classmethod
     def _reject_bool(cls, value: Any, info: ValidationInfo) -> Any:
         """Rejects booleans for other types: YAML reads yes and on as true, which Python would accept as 1."""
         if isinstance(value, bool) and cls.model_fields[info.field_name or ""].annotation is not bool:
