@@ -25,6 +25,7 @@ from ray_gossip.errors import ConfigError
 from ray_gossip.interrupts import GracefulStop
 from ray_gossip.screen import screen
 from ray_gossip.storage import is_uri, outlives_job, write_atomically
+from ray_gossip.text import plural, shell_command
 
 FAULTS_PER_HOUR = 125.0  # the default of `chaos`, and the rate at which fault injection was benchmarked
 STEP_MS, MBIT_PER_S, MTBF_HOURS = 100.0, 1000.0, 100.0  # the defaults of `plan`
@@ -85,8 +86,10 @@ def tune(options: Namespace, stop: GracefulStop) -> int:
     sweep = sweeps.load_earlier(place) if resume else None
     if sweep is None or options.config:
         requested = sweeps.load(file, overrides)
-        if sweep is not None and requested != sweep:
-            raise ConfigError(f"--resume continues {place}/sweep.yaml, but this is another sweep: omit the config")
+        if sweep is not None and requested.dump() != sweep.dump():  # the stored one is masked
+            raise ConfigError(
+                f"--resume continues {place}/sweep.yaml, but this is another sweep: give its config, or none"
+            )
         sweep = requested
     stop.limit_s = 30.0  # Tune gives its trials 15 s of these
     set_environment(RAY | TUNE)
@@ -155,8 +158,12 @@ def submit(options: Namespace, _: GracefulStop) -> int:
         raise ConfigError(f"{file}: the job gets this folder without runs/: copy the config to another place")
     is_sweep = not {"space", "tune"}.isdisjoint(configs.load_tree(file, overrides))
     _extend_module_path(file)
-    config = sweeps.load(file, overrides).base if is_sweep else configs.load(file, overrides)
-    configs.check_unmasked(config)
+    if is_sweep:
+        sweep = sweeps.load(file, overrides)
+        sweep.check_unmasked()
+        config = sweep.base
+    else:
+        config = _load_config(options.config)
     from ray_gossip import preflight
 
     preflight.raise_on_error(preflight.check_user_source(config))  # the job runs the other checks on the cluster
@@ -189,7 +196,7 @@ def peer(options: Namespace, stop: GracefulStop) -> int:
         secret_file=options.secret_file,
         run_dir=options.run_dir,
         stream=_progress_stream(options),
-        join_command=shlex.join(["ray-gossip", "peer", *map(configs.mask_override, arguments), "--initial_peer"]),
+        join_command=shell_command(["ray-gossip", "peer", *map(configs.mask_override, arguments), "--initial_peer"]),
     )
     _print_json(options, summary)
     return 0
@@ -207,7 +214,7 @@ def prepare_data(options: Namespace, _: GracefulStop) -> int:
         dataset = data.load(config.data, on_progress=lambda done, total: bar.update(task, completed=done, total=total))
     if dataset.has_images:
         channels, height, width = dataset.in_shape
-        kind, shape = "images", f"{height}x{width} in {channels} channel{'s' if channels > 1 else ''}"
+        kind, shape = "images", f"{height}x{width} in {plural(channels, 'channel')}"
     else:
         kind, shape = "samples", f"shape {list(dataset.in_shape)}"
     print(

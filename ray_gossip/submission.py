@@ -28,6 +28,7 @@ from ray.job_submission import JobStatus, JobSubmissionClient
 import ray_gossip
 from ray_gossip.config import mask_override
 from ray_gossip.errors import SwarmError, UserError, mask_text, one_line
+from ray_gossip.text import plural
 
 _DEFAULT_DASHBOARD = "http://127.0.0.1:8265"
 _MAX_UPLOAD_BYTES = 100 * 1024**2  # the dashboard's limit for a request, although Ray's messages say 512 MiB
@@ -171,7 +172,8 @@ def follow_job(
                 lost_at = time.monotonic()
                 print(f"no connection to the cluster, trying again: {reason}", file=sys.stderr)
             if time.monotonic() - lost_at > give_up_s:
-                raise SwarmError(f"the cluster has not answered for {give_up_s / 60:g} minutes: {reason}") from error
+                duration = plural(give_up_s / 60, "minute")
+                raise SwarmError(f"the cluster has not answered for {duration}: {reason}") from error
         else:
             lost_at = None
             if job.status.is_terminal():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import pickle
 import subprocess
 import sys
@@ -10,11 +11,12 @@ from typing import Any
 
 import pytest
 
-from ray_gossip import cli
+from ray_gossip import cli, driver
 from ray_gossip.config import Config, check_unmasked, dump, load, mask, mask_override, masked, masked_keys, parse
 from ray_gossip.errors import ConfigError, SwarmError, mask_secrets_in
 from ray_gossip.records import Notice
 from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.tuning import sweep as sweeps
 
 
 def config_with(**loop_args: Any) -> Config:
@@ -211,3 +213,19 @@ def test_no_file_of_run_log_holds_secret(tmp_path: Path) -> None:
     content = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
     assert b"*** cannot read s3://key:***@bucket" in content
     assert b"hf_9876543210" not in content
+
+
+def test_sweep_resumes_with_config_that_has_its_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    resumed: list[sweeps.Sweep] = []
+
+    def tune_without_ray(sweep: sweeps.Sweep, **_: Any) -> dict[str, Any]:
+        resumed.append(sweep)
+        return {"best": {}}
+
+    monkeypatch.setattr(driver, "tune", tune_without_ray)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    monkeypatch.setattr(os, "environ", os.environ.copy())
+    overrides = ["data.factory=a:b", "data.args.token=abc", "space.seed.grid=[1, 2]"]
+    (tmp_path / "sweep.yaml").write_text(sweeps.load(None, overrides).dump())
+    assert cli.main(["tune", *overrides, "--run-dir", str(tmp_path), "--resume"]) == 0
+    assert resumed[0].base.data.args == {"token": "abc"}
