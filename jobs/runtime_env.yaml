@@ -14,3 +14,4 @@ excludes: # in addition to .gitignore
   - /benchmarks/
   - /docs/
   - "*.pt"
+  - "*.secret"

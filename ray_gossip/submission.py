@@ -42,7 +42,7 @@ ENVIRONMENT: dict[str, Any] = {  # jobs/runtime_env.yaml has the same values and
         "RAY_JOB_STOP_WAIT_TIME_S": str(_MIN_STOP_WAIT_S),
         "RAY_DEDUP_LOGS": "0",
     },
-    "excludes": [".git", ".venv", "venv", "__pycache__", "/runs/", "*.pt"],
+    "excludes": [".git", ".venv", "venv", "__pycache__", "/runs/", "*.pt", "*.secret"],
 }
 
 Result = TypeVar("Result")

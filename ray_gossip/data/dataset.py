@@ -16,6 +16,7 @@ from torch import Tensor
 
 from ray_gossip.errors import DataError
 from ray_gossip.tensor_memory import bytes_of
+from ray_gossip.text import plural
 
 OnProgress = Callable[[int, int], None]  # (images decoded so far, images to decode)
 
@@ -70,7 +71,9 @@ class Dataset:
             if (counts := count_not_finite(labels)).any():
                 raise DataError(describe_not_finite(f"{split}_labels", counts))
             if len(inputs) != len(labels):
-                raise DataError(f"{split}_inputs has {len(inputs):,} samples, but {split}_labels {len(labels):,}")
+                raise DataError(
+                    f"{split}_inputs has {plural(len(inputs), 'sample')}, but {split}_labels {len(labels):,}"
+                )
             if self.num_classes is None:
                 labels = labels.float() if labels.is_floating_point() else labels
             elif not labels.is_floating_point() or torch.equal(labels, labels.round()):
@@ -156,7 +159,7 @@ class Dataset:
     def labels_are(self) -> str:
         """A description of the labels, such as "10 classes"."""
         if self.num_classes is None:
-            return f"{self.num_outputs} number{'s' * (self.num_outputs != 1)} to predict"
+            return f"{plural(self.num_outputs, 'number')} to predict"
         return f"{self.num_classes} classes"
 
     @property

@@ -27,6 +27,7 @@ from ray_gossip.config import DataConfig
 from ray_gossip.data.dataset import Dataset, OnProgress, Scale
 from ray_gossip.data.node_cache import DecodeJob, Images, cached, download, root_of
 from ray_gossip.errors import DataError
+from ray_gossip.text import plural
 
 URL = "http://cs231n.stanford.edu/tiny-imagenet-200.zip"
 MD5 = "90528d7ca1a48142e341f4ef8d21d0de"
@@ -150,7 +151,7 @@ class _Tree:
         missing = listed - present
         if missing or not listed:
             example = min(missing, default="any at all")
-            raise self._error(f"{self._folder / name} lacks {len(missing)} images that are listed, such as {example}")
+            raise self._error(f"{self._folder / name} lacks {plural(len(missing), 'listed image')}, such as {example}")
 
     def _error(self, problem: str) -> DataError:
         return DataError(

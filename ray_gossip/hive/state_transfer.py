@@ -146,7 +146,9 @@ async def receive(
     if (offered.num_elements, offered.layout) != (size, layout):
         theirs = offered.num_elements
         other = f"{theirs:,} elements, this peer has {size:,}" if theirs != size else "other tensors"
-        raise SwarmError(f"the swarm averages {other}: use the same model, with the same parts frozen")
+        raise SwarmError(
+            f"the swarm averages {other}: use the same model, with the same parts frozen and the same extra_tensors"
+        )
     if not (offered.is_current or takes_old):
         raise StaleModel(f"its training has stalled at local step {offered.local_step}")
     is_known = bool(rest_id) and offered.rest_id == rest_id

@@ -21,6 +21,7 @@ from ray_gossip.loop.saved import Saved
 from ray_gossip.loop.session import Session, Stopped
 from ray_gossip.loop.speaker import Speaker
 from ray_gossip.records import Evaluating, Evaluation, Progress, Statistics
+from ray_gossip.text import plural
 from ray_gossip.training.criterion import Measured
 from ray_gossip.training.device import is_gpu_initialized
 from ray_gossip.training.loss_spikes import SpikeGuard
@@ -289,7 +290,8 @@ class BuiltinLoop:
             self.trainer.take_shard(self._shard())
         self._spikes.reset()
         if own == peers[0]:  # one peer says it for all
-            self._session.say(f"the data is now sharded among {len(peers)} peers: {self.trainer.num_samples:,} here")
+            among = plural(len(peers), "peer")
+            self._session.say(f"the data is now sharded among {among}: {self.trainer.num_samples:,} here")
 
     def _pass_on_notices(self) -> None:
         while self.trainer.notices:

@@ -8,6 +8,7 @@ import os
 import socket
 import threading
 import time
+import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
@@ -285,4 +286,12 @@ def _elements(name: str, value: Any) -> Iterator[tuple[str, float]]:
     elif not name or not name.isprintable():
         raise ValueError("a name must be one line of text")
     else:
-        yield name[-LONGEST_NAME:], float(value)  # long names usually differ at the end
+        yield _shorten_name(name), float(value)
+
+
+def _shorten_name(name: str) -> str:
+    """Keeps the end of a long name, after a checksum that keeps different names apart."""
+    if len(name) <= LONGEST_NAME:
+        return name
+    checksum = f"{zlib.crc32(name.encode()):08x}~"
+    return checksum + name[len(checksum) - LONGEST_NAME :]

@@ -11,6 +11,7 @@ from torch.utils.data import IterableDataset, Subset
 from ray_gossip.errors import UserError
 from ray_gossip.loop.sampler import PeerStream, SizedPeerStream
 from ray_gossip.loop.session import current
+from ray_gossip.text import plural
 
 
 def shard_of(dataset: Any) -> Any:
@@ -45,7 +46,7 @@ def shard_of(dataset: Any) -> Any:
         kind = SizedPeerStream if isinstance(dataset, Sized) else PeerStream
         return kind(dataset, own=own, members=partial(range, num_peers))
     if len(dataset) < num_peers:
-        raise UserError(f"shard_of(dataset): it has {len(dataset)} samples, and there are {num_peers} peers")
+        raise UserError(f"shard_of(dataset): it has {plural(len(dataset), 'sample')}, and there are {num_peers} peers")
     if is_hugging_face:
         return dataset.shard(  # type: ignore[attr-defined]
             num_shards=num_peers, index=own, contiguous=False

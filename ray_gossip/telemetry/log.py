@@ -134,7 +134,7 @@ def as_png(figure: Figure) -> bytes:
 
 
 # The files that a run overwrites in its folder.
-RUN_FILES = ("events.jsonl", "config.yaml", "summary.json", "model.pt", "secret")
+RUN_FILES = ("events.jsonl", "config.yaml", "summary.json", "model.pt")
 
 _KEEP_ALL: Mapping[str, int] = {}
 _BEAT_S = 5.0

@@ -179,6 +179,8 @@ class ModelState:
         differing = []
         for found, given in pairs:
             own = found.tensor
+            if given is own:  # the other ranks receive their tensors in place
+                continue
             if isinstance(own, nn.Parameter) and bytes_of(own) != bytes_of(given):
                 differing.append(found.name)
             unexpanded(own).copy_(unexpanded(given, like=own))

@@ -59,7 +59,7 @@ def test_a_run_dir_on_a_pseudo_file_system_is_refused(folder: str) -> None:
     assert f"cannot write to --run-dir {folder}: " in error_line("--run-dir", folder)
 
 
-@pytest.mark.parametrize("name", ["config.yaml", "model.pt", "summary.json", "secret"])
+@pytest.mark.parametrize("name", ["config.yaml", "model.pt", "summary.json"])
 def test_a_users_file_is_not_overwritten(name: str, tmp_path: Path) -> None:
     (tmp_path / name).write_text("mine")
     assert f"would overwrite the {name} that is there" in error_line("--run-dir", str(tmp_path))
