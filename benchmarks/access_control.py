@@ -29,10 +29,10 @@ from support.peers import WAIT_S, Peer, Phase, Summary, call_all, start_peers, t
 from support.report import conclude, make_parser, print_table
 from support.target_swarm import DESCRIPTION, NUM_PEERS, STEP_S, Member, join_all, start_process, train_during
 
-from ray_gossip.gossip.tokens import TOKEN_BYTES, Secret, Tokens
-from ray_gossip.hive import quiet_hivemind
+from ray_gossip.gossip.tokens import TOKEN_BYTES, Secret, TokenAuthenticator
+from ray_gossip.hive import silence_hivemind_logs
 from ray_gossip.hive.auth import TokenClient
-from ray_gossip.testing import Peers
+from ray_gossip.testing import RemotePeerGroup
 
 ANSWER_S = 3.0  # a rejected stream sends nothing, so the client has to time out
 CONCURRENCY = 8
@@ -41,17 +41,17 @@ UNAUTHORIZED = ("plain", "random", "other run", "replayed")
 AUTHORIZED = "with the secret"
 
 
-class UncheckedTokens(Tokens):
+class UncheckedTokens(TokenAuthenticator):
     """Tokens of a client that accepts any answer, so that every answer is counted."""
 
-    def check(self, callee: bytes, endpoint: str, token: bytes, answer: bytes) -> bytes:
+    def verify_response(self, callee: bytes, endpoint: str, token: bytes, answer: bytes) -> bytes:
         return answer
 
 
 class RandomTokens(UncheckedTokens):
     """Tokens of random bytes."""
 
-    def ask(self, callee: bytes, endpoint: str, content: bytes = b"") -> bytes:
+    def sign_request(self, callee: bytes, endpoint: str, content: bytes = b"") -> bytes:
         return b"\x01" + secrets.token_bytes(TOKEN_BYTES - 1)
 
 
@@ -63,16 +63,16 @@ class ReplayedTokens(UncheckedTokens):
     def __init__(self, secret: Secret, *, own: bytes, members: Sequence[bytes]) -> None:
         super().__init__(secret, own=own)
         self._recorded: dict[tuple[bytes, str, bytes], bytes] = {}
-        self._of_members = [Tokens(secret, own=member) for member in members]
+        self._of_members = [TokenAuthenticator(secret, own=member) for member in members]
         self._count = 0
 
-    def ask(self, callee: bytes, endpoint: str, content: bytes = b"") -> bytes:
+    def sign_request(self, callee: bytes, endpoint: str, content: bytes = b"") -> bytes:
         if self.is_recording:
-            self._recorded[callee, endpoint, content] = super().ask(callee, endpoint, content)
+            self._recorded[callee, endpoint, content] = super().sign_request(callee, endpoint, content)
             return self._recorded[callee, endpoint, content]
         self._count += 1
         if self._count % 2:
-            return self._of_members[self._count // 2 % len(self._of_members)].ask(callee, endpoint, content)
+            return self._of_members[self._count // 2 % len(self._of_members)].sign_request(callee, endpoint, content)
         return self._recorded[callee, endpoint, content]
 
 
@@ -80,7 +80,7 @@ class Client:
     """A libp2p node that knows the members' addresses and the run id."""
 
     def __init__(self, kind: str, multiaddrs: Sequence[str], secret: Secret) -> None:
-        quiet_hivemind()
+        silence_hivemind_logs()
         self._loop = asyncio.new_event_loop()
         self._loop.run_until_complete(self._connect(kind, multiaddrs, secret))
 
@@ -92,9 +92,9 @@ class Client:
         tokens = {
             "plain": None,
             "random": RandomTokens(secret, own=own),
-            "other run": UncheckedTokens(Secret.new(), own=own),
+            "other run": UncheckedTokens(Secret.generate(), own=own),
             "replayed": self._replayed,
-            AUTHORIZED: Tokens(secret, own=own),
+            AUTHORIZED: TokenAuthenticator(secret, own=own),
         }[kind]
         if tokens is not None:
             self._p2p._client = TokenClient(self._p2p._client, tokens)
@@ -121,7 +121,7 @@ class Client:
 
 
 def probe(
-    members: Peers, kind: str, addresses: Sequence[str], secret: Secret, tries: int
+    members: RemotePeerGroup, kind: str, addresses: Sequence[str], secret: Secret, tries: int
 ) -> tuple[dict[str, int], list[Phase]]:
     """Runs one client while the members train. Returns its answers by endpoint, and the members' phases."""
     wait_s = len(ENDPOINTS) * (10.0 + tries * ANSWER_S / CONCURRENCY)
@@ -129,7 +129,7 @@ def probe(
         return train_during(members, client, Client.count_answers, tries, wait_s=wait_s)
 
 
-def add_member(members: Peers, addresses: Sequence[str], secret: Secret) -> int:
+def add_member(members: RemotePeerGroup, addresses: Sequence[str], secret: Secret) -> int:
     """Joins one more peer while the members train. Returns the local step at which it starts."""
     with start_process(Member, len(members), addresses[:1], secret) as (joining,):
         local_step: int = train_during(members, joining, Peer.join_running, wait_s=WAIT_S)[0]
@@ -142,7 +142,7 @@ def main() -> int:
     parser.add_argument("--tries", type=int, default=1000, help="requests of each client to each endpoint")
     parser.add_argument("--baseline_s", type=float, default=60.0, help="seconds of undisturbed training")
     options = parser.parse_args()
-    secret = Secret.new()
+    secret = Secret.generate()
     answers: dict[str, dict[str, int]] = {}
     phases: list[Phase] = []
     with start_peers(partial(Member, secret=secret), NUM_PEERS) as members:

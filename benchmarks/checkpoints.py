@@ -27,7 +27,7 @@ from torch import nn
 from ray_gossip import data
 from ray_gossip.checkpoints.writer import CheckpointSaver
 from ray_gossip.config import Config, parse
-from ray_gossip.training.saved_state import whole_state
+from ray_gossip.training.saved_state import checkpoint_state
 from ray_gossip.training.trainer import Trainer
 
 MAX_SHARE = 0.02  # of the time of local steps
@@ -83,7 +83,7 @@ def main() -> int:
 
     def state() -> dict[str, Any]:
         started = time.monotonic()
-        copied = whole_state(trainer, kept=torch.empty(0))
+        copied = checkpoint_state(trainer, kept=torch.empty(0))
         copy_s.append(time.monotonic() - started)
         return copied
 
@@ -93,15 +93,15 @@ def main() -> int:
         saving = CheckpointSaver(folder, every_steps=None, peer_index=0)
         kinds: dict[str, Callable[[], Any]] = {
             "without": lambda: None,
-            "in the background": lambda: saving.ask(trainer.local_step),
-            "torch.save": lambda: torch.save(trainer.state(), Path(folder) / "whole.pt"),
+            "in the background": lambda: saving.request_save(trainer.local_step),
+            "torch.save": lambda: torch.save(trainer.state_dict(), Path(folder) / "whole.pt"),
         }
         steps: dict[str, list[float]] = {kind: [] for kind in kinds}
         for _ in range(options.turns):
             for kind, begin in kinds.items():
                 steps[kind].append(steps_in(options.turn_s, trainer, saving, begin, state=state))
                 told = saving.take_records()
-                saving.finish()
+                saving.wait_for_write()
                 if kind == "in the background":
                     num_bytes = sum(saved.num_bytes for saved in told)
                     failures += [] if num_bytes else ["a checkpoint was not on disk when its turn ended"]

@@ -29,9 +29,9 @@ from support.report import conclude, make_parser, print_table
 
 from ray_gossip.config import Config, parse
 from ray_gossip.mixing import average_round, contraction, squared_spread
-from ray_gossip.mixing.schedule import groups
+from ray_gossip.mixing.schedule import groups_for_round
 from ray_gossip.records import RoundReport
-from ray_gossip.testing import Peers, VectorState
+from ray_gossip.testing import RemotePeerGroup, VectorState
 
 NUM_PEERS, SIZE, CONSECUTIVE_ROUNDS = 8, 10_000, 6
 ZERO = 1e-12  # share of the initial spread that rounding to float32 can leave
@@ -60,7 +60,7 @@ class VectorPeer(ReusablePeer):
 class Experiment:
     """Runs swarms on the same peers, and collects the targets that they miss."""
 
-    def __init__(self, peers: Peers) -> None:
+    def __init__(self, peers: RemotePeerGroup) -> None:
         self._peers, self._rng = peers, np.random.default_rng(0)
         self.failures: list[str] = []
 
@@ -73,7 +73,7 @@ class Experiment:
         spreads = np.empty((num_starts, 1 + num_rounds))
         for start in range(num_starts):
             initial = self._rng.standard_normal((NUM_PEERS, SIZE), dtype=np.float32)
-            self._peers.each(VectorPeer.set, list(initial))
+            self._peers.call_with_per_peer_argument(VectorPeer.set, list(initial))
             values = initial.astype(np.float64)
             spreads[start, 0] = squared_spread(values)
             for number in range(1, 1 + num_rounds):
@@ -88,7 +88,7 @@ class Experiment:
         after = np.array(vectors, dtype=np.float64)
         name = f"{schedule}, {name_of(group_size, alpha)}"
         self.failures += [f"{name}: {each.outcome}, {each.cause}" for each in reports if each.outcome != "averaged"]
-        scheduled = groups(schedule, round=reports[0].round, num_members=NUM_PEERS, group_size=group_size)
+        scheduled = groups_for_round(schedule, round=reports[0].round, num_members=NUM_PEERS, group_size=group_size)
         difference = np.abs(after - average_round(before, scheduled, alpha)).max()
         if difference > SIMULATION_TOLERANCE:
             self.failures.append(f"{name}: values differ from the simulation by up to {difference:.2g}")

@@ -67,7 +67,7 @@ class VectorPeer(ReusablePeer):
 
     def helper_pids(self) -> dict[str, int]:
         """Returns the ids of the network process and its children. Waits if they are being replaced."""
-        self.network.wait_until_back(MAX_RECOVERY_S)
+        self.network.wait_for_restart(MAX_RECOVERY_S)
         network = psutil.Process(self.network.pid)
         children = sorted(network.children(recursive=True), key=lambda process: process.name() == "p2pd")
         return dict(zip(HELPERS, [process.pid for process in (network, *children)], strict=True))

@@ -27,8 +27,8 @@ from support.peers import WAIT_S, Peer, Phase, Summary, call_all, start_peers, t
 from support.report import conclude, make_parser, print_table
 from support.target_swarm import DESCRIPTION, NUM_PEERS, STEP_S, Member, join_all, start_process, train_during
 
-from ray_gossip.hive import quiet_hivemind
-from ray_gossip.testing import RemotePeer, processes_of
+from ray_gossip.hive import silence_hivemind_logs
+from ray_gossip.testing import RemotePeer, peer_processes
 
 ANSWER_S = 3.0
 CALLS_AT_ONCE, STREAMS_AT_ONCE = 8, 32  # a stream stays open for a while
@@ -39,7 +39,7 @@ class Client:
     """A libp2p node that knows the members' addresses."""
 
     def __init__(self, multiaddrs: Sequence[str]) -> None:
-        quiet_hivemind()
+        silence_hivemind_logs()
         self._loop, self._source = asyncio.new_event_loop(), random.Random(0)
         self._callees = [PeerID.from_base58(address.rpartition("/")[2]) for address in multiaddrs]
         self._p2p = self._loop.run_until_complete(P2P.create(initial_peers=list(multiaddrs)))
@@ -97,7 +97,7 @@ def redirect_stderr(file: IO[str]) -> Iterator[None]:
 
 def megabytes(member: RemotePeer) -> float:
     """Returns the unshared memory of all processes of a peer."""
-    return float(sum(each.memory_full_info().uss for each in processes_of(member.process.pid or 0)) / 1e6)
+    return float(sum(each.memory_full_info().uss for each in peer_processes(member.process.pid or 0)) / 1e6)
 
 
 def main() -> int:

@@ -38,7 +38,7 @@ from support.report import conclude, make_parser, print_table
 
 from ray_gossip.config import Config, parse
 from ray_gossip.records import RoundReport
-from ray_gossip.testing import Peers, RemotePeer, processes_of
+from ray_gossip.testing import RemotePeer, RemotePeerGroup, peer_processes
 
 SIZE = {0.3: 250_000, 3.0: 1_000_000, 10.0: 1_000_000}  # 13 rounds a second of a million parameters fill two cores
 STEPS = {0.3: (0.05, 6), 3.0: (0.1, 30), 10.0: (0.1, 100)}  # by interval: seconds and number of local steps
@@ -106,7 +106,7 @@ class Result:
     causes: list[str]
 
 
-def run(case: Case, peers: Peers, alone_s: dict[float, float]) -> Result:
+def run(case: Case, peers: RemotePeerGroup, alone_s: dict[float, float]) -> Result:
     """Trains a swarm, and disturbs it after a third of the time."""
     run_id, size, victim = new_run_id(), SIZE[case.interval_s], peers[VICTIM]
     addresses = peers[0].call(PacedPeer.multiaddrs)
@@ -124,7 +124,7 @@ def run(case: Case, peers: Peers, alone_s: dict[float, float]) -> Result:
             training.pop(VICTIM).process.kill()
             away = (time.time(), time.time() + EXPIRY_S)
         elif case.scenario == "stopped":
-            processes = processes_of(victim.process.pid)
+            processes = peer_processes(victim.process.pid)
             for process in processes:
                 process.suspend()
             away = (time.time(), time.time() + STOPPED_S + 2.0)

@@ -34,7 +34,7 @@ from ray_gossip import data
 from ray_gossip.causes import Cause, Code
 from ray_gossip.config import Config, parse
 from ray_gossip.records import RoundReport
-from ray_gossip.testing import Peers
+from ray_gossip.testing import RemotePeerGroup
 from ray_gossip.training.trainer import Trainer
 
 NUM_PEERS, GROUP_SIZE, INTERVAL_STEPS, LOCAL_STEPS, STEP_S = 8, 4, 20, 400, 0.02
@@ -124,7 +124,7 @@ class TrainingPeer(FlatPeer):
             self.trainer.step()
             time.sleep(max(0.0, due - time.monotonic()))
             reports += self.engine.after_step(step)
-        final = self.engine.finish(LOCAL_STEPS)
+        final = self.engine.run_final_rounds(LOCAL_STEPS)
         accuracy = self.trainer.evaluate().accuracy
         assert accuracy is not None
         return PeerResult(accuracy, (*reports, *final.reports))
@@ -139,7 +139,7 @@ class SwarmResult:
     outliers: tuple[int, ...]  # peers that were reported as outliers in at least half of their rounds
 
 
-def run(peers: Peers, rule: str, fault: str, seed: int) -> SwarmResult:
+def run(peers: RemotePeerGroup, rule: str, fault: str, seed: int) -> SwarmResult:
     config, run_id = config_of(rule, seed), new_run_id()
     arguments = [(config, run_id, FAULTS[fault].get(peer_index)) for peer_index in range(NUM_PEERS)]
     call_each(peers, TrainingPeer.open_training, arguments)
@@ -169,7 +169,7 @@ def _outliers(reports: Sequence[RoundReport]) -> tuple[int, ...]:
     )
 
 
-def timed(peers: Peers) -> dict[str, float]:
+def timed(peers: RemotePeerGroup) -> dict[str, float]:
     """Returns the median seconds of an all-reduce, by rule."""
     found = {}
     for rule in RULES:

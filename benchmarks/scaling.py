@@ -29,7 +29,7 @@ from support.report import conclude, make_parser, print_table
 from support.training import paced_overrides
 
 from ray_gossip.config import parse
-from ray_gossip.testing import RemotePeer, processes_of
+from ray_gossip.testing import RemotePeer, peer_processes
 
 STEP_S, INTERVAL_STEPS, SIZE, POLL_S = 0.5, 20, 1_000_000, 0.5
 MIN_SPEED, MAX_DRIVER_GROWTH = 0.97, 2.0
@@ -42,7 +42,7 @@ def loopback_bytes() -> int:
 def train(peers: Sequence[RemotePeer], gossip: dict[str, Any], seconds: float) -> dict[str, float]:
     """Trains all peers in a new swarm. Returns the figures per peer."""
     call_all(peers, FlatPeer.open, parse({"swarm": {"num_peers": len(peers)}, "gossip": gossip}), new_run_id(), SIZE)
-    processes = [process for peer in peers for process in processes_of(peer.process.pid or 0)]
+    processes = [process for peer in peers for process in peer_processes(peer.process.pid or 0)]
     bytes_before, cpu_before_s = loopback_bytes(), cpu_seconds(processes)
     phases = train_all(peers, STEP_S, seconds)
     sent, cpu_s = loopback_bytes() - bytes_before, cpu_seconds(processes) - cpu_before_s

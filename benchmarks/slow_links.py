@@ -29,7 +29,7 @@ from support.training import State, build_model, mean_state
 
 from ray_gossip import data
 from ray_gossip.config import Config, parse
-from ray_gossip.gossip.identity import Listen
+from ray_gossip.gossip.identity import ListenOptions
 from ray_gossip.testing import VectorState
 from ray_gossip.training.trainer import Trainer
 
@@ -84,7 +84,7 @@ class LinkedPeer(Peer):
         super().__init__(peer_index, initial_peers)
         self._state = digits_trainer(config, peer_index) if size is None else VectorState(torch.zeros(size))
         size = self._state.averaged.size if isinstance(self._state, Trainer) else len(self._state.values)
-        listen = Listen(host_maddrs=(f"/ip4/{place.ip_address}/tcp/0",))
+        listen = ListenOptions(host_maddrs=(f"/ip4/{place.ip_address}/tcp/0",))
         self.connect(config, "links", self._state, size, listen=listen, node=place.namespace)
 
     def compute(self) -> None:
@@ -92,7 +92,7 @@ class LinkedPeer(Peer):
             self._state.step()
 
     def model_state(self) -> State:
-        return self._state.model_state() if isinstance(self._state, Trainer) else {}
+        return self._state.model_state_dict() if isinstance(self._state, Trainer) else {}
 
 
 def run(

@@ -34,7 +34,7 @@ from torch.nn.parallel import DistributedDataParallel
 import ray_gossip
 from ray_gossip import models
 from ray_gossip.config import Config, load
-from ray_gossip.testing import Peers, RemotePeer, processes_of
+from ray_gossip.testing import RemotePeer, RemotePeerGroup, peer_processes
 
 METHODS = ("no communication", "DDP", "ours")
 IN_SHAPE, NUM_CLASSES, BATCH_SIZE = (3, 32, 32), 10, 32
@@ -89,7 +89,7 @@ def cpu_s(processes: Sequence[tuple[str, psutil.Process]]) -> dict[str, float]:
 
 def parts_of(pid: int) -> list[tuple[str, psutil.Process]]:
     """Returns the processes of one peer, each with the name of its part."""
-    processes = {process.pid: process for process in processes_of(pid)}
+    processes = {process.pid: process for process in peer_processes(pid)}
 
     def part(process: psutil.Process) -> str:
         if process.pid == pid:
@@ -101,7 +101,7 @@ def parts_of(pid: int) -> list[tuple[str, psutil.Process]]:
     return [(part(process), process) for process in processes.values()]
 
 
-def start_workers(config: Config, num_peers: int, store: str, stack: contextlib.ExitStack) -> Peers:
+def start_workers(config: Config, num_peers: int, store: str, stack: contextlib.ExitStack) -> RemotePeerGroup:
     workers: list[RemotePeer] = []
     for rank in range(num_peers):
         initial_peers = workers[0].call(Worker.multiaddrs) if workers else []
@@ -109,7 +109,7 @@ def start_workers(config: Config, num_peers: int, store: str, stack: contextlib.
         stack.callback(workers[-1].close)
         workers[-1].receive(WAIT_S)
     call_all(workers, Worker.start_ddp, num_peers)
-    return Peers(workers)
+    return RemotePeerGroup(workers)
 
 
 def main() -> int:

@@ -35,7 +35,7 @@ from support.processes import cpu_seconds
 from support.report import conclude, make_parser, print_table
 
 from ray_gossip.config import Config, parse
-from ray_gossip.testing import GossipPeer, RemotePeer, processes_of, start_swarm
+from ray_gossip.testing import GossipPeer, RemotePeer, peer_processes, start_swarm
 
 WAIT_S, CHUNK = 600.0, 2**20
 MAX_TIMES_GLOO = 3.0
@@ -95,7 +95,7 @@ class TcpPeer:
 
 def reduce_ours(peer: GossipPeer) -> float:
     torch.set_num_threads(1)  # as under Ray, and as for gloo here
-    report = peer.round()
+    report = peer.run_round()
     if report.outcome != "averaged":
         raise RuntimeError(f"{report.outcome}: {report.cause}")
     return report.allreduce_s
@@ -133,7 +133,7 @@ def measure(peers: Sequence[RemotePeer], once: Callable[[Any], float], rounds: i
 
 def _cpu_s(peers: Sequence[RemotePeer]) -> dict[str, float]:
     """Returns the CPU seconds so far of all the peers' processes, and of their libp2p daemons."""
-    processes = [process for peer in peers for process in processes_of(peer.process.pid or 0)]
+    processes = [process for peer in peers for process in peer_processes(peer.process.pid or 0)]
     return {"all": cpu_seconds(processes), "p2pd": cpu_seconds(each for each in processes if each.name() == "p2pd")}
 
 

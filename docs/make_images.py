@@ -20,7 +20,7 @@ from urllib.parse import quote
 from rich.console import Console
 from rich.text import Text
 
-from ray_gossip.tensorboard_server import board
+from ray_gossip.tensorboard_server import serve_tensorboard
 
 ROOT = Path(__file__).resolve().parents[1]
 IMAGES = ROOT / "docs" / "images"
@@ -60,7 +60,7 @@ def save_table(output: str) -> None:
 def save_tensorboard(chromium: str) -> None:
     """Saves a screenshot of the curves of all peers."""
     messages = io.StringIO()
-    with board(RUN_DIR, messages), tempfile.TemporaryDirectory() as profile:
+    with serve_tensorboard(RUN_DIR, messages), tempfile.TemporaryDirectory() as profile:
         url = messages.getvalue().split()[-1]
         options = [
             "--headless",

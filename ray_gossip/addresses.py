@@ -84,7 +84,7 @@ def _is_peer_id(word: str) -> bool:
     return any(decoded.startswith(prefix) and len(decoded) == length for prefix, length in _PEER_IDS)
 
 
-def check_free(option: str, address: str) -> None:
+def check_address_free(option: str, address: str) -> None:
     """Raises ConfigError if this multiaddr is in use or does not belong to this machine."""
     parts = _PARTS.fullmatch(address)
     if parts is None or not parts["kind"].startswith("ip"):
@@ -101,7 +101,7 @@ def check_free(option: str, address: str) -> None:
         raise ConfigError(f"{option} {address}: {error.strerror}; name another address or port") from None
 
 
-class Ports:
+class PortReserver:
     """Reserves ports of a range, so that no other ray_gossip process on this machine takes them.
 
     Checking that a port is free is not enough, because another process may be about to listen on it.
@@ -113,7 +113,7 @@ class Ports:
     def __init__(self, ports: tuple[int, int] | None) -> None:
         self._range, self._claims = ports, list[socket.socket]()
 
-    def take(self, address: str) -> str:
+    def reserve_port(self, address: str) -> str:
         """Returns the multiaddr with port 0 replaced by a reserved port. Raises SwarmError if none is free."""
         if self._range is None or not _ANY_PORT.search(address):
             return address
@@ -122,7 +122,7 @@ class Ports:
             claim = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
             try:
                 claim.bind(f"\0ray_gossip.port.{port}")  # in the same network namespace as the port itself
-                check_free("", named)
+                check_address_free("", named)
             except (OSError, ConfigError):
                 claim.close()
             else:
@@ -135,7 +135,7 @@ class Ports:
             self._claims.pop().close()
 
 
-def check_identity(option: str, path: Path) -> None:
+def check_identity_file(option: str, path: Path) -> None:
     """Raises ConfigError unless this file holds the key of a peer id, or can be created."""
     if not is_valid_path(path) or path.is_dir():
         raise ConfigError(f"{option} {path} is not a file; name one, which is created if missing")
@@ -148,12 +148,12 @@ def check_identity(option: str, path: Path) -> None:
             content = file.read(10_000)
     except OSError as error:
         raise ConfigError(f"{option} {path}: {error.strerror}; name another file") from None
-    if not _is_key(content):
+    if not _is_rsa_key(content):
         raise ConfigError(f"{option} {path} holds no key of a peer id; name another file, which is created if missing")
     return None
 
 
-def _is_key(content: bytes) -> bool:
+def _is_rsa_key(content: bytes) -> bool:
     """Returns whether this is an RSA key in the protobuf format that hivemind reads and writes."""
     key = content[5:]  # after a length of two bytes: keys of 1,024 to 4,096 bits
     return (
@@ -165,7 +165,7 @@ def _is_key(content: bytes) -> bool:
     )
 
 
-def address_towards(multiaddr: str) -> str:
+def local_ip_for_multiaddr(multiaddr: str) -> str:
     """Returns the local IP address that routes to this multiaddr, or 127.0.0.1 if there is no route."""
     parts = _PARTS.fullmatch(multiaddr)
     with contextlib.suppress(OSError):  # an unknown host name is reported when it is dialed
@@ -177,6 +177,6 @@ def address_towards(multiaddr: str) -> str:
     return "127.0.0.1"
 
 
-def free_port_of(ip_address: str) -> str:
+def any_port_multiaddr(ip_address: str) -> str:
     """Returns the multiaddr for any free port of an IPv4 or IPv6 address."""
     return f"/ip{ipaddress.ip_address(ip_address).version}/{ip_address}/tcp/0"

@@ -16,7 +16,7 @@ from pydantic import BeforeValidator, Field
 MAX_DETAIL_CHARS = 1000  # maximum length of a detail
 
 
-class Row(NamedTuple):
+class CodeInfo(NamedTuple):
     """The texts and properties of a `Code`."""
 
     name: str  # stored in events.jsonl and summary.json, and counted by `ray-gossip why`: do not change it
@@ -45,84 +45,84 @@ class Code(str, Enum):
         return self
 
     def __init__(self, *fields: Any) -> None:
-        self.row = Row(*fields)
+        self.info = CodeInfo(*fields)
 
     def __str__(self) -> str:
-        return self.row.name
+        return self.info.name
 
     # The parameters cannot be averaged.
-    NOT_FINITE = Row("not finite", "its parameters are not finite", _DIVERGED, is_lasting=True)
-    MEAN_NOT_FINITE = Row("the group's mean is not finite", advice=_DIVERGED, is_lasting=True)
-    OUT_OF_RANGE = Row(
+    NOT_FINITE = CodeInfo("not finite", "its parameters are not finite", _DIVERGED, is_lasting=True)
+    MEAN_NOT_FINITE = CodeInfo("the group's mean is not finite", advice=_DIVERGED, is_lasting=True)
+    OUT_OF_RANGE = CodeInfo(
         "its parameters are beyond the range of gossip.compression,",
         "its parameters are beyond the range of gossip.compression, {}",
         "set gossip.compression=none, or lower optimizer.lr",
         is_lasting=True,
     )
-    OTHER_MODEL = Row(
+    OTHER_MODEL = CodeInfo(
         "averages tensors of another size: not the same model",
         advice="give all peers the same model.name or model.factory",
         is_lasting=True,
     )
 
     # A groupmate was lost, slow or wrong.
-    UNREACHABLE = Row(
+    UNREACHABLE = CodeInfo(
         "could not be reached",
         advice="if it has not died, open all ports between the machines; a peer behind a router needs "
         "--announce_maddr (announce_maddrs in join)",
         is_lasting=True,
     )
-    LOST = Row(
+    LOST = CodeInfo(
         "was lost in the all-reduce",
         advice="it has died, or two peers cannot reach each other: if none was lost, open all ports between the "
         "machines",
     )
-    TOOK_LONGER = Row(
+    TOOK_LONGER = CodeInfo(
         "took longer than", "the all-reduce took longer than {} s:", _SLOW_NETWORK, "raise gossip.allreduce_s"
     )
-    INCOMPLETE = Row("of the mean arrived", "{} of the mean arrived:", _SLOW_NETWORK)
-    BUSY = Row(
+    INCOMPLETE = CodeInfo("of the mean arrived", "{} of the mean arrived:", _SLOW_NETWORK)
+    BUSY = CodeInfo(
         "is busy",
         "is busy: no local step for {} s",
         "peers evaluate, save or wait for data: let them do that less often, or {interval}",
     )
-    SILENT = Row("does not answer", advice=_OVERLOADED)
-    NO_ANSWER = Row("did not answer in time", advice=_OVERLOADED)
-    TOO_FEW = Row(
+    SILENT = CodeInfo("does not answer", advice=_OVERLOADED)
+    NO_ANSWER = CodeInfo("did not answer in time", advice=_OVERLOADED)
+    TOO_FEW = CodeInfo(
         "too few for gossip.robust",
         "a group of {} is too few for gossip.robust",
         "raise gossip.group_size or swarm.num_peers, or set gossip.robust=none",
         is_lasting=True,
     )
-    BAD_PART = Row("sent a part that nobody can average", "sent invalid data", _OTHER_RELEASE, is_lasting=True)
-    BAD_ANSWER = Row(
+    BAD_PART = CodeInfo("sent a part that nobody can average", "sent invalid data", _OTHER_RELEASE, is_lasting=True)
+    BAD_ANSWER = CodeInfo(
         "gives an answer that nobody understands", "sent an invalid answer", _OTHER_RELEASE, is_lasting=True
     )
-    NOBODY_FOUND = Row(
+    NOBODY_FOUND = CodeInfo(
         "hivemind's matchmaking found nobody",
         "hivemind's matchmaking found nobody within {} s",
         "set gossip.schedule=grid, or raise gossip.matchmaking_s",
     )
-    TOO_LATE = Row("did not come within", "did not come within {} s", "{late}")
-    GAVE_UP = Row("could not average and said so", "gave up the round")
-    DECODING_FAILED = Row("could not decode what it received", "could not decode what it received ({})")
-    FAR_OUT = Row("is far from the others, and held back by gossip.robust")
+    TOO_LATE = CodeInfo("did not come within", "did not come within {} s", "{late}")
+    GAVE_UP = CodeInfo("could not average and said so", "gave up the round")
+    DECODING_FAILED = CodeInfo("could not decode what it received", "could not decode what it received ({})")
+    FAR_OUT = CodeInfo("is far from the others, and held back by gossip.robust")
 
     # Peers were out of step.
-    CAME_LATE = Row("came too late", "came too late: the swarm is about to begin round {}")
-    MISSED_GROUP = Row("came after its group had begun")
-    OTHER_VIEW = Row("sees other members this round")
-    AHEAD = Row("is already in a later round")
-    HAS_MET = Row("has met already")
-    HAD_ENDED = Row("had ended this round already")
-    DID_NOT_WAIT = Row("did not wait for the others")
+    CAME_LATE = CodeInfo("came too late", "came too late: the swarm is about to begin round {}")
+    MISSED_GROUP = CodeInfo("came after its group had begun")
+    OTHER_VIEW = CodeInfo("sees other members this round")
+    AHEAD = CodeInfo("is already in a later round")
+    HAS_MET = CodeInfo("has met already")
+    HAD_ENDED = CodeInfo("had ended this round already")
+    DID_NOT_WAIT = CodeInfo("did not wait for the others")
 
     # There was nobody to average with.
-    SCHEDULED_ALONE = Row("scheduled alone", is_expected=True)
-    IS_DONE = Row("has done its local steps", is_expected=True)
-    HAS_LEFT = Row("has left", is_expected=True)
-    NO_OTHERS = Row("no other member in the swarm", final_advice=CHECK_NETWORK, is_expected=True)
-    CUT_OFF = Row(
+    SCHEDULED_ALONE = CodeInfo("scheduled alone", is_expected=True)
+    IS_DONE = CodeInfo("has done its local steps", is_expected=True)
+    HAS_LEFT = CodeInfo("has left", is_expected=True)
+    NO_OTHERS = CodeInfo("no other member in the swarm", final_advice=CHECK_NETWORK, is_expected=True)
+    CUT_OFF = CodeInfo(
         "sees no other member, where several were lately that have not left",
         "sees no other member: several vanished without leaving",
         final_advice=CHECK_NETWORK,
@@ -130,19 +130,19 @@ class Code(str, Enum):
     )
 
     # This peer could not try.
-    EXPIRED = Row("could not renew its declaration in the DHT, so that the others do not see it", is_expected=True)
-    RESTARTS = Row("its network side is started again", "its network process restarts: {}", is_expected=True)
-    WAS_AWAY = Row("was away for long", "this peer was away for long", is_expected=True)
-    LEFT_BY_ITSELF = Row("the loop left by itself", final_advice="end it with peer.leave(), or by returning")
+    EXPIRED = CodeInfo("could not renew its declaration in the DHT, so that the others do not see it", is_expected=True)
+    RESTARTS = CodeInfo("its network side is started again", "its network process restarts: {}", is_expected=True)
+    WAS_AWAY = CodeInfo("was away for long", "this peer was away for long", is_expected=True)
+    LEFT_BY_ITSELF = CodeInfo("the loop left by itself", final_advice="end it with peer.leave(), or by returning")
 
     # The round averaged, but only within a part of the swarm.
-    NOT_EXACT = Row("stages of the exact round completed", "only {} stages of the exact round completed:")
+    NOT_EXACT = CodeInfo("stages of the exact round completed", "only {} stages of the exact round completed:")
 
     # These only introduce other causes.
-    NO_GROUP = Row("no group of", "no group of {}:", is_counted=False)
-    NOT_SENT = Row("nothing was sent", "nothing was sent:", is_counted=False)
+    NO_GROUP = CodeInfo("no group of", "no group of {}:", is_counted=False)
+    NOT_SENT = CodeInfo("nothing was sent", "nothing was sent:", is_counted=False)
 
-    OTHER = Row("for another cause", "{}")
+    OTHER = CodeInfo("for another cause", "{}")
 
 
 class Cause(NamedTuple):
@@ -156,46 +156,46 @@ class Cause(NamedTuple):
 Causes = tuple[Cause, ...]
 
 
-def of_peers(causes: Mapping[str, Cause], indices: Mapping[str, int]) -> Causes:
+def causes_with_peer_indices(causes: Mapping[str, Cause], indices: Mapping[str, int]) -> Causes:
     """Converts causes keyed by peer id into causes with peer indices, sorted by index."""
     named = [cause._replace(peer_index=indices.get(peer_id)) for peer_id, cause in causes.items()]
     return tuple(sorted(named, key=lambda cause: (cause.peer_index is None, cause.peer_index)))
 
 
-def codes_of(causes: Iterable[Cause]) -> set[Code]:
+def cause_codes(causes: Iterable[Cause]) -> set[Code]:
     return {cause.code for cause in causes}
 
 
-def peers_of(causes: Iterable[Cause]) -> set[int]:
+def peer_indices_in_causes(causes: Iterable[Cause]) -> set[int]:
     """Returns the indices of the peers that the causes concern."""
     return {cause.peer_index for cause in causes if cause.peer_index is not None}
 
 
-def is_expected(causes: Iterable[Cause]) -> bool:
-    return any(cause.code.row.is_expected for cause in causes)
+def has_expected_cause(causes: Iterable[Cause]) -> bool:
+    return any(cause.code.info.is_expected for cause in causes)
 
 
 def main_code(causes: Iterable[Cause]) -> Code:
     """Returns the code whose advice applies to a round with these causes."""
-    codes = codes_of(causes)
-    return next((code for code in Code if code in codes and code.row.advice), Code.OTHER)
+    codes = cause_codes(causes)
+    return next((code for code in Code if code in codes and code.info.advice), Code.OTHER)
 
 
-def describe(causes: Iterable[Cause]) -> str:
+def describe_causes(causes: Iterable[Cause]) -> str:
     """Returns one line such as `no group of 2: peer-01 could not be reached`."""
     line = ""
     for code, detail, peer_index in causes:
         separator = "" if not line else " " if line.endswith(":") else "; "
         subject = "" if peer_index is None else f"peer-{peer_index:02d} "
-        line += separator + subject + (code.row.text or code.row.name).format(detail)
+        line += separator + subject + (code.info.text or code.info.name).format(detail)
     return line.removesuffix(":")
 
 
-def from_text(line: str) -> Causes:
+def parse_causes(line: str) -> Causes:
     """Returns the causes, without details, of a line that was stored without its codes."""
     causes: list[Cause] = []
     for clause in filter(None, re.split(r"; |: (?=peer-\d)", line)):
         peer = re.match(r"peer-(\d+) ", clause)
-        codes = [code for code in Code if code.row.name in clause] or [Code.OTHER]
+        codes = [code for code in Code if code.info.name in clause] or [Code.OTHER]
         causes += [Cause(code, peer_index=int(peer[1]) if peer else None) for code in codes]
     return tuple(causes)

@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from ray_gossip import __version__, commands
-from ray_gossip.errors import SwarmError, UserError, one_line
+from ray_gossip.errors import SwarmError, UserError, to_safe_line
 from ray_gossip.interrupts import GracefulStop
-from ray_gossip.screen import flush_or_drop, screen
+from ray_gossip.screen import failsafe_stream, flush_or_discard
 from ray_gossip.storage import is_uri
 
 _Subparsers = Any  # what `add_subparsers` returns; argparse has no public name for it
@@ -36,13 +36,13 @@ _STATUS_EXIT_CODES = "exit codes: 0 healthy, 2 no run found, 3 the run has a pro
 def main(arguments: Sequence[str] | None = None) -> int:
     """Runs `ray-gossip` and returns its exit code."""
     try:
-        return _run_command(parse(arguments))
+        return _run_command(parse_arguments(arguments))
     finally:
         for stream in (sys.stdout, sys.stderr):
-            flush_or_drop(stream)
+            flush_or_discard(stream)
 
 
-def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
+def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     """Parses the command line. The result's `handler` is the function that implements the command."""
     parser = _Parser(
         prog="ray-gossip",
@@ -50,7 +50,16 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--version", action="version", version=f"ray-gossip {__version__}")
     subparsers = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    for add in (_add_train, _add_tune, _add_doctor, _add_plan, _add_submit, _add_peer, _add_setup, _add_inspection):
+    for add in (
+        _add_train_commands,
+        _add_tune_command,
+        _add_doctor_command,
+        _add_plan_command,
+        _add_submit_command,
+        _add_peer_command,
+        _add_setup_commands,
+        _add_inspection_commands,
+    ):
         add(subparsers)
     # Config arguments may come before and after options, which argparse does not support.
     options, extra = parser.parse_known_args(arguments)
@@ -83,19 +92,23 @@ def _run_command(options: argparse.Namespace) -> int:
         message, code = str(error), 1
     except KeyboardInterrupt:
         message, code = f"stopped by {stop.signal.name}", 128 + stop.signal
-    print(f"ray-gossip: {message}", file=screen(sys.stderr))
+    print(f"ray-gossip: {message}", file=failsafe_stream(sys.stderr))
     return code
 
 
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         """Prints one line instead of the usage."""
-        print(one_line(f"{self.prog}: {message}; see {self.prog} --help"), file=screen(sys.stderr), flush=True)
+        print(
+            to_safe_line(f"{self.prog}: {message}; see {self.prog} --help"),
+            file=failsafe_stream(sys.stderr),
+            flush=True,
+        )
         self.exit(2)
 
     def print_help(self, file: Any = None) -> None:
         """Tolerates a closed pipe, on which some versions of argparse fail, such as that of Python 3.11.2."""
-        super().print_help(screen(sys.stdout) if file is None else file)
+        super().print_help(failsafe_stream(sys.stdout) if file is None else file)
 
 
 # Commands
@@ -117,15 +130,15 @@ def _add_command(
     return parser
 
 
-def _add_json(parser: argparse.ArgumentParser, content: str) -> None:
+def _add_json_option(parser: argparse.ArgumentParser, content: str) -> None:
     parser.add_argument("--json", action="store_true", help=f"print {content} as the last line of standard output")
 
 
-def _add_train(subparsers: _Subparsers) -> None:
+def _add_train_commands(subparsers: _Subparsers) -> None:
     train = _add_command(
         subparsers,
         "train",
-        commands.train,
+        commands.handle_train,
         help="train one swarm",
         description="Train one swarm on the Ray cluster at RAY_ADDRESS, or on a local one if it is not set.",
         epilog="example: ray-gossip train configs/quickstart.yaml gossip.group_size=4 swarm.num_peers=8",
@@ -133,46 +146,48 @@ def _add_train(subparsers: _Subparsers) -> None:
     chaos = _add_command(
         subparsers,
         "chaos",
-        commands.chaos,
+        commands.handle_chaos,
         help="train one swarm while injecting faults",
         description="Train for some minutes while processes are killed, suspended and disconnected at random, then "
         "report how the swarm recovered.",
         epilog="example: ray-gossip chaos configs/quickstart.yaml --rate 125 --minutes 5",
     )
     for parser in (train, chaos):
-        parser.add_argument("--run-dir", type=_folder, help="new folder for the results (default: runs/<run id>)")
+        parser.add_argument("--run-dir", type=_parse_folder, help="new folder for the results (default: runs/<run id>)")
         text = "resume the run in --run-dir from its latest checkpoint, or start it if there is none"
         parser.add_argument("--resume", action="store_true", help=text)
-        _add_json(parser, "summary.json")
+        _add_json_option(parser, "summary.json")
         parser.add_argument("--tensorboard", action="store_true", help="start TensorBoard and print its address")
     text = f"faults per hour in the swarm, 0 for none (default: the config's faults, else {commands.FAULTS_PER_HOUR:g})"
-    chaos.add_argument("--rate", type=_non_negative, metavar="N", help=text)
+    chaos.add_argument("--rate", type=_parse_non_negative, metavar="N", help=text)
     text = "how long to train; overrides train.local_steps (default: 10)"
-    chaos.add_argument("--minutes", type=_positive, default=10.0, metavar="M", help=text)
+    chaos.add_argument("--minutes", type=_parse_positive, default=10.0, metavar="M", help=text)
 
 
-def _add_tune(subparsers: _Subparsers) -> None:
+def _add_tune_command(subparsers: _Subparsers) -> None:
     parser = _add_command(
         subparsers,
         "tune",
-        commands.tune,
+        commands.handle_tune,
         config_help=f"{_CONFIG_HELP}; an overridden key is not swept",
         help="run a hyperparameter sweep",
         description="Train a swarm for each point of the config's space: section, on the Ray cluster at RAY_ADDRESS, "
         "or on a local one if it is not set.",
         epilog="example: ray-gossip tune configs/tune_digits.yaml tune.num_samples=20 --run-dir runs/sweep",
     )
-    parser.add_argument("--run-dir", type=_place, help="folder or URI for the results (default: runs/sweep-<id>)")
+    parser.add_argument(
+        "--run-dir", type=_parse_folder_or_uri, help="folder or URI for the results (default: runs/sweep-<id>)"
+    )
     text = "resume the sweep in --run-dir, or start it if there is none"
     parser.add_argument("--resume", action="store_true", help=text)
-    _add_json(parser, "report.json")
+    _add_json_option(parser, "report.json")
 
 
-def _add_doctor(subparsers: _Subparsers) -> None:
+def _add_doctor_command(subparsers: _Subparsers) -> None:
     parser = _add_command(
         subparsers,
         "doctor",
-        commands.doctor,
+        commands.handle_doctor,
         help="check a config on every node before a run",
         description="Check whether this config can run on every node of the Ray cluster at RAY_ADDRESS, or of a local "
         "one if it is not set: packages, memory, disks, GPUs, data, clocks and connectivity.",
@@ -180,49 +195,51 @@ def _add_doctor(subparsers: _Subparsers) -> None:
         "example: RAY_ADDRESS=auto ray-gossip doctor configs/cifar10.yaml swarm.num_peers=16",
     )
     text = "folder that the run would write to (default: runs)"
-    parser.add_argument("--run-dir", type=_folder, default=Path("runs"), help=text)
-    _add_json(parser, "all results as JSON")
+    parser.add_argument("--run-dir", type=_parse_folder, default=Path("runs"), help=text)
+    _add_json_option(parser, "all results as JSON")
 
 
-def _add_plan(subparsers: _Subparsers) -> None:
+def _add_plan_command(subparsers: _Subparsers) -> None:
     parser = _add_command(
         subparsers,
         "plan",
-        commands.plan,
+        commands.handle_plan,
         help="predict the effect of the gossip settings, for up to a million peers",
         description="Predict how close the peers stay to each other, what a round costs and what a lost peer costs, "
         "for this config's group size and others. Starts nothing. With --run, compare a run with its prediction.",
         epilog="example: ray-gossip plan configs/cifar10.yaml --peers 64 --step-ms 80 --bandwidth 10000",
     )
-    parser.add_argument("--peers", type=_count, metavar="N", help="number of peers (default: swarm.num_peers)")
+    parser.add_argument("--peers", type=_parse_count, metavar="N", help="number of peers (default: swarm.num_peers)")
     text = "number of averaged parameters (default: build the model and count them)"
-    parser.add_argument("--parameters", type=_count, metavar="N", help=text)
+    parser.add_argument("--parameters", type=_parse_count, metavar="N", help=text)
     for option, default, unit, text in (
         ("--step-ms", commands.STEP_MS, "MS", "duration of a local step"),
         ("--bandwidth", commands.MBIT_PER_S, "MBIT_PER_S", "bandwidth of each peer's link"),
         ("--mtbf", commands.MTBF_HOURS, "HOURS", "mean time between failures of one peer"),
     ):
-        parser.add_argument(option, type=_positive, metavar=unit, help=f"{text} (default: {default:g})")
+        parser.add_argument(option, type=_parse_positive, metavar=unit, help=f"{text} (default: {default:g})")
     text = "peers on each node, for gossip.schedule=local (default: 8)"
-    parser.add_argument("--peers-per-node", type=_count, default=8, metavar="N", help=text)
+    parser.add_argument("--peers-per-node", type=_parse_count, default=8, metavar="N", help=text)
     parser.add_argument("--plot", type=Path, metavar="FILE", help="save a plot as .png or .svg")
     text = "compare this run, or the latest run in this folder, with its prediction"
-    parser.add_argument("--run", type=_folder, metavar="RUN_DIR", help=text)
-    _add_json(parser, "all results as JSON")
+    parser.add_argument("--run", type=_parse_folder, metavar="RUN_DIR", help=text)
+    _add_json_option(parser, "all results as JSON")
 
 
-def _add_submit(subparsers: _Subparsers) -> None:
+def _add_submit_command(subparsers: _Subparsers) -> None:
     parser = _add_command(
         subparsers,
         "submit",
-        commands.submit,
+        commands.handle_submit,
         help="submit a run or a sweep as a Ray job",
         description="Upload the current folder to a Ray cluster, run `ray-gossip train` there, or `tune` if the config "
         "has a space: section, and follow the job's output. Ctrl-C stops following; the job continues.",
         epilog="exit code: that of the job; example: ray-gossip submit configs/cifar10.yaml swarm.num_peers=16 "
         "--run-dir /shared/runs/a --address http://HEAD:8265",
     )
-    parser.add_argument("--run-dir", type=_place, required=True, help="absolute path for the results on the cluster")
+    parser.add_argument(
+        "--run-dir", type=_parse_folder_or_uri, required=True, help="absolute path for the results on the cluster"
+    )
     text = "resume the run or sweep in --run-dir, or start it if there is none"
     parser.add_argument("--resume", action="store_true", help=text)
     text = "address of the cluster's dashboard (default: RAY_API_SERVER_ADDRESS, else http://127.0.0.1:8265)"
@@ -231,11 +248,11 @@ def _add_submit(subparsers: _Subparsers) -> None:
     parser.add_argument("--no-wait", action="store_true", help="return as soon as the job is submitted")
 
 
-def _add_peer(subparsers: _Subparsers) -> None:
+def _add_peer_command(subparsers: _Subparsers) -> None:
     parser = _add_command(
         subparsers,
         "peer",
-        commands.peer,
+        commands.handle_peer,
         help="run a single peer without Ray",
         description="Run one peer in this process. It starts a new swarm or joins a running one, which may run under "
         "Ray. Prints its address and the command with which other peers join.",
@@ -260,16 +277,16 @@ def _add_peer(subparsers: _Subparsers) -> None:
     for key in commands.PEER_OPTION_KEYS:
         add(f"--{key.replace('.', '_')}", metavar="VALUE", help=f"same as {key}=VALUE")
     text = "new folder for the results (default: runs/<run id>-peer-<index>)"
-    parser.add_argument("--run-dir", type=_folder, help=text)
-    _add_json(parser, "summary.json")
+    parser.add_argument("--run-dir", type=_parse_folder, help=text)
+    _add_json_option(parser, "summary.json")
 
 
-def _add_setup(subparsers: _Subparsers) -> None:
+def _add_setup_commands(subparsers: _Subparsers) -> None:
     data = subparsers.add_parser("data", help="prepare data sets")
     _add_command(
         data.add_subparsers(dest="action", required=True, metavar="ACTION"),
         "prepare",
-        commands.prepare_data,
+        commands.handle_data_prepare,
         help="check and decode a data set ahead of time",
         description="Check a config's data set, download it if data.download=true, and decode it if needed, so that no "
         "peer has to wait for it. Run this on every node.",
@@ -278,18 +295,18 @@ def _add_setup(subparsers: _Subparsers) -> None:
     init = _add_command(
         subparsers,
         "init",
-        commands.init,
+        commands.handle_init,
         config_help=None,
         help="create a config and a training loop to start from",
         description="Create config.yaml and train.py, a working training loop for you to adapt.",
         epilog="example: ray-gossip init digits && cd digits && ray-gossip train config.yaml",
     )
     text = "where to create them (default: the current folder)"
-    init.add_argument("folder", nargs="?", type=_folder, default=Path(), metavar="FOLDER", help=text)
+    init.add_argument("folder", nargs="?", type=_parse_folder, default=Path(), metavar="FOLDER", help=text)
     keys = _add_command(
         subparsers,
         "keys",
-        commands.keys,
+        commands.handle_keys,
         config_help=None,
         help="list the config keys",
         description="List the config keys, each with its purpose, values and default, and when to change it.",
@@ -298,11 +315,11 @@ def _add_setup(subparsers: _Subparsers) -> None:
     keys.add_argument("prefix", nargs="?", default="", metavar="PREFIX", help="list only keys with this prefix")
 
 
-def _add_inspection(subparsers: _Subparsers) -> None:
+def _add_inspection_commands(subparsers: _Subparsers) -> None:
     status = _add_command(
         subparsers,
         "status",
-        commands.status,
+        commands.handle_status,
         config_help=None,
         help="show the status of a run",
         description="Show the status table of a running or finished run, read from its folder.",
@@ -311,7 +328,7 @@ def _add_inspection(subparsers: _Subparsers) -> None:
     why = _add_command(
         subparsers,
         "why",
-        commands.why,
+        commands.handle_why,
         config_help=None,
         help="explain why rounds did not average",
         description="Show a run's latest failed or incomplete rounds with their causes, which peers averaged with "
@@ -321,7 +338,7 @@ def _add_inspection(subparsers: _Subparsers) -> None:
     checkpoints = _add_command(
         subparsers,
         "checkpoints",
-        commands.checkpoints,
+        commands.handle_checkpoints,
         config_help=None,
         help="list, verify or export the checkpoints of a run",
         description="List a run's checkpoints, latest first, and read all their files to verify that --resume can use "
@@ -330,7 +347,9 @@ def _add_inspection(subparsers: _Subparsers) -> None:
     )
     for parser in (status, why, checkpoints):
         text = "folder of a run, or of several runs to use the latest (default: runs)"
-        parser.add_argument("run_dir", nargs="?", type=_folder, default=Path("runs"), metavar="RUN_DIR", help=text)
+        parser.add_argument(
+            "run_dir", nargs="?", type=_parse_folder, default=Path("runs"), metavar="RUN_DIR", help=text
+        )
     status.add_argument("--watch", action="store_true", help="refresh every second until the run ends")
     status.add_argument("--json", action="store_true", help="print one JSON object instead of the table")
     why.add_argument("--peer", type=int, metavar="N", help="show only this peer")
@@ -344,19 +363,19 @@ def _add_inspection(subparsers: _Subparsers) -> None:
 # Option types
 
 
-def _place(text: str) -> str:
+def _parse_folder_or_uri(text: str) -> str:
     if not text:
         raise argparse.ArgumentTypeError("expected a folder, got an empty string")
     return text
 
 
-def _folder(text: str) -> Path:
-    if is_uri(_place(text)):
+def _parse_folder(text: str) -> Path:
+    if is_uri(_parse_folder_or_uri(text)):
         raise argparse.ArgumentTypeError(f"{text} is a URI, which only a sweep writes to; name a folder")
     return Path(text)
 
 
-def _non_negative(text: str) -> float:
+def _parse_non_negative(text: str) -> float:
     try:
         value = float(text)
     except ValueError:
@@ -366,13 +385,13 @@ def _non_negative(text: str) -> float:
     return value
 
 
-def _positive(text: str) -> float:
-    if not _MIN_NUMBER <= (value := _non_negative(text)) <= _MAX_NUMBER:
+def _parse_positive(text: str) -> float:
+    if not _MIN_NUMBER <= (value := _parse_non_negative(text)) <= _MAX_NUMBER:
         raise argparse.ArgumentTypeError(f"expected a number from {_MIN_NUMBER:g} to {_MAX_NUMBER:g}, got {text}")
     return value
 
 
-def _count(text: str) -> int:
+def _parse_count(text: str) -> int:
     """Parses a positive integer such as 1500, 1,500 or 1.5k."""
     number, factor = (text[:-1], _COUNT_SUFFIXES[text[-1]]) if text[-1:] in _COUNT_SUFFIXES else (text, 1)
     value = factor * Fraction(re.sub("[,_]", "", number)) if _COUNT.fullmatch(number) else Fraction(0)

@@ -20,26 +20,26 @@ from typing import Any, TextIO
 from ray_gossip import config as configs
 from ray_gossip.config import Config
 from ray_gossip.config.section import UNLIMITED
-from ray_gossip.environment import RAY, TUNE, set_environment
+from ray_gossip.environment import RAY, TUNE, set_default_env_vars
 from ray_gossip.errors import ConfigError
 from ray_gossip.interrupts import GracefulStop
-from ray_gossip.screen import screen
-from ray_gossip.storage import is_uri, outlives_job, write_atomically
-from ray_gossip.text import plural, shell_command
+from ray_gossip.screen import failsafe_stream
+from ray_gossip.storage import is_persistent_after_job, is_uri, write_atomically
+from ray_gossip.text import format_count, shell_command
 
 FAULTS_PER_HOUR = 125.0  # the default of `chaos`, and the rate at which fault injection was benchmarked
 STEP_MS, MBIT_PER_S, MTBF_HOURS = 100.0, 1000.0, 100.0  # the defaults of `plan`
-PEER_OPTION_KEYS = [key for key, meaning in configs.meanings(Config).items() if meaning.option]
+PEER_OPTION_KEYS = [key for key, meaning in configs.flags_by_key(Config).items() if meaning.option]
 
 _MAX_FAULTS_PER_PEER_HOUR = 3600
 _TEMPLATES = ("config.yaml", "train.py")
 
 
-def train(options: Namespace, stop: GracefulStop) -> int:
+def handle_train(options: Namespace, stop: GracefulStop) -> int:
     return _run_training(_load_config(options.config), options, stop)
 
 
-def chaos(options: Namespace, stop: GracefulStop) -> int:
+def handle_chaos(options: Namespace, stop: GracefulStop) -> int:
     config = _load_config(options.config)
     overrides = [] if config.train.loop else [f"train.local_steps={UNLIMITED}"]
     if options.rate is not None or not config.faults.is_enabled:
@@ -54,11 +54,11 @@ def chaos(options: Namespace, stop: GracefulStop) -> int:
 def _run_training(config: Config, options: Namespace, stop: GracefulStop, *, duration_s: float | None = None) -> int:
     if options.resume and options.run_dir is None:
         raise ConfigError("--resume needs --run-dir: name the folder of the run to resume or start")
-    _check_outlives_job(options.run_dir)
-    stop.limit_s = config.swarm.stop_s + 4.0  # Ray itself takes 1 to 2 s
-    set_environment(RAY)
+    _check_run_dir_outlives_job(options.run_dir)
+    stop.exit_timeout_s = config.swarm.stop_s + 4.0  # Ray itself takes 1 to 2 s
+    set_default_env_vars(RAY)
     from ray_gossip import driver
-    from ray_gossip.tensorboard_server import board
+    from ray_gossip.tensorboard_server import serve_tensorboard
 
     stream = _progress_stream(options)
     summary = driver.train(
@@ -68,22 +68,22 @@ def _run_training(config: Config, options: Namespace, stop: GracefulStop, *, dur
         resume=options.resume,
         duration_s=duration_s,
         stream=stream,
-        monitor=partial(board, stream=stream) if options.tensorboard else None,
+        monitor=partial(serve_tensorboard, stream=stream) if options.tensorboard else None,
     )
     _print_json(options, summary)
     return 0
 
 
-def tune(options: Namespace, stop: GracefulStop) -> int:
+def handle_tune(options: Namespace, stop: GracefulStop) -> int:
     from ray_gossip.tuning import sweep as sweeps
 
     file, overrides = split_config_arguments(options.config)
     _extend_module_path(file)
     place: str | None = options.run_dir
-    _check_outlives_job(place)
+    _check_run_dir_outlives_job(place)
     # A job that is retried repeats its command, so --resume with a config also starts a sweep.
-    resume = options.resume and not (options.config and place is not None and sweeps.is_new(place))
-    sweep = sweeps.load_earlier(place) if resume else None
+    resume = options.resume and not (options.config and place is not None and sweeps.has_no_sweep(place))
+    sweep = sweeps.load_saved_sweep(place) if resume else None
     if sweep is None or options.config:
         requested = sweeps.load(file, overrides)
         if sweep is not None and requested.dump() != sweep.dump():  # the stored one is masked
@@ -91,8 +91,8 @@ def tune(options: Namespace, stop: GracefulStop) -> int:
                 f"--resume continues {place}/sweep.yaml, but this is another sweep: give its config, or none"
             )
         sweep = requested
-    stop.limit_s = 30.0  # Tune gives its trials 15 s of these
-    set_environment(RAY | TUNE)
+    stop.exit_timeout_s = 30.0  # Tune gives its trials 15 s of these
+    set_default_env_vars(RAY | TUNE)
     from ray_gossip import driver
 
     report = driver.tune(sweep, address=_ray_address(), place=place, resume=resume, stream=_progress_stream(options))
@@ -100,10 +100,10 @@ def tune(options: Namespace, stop: GracefulStop) -> int:
     return 0 if report["best"] is not None else 1
 
 
-def doctor(options: Namespace, stop: GracefulStop) -> int:
+def handle_doctor(options: Namespace, stop: GracefulStop) -> int:
     config = _load_config(options.config)
-    stop.limit_s = 10.0
-    set_environment(RAY)
+    stop.exit_timeout_s = 10.0
+    set_default_env_vars(RAY)
     from ray_gossip.doctor import diagnose
 
     result = diagnose(config, address=_ray_address(), run_dir=options.run_dir, stream=_progress_stream(options))
@@ -111,9 +111,9 @@ def doctor(options: Namespace, stop: GracefulStop) -> int:
     return int(result["exit_code"])
 
 
-def plan(options: Namespace, _: GracefulStop) -> int:
+def handle_plan(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip import plan as plans
-    from ray_gossip.status import latest_run
+    from ray_gossip.status import latest_run_dir
     from ray_gossip.telemetry import dump_json
 
     stream, bytes_per_s = _progress_stream(options), 1e6 / 8 * (options.bandwidth or MBIT_PER_S)
@@ -125,28 +125,28 @@ def plan(options: Namespace, _: GracefulStop) -> int:
                 raise ConfigError(f"--{name.replace('_', '-')} is measured in a run: omit it or --run")
         if options.config:
             raise ConfigError(f"--run {options.run} has its own config: omit {options.config[0]}")
-        result = plans.compare(
-            latest_run(options.run), bytes_per_s=bytes_per_s, peers_per_node=options.peers_per_node, stream=stream
+        result = plans.compare_run_with_plan(
+            latest_run_dir(options.run), bytes_per_s=bytes_per_s, peers_per_node=options.peers_per_node, stream=stream
         )
     else:
         config = _load_config(options.config, needs_secrets=False)
         num_peers = options.peers or config.swarm.num_peers
-        plans.check(config, num_peers)
+        plans.check_can_predict(config, num_peers)
         conditions = plans.Conditions(
             num_peers=num_peers,
             step_s=(options.step_ms or STEP_MS) / 1000,
             bytes_per_s=bytes_per_s,
             lifetime_s=3600 * (options.mtbf or MTBF_HOURS),
-            state_bytes=4 * options.parameters if options.parameters else plans.state_bytes(config),
+            state_bytes=4 * options.parameters if options.parameters else plans.averaged_state_bytes(config),
             peers_per_node=options.peers_per_node,
         )
-        result = plans.plan(config, conditions, plot=options.plot, stream=stream)
+        result = plans.print_plan(config, conditions, plot=options.plot, stream=stream)
     if options.json:
-        print(dump_json(result), file=screen(sys.stdout), flush=True)
+        print(dump_json(result), file=failsafe_stream(sys.stdout), flush=True)
     return 0
 
 
-def submit(options: Namespace, _: GracefulStop) -> int:
+def handle_submit(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip.tuning import sweep as sweeps
 
     if not (is_uri(options.run_dir) or Path(options.run_dir).is_absolute()):
@@ -160,7 +160,7 @@ def submit(options: Namespace, _: GracefulStop) -> int:
     _extend_module_path(file)
     if is_sweep:
         sweep = sweeps.load(file, overrides)
-        sweep.check_unmasked()
+        sweep.check_no_masked_secrets()
         config = sweep.base
     else:
         config = _load_config(options.config)
@@ -175,16 +175,16 @@ def submit(options: Namespace, _: GracefulStop) -> int:
         address=options.address or os.environ.get("RAY_API_SERVER_ADDRESS"),
         job_id=options.job_id,
         wait=not options.no_wait,
-        stream=screen(sys.stdout),
+        stream=failsafe_stream(sys.stdout),
         stop_s=config.swarm.stop_s,
     )
 
 
-def peer(options: Namespace, stop: GracefulStop) -> int:
+def handle_peer(options: Namespace, stop: GracefulStop) -> int:
     values = {key: getattr(options, key.replace(".", "_")) for key in PEER_OPTION_KEYS}
     arguments = [*options.config, *(f"{key}={value}" for key, value in values.items() if value is not None)]
     config = _load_config(arguments)
-    stop.limit_s = config.swarm.stop_s + 4.0
+    stop.exit_timeout_s = config.swarm.stop_s + 4.0
     from ray_gossip import standalone
 
     summary = standalone.run_peer(
@@ -202,7 +202,7 @@ def peer(options: Namespace, stop: GracefulStop) -> int:
     return 0
 
 
-def prepare_data(options: Namespace, _: GracefulStop) -> int:
+def handle_data_prepare(options: Namespace, _: GracefulStop) -> int:
     config = _load_config(options.config)
     from rich.console import Console
     from rich.progress import Progress
@@ -214,18 +214,18 @@ def prepare_data(options: Namespace, _: GracefulStop) -> int:
         dataset = data.load(config.data, on_progress=lambda done, total: bar.update(task, completed=done, total=total))
     if dataset.has_images:
         channels, height, width = dataset.in_shape
-        kind, shape = "images", f"{height}x{width} in {plural(channels, 'channel')}"
+        kind, shape = "images", f"{height}x{width} in {format_count(channels, 'channel')}"
     else:
         kind, shape = "samples", f"shape {list(dataset.in_shape)}"
     print(
         f"{config.data.name or config.data.factory} is ready: {dataset.num_train:,} training and "
         f"{len(dataset.test_labels):,} test {kind}, {shape}, {dataset.labels_are}",
-        file=screen(sys.stdout),
+        file=failsafe_stream(sys.stdout),
     )
     return 0
 
 
-def init(options: Namespace, _: GracefulStop) -> int:
+def handle_init(options: Namespace, _: GracefulStop) -> int:
     folder: Path = options.folder
     paths = [folder / name for name in _TEMPLATES]
     templates = importlib.resources.files("ray_gossip") / "templates"
@@ -242,40 +242,39 @@ def init(options: Namespace, _: GracefulStop) -> int:
     return 0
 
 
-def keys(options: Namespace, _: GracefulStop) -> int:
-    from ray_gossip.config.reference import catalogue
+def handle_keys(options: Namespace, _: GracefulStop) -> int:
+    from ray_gossip.config.reference import describe_keys
     from ray_gossip.tuning.settings import SweepConfig
 
-    print(catalogue(SweepConfig, options.prefix), file=screen(sys.stdout))
+    print(describe_keys(SweepConfig, options.prefix), file=failsafe_stream(sys.stdout))
     return 0
 
 
-def status(options: Namespace, _: GracefulStop) -> int:
-    from ray_gossip import status
-    from ray_gossip.telemetry import dump_json, replay
+def handle_status(options: Namespace, _: GracefulStop) -> int:
+    from ray_gossip.telemetry import dump_json, replay_run
 
-    run_dir = status.latest_run(options.run_dir)
+    run_dir = status.latest_run_dir(options.run_dir)
     if options.json:
-        run = replay(run_dir)
-        print(dump_json(status.as_json(run)), file=screen(sys.stdout))
-        return status.code_of(run)
-    return status.show(run_dir, screen(sys.stdout), watch=options.watch)
+        run = replay_run(run_dir)
+        print(dump_json(status.status_as_json(run)), file=failsafe_stream(sys.stdout))
+        return status.status_exit_code(run)
+    return status.show_status(run_dir, failsafe_stream(sys.stdout), watch=options.watch)
 
 
-def why(options: Namespace, _: GracefulStop) -> int:
-    from ray_gossip import status
+def handle_why(options: Namespace, _: GracefulStop) -> int:
 
-    run_dir = status.latest_run(options.run_dir)
-    return status.explain(run_dir, screen(sys.stdout), peer=options.peer, round=options.round)
+    run_dir = status.latest_run_dir(options.run_dir)
+    return status.explain_rounds(run_dir, failsafe_stream(sys.stdout), peer=options.peer, round=options.round)
 
 
-def checkpoints(options: Namespace, _: GracefulStop) -> int:
-    from ray_gossip import status
+def handle_checkpoints(options: Namespace, _: GracefulStop) -> int:
 
-    run_dir = status.latest_run(options.run_dir)
+    run_dir = status.latest_run_dir(options.run_dir)
     if options.export is not None:
-        return status.export_checkpoint(run_dir, options.export, step=options.checkpoint, stream=screen(sys.stdout))
-    return status.show_checkpoints(run_dir, screen(sys.stdout))
+        return status.export_checkpoint(
+            run_dir, options.export, step=options.checkpoint, stream=failsafe_stream(sys.stdout)
+        )
+    return status.show_checkpoints(run_dir, failsafe_stream(sys.stdout))
 
 
 def split_config_arguments(arguments: Sequence[str]) -> tuple[Path | None, list[str]]:
@@ -291,7 +290,7 @@ def _load_config(arguments: Sequence[str], *, needs_secrets: bool = True) -> Con
     _extend_module_path(file)
     config = configs.load(file, overrides)
     if needs_secrets:
-        configs.check_unmasked(config)
+        configs.check_no_masked_secrets(config)
     return config
 
 
@@ -307,8 +306,8 @@ def _extend_module_path(file: Path | None) -> None:
         sys.path.append(config_dir)
 
 
-def _check_outlives_job(place: str | Path | None) -> None:
-    if not outlives_job(place):
+def _check_run_dir_outlives_job(place: str | Path | None) -> None:
+    if not is_persistent_after_job(place):
         raise ConfigError("Ray deletes a job's working directory: name a folder that stays, as an absolute --run-dir")
 
 
@@ -319,9 +318,9 @@ def _ray_address() -> str | None:
 
 def _progress_stream(options: Namespace) -> TextIO:
     """Returns the stream for human-readable output. With --json, standard output is reserved for the result."""
-    return screen(sys.stderr if options.json else sys.stdout)
+    return failsafe_stream(sys.stderr if options.json else sys.stdout)
 
 
 def _print_json(options: Namespace, result: Mapping[str, Any]) -> None:
     if options.json:
-        print(json.dumps(result), file=screen(sys.stdout), flush=True)
+        print(json.dumps(result), file=failsafe_stream(sys.stdout), flush=True)

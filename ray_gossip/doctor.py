@@ -21,14 +21,14 @@ from ray_gossip.checkpoints.best import check_best_by
 from ray_gossip.config import Config
 from ray_gossip.gossip.tokens import Secret
 from ray_gossip.preflight import Finding
-from ray_gossip.resources import bundle, num_bundles
+from ray_gossip.resources import num_peers_that_fit, peer_bundle
 from ray_gossip.resume import checkpoint_place
-from ray_gossip.secret_file import forget, keep, secret_for_swarm
+from ray_gossip.secret_file import delete_secret_file, secret_for_swarm, store_secret
 from ray_gossip.storage import is_uri
-from ray_gossip.swarm.cluster import cluster
-from ray_gossip.swarm.node_checks import MISSING, Examined, Facts, examine_nodes, package_versions
+from ray_gossip.swarm.cluster import connect_or_start_ray
+from ray_gossip.swarm.node_checks import MISSING, NodeFacts, NodeReport, examine_nodes, package_versions
 from ray_gossip.telemetry.diagnostics import format_bytes
-from ray_gossip.text import plural
+from ray_gossip.text import format_count
 
 _PEER_BYTES = 300_000_000  # without model and data: `benchmarks/start_up.py`
 _MIN_OPEN_FILES = 1024
@@ -53,16 +53,16 @@ def diagnose(config: Config, *, address: str | None, run_dir: Path, stream: Text
     preflight.raise_on_error(preflight.check_address(address))
     findings = [
         *preflight.check_gossip_settings(config),
-        *preflight.attempt("config", check_best_by, config),
+        *preflight.findings_from_check("config", check_best_by, config),
         *preflight.check_run_dir(run_dir, must_be_unused=False),  # the run may be resumed
         *preflight.check_user_source(config),
-        *preflight.attempt("here", _require_secret, config),
+        *preflight.findings_from_check("here", _require_secret, config),
     ]
-    with cluster(address):
+    with connect_or_start_ray(address):
         findings += preflight.check_capacity([config.swarm])
         findings += _check_checkpoints(config, run_dir)
         nodes = examine_nodes(config, check=_problems_on_this_node)
-    findings = _merge([*findings, *check_nodes(config, nodes)], num_nodes=len(nodes))
+    findings = _merge_findings([*findings, *check_nodes(config, nodes)], num_nodes=len(nodes))
     _print_findings(findings, list(nodes.values()), stream)
     return {
         "exit_code": 1 if any(finding.is_fatal for finding in findings) else 0,
@@ -72,7 +72,7 @@ def diagnose(config: Config, *, address: str | None, run_dir: Path, stream: Text
     }
 
 
-def check_nodes(config: Config, nodes: Mapping[str, Examined]) -> Iterator[Finding]:
+def check_nodes(config: Config, nodes: Mapping[str, NodeReport]) -> Iterator[Finding]:
     """Finds what would stop or slow down peers, given what each node reported."""
     swarm, driver_versions = config.swarm, package_versions()
     max_peers = swarm.num_peers if swarm.placement == "PACK" else math.ceil(swarm.num_peers / len(nodes))
@@ -87,8 +87,8 @@ def check_nodes(config: Config, nodes: Mapping[str, Examined]) -> Iterator[Findi
         yield from _check_clock(name, node.clock_offset_s)
         if node.facts is not None:
             yield from _check_software(name, node.facts, driver_versions, num_gpus=int(node.resources["GPU"]))
-            num_peers = int(min(max_peers, num_bundles(bundle(swarm), node.resources)))
-            yield from _check_limits(name, node.facts, config, num_peers=num_peers)
+            num_peers = int(min(max_peers, num_peers_that_fit(peer_bundle(swarm), node.resources)))
+            yield from _check_resource_limits(name, node.facts, config, num_peers=num_peers)
             if num_peers:
                 yield from preflight.check_bfloat16(name, config, node.facts.gpus_without_bfloat16)
 
@@ -101,7 +101,7 @@ def _require_secret(config: Config) -> None:
     """Raises UserError if the secret in the environment is invalid, or if a run could not store its own."""
     secret_for_swarm(config.swarm, None)
     if not config.swarm.open:
-        forget(keep(Secret.new(), run_id=f"doctor-{os.getpid()}"))
+        delete_secret_file(store_secret(Secret.generate(), run_id=f"doctor-{os.getpid()}"))
 
 
 def _check_checkpoints(config: Config, run_dir: Path) -> Iterator[Finding]:
@@ -119,7 +119,7 @@ def _check_checkpoints(config: Config, run_dir: Path) -> Iterator[Finding]:
         yield from preflight.check_checkpoint_place(config, place)
 
 
-def _check_reachable(name: str, nodes: Mapping[str, Examined], *, ports: tuple[int, int] | None) -> Iterator[Finding]:
+def _check_reachable(name: str, nodes: Mapping[str, NodeReport], *, ports: tuple[int, int] | None) -> Iterator[Finding]:
     errors = {other: error for other, node in nodes.items() if (error := (node.dial_errors or {}).get(name))}
     address = nodes[name].address
     if not errors or address is None:
@@ -145,7 +145,9 @@ def _check_clock(name: str, offset_s: float) -> Iterator[Finding]:
         yield Finding(name, problem, fix, is_fatal=abs(offset_s) > _MAX_CLOCK_OFFSET_S)
 
 
-def _check_software(name: str, facts: Facts, driver_versions: Mapping[str, str], *, num_gpus: int) -> Iterator[Finding]:
+def _check_software(
+    name: str, facts: NodeFacts, driver_versions: Mapping[str, str], *, num_gpus: int
+) -> Iterator[Finding]:
     for package, version in facts.versions.items():
         if version != driver_versions[package]:
             problem = f"{package} is {version}"
@@ -156,7 +158,9 @@ def _check_software(name: str, facts: Facts, driver_versions: Mapping[str, str],
     for problem in facts.mistakes:
         yield Finding(name, problem, "if only some nodes report this, put the same files on all of them")
     if facts.num_gpus is not None and facts.num_gpus < num_gpus:
-        problem = f"torch sees {plural(facts.num_gpus, 'GPU')} but Ray has {num_gpus}, so peers would train on the CPU"
+        problem = (
+            f"torch sees {format_count(facts.num_gpus, 'GPU')} but Ray has {num_gpus}, so peers would train on the CPU"
+        )
         fix = (
             'run `python -c "import torch; torch.get_device_module().init()"` there; usually the GPU driver is too '
             "old, or torch was installed without support for this GPU"
@@ -164,11 +168,11 @@ def _check_software(name: str, facts: Facts, driver_versions: Mapping[str, str],
         yield Finding(name, problem, fix)
 
 
-def _check_limits(name: str, facts: Facts, config: Config, *, num_peers: int) -> Iterator[Finding]:
+def _check_resource_limits(name: str, facts: NodeFacts, config: Config, *, num_peers: int) -> Iterator[Finding]:
     peer_bytes = config.processes_per_peer * _PEER_BYTES
     if num_peers * peer_bytes > facts.memory_free:
         problem = (
-            f"{format_bytes(facts.memory_free)} of memory are free, but Ray would place {plural(num_peers, 'peer')} "
+            f"{format_bytes(facts.memory_free)} of memory are free, but Ray would place {format_count(num_peers, 'peer')} "
             f"there, and each needs {format_bytes(peer_bytes)} plus its model and data"
         )
         yield Finding(name, problem, "lower swarm.num_peers, raise swarm.cpus_per_peer, or set swarm.placement=SPREAD")
@@ -184,7 +188,7 @@ def _check_limits(name: str, facts: Facts, config: Config, *, num_peers: int) ->
         yield Finding(name, problem, fix, is_fatal=False)
 
 
-def _merge(findings: Iterable[Finding], *, num_nodes: int) -> list[Finding]:
+def _merge_findings(findings: Iterable[Finding], *, num_nodes: int) -> list[Finding]:
     """Merges findings that differ only in their node, and sorts fatal ones first."""
     places: dict[Finding, list[str]] = {}
     for finding in findings:
@@ -196,13 +200,13 @@ def _merge(findings: Iterable[Finding], *, num_nodes: int) -> list[Finding]:
     return sorted(merged, key=lambda finding: not finding.is_fatal)
 
 
-def _print_findings(findings: Sequence[Finding], nodes: Sequence[Examined], stream: TextIO) -> None:
+def _print_findings(findings: Sequence[Finding], nodes: Sequence[NodeReport], stream: TextIO) -> None:
     num_cpus = sum(node.resources["CPU"] for node in nodes)
     num_gpus = sum(node.resources["GPU"] for node in nodes)
     num_checked = sum(node.facts is not None for node in nodes)
     part = f"{num_checked} of " if num_checked < len(nodes) else ""
-    resources = f"{plural(num_cpus, 'CPU')} and {plural(num_gpus, 'GPU')}"
-    stream.write(f"checked {part}{plural(len(nodes), 'node')} with {resources}\n")
+    resources = f"{format_count(num_cpus, 'CPU')} and {format_count(num_gpus, 'GPU')}"
+    stream.write(f"checked {part}{format_count(len(nodes), 'node')} with {resources}\n")
     for finding in findings:
         stream.write(f"{'error' if finding.is_fatal else 'warning'}  {finding}\n")
     if not findings:

@@ -11,15 +11,23 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from ray_gossip import preflight
-from ray_gossip.checkpoints.best import check_best_by, usual_objective
-from ray_gossip.config import Config, check_unmasked
-from ray_gossip.console import View, open_view
+from ray_gossip.checkpoints.best import check_best_by, conventional_objective
+from ray_gossip.config import Config, check_no_masked_secrets
+from ray_gossip.console import ProgressView, open_view
 from ray_gossip.errors import ConfigError
 from ray_gossip.factory import NAMED, Factories
-from ray_gossip.folders import held
+from ray_gossip.folders import lock_run_dir
 from ray_gossip.interrupts import raise_missed_interrupt
 from ray_gossip.preflight import raise_on_error
-from ray_gossip.resume import COMMAND_LINE, Resumption, Terms, checkpoint_place, ended, shared_place, starting_point
+from ray_gossip.resume import (
+    COMMAND_LINE,
+    OptionNames,
+    ResumePoint,
+    checkpoint_place,
+    prepare_starting_point,
+    shared_checkpoint_place,
+    summary_if_finished,
+)
 from ray_gossip.status_text import print_summary
 from ray_gossip.storage import is_uri
 from ray_gossip.telemetry import Summary
@@ -49,7 +57,7 @@ def train(
     trial: WithinTrial | None = None,
     resume: bool = False,
     duration_s: float | None = None,
-    terms: Terms = COMMAND_LINE,
+    terms: OptionNames = COMMAND_LINE,
 ) -> Summary:
     """Trains one swarm, writes its results to `run_dir`, and shows its progress on `stream`.
 
@@ -76,11 +84,11 @@ def train(
     """
     started_at, run_id = time.time(), new_run_id()
     run_dir = run_dir or Path("runs") / run_id
-    if resume and (summary := ended(config, run_dir, terms)) is not None:
+    if resume and (summary := summary_if_finished(config, run_dir, terms)) is not None:
         stream.write(f"the run in {run_dir} has finished: there is nothing to resume\n")
         print_summary(summary, run_dir, stream=stream)
         return summary
-    check_unmasked(config)
+    check_no_masked_secrets(config)
     check_best_by(config)
     raise_on_error(preflight.check_run_dir(run_dir, resume=resume, terms=terms))
     raise_on_error(preflight.check_configs([config], address=address, factories=factories))
@@ -88,15 +96,15 @@ def train(
         stream.write(f"resuming the run in {run_dir}: checking its latest checkpoint\n")
         stream.flush()
     from ray_gossip.run import Run  # imports Ray, so it comes after the checks that do not need it
-    from ray_gossip.swarm.cluster import cluster
+    from ray_gossip.swarm.cluster import connect_or_start_ray
 
     run: Run | None = None
     with nullcontext() if monitor is None else monitor(run_dir):
         try:
-            with open_view(stream) as view, cluster(address), ExitStack() as stack:
+            with open_view(stream) as view, connect_or_start_ray(address), ExitStack() as stack:
                 raise_on_error(preflight.check_capacity([config.swarm]))
-                group = trial.group(config.swarm) if trial is not None else None
-                stack.enter_context(held(run_dir))
+                group = trial.placement_group(config.swarm) if trial is not None else None
+                stack.enter_context(lock_run_dir(run_dir))
                 checkpoints, start = _prepare_checkpoints(
                     config, run_dir, run_id=run_id, resume=resume, terms=terms, trial=trial
                 )
@@ -114,7 +122,7 @@ def train(
                 with run:
                     summary = _run_to_end(run, view, trial, duration_s)
                     if trial is not None:
-                        trial.end(run.state, summary)
+                        trial.report_final_result(run.state, summary)
                     return summary
         finally:
             if run is not None and run.summary is not None:
@@ -122,33 +130,35 @@ def train(
 
 
 def _prepare_checkpoints(
-    config: Config, run_dir: Path, *, run_id: str, resume: bool, terms: Terms, trial: WithinTrial | None
-) -> tuple[str | None, Resumption]:
+    config: Config, run_dir: Path, *, run_id: str, resume: bool, terms: OptionNames, trial: WithinTrial | None
+) -> tuple[str | None, ResumePoint]:
     """Returns where the run saves checkpoints, or None if it saves none, and what it starts from."""
-    shared = shared_place(config, run_dir)
+    shared = shared_checkpoint_place(config, run_dir)
     root = checkpoint_place(config, run_dir) if shared is None else shared.root
     warnings = [] if root is None else raise_on_error(preflight.check_checkpoint_place(config, root))
     trial_path = trial.stored_path if trial is not None and trial.run_dir == run_dir else None
     try:
-        place, start = starting_point(config, run_dir, run_id=run_id, resume=resume, terms=terms, trial_path=trial_path)
+        place, start = prepare_starting_point(
+            config, run_dir, run_id=run_id, resume=resume, terms=terms, trial_path=trial_path
+        )
     except OSError as error:
         raise ConfigError(f"cannot use the checkpoints in {root}: {error}") from None
     start.notices.extend(warning.problem for warning in warnings)
     return None if warnings else place, start
 
 
-def _run_to_end(run: Run, view: View, trial: WithinTrial | None, duration_s: float | None) -> Summary:
+def _run_to_end(run: Run, view: ProgressView, trial: WithinTrial | None, duration_s: float | None) -> Summary:
     """Trains and updates the view until the run ends. Stops the peers gracefully on any exception."""
 
     def show() -> None:
         view.update(run.state)
 
     try:
-        for _ in run.records():
+        for _ in run.train_and_yield_records():
             raise_missed_interrupt()
             show()
             if trial is not None:
-                trial.see(run.state)
+                trial.report_if_new_metrics(run.state)
             if duration_s is not None and _is_time_up(run, duration_s):
                 run.stop(f"{duration_s / 60:g} minutes are over: stopping the peers", show=show)
                 assert run.summary is not None
@@ -185,16 +195,16 @@ def tune(sweep: Sweep, *, address: str | None, place: str | None, resume: bool, 
     raise_on_error(preflight.check_sweep_dir(place, resume=resume, sweep_file=SWEEP_FILE, report_files=REPORT_FILES))
     if not is_uri(place):
         place = str(Path(place).absolute())
-    sweep.check_unmasked()
-    points, notices = sweep.points()
+    sweep.check_no_masked_secrets()
+    points, notices = sweep.sample_points()
     for objective in sweep.settings.tune.objectives:
-        if (usual := usual_objective(objective)) != objective:
+        if (usual := conventional_objective(objective)) != objective:
             notices.append(f"tune.objectives={objective}: did you mean {usual}?")
-    configs = sweep.configs(points)
+    configs = sweep.configs_to_validate(points)
     if not resume:  # the config of a sweep that has begun cannot be corrected
         for config in configs:
             check_best_by(config)
-    raise_on_error(preflight.check_configs(configs, address=address, swarms=sweep.swarms(points)))
+    raise_on_error(preflight.check_configs(configs, address=address, swarms=sweep.distinct_swarm_configs(points)))
     from ray_gossip.tuning.session import run_sweep  # imports Ray, so it comes after the checks that do not need it
 
     return run_sweep(sweep, points, notices, address=address, place=place, resume=resume, stream=stream)

@@ -26,17 +26,17 @@ TUNE = {
 }
 
 
-def set_environment(settings: Mapping[str, str]) -> None:
+def set_default_env_vars(settings: Mapping[str, str]) -> None:
     """Sets the variables that the user has not set."""
     for name, value in settings.items():
         os.environ.setdefault(name, value)
 
 
 @contextlib.contextmanager
-def environment(settings: Mapping[str, str]) -> Iterator[None]:
-    """Like `set_environment`, but only within the context."""
+def default_env_vars_context(settings: Mapping[str, str]) -> Iterator[None]:
+    """Like `set_default_env_vars`, but only within the context."""
     added = settings.keys() - os.environ.keys()
-    set_environment(settings)
+    set_default_env_vars(settings)
     try:
         yield
     finally:

@@ -27,7 +27,7 @@ class UserError(RayGossipError):
     """An error that the user can fix. The message names the key and the fix, and is always one line."""
 
     def __str__(self) -> str:
-        return one_line(super().__str__())
+        return to_safe_line(super().__str__())
 
 
 class ConfigError(UserError):
@@ -57,7 +57,7 @@ class DivergedError(SwarmError):
 _MAX_LENGTH = 2000  # characters in a message, which may quote input of any length
 
 
-def one_line(text: str) -> str:
+def to_safe_line(text: str) -> str:
     """Masks secrets, escapes line breaks and other control characters, and cuts out the middle of a long text."""
     text = mask_text(text)
     if len(text) > _MAX_LENGTH:
@@ -65,10 +65,10 @@ def one_line(text: str) -> str:
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
 
 
-def last_line(error: BaseException) -> str:
+def last_traceback_line(error: BaseException) -> str:
     """Returns the last line of a traceback from another process, which names the error."""
     lines = [line.strip() for line in str(error).splitlines() if line.strip()] or [type(error).__name__]
-    return one_line(lines[-1])
+    return to_safe_line(lines[-1])
 
 
 # Secrets in text. `config/masking.py` applies these functions to a config.

@@ -38,16 +38,16 @@ class Factories:
 NAMED = Factories()  # no function was passed: the config names them all
 
 
-def name_of(factory: Factory) -> str:
+def qualified_name(factory: Factory) -> str:
     """Returns `package.module:function` for a function, or for the class of a callable object."""
     named = factory if hasattr(factory, "__qualname__") else type(factory)
     return f"{named.__module__}:{named.__qualname__}"
 
 
-def find(key: str, name: str) -> Factory:
+def import_callable(key: str, name: str) -> Factory:
     """Imports a callable. Raises ConfigError if that fails."""
     module_name, _, path = name.partition(":")
-    with _as_config_error(f"{key}={name}: cannot import {module_name}"):
+    with _reraise_as_config_error(f"{key}={name}: cannot import {module_name}"):
         found: Any = importlib.import_module(module_name)
     for part in path.split("."):
         if not hasattr(found, part):
@@ -59,21 +59,21 @@ def find(key: str, name: str) -> Factory:
     return factory
 
 
-def find_function(key: str, name: str, *, takes: Sequence[str]) -> Factory:
+def import_checked_function(key: str, name: str, *, takes: Sequence[str]) -> Factory:
     """Imports a function. Raises ConfigError unless it accepts the positional arguments `takes`."""
-    function = find(key, name)
-    if (signature := signature_of(function)) is not None:
-        check_positional(key, name, signature, takes=takes)
+    function = import_callable(key, name)
+    if (signature := signature_or_none(function)) is not None:
+        check_positional_arguments(key, name, signature, takes=takes)
     return function
 
 
-def run(key: str, name: str, function: Factory, *arguments: Any) -> Any:
+def call_user_function(key: str, name: str, function: Factory, *arguments: Any) -> Any:
     """Calls a user function and turns whatever it raises into a ConfigError."""
-    with _as_config_error(f"{key}={name}"):
+    with _reraise_as_config_error(f"{key}={name}"):
         return function(*arguments)
 
 
-def make(
+def call_factory(
     key: str,
     name: str,
     factory: Factory | None,
@@ -93,10 +93,10 @@ def make(
     Raises:
         ConfigError: the factory cannot be imported, rejects the arguments, raises, or returns another type.
     """
-    factory = factory or find(key, name)
-    if (signature := signature_of(factory)) is not None:
-        args = keyword_arguments(key, name, signature, args=args, offered=offered or {})
-    with _as_config_error(f"{key}={name}"):
+    factory = factory or import_callable(key, name)
+    if (signature := signature_or_none(factory)) is not None:
+        args = bind_factory_arguments(key, name, signature, args=args, offered=offered or {})
+    with _reraise_as_config_error(f"{key}={name}"):
         result = factory(**args)
     if not isinstance(result, returns):
         raise ConfigError(
@@ -105,7 +105,7 @@ def make(
     return result
 
 
-def signature_of(function: Factory) -> inspect.Signature | None:
+def signature_or_none(function: Factory) -> inspect.Signature | None:
     """Returns the signature, or None for a function written in C that has none."""
     try:
         return inspect.signature(function)
@@ -113,10 +113,10 @@ def signature_of(function: Factory) -> inspect.Signature | None:
         return None
 
 
-def keyword_arguments(
+def bind_factory_arguments(
     key: str, name: str, signature: inspect.Signature, *, args: Mapping[str, Any], offered: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Returns the arguments for a factory, as described in `make`. Raises ConfigError if it rejects them."""
+    """Returns the arguments for a factory, as described in `call_factory`. Raises ConfigError if it rejects them."""
     accepted = {parameter: value for parameter, value in offered.items() if parameter in signature.parameters}
     arguments = {**accepted, **args}
     try:
@@ -129,7 +129,7 @@ def keyword_arguments(
     return arguments
 
 
-def loop_arguments(key: str, name: str, signature: inspect.Signature, argument: Any) -> tuple[Any, ...]:
+def bind_loop_arguments(key: str, name: str, signature: inspect.Signature, argument: Any) -> tuple[Any, ...]:
     """Returns the arguments for a training loop: `(argument,)`, or `()` if it needs none and `argument` is None or {}.
 
     Raises:
@@ -142,11 +142,11 @@ def loop_arguments(key: str, name: str, signature: inspect.Signature, argument: 
         return ()
     if len(parameters) > 1:
         raise _signature_error(key, name, signature, _LOOP_ARGUMENTS)
-    check_positional(key, name, signature, takes=_LOOP_ARGUMENTS)
+    check_positional_arguments(key, name, signature, takes=_LOOP_ARGUMENTS)
     return (argument,)
 
 
-def check_positional(key: str, name: str, signature: inspect.Signature, *, takes: Sequence[str]) -> None:
+def check_positional_arguments(key: str, name: str, signature: inspect.Signature, *, takes: Sequence[str]) -> None:
     """Raises ConfigError unless the signature accepts the positional arguments `takes`."""
     try:
         signature.bind(*takes)
@@ -166,7 +166,7 @@ def _signature_error(key: str, name: str, signature: inspect.Signature, takes: S
 
 
 @contextmanager
-def _as_config_error(prefix: str) -> Iterator[None]:
+def _reraise_as_config_error(prefix: str) -> Iterator[None]:
     """Turns exceptions of user code into a ConfigError, including SystemExit, so that no peer exits silently."""
     try:
         yield
@@ -175,10 +175,10 @@ def _as_config_error(prefix: str) -> Iterator[None]:
     except (Exception, SystemExit) as error:
         if type(error).__name__ in _GPU_ERRORS:
             raise
-        frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not _is_internal(frame.filename)]
+        frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not _is_internal_file(frame.filename)]
         location = f" ({frames[-1].filename}, line {frames[-1].lineno})" if frames else ""
         raise ConfigError(f"{prefix}: {type(error).__name__}: {error}{location}") from error
 
 
-def _is_internal(file: str) -> bool:
+def _is_internal_file(file: str) -> bool:
     return file.startswith("<frozen") or file in (__file__, importlib.__file__)

@@ -49,7 +49,7 @@ def check_writable(folder: Path, option: str = "--run-dir") -> None:
 
 
 @contextlib.contextmanager
-def held(folder: Path) -> Iterator[None]:
+def lock_run_dir(folder: Path) -> Iterator[None]:
     """Locks a run folder against other drivers, and creates it if it is missing.
 
     Raises:

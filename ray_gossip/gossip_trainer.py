@@ -11,22 +11,22 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ray_gossip.config import Config, parse, read
+from ray_gossip.config import Config, parse, to_config
 from ray_gossip.config.masking import remember_secrets
 from ray_gossip.errors import ConfigError, ResourceError
-from ray_gossip.factory import Factories, Factory, loop_arguments, name_of
-from ray_gossip.interrupts import exits_on_sigterm
+from ray_gossip.factory import Factories, Factory, bind_loop_arguments, qualified_name
+from ray_gossip.interrupts import exit_on_sigterm
 from ray_gossip.ray_train import (
-    checkpoints_of,
-    failures_of,
-    has_no_name,
-    names_no_folder,
-    refuse_arguments,
-    run_dir_of,
-    swarm_of,
+    has_default_run_dir,
+    has_generated_name,
+    reject_unsupported_arguments,
+    run_dir_from_run_config,
+    translate_checkpoint_config,
+    translate_failure_config,
+    translate_scaling_config,
 )
-from ray_gossip.screen import screen
-from ray_gossip.storage import is_uri, outlives_job
+from ray_gossip.screen import failsafe_stream
+from ray_gossip.storage import is_persistent_after_job, is_uri
 
 if TYPE_CHECKING:
     from ray_gossip.tuning.trial import WithinTrial
@@ -116,22 +116,22 @@ class GossipTrainer:
         verbose: bool = True,
         **of_torch_trainer: Any,
     ) -> None:
-        refuse_arguments(of_torch_trainer)
+        reject_unsupported_arguments(of_torch_trainer)
         remember_secrets(train_loop_config)  # it is not part of the config if it holds more than plain data
         if run_dir is not None and is_uri(run_dir):
             raise ConfigError(f"run_dir={run_dir} is a URI, which only a sweep writes to; name a folder")
-        values = read(config).model_dump()
-        named = run_dir_of(run_config)
-        values["swarm"] |= swarm_of(scaling_config) | failures_of(run_config)
-        values["checkpoint"] |= checkpoints_of(run_config)
-        if run_dir is not None and not names_no_folder(run_config):
+        values = to_config(config).model_dump()
+        named = run_dir_from_run_config(run_config)
+        values["swarm"] |= translate_scaling_config(scaling_config) | translate_failure_config(run_config)
+        values["checkpoint"] |= translate_checkpoint_config(run_config)
+        if run_dir is not None and not has_default_run_dir(run_config):
             raise ConfigError("run_dir and run_config.name both name the folder of the results: keep one of them")
         loop = train_loop_per_worker
         if loop is None and train_loop_config is not None:
             raise ConfigError("train_loop_config is for a train_loop_per_worker, but none was given")
         if loop is not None:
             argument = values["train"]["loop_args"] if train_loop_config is None else train_loop_config
-            values["train"] |= _loop_keys(loop, argument, others={"model": model, "data": data})
+            values["train"] |= _loop_config_values(loop, argument, others={"model": model, "data": data})
         swarm = {"num_peers": num_peers, "cpus_per_peer": cpus_per_peer, "gpus_per_peer": gpus_per_peer}
         values["swarm"] |= {key: value for key, value in swarm.items() if value is not None}
         for section, given in (("model", model), ("data", data)):
@@ -141,7 +141,7 @@ class GossipTrainer:
                     f"{section}=lambda: ..., because each peer builds its own"
                 )
             if given is not None:
-                values[section] |= {"name": None, "factory": given if isinstance(given, str) else name_of(given)}
+                values[section] |= {"name": None, "factory": given if isinstance(given, str) else qualified_name(given)}
         self.config = parse(values)
         self._factories = Factories(
             model=None if isinstance(model, str) else model,
@@ -153,8 +153,8 @@ class GossipTrainer:
         if resume and self._run_dir is None:
             raise ConfigError("resume=True needs run_dir: name the folder of the run to resume or start")
         self._resume, self._verbose = resume, verbose
-        self._has_default_folder = run_dir is None and names_no_folder(run_config)
-        self._has_generated_name = run_dir is None and named is not None and has_no_name(run_config)
+        self._has_default_folder = run_dir is None and has_default_run_dir(run_config)
+        self._has_generated_name = run_dir is None and named is not None and has_generated_name(run_config)
         self._has_scaling_config = scaling_config is not None
 
     def fit(self) -> Result:
@@ -172,15 +172,15 @@ class GossipTrainer:
         trial = _current_trial(resume=self._resume)
         address = connected_address() or os.environ.get("RAY_ADDRESS")
         with contextlib.ExitStack() as stack:
-            stack.enter_context(exits_on_sigterm(within_s=self.config.swarm.stop_s + 4.0))
+            stack.enter_context(exit_on_sigterm(within_s=self.config.swarm.stop_s + 4.0))
             if self._has_scaling_config:
-                stack.enter_context(_with_ray_train_names())
-            stream = screen(sys.stdout) if self._verbose else stack.enter_context(Path(os.devnull).open("w"))
+                stack.enter_context(_add_ray_train_names_to_errors())
+            stream = failsafe_stream(sys.stdout) if self._verbose else stack.enter_context(Path(os.devnull).open("w"))
             if trial is not None and self._has_default_folder:
                 run_dir: Path | None = trial.run_dir
             else:
-                run_dir = self._folder(driver.new_run_id())
-            if trial is None and not outlives_job(run_dir):
+                run_dir = self._resolve_run_dir(driver.new_run_id())
+            if trial is None and not is_persistent_after_job(run_dir):
                 stream.write("the results are in this job's working directory, which Ray deletes: give run_dir\n")
             summary = driver.train(
                 self.config,
@@ -196,7 +196,7 @@ class GossipTrainer:
         places = {key: str(Path(summary[key]).absolute()) for key in ("run_dir", "model") if summary[key]}
         return Result(metrics={**summary["reported"], **summary, **places}, path=path, checkpoint=Checkpoint(path))
 
-    def _folder(self, run_id: str) -> Path | None:
+    def _resolve_run_dir(self, run_id: str) -> Path | None:
         """Returns the folder of the results.
 
         The run id replaces a name that Ray Train generated, because such a name differs between processes and is the
@@ -210,7 +210,7 @@ class GossipTrainer:
 
 
 @contextlib.contextmanager
-def _with_ray_train_names() -> Iterator[None]:
+def _add_ray_train_names_to_errors() -> Iterator[None]:
     """Adds the names of ScalingConfig's arguments to a ResourceError, which names config keys."""
     try:
         yield
@@ -223,24 +223,24 @@ def _current_trial(*, resume: bool) -> WithinTrial | None:
     """Returns the Ray Tune trial in which `fit` was called, if any. Outside a trial, it does not import Ray Tune."""
     if "ray.tune" not in sys.modules:
         return None
-    from ray_gossip.tuning.trial import this_trial
+    from ray_gossip.tuning.trial import current_trial
 
-    return this_trial(resume=resume)
+    return current_trial(resume=resume)
 
 
-def _loop_keys(loop: Factory, argument: Any, *, others: Mapping[str, Any]) -> dict[str, Any]:
+def _loop_config_values(loop: Factory, argument: Any, *, others: Mapping[str, Any]) -> dict[str, Any]:
     """Checks a loop and returns its keys for the `train` section. They include its argument if that is plain data."""
     if not _is_function(loop):
         raise ConfigError(f"train_loop_per_worker is a {type(loop).__name__}, not a function that trains")
     for name, given in others.items():
         if given is not None:
-            value = given if isinstance(given, str) else name_of(given)
+            value = given if isinstance(given, str) else qualified_name(given)
             raise ConfigError(f"{name}={value} is for runs without a loop of their own: the loop builds its own")
-    name = name_of(loop)
+    name = qualified_name(loop)
     if inspect.iscoroutinefunction(loop) or inspect.isgeneratorfunction(loop):
         raise ConfigError(f"train_loop_per_worker={name} has async or yield in it: calling it would not run its body")
     with contextlib.suppress(TypeError, ValueError):  # a function written in C may have no signature
-        loop_arguments("train_loop_per_worker", name, inspect.signature(loop), argument)
+        bind_loop_arguments("train_loop_per_worker", name, inspect.signature(loop), argument)
     keys = {"loop": name, "loop_args": {} if argument is None else argument}
     try:
         parse({"train": keys})

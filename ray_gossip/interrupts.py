@@ -20,16 +20,16 @@ class GracefulStop:
 
     The signals are SIGINT (Ctrl-C), SIGTERM (`kill`, `ray job stop`, `timeout`) and SIGHUP (a closed terminal). An
     ignored signal, as under nohup, stays ignored. The stop may hang if Ray's processes got the signal too, so the
-    process exits `limit_s` after the signal in any case.
+    process exits `exit_timeout_s` after the signal in any case.
 
     Args:
         always_handle: the name of a signal to handle even if it is ignored. A Ray job needs this for its stop signal:
             if the cluster was started in the background of a shell, all its processes ignore SIGINT.
     """
 
-    limit_s = 14.0
+    exit_timeout_s = 14.0
     signal = signal.SIGINT  # the latest stop signal
-    asked_at = math.inf  # when it arrived, by the monotonic clock
+    signal_received_at = math.inf  # when it arrived, by the monotonic clock
 
     def __init__(self, *, always_handle: str | None = None) -> None:
         self._always_handle = always_handle
@@ -39,10 +39,10 @@ class GracefulStop:
             number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
         }
         self._exit_timers: list[threading.Timer] = []
-        GracefulStop.asked_at = math.inf
+        GracefulStop.signal_received_at = math.inf
         for number, handler in self._old_handlers.items():
             if handler is not signal.SIG_IGN or signal.Signals(number).name == self._always_handle:
-                signal.signal(number, self._stop)
+                signal.signal(number, self._handle_signal)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -51,13 +51,13 @@ class GracefulStop:
         for timer in self._exit_timers:
             timer.cancel()
 
-    def _stop(self, number: int, frame: Any) -> NoReturn:
-        timer = threading.Timer(self.limit_s, os._exit, [128 + number])
+    def _handle_signal(self, number: int, frame: Any) -> NoReturn:
+        timer = threading.Timer(self.exit_timeout_s, os._exit, [128 + number])
         timer.daemon = True
         timer.start()
         self._exit_timers.append(timer)
         self.signal = signal.Signals(number)
-        GracefulStop.asked_at = time.monotonic()
+        GracefulStop.signal_received_at = time.monotonic()
         raise KeyboardInterrupt  # not a subclass, because Ray's C++ code would replace it with a plain one
 
 
@@ -66,13 +66,13 @@ def raise_missed_interrupt() -> None:
 
     Python ignores exceptions in finalizers, and pydantic ignores those that are raised while it inspects a value.
     """
-    if time.monotonic() > GracefulStop.asked_at + _MISSED_AFTER_S:
-        GracefulStop.asked_at = math.inf
+    if time.monotonic() > GracefulStop.signal_received_at + _MISSED_AFTER_S:
+        GracefulStop.signal_received_at = math.inf
         raise KeyboardInterrupt
 
 
 @contextlib.contextmanager
-def exits_on_sigterm(*, within_s: float) -> Iterator[None]:
+def exit_on_sigterm(*, within_s: float) -> Iterator[None]:
     """Makes SIGTERM raise SystemExit, as under Ray, unless the script has its own handler.
 
     By default SIGTERM would kill the process before anything is saved. If the stop hangs, the process exits after

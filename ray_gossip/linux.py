@@ -25,17 +25,17 @@ def create_memfd(name: str) -> int:
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
     library = _c_library()
-    return _checked(library.memfd_create(name.encode(), _CLOSE_ON_EXEC))
+    return _check_syscall_result(library.memfd_create(name.encode(), _CLOSE_ON_EXEC))
 
 
 def open_pidfd(pid: int) -> int:
     """Returns a pidfd, which becomes readable when the process ends. Raises ProcessLookupError or another OSError."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
-    return _checked(_c_library().syscall(_PIDFD_OPEN, pid, 0))
+    return _check_syscall_result(_c_library().syscall(_PIDFD_OPEN, pid, 0))
 
 
-def process_end_fd(pid: int) -> int:
+def open_process_exit_fd(pid: int) -> int:
     """Like `open_pidfd`, but falls back to a pipe and a polling thread on kernels without pidfd_open."""
     try:
         return open_pidfd(pid)
@@ -44,11 +44,11 @@ def process_end_fd(pid: int) -> int:
             raise
     if not Path(f"/proc/{pid}").exists():
         raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH))
-    started = _start_time(pid)
+    started = _process_start_time(pid)
     ended, write_end = os.pipe()
 
     def watch() -> None:
-        while started is not None and _start_time(pid) == started:
+        while started is not None and _process_start_time(pid) == started:
             time.sleep(_POLL_S)
         with contextlib.suppress(OSError):  # the reader has closed its end
             os.write(write_end, b".")  # closing is not enough, because forked children hold this end too
@@ -63,7 +63,7 @@ def signal_on_parent_death(number: int) -> None:
     _c_library().prctl(_PR_SET_PDEATHSIG, number)
 
 
-def _start_time(pid: int) -> str | None:
+def _process_start_time(pid: int) -> str | None:
     """Returns the start time, which tells a process from a later one with the same id, or None if it has ended."""
     try:
         state, *fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
@@ -78,7 +78,7 @@ def _c_library() -> Any:
     return ctypes.CDLL(None, use_errno=True)
 
 
-def _checked(descriptor: int) -> int:
+def _check_syscall_result(descriptor: int) -> int:
     import ctypes
 
     if descriptor < 0:

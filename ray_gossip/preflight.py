@@ -15,13 +15,13 @@ from typing import Any, ParamSpec
 from ray_gossip import storage
 from ray_gossip.config import Config, SwarmConfig
 from ray_gossip.config.gossip import COMPRESSION_RATIOS, MIN_ROBUST_GROUP
-from ray_gossip.errors import ConfigError, DataError, UserError, one_line
+from ray_gossip.errors import ConfigError, DataError, UserError, to_safe_line
 from ray_gossip.factory import NAMED, Factories
 from ray_gossip.folders import check_writable
 from ray_gossip.mixing import schedule
-from ray_gossip.resources import check_fits, list_gpus, this_machine
-from ray_gossip.resume import COMMAND_LINE, Terms
-from ray_gossip.telemetry import RUN_FILES, is_untrained
+from ray_gossip.resources import check_swarm_fits, list_gpus, local_machine_resources
+from ray_gossip.resume import COMMAND_LINE, OptionNames
+from ray_gossip.telemetry import RUN_FILES, has_untrained_run
 from ray_gossip.user_code_checks import check_in_process, check_in_subprocess, check_optimizer_name, check_source
 
 _P = ParamSpec("_P")
@@ -51,7 +51,7 @@ class Finding:
     error: UserError | None = field(default=None, compare=False)
 
     def __str__(self) -> str:
-        return one_line(f"{self.where}: {self.problem}" + (f"; {self.fix}" if self.fix else ""))
+        return to_safe_line(f"{self.where}: {self.problem}" + (f"; {self.fix}" if self.fix else ""))
 
     def as_warning(self) -> Finding:
         """Returns the same finding as one that does not stop a run."""
@@ -72,7 +72,9 @@ def raise_on_error(findings: Iterable[Finding]) -> list[Finding]:
     return warnings
 
 
-def attempt(where: str, check: Callable[_P, object], *args: _P.args, **kwargs: _P.kwargs) -> Iterator[Finding]:
+def findings_from_check(
+    where: str, check: Callable[_P, object], *args: _P.args, **kwargs: _P.kwargs
+) -> Iterator[Finding]:
     """Calls `check` and yields a finding if it raises a UserError."""
     try:
         check(*args, **kwargs)
@@ -89,7 +91,7 @@ def check_run_dir(
     resume: bool = False,
     must_be_unused: bool = True,
     can_resume: bool = True,
-    terms: Terms = COMMAND_LINE,
+    terms: OptionNames = COMMAND_LINE,
 ) -> Iterator[Finding]:
     """Checks that a run can write to `run_dir` and overwrites nothing there.
 
@@ -98,27 +100,29 @@ def check_run_dir(
         can_resume: whether the caller has an option to resume, which a message may then suggest.
         terms: how messages name the caller's options.
     """
-    if unwritable := list(attempt("here", check_writable, run_dir, terms.run_dir)):
+    if unwritable := list(findings_from_check("here", check_writable, run_dir, terms.run_dir)):
         yield from unwritable
         return
-    for finding in attempt("here", _require_unused_run_dir, run_dir, terms, resume=resume, can_resume=can_resume):
+    for finding in findings_from_check(
+        "here", _require_unused_run_dir, run_dir, terms, resume=resume, can_resume=can_resume
+    ):
         yield finding if must_be_unused else finding.as_warning()
 
 
 def check_sweep_dir(place: str, *, resume: bool, sweep_file: str, report_files: Sequence[str]) -> Iterator[Finding]:
     """Checks the same for the folder or URI of a sweep, which writes `sweep_file` first and `report_files` last."""
     if storage.is_uri(place):
-        yield from attempt("here", storage.check_uri, place)
+        yield from findings_from_check("here", storage.check_uri, place)
     else:
-        yield from attempt("here", check_writable, Path(place))
+        yield from findings_from_check("here", check_writable, Path(place))
     if not resume:
-        yield from attempt("here", _require_unused_sweep_dir, place, sweep_file, report_files)
+        yield from findings_from_check("here", _require_unused_sweep_dir, place, sweep_file, report_files)
 
 
-def _require_unused_run_dir(run_dir: Path, terms: Terms, *, resume: bool, can_resume: bool) -> None:
+def _require_unused_run_dir(run_dir: Path, terms: OptionNames, *, resume: bool, can_resume: bool) -> None:
     if not (run_dir / "events.jsonl").exists():
         _require_absent(run_dir, RUN_FILES, option=terms.run_dir)
-    elif not resume and not is_untrained(run_dir):
+    elif not resume and not has_untrained_run(run_dir):
         fix = f"add {terms.resume}, or name a new folder" if can_resume else "name a new folder"
         raise ConfigError(f"{terms.run_dir} {run_dir} already holds a run: {fix}")
 
@@ -154,14 +158,16 @@ def check_configs(
     """
     yield from check_address(address)
     if address is None:
-        machine = this_machine()
+        machine = local_machine_resources()
         for swarm in [*(config.swarm for config in configs), *swarms]:
-            yield from attempt("here", check_fits, swarm, [machine])
+            yield from findings_from_check("here", check_swarm_fits, swarm, [machine])
         for config in configs:
-            yield from _check_files(config)
+            yield from _check_input_files(config)
     for config in configs:
         yield from check_user_source(config, factories)
-    yield from attempt("here", check_in_subprocess, configs, factories=factories, import_modules=address is None)
+    yield from findings_from_check(
+        "here", check_in_subprocess, configs, factories=factories, import_modules=address is None
+    )
     # On a cluster, or with GPUs of several kinds, it depends on where a peer is placed. The peer checks it there.
     if address is None and (in_bfloat16 := [*filter(_needs_bfloat16, configs)]):
         gpus = list_gpus()
@@ -184,19 +190,19 @@ def check_standalone_peer(config: Config, run_dir: Path) -> Iterator[Finding]:
     """Checks a peer that runs in this process. Its last check imports torch and the user's modules here."""
     yield from check_run_dir(run_dir, can_resume=False)
     yield from check_user_source(config)
-    yield from attempt("here", check_optimizer_name, config.optimizer.name)
-    yield from attempt("here", check_in_process, config)
+    yield from findings_from_check("here", check_optimizer_name, config.optimizer.name)
+    yield from findings_from_check("here", check_in_process, config)
 
 
 def check_node(config: Config) -> Iterator[Finding]:
     """Checks that the machine on which it is called has the files and modules that a peer needs."""
-    yield from _check_files(config)
-    yield from attempt("here", check_in_subprocess, [config], import_modules=True)
+    yield from _check_input_files(config)
+    yield from findings_from_check("here", check_in_subprocess, [config], import_modules=True)
 
 
 def check_user_source(config: Config, factories: Factories = NAMED) -> Iterator[Finding]:
     """Checks the functions that the config names by reading their source."""
-    yield from attempt("here", check_source, config, factories)
+    yield from findings_from_check("here", check_source, config, factories)
 
 
 def check_address(address: str | None) -> Iterator[Finding]:
@@ -213,7 +219,7 @@ def check_address(address: str | None) -> Iterator[Finding]:
     yield Finding("here", problem, error=ConfigError(problem))
 
 
-def _check_files(config: Config) -> Iterator[Finding]:
+def _check_input_files(config: Config) -> Iterator[Finding]:
     if (folder := config.data.missing_folder()) is not None:
         problem = (
             f"data.name={config.data.name}: there is no {folder}; unpack the published archive in "
@@ -231,18 +237,18 @@ def _check_files(config: Config) -> Iterator[Finding]:
 
 def check_capacity(swarms: Sequence[SwarmConfig]) -> Iterator[Finding]:
     """Checks that the cluster can hold each swarm. With an autoscaler, a swarm that does not fit is only a warning."""
-    from ray_gossip.swarm.cluster import may_grow, nodes
+    from ray_gossip.swarm.cluster import can_autoscale, live_node_resources
 
     for swarm in swarms:
-        for finding in attempt("cluster", check_fits, swarm, nodes()):
-            yield replace(finding.as_warning(), fix="the autoscaler may add nodes") if may_grow() else finding
+        for finding in findings_from_check("cluster", check_swarm_fits, swarm, live_node_resources()):
+            yield replace(finding.as_warning(), fix="the autoscaler may add nodes") if can_autoscale() else finding
 
 
 def check_checkpoint_place(config: Config, place: str) -> Iterator[Finding]:
     """Checks that all nodes share `place`. Unless `checkpoint.place` is set, a run starts without checkpoints."""
     from ray_gossip.swarm.node_checks import check_storage
 
-    for finding in attempt("cluster", check_storage, place, key="checkpoint.place="):
+    for finding in findings_from_check("cluster", check_storage, place, key="checkpoint.place="):
         described = replace(finding, problem=f"cannot save checkpoints: {finding.problem}")
         yield described.as_warning() if config.checkpoint.place is None else described
 
@@ -258,7 +264,7 @@ def check_gossip_settings(config: Config) -> Iterator[Finding]:
     if gossip.seconds is not None and gossip.seconds < _MIN_ROUND_S:
         problem = f"gossip.seconds={gossip.seconds:g} is shorter than a round, which takes at least {_MIN_ROUND_S:g} s"
         yield Finding("config", problem, "raise gossip.seconds: 1 or more suits most models", is_fatal=False)
-    largest = _largest_group(config)
+    largest = _largest_group_size(config)
     if largest < gossip.min_group_size:
         problem = (
             f"no group reaches gossip.min_group_size={gossip.min_group_size}: with {num_peers} peers and "
@@ -288,9 +294,9 @@ def check_gossip_settings(config: Config) -> Iterator[Finding]:
 
 def _check_exact_rounds(config: Config) -> Iterator[Finding]:
     gossip, num_peers = config.gossip, config.swarm.num_peers
-    sides = schedule.radices(num_peers, gossip.group_size)
+    sides = schedule.grid_shape(num_peers, gossip.group_size)
     if sides is None and num_peers > _MAX_ALLREDUCE_PEERS:
-        fits = next(fewer for fewer in range(num_peers, 1, -1) if schedule.radices(fewer, gossip.group_size))
+        fits = next(fewer for fewer in range(num_peers, 1, -1) if schedule.grid_shape(fewer, gossip.group_size))
         problem = (
             f"gossip.exact_every={gossip.exact_every} runs an all-reduce of all {num_peers} peers each time: groups "
             f"of at most gossip.group_size={gossip.group_size} cannot reach the exact mean of that many"
@@ -307,7 +313,7 @@ def _check_exact_rounds(config: Config) -> Iterator[Finding]:
         yield Finding("config", problem, fix, is_fatal=False)
 
 
-def _largest_group(config: Config) -> int:
+def _largest_group_size(config: Config) -> int:
     if config.gossip.schedule == "hivemind":  # its matchmaking fills each group
         return min(config.gossip.group_size, config.swarm.num_peers)
     return max(map(len, _scheduled_groups(config)))
@@ -331,7 +337,7 @@ def _num_robust_components(config: Config) -> int:
 def _scheduled_groups(config: Config) -> Iterator[tuple[int, ...]]:
     gossip, num_peers = config.gossip, config.swarm.num_peers
     for round in range(_SCHEDULE_ROUNDS):
-        yield from schedule.groups(
+        yield from schedule.groups_for_round(
             gossip.schedule,
             round=round,
             num_members=num_peers,

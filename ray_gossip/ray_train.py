@@ -21,7 +21,7 @@ _TORCH_TRAINER_ONLY = {  # argument -> what to do instead
 }
 
 
-def refuse_arguments(given: Iterable[str]) -> None:
+def reject_unsupported_arguments(given: Iterable[str]) -> None:
     """Refuses further arguments of GossipTrainer.
 
     Raises:
@@ -34,7 +34,7 @@ def refuse_arguments(given: Iterable[str]) -> None:
         raise ConfigError(f"GossipTrainer has no {name}: {_TORCH_TRAINER_ONLY[name]}")
 
 
-def swarm_of(scaling: Any) -> dict[str, Any]:
+def translate_scaling_config(scaling: Any) -> dict[str, Any]:
     """Returns the keys of the `swarm` section for a ScalingConfig.
 
     Raises:
@@ -43,7 +43,7 @@ def swarm_of(scaling: Any) -> dict[str, Any]:
     if scaling is None:
         return {}
     known = ("num_workers", "use_gpu", "resources_per_worker", "placement_strategy", "accelerator_type")
-    _refuse_others("scaling_config", scaling, known)
+    _reject_unsupported_fields("scaling_config", scaling, known)
     least, most = scaling.num_workers if isinstance(scaling.num_workers, tuple) else (None, scaling.num_workers)
     resources = dict(scaling.resources_per_worker or {})
     gpus = resources.pop("GPU", 1.0 if scaling.use_gpu else 0.0)
@@ -59,7 +59,7 @@ def swarm_of(scaling: Any) -> dict[str, Any]:
     return swarm
 
 
-def failures_of(run: Any) -> dict[str, Any]:
+def translate_failure_config(run: Any) -> dict[str, Any]:
     """Returns the keys of the `swarm` section for a RunConfig's FailureConfig. A failure restarts only one peer.
 
     Raises:
@@ -68,14 +68,14 @@ def failures_of(run: Any) -> dict[str, Any]:
     failure = None if run is None else getattr(run, "failure_config", None)
     if failure is None:
         return {}
-    _refuse_others("failure_config", failure, ("max_failures",))
+    _reject_unsupported_fields("failure_config", failure, ("max_failures",))
     most = failure.max_failures
     if most == 0:  # the default
         return {}
     return {"max_replacements": UNLIMITED if most == -1 else most}
 
 
-def checkpoints_of(run: Any) -> dict[str, Any]:
+def translate_checkpoint_config(run: Any) -> dict[str, Any]:
     """Returns the keys of the `checkpoint` section for a RunConfig's CheckpointConfig.
 
     Raises:
@@ -85,14 +85,14 @@ def checkpoints_of(run: Any) -> dict[str, Any]:
     if given is None:
         return {}
     known = ("num_to_keep", "checkpoint_score_attribute", "checkpoint_score_order")
-    _refuse_others("checkpoint_config", given, known)
+    _reject_unsupported_fields("checkpoint_config", given, known)
     keys: dict[str, Any] = {} if given.num_to_keep is None else {"keep": given.num_to_keep}
     if given.checkpoint_score_attribute is not None:
         keys["best_by"] = f"{given.checkpoint_score_order}:{given.checkpoint_score_attribute}"
     return keys
 
 
-def run_dir_of(run: Any) -> Path | None:
+def run_dir_from_run_config(run: Any) -> Path | None:
     """Returns the folder that a RunConfig names, or None without a RunConfig.
 
     Raises:
@@ -100,7 +100,7 @@ def run_dir_of(run: Any) -> Path | None:
     """
     if run is None:
         return None
-    _refuse_others("run_config", run, ("name", "storage_path", "failure_config", "checkpoint_config"))
+    _reject_unsupported_fields("run_config", run, ("name", "storage_path", "failure_config", "checkpoint_config"))
     place = run.storage_path
     for key, value in (("name", run.name), ("storage_path", place)):
         if not isinstance(value, (str, Path)):
@@ -114,34 +114,36 @@ def run_dir_of(run: Any) -> Path | None:
     return Path(place).expanduser() / str(run.name)  # Ray Train fills in both
 
 
-def has_no_name(run: Any) -> bool:
+def has_generated_name(run: Any) -> bool:
     """Returns whether Ray Train has generated the name of this RunConfig."""
-    made_up = str(_defaults(type(run))["name"]).partition("-")[0]  # the rest is the time
+    made_up = str(_field_defaults(type(run))["name"]).partition("-")[0]  # the rest is the time
     return str(run.name).partition("-")[0] == made_up
 
 
-def names_no_folder(run: Any) -> bool:
+def has_default_run_dir(run: Any) -> bool:
     """Returns whether the user gave neither a name nor a storage path."""
-    return run is None or (has_no_name(run) and _is_same(run.storage_path, _defaults(type(run))["storage_path"]))
+    return run is None or (
+        has_generated_name(run) and _is_default_value(run.storage_path, _field_defaults(type(run))["storage_path"])
+    )
 
 
-def _refuse_others(called: str, config: Any, known: tuple[str, ...]) -> None:
+def _reject_unsupported_fields(called: str, config: Any, known: tuple[str, ...]) -> None:
     """Raises ConfigError for a field that the user has set and that is not in `known`."""
     wanted = called.title().replace("_", "")
     if wanted not in {kind.__name__ for kind in type(config).__mro__}:
         raise ConfigError(f"{called} is a {type(config).__name__}, not Ray Train's {wanted}(...)")
-    default = _defaults(type(config))
+    default = _field_defaults(type(config))
     for field in dataclasses.fields(config):
         value = getattr(config, field.name)
-        if field.name not in known and not _is_same(value, default.get(field.name)):
+        if field.name not in known and not _is_default_value(value, default.get(field.name)):
             raise ConfigError(f"{called}.{field.name}={value}: it has no meaning for a swarm; leave it out")
 
 
-def _defaults(kind: type) -> Mapping[str, Any]:
+def _field_defaults(kind: type) -> Mapping[str, Any]:
     """Returns the default values of the fields, including those that the class fills in."""
     made = kind()
     return {field.name: getattr(made, field.name) for field in dataclasses.fields(made)}
 
 
-def _is_same(value: Any, default: Any) -> bool:
+def _is_default_value(value: Any, default: Any) -> bool:
     return value is default or (type(value) is type(default) and repr(value) == repr(default))

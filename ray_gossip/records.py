@@ -233,7 +233,7 @@ class Notice(Record):
     took_s: float | None = None  # how long a restart took
 
     @classmethod
-    def now(
+    def create(
         cls, text: str, *, peer_index: int = -1, code: NoticeCode | None = None, took_s: float | None = None
     ) -> Notice:
         return cls(peer_index=peer_index, wall_time=time.time(), text=text, code=code, took_s=took_s)
@@ -276,15 +276,15 @@ def from_json(fields: Mapping[str, Any]) -> Record:
     if kind is None:
         raise ValueError(f"there is no record type {fields.get('event')}")
     values = {key: value for key, value in fields.items() if key != "event"}
-    return checked(kind, values)
+    return validate_dataclass(kind, values)
 
 
-def checked(kind: type[T], values: Mapping[str, Any]) -> T:
+def validate_dataclass(kind: type[T], values: Mapping[str, Any]) -> T:
     """Builds a dataclass from these fields. Raises ValueError if one of them is invalid."""
-    instance: T = _adapter(kind).validate_python(values)  # type: ignore[arg-type]  # every class is hashable
+    instance: T = _type_adapter(kind).validate_python(values)  # type: ignore[arg-type]  # every class is hashable
     return instance
 
 
 @functools.cache
-def _adapter(kind: Any) -> TypeAdapter[Any]:
+def _type_adapter(kind: Any) -> TypeAdapter[Any]:
     return TypeAdapter(kind)

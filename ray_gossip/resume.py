@@ -16,58 +16,60 @@ from ray_gossip.checkpoints.manifest import (
     assign_files,
     checkpoint_steps,
     latest_committed_step,
-    latest_intact,
+    latest_intact_manifest,
 )
-from ray_gossip.checkpoints.shared_place import SharedPlace
-from ray_gossip.config import Config, masked, masked_keys
+from ray_gossip.checkpoints.shared_place import SharedCheckpointRoot
+from ray_gossip.config import Config, masked_config, masked_keys
 from ray_gossip.errors import ConfigError, mask_text
 from ray_gossip.records import Notice, Record, RunResumed
-from ray_gossip.telemetry import Recorded, Summary, clear_untrained, config_of, set_earlier_attempt_aside
+from ray_gossip.telemetry import LazyRecords, Summary, archive_earlier_attempt, read_run_config, remove_untrained_run
 from ray_gossip.text import shell_command
 
 CHECKPOINTS = "checkpoints"  # subfolder of the run, unless checkpoint.place is set
 
 
 @dataclass(frozen=True)
-class Terms:
+class OptionNames:
     """How messages name the caller's options."""
 
     resume: str
     run_dir: str
 
-    def how_to_resume(self, run_dir: Path) -> str:
+    def resume_instructions(self, run_dir: Path) -> str:
         if self == COMMAND_LINE:
             return f"give the same command with {shell_command([self.run_dir, str(run_dir), self.resume])}"
         return f"give GossipTrainer {self.run_dir}={str(run_dir)!r} and {self.resume}"
 
 
-COMMAND_LINE = Terms(resume="--resume", run_dir="--run-dir")
-PYTHON = Terms(resume="resume=True", run_dir="run_dir")
+COMMAND_LINE = OptionNames(resume="--resume", run_dir="--run-dir")
+PYTHON = OptionNames(resume="resume=True", run_dir="run_dir")
 
 
-def shared_place(config: Config, run_dir: Path, *, identity: str | None = None) -> SharedPlace | None:
+def shared_checkpoint_place(
+    config: Config, run_dir: Path, *, identity: str | None = None
+) -> SharedCheckpointRoot | None:
     """Returns the run's view of `checkpoint.place`, or None if it saves nothing there."""
-    if not _saves(config) or config.checkpoint.place is None:
+    if not _is_checkpointing_enabled(config) or config.checkpoint.place is None:
         return None
-    return SharedPlace(config.checkpoint.place, run_dir, identity=identity)
+    return SharedCheckpointRoot(config.checkpoint.place, run_dir, identity=identity)
 
 
 def checkpoint_place(config: Config, run_dir: Path) -> str | None:
     """Returns the folder or URI of a run's latest checkpoints, or None if it saves none."""
-    shared = shared_place(config, run_dir)
+    shared = shared_checkpoint_place(config, run_dir)
     if shared is None:
-        return str(run_dir.absolute() / CHECKPOINTS) if _saves(config) else None
+        return str(run_dir.absolute() / CHECKPOINTS) if _is_checkpointing_enabled(config) else None
     with contextlib.suppress(OSError):  # the caller gets the same error when it reads the folder
-        if (latest := shared.latest()) is not None:
+        if (latest := shared.find_latest_folder()) is not None:
             return latest[0]
-    return shared.folder("new")
+    return shared.folder_for_run("new")
 
 
-def _saves(config: Config) -> bool:
-    return config.checkpoint.is_on and config.engine != "hivemind"
+def _is_checkpointing_enabled(config: Config) -> bool:
+    return config.checkpoint.is_enabled and config.engine != "hivemind"
 
 
-def check_no_checkpoints(place: str, terms: Terms = COMMAND_LINE) -> None:
+def check_no_checkpoints(place: str, terms: OptionNames = COMMAND_LINE) -> None:
     """Raises ConfigError if `place` holds the checkpoints of an earlier run in the same run folder."""
     if checkpoint_steps(place):
         raise ConfigError(
@@ -77,19 +79,19 @@ def check_no_checkpoints(place: str, terms: Terms = COMMAND_LINE) -> None:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Resumption:
+class ResumePoint:
     """The starting point of a run. Without a manifest, it starts from scratch."""
 
     manifest: Manifest | None = None
     place: str | None = None
-    records: Recorded | tuple[Record, ...] = ()  # of the run so far
+    records: LazyRecords | tuple[Record, ...] = ()  # of the run so far
     notices: list[str] = field(default_factory=list)
 
-    def peers(self, num_peers: int) -> list[dict[str, Any]]:
+    def peer_resume_sources(self, num_peers: int) -> list[dict[str, Any]]:
         """Returns the fields of `checkpoints.writer.ResumeSource` for each peer."""
         if self.manifest is None:
             return []
-        common = {"place": self.place, "mark": self.manifest.mark}
+        common = {"place": self.place, "checkpoint_step": self.manifest.mark}
         return [
             {
                 **common,
@@ -102,13 +104,13 @@ class Resumption:
             for assignment in assign_files(self.manifest, num_peers=num_peers)
         ]
 
-    def begins(self, num_peers: int) -> Iterator[Record]:
+    def initial_records(self, num_peers: int) -> Iterator[Record]:
         """Yields the records that a resumed run logs first."""
         if self.manifest is not None and self.records:
             at = self.manifest.local_step
             yield RunResumed(peer_index=-1, wall_time=time.time(), local_step=at, num_peers=num_peers)
 
-    def steps(self) -> dict[str, int]:
+    def last_tensorboard_steps(self) -> dict[str, int]:
         """Returns, for each TensorBoard folder, the last local step whose points are kept."""
         if self.manifest is None:
             return {}
@@ -119,10 +121,10 @@ class Resumption:
     def notice_records(self) -> Iterator[Notice]:
         """Yields the notices as records."""
         for text in self.notices:
-            yield Notice.now(mask_text(text))
+            yield Notice.create(mask_text(text))
 
 
-def ended(config: Config, run_dir: Path, terms: Terms = COMMAND_LINE) -> Summary | None:
+def summary_if_finished(config: Config, run_dir: Path, terms: OptionNames = COMMAND_LINE) -> Summary | None:
     """Returns the summary of a finished run, or None if it has not finished or `config` extends it.
 
     Raises:
@@ -134,7 +136,10 @@ def ended(config: Config, run_dir: Path, terms: Terms = COMMAND_LINE) -> Summary
             return None
     except (OSError, ValueError, KeyError, TypeError):
         return None
-    previous, current = masked(config_of(run_dir)), masked(config)  # earlier versions saved the secrets
+    previous, current = (
+        masked_config(read_run_config(run_dir)),
+        masked_config(config),
+    )  # earlier versions saved the secrets
     if previous.train != current.train or previous.model != current.model or previous.data != current.data:
         steps = previous.train.local_steps
         if config.train.loop is None and config.train.local_steps <= steps:
@@ -155,39 +160,39 @@ def ended(config: Config, run_dir: Path, terms: Terms = COMMAND_LINE) -> Summary
     return summary
 
 
-def starting_point(
+def prepare_starting_point(
     config: Config,
     run_dir: Path,
     *,
     run_id: str,
     resume: bool,
-    terms: Terms = COMMAND_LINE,
+    terms: OptionNames = COMMAND_LINE,
     trial_path: str | None = None,
-) -> tuple[str | None, Resumption]:
+) -> tuple[str | None, ResumePoint]:
     """Returns where a run saves its checkpoints, or None if it saves none, and what it starts from.
 
     Args:
         trial_path: the path of `run_dir` in Tune's storage, if it is the folder of a trial.
 
     Raises:
-        ConfigError: as in `resumption` and `check_no_checkpoints`.
+        ConfigError: as in `find_resume_point` and `check_no_checkpoints`.
         OSError: the checkpoints cannot be listed, or the run's folder cannot be written.
     """
-    shared = shared_place(config, run_dir, identity=trial_path)
+    shared = shared_checkpoint_place(config, run_dir, identity=trial_path)
     if not resume:
-        clear_untrained(run_dir)
-    source, _ = _source(config, run_dir, shared)
+        remove_untrained_run(run_dir)
+    source, _ = _find_resume_folder(config, run_dir, shared)
     if resume and ((run_dir / "events.jsonl").exists() or (source is not None and checkpoint_steps(source))):
-        start = resumption(config, run_dir, terms, shared=shared)
+        start = find_resume_point(config, run_dir, terms, shared=shared)
     else:
         notice = f"{terms.resume}: {run_dir} holds no run, so a new one starts there"
-        start = Resumption(notices=[notice] if resume else [])
+        start = ResumePoint(notices=[notice] if resume else [])
         # In a shared place nothing would be overwritten, but the user may have forgotten to resume. Tune has not.
-        if source is not None and (shared is None or (trial_path is None and shared.is_named_after_path(source))):
+        if source is not None and (shared is None or (trial_path is None and shared.is_folder_of_same_run_dir(source))):
             check_no_checkpoints(source, terms)
     if shared is None:
         return source, start
-    place = shared.claim(run_id, resume=start.manifest is not None)
+    place = shared.claim_folder(run_id, resume=start.manifest is not None)
     if start.place not in (None, place):
         start.notices.append(
             f"that checkpoint is in {start.place}, which this run leaves as it is, because another run may own it; "
@@ -196,16 +201,18 @@ def starting_point(
     return place, start
 
 
-def _source(config: Config, run_dir: Path, shared: SharedPlace | None) -> tuple[str | None, list[str] | None]:
+def _find_resume_folder(
+    config: Config, run_dir: Path, shared: SharedCheckpointRoot | None
+) -> tuple[str | None, list[str] | None]:
     """Returns the folder to resume from, if any, and the run ids that count there, or None if all do."""
     if shared is None:
         return checkpoint_place(config, run_dir), None
-    return shared.latest() or (shared.folder("new"), None)
+    return shared.find_latest_folder() or (shared.folder_for_run("new"), None)
 
 
-def resumption(
-    config: Config, run_dir: Path, terms: Terms = COMMAND_LINE, *, shared: SharedPlace | None = None
-) -> Resumption:
+def find_resume_point(
+    config: Config, run_dir: Path, terms: OptionNames = COMMAND_LINE, *, shared: SharedCheckpointRoot | None = None
+) -> ResumePoint:
     """Finds the starting point of the run in `run_dir`. A run that never saved starts from scratch.
 
     Raises:
@@ -213,17 +220,17 @@ def resumption(
     """
     has_events = (run_dir / "events.jsonl").exists()  # if not, its disk is gone and checkpoint.place is elsewhere
     if has_events:
-        _end_last_line(run_dir / "events.jsonl")
+        _terminate_partial_line(run_dir / "events.jsonl")
     notices: list[str] = []
-    shared = shared or shared_place(config, run_dir)
-    place, run_ids = _source(config, run_dir, shared)
+    shared = shared or shared_checkpoint_place(config, run_dir)
+    place, run_ids = _find_resume_folder(config, run_dir, shared)
     if place is None:
         raise ConfigError(
             f"{terms.resume} needs checkpoints, but this run saves none: set checkpoint.every_s or .every_steps; "
             "engine=hivemind does not support them"
         )
     previous = _previous_config(run_dir) if has_events else None
-    if previous is not None and masked(previous).checkpoint.place != masked(config).checkpoint.place:
+    if previous is not None and masked_config(previous).checkpoint.place != masked_config(config).checkpoint.place:
         if "checkpoint.place" in masked_keys(previous):  # it cannot be opened without its password
             earlier, is_elsewhere = previous.checkpoint.place, not checkpoint_steps(place)
         else:
@@ -234,14 +241,16 @@ def resumption(
                 f"{terms.resume}: the checkpoints of this run are in {earlier}, not in "
                 f"{place if shared is None else shared.root}: give the same checkpoint.place"
             )
-    manifest = latest_intact(place, model=config.model.model_dump(mode="json"), notices=notices, run_ids=run_ids)
+    manifest = latest_intact_manifest(
+        place, model=config.model.model_dump(mode="json"), notices=notices, run_ids=run_ids
+    )
     if manifest is None and notices:
         raise ConfigError(
             f"{terms.resume}: no checkpoint in {place} can be used: {'; '.join(notices)}; name a new {terms.run_dir}"
         )
     if manifest is None:
-        set_earlier_attempt_aside(run_dir)
-        return Resumption(notices=["there is no checkpoint to resume from: the run starts from scratch"])
+        archive_earlier_attempt(run_dir)
+        return ResumePoint(notices=["there is no checkpoint to resume from: the run starts from scratch"])
     num_peers = config.swarm.num_peers
     local_step = min(assignment.file.local_step for assignment in assign_files(manifest, num_peers=num_peers))
     if config.train.loop is None and local_step > config.train.local_steps:
@@ -250,25 +259,25 @@ def resumption(
             f"{config.train.local_steps:,}: raise it"
         )
     text = (
-        f"resuming from checkpoint {manifest.mark} of {_count_peers(len(manifest.peers))} with "
-        f"{_count_peers(num_peers)}: local step {local_step}, {manifest.samples:,} samples"
+        f"resuming from checkpoint {manifest.mark} of {_format_peer_count(len(manifest.peers))} with "
+        f"{_format_peer_count(num_peers)}: local step {local_step}, {manifest.samples:,} samples"
     )
-    records = Recorded(run_dir) if has_events else ()
-    return Resumption(manifest=manifest, place=place, records=records, notices=[*notices, text])
+    records = LazyRecords(run_dir) if has_events else ()
+    return ResumePoint(manifest=manifest, place=place, records=records, notices=[*notices, text])
 
 
 def _previous_config(run_dir: Path) -> Config | None:
     """Returns the config that the run last used, or None if another version wrote it with other keys."""
     with contextlib.suppress(ConfigError):
-        return config_of(run_dir)
+        return read_run_config(run_dir)
     return None
 
 
-def _count_peers(number: int) -> str:
+def _format_peer_count(number: int) -> str:
     return f"{number} peer{'s' if number != 1 else ''}"
 
 
-def _end_last_line(events: Path) -> None:
+def _terminate_partial_line(events: Path) -> None:
     """Terminates a line that a killed driver left unfinished, so that new records start on their own line."""
     with events.open("rb+") as file:
         if file.seek(0, os.SEEK_END):

@@ -6,7 +6,7 @@ import os
 from typing import TextIO, cast
 
 
-def screen(stream: TextIO | None) -> TextIO:
+def failsafe_stream(stream: TextIO | None) -> TextIO:
     """Returns a text stream whose writes never fail.
 
     Characters that the stream cannot encode are escaped. After an error, such as a closed pipe, a closed terminal or a
@@ -15,10 +15,10 @@ def screen(stream: TextIO | None) -> TextIO:
     Args:
         stream: None if the process was started without this stream.
     """
-    return cast(TextIO, _Screen(stream))
+    return cast(TextIO, _FailsafeStream(stream))
 
 
-def flush_or_drop(stream: TextIO | None) -> None:
+def flush_or_discard(stream: TextIO | None) -> None:
     """Flushes a standard stream before the process exits, or redirects it to /dev/null if that fails.
 
     Otherwise Python would print an error and exit with code 120; see the note on SIGPIPE in its documentation.
@@ -33,7 +33,7 @@ def flush_or_drop(stream: TextIO | None) -> None:
         os.close(devnull)
 
 
-class _Screen:
+class _FailsafeStream:
     def __init__(self, stream: TextIO | None) -> None:
         self._stream = stream
         self.encoding = getattr(stream, "encoding", None) or "utf-8"

@@ -17,7 +17,7 @@ OPTION, TEXT, FILE = "--secret_file", "RAY_GOSSIP_SECRET", "RAY_GOSSIP_SECRET_FI
 _MAX_FILE_BYTES = 1000
 
 
-def given(
+def read_secret(
     path: Path | str | None, *, option: str = OPTION, environment: Mapping[str, str] = os.environ
 ) -> Secret | None:
     """Returns the secret that the user gave in a file or in the environment, or None.
@@ -27,14 +27,14 @@ def given(
     """
     source = option
     if path is None and (text := environment.get(TEXT)):
-        return _parsed(text, TEXT)
+        return _parse_secret(text, TEXT)
     if path is None and environment.get(FILE):
         path, source = environment[FILE], FILE
     if path is None:
         return None
     try:
         with Path(path).open(encoding="ascii", errors="replace") as file:
-            return _parsed(file.read(_MAX_FILE_BYTES), f"{source} {path}")
+            return _parse_secret(file.read(_MAX_FILE_BYTES), f"{source} {path}")
     except (OSError, ValueError) as error:
         raise UserError(f"cannot read {source} {path}: {getattr(error, 'strerror', None) or error}") from None
 
@@ -42,20 +42,20 @@ def given(
 def secret_for_swarm(
     swarm: SwarmConfig, path: Path | str | None, *, option: str = OPTION, initial_peers: Iterable[str] = ()
 ) -> Secret | None:
-    """Returns the secret like `given`, or None for an open swarm, whatever the environment says.
+    """Returns the secret like `read_secret`, or None for an open swarm, whatever the environment says.
 
     If the user gave none, it looks for the secret of one of `initial_peers` that runs on this machine under the same
     user.
 
     Raises:
-        UserError: as in `given`, or a file was given for an open swarm.
+        UserError: as in `read_secret`, or a file was given for an open swarm.
     """
     if swarm.open and path is not None:
         raise UserError(f"swarm.open=true goes without a secret: leave out swarm.open, or {option}")
-    return None if swarm.open else given(path, option=option) or _of_peers(initial_peers)
+    return None if swarm.open else read_secret(path, option=option) or _find_local_peer_secret(initial_peers)
 
 
-def keep(secret: Secret, *, run_id: str, run_dir: Path | None = None) -> Path:
+def store_secret(secret: Secret, *, run_id: str, run_dir: Path | None = None) -> Path:
     """Writes the secret to a file that only this user can read, and returns its path.
 
     The file is in the user's state folder, or else in a temporary one.
@@ -67,10 +67,10 @@ def keep(secret: Secret, *, run_id: str, run_dir: Path | None = None) -> Path:
         UserError: no private folder is writable.
     """
     why = f"there is no private folder for the secret of this run: set XDG_STATE_HOME, or {FILE}"
-    for path in (folder / f"{run_id}.secret" for folder in _own_folders(outside=run_dir)):
+    for path in (folder / f"{run_id}.secret" for folder in _private_folders(outside=run_dir)):
         try:
             path.unlink(missing_ok=True)  # left by an interrupted attempt of the same run
-            _write(secret, path)
+            _write_secret(secret, path)
             return path.absolute()
         except OSError as error:  # a full quota, or a read-only home
             why = f"cannot keep the secret of this run in {path}: {error.strerror}; set XDG_STATE_HOME"
@@ -84,16 +84,16 @@ def share_with_local_peers(secret: Secret, *, folder: Path, peer_id: str) -> Non
         folder: the temporary folder of the peer's network process. Its name begins with `PEER_FOLDERS`.
     """
     with contextlib.suppress(OSError):  # a full disk must not end the peer; the others then need --secret_file
-        _write(secret, folder / f"{peer_id}.secret")
+        _write_secret(secret, folder / f"{peer_id}.secret")
 
 
-def forget(path: Path) -> None:
+def delete_secret_file(path: Path) -> None:
     """Deletes the file of a secret at the end of its run."""
     with contextlib.suppress(OSError):
         path.unlink()
 
 
-def _of_peers(multiaddrs: Iterable[str]) -> Secret | None:
+def _find_local_peer_secret(multiaddrs: Iterable[str]) -> Secret | None:
     """Returns the newest secret that `share_with_local_peers` wrote for one of these peers.
 
     Older ones may exist if a peer kept its id from another swarm and a power failure prevented the cleanup.
@@ -107,20 +107,20 @@ def _of_peers(multiaddrs: Iterable[str]) -> Secret | None:
     return found[max(found)] if found else None
 
 
-def _write(secret: Secret, path: Path) -> None:
+def _write_secret(secret: Secret, path: Path) -> None:
     file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600)
     with os.fdopen(file, "w") as written:
-        written.write(f"{secret.text()}\n")
+        written.write(f"{secret.to_hex()}\n")
 
 
-def _parsed(text: str, source: str) -> Secret:
+def _parse_secret(text: str, source: str) -> Secret:
     try:
         return Secret.parse(text)
     except UserError as error:
         raise UserError(f"{source}: {error}") from None
 
 
-def _own_folders(*, outside: Path | None) -> Iterator[Path]:
+def _private_folders(*, outside: Path | None) -> Iterator[Path]:
     """Yields the folders that only this user can access."""
     home = os.environ.get("XDG_STATE_HOME", "")
     if not home.startswith(("/", "~")):  # a relative path would be in the working directory, which Ray uploads

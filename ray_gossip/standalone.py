@@ -13,17 +13,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
-from ray_gossip.addresses import check_free, check_identity, check_multiaddr
+from ray_gossip.addresses import check_address_free, check_identity_file, check_multiaddr
 from ray_gossip.config import Config
 from ray_gossip.config.faults import FaultsConfig
 from ray_gossip.console import open_view
 from ray_gossip.driver import new_run_id
-from ray_gossip.errors import ConfigError, DivergedError, SwarmError, one_line
+from ray_gossip.errors import ConfigError, DivergedError, SwarmError, to_safe_line
 from ray_gossip.gossip.tokens import OPEN, Secret
 from ray_gossip.preflight import check_standalone_peer, raise_on_error
 from ray_gossip.records import PeerFinished, PeerLeft, PeerStarted, Record
 from ray_gossip.resources import machine_id
-from ray_gossip.secret_file import OPTION, keep, secret_for_swarm
+from ray_gossip.secret_file import OPTION, secret_for_swarm, store_secret
 from ray_gossip.status_text import print_summary
 from ray_gossip.telemetry import Observer, RunLog
 from ray_gossip.text import shell_command
@@ -64,31 +64,31 @@ def run_peer(
         KeyboardInterrupt: after the peer has left the swarm and saved its model.
     """
     started_at = time.time()
-    config = alone(config)
+    config = single_peer_config(config)
     _check_options(config, host_maddrs, announce_maddrs, initial_peers, identity_path)
     secret = secret_for_swarm(config.swarm, secret_file, initial_peers=initial_peers)
     raise_on_error(check_standalone_peer(config, run_dir or Path("runs") / new_run_id()))
 
     import torch  # only after the checks that need no heavy library
 
-    from ray_gossip.gossip.identity import InitialPeer, Listen
-    from ray_gossip.loop.worker import Assignment, Worker
+    from ray_gossip.gossip.identity import InitialPeer, ListenOptions
+    from ray_gossip.loop.worker import Worker, WorkerSpec
 
     torch.set_num_threads(max(1, int(config.swarm.cpus_per_peer)))  # as Ray does, since peers may share this machine
     role = None if initial_peers else InitialPeer(run_id=new_run_id(), peer_index=0, has_driver=False)
     if secret is None and role is not None and not config.swarm.open:
-        secret = Secret.new()
-        secret_file = keep(secret, run_id=role.run_id)
-    hosts = tuple(host_maddrs) or Listen.towards(initial_peers, announced=announce_maddrs)
+        secret = Secret.generate()
+        secret_file = store_secret(secret, run_id=role.run_id)
+    hosts = tuple(host_maddrs) or ListenOptions.default_host_maddrs(initial_peers, announced=announce_maddrs)
     worker = Worker(
-        Assignment(config, role),
-        listen=Listen(hosts, tuple(announce_maddrs), identity_path, secret),
+        WorkerSpec(config, role),
+        listen=ListenOptions(hosts, tuple(announce_maddrs), identity_path, secret),
         initial_peers=lambda: initial_peers,
         node=machine_id(),
     )
     summary: dict[str, Any] | None = None
     run_id, index = worker.session.identity.swarm_settings.run_id, worker.session.peer_index
-    run_dir = run_dir or _new_folder(Path("runs") / f"{run_id}-peer-{index:02d}")
+    run_dir = run_dir or _unused_folder_path(Path("runs") / f"{run_id}-peer-{index:02d}")
     observer = Observer(config, peers=[index])
     try:
         hint = f"other users and machines also need {OPTION} with a copy of {secret_file}" if secret_file else ""
@@ -96,12 +96,12 @@ def run_peer(
         with (
             open_view(stream) as view,
             RunLog(run_dir, observer, run_id=run_id, started_at=started_at) as log,
-            _beating(log),
+            _run_heartbeat_thread(log),
         ):
 
             def write(records: Iterable[Record]) -> None:
                 own = [record for record in records if record.peer_index == index]
-                _tell_driver(worker, own)
+                _send_records_to_driver(worker, own)
                 for record in own:
                     log.write(record)
                 view.update(observer.state)
@@ -109,10 +109,12 @@ def run_peer(
             try:
                 for records in worker.run(num_initial_peers=1):
                     write(records)
-                summary = log.write_summary(model=log.save("model.pt", worker.model()))
+                summary = log.write_summary(model=log.save_file("model.pt", worker.serialized_model_chunks()))
             except BaseException as error:
-                has_model = _stop(worker, error, write)
-                summary = log.write_summary(model=log.save("model.pt", worker.model()) if has_model else None)
+                has_model = _stop_worker(worker, error, write)
+                summary = log.write_summary(
+                    model=log.save_file("model.pt", worker.serialized_model_chunks()) if has_model else None
+                )
                 raise
     finally:
         worker.shutdown()
@@ -121,7 +123,7 @@ def run_peer(
     return summary
 
 
-def alone(config: Config) -> Config:
+def single_peer_config(config: Config) -> Config:
     """Returns the config for a single peer, without the settings that need a driver."""
     own = config.swarm.model_copy(update={"num_peers": 1, "min_peers": None})
     return config.model_copy(update={"swarm": own, "faults": FaultsConfig()})
@@ -141,20 +143,20 @@ def _check_options(
         for address in addresses:
             check_multiaddr(name, address, names_peer=name == "--initial_peer")
     for address in host_maddrs:
-        check_free("--host_maddr", address)
+        check_address_free("--host_maddr", address)
     if identity_path is not None:
-        check_identity("--identity_path", identity_path)
+        check_identity_file("--identity_path", identity_path)
     if config.engine != "gossip":
         raise ConfigError(f"engine={config.engine} cannot be joined by single peers: give engine=gossip")
 
 
-def _stop(worker: Worker, error: BaseException, write: Callable[[Iterable[Record]], None]) -> bool:
+def _stop_worker(worker: Worker, error: BaseException, write: Callable[[Iterable[Record]], None]) -> bool:
     """Ends the loop after an error or Ctrl-C, and returns whether its model is worth saving."""
     session = worker.session
     worker.stop()
     has_begun = session.peer is not None and session.peer.has_begun
     if has_begun and session.last_step is None:  # else it may wait for other peers for long
-        for records in worker.records(within_s=worker.config.swarm.stop_s / 2):
+        for records in worker.stream_records(within_s=worker.config.swarm.stop_s / 2):
             write(records)
     write([PeerLeft(peer_index=session.peer_index, wall_time=time.time(), local_step=worker.local_step)])
     if session.device.type != "cpu" and worker.rank_failed_at < math.inf:
@@ -162,23 +164,23 @@ def _stop(worker: Worker, error: BaseException, write: Callable[[Iterable[Record
     return has_begun and isinstance(error, (KeyboardInterrupt, SwarmError)) and not isinstance(error, DivergedError)
 
 
-def _tell_driver(worker: Worker, records: Sequence[Record]) -> None:
+def _send_records_to_driver(worker: Worker, records: Sequence[Record]) -> None:
     """Sends the records to the swarm's driver, if there is one. It knows the averaged tensors from its own peers."""
     peer = worker.session.peer
-    assert peer is not None and peer.speaker is not None  # noqa: PT018 - the built-in loop has them from the start
+    assert peer is not None and peer.swarm_client is not None  # noqa: PT018 - the built-in loop has them from the start
     is_last = any(isinstance(record, (PeerFinished, PeerLeft)) for record in records)
     shortened = [replace(record, averaged=()) if isinstance(record, PeerStarted) else record for record in records]
-    peer.speaker.engine.send_to_driver(shortened, wait_s=_LAST_RECORDS_S if is_last else 0.0)
+    peer.swarm_client.engine.send_to_driver(shortened, wait_s=_LAST_RECORDS_S if is_last else 0.0)
 
 
 @contextlib.contextmanager
-def _beating(log: RunLog) -> Iterator[None]:
+def _run_heartbeat_thread(log: RunLog) -> Iterator[None]:
     """Shows `status` that this process is alive, even during a long evaluation or the wait for slower peers."""
     is_over = threading.Event()
 
     def beat() -> None:
         while not is_over.wait(_BEAT_S):
-            log.beat()
+            log.heartbeat()
 
     thread = threading.Thread(target=beat, name="beat", daemon=True)
     thread.start()
@@ -189,7 +191,7 @@ def _beating(log: RunLog) -> Iterator[None]:
         thread.join()
 
 
-def _new_folder(folder: Path) -> Path:
+def _unused_folder_path(folder: Path) -> Path:
     """Returns this folder, or a numbered one if it exists: a peer that comes back gets its old index."""
     names = itertools.chain([folder], (folder.with_name(f"{folder.name}-{number}") for number in itertools.count(2)))
     return next(each for each in names if not each.exists())
@@ -208,7 +210,7 @@ def _print_addresses(worker: Worker, join_command: str, stream: TextIO, *, hint:
         "",
         "",
     ]
-    stream.write("\n".join(map(one_line, lines)))
+    stream.write("\n".join(map(to_safe_line, lines)))
     stream.flush()
 
 

@@ -17,24 +17,29 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from ray_gossip.causes import is_expected
+from ray_gossip.causes import has_expected_cause
 from ray_gossip.checkpoints.manifest import checkpoint_steps, describe_damage, latest_committed_step, list_manifests
-from ray_gossip.console import open_console, table, warning_lines
-from ray_gossip.errors import MASK, ConfigError, UserError, one_line
+from ray_gossip.console import open_console, peer_table, warning_lines
+from ray_gossip.errors import MASK, ConfigError, UserError, to_safe_line
 from ray_gossip.records import PeerLost, RoundReport, RunResumed
 from ray_gossip.resume import checkpoint_place
-from ray_gossip.status_text import distance_line, headlines, indirect_lines, rounds_line
+from ray_gossip.status_text import (
+    format_consensus_distance,
+    format_events,
+    format_round_outcomes,
+    indirect_connection_lines,
+)
 from ray_gossip.storage import is_uri
-from ray_gossip.telemetry import Replay, Replayer, SwarmState, config_of, replay
-from ray_gossip.telemetry.diagnostics import advice_on
-from ray_gossip.text import plural, shell_command
+from ray_gossip.telemetry import ReplayedRun, Replayer, SwarmState, read_run_config, replay_run
+from ray_gossip.telemetry.diagnostics import advice_for_failed_rounds
+from ray_gossip.text import format_count, shell_command
 
 HEALTHY, UNHEALTHY, ABANDONED = 0, 3, 4
 _REFRESH_S = 1.0  # how often a watched run is read
 _MAX_PEERS = 16  # in the table of who averaged with whom
 
 
-def latest_run(folder: Path) -> Path:
+def latest_run_dir(folder: Path) -> Path:
     """Returns `folder` if it holds a run, and otherwise the most recently written run below it.
 
     Raises:
@@ -48,7 +53,7 @@ def latest_run(folder: Path) -> Path:
     return runs[-1].parent
 
 
-def show(run_dir: Path, stream: TextIO, *, watch: bool = False) -> int:
+def show_status(run_dir: Path, stream: TextIO, *, watch: bool = False) -> int:
     """Prints the table and the status of a run, and returns the exit code.
 
     Args:
@@ -57,20 +62,20 @@ def show(run_dir: Path, stream: TextIO, *, watch: bool = False) -> int:
     replayer = Replayer(run_dir)
     run, console = replayer.read(), open_console(stream)
     if not watch or run.summary is not None or run.is_abandoned:
-        for part in _render(run):
+        for part in _render_status(run):
             console.print(part, soft_wrap=True)
-        return code_of(run)
-    with Live(Group(*_render(run)), console=console, auto_refresh=False) as live:
+        return status_exit_code(run)
+    with Live(Group(*_render_status(run)), console=console, auto_refresh=False) as live:
         while run.summary is None and not run.is_abandoned:
             time.sleep(_REFRESH_S)
             run = replayer.read()
-            live.update(Group(*_render(run)), refresh=True)
-    return code_of(run)
+            live.update(Group(*_render_status(run)), refresh=True)
+    return status_exit_code(run)
 
 
 def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
     """Prints a line for each checkpoint, latest first, and returns the exit code."""
-    place = _readable_place(run_dir)
+    place = _readable_checkpoint_place(run_dir)
     notices: list[str] = []
     with _explain_read_errors(place):
         # a newer one may appear while these are read
@@ -87,12 +92,12 @@ def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
         measured = ", ".join(f"{name} {value:.4g}" for name, value in manifest.metrics.items())
         stream.write(
             f"{manifest.mark:>10}  {saved}  {len(manifest.peers):>5}  {manifest.samples:>13,}  "
-            f"{num_bytes / 1e6:>9,.1f}  {one_line(problem or measured)}\n"
+            f"{num_bytes / 1e6:>9,.1f}  {to_safe_line(problem or measured)}\n"
         )
         stream.flush()
     if not manifests:
         notices = notices or [f"{run_dir} has no checkpoint"]
-    stream.write("".join(f"{one_line(notice)}\n" for notice in notices))
+    stream.write("".join(f"{to_safe_line(notice)}\n" for notice in notices))
     is_valid = bool(manifests) and not problems[0] and manifests[0].mark >= (latest or 0)
     return HEALTHY if is_valid else UNHEALTHY
 
@@ -106,10 +111,10 @@ def export_checkpoint(run_dir: Path, path: Path, *, step: int | None, stream: Te
     Raises:
         UserError: there is no such checkpoint, or the file cannot be written.
     """
-    from ray_gossip.checkpoints.export import check, export  # loads torch
+    from ray_gossip.checkpoints.export import check_export_path, export_averaged_model  # loads torch
 
-    check(path)
-    place = _readable_place(run_dir)
+    check_export_path(path)
+    place = _readable_checkpoint_place(run_dir)
     with _explain_read_errors(place):
         manifests = list_manifests(place) if place is not None else []
     candidates = [each for each in manifests if step in (None, each.mark)]
@@ -119,17 +124,17 @@ def export_checkpoint(run_dir: Path, path: Path, *, step: int | None, stream: Te
         command = shell_command(["ray-gossip", "checkpoints", str(run_dir)])
         raise UserError(f"{run_dir} has no valid {which}; {command} lists them")
     try:
-        export(place, valid, path)
+        export_averaged_model(place, valid, path)
     except OSError as error:
         raise UserError(f"--export {path}: {error.strerror or error}") from error
-    peers = plural(len(valid.peers), "peer")
-    stream.write(f"{one_line(str(path))}: the model of checkpoint {valid.mark}, the mean of {peers}\n")
+    peers = format_count(len(valid.peers), "peer")
+    stream.write(f"{to_safe_line(str(path))}: the model of checkpoint {valid.mark}, the mean of {peers}\n")
     return HEALTHY
 
 
-def _readable_place(run_dir: Path) -> str | None:
+def _readable_checkpoint_place(run_dir: Path) -> str | None:
     """Returns where a run's checkpoints are. Raises ConfigError if its config.yaml lacks the password for that."""
-    config = config_of(run_dir)
+    config = read_run_config(run_dir)
     if is_uri(place := config.checkpoint.place or "") and MASK in place:
         raise ConfigError(
             f"checkpoint.place={place} needs a secret, which runs do not save: remove the credentials from it in "
@@ -144,10 +149,10 @@ def _explain_read_errors(place: str | None) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise UserError(f"the checkpoints in {place} cannot be read: {one_line(str(error))}") from None
+        raise UserError(f"the checkpoints in {place} cannot be read: {to_safe_line(str(error))}") from None
 
 
-def code_of(run: Replay) -> int:
+def status_exit_code(run: ReplayedRun) -> int:
     """Returns the exit code for the status of a run."""
     if run.is_abandoned:
         return ABANDONED
@@ -155,15 +160,15 @@ def code_of(run: Replay) -> int:
     return UNHEALTHY if run.state.active_warnings() or _lost_peers(run.state) or has_no_model else HEALTHY
 
 
-def as_json(run: Replay) -> dict[str, Any]:
+def status_as_json(run: ReplayedRun) -> dict[str, Any]:
     """Returns the output of `ray-gossip status --json`."""
     state = run.state
     return {
         "run_dir": str(run.run_dir),
         "stands": _describe_status(run),
-        "is_well": code_of(run) == HEALTHY,
+        "is_well": status_exit_code(run) == HEALTHY,
         "silent_s": run.silent_s,
-        "num_unread": run.num_unread,
+        "num_unread": run.num_unreadable_lines,
         "rounds": dict(state.rounds),
         "causes": dict(state.causes.most_common()),
         "consensus_distance": run.summary["consensus_distance"] if run.summary else state.consensus_distance,
@@ -184,7 +189,7 @@ def as_json(run: Replay) -> dict[str, Any]:
     }
 
 
-def explain(run_dir: Path, stream: TextIO, *, peer: int | None, round: int | None, max_rounds: int = 10) -> int:
+def explain_rounds(run_dir: Path, stream: TextIO, *, peer: int | None, round: int | None, max_rounds: int = 10) -> int:
     """Prints why rounds did not average, who averaged with whom, and what to change. Returns the exit code.
 
     Args:
@@ -192,7 +197,7 @@ def explain(run_dir: Path, stream: TextIO, *, peer: int | None, round: int | Non
         round: show only this round, even if it averaged.
         max_rounds: how many of the latest rounds to show.
     """
-    run = replay(run_dir)
+    run = replay_run(run_dir)
     state = run.state
     if peer is not None and peer not in state.peers:
         raise ConfigError(f"--peer {peer}: no such peer; the run has {', '.join(map(str, sorted(state.peers)))}")
@@ -205,58 +210,58 @@ def explain(run_dir: Path, stream: TextIO, *, peer: int | None, round: int | Non
     num_rounds = sum(peer is None or report.peer_index == peer for report in run.rounds)
     if round is not None and not chosen:
         raise ConfigError(f"--round {round}: no such round{f' for peer {peer}' if peer is not None else ''}")
-    lines = [rounds_line(state)]
-    lines += [f"{plural(count, 'time')}: {cause}" for cause, count in state.causes.most_common()]
+    lines = [format_round_outcomes(state)]
+    lines += [f"{format_count(count, 'time')}: {cause}" for cause, count in state.causes.most_common()]
     lines += [f"warning: {each.text}{'; resolved' * each.is_over}" for each in state.warnings.values()]
-    lines += headlines(_lost_peers(state))
-    lines += indirect_lines(state.indirect_connections())
-    lines += _unread_lines(run)
+    lines += format_events(_lost_peers(state))
+    lines += indirect_connection_lines(state.indirect_connections())
+    lines += _unreadable_events_warning(run)
     if run.is_abandoned or (run.summary is not None and run.summary["model"] is None):
         lines.append(f"the run {_describe_status(run)}")
     if round is None:
-        lines += _advice([report for report in chosen if report.outcome != "averaged"], run)
+        lines += _advice_lines([report for report in chosen if report.outcome != "averaged"], run)
     lines += (
         ["", *(_describe_round(report, run.resumptions) for report in chosen[-max_rounds:])]
         if chosen
-        else ["", _nothing_to_explain(peer, num_rounds=num_rounds)]
+        else ["", _no_failed_rounds_message(peer, num_rounds=num_rounds)]
     )
     console = open_console(stream)
-    console.print("\n".join(map(one_line, lines)), soft_wrap=True)
+    console.print("\n".join(map(to_safe_line, lines)), soft_wrap=True)
     if peer is None and round is None and state.pair_counts:
-        console.print("\nrounds averaged together", _pair_table(state), sep="\n")
-    return code_of(run)
+        console.print("\nrounds averaged together", _pair_count_table(state), sep="\n")
+    return status_exit_code(run)
 
 
-def _advice(unaveraged: Sequence[RoundReport], run: Replay) -> list[str]:
-    to_fix = [report for report in unaveraged if not is_expected(report.causes)]
+def _advice_lines(unaveraged: Sequence[RoundReport], run: ReplayedRun) -> list[str]:
+    to_fix = [report for report in unaveraged if not has_expected_cause(report.causes)]
     if to_fix:
-        return [f"most common avoidable cause: {advice_on(to_fix, run.config.gossip)}"]
+        return [f"most common avoidable cause: {advice_for_failed_rounds(to_fix, run.config.gossip)}"]
     if unaveraged and not run.state.active_warnings():
         return ["nothing to fix: peers were scheduled alone, or their groupmates had finished or left"]
     return []
 
 
-def _render(run: Replay) -> Sequence[Table | Text]:
+def _render_status(run: ReplayedRun) -> Sequence[Table | Text]:
     state = run.state
-    lost = [Text(line, style="red") for line in headlines(_lost_peers(state))]
-    lines = Text(f"{rounds_line(state)}\n{distance_line(state)}")
+    lost = [Text(line, style="red") for line in format_events(_lost_peers(state))]
+    lines = Text(f"{format_round_outcomes(state)}\n{format_consensus_distance(state)}")
     return [
-        table(state),
+        peer_table(state),
         lines,
-        *map(Text, _unread_lines(run)),
-        *map(Text, indirect_lines(state.indirect_connections())),
+        *map(Text, _unreadable_events_warning(run)),
+        *map(Text, indirect_connection_lines(state.indirect_connections())),
         *lost,
         *warning_lines(state),
-        Text(one_line(f"{run.run_dir}: {_describe_status(run)}")),
+        Text(to_safe_line(f"{run.run_dir}: {_describe_status(run)}")),
     ]
 
 
-def _unread_lines(run: Replay) -> list[str]:
-    count = run.num_unread
-    return [f"skipped {plural(count, 'unreadable line')} of events.jsonl"] if count else []
+def _unreadable_events_warning(run: ReplayedRun) -> list[str]:
+    count = run.num_unreadable_lines
+    return [f"skipped {format_count(count, 'unreadable line')} of events.jsonl"] if count else []
 
 
-def _describe_status(run: Replay) -> str:
+def _describe_status(run: ReplayedRun) -> str:
     if run.summary is None and not run.is_abandoned:
         return f"is running; last update {run.silent_s:.0f} s ago"
     if run.summary is None:
@@ -282,7 +287,7 @@ def _describe_round(report: RoundReport, resumptions: Sequence[RunResumed]) -> s
     return f"round {report.round}, peer {report.peer_index}{when}: {what}{cause}"
 
 
-def _nothing_to_explain(peer: int | None, *, num_rounds: int) -> str:
+def _no_failed_rounds_message(peer: int | None, *, num_rounds: int) -> str:
     whose = "" if peer is None else f" of peer {peer}"
     return (
         f"all rounds{whose} have averaged with a full group so far"
@@ -291,7 +296,7 @@ def _nothing_to_explain(peer: int | None, *, num_rounds: int) -> str:
     )
 
 
-def _pair_table(state: SwarmState) -> Table:
+def _pair_count_table(state: SwarmState) -> Table:
     """Returns a table of how many rounds each pair of peers averaged together."""
     peers = sorted({index for pair in state.pair_counts for index in pair})
     shown = peers[:_MAX_PEERS]
@@ -301,7 +306,7 @@ def _pair_table(state: SwarmState) -> Table:
     for row in shown:
         grid.add_row(str(row), *(str(state.pair_counts[row, column] or ".") for column in shown))
     if len(shown) < len(peers):
-        grid.caption = f"and {plural(len(peers) - len(shown), 'more peer')}"
+        grid.caption = f"and {format_count(len(peers) - len(shown), 'more peer')}"
     return grid
 
 

@@ -28,7 +28,7 @@ def write_atomically(path: Path, content: bytes) -> None:
     write(str(path.parent), path.name, content)
 
 
-class Journal:
+class AppendOnlyFile:
     """An append-only file with one writer. A record survives a kill of the process once `write` has returned."""
 
     def __init__(self, path: Path) -> None:
@@ -54,7 +54,7 @@ def is_uri(place: str | Path) -> bool:
     return _SCHEME.match(str(place)) is not None
 
 
-def outlives_job(place: str | Path | None) -> bool:
+def is_persistent_after_job(place: str | Path | None) -> bool:
     """Returns False for a relative or unset path inside a Ray job, whose working directory is deleted at its end."""
     is_job = "RAY_JOB_CONFIG_JSON_ENV_VAR" in os.environ
     return not is_job or (bool(place) and (is_uri(str(place)) or Path(str(place)).is_absolute()))
@@ -63,7 +63,7 @@ def outlives_job(place: str | Path | None) -> bool:
 def check_uri(uri: str) -> None:
     """Raises ConfigError unless pyarrow supports the URI. Does not check that anything exists there."""
     try:
-        _, path = _filesystem(uri)
+        _, path = _filesystem_and_path(uri)
     except OSError as error:
         raise ConfigError(
             f"--run-dir {uri} is not a usable URI: {str(error).splitlines()[0]}; name a folder, or s3://bucket/name"
@@ -72,18 +72,18 @@ def check_uri(uri: str) -> None:
         raise ConfigError(f"--run-dir {uri} names no bucket or folder: write it as s3://bucket/name")
 
 
-def name_of(place: str) -> str:
+def basename(place: str) -> str:
     """Returns the last path component, without a URI's query."""
     return _split_query(place)[0].rpartition("/")[2]
 
 
-def parent_of(place: str) -> str:
+def dirname(place: str) -> str:
     """Returns the parent. A URI keeps its query, such as ?endpoint_override=..."""
     path, query = _split_query(place)
     return path.rpartition("/")[0] + query
 
 
-def inside(place: str, name: str) -> str:
+def join_path(place: str, name: str) -> str:
     """Appends a path component. A URI keeps its query."""
     path, query = _split_query(place)
     return f"{path}/{name}{query}"
@@ -91,16 +91,16 @@ def inside(place: str, name: str) -> str:
 
 def write(place: str, name: str, content: bytes) -> None:
     """Writes a file atomically. Raises OSError."""
-    with writing(place, name) as file:
+    with open_atomic(place, name) as file:
         file.write(content)
 
 
 @contextlib.contextmanager
-def writing(place: str, name: str) -> Iterator[IO[bytes]]:
+def open_atomic(place: str, name: str) -> Iterator[IO[bytes]]:
     """Opens a file for atomic writing: it replaces the old one when the context ends without error. Raises OSError."""
     temporary_name = f".{name}.{secrets.token_hex(4)}.partial"
     if is_uri(place):
-        with _writing_to_uri(place, name, temporary_name) as stream:
+        with _open_atomic_uri(place, name, temporary_name) as stream:
             yield stream
         return
     folder = Path(place)
@@ -117,10 +117,10 @@ def writing(place: str, name: str) -> Iterator[IO[bytes]]:
 
 
 @contextlib.contextmanager
-def _writing_to_uri(place: str, name: str, temporary_name: str) -> Iterator[IO[bytes]]:
+def _open_atomic_uri(place: str, name: str, temporary_name: str) -> Iterator[IO[bytes]]:
     from pyarrow import fs
 
-    filesystem, path = _filesystem(place)
+    filesystem, path = _filesystem_and_path(place)
     filesystem.create_dir(path, recursive=True)
     target = f"{path}/{name}"
     is_new = filesystem.get_file_info(target).type == fs.FileType.NotFound
@@ -138,37 +138,37 @@ def _writing_to_uri(place: str, name: str, temporary_name: str) -> Iterator[IO[b
         raise
 
 
-def names(place: str) -> list[str]:
+def list_entries(place: str) -> list[str]:
     """Returns the names of the files and folders in `place`, or [] if it does not exist. Raises OSError."""
     if is_uri(place):
         from pyarrow import fs
 
-        filesystem, path = _filesystem(place)
+        filesystem, path = _filesystem_and_path(place)
         return [info.base_name for info in filesystem.get_file_info(fs.FileSelector(path, allow_not_found=True))]
     return [each.name for each in Path(place).iterdir()] if Path(place).is_dir() else []
 
 
-def folder_names(place: str) -> list[str]:
-    """Like `names`, but only of the folders."""
+def list_folders(place: str) -> list[str]:
+    """Like `list_entries`, but only of the folders."""
     if is_uri(place):
         from pyarrow import fs
 
-        filesystem, path = _filesystem(place)
+        filesystem, path = _filesystem_and_path(place)
         entries = filesystem.get_file_info(fs.FileSelector(path, allow_not_found=True))
         return [info.base_name for info in entries if not info.is_file]
-    return [name for name in names(place) if Path(place, name).is_dir()]
+    return [name for name in list_entries(place) if Path(place, name).is_dir()]
 
 
 def exists(place: str, name: str) -> bool:
     """Returns whether `place` has an entry of this name. Raises OSError."""
-    return name in names(place)
+    return name in list_entries(place)
 
 
-def chunks(place: str, name: str, num_bytes: int) -> Iterator[bytes]:
+def read_chunks(place: str, name: str, num_bytes: int) -> Iterator[bytes]:
     """Yields the content of a file in chunks of `num_bytes`. Raises OSError."""
     with contextlib.ExitStack() as stack:
         if is_uri(place):
-            filesystem, path = _filesystem(place)
+            filesystem, path = _filesystem_and_path(place)
             stream = stack.enter_context(filesystem.open_input_stream(f"{path}/{name}"))
         else:
             stream = stack.enter_context(Path(place, name).open("rb"))
@@ -179,7 +179,7 @@ def chunks(place: str, name: str, num_bytes: int) -> Iterator[bytes]:
 def remove_folder(place: str) -> None:
     """Removes a folder and its content. Raises OSError."""
     if is_uri(place):
-        filesystem, path = _filesystem(place)
+        filesystem, path = _filesystem_and_path(place)
         filesystem.delete_dir(path)
     else:
         shutil.rmtree(place)
@@ -189,7 +189,7 @@ def read(place: str, name: str) -> bytes:
     """Returns the content of a file. Raises OSError."""
     if not is_uri(place):
         return Path(place, name).read_bytes()
-    filesystem, path = _filesystem(place)
+    filesystem, path = _filesystem_and_path(place)
     with filesystem.open_input_stream(f"{path}/{name}") as stream:
         content: bytes = stream.readall()
     return content
@@ -199,7 +199,7 @@ def remove(place: str, name: str) -> None:
     """Removes a file, and ignores errors."""
     with contextlib.suppress(OSError):
         if is_uri(place):
-            filesystem, path = _filesystem(place)
+            filesystem, path = _filesystem_and_path(place)
             filesystem.delete_file(f"{path}/{name}")
         else:
             Path(place, name).unlink()
@@ -210,8 +210,8 @@ def upload(folder: Path, place: str) -> None:
 
     def copy(file: Path) -> None:
         below = file.relative_to(folder).parent
-        target = inside(place, str(below)) if below.name else place
-        with file.open("rb") as source, writing(target, file.name) as destination:
+        target = join_path(place, str(below)) if below.name else place
+        with file.open("rb") as source, open_atomic(target, file.name) as destination:
             shutil.copyfileobj(source, destination, _CHUNK_BYTES)
 
     with ThreadPoolExecutor() as pool:
@@ -224,7 +224,7 @@ def _split_query(place: str) -> tuple[str, str]:
     return path.rstrip("/"), separator + query
 
 
-def _filesystem(uri: str) -> tuple[Any, str]:
+def _filesystem_and_path(uri: str) -> tuple[Any, str]:
     import pyarrow
     from pyarrow import fs
 

@@ -27,8 +27,8 @@ from ray.job_submission import JobStatus, JobSubmissionClient
 
 import ray_gossip
 from ray_gossip.config import mask_override
-from ray_gossip.errors import SwarmError, UserError, mask_text, one_line
-from ray_gossip.text import plural
+from ray_gossip.errors import SwarmError, UserError, mask_text, to_safe_line
+from ray_gossip.text import format_count
 
 _DEFAULT_DASHBOARD = "http://127.0.0.1:8265"
 _MAX_UPLOAD_BYTES = 100 * 1024**2  # the dashboard's limit for a request, although Ray's messages say 512 MiB
@@ -108,7 +108,7 @@ def submit(
             f"cannot submit to {address}: {reason}; give the address of its dashboard, such as http://HEAD:8265"
         ) from None
     except (OSError, RuntimeError, ValueError) as error:
-        raise UserError(f"cannot submit to {address}: {one_line(str(error))}") from error
+        raise UserError(f"cannot submit to {address}: {to_safe_line(str(error))}") from error
     shown, job = shlex.quote(mask_text(address)), shlex.quote(job_id)
     ray = f"RAY_ADDRESS={shown} RAY_API_SERVER_ADDRESS={shown} ray"  # both would override --address
     hints = f"to follow it: {ray} job logs --follow {job}; to stop it: {ray} job stop {job}"
@@ -167,12 +167,12 @@ def follow_job(
         try:
             job = _call_within(answer_s, partial(client.get_job_info, job_id))
         except (OSError, RuntimeError) as error:
-            reason = one_line(str(error))
+            reason = to_safe_line(str(error))
             if lost_at is None:
                 lost_at = time.monotonic()
                 print(f"no connection to the cluster, trying again: {reason}", file=sys.stderr)
             if time.monotonic() - lost_at > give_up_s:
-                duration = plural(give_up_s / 60, "minute")
+                duration = format_count(give_up_s / 60, "minute")
                 raise SwarmError(f"the cluster has not answered for {duration}: {reason}") from error
         else:
             lost_at = None
@@ -183,7 +183,7 @@ def follow_job(
         return 0
     code: int | None = job.driver_exit_code
     if code is None:  # the job never started, or Ray does not know its exit code
-        stream.write(f"{one_line(job.message or str(job.status))}\n")
+        stream.write(f"{to_safe_line(job.message or str(job.status))}\n")
         return 1
     return 128 - code if code < 0 else code
 

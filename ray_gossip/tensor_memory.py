@@ -21,16 +21,18 @@ _SPARSE_PARTS = {  # the methods that return the arguments of each layout's cons
 }
 
 
-class Memory(NamedTuple):
+class MemoryRegion(NamedTuple):
     """The addresses that a tensor occupies. Views of the same elements, such as a transpose, have equal ones."""
 
     device: torch.device
     start: int  # address of the first element; the object's id if it has no address, as for sparse tensors
     item_bytes: int
-    steps: tuple[tuple[int, int], ...]  # (stride, size) in elements, by stride; contiguous dimensions are merged
+    strides_and_sizes: tuple[
+        tuple[int, int], ...
+    ]  # (stride, size) in elements, by stride; contiguous dimensions are merged
 
     @classmethod
-    def of(cls, tensor: Tensor) -> Memory:
+    def from_tensor(cls, tensor: Tensor) -> MemoryRegion:
         """Returns the memory that a tensor occupies now. Does not synchronize with the device."""
         if tensor.layout is not torch.strided or not tensor.numel() or not tensor.data_ptr():
             return cls(tensor.device, id(tensor), 0, ())
@@ -47,19 +49,19 @@ class Memory(NamedTuple):
     @property
     def end(self) -> int:
         """The address after the last element."""
-        return self.start + self.item_bytes * (1 + sum(stride * (size - 1) for stride, size in self.steps))
+        return self.start + self.item_bytes * (1 + sum(stride * (size - 1) for stride, size in self.strides_and_sizes))
 
     @property
-    def overlaps_itself(self) -> bool:
+    def has_internal_overlap(self) -> bool:
         """Whether two of its elements may share an address, as in an expanded tensor."""
         reach = 0
-        for stride, size in self.steps:
+        for stride, size in self.strides_and_sizes:
             if stride <= reach:
                 return True
             reach += stride * (size - 1)
         return False
 
-    def overlaps(self, other: Memory) -> bool:
+    def overlaps(self, other: MemoryRegion) -> bool:
         """Returns whether the two share an address."""
         if self.device != other.device or self.end <= other.start or other.end <= self.start:
             return False
@@ -67,12 +69,12 @@ class Memory(NamedTuple):
 
     def _addresses(self) -> Tensor:
         offsets = torch.zeros(1, dtype=torch.int64, device="cpu")
-        for stride, size in self.steps:
+        for stride, size in self.strides_and_sizes:
             offsets = (offsets[:, None] + torch.arange(size, device="cpu") * stride).flatten()
         return self.start + offsets * self.item_bytes
 
 
-def first_overlap(memories: Sequence[Memory]) -> tuple[int, int] | None:
+def first_overlap(memories: Sequence[MemoryRegion]) -> tuple[int, int] | None:
     """Returns the indices of two memories that overlap, or None. Fast in the usual case of disjoint ranges."""
     order = sorted(range(len(memories)), key=lambda index: (str(memories[index].device), memories[index].start))
     for position, first in enumerate(order):
@@ -84,7 +86,7 @@ def first_overlap(memories: Sequence[Memory]) -> tuple[int, int] | None:
     return None
 
 
-def unexpanded(tensor: Tensor, *, like: Tensor | None = None) -> Tensor:
+def narrow_expanded_dims(tensor: Tensor, *, like: Tensor | None = None) -> Tensor:
     """Returns a writable view that narrows each expanded dimension of `like`, or of the tensor, to one element."""
     pattern = tensor if like is None else like
     if pattern.layout is not torch.strided:
@@ -97,7 +99,7 @@ def unexpanded(tensor: Tensor, *, like: Tensor | None = None) -> Tensor:
 
 def cpu_copy(tensor: Tensor) -> Tensor:
     """Returns a copy on the CPU. An expanded tensor stays expanded, and takes no more memory than before."""
-    copy = unexpanded(tensor.detach().as_subclass(Tensor)).to("cpu", copy=True)
+    copy = narrow_expanded_dims(tensor.detach().as_subclass(Tensor)).to("cpu", copy=True)
     return copy if copy.shape == tensor.shape else copy.expand(tensor.shape)
 
 
@@ -144,7 +146,7 @@ def join_sparse(split: Mapping[str, Tensor], *, like: Mapping[str, Tensor]) -> d
     return joined
 
 
-def copied(value: Any, *, check: Callable[[int], None] = lambda _: None) -> Any:
+def copy_state_to_cpu(value: Any, *, check: Callable[[int], None] = lambda _: None) -> Any:
     """Returns a deep copy of a state on the CPU. Tied tensors stay tied.
 
     Mappings become dicts, except for the Counter of a scheduler. Sequences become lists, and numpy scalars Python's.
@@ -152,14 +154,21 @@ def copied(value: Any, *, check: Callable[[int], None] = lambda _: None) -> Any:
     Args:
         check: called with the bytes of each tensor before it is copied. It may raise.
     """
-    return _copied(value, {}, check)
+    return _copy_recursively(value, {}, check)
 
 
-def _copied(value: Any, memo: dict[Any, tuple[Tensor, Tensor]], check: Callable[[int], None]) -> Any:
+def _copy_recursively(value: Any, memo: dict[Any, tuple[Tensor, Tensor]], check: Callable[[int], None]) -> Any:
     """`memo` holds each original beside its copy, so that no other tensor can reuse its address meanwhile."""
     if isinstance(value, Tensor):
         strides = value.stride() if value.layout is torch.strided else None
-        key_of_tensor = Memory.of(value), value.dtype, value.shape, strides, value.is_conj(), value.is_neg()
+        key_of_tensor = (
+            MemoryRegion.from_tensor(value),
+            value.dtype,
+            value.shape,
+            strides,
+            value.is_conj(),
+            value.is_neg(),
+        )
         if key_of_tensor not in memo:
             check(value.numel() * value.element_size() if strides is not None else 0)
             memo[key_of_tensor] = value, value.detach().to("cpu", copy=True)
@@ -169,20 +178,20 @@ def _copied(value: Any, memo: dict[Any, tuple[Tensor, Tensor]], check: Callable[
     if isinstance(value, Counter):
         return Counter(value)
     if isinstance(value, Mapping):
-        return {key: _copied(each, memo, check) for key, each in value.items()}
+        return {key: _copy_recursively(each, memo, check) for key, each in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_copied(each, memo, check) for each in value]
+        return [_copy_recursively(each, memo, check) for each in value]
     return value
 
 
-def bytes_of(tensor: Tensor) -> bytes:
+def tensor_to_bytes(tensor: Tensor) -> bytes:
     """Returns the bytes of the elements in row-major order, or of the tensors that a sparse one or a wrapper holds."""
     if tensor.is_meta:
         return b""
     if parts := sparse_parts(tensor):  # a dense copy may not fit into any memory
-        return b"".join(map(bytes_of, parts.values()))
+        return b"".join(map(tensor_to_bytes, parts.values()))
     if hasattr(tensor, "__tensor_flatten__"):
-        return b"".join(bytes_of(getattr(tensor, name)) for name in tensor.__tensor_flatten__()[0])
+        return b"".join(tensor_to_bytes(getattr(tensor, name)) for name in tensor.__tensor_flatten__()[0])
     plain = tensor.detach().to("cpu")
     plain = plain.dequantize() if plain.is_quantized else plain.to_dense()
     return plain.resolve_conj().resolve_neg().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()

@@ -21,7 +21,7 @@ _LINK = re.compile(r"http://\S+")
 
 
 @contextlib.contextmanager
-def board(logdir: Path, stream: TextIO) -> Iterator[None]:
+def serve_tensorboard(logdir: Path, stream: TextIO) -> Iterator[None]:
     """Starts TensorBoard on a free local port, prints its address, and stops it when the context exits.
 
     If `stream` is a terminal, TensorBoard keeps running after the run until the user presses Ctrl-C.
@@ -41,7 +41,7 @@ def board(logdir: Path, stream: TextIO) -> Iterator[None]:
     ) as process:
         try:
             output = _OutputReader(process)
-            stream.write(f"curves: {output.link()}\n")
+            stream.write(f"curves: {output.wait_for_url()}\n")
             stream.flush()
             yield
             if stream.isatty():
@@ -61,22 +61,22 @@ class _OutputReader:
     """Reads all of TensorBoard's output, so that it never blocks on a full pipe."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
-        self._process, self._link, self._last = process, "", ""
-        self._is_known = threading.Event()  # set when it has printed its address or has exited
-        threading.Thread(target=self._read, name="tensorboard", daemon=True).start()
+        self._process, self._url, self._last_line = process, "", ""
+        self._url_or_exit_event = threading.Event()  # set when it has printed its address or has exited
+        threading.Thread(target=self._read_output, name="tensorboard", daemon=True).start()
 
-    def link(self) -> str:
-        has_ended = self._is_known.wait(_START_S)
-        if not self._link:
+    def wait_for_url(self) -> str:
+        has_ended = self._url_or_exit_event.wait(_START_S)
+        if not self._url:
             reason = "it exited without output" if has_ended else f"it printed no address within {_START_S:g} s"
-            raise UserError(f"TensorBoard did not start: {self._last or reason}")
-        return self._link
+            raise UserError(f"TensorBoard did not start: {self._last_line or reason}")
+        return self._url
 
-    def _read(self) -> None:
+    def _read_output(self) -> None:
         assert self._process.stdout is not None
         for line in self._process.stdout:
-            self._last = line.strip() or self._last
-            if not self._link and (found := _LINK.search(line)):
-                self._link = found[0]
-                self._is_known.set()
-        self._is_known.set()
+            self._last_line = line.strip() or self._last_line
+            if not self._url and (found := _LINK.search(line)):
+                self._url = found[0]
+                self._url_or_exit_event.set()
+        self._url_or_exit_event.set()

@@ -20,17 +20,17 @@ import torch
 
 from ray_gossip.config import Config
 from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.gossip.identity import Listen, Place, SwarmSettings, network_process_name
-from ray_gossip.gossip.network import Network
+from ray_gossip.gossip.identity import ListenOptions, PeerSlot, SwarmSettings, network_process_name
+from ray_gossip.gossip.network import NetworkClient
 from ray_gossip.gossip.protocols import StateShape
 from ray_gossip.records import RoundReport
-from ray_gossip.secret_file import given
+from ray_gossip.secret_file import read_secret
 
 START_S = 60.0
 CALL_S = 60.0
 
 
-def processes_of(pid: int) -> list[psutil.Process]:
+def peer_processes(pid: int) -> list[psutil.Process]:
     """Returns a training process, its network process, and the descendants of both.
 
     The network process is not a child of the training process, so it is found by its name.
@@ -63,10 +63,10 @@ class VectorState:
     def write_state(self, flat: torch.Tensor) -> None:
         self.values.copy_(flat)
 
-    def rest(self) -> dict[str, torch.Tensor]:
+    def unaveraged_tensors(self) -> dict[str, torch.Tensor]:
         return {}
 
-    def take_rest(self, rest: Mapping[str, torch.Tensor]) -> list[str]:
+    def load_unaveraged_tensors(self, rest: Mapping[str, torch.Tensor]) -> list[str]:
         assert not rest
         return []
 
@@ -122,7 +122,7 @@ class RemotePeer:
         self._connection.close()
 
 
-class Peers(Sequence[RemotePeer]):
+class RemotePeerGroup(Sequence[RemotePeer]):
     """Several RemotePeers. Leaving the context closes them."""
 
     def __init__(self, peers: Sequence[RemotePeer]) -> None:
@@ -134,19 +134,19 @@ class Peers(Sequence[RemotePeer]):
     def __len__(self) -> int:
         return len(self._peers)
 
-    def all(self, function: Callable[..., Any], *arguments: Any) -> list[Any]:
+    def call_all(self, function: Callable[..., Any], *arguments: Any) -> list[Any]:
         """Runs a function on all peers in parallel."""
         for peer in self._peers:
             peer.send(function, *arguments)
-        return self._receive()
+        return self._receive_all()
 
-    def each(self, function: Callable[..., Any], arguments: Sequence[Any]) -> list[Any]:
+    def call_with_per_peer_argument(self, function: Callable[..., Any], arguments: Sequence[Any]) -> list[Any]:
         """Runs a function on all peers in parallel, each with its own argument."""
         for peer, argument in zip(self._peers, arguments, strict=True):
             peer.send(function, argument)
-        return self._receive()
+        return self._receive_all()
 
-    def _receive(self) -> list[Any]:
+    def _receive_all(self) -> list[Any]:
         """Returns every peer's answer. It reads all before raising, or the next call would get stale answers."""
         answers: list[Any] = []
         errors: list[Exception] = []
@@ -159,7 +159,7 @@ class Peers(Sequence[RemotePeer]):
             raise errors[0]
         return answers
 
-    def __enter__(self) -> Peers:
+    def __enter__(self) -> RemotePeerGroup:
         return self
 
     def __exit__(
@@ -193,17 +193,17 @@ class GossipPeer:
     """A real peer whose model is one vector. It requires tokens if the environment holds a secret."""
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
-        swarm_settings = SwarmSettings.of(config, run_id="test", has_driver=True)
-        listen, place = Listen(secret=given(None)), Place(swarm_settings, peer_index)
-        self.network = Network(config, listen=listen, initial_peers=initial_peers, place=place)
-        data = self.data_of(peer_index)
+        swarm_settings = SwarmSettings.from_config(config, run_id="test", has_driver=True)
+        listen, place = ListenOptions(secret=read_secret(None)), PeerSlot(swarm_settings, peer_index)
+        self.network = NetworkClient(config, listen=listen, initial_peers=initial_peers, place=place)
+        data = self.data_digest(peer_index)
         self.network.open(StateShape(size=size, num_parameters=size), data=data)
         self.engine = GossipEngine(config, self.network, self.network.identity, data=data)
         self.state = VectorState(torch.zeros(size))
         self.engine.attach(self.state)
         self.step = 0
 
-    def data_of(self, peer_index: int) -> str:
+    def data_digest(self, peer_index: int) -> str:
         """Returns the digest of a peer's training samples."""
         return "test"
 
@@ -213,15 +213,15 @@ class GossipPeer:
     def join(self) -> int:
         return len(self.engine.join(num_initial_peers=self.engine.swarm.num_peers).members)
 
-    def set(self, values: torch.Tensor) -> None:
+    def set_values(self, values: torch.Tensor) -> None:
         self.state.values = values.clone()
 
-    def get(self) -> torch.Tensor:
+    def get_values(self) -> torch.Tensor:
         return self.state.values.clone()
 
-    def round(self) -> RoundReport:
+    def run_round(self) -> RoundReport:
         """Runs one blocking round."""
-        self.step += self.engine.gossip.fixed_steps
+        self.step += self.engine.gossip.interval_steps_or_default
         (report,) = self.engine.after_step(self.step)
         return report
 
@@ -236,7 +236,7 @@ def start_swarm(
     *,
     build: Callable[..., GossipPeer] = GossipPeer,
     start_method: Literal["fork", "spawn"] = "fork",
-) -> Peers:
+) -> RemotePeerGroup:
     """Starts `swarm.num_peers` peers in parallel and waits until they have joined.
 
     Args:
@@ -254,8 +254,8 @@ def start_swarm(
                 initial_peers = started[0].call(GossipPeer.multiaddrs)
         for peer in started[1:]:
             peer.receive(START_S)
-        peers = Peers(started)
-        assert peers.all(GossipPeer.join) == [config.swarm.num_peers] * config.swarm.num_peers
+        peers = RemotePeerGroup(started)
+        assert peers.call_all(GossipPeer.join) == [config.swarm.num_peers] * config.swarm.num_peers
     except BaseException:
         for peer in started:
             peer.close()

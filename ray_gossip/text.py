@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterable
 
 
-def plural(count: float, noun: str) -> str:
+def format_count(count: float, noun: str) -> str:
     """Returns a count with its noun: "1 tensor", "1,200 tensors", "0.5 GPUs", "10 classes"."""
     number = f"{count:,.0f}" if float(count).is_integer() else f"{count:g}"
     ending = "es" if noun.endswith(("s", "ch")) else "s"
@@ -23,9 +23,9 @@ def _quote(argument: str) -> str:
     if argument.isprintable():
         return shlex.quote(argument)
     # Only $'...' can spell out line breaks, escape codes and bytes that are no text.
-    escaped = (each if each.isprintable() and each not in "\\'" else _as_bytes(each) for each in argument)
+    escaped = (each if each.isprintable() and each not in "\\'" else _octal_escape(each) for each in argument)
     return f"$'{''.join(escaped)}'"
 
 
-def _as_bytes(character: str) -> str:
+def _octal_escape(character: str) -> str:
     return "".join(f"\\{byte:03o}" for byte in os.fsencode(character))

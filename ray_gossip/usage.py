@@ -30,7 +30,7 @@ _CGROUP_FILES = (
 )
 
 
-class Meter:
+class UsageMeter:
     """Measures a peer's resource usage on the first call and then every 30 s. That takes a few milliseconds.
 
     Args:
@@ -49,9 +49,9 @@ class Meter:
     ) -> None:
         self._network_pid, self._device_bytes, self._clock = network_pid, device_bytes, clock
         self._measured_at = -math.inf
-        self._disk = _Disk(Path(place)) if place and "://" not in place else None
+        self._disk = _DiskSpaceMonitor(Path(place)) if place and "://" not in place else None
 
-    def take(self, *, peer_index: int, local_step: int) -> list[Usage]:
+    def measure_if_due(self, *, peer_index: int, local_step: int) -> list[Usage]:
         """Returns one record if a measurement is due, and otherwise none."""
         if self._clock() - self._measured_at < _EVERY_S:
             return []
@@ -59,44 +59,44 @@ class Meter:
         own = psutil.Process()
         network = _process_tree(self._network_pid())
         helpers = [process for process in own.children(recursive=True) if process not in network]
-        free, total = memory()
+        free, total = free_and_total_memory()
         return [
             Usage(
                 peer_index=peer_index,
                 wall_time=time.time(),
                 local_step=local_step,
-                trainer_bytes=_proportional_bytes([own]),
-                network_bytes=_proportional_bytes(network),
-                helper_bytes=_proportional_bytes(helpers),
+                trainer_bytes=_total_pss_bytes([own]),
+                network_bytes=_total_pss_bytes(network),
+                helper_bytes=_total_pss_bytes(helpers),
                 device_bytes=self._device_bytes() if self._device_bytes is not None else None,
                 open_files=own.num_fds(),
                 most_open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[0],
                 memory_free_bytes=free,
                 memory_bytes=total,
                 shared_free_bytes=_free_disk_bytes(_SHARED_MEMORY),
-                disk_free_bytes=self._disk.free() if self._disk is not None else None,
+                disk_free_bytes=self._disk.free_bytes() if self._disk is not None else None,
             )
         ]
 
 
-class _Disk:
+class _DiskSpaceMonitor:
     """Measures free disk space in a thread, because a network file system can hang for minutes."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._free: int | None = None
+        self._free_bytes: int | None = None
         self._thread: threading.Thread | None = None
 
-    def free(self) -> int | None:
+    def free_bytes(self) -> int | None:
         """Returns the latest known number of free bytes."""
         if self._thread is None or not self._thread.is_alive():
             self._thread = threading.Thread(target=self._measure, name="disk", daemon=True)
             self._thread.start()
             self._thread.join(_DISK_S)
-        return self._free
+        return self._free_bytes
 
     def _measure(self) -> None:
-        self._free = _free_disk_bytes(self._folder)
+        self._free_bytes = _free_disk_bytes(self._folder)
 
 
 def _cgroups() -> Iterator[tuple[Path, str, str, tuple[str, ...]]]:
@@ -110,7 +110,7 @@ def _cgroups() -> Iterator[tuple[Path, str, str, tuple[str, ...]]]:
                 yield group, limit, current, caches
 
 
-def memory() -> tuple[int, int]:
+def free_and_total_memory() -> tuple[int, int]:
     """Returns the free and the total bytes of memory, within the limits of this process's cgroups."""
     machine = psutil.virtual_memory()
     free, total = machine.available, machine.total
@@ -126,7 +126,7 @@ def memory() -> tuple[int, int]:
 
 def check_memory(needed: int, *, what: str) -> None:
     """Raises ResourceError if less than `needed` bytes of memory are free."""
-    free, _ = memory()
+    free, _ = free_and_total_memory()
     if needed > free:
         raise ResourceError(
             f"{what} takes {needed / 1e9:.1f} GB of this machine's memory, which has {free / 1e9:.1f} GB left: lower "
@@ -134,7 +134,7 @@ def check_memory(needed: int, *, what: str) -> None:
         )
 
 
-def check_copy(num_bytes: int) -> None:
+def check_memory_for_copy(num_bytes: int) -> None:
     """Checks that a tensor of `num_bytes` can be copied.
 
     Call it before each tensor of a state, because the peers of a machine copy their states at the same time.
@@ -144,7 +144,7 @@ def check_copy(num_bytes: int) -> None:
     """
     if num_bytes < _LARGE_TENSOR_BYTES:
         return
-    free, total = memory()
+    free, total = free_and_total_memory()
     if free - num_bytes < LOW_MEMORY_FRACTION * total:
         raise ResourceError(
             "its machine has too little memory for a copy of its state: lower swarm.num_peers, or spread the peers "
@@ -169,7 +169,7 @@ def _process_tree(pid: int) -> list[psutil.Process]:
         return []
 
 
-def _proportional_bytes(processes: Iterable[psutil.Process]) -> int:
+def _total_pss_bytes(processes: Iterable[psutil.Process]) -> int:
     """Returns the summed PSS, which divides shared pages among their processes."""
     found = 0
     for process in processes:

@@ -24,18 +24,18 @@ from itertools import accumulate
 from typing import Any
 
 from ray_gossip.config import Config, parse
-from ray_gossip.config.error_text import hint
+from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.factory import (
     CALLED_WITH,
     NAMED,
     Factories,
-    check_positional,
+    bind_factory_arguments,
+    bind_loop_arguments,
+    check_positional_arguments,
     did_you_mean,
-    find,
-    keyword_arguments,
-    loop_arguments,
-    signature_of,
+    import_callable,
+    signature_or_none,
 )
 
 _SignatureCheck = Callable[[str, str, inspect.Signature], object]  # called with key, name and signature
@@ -71,7 +71,7 @@ def check_optimizer_name(name: str | None) -> None:
     names = None if module is None else _defined_names(_parse_module(label, module))
     if names is not None and name not in names:
         classes = [each for each in names if each[0].isupper() and each != "Optimizer"]
-        raise ConfigError(f"{label} is not in torch.optim; {hint(name, classes)}")
+        raise ConfigError(f"{label} is not in torch.optim; {suggest_names(name, classes)}")
 
 
 def check_in_process(config: Config, *, on_import: Callable[[str], None] = lambda _: None) -> None:
@@ -82,7 +82,7 @@ def check_in_process(config: Config, *, on_import: Callable[[str], None] = lambd
     """
     for key, name, check_signature in _named_functions(config, NAMED):
         on_import(f"{key}={name}")
-        if (signature := signature_of(find(key, name))) is not None:
+        if (signature := signature_or_none(import_callable(key, name))) is not None:
             check_signature(key, name, signature)
     from ray_gossip.training.optimizer import check_optimizer  # imports torch
 
@@ -112,18 +112,18 @@ def _named_functions(config: Config, factories: Factories) -> Iterator[tuple[str
     model, data, optimizer, train = config.model, config.data, config.optimizer, config.train
     if model.factory is not None and factories.model is None:
         offered = dict.fromkeys(("in_shape", "num_outputs", "num_classes"))  # only the names matter here
-        yield "model.factory", model.factory, partial(keyword_arguments, args=model.args, offered=offered)
+        yield "model.factory", model.factory, partial(bind_factory_arguments, args=model.args, offered=offered)
     if data.factory is not None and factories.data is None:
-        yield "data.factory", data.factory, partial(keyword_arguments, args=data.factory_args, offered={})
+        yield "data.factory", data.factory, partial(bind_factory_arguments, args=data.factory_args, offered={})
     if optimizer.factory is not None:
-        check = partial(keyword_arguments, args={**optimizer.args, "params": ()}, offered=optimizer.lr_argument)
+        check = partial(bind_factory_arguments, args={**optimizer.args, "params": ()}, offered=optimizer.lr_argument)
         yield "optimizer.factory", optimizer.factory, check
     if ":" in train.loss:
-        yield "train.loss", train.loss, partial(check_positional, takes=CALLED_WITH)
+        yield "train.loss", train.loss, partial(check_positional_arguments, takes=CALLED_WITH)
     for metric, name in train.metrics.items():
-        yield f"train.metrics.{metric}", name, partial(check_positional, takes=CALLED_WITH)
+        yield f"train.metrics.{metric}", name, partial(check_positional_arguments, takes=CALLED_WITH)
     if train.loop is not None and factories.loop is None:
-        yield "train.loop", train.loop, partial(loop_arguments, argument=train.loop_args)
+        yield "train.loop", train.loop, partial(bind_loop_arguments, argument=train.loop_args)
 
 
 # The subprocess
@@ -192,7 +192,7 @@ def _find_module(label: str, module_name: str) -> ModuleSpec | None:
     *packages, _ = accumulate(module_name.split("."), "{}.{}".format)
     for package in packages:
         spec = _find_spec(label, package, path)
-        if _uses_path(_parse_module(label, spec)):
+        if _has_package_path_reference(_parse_module(label, spec)):
             return None
         path = list(spec.submodule_search_locations or ())
     return _find_spec(label, module_name, path)
@@ -231,7 +231,7 @@ def _parse_source(source: str) -> ast.Module:
 
 
 @lru_cache(maxsize=64)
-def _uses_path(tree: ast.Module) -> bool:
+def _has_package_path_reference(tree: ast.Module) -> bool:
     return any(isinstance(node, ast.Name) and node.id == "__path__" for node in ast.walk(tree))
 
 

@@ -13,7 +13,7 @@ from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils import MSGPackSerializer, get_dht_time
 
 from ray_gossip.causes import Code
-from ray_gossip.gossip.external_peers import pack
+from ray_gossip.gossip.external_peers import pack_record
 from ray_gossip.hive.averager import GossipAverager
 from ray_gossip.records import Notice
 from support.target_swarm import RUN_ID
@@ -21,7 +21,7 @@ from support.target_swarm import RUN_ID
 Endpoint = Callable[[P2P, PeerID], Awaitable[Any]]
 KEY, NODE = DHTID.generate("probe").to_bytes(), dht_pb2.NodeInfo(node_id=DHTID.generate().to_bytes())
 EXPIRES = get_dht_time() + 3600  # constant, because a replayed token covers the content
-NOTICE = pack(Notice(peer_index=100, wall_time=0.0, text="sent by the benchmark"))
+NOTICE = pack_record(Notice(peer_index=100, wall_time=0.0, text="sent by the benchmark"))
 
 
 def _dht_stub(p2p: P2P, callee: PeerID) -> Any:

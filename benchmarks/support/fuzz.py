@@ -1,4 +1,4 @@
-"""Malformed requests to each RPC endpoint of a peer, for `malformed.py`."""
+"""MalformedMessageError requests to each RPC endpoint of a peer, for `malformed.py`."""
 
 from __future__ import annotations
 

@@ -18,13 +18,13 @@ import torch
 
 from ray_gossip.config import Config
 from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.gossip.identity import Listen, Place, SwarmSettings
-from ray_gossip.gossip.network import Network
+from ray_gossip.gossip.identity import ListenOptions, PeerSlot, SwarmSettings
+from ray_gossip.gossip.network import NetworkClient
 from ray_gossip.gossip.protocols import Engine, StateShape, TrainingState
-from ray_gossip.hive import guard_forks, quiet_hivemind, start_dht
+from ray_gossip.hive import install_fork_hooks, silence_hivemind_logs, start_dht
 from ray_gossip.hive.optimizer_engine import HivemindEngine
 from ray_gossip.records import RoundReport
-from ray_gossip.testing import Peers, RemotePeer, VectorState
+from ray_gossip.testing import RemotePeer, RemotePeerGroup, VectorState
 
 WAIT_S = 300.0  # for the answer of a peer, beyond the time for which it trains
 
@@ -77,13 +77,15 @@ class Peer:
         state: TrainingState,
         size: int,
         *,
-        listen: Listen | None = None,
+        listen: ListenOptions | None = None,
         node: str = "",
     ) -> None:
         """Starts the network process and the engine that `config` names, for a state of `size` elements."""
         self.config, self.local_step = config, 0
-        place = Place(SwarmSettings.of(config, run_id=run_id, has_driver=False), self.peer_index)
-        self.network = Network(config, listen=listen or Listen(), initial_peers=self.initial_peers, place=place)
+        place = PeerSlot(SwarmSettings.from_config(config, run_id=run_id, has_driver=False), self.peer_index)
+        self.network = NetworkClient(
+            config, listen=listen or ListenOptions(), initial_peers=self.initial_peers, place=place
+        )
         self.network.open(StateShape(size=size, num_parameters=size), node=node, data="benchmark")
         identity = self.network.identity
         engine = GossipEngine(config, self.network, identity, data="benchmark")
@@ -133,10 +135,12 @@ class ReusablePeer(Peer):
     def __init__(self, peer_index: int, initial_peers: Sequence[str]) -> None:
         super().__init__(peer_index, initial_peers)
         if not initial_peers:
-            guard_forks()
-            quiet_hivemind()
+            install_fork_hooks()
+            silence_hivemind_logs()
             with tempfile.TemporaryDirectory(prefix="ray-gossip-benchmark-") as folder:
-                listen = Listen(identity_path=Path(folder) / "identity")  # a node without a key rejects signed records
+                listen = ListenOptions(
+                    identity_path=Path(folder) / "identity"
+                )  # a node without a key rejects signed records
                 self._dht = start_dht(initial_peers=[], listen=listen, start_s=WAIT_S)
             self.initial_peers = [str(address) for address in self._dht.get_visible_maddrs()]
 
@@ -182,7 +186,7 @@ def new_run_id() -> str:
     return f"benchmark{next(_run_ids)}"
 
 
-def start_peers(build: Callable[[int, Sequence[str]], Peer], num_peers: int) -> Peers:
+def start_peers(build: Callable[[int, Sequence[str]], Peer], num_peers: int) -> RemotePeerGroup:
     """Starts `build(peer_index, initial_peers)` in one process each. The returned context manager ends them."""
     started: list[RemotePeer] = []
     try:
@@ -198,7 +202,7 @@ def start_peers(build: Callable[[int, Sequence[str]], Peer], num_peers: int) -> 
         for peer in started:
             peer.close()
         raise
-    return Peers(started)
+    return RemotePeerGroup(started)
 
 
 def call_each(

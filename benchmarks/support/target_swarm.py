@@ -9,9 +9,9 @@ from typing import Any
 import torch
 
 from ray_gossip.config import parse
-from ray_gossip.gossip.identity import Listen
+from ray_gossip.gossip.identity import ListenOptions
 from ray_gossip.gossip.tokens import Secret
-from ray_gossip.testing import Peers, RemotePeer, VectorState
+from ray_gossip.testing import RemotePeer, RemotePeerGroup, VectorState
 from support.peers import WAIT_S, Peer, Phase, call_all, train_all
 
 RUN_ID = "target"
@@ -27,25 +27,25 @@ class Member(Peer):
     def __init__(self, peer_index: int, initial_peers: Sequence[str], secret: Secret | None = None) -> None:
         super().__init__(peer_index, initial_peers)
         state = VectorState(torch.randn(SIZE, generator=torch.Generator().manual_seed(peer_index)))
-        self.connect(CONFIG, RUN_ID, state, SIZE, listen=Listen(secret=secret))
+        self.connect(CONFIG, RUN_ID, state, SIZE, listen=ListenOptions(secret=secret))
 
 
-def join_all(members: Peers) -> list[str]:
+def join_all(members: RemotePeerGroup) -> list[str]:
     """Forms the swarm and trains until its rounds are regular. Returns one address of each member."""
     call_all(members, Peer.join)
     train_all(members, STEP_S, PHASE_S)
     return [multiaddrs[0] for multiaddrs in call_all(members, Peer.multiaddrs)]
 
 
-def start_process(build: Callable[..., Any], *arguments: Any) -> Peers:
+def start_process(build: Callable[..., Any], *arguments: Any) -> RemotePeerGroup:
     """Starts `build(*arguments)` in a new process. The returned context manager ends it."""
     process = RemotePeer(build, *arguments)
     process.receive(WAIT_S)
-    return Peers([process])
+    return RemotePeerGroup([process])
 
 
 def train_during(
-    members: Peers, client: RemotePeer, function: Callable[..., Any], *arguments: Any, wait_s: float
+    members: RemotePeerGroup, client: RemotePeer, function: Callable[..., Any], *arguments: Any, wait_s: float
 ) -> tuple[Any, list[Phase]]:
     """Trains the members while `client` runs `function`. Returns its result and the members' phases."""
     client.send(function, *arguments)

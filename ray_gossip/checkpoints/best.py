@@ -26,7 +26,7 @@ def check_best_by(config: Config) -> None:
         raise ConfigError(f"checkpoint.best_by={best_by}: there is no metric {name}; name one of {', '.join(known)}")
 
 
-def usual_objective(objective: str) -> str:
+def conventional_objective(objective: str) -> str:
     """Returns max:NAME or min:NAME in the direction that NAME suggests. Returns `objective` if it suggests none."""
     name = objective.partition(":")[2]
     words = re.findall(r"[a-z0-9]+", name.lower())
@@ -35,7 +35,7 @@ def usual_objective(objective: str) -> str:
     return f"{directions.pop()}:{name}" if is_clear else objective
 
 
-def possibly_best(best_by: str, manifests: Sequence[Manifest]) -> list[Manifest]:
+def best_checkpoint_candidates(best_by: str, manifests: Sequence[Manifest]) -> list[Manifest]:
     """Returns the checkpoints that may be the best: all while none has the metric, and both ends if in doubt.
 
     Of checkpoints with the same value it takes the first, which was saved soonest after that value was measured.
@@ -44,15 +44,15 @@ def possibly_best(best_by: str, manifests: Sequence[Manifest]) -> list[Manifest]
     scored = [manifest for manifest in manifests if name in manifest.metrics]
     if not scored:
         return list(manifests)
-    choices = [max if objective.startswith("max:") else min for objective in {best_by, usual_objective(best_by)}]
+    choices = [max if objective.startswith("max:") else min for objective in {best_by, conventional_objective(best_by)}]
     return [choose(scored, key=lambda manifest: manifest.metrics[name]) for choose in choices]
 
 
-def describe_doubt(best_by: str, measured: Mapping[str, float], kept: Sequence[Manifest]) -> str:
+def describe_ambiguous_best(best_by: str, measured: Mapping[str, float], kept: Sequence[Manifest]) -> str:
     """Returns why more than one checkpoint is kept as the best, or "" if the best is known."""
     name = best_by.partition(":")[2]
     if any(name in manifest.metrics for manifest in kept):
-        usual = usual_objective(best_by)
+        usual = conventional_objective(best_by)
         return f"did you mean {usual}? The best checkpoint by each is kept" if usual != best_by else ""
     if name in measured:
         return f"{name} is {measured[name]}; all checkpoints are kept until it is finite"

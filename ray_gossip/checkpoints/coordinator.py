@@ -9,18 +9,18 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
 from ray_gossip import storage
-from ray_gossip.checkpoints.best import describe_doubt, possibly_best
+from ray_gossip.checkpoints.best import best_checkpoint_candidates, describe_ambiguous_best
 from ray_gossip.checkpoints.manifest import (
     BUSY,
     Manifest,
     PeerFile,
     assign_files,
-    folder_of,
+    checkpoint_folder,
     list_manifests,
-    prune,
-    save,
+    prune_checkpoints,
+    save_manifest,
 )
-from ray_gossip.config import Config, mask
+from ray_gossip.config import Config, mask_secrets
 from ray_gossip.errors import mask_text
 from ray_gossip.records import Notice, PeerLeft, PeerLost, PeerStarted, Progress, Record, Saved
 
@@ -50,47 +50,49 @@ class CheckpointCoordinator:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.place = place
-        self._settings, self._model = config.checkpoint, mask(config.model.model_dump(mode="json"))
+        self._settings, self._model = config.checkpoint, mask_secrets(config.model.model_dump(mode="json"))
         self._run_id, self._request_save, self._metrics, self._clock = run_id, ask, measured, clock
         self._num_peers = config.swarm.num_peers
         self._requested_at = clock()
         self._samples: dict[int, int] = {}  # by peer, including its earlier incarnations
-        self._last_doubt = ""  # about checkpoint.best_by
-        self.resume(None)
+        self._last_ambiguity_notice = ""  # about checkpoint.best_by
+        self.reset_to_manifest(None)
 
-    def resume(self, manifest: Manifest | None) -> None:
+    def reset_to_manifest(self, manifest: Manifest | None) -> None:
         """Resets the state when all peers start from `manifest`, or from scratch if it is None.
 
         Later checkpoints, which may be damaged, are not pruned.
         """
         self._start_steps: dict[int, int] = {}  # by live peer: the local step at which its process started
         self._pending: dict[int, dict[int, Saved]] = {}  # by checkpoint step and peer
-        self._abandoned = set[int]()  # checkpoint steps
+        self._abandoned_steps = set[int]()  # checkpoint steps
         self._peers_that_saved = set[int]()  # in their current incarnation
         self._local_steps: dict[int, int] = {}  # by peer
         self._local_steps_at_request: dict[int, int] = {}  # at the last timed request
-        self._last_periodic: dict[int, int] = {}  # by peer: the step of its last save without a request
+        self._last_periodic_steps: dict[int, int] = {}  # by peer: the step of its last save without a request
         self._has_reported_mismatch = False
         self._reported_at: dict[str, float] = {}  # by cause, so that it is not reported at every checkpoint
         self._num_unreported = 0  # incomplete checkpoints whose notice was suppressed
-        self._timed_step = -1  # checkpoint step of the last timed request
-        self._requested_step = self.latest = -1  # steps of the last requested and the last complete checkpoint
+        self._last_timed_step = -1  # checkpoint step of the last timed request
+        self._requested_step = self.latest_step = -1  # steps of the last requested and the last complete checkpoint
         self._kept_steps: list[int] = []  # checkpoints that this run may prune
         self._resumed_step = -1  # checkpoint step from which the run resumed
-        self._repeated: dict[int, set[int]] = {}  # by step up to the resumed one: peers that saved for it again
+        self._peers_by_repeated_step: dict[
+            int, set[int]
+        ] = {}  # by step up to the resumed one: peers that saved for it again
         if manifest is not None:
             assignments = assign_files(manifest, num_peers=self._num_peers)
             # This includes peers that start later.
             self._samples = {index: assignment.samples for index, assignment in enumerate(assignments)}
-            self._requested_step = self.latest = self._resumed_step = manifest.mark
+            self._requested_step = self.latest_step = self._resumed_step = manifest.mark
             self._kept_steps = sorted(each.mark for each in list_manifests(self.place) if each.mark <= manifest.mark)
 
-    def see(self, record: Record) -> Iterator[Notice]:
+    def observe(self, record: Record) -> Iterator[Notice]:
         """Processes a record. Yields a notice if a checkpoint turns out to be incomplete."""
         match record:
             case PeerStarted():
                 # A new peer missed the request for a checkpoint in progress, even if it is behind that step.
-                self._start_steps[record.peer_index] = max(record.local_step, self._timed_step)
+                self._start_steps[record.peer_index] = max(record.local_step, self._last_timed_step)
                 self._samples[record.peer_index] = record.samples
             case Progress():
                 self._samples[record.peer_index] = record.samples
@@ -102,27 +104,27 @@ class CheckpointCoordinator:
             case Saved(mark=step) if step <= self._resumed_step and record.peer_index < self._num_peers:
                 # This peer lagged when the run stopped, and now reaches steps whose names may be taken. Request a
                 # checkpoint under a new step, once nobody is writing the old one.
-                peers = self._repeated.setdefault(step, set())
+                peers = self._peers_by_repeated_step.setdefault(step, set())
                 peers.add(record.peer_index)
                 if peers.issuperset(self._expected_peers(step)):
                     self._requested_step += 1
                     self._request_save(self._requested_step)
                 return
-            case Saved() if record.peer_index >= self._num_peers or record.mark <= self.latest:
+            case Saved() if record.peer_index >= self._num_peers or record.mark <= self.latest_step:
                 return  # from an external peer, or for a checkpoint that was completed without this peer
-            case Saved(mark=step) if step in self._abandoned:
-                self._remove(step)
+            case Saved(mark=step) if step in self._abandoned_steps:
+                self._remove_checkpoint(step)
                 return
             case Saved():
                 self._peers_that_saved.add(record.peer_index)
                 self._pending.setdefault(record.mark, {})[record.peer_index] = record
                 # A requested checkpoint does not show at which steps the peer saves periodically.
                 if record.mark != self._requested_step:
-                    self._last_periodic[record.peer_index] = record.mark
+                    self._last_periodic_steps[record.peer_index] = record.mark
             case _:
                 return
-        yield from self._commit_complete()
-        self._limit_pending()
+        yield from self._commit_complete_checkpoints()
+        self._limit_pending_checkpoints()
 
     def poll(self) -> None:
         """Requests a checkpoint if `every_s` has passed and a peer has made progress since the last request.
@@ -139,37 +141,39 @@ class CheckpointCoordinator:
             return
         self._requested_at, self._local_steps_at_request = self._clock(), dict(self._local_steps)
         # The step must grow even when the fastest peers have finished and only slower ones advance.
-        self._requested_step = self._timed_step = max(self._requested_step + 1, *self._local_steps.values())
+        self._requested_step = self._last_timed_step = max(self._requested_step + 1, *self._local_steps.values())
         self._request_save(self._requested_step)
 
-    def step_for_stop(self, reached: int) -> int:
+    def checkpoint_step_for_stop(self, reached: int) -> int:
         """Returns a new checkpoint step for the final checkpoint of a run that is being stopped.
 
         Args:
             reached: an upper bound on the steps of periodic checkpoints.
         """
-        self._requested_step = max(reached, self.latest, self._requested_step) + 1
+        self._requested_step = max(reached, self.latest_step, self._requested_step) + 1
         return self._requested_step
 
-    def step_for_finish(self) -> int | None:
+    def checkpoint_step_for_finish(self) -> int | None:
         """Returns the checkpoint step for a run that has finished, so that it can be extended later.
 
         Returns None if the last local step is a periodic checkpoint anyway.
         """
         every_steps, reached = self._settings.every_steps, max(self._local_steps.values(), default=0)
-        return None if every_steps is not None and reached % every_steps == 0 else self.step_for_stop(reached)
+        return (
+            None if every_steps is not None and reached % every_steps == 0 else self.checkpoint_step_for_stop(reached)
+        )
 
     @property
     def is_up_to_date(self) -> bool:
         """Whether the last requested checkpoint is complete."""
-        return self.latest >= self._requested_step
+        return self.latest_step >= self._requested_step
 
     def close(self) -> Iterator[Notice]:
         """Commits what is complete at the end of a run, and reports what is not."""
-        yield from self._commit_complete()  # a commit may have been interrupted
+        yield from self._commit_complete_checkpoints()  # a commit may have been interrupted
         if self._num_unreported:
-            yield Notice.now(f"{self._num_unreported} more checkpoints were incomplete: {BUSY}")
-        incomplete = sorted(step for step in self._pending if step > self.latest)
+            yield Notice.create(f"{self._num_unreported} more checkpoints were incomplete: {BUSY}")
+        incomplete = sorted(step for step in self._pending if step > self.latest_step)
         if incomplete:
             *earlier, last = incomplete
             before = f" (and {len(earlier)} before it are incomplete too)" if earlier else ""
@@ -181,11 +185,11 @@ class CheckpointCoordinator:
         """Returns the live peers that started before this step. External peers keep their own checkpoints."""
         return [index for index, start in self._start_steps.items() if start < step and index < self._num_peers]
 
-    def _commit_complete(self) -> Iterator[Notice]:
+    def _commit_complete_checkpoints(self) -> Iterator[Notice]:
         for step in sorted(self._pending):
             saved, expected = self._pending[step], self._expected_peers(step)
             if missing := [index for index in expected if index not in saved]:
-                yield from self._report_mismatch(step, missing)
+                yield from self._report_save_step_mismatch(step, missing)
                 continue
             failed = [each for index, each in sorted(saved.items()) if each.cause and index in expected]
             succeeded = [each for _, each in sorted(saved.items()) if not each.cause]
@@ -194,57 +198,59 @@ class CheckpointCoordinator:
             notices: list[Notice] = []
             if failed:  # without this live peer, the checkpoint would miss its samples
                 notices = self._failure_notices(step, failed[0].cause)
-                self._remove(step)  # repeated failures would otherwise fill the disk
-            elif succeeded and step > self.latest:
+                self._remove_checkpoint(step)  # repeated failures would otherwise fill the disk
+            elif succeeded and step > self.latest_step:
                 notices = self._commit(step, succeeded)
             del self._pending[step]  # only after the commit, which Ctrl-C may interrupt
             yield from notices
 
-    def _limit_pending(self) -> None:
+    def _limit_pending_checkpoints(self) -> None:
         """Abandons every second pending checkpoint if a slow peer lags so far that they would fill the disk."""
         for step in sorted(self._pending)[1:-1:2] if len(self._pending) > _MAX_PENDING else ():
             del self._pending[step]
-            self._abandoned.add(step)
-            self._remove(step)
+            self._abandoned_steps.add(step)
+            self._remove_checkpoint(step)
 
-    def _remove(self, step: int) -> None:
+    def _remove_checkpoint(self, step: int) -> None:
         with contextlib.suppress(OSError):  # a file that is being written is removed when its peer reports it
-            storage.remove_folder(folder_of(self.place, step))
+            storage.remove_folder(checkpoint_folder(self.place, step))
 
     def _failure_notices(self, step: int, reason: str) -> list[Notice]:
-        if reason == BUSY and self._is_repeat(reason):
+        if reason == BUSY and self._should_suppress_notice(reason):
             self._num_unreported += 1
             return []
         return [self._incomplete_notice(step, reason)]
 
-    def _is_repeat(self, reason: str) -> bool:
+    def _should_suppress_notice(self, reason: str) -> bool:
         """Returns whether this reason was reported within the last hour. If not, records it as reported now."""
         is_repeat = self._clock() - self._reported_at.get(reason, -math.inf) < _REPEAT_NOTICE_S
         if not is_repeat:
             self._reported_at[reason] = self._clock()
         return is_repeat
 
-    def _report_mismatch(self, step: int, missing: list[int]) -> Iterator[Notice]:
+    def _report_save_step_mismatch(self, step: int, missing: list[int]) -> Iterator[Notice]:
         """Reports, once, that a peer saves at other local steps than the rest, or never."""
         if any(self._local_steps.get(index, step) < step for index in missing):  # the peer is only slower
             return
-        never = [index for index in missing if index not in self._last_periodic]
-        if self._has_reported_mismatch or step < self.latest or len(self._pending) <= _PENDING_BEFORE_NOTICE:
+        never = [index for index in missing if index not in self._last_periodic_steps]
+        if self._has_reported_mismatch or step < self.latest_step or len(self._pending) <= _PENDING_BEFORE_NOTICE:
             return
         if never:
             self._has_reported_mismatch = True
             reason = f"peer {never[0]} has never saved: does its loop call peer.checkpoint?"
             yield self._incomplete_notice(step, reason)
-        elif all(self._last_periodic[index] > step for index in missing):
+        elif all(self._last_periodic_steps[index] > step for index in missing):
             self._has_reported_mismatch = True
             reason = f"peer {missing[0]} saves at other local steps"
             fix = "call peer.checkpoint after each step, or set checkpoint.every_s"
             yield self._incomplete_notice(step, f"{reason}: {fix}")
 
     def _incomplete_notice(self, step: int, reason: str, *, continues: bool = True) -> Notice:
-        before = f"the latest complete one is {self.latest}" if self.latest >= 0 else "there is no earlier one"
+        before = (
+            f"the latest complete one is {self.latest_step}" if self.latest_step >= 0 else "there is no earlier one"
+        )
         then = "; training goes on" if continues else ""
-        return Notice.now(f"checkpoint {step} is incomplete and does not count: {reason}; {before}{then}")
+        return Notice.create(f"checkpoint {step} is incomplete and does not count: {reason}; {before}{then}")
 
     def _commit(self, step: int, saved: list[Saved]) -> list[Notice]:
         indices = {each.peer_index for each in saved}
@@ -254,36 +260,36 @@ class CheckpointCoordinator:
             wall_time=time.time(),
             model=self._model,
             num_peers=self._num_peers,
-            peers=tuple(PeerFile.of(each) for each in saved),
+            peers=tuple(PeerFile.from_saved_record(each) for each in saved),
             other_samples=sum(seen for index, seen in self._samples.items() if index not in indices),
             metrics={name: value for name, value in self._metrics().items() if math.isfinite(value)},
         )
         try:
-            present = {*storage.names(folder_of(self.place, step))}
+            present = {*storage.list_entries(checkpoint_folder(self.place, step))}
             if lost := [each.peer_index for each in saved if each.name not in present]:
-                self._remove(step)
-                if self._is_repeat("unshared folder"):
+                self._remove_checkpoint(step)
+                if self._should_suppress_notice("unshared folder"):
                     return []
                 reason = (
                     f"the file of peer {lost[0]} is not in {mask_text(self.place)}, because its node does not share it"
                 )
                 return [self._incomplete_notice(step, f"{reason}: set checkpoint.place")]
-            save(self.place, manifest)
-            self.latest = step
+            save_manifest(self.place, manifest)
+            self.latest_step = step
             return self._prune(step)
         except OSError as error:
-            return [Notice.now(f"checkpoint {step}: {mask_text(error.strerror or str(error))}; training goes on")]
+            return [Notice.create(f"checkpoint {step}: {mask_text(error.strerror or str(error))}; training goes on")]
 
     def _prune(self, new_step: int) -> list[Notice]:
         """Removes the checkpoints that a new one replaces. Returns a notice if it is unclear which is the best."""
         best_by = self._settings.best_by
-        best = None if best_by is None else partial(possibly_best, best_by)
+        best = None if best_by is None else partial(best_checkpoint_candidates, best_by)
         steps = [*(step for step in self._kept_steps if step != new_step), new_step]
         self._kept_steps = steps  # in case the removal fails
-        kept = prune(self.place, steps, keep=self._settings.keep, best=best)
+        kept = prune_checkpoints(self.place, steps, keep=self._settings.keep, best=best)
         self._kept_steps = [manifest.mark for manifest in kept]
-        doubt = "" if best_by is None else describe_doubt(best_by, self._metrics(), kept)
-        if doubt in ("", self._last_doubt):
+        doubt = "" if best_by is None else describe_ambiguous_best(best_by, self._metrics(), kept)
+        if doubt in ("", self._last_ambiguity_notice):
             return []
-        self._last_doubt = doubt
-        return [Notice.now(f"checkpoint.best_by={best_by}: {doubt}")]
+        self._last_ambiguity_notice = doubt
+        return [Notice.create(f"checkpoint.best_by={best_by}: {doubt}")]

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from ray_gossip import storage
 from ray_gossip.checkpoints.manifest import Manifest
-from ray_gossip.checkpoints.writer import load
+from ray_gossip.checkpoints.writer import load_peer_file
 from ray_gossip.errors import UserError
 
 SUFFIXES = (".pt", ".safetensors")
@@ -25,31 +25,31 @@ def averaged_state_dict(place: str, manifest: Manifest) -> dict[str, Tensor]:
         SwarmError: a file cannot be read.
     """
     first, *others = manifest.peers
-    state = load(place, manifest.mark, first.name)
+    state = load_peer_file(place, manifest.mark, first.name)
     state_dict: dict[str, Tensor] = state["model"]
     # Tied parameters share memory, so each name gets a sum of its own.
-    sums = {name: _accumulator(state_dict[name]) for name in state["averaged"] if name in state_dict}
+    sums = {name: _copy_for_summation(state_dict[name]) for name in state["averaged"] if name in state_dict}
     for peer in others:
-        other = load(place, manifest.mark, peer.name)["model"]
+        other = load_peer_file(place, manifest.mark, peer.name)["model"]
         for name, total in sums.items():
             total += other[name]
     return state_dict | {name: (total / len(manifest.peers)).to(state_dict[name].dtype) for name, total in sums.items()}
 
 
-def _accumulator(tensor: Tensor) -> Tensor:
+def _copy_for_summation(tensor: Tensor) -> Tensor:
     """Returns a copy in at least float32, because a sum in bfloat16 would lose small terms."""
     return tensor.to(torch.promote_types(tensor.dtype, torch.float32), copy=True)
 
 
-def export(place: str, manifest: Manifest, path: Path) -> None:
+def export_averaged_model(place: str, manifest: Manifest, path: Path) -> None:
     """Writes the averaged model as a state_dict, in the format that the suffix of `path` names.
 
     Raises:
-        UserError: as for `check`.
+        UserError: as for `check_export_path`.
         SwarmError: a file of the checkpoint cannot be read.
         OSError: `path` cannot be written.
     """
-    check(path)
+    check_export_path(path)
     model = averaged_state_dict(place, manifest)
     if path.suffix == ".safetensors":
         from safetensors.torch import save
@@ -61,7 +61,7 @@ def export(place: str, manifest: Manifest, path: Path) -> None:
     storage.write(str(path.absolute().parent), path.name, content)
 
 
-def check(path: Path) -> None:
+def check_export_path(path: Path) -> None:
     """Raises UserError if the suffix is unknown, the file exists, or safetensors is needed and not installed."""
     if path.suffix not in SUFFIXES:
         raise UserError(f"--export {path}: name a file that ends in {' or '.join(SUFFIXES)}")

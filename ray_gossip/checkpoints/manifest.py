@@ -37,7 +37,7 @@ class PeerFile:
     samples: _Number
 
     @classmethod
-    def of(cls, saved: Saved) -> PeerFile:
+    def from_saved_record(cls, saved: Saved) -> PeerFile:
         return cls(
             peer_index=saved.peer_index,
             name=saved.name,
@@ -73,24 +73,26 @@ class Manifest:
         return sum(peer.samples for peer in self.peers) + self.other_samples
 
 
-def folder_of(place: str, step: int) -> str:
-    return storage.inside(place, f"{step:09d}")
+def checkpoint_folder(place: str, step: int) -> str:
+    return storage.join_path(place, f"{step:09d}")
 
 
-def save(place: str, manifest: Manifest) -> None:
+def save_manifest(place: str, manifest: Manifest) -> None:
     """Commits a checkpoint by writing its manifest. Raises OSError."""
     text = json.dumps(asdict(manifest), indent=1)
-    storage.write(folder_of(place, manifest.mark), _NAME, f"{text}\n".encode())
+    storage.write(checkpoint_folder(place, manifest.mark), _NAME, f"{text}\n".encode())
 
 
 def checkpoint_steps(place: str) -> list[int]:
     """Returns the steps of all checkpoint folders, complete or not, newest first. Raises OSError."""
-    return sorted((int(name) for name in storage.names(place) if _FOLDER.fullmatch(name)), reverse=True)
+    return sorted((int(name) for name in storage.list_entries(place) if _FOLDER.fullmatch(name)), reverse=True)
 
 
 def latest_committed_step(place: str) -> int | None:
     """Returns the step of the newest checkpoint that has a manifest, readable or not. Raises OSError."""
-    return next((step for step in checkpoint_steps(place) if storage.exists(folder_of(place, step), _NAME)), None)
+    return next(
+        (step for step in checkpoint_steps(place) if storage.exists(checkpoint_folder(place, step), _NAME)), None
+    )
 
 
 def list_manifests(place: str, *, notices: list[str] | None = None) -> list[Manifest]:
@@ -98,7 +100,7 @@ def list_manifests(place: str, *, notices: list[str] | None = None) -> list[Mani
     found = []
     for step in checkpoint_steps(place):
         try:
-            found.append(_read(place, step))
+            found.append(_read_manifest(place, step))
         except FileNotFoundError:
             continue
         except (OSError, ValueError, RecursionError) as error:
@@ -108,14 +110,14 @@ def list_manifests(place: str, *, notices: list[str] | None = None) -> list[Mani
 
 
 @functools.cache  # building it is slow, and the driver reads manifests at every checkpoint
-def _adapter() -> TypeAdapter[Manifest]:
+def _manifest_adapter() -> TypeAdapter[Manifest]:
     return TypeAdapter(Manifest)
 
 
-def _read(place: str, step: int) -> Manifest:
+def _read_manifest(place: str, step: int) -> Manifest:
     try:
-        values = json.loads(storage.read(folder_of(place, step), _NAME))
-        manifest = _adapter().validate_python(values)
+        values = json.loads(storage.read(checkpoint_folder(place, step), _NAME))
+        manifest = _manifest_adapter().validate_python(values)
     except ValidationError as error:
         where = ".".join(map(str, error.errors()[0]["loc"]))
         raise ValueError(f"{where}: {error.errors()[0]['msg']}") from None
@@ -129,7 +131,9 @@ def describe_damage(place: str, manifest: Manifest) -> str:
     """Reads all files of a checkpoint and describes the first damage. Returns "" if they are intact."""
     for peer in manifest.peers:
         try:
-            size, digest = size_and_digest(storage.chunks(folder_of(place, manifest.mark), peer.name, _CHUNK_BYTES))
+            size, digest = size_and_digest(
+                storage.read_chunks(checkpoint_folder(place, manifest.mark), peer.name, _CHUNK_BYTES)
+            )
         except (OSError, ValueError) as error:
             return f"{peer.name} cannot be read: {_first_line(error)}"
         if (size, digest) != (peer.num_bytes, peer.digest):
@@ -148,7 +152,7 @@ def size_and_digest(chunks: Iterator[bytes]) -> tuple[int, str]:
     return size, digest.hexdigest()
 
 
-def latest_intact(
+def latest_intact_manifest(
     place: str, *, model: dict[str, Any], notices: list[str], run_ids: Collection[str] | None = None
 ) -> Manifest | None:
     """Returns the newest intact checkpoint of this model. Appends a line to `notices` for each one that it skips.
@@ -169,7 +173,7 @@ def latest_intact(
     return None
 
 
-def prune(
+def prune_checkpoints(
     place: str,
     own_steps: Sequence[int],
     *,
@@ -193,14 +197,14 @@ def prune(
         kept.update(manifest.mark for manifest in best([manifests[step] for step in known]))
     for step in checkpoint_steps(place):
         is_old = step in known and step not in kept
-        is_abandoned = kept and step < min(kept) and not storage.exists(folder_of(place, step), _NAME)
+        is_abandoned = kept and step < min(kept) and not storage.exists(checkpoint_folder(place, step), _NAME)
         if is_old or is_abandoned:
-            storage.remove_folder(folder_of(place, step))
+            storage.remove_folder(checkpoint_folder(place, step))
     return [manifests[step] for step in known if step in kept]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Assignment:
+class FileAssignment:
     """The part of a checkpoint from which one peer resumes."""
 
     file: PeerFile
@@ -209,7 +213,7 @@ class Assignment:
     sampler_files: tuple[str, ...]  # the files whose sampler positions it takes over
 
 
-def assign_files(manifest: Manifest, *, num_peers: int) -> list[Assignment]:
+def assign_files(manifest: Manifest, *, num_peers: int) -> list[FileAssignment]:
     """Assigns the files of a checkpoint to any number of peers, so that each sample seen is counted once."""
     files = {peer.peer_index: peer for peer in manifest.peers}
     samples = [0] * num_peers
@@ -218,7 +222,7 @@ def assign_files(manifest: Manifest, *, num_peers: int) -> list[Assignment]:
         samples[index % num_peers] += peer.samples
     others = sorted(files)
     return [
-        Assignment(
+        FileAssignment(
             file=files.get(index) or files[others[index % len(others)]],
             samples=samples[index],
             is_same_shard=index in files and num_peers == manifest.num_peers,

@@ -30,7 +30,7 @@ _MAX_NAME_LENGTH = 60
 RunIds = dict[str, list[str]]  # by the name of a folder, oldest folder first
 
 
-class SharedPlace:
+class SharedCheckpointRoot:
     """One run's view of `checkpoint.place`. Its methods raise OSError.
 
     Args:
@@ -41,21 +41,21 @@ class SharedPlace:
         self.root = place if storage.is_uri(place) else str(Path(place).absolute())
         self._run_dir = run_dir
         if identity is None:
-            identity = str(run_dir.resolve() if storage.outlives_job(run_dir) else run_dir)
+            identity = str(run_dir.resolve() if storage.is_persistent_after_job(run_dir) else run_dir)
         name = re.sub(r"[^\w.-]", "_", Path(identity).name, flags=re.ASCII)[:_MAX_NAME_LENGTH]
         self._prefix = f"{name}-{hashlib.blake2b(os.fsencode(identity), digest_size=6).hexdigest()}-"
 
-    def folder(self, run_id: str) -> str:
+    def folder_for_run(self, run_id: str) -> str:
         """Returns the folder of a run that began with this id."""
-        return storage.inside(self.root, self._prefix + run_id)
+        return storage.join_path(self.root, self._prefix + run_id)
 
-    def latest(self) -> tuple[str, list[str] | None] | None:
+    def find_latest_folder(self) -> tuple[str, list[str] | None] | None:
         """Returns the last folder with checkpoints that the run has used, or None.
 
         With it comes a list of the run ids that are this run's, or None if all are.
         """
-        for name, run_ids in reversed(self._run_ids().items()):
-            folder = storage.inside(self.root, name)
+        for name, run_ids in reversed(self._run_ids_by_folder().items()):
+            folder = storage.join_path(self.root, name)
             if name.startswith(self._prefix):
                 if list_manifests(folder, notices=(damaged := list[str]())) or damaged:
                     return folder, None
@@ -63,58 +63,58 @@ class SharedPlace:
                 return folder, run_ids
         return None
 
-    def is_named_after_path(self, folder: str) -> bool:
+    def is_folder_of_same_run_dir(self, folder: str) -> bool:
         """Returns whether a run with the path of this one has written `folder`."""
-        return storage.name_of(folder).startswith(self._prefix)
+        return storage.basename(folder).startswith(self._prefix)
 
-    def claim(self, run_id: str, *, resume: bool) -> str:
+    def claim_folder(self, run_id: str, *, resume: bool) -> str:
         """Returns the folder that this driver writes to, and records it in the run's folder."""
-        run_ids = self._run_ids() if resume else {}
-        record = self._read_record() if resume else None
+        run_ids = self._run_ids_by_folder() if resume else {}
+        record = self._read_recorded_run_ids() if resume else None
         name = next(reversed(record or {}), "")
         if not name.startswith(self._prefix):
             name = self._prefix + run_id
         if record is None and self._has_events:  # of version 0.1
             for recognized in run_ids:
-                storage.write(storage.inside(self.root, recognized), _OWNER, self._prefix.encode())
+                storage.write(storage.join_path(self.root, recognized), _OWNER, self._prefix.encode())
         run_ids.setdefault(name, []).append(run_id)
         storage.write_atomically(self._run_dir / _RECORD, json.dumps(run_ids, indent=1).encode())
-        return storage.inside(self.root, name)
+        return storage.join_path(self.root, name)
 
     @property
     def _has_events(self) -> bool:
         return (self._run_dir / "events.jsonl").exists()
 
-    def _read_record(self) -> RunIds | None:
+    def _read_recorded_run_ids(self) -> RunIds | None:
         if self._has_events:  # otherwise the record is left from a run that is gone
             with contextlib.suppress(FileNotFoundError, ValueError):
                 return TypeAdapter(RunIds).validate_json((self._run_dir / _RECORD).read_bytes())
         return None
 
-    def _run_ids(self) -> RunIds:
-        record = self._read_record()
+    def _run_ids_by_folder(self) -> RunIds:
+        record = self._read_recorded_run_ids()
         if record is not None:
             return record
         if self._has_events:
             digests = self._saved_digests()
-            return self._search(storage.folder_names(self.root), digests=digests) if digests else {}
-        names = [name for name in storage.folder_names(self.root) if name.startswith(self._prefix)]
-        return self._search(names) or self._search(self._unclaimed_old_folder())
+            return self._find_run_ids(storage.list_folders(self.root), digests=digests) if digests else {}
+        names = [name for name in storage.list_folders(self.root) if name.startswith(self._prefix)]
+        return self._find_run_ids(names) or self._find_run_ids(self._unclaimed_legacy_folder())
 
-    def _unclaimed_old_folder(self) -> list[str]:
+    def _unclaimed_legacy_folder(self) -> list[str]:
         """Returns the name under which version 0.1 saved this run, unless another run has recognized that folder."""
         name = self._run_dir.absolute().name
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-            if storage.read(storage.inside(self.root, name), _OWNER) != self._prefix.encode():
+            if storage.read(storage.join_path(self.root, name), _OWNER) != self._prefix.encode():
                 return []
         return [name]
 
-    def _search(self, names: list[str], *, digests: set[str] | None = None) -> RunIds:
+    def _find_run_ids(self, names: list[str], *, digests: set[str] | None = None) -> RunIds:
         """Returns who wrote the checkpoints in these folders. With `digests`, only those with such a file count."""
         found = []
         for name in names:
             with contextlib.suppress(PermissionError):  # another user's
-                for manifest in list_manifests(storage.inside(self.root, name)):
+                for manifest in list_manifests(storage.join_path(self.root, name)):
                     if digests is None or any(f"{peer.name} {peer.digest}" in digests for peer in manifest.peers):
                         found.append((manifest.wall_time, name, manifest.run_id))
         run_ids: RunIds = {}

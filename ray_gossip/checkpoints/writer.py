@@ -16,12 +16,12 @@ from typing import IO, Any, cast
 import torch
 
 from ray_gossip import storage
-from ray_gossip.checkpoints.manifest import BUSY, folder_of
-from ray_gossip.errors import ResourceError, SwarmError, one_line
+from ray_gossip.checkpoints.manifest import BUSY, checkpoint_folder
+from ray_gossip.errors import ResourceError, SwarmError, to_safe_line
 from ray_gossip.records import Saved
 
 
-class Writer:
+class CheckpointWriter:
     """Writes one peer's states in a thread, one at a time, and queues a `Saved` record for each."""
 
     def __init__(self, place: str, *, peer_index: int) -> None:
@@ -47,9 +47,9 @@ class Writer:
         self._thread = threading.Thread(target=self._write, args=[step, state], name="checkpoint")
         self._thread.start()
 
-    def refuse(self, step: int, cause: str) -> None:
+    def report_not_saved(self, step: int, cause: str) -> None:
         """Reports why nothing is written for this checkpoint step."""
-        self._report(step, {"local_step": 0, "samples": 0}, cause=cause)
+        self._queue_saved_record(step, {"local_step": 0, "samples": 0}, cause=cause)
 
     def wait(self, within_s: float | None = None) -> None:
         """Waits until the current write has ended, for at most `within_s`."""
@@ -62,18 +62,20 @@ class Writer:
         try:
             if has_diverged := _has_diverged(state):
                 raise SwarmError(f"the parameters of peer {self._peer_index} are not finite")
-            with storage.writing(folder_of(self._place, step), self._name) as file:
+            with storage.open_atomic(checkpoint_folder(self._place, step), self._name) as file:
                 hashing = _HashingFile(file)
                 torch.save(dict(state), cast("IO[bytes]", hashing))
         except Exception as error:  # a user's state can make torch.save raise anything
             # torch turns a full disk into a RuntimeError that does not name the cause.
             reason = error if hashing is None or hashing.error is None else hashing.error
             text = reason.strerror if isinstance(reason, OSError) and reason.strerror else _first_line(reason)
-            self._report(step, state, cause=f"could not be saved: {text}", has_diverged=has_diverged)
+            self._queue_saved_record(step, state, cause=f"could not be saved: {text}", has_diverged=has_diverged)
             return
-        self._report(step, state, name=self._name, num_bytes=hashing.num_bytes, digest=hashing.digest.hexdigest())
+        self._queue_saved_record(
+            step, state, name=self._name, num_bytes=hashing.num_bytes, digest=hashing.digest.hexdigest()
+        )
 
-    def _report(self, step: int, state: Mapping[str, Any], **outcome: Any) -> None:
+    def _queue_saved_record(self, step: int, state: Mapping[str, Any], **outcome: Any) -> None:
         self.records.put(
             Saved(
                 peer_index=self._peer_index,
@@ -86,7 +88,7 @@ class Writer:
         )
 
 
-def load(place: str, step: int, name: str, *, only: str | None = None) -> dict[str, Any]:
+def load_peer_file(place: str, step: int, name: str, *, only: str | None = None) -> dict[str, Any]:
     """Loads a peer's file of a checkpoint.
 
     Args:
@@ -97,7 +99,7 @@ def load(place: str, step: int, name: str, *, only: str | None = None) -> dict[s
         SwarmError: the file cannot be read.
     """
     try:
-        folder = folder_of(place, step)
+        folder = checkpoint_folder(place, step)
         is_mapped = only is not None and not storage.is_uri(folder)
         source: Any = Path(folder, name) if is_mapped else io.BytesIO(storage.read(folder, name))
         state: dict[str, Any] = torch.load(source, map_location="cpu", weights_only=True, mmap=is_mapped)
@@ -113,7 +115,7 @@ def _has_diverged(state: Mapping[str, Any]) -> bool:
 
 
 def _first_line(error: Exception) -> str:
-    return one_line((str(error).strip() or type(error).__name__).splitlines()[0])
+    return to_safe_line((str(error).strip() or type(error).__name__).splitlines()[0])
 
 
 class _HashingFile(io.RawIOBase):
@@ -143,7 +145,7 @@ class ResumeSource:
     """The checkpoint file from which a peer resumes."""
 
     place: str  # the folder or URI of the checkpoints
-    mark: int  # the checkpoint step
+    checkpoint_step: int  # the checkpoint step
     name: str  # of the file
     num_bytes: int  # of the file
     samples: int  # counted as already seen by this peer
@@ -160,21 +162,21 @@ class CheckpointSaver:
     """
 
     def __init__(self, place: str | None, *, every_steps: int | None, peer_index: int) -> None:
-        self._writer = Writer(place, peer_index=peer_index) if place is not None else None
+        self._writer = CheckpointWriter(place, peer_index=peer_index) if place is not None else None
         self._every_steps = every_steps
-        self._last_saved: int | None = None  # never written twice, because the file may be part of a checkpoint
+        self._last_saved_step: int | None = None  # never written twice, because the file may be part of a checkpoint
         self._previous_local_step: int | None = None  # of the previous call of `after_step`
         self._lock = threading.Lock()
-        self._requested: int | None = None  # a checkpoint step
+        self._requested_step: int | None = None  # a checkpoint step
         self._final_request: SimpleQueue[int] = SimpleQueue()  # the checkpoint step for a stop
 
-    def ask(self, step: int) -> None:
+    def request_save(self, step: int) -> None:
         """Requests a save after the current local step. Thread-safe."""
         with self._lock:
-            self._requested = step
+            self._requested_step = step
 
-    def request_final(self, step: int) -> None:
-        """Names the checkpoint step that `last` waits for. Thread-safe."""
+    def request_final_save(self, step: int) -> None:
+        """Names the checkpoint step that `save_final` waits for. Thread-safe."""
         self._final_request.put(step)
 
     def after_step(self, local_step: int, state: Callable[[], dict[str, Any]]) -> None:
@@ -184,7 +186,7 @@ class CheckpointSaver:
             state: returns a copy of the peer's state, or raises ResourceError if there is no memory for one.
         """
         with self._lock:
-            step, self._requested = self._requested, None
+            step, self._requested_step = self._requested_step, None
         before, self._previous_local_step = self._previous_local_step, local_step
         if step is None and self._every_steps is not None:
             periodic = local_step - local_step % self._every_steps
@@ -192,20 +194,20 @@ class CheckpointSaver:
         if step is not None:
             self._save(step, state)
 
-    def last(self, state: Callable[[], dict[str, Any]], *, within_s: float) -> None:
+    def save_final(self, state: Callable[[], dict[str, Any]], *, within_s: float) -> None:
         """Saves a final time if the driver names a checkpoint step within `within_s`.
 
         Call it in the training thread, after the last local step.
         """
-        self.finish()
+        self.wait_for_write()
         try:
             step = self._final_request.get(timeout=max(0.0, within_s))
         except Empty:  # the run stops without a checkpoint, or the driver is gone
             return
         self._save(step, state)
-        self.finish()
+        self.wait_for_write()
 
-    def finish(self) -> None:
+    def wait_for_write(self) -> None:
         """Waits until the current write has ended."""
         if self._writer is not None:
             self._writer.wait()
@@ -218,15 +220,15 @@ class CheckpointSaver:
         return records
 
     def _save(self, step: int, state: Callable[[], dict[str, Any]]) -> None:
-        if step == self._last_saved or self._writer is None:
+        if step == self._last_saved_step or self._writer is None:
             return
-        self._last_saved = step
+        self._last_saved_step = step
         if self._writer.is_busy:  # checked first, so that two copies are never in memory
-            self._writer.refuse(step, BUSY)
+            self._writer.report_not_saved(step, BUSY)
             return
         try:
             copy = state()
         except ResourceError as error:
-            self._writer.refuse(step, f"could not be saved: {error}")
+            self._writer.report_not_saved(step, f"could not be saved: {error}")
         else:
             self._writer.write(step, copy)

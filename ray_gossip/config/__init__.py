@@ -26,17 +26,17 @@ from ray_gossip.config.loading import (
     load_tree,
     mask_override,
     parse_text,
-    read,
     read_yaml,
-    replace,
+    replace_values,
+    to_config,
     write_yaml,
 )
-from ray_gossip.config.masking import check_unmasked, mask, masked, masked_keys
+from ray_gossip.config.masking import check_no_masked_secrets, mask_secrets, masked_config, masked_keys
 from ray_gossip.config.model import ModelConfig
 from ray_gossip.config.optimizer import OptimizerConfig
-from ray_gossip.config.schema import Config, parse, parse_as
-from ray_gossip.config.section import Section, meanings
-from ray_gossip.config.skipped import skipped
+from ray_gossip.config.schema import Config, parse, parse_with_schema
+from ray_gossip.config.section import Section, flags_by_key
+from ray_gossip.config.skipped import unused_setting_notices
 from ray_gossip.config.swarm import SwarmConfig
 from ray_gossip.config.train import TrainConfig
 
@@ -53,22 +53,22 @@ __all__ = [
     "SwarmConfig",
     "TrainConfig",
     "check_key",
-    "check_unmasked",
+    "check_no_masked_secrets",
     "check_value",
     "dump",
+    "flags_by_key",
     "load",
     "load_tree",
-    "mask",
     "mask_override",
-    "masked",
+    "mask_secrets",
+    "masked_config",
     "masked_keys",
-    "meanings",
     "parse",
-    "parse_as",
     "parse_text",
-    "read",
+    "parse_with_schema",
     "read_yaml",
-    "replace",
-    "skipped",
+    "replace_values",
+    "to_config",
+    "unused_setting_notices",
     "write_yaml",
 ]

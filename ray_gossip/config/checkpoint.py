@@ -30,7 +30,7 @@ class CheckpointConfig(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _one_interval(cls, values: Any) -> Any:
+    def _select_interval_key(cls, values: Any) -> Any:
         if isinstance(values, dict) and values.get("every_steps") is not None:
             if values.get("every_s") not in (None, cls.model_fields["every_s"].default):
                 raise ValueError("every_s and every_steps are both set; keep one of them")
@@ -45,5 +45,5 @@ class CheckpointConfig(Section):
         return best_by
 
     @property
-    def is_on(self) -> bool:
+    def is_enabled(self) -> bool:
         return self.every_s is not None or self.every_steps is not None

@@ -7,8 +7,16 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
-from ray_gossip.config.error_text import shown
-from ray_gossip.config.section import Args, Meaning, Seconds, Section, check_factory, name_or_factory, no_args_without
+from ray_gossip.config.error_text import masked_repr
+from ray_gossip.config.section import (
+    Args,
+    Meaning,
+    Seconds,
+    Section,
+    check_args_have_factory,
+    check_factory,
+    unset_name_if_factory,
+)
 from ray_gossip.folders import is_valid_path
 
 _SHARED, _CHANGEABLE = Meaning(shared=True), Meaning(changeable=True)
@@ -61,13 +69,13 @@ class DataConfig(Section):
     shard_sizes: Annotated[tuple[ShardSize, ...], _SHARED] = Field((), max_length=10_000)
     """Relative shard sizes for shards=by_size, such as [1, 4], repeated over the peers."""
 
-    def _check_fits(self, num_train: int, image_size: int) -> None:
+    def _check_fits_dataset(self, num_train: int, image_size: int) -> None:
         if self.batch_size > num_train:
             raise ValueError(
                 f"batch_size={self.batch_size} is above the {num_train:,} samples of {self.name}; lower it"
             )
         for key, pixels in (("crop_padding", self.crop_padding), ("cutout", self.cutout or 0)):
-            if self.augments and pixels >= image_size:
+            if self.has_augmentation and pixels >= image_size:
                 raise ValueError(f"{key}={pixels} covers whole images of {image_size}x{image_size}; lower it")
 
     @property
@@ -76,9 +84,9 @@ class DataConfig(Section):
         return None if self.name is None else _SIZES[self.name][0]
 
     @property
-    def augments(self) -> bool:
+    def has_augmentation(self) -> bool:
         """Whether training images are augmented."""
-        return self.augment == "standard" or (self.augment == "auto" and self.is_published)
+        return self.augment == "standard" or (self.augment == "auto" and self.is_downloadable)
 
     @property
     def factory_args(self) -> dict[str, Any]:
@@ -95,17 +103,17 @@ class DataConfig(Section):
         return None if exists else folder
 
     @property
-    def is_published(self) -> bool:
+    def is_downloadable(self) -> bool:
         """Whether the data set is downloaded from its publisher and read from `root`."""
         return self.name in _FOLDERS
 
     @field_validator("root", "cache")
     @classmethod
-    def _absolute(cls, folder: Path | None) -> Path | None:
+    def _make_folder_absolute(cls, folder: Path | None) -> Path | None:
         if folder is None:
             return None
         if not is_valid_path(folder):
-            raise ValueError(f"{shown(str(folder))} is not a valid folder name")
+            raise ValueError(f"{masked_repr(str(folder))} is not a valid folder name")
         if not str(folder).startswith("~"):
             return folder.absolute()
         try:
@@ -116,17 +124,17 @@ class DataConfig(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _one_source(cls, values: Any) -> Any:
-        return name_or_factory(values)
+    def _select_name_or_factory(cls, values: Any) -> Any:
+        return unset_name_if_factory(values)
 
     @model_validator(mode="after")
-    def _consistent(self) -> DataConfig:
+    def _check_consistent(self) -> DataConfig:
         check_factory(self.name, self.factory)
-        no_args_without(self.factory, self.args)
-        if self.is_published and self.root is None:
+        check_args_have_factory(self.factory, self.args)
+        if self.is_downloadable and self.root is None:
             raise ValueError(f"name={self.name} is read from disk: set data.root to the folder that holds it")
         if (self.shards == "by_size") != bool(self.shard_sizes):
             raise ValueError("shards=by_size and shard_sizes=[...] need each other; set both, or neither")
         if self.name is not None:
-            self._check_fits(*_SIZES[self.name])
+            self._check_fits_dataset(*_SIZES[self.name])
         return self

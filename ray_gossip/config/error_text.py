@@ -9,10 +9,10 @@ from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
 
-from ray_gossip.config.masking import mask
+from ray_gossip.config.masking import mask_secrets
 
 
-def explain(error: ValidationError, schema: type[BaseModel]) -> str:
+def describe_validation_error(error: ValidationError, schema: type[BaseModel]) -> str:
     """Describes the first error in one line, and names the keys of the other errors."""
     first, *others = error.errors()
     location = [str(part) for part in first["loc"]]
@@ -24,22 +24,24 @@ def explain(error: ValidationError, schema: type[BaseModel]) -> str:
     if other_keys:
         more = f" (also invalid: {', '.join(other_keys[:_MAX_KEYS])}{', ...' * (len(other_keys) > _MAX_KEYS)})"
     if first["type"] == "extra_forbidden":
-        return f"{_describe_unknown(location, schema)}{more}"
+        return f"{_describe_unknown_key(location, schema)}{more}"
     message = first["msg"].removeprefix("Value error, ").removeprefix("Input ")
     for python_term, yaml_term in _YAML_TERMS.items():
         message = message.replace(python_term, yaml_term)
     if first["type"] == "model_type" and isinstance(first["input"], str) and {":", "="} & set(first["input"]):
-        return f"{key}={shown(first['input'])}: write each key of this section as 'key: value', with the space{more}"
+        return (
+            f"{key}={masked_repr(first['input'])}: write each key of this section as 'key: value', with the space{more}"
+        )
     if first["type"] == "model_type":
-        example = next((known for known in keys(schema) if known.startswith(f"{key}.")), "gossip.group_size")
-        return f"{key}={shown(first['input'])}: {key} is a section; set a key in it, such as {example}{more}"
+        example = next((known for known in dotted_keys(schema) if known.startswith(f"{key}.")), "gossip.group_size")
+        return f"{key}={masked_repr(first['input'])}: {key} is a section; set a key in it, such as {example}{more}"
     if first["type"] == "string_type" and callable(first["input"]):
         return f"{key} is a function: give its name as a string, package.module:function{more}"
     if first["type"] == "missing":
         return f"{key} is missing{_description_suffix(location, schema)}{more}"
     if first["type"] == "value_error":
         return f"{key}: {message}{more}"
-    return f"{key}={shown(first['input'])} {message}{_description_suffix(location, schema)}{more}"
+    return f"{key}={masked_repr(first['input'])} {message}{_description_suffix(location, schema)}{more}"
 
 
 _YAML_TERMS = {  # replace Python terms in pydantic's messages
@@ -52,9 +54,9 @@ _YAML_TERMS = {  # replace Python terms in pydantic's messages
 _MAX_KEYS = 5  # named in one message
 
 
-def shown(value: Any, key: str = "") -> str:
+def masked_repr(value: Any, key: str = "") -> str:
     """Returns the repr of the value of a key, with its secrets masked, and shortened to fit one line."""
-    return _short_repr.repr(mask(value, key))
+    return _short_repr.repr(mask_secrets(value, key))
 
 
 _short_repr = reprlib.Repr()
@@ -62,7 +64,7 @@ _short_repr.maxstring = _short_repr.maxlong = _short_repr.maxother = 80
 _short_repr.maxdict = _short_repr.maxlist = _short_repr.maxtuple = 8
 
 
-def hint(word: str, known: Iterable[str]) -> str:
+def suggest_names(word: str, known: Iterable[str]) -> str:
     """Suggests the known names that are close to `word`, or lists all of them."""
     # Compared in lower case: to difflib, "sgd" and "SGD" have nothing in common.
     names = {name.lower(): name for name in known}
@@ -70,21 +72,21 @@ def hint(word: str, known: Iterable[str]) -> str:
     return f"did you mean {' or '.join(close)}?" if close else f"there are {', '.join(sorted(names.values()))}"
 
 
-def mistake_in(key: str, schema: type[BaseModel]) -> str | None:
+def describe_invalid_key(key: str, schema: type[BaseModel]) -> str | None:
     """Returns an error message if `key` is unknown or names a section, and None if it is valid."""
-    known = keys(schema)
+    known = dotted_keys(schema)
     example = next((each for each in known if each.startswith(f"{key}.")), None)
     if example:
         return f"{key} is a section; name a key in it, such as {example}"
-    return None if key in known else _describe_unknown(key.split("."), schema)
+    return None if key in known else _describe_unknown_key(key.split("."), schema)
 
 
-def _describe_unknown(location: Sequence[str], schema: type[BaseModel]) -> str:
-    if len(location) == 1 and location[0] in keys(schema):  # a dotted key at the top level of a file
+def _describe_unknown_key(location: Sequence[str], schema: type[BaseModel]) -> str:
+    if len(location) == 1 and location[0] in dotted_keys(schema):  # a dotted key at the top level of a file
         section, _, name = location[0].partition(".")
         return f"unknown key {location[0]} at the top; in a file it is written {section}: {{{name}: ...}}"
     similar = " or ".join(_similar_keys(location, schema))
-    hint = f"did you mean {similar}?" if similar else f"known here: {', '.join(_siblings(location, schema))}"
+    hint = f"did you mean {similar}?" if similar else f"known here: {', '.join(_sibling_keys(location, schema))}"
     return f"unknown key {'.'.join(location)}; {hint}"
 
 
@@ -96,16 +98,16 @@ def _sections(model: type[BaseModel]) -> dict[str, type[BaseModel]]:
     }
 
 
-def keys(model: type[BaseModel], prefix: str = "") -> list[str]:
+def dotted_keys(model: type[BaseModel], prefix: str = "") -> list[str]:
     """Returns every dotted key of a schema."""
     sections = _sections(model)
     found: list[str] = []
     for name in model.model_fields:
-        found += keys(sections[name], f"{prefix}{name}.") if name in sections else [f"{prefix}{name}"]
+        found += dotted_keys(sections[name], f"{prefix}{name}.") if name in sections else [f"{prefix}{name}"]
     return found
 
 
-def _section_of(location: Sequence[str], schema: type[BaseModel]) -> type[BaseModel]:
+def _section_at_location(location: Sequence[str], schema: type[BaseModel]) -> type[BaseModel]:
     model = schema
     for part in location[:-1]:
         field = model.model_fields.get(part)
@@ -114,23 +116,23 @@ def _section_of(location: Sequence[str], schema: type[BaseModel]) -> type[BaseMo
     return model
 
 
-def _siblings(location: Sequence[str], schema: type[BaseModel]) -> list[str]:
-    return list(_section_of(location, schema).model_fields)
+def _sibling_keys(location: Sequence[str], schema: type[BaseModel]) -> list[str]:
+    return list(_section_at_location(location, schema).model_fields)
 
 
 def _similar_keys(location: Sequence[str], schema: type[BaseModel]) -> list[str]:
     """Returns known keys that resemble an unknown one, preferably from its own section."""
     *section, name = location
-    here = difflib.get_close_matches(name, _siblings(location, schema), n=1)
+    here = difflib.get_close_matches(name, _sibling_keys(location, schema), n=1)
     if here:
         return [".".join([*section, *here])]
-    last_names = {key: key.rpartition(".")[2] for key in keys(schema)}
+    last_names = {key: key.rpartition(".")[2] for key in dotted_keys(schema)}
     anywhere = difflib.get_close_matches(name, set(last_names.values()), n=1)
     return [key for key, last in last_names.items() if last in anywhere]
 
 
 def _description_suffix(location: Sequence[str], schema: type[BaseModel]) -> str:
-    field = _section_of(location, schema).model_fields.get(location[-1]) if location else None
+    field = _section_at_location(location, schema).model_fields.get(location[-1]) if location else None
     if field is None or not field.description:
         return ""
     text = " ".join(field.description.split()).split(". ")[0].rstrip(".")

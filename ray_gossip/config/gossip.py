@@ -91,22 +91,22 @@ class GossipConfig(Section):
     """Deadline in seconds for an all-reduce, or 4 s per MB sent if that is longer. One that stalls fails sooner."""
 
     @property
-    def is_auto(self) -> bool:
+    def has_auto_interval(self) -> bool:
         """Whether peers choose the interval themselves."""
         return self.steps == "auto" and self.outer == "none"
 
     @property
-    def fixed_steps(self) -> int:
+    def interval_steps_or_default(self) -> int:
         """The interval H for code that needs a number: `steps`, or 20 if that is not one."""
         return self.steps if isinstance(self.steps, int) else _DEFAULT_STEPS
 
-    def longest_s(self, sent_bytes: float) -> float:
+    def allreduce_timeout_s(self, sent_bytes: float) -> float:
         """Returns the deadline for an all-reduce in which a peer sends `sent_bytes`."""
         return max(self.allreduce_s, sent_bytes / _MIN_BYTES_PER_S)
 
     @field_validator("steps", mode="wrap")
     @classmethod
-    def _number_or_auto(cls, value: Any, check: ValidatorFunctionWrapHandler) -> Any:
+    def _check_steps(cls, value: Any, check: ValidatorFunctionWrapHandler) -> Any:
         try:
             return check(value)
         except ValidationError:
@@ -114,14 +114,14 @@ class GossipConfig(Section):
 
     @field_validator("extra_tensors", mode="before")
     @classmethod
-    def _list_of_names(cls, value: Any) -> Any:
+    def _to_name_list(cls, value: Any) -> Any:
         """Accepts a single name, and the numbers that name the modules of an nn.Sequential."""
         names = value if isinstance(value, (list, tuple)) else [value]
         return [str(name) if type(name) is int else name for name in names]
 
     @model_validator(mode="before")
     @classmethod
-    def _one_interval(cls, values: Any) -> Any:
+    def _select_interval_key(cls, values: Any) -> Any:
         if isinstance(values, dict) and values.get("seconds") is not None:
             if values.get("steps") not in (None, "auto"):
                 raise ValueError("steps and seconds are both set; keep one of them")
@@ -129,7 +129,7 @@ class GossipConfig(Section):
         return values
 
     @model_validator(mode="after")
-    def _consistent(self) -> GossipConfig:
+    def _check_consistent(self) -> GossipConfig:
         if self.steps is None and self.seconds is None:
             raise ValueError("neither steps nor seconds is set; set one of them")
         if self.group_size > 1 and self.min_group_size > self.group_size:

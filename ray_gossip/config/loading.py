@@ -19,8 +19,8 @@ from pydantic import ValidationError
 from yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 from yaml.reader import Reader
 
-from ray_gossip.config.error_text import explain, keys, mistake_in, shown
-from ray_gossip.config.masking import mask
+from ray_gossip.config.error_text import describe_invalid_key, describe_validation_error, dotted_keys, masked_repr
+from ray_gossip.config.masking import mask_secrets
 from ray_gossip.config.schema import Config, parse
 from ray_gossip.errors import MASK, ConfigError, is_secret_name, mask_text
 
@@ -38,16 +38,16 @@ EXCLUSIVE_KEYS = [
 ]
 
 
-def replace(config: Config, values: Mapping[str, Any]) -> Config:
+def replace_values(config: Config, values: Mapping[str, Any]) -> Config:
     """Returns a copy with new values for dotted keys, such as `{"gossip.group_size": 2}`. Raises ConfigError."""
-    return parse(_tree_with(config, values))
+    return parse(_dump_with_values(config, values))
 
 
 def check_key(key: str) -> None:
     """Raises ConfigError unless the dotted key is in the schema, or is an entry of an `args` mapping."""
     parent = key.rpartition(".")[0]
-    if parent not in [known for known in keys(Config) if known.endswith("args")]:
-        problem = mistake_in(key, Config)
+    if parent not in [known for known in dotted_keys(Config) if known.endswith("args")]:
+        problem = describe_invalid_key(key, Config)
         if problem:
             raise ConfigError(problem)
 
@@ -55,16 +55,16 @@ def check_key(key: str) -> None:
 def check_value(config: Config, key: str, value: Any) -> None:
     """Raises ConfigError if the value is invalid for this key. Conflicts with other keys are ignored."""
     try:
-        Config.model_validate(_tree_with(config, {key: value}))
+        Config.model_validate(_dump_with_values(config, {key: value}))
     except ValidationError as error:
         names, location = key.split("."), [str(part) for part in error.errors()[0]["loc"]]
         num_common = min(len(names), len(location))
         # A shorter location means a conflict between keys.
         if names[:num_common] == location[:num_common] and len(location) >= min(2, len(names)):
-            raise ConfigError(explain(error, Config)) from None
+            raise ConfigError(describe_validation_error(error, Config)) from None
 
 
-def _tree_with(config: Config, values: Mapping[str, Any]) -> dict[str, Any]:
+def _dump_with_values(config: Config, values: Mapping[str, Any]) -> dict[str, Any]:
     tree = config.model_dump()
     for key, value in values.items():
         *sections, name = key.split(".")
@@ -140,7 +140,9 @@ def read_yaml(text: str, *, known_keys: Collection[str] | None = None) -> Any:
             ]
         return None if root is None else _expand_aliases(loader.construct_document(root), nodes_left=[_MAX_NODES])
     except yaml.MarkedYAMLError as error:
-        raise YamlError(_describe(error), error.problem_mark.line + 1 if error.problem_mark else None) from None
+        raise YamlError(
+            _describe_yaml_error(error), error.problem_mark.line + 1 if error.problem_mark else None
+        ) from None
 
 
 def write_yaml(tree: Any) -> str:
@@ -245,7 +247,7 @@ def _expand_aliases(value: Any, *, nodes_left: list[int], depth: int = 0) -> Any
                 if isinstance(key, _MergeKey):
                     merged |= key.merge(expanded)
                 else:
-                    own[_string_key(key)] = expanded
+                    own[_require_string_key(key)] = expanded
             return merged | own
         case _MergeKey():
             return "<<"
@@ -254,14 +256,14 @@ def _expand_aliases(value: Any, *, nodes_left: list[int], depth: int = 0) -> Any
     return value
 
 
-def _string_key(key: Any) -> str:
+def _require_string_key(key: Any) -> str:
     if isinstance(key, str):
         return key
     fix = "put it in quotes, or write 0.5 for 0,5" if type(key) is int else "put it in quotes"  # {lr: 0,5} has two keys
     raise YamlError(f"the key {key!r} is not a string; {fix}")
 
 
-def _describe(error: yaml.MarkedYAMLError) -> str:
+def _describe_yaml_error(error: yaml.MarkedYAMLError) -> str:
     problem = error.problem or error.context or "it cannot be read"
     if error.context and error.context_mark and error.problem:
         problem += f", {error.context} that begins in line {error.context_mark.line + 1}"
@@ -335,17 +337,17 @@ def load_tree(path: Path | None = None, overrides: Sequence[str] = ()) -> Tree:
     tree = {} if path is None else _read_file(path)
     changes: Tree = {}
     for override in overrides:
-        _merge(changes, _parse_override(override))
+        _merge_trees(changes, _parse_override(override))
     for section, overridden in changes.items():
         if isinstance(overridden, dict) and isinstance(present := tree.get(section), dict):
             for name, value in overridden.items():
                 for replaced in _replaced_by(f"{section}.{name}", value):
                     present.pop(replaced, None)  # for example, gossip.seconds=5 replaces the file's gossip.steps
-    _merge(tree, changes)
+    _merge_trees(tree, changes)
     return tree
 
 
-def read(source: Config | Mapping[str, Any] | Path | str | None) -> Config:
+def to_config(source: Config | Mapping[str, Any] | Path | str | None) -> Config:
     """Returns a Config from a Config, nested dicts, the path of a YAML file, or None for the defaults.
 
     Raises:
@@ -358,7 +360,7 @@ def read(source: Config | Mapping[str, Any] | Path | str | None) -> Config:
 
 def dump(config: Config) -> str:
     """Returns the resolved config as YAML, from which `load` restores the same config, but with its secrets masked."""
-    return write_yaml(mask(config.model_dump(mode="json")))
+    return write_yaml(mask_secrets(config.model_dump(mode="json")))
 
 
 def mask_override(argument: str) -> str:
@@ -370,7 +372,7 @@ def mask_override(argument: str) -> str:
         value = _parse_value(text)
     except YamlError:
         return f"{key}={MASK}" if _mentions_secret(argument) else mask_text(argument)
-    safe = mask(value, key)
+    safe = mask_secrets(value, key)
     if safe == value:
         return argument
     return f"{key}={safe if isinstance(safe, str) else json.dumps(safe, ensure_ascii=False)}"
@@ -401,7 +403,7 @@ def parse_text(content: bytes, *, called: str) -> Tree:
     if tree is None:
         return {}
     if not isinstance(tree, dict):
-        raise ConfigError(f"{called} holds {shown(tree)}, but must hold sections such as 'gossip:'")
+        raise ConfigError(f"{called} holds {masked_repr(tree)}, but must hold sections such as 'gossip:'")
     return tree
 
 
@@ -431,7 +433,7 @@ def _parse_override(override: str) -> Tree:
         if _mentions_secret(override):  # the parser's message may quote it, too
             raise ConfigError(f"{key}: cannot read its value as YAML; if it is a string, put it in quotes") from None
         raise ConfigError(
-            f"{key}: cannot read {shown(text)} as YAML: {error.problem}; if it is a string, put it in quotes"
+            f"{key}: cannot read {masked_repr(text)} as YAML: {error.problem}; if it is a string, put it in quotes"
         ) from None
     for name in reversed(names):
         value = {name: value}
@@ -451,14 +453,16 @@ def _mentions_secret(text: str) -> bool:
     return any(map(is_secret_name, re.findall(r"[\w-]+", text)))
 
 
-def _merge(tree: Tree, changes: Tree, prefix: str = "") -> None:
+def _merge_trees(tree: Tree, changes: Tree, prefix: str = "") -> None:
     """Applies `changes` to `tree` in place. Mappings are merged key by key, and other values are replaced."""
     for name, value in changes.items():
         key = f"{prefix}{name}"
         if tree.get(name) is not None and isinstance(value, dict):
             if not isinstance(tree[name], dict):
                 inner = next(iter(value), "")
-                raise ConfigError(f"{key}={shown(tree[name], key)} is not a mapping, so {key}.{inner} cannot be set")
-            _merge(tree[name], value, f"{key}.")
+                raise ConfigError(
+                    f"{key}={masked_repr(tree[name], key)} is not a mapping, so {key}.{inner} cannot be set"
+                )
+            _merge_trees(tree[name], value, f"{key}.")
         else:
             tree[name] = value

@@ -19,7 +19,7 @@ _MAX_DEPTH = 40  # deeper than a valid config; an error message may show a value
 AnyModel = TypeVar("AnyModel", bound=BaseModel)
 
 
-def mask(value: Any, key: str = "") -> Any:
+def mask_secrets(value: Any, key: str = "") -> Any:
     """Returns a copy of nested dicts and lists, or of a single value, with each secret replaced by `MASK`.
 
     Args:
@@ -28,9 +28,9 @@ def mask(value: Any, key: str = "") -> Any:
     return _map_leaves(value, _mask_leaf, key)
 
 
-def masked(config: AnyModel) -> AnyModel:
+def masked_config(config: AnyModel) -> AnyModel:
     """Returns the config as it is read back from the config.yaml of its run. Use it to compare the two."""
-    return config.model_validate(mask(config.model_dump(mode="json")))
+    return config.model_validate(mask_secrets(config.model_dump(mode="json")))
 
 
 def masked_keys(config: BaseModel | Mapping[str, Any]) -> list[str]:
@@ -46,7 +46,7 @@ def masked_keys(config: BaseModel | Mapping[str, Any]) -> list[str]:
     return list(dict.fromkeys(found))
 
 
-def check_unmasked(config: BaseModel | Mapping[str, Any]) -> None:
+def check_no_masked_secrets(config: BaseModel | Mapping[str, Any]) -> None:
     """Raises ConfigError if a run would get `MASK` in place of a secret."""
     if keys := masked_keys(config):
         overrides = " ".join(f"{key}=..." for key in keys)

@@ -7,7 +7,14 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
-from ray_gossip.config.section import Args, Meaning, Section, check_factory, name_or_factory, no_args_without
+from ray_gossip.config.section import (
+    Args,
+    Meaning,
+    Section,
+    check_args_have_factory,
+    check_factory,
+    unset_name_if_factory,
+)
 
 
 class ModelConfig(Section):
@@ -31,11 +38,11 @@ class ModelConfig(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _one_source(cls, values: Any) -> Any:
-        return name_or_factory(values)
+    def _select_name_or_factory(cls, values: Any) -> Any:
+        return unset_name_if_factory(values)
 
     @model_validator(mode="after")
-    def _consistent(self) -> ModelConfig:
+    def _check_consistent(self) -> ModelConfig:
         check_factory(self.name, self.factory)
-        no_args_without(self.factory, self.args)
+        check_args_have_factory(self.factory, self.args)
         return self

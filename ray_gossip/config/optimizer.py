@@ -6,7 +6,7 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
-from ray_gossip.config.section import Args, Count, Meaning, Section, check_factory, name_or_factory
+from ray_gossip.config.section import Args, Count, Meaning, Section, check_factory, unset_name_if_factory
 
 _DEFAULT_SGD_LR = 0.05
 
@@ -42,11 +42,11 @@ class OptimizerConfig(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _one_source(cls, values: Any) -> Any:
-        return name_or_factory(values)
+    def _select_name_or_factory(cls, values: Any) -> Any:
+        return unset_name_if_factory(values)
 
     @model_validator(mode="after")
-    def _consistent(self) -> OptimizerConfig:
+    def _check_consistent(self) -> OptimizerConfig:
         check_factory(self.name, self.factory)
         reserved = ("params", "lr") if self.factory else ("params", "lr", "momentum", "weight_decay")
         for key in reserved:

@@ -14,7 +14,7 @@ from annotated_types import Ge, Gt, Le, Lt
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from ray_gossip.config.error_text import hint
+from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import ConfigError
 
 _MAX_WIDTH = 100  # characters
@@ -22,26 +22,28 @@ _TYPE_NAMES = {int: "integer", float: "number", str: "text", bool: "true | false
 _BOUNDS = {Ge: ("from", "ge"), Gt: ("above", "gt"), Le: ("to", "le"), Lt: ("to below", "lt")}
 
 
-def catalogue(schema: type[BaseModel], prefix: str = "") -> str:
+def describe_keys(schema: type[BaseModel], prefix: str = "") -> str:
     """Describes all keys that begin with `prefix`. Raises ConfigError if there is none."""
-    fields = dict(_fields(schema))
-    chosen = {key: field for key, field in fields.items() if key == prefix or _is_within(key, prefix)}
+    fields = dict(_leaf_fields(schema))
+    chosen = {key: field for key, field in fields.items() if key == prefix or _has_key_prefix(key, prefix)}
     if not chosen:
         sections = {key.partition(".")[0] for key in fields}
-        raise ConfigError(f"no key begins with {prefix}; {hint(prefix, [*fields] if '.' in prefix else sections)}")
+        raise ConfigError(
+            f"no key begins with {prefix}; {suggest_names(prefix, [*fields] if '.' in prefix else sections)}"
+        )
     width = min(_MAX_WIDTH, shutil.get_terminal_size().columns)
     return "\n\n".join(_describe_key(key, field, width) for key, field in chosen.items())
 
 
-def _is_within(key: str, prefix: str) -> bool:
+def _has_key_prefix(key: str, prefix: str) -> bool:
     return not prefix or key.startswith(f"{prefix.rstrip('.')}.") or ("." in prefix and key.startswith(prefix))
 
 
-def _fields(schema: type[BaseModel], prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
+def _leaf_fields(schema: type[BaseModel], prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
     for name, field in schema.model_fields.items():
         annotation = field.annotation
         if isinstance(annotation, type) and issubclass(annotation, BaseModel):
-            yield from _fields(annotation, f"{prefix}{name}.")
+            yield from _leaf_fields(annotation, f"{prefix}{name}.")
         else:
             yield prefix + name, field
 

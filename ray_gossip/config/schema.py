@@ -8,7 +8,7 @@ from pydantic import Field, ValidationError, model_validator
 
 from ray_gossip.config.checkpoint import CheckpointConfig
 from ray_gossip.config.data import DataConfig
-from ray_gossip.config.error_text import explain
+from ray_gossip.config.error_text import describe_validation_error
 from ray_gossip.config.faults import NETWORK, FaultsConfig
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP, GossipConfig
 from ray_gossip.config.masking import remember_secrets
@@ -71,7 +71,7 @@ class Config(Section):
         return max(self.train.report_every_s(age_s), self.swarm.num_peers / _REPORTS_PER_S)
 
     @model_validator(mode="after")
-    def _consistent(self) -> Config:
+    def _check_consistent(self) -> Config:
         gossip, optimizer = self.gossip, self.optimizer
         if gossip.average_momentum and (optimizer.name != "SGD" or optimizer.momentum == 0):
             other = optimizer.name or optimizer.factory
@@ -88,7 +88,7 @@ class Config(Section):
                 f"data.name={self.data.name}, so that some peers would get none; lower it"
             )
         self._check_faults()
-        if self.swarm.least < self.swarm.num_peers and not self.max_replacements:
+        if self.swarm.num_required_peers < self.swarm.num_peers and not self.max_replacements:
             who = "engine=gossip" if self.engine == "hivemind" else "swarm.max_replacements"
             raise ValueError(f"swarm.min_peers needs {who}: peers come in while the swarm runs")
         if self.engine == "hivemind" and self.swarm.max_replacements:
@@ -123,12 +123,12 @@ AnyConfig = TypeVar("AnyConfig", bound=Config)
 
 def parse(values: Any) -> Config:
     """Builds a Config from plain nested dicts. Raises ConfigError."""
-    return parse_as(Config, values)
+    return parse_with_schema(Config, values)
 
 
-def parse_as(schema: type[AnyConfig], values: Any) -> AnyConfig:
+def parse_with_schema(schema: type[AnyConfig], values: Any) -> AnyConfig:
     """Does the same for a schema that adds sections to it."""
     try:
         return schema.model_validate(values)
     except ValidationError as error:
-        raise ConfigError(explain(error, schema)) from None
+        raise ConfigError(describe_validation_error(error, schema)) from None

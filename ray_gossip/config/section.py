@@ -10,7 +10,7 @@ from typing import Annotated, Any, ClassVar
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationInfo, field_validator
 
-from ray_gossip.config.error_text import shown
+from ray_gossip.config.error_text import masked_repr
 
 _MAX_DEPTH = 32  # of nested `args`
 
@@ -67,19 +67,19 @@ class Section(BaseModel):
         return value
 
 
-def meanings(schema: type[BaseModel], prefix: str = "") -> dict[str, Meaning]:
+def flags_by_key(schema: type[BaseModel], prefix: str = "") -> dict[str, Meaning]:
     """Returns the flags of each dotted key of a schema."""
     found: dict[str, Meaning] = {}
     for name, field in schema.model_fields.items():
         if isinstance(field.annotation, type) and issubclass(field.annotation, Section):
-            found |= meanings(field.annotation, f"{prefix}{name}.")
+            found |= flags_by_key(field.annotation, f"{prefix}{name}.")
         else:
             declared = [each for each in field.metadata if isinstance(each, Meaning)]
             found[prefix + name] = declared[0] if declared else getattr(schema, "meaning", Meaning())
     return found
 
 
-def name_or_factory(values: Any) -> Any:
+def unset_name_if_factory(values: Any) -> Any:
     """Unsets the default `name` if `factory` is set. Raises ValueError if both were given."""
     if isinstance(values, dict) and values.get("factory") is not None:
         if values.get("name") is not None:
@@ -93,19 +93,19 @@ def check_factory(name: str | None, factory: str | None) -> None:
     if name is None and factory is None:
         raise ValueError("neither name nor factory is set; set one of them")
     if factory is not None:
-        check_function(factory, called="factory=")
+        check_function_path(factory, called="factory=")
 
 
-def check_function(path: str, *, called: str = "") -> None:
+def check_function_path(path: str, *, called: str = "") -> None:
     """Raises ValueError unless `path` has the form package.module:function."""
     if not re.fullmatch(r"[^\W\d]\w*(\.[^\W\d]\w*)*:[^:\s]+", path):
         raise ValueError(f"{called}{path} should be package.module:function")
 
 
-def no_args_without(factory: str | None, args: Mapping[str, Any]) -> None:
+def check_args_have_factory(factory: str | None, args: Mapping[str, Any]) -> None:
     """Raises ValueError if there are arguments but no factory."""
     if args and factory is None:
-        raise ValueError(f"args={shown(args)} are for a factory; set factory, or leave them out")
+        raise ValueError(f"args={masked_repr(args)} are for a factory; set factory, or leave them out")
 
 
 def _to_plain_data(value: Any, *, key: str = "", depth: int = 0) -> Any:
@@ -124,7 +124,7 @@ def _to_plain_data(value: Any, *, key: str = "", depth: int = 0) -> Any:
         case dict() if depth < _MAX_DEPTH and all(isinstance(_to_plain_data(name), str) for name in value):
             return {name: _to_plain_data(each, key=f"{key}.{name}", depth=depth + 1) for name, each in value.items()}
     raise ValueError(
-        f"{key.lstrip('.') or 'the value'}={shown(value, key)} is not plain data: expected a finite number, a string, "
+        f"{key.lstrip('.') or 'the value'}={masked_repr(value, key)} is not plain data: expected a finite number, a string, "
         "true, false, null, or a list or string-keyed mapping of these"
     )
 

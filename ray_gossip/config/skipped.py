@@ -23,9 +23,9 @@ _UNSUPPORTED_BY_HIVEMIND = [
 ]
 
 
-def skipped(config: Config) -> list[str]:
+def unused_setting_notices(config: Config) -> list[str]:
     """Returns a notice for each setting that differs from its default and has no effect."""
-    notices = _skipped_in_data(config.data)
+    notices = _unused_data_setting_notices(config.data)
     if config.model.name in ("cnn", "mlp") and config.model.norm != "batch":
         notices.append(f"model.norm={config.model.norm} is skipped: model.name={config.model.name} has no norm layers")
     if config.model.factory is not None and config.model.norm != "batch":
@@ -45,12 +45,12 @@ def skipped(config: Config) -> list[str]:
     return notices
 
 
-def _skipped_in_data(data: DataConfig) -> list[str]:
-    augments = data.augments
+def _unused_data_setting_notices(data: DataConfig) -> list[str]:
+    augments = data.has_augmentation
     origin = f"name={data.name} is shipped with a package" if data.name else "data.factory takes data.args"
     used = {
-        "root": (data.is_published or data.factory is not None, origin),
-        "download": (data.is_published, origin),
+        "root": (data.is_downloadable or data.factory is not None, origin),
+        "download": (data.is_downloadable, origin),
         "cache": (data.name == "tiny_imagenet", f"name={data.name} is not decoded" if data.name else origin),
         "crop_padding": (augments, "images are not augmented"),
         "cutout": (augments, "images are not augmented"),

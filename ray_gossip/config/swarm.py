@@ -62,21 +62,23 @@ class SwarmConfig(Section):
     have finished. An external peer, or a loop without a driver, waits at most this long for slower peers."""
 
     @property
-    def least(self) -> int:
+    def num_required_peers(self) -> int:
         """The number of peers that a run needs to start."""
         return self.num_peers if self.min_peers is None else self.min_peers
 
     @model_validator(mode="after")
-    def _grows(self) -> SwarmConfig:
-        if self.least > self.num_peers:
-            raise ValueError(f"min_peers={self.least} is above num_peers={self.num_peers}, which is the most; lower it")
-        if self.least < self.num_peers and self.placement != "PACK":
+    def _check_min_peers(self) -> SwarmConfig:
+        if self.num_required_peers > self.num_peers:
+            raise ValueError(
+                f"min_peers={self.num_required_peers} is above num_peers={self.num_peers}, which is the most; lower it"
+            )
+        if self.num_required_peers < self.num_peers and self.placement != "PACK":
             raise ValueError(f"min_peers needs placement=PACK, not {self.placement}: later peers are placed one by one")
         return self
 
     @field_validator("port_range", mode="before")
     @classmethod
-    def _two_ports(cls, ports: Any) -> Any:
+    def _parse_port_range(cls, ports: Any) -> Any:
         match ports:
             case None:
                 return None
@@ -86,7 +88,7 @@ class SwarmConfig(Section):
 
     @field_validator("resources_per_peer")
     @classmethod
-    def _custom(cls, resources: dict[str, float]) -> dict[str, float]:
+    def _check_custom_resources(cls, resources: dict[str, float]) -> dict[str, float]:
         own = {"CPU": "cpus_per_peer", "GPU": "gpus_per_peer"}
         for name in own.keys() & resources.keys():
             raise ValueError(f"{name} has a key of its own: set swarm.{own[name]}")
@@ -94,7 +96,7 @@ class SwarmConfig(Section):
 
     @field_validator("gpus_per_peer")
     @classmethod
-    def _whole_or_a_share(cls, gpus: float) -> float:
+    def _check_gpus_per_peer(cls, gpus: float) -> float:
         """Ray reserves fractions of one GPU, or whole ones."""
         if 0 < gpus < 0.001 or (gpus > 1 and gpus != int(gpus)):
             raise ValueError(

@@ -6,8 +6,8 @@ from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field, field_validator
 
-from ray_gossip.config.error_text import hint, shown
-from ray_gossip.config.section import Args, Count, Meaning, Positive, Seconds, Section, check_function
+from ray_gossip.config.error_text import masked_repr, suggest_names
+from ray_gossip.config.section import Args, Count, Meaning, Positive, Seconds, Section, check_function_path
 
 _LOSSES = ("cross_entropy", "mse")
 _MAX_REPORT_S = 10.0
@@ -64,16 +64,18 @@ class TrainConfig(Section):
     @classmethod
     def _check_loop(cls, loop: str | None) -> str | None:
         if loop is not None:
-            check_function(loop)
+            check_function_path(loop)
         return loop
 
     @field_validator("loss")
     @classmethod
     def _check_loss(cls, loss: str) -> str:
         if ":" in loss:
-            check_function(loss)
+            check_function_path(loss)
         elif loss not in _LOSSES:
-            raise ValueError(f"{shown(loss)} is neither known nor a package.module:function; {hint(loss, _LOSSES)}")
+            raise ValueError(
+                f"{masked_repr(loss)} is neither known nor a package.module:function; {suggest_names(loss, _LOSSES)}"
+            )
         return loss
 
     @field_validator("metrics")
@@ -82,5 +84,5 @@ class TrainConfig(Section):
         for name, path in metrics.items():
             if name in ("loss", "accuracy"):
                 raise ValueError(f"{name} is the name of a built-in metric; choose another name")
-            check_function(path)
+            check_function_path(path)
         return metrics

@@ -23,7 +23,7 @@ from ray_gossip.data.batches import Batch, Batches, batches_of
 from ray_gossip.data.dataset import IGNORED, Dataset, OnProgress, Scale, count_not_finite, describe_not_finite
 from ray_gossip.data.shards import class_counts, deal
 from ray_gossip.errors import DataError
-from ray_gossip.factory import Factory, make
+from ray_gossip.factory import Factory, call_factory
 
 __all__ = [
     "IGNORED",
@@ -68,7 +68,7 @@ def load(config: DataConfig, *, factory: Factory | None = None, on_progress: OnP
 
 def _load_from_factory(config: DataConfig, name: str, factory: Factory | None) -> Dataset:
     try:
-        dataset: Dataset = make("data.factory", name, factory, returns=Dataset, args=config.factory_args)
+        dataset: Dataset = call_factory("data.factory", name, factory, returns=Dataset, args=config.factory_args)
     except DataError as error:
         raise DataError(f"data.factory={name}: {error}") from error
     return dataset

@@ -36,7 +36,7 @@ def augmentation(config: DataConfig, *, in_shape: tuple[int, ...]) -> Augmentati
     Raises:
         ConfigError: the samples are not images, or the crop or cutout could remove a whole image.
     """
-    if not config.augments:
+    if not config.has_augmentation:
         return Augmentation()
     if len(in_shape) != 3:
         raise ConfigError(
@@ -78,14 +78,14 @@ class Normaliser:
         return as_floats.sub_(self._mean).mul_(self._factor)
 
 
-class Lookup:
+class UnaugmentedInputs:
     """Holds a shard on the device and returns batches without augmentation."""
 
     def __init__(self, inputs: Tensor, normalise: Normaliser, *, device: torch.device) -> None:
         self._inputs, self._normalise = inputs.to(device), normalise
 
-    def draw(self, num_samples: int, generator: torch.Generator) -> list[Tensor]:
-        """Returns no random numbers; see `Augmenter.draw`."""
+    def draw_random_parameters(self, num_samples: int, generator: torch.Generator) -> list[Tensor]:
+        """Returns no random numbers; see `Augmenter.draw_random_parameters`."""
         return []
 
     def __call__(self, indices: Tensor, draws: Tensor) -> Tensor:
@@ -117,7 +117,7 @@ class Augmenter:
             (padded.numel() - last, num_channels, self._height, self._width), (1, channel_stride, self._row_stride, 1)
         )
 
-    def draw(self, num_images: int, generator: torch.Generator) -> list[Tensor]:
+    def draw_random_parameters(self, num_images: int, generator: torch.Generator) -> list[Tensor]:
         """Draws crop row and column, flip, and cutout row and column: five CPU tensors of [num_images] int64."""
         settings, size = self._augmentation, self._augmentation.cutout
         places = 2 * settings.padding + 1
@@ -130,14 +130,14 @@ class Augmenter:
         offsets = indices * self._image_stride + crop_y * self._row_stride + crop_x
         images = self._crops.index_select(0, offsets)
         if self._augmentation.flip:
-            images = _flip_some(images, flipped)
+            images = _flip_selected(images, flipped)
         images = self._normalise(images)
         if self._augmentation.cutout:
-            _cut_out(images, cutout_y, cutout_x, size=self._augmentation.cutout)
+            _apply_cutout(images, cutout_y, cutout_x, size=self._augmentation.cutout)
         return images
 
 
-def _flip_some(images: Tensor, flipped: Tensor) -> Tensor:
+def _flip_selected(images: Tensor, flipped: Tensor) -> Tensor:
     """Flips the images for which `flipped`, [batch_size], is 1.
 
     On a CPU, a ^ ((a ^ b) & mask) is five times faster than torch.where.
@@ -147,7 +147,7 @@ def _flip_some(images: Tensor, flipped: Tensor) -> Tensor:
     return images.flip(3).view(torch.uint8).bitwise_xor_(bits).bitwise_and_(mask).bitwise_xor_(bits).view(images.dtype)
 
 
-def _cut_out(images: Tensor, top: Tensor, left: Tensor, *, size: int) -> None:
+def _apply_cutout(images: Tensor, top: Tensor, left: Tensor, *, size: int) -> None:
     """Sets a square of every image to zero, the mean colour, in place."""
     num_images, channels, height, width = images.shape
     n, c, y, x = images.stride()

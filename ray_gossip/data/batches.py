@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from ray_gossip.config import DataConfig
-from ray_gossip.data.augment import Augmentation, Augmenter, Lookup, Normaliser, augmentation
+from ray_gossip.data.augment import Augmentation, Augmenter, Normaliser, UnaugmentedInputs, augmentation
 from ray_gossip.data.dataset import Dataset, Scale
 
 Batch = tuple[Tensor, Tensor]  # inputs [batch_size, *in_shape], labels [batch_size, *label_shape]
@@ -76,11 +76,11 @@ class Batches(Iterator[Batch]):
         self.batch_size, self._part = batch_size, part
         self._labels = labels.to(device)
         normalise = Normaliser(scale, device=device, layout=layout)
-        self._inputs: Augmenter | Lookup
+        self._inputs: Augmenter | UnaugmentedInputs
         if augmentation is not None and augmentation.is_active:
             self._inputs = Augmenter(inputs, augmentation, normalise, device=device)
         else:
-            self._inputs = Lookup(inputs, normalise, device=device)
+            self._inputs = UnaugmentedInputs(inputs, normalise, device=device)
         self._upcoming = self._draw_epoch(0)  # indices and random numbers of the next samples
 
     @property
@@ -118,7 +118,7 @@ class Batches(Iterator[Batch]):
         seed = int(np.random.SeedSequence([self.seed, epoch]).generate_state(1, np.uint64)[0])
         generator = torch.Generator().manual_seed(seed)
         order = torch.randperm(self.num_samples, generator=generator, device="cpu")
-        draws = torch.stack([order, *self._inputs.draw(self.num_samples, generator)])
+        draws = torch.stack([order, *self._inputs.draw_random_parameters(self.num_samples, generator)])
         device = self._labels.device
         # A transfer from pinned memory does not wait for queued GPU work.
         return draws if device.type == "cpu" else draws.pin_memory().to(device, non_blocking=True)

@@ -41,7 +41,7 @@ class EpochLayout:
     def num_blocks(self) -> int:
         return min(self.num_samples, MAX_BLOCKS)
 
-    def order(self, epoch: int) -> Tensor:
+    def sample_order(self, epoch: int) -> Tensor:
         """Returns the sample indices of an epoch, [num_samples] int64."""
         if not self.shuffle:
             return torch.arange(self.num_samples, device="cpu")  # regardless of torch.set_default_device
@@ -49,11 +49,11 @@ class EpochLayout:
         generator = torch.Generator("cpu").manual_seed(seed)
         return torch.randperm(self.num_samples, generator=generator, device="cpu")
 
-    def bounds(self, block: int) -> tuple[int, int]:
+    def block_bounds(self, block: int) -> tuple[int, int]:
         """Returns the start and end of a block in the order of an epoch."""
         return block * self.num_samples // self.num_blocks, (block + 1) * self.num_samples // self.num_blocks
 
-    def owners(self, epoch: int, members: Iterable[int]) -> NDArray[np.int64]:
+    def block_owners(self, epoch: int, members: Iterable[int]) -> NDArray[np.int64]:
         """Returns the peer index that owns each block, [num_blocks].
 
         The initial peers own blocks in turn. A block of a missing one goes to the member with the highest random draw
@@ -133,57 +133,57 @@ class BlockTracker:
     """
 
     def __init__(self, layout: EpochLayout, *, own: int, members: Iterable[int] = ()) -> None:
-        self.layout, self.own = layout, own
+        self.layout, self.peer_index = layout, own
         self.members = frozenset({own, *members})
         self.first_open_epoch = 0  # every block of earlier epochs has been begun
-        self._earliest = 0  # this peer has nothing to begin in earlier epochs, until the members change
+        self._earliest_epoch = 0  # this peer has nothing to begin in earlier epochs, until the members change
         self._begun: dict[int, NDArray[np.uint8]] = {}  # by epoch: the flags of each block; 0 if not begun
         self._owned: dict[int, NDArray[np.bool_]] = {}  # by epoch: this peer's blocks; cached until the members change
         self._orders: dict[int, Tensor] = {}
 
-    def next(self, *, last: int) -> Block | None:
+    def next_block(self, *, last: int) -> Block | None:
         """Returns this peer's next block, from the earliest epoch up to `last`, or None if it has none."""
-        epoch = self.epoch
-        return (epoch, int(self._unbegun(epoch).argmax())) if epoch <= last else None
+        epoch = self.next_block_epoch
+        return (epoch, int(self._pending_block_mask(epoch).argmax())) if epoch <= last else None
 
     @property
-    def epoch(self) -> int:
+    def next_block_epoch(self) -> int:
         """The earliest epoch in which this peer has a block to begin."""
-        self._earliest = max(self._earliest, self.first_open_epoch)
-        while not self._unbegun(self._earliest).any():
-            self._earliest += 1
-        return self._earliest
+        self._earliest_epoch = max(self._earliest_epoch, self.first_open_epoch)
+        while not self._pending_block_mask(self._earliest_epoch).any():
+            self._earliest_epoch += 1
+        return self._earliest_epoch
 
-    def begin(self, block: Block) -> None:
+    def mark_begun(self, block: Block) -> None:
         """Marks a block as begun by this peer."""
         epoch, number = block
         if epoch >= self.first_open_epoch:  # otherwise it is a remainder of a finished epoch
-            self._begun_in(epoch)[number] |= _BY_SELF
+            self._begun_flags(epoch)[number] |= _BY_SELF
             self._drop_finished_epochs(self.first_open_epoch)
 
-    def samples(self, block: Block) -> Tensor:
+    def sample_indices(self, block: Block) -> Tensor:
         """Returns the sample indices of a block, int64."""
         epoch, number = block
         if epoch not in self._orders:
             self._orders = dict(list(self._orders.items())[1 - _CACHED_ORDERS :])
-            self._orders[epoch] = self.layout.order(epoch)
-        return self._orders[epoch][slice(*self.layout.bounds(number))]
+            self._orders[epoch] = self.layout.sample_order(epoch)
+        return self._orders[epoch][slice(*self.layout.block_bounds(number))]
 
     def set_members(self, members: Iterable[int]) -> None:
         """Sets the live peers. This peer always counts as one."""
-        members = frozenset({self.own, *members})
+        members = frozenset({self.peer_index, *members})
         if members != self.members:
-            self.members, self._owned, self._earliest = members, {}, self.first_open_epoch
+            self.members, self._owned, self._earliest_epoch = members, {}, self.first_open_epoch
 
-    def num_own(self, epoch: int) -> int:
+    def num_owned_samples(self, epoch: int) -> int:
         """Returns the number of samples that this peer owns in an epoch, with the current members."""
-        bounds = [self.layout.bounds(int(number)) for number in np.flatnonzero(self._own(epoch))]
+        bounds = [self.layout.block_bounds(int(number)) for number in np.flatnonzero(self._owned_block_mask(epoch))]
         return sum(end - start for start, end in bounds)
 
-    def progress(self, *, max_epochs: int | None = None) -> BlockProgress:
+    def progress_to_publish(self, *, max_epochs: int | None = None) -> BlockProgress:
         """Returns the progress to publish, limited to the earliest `max_epochs` open epochs."""
         epochs = sorted(self._begun)[:max_epochs]
-        return self._progress(self.first_open_epoch, {epoch: self._begun[epoch] for epoch in epochs})
+        return self._pack_progress(self.first_open_epoch, {epoch: self._begun[epoch] for epoch in epochs})
 
     def progress_to_save(self, *, without: Iterable[Block], finished: Iterable[int] = ()) -> BlockProgress:
         """Returns the progress to save in a checkpoint.
@@ -196,30 +196,32 @@ class BlockTracker:
             finished: peers that no longer get blocks, but still save their own progress.
         """
         without, members = list(without), self.members.union(finished)
-        with_finished = self if members == self.members else BlockTracker(self.layout, own=self.own, members=members)
+        with_finished = (
+            self if members == self.members else BlockTracker(self.layout, own=self.peer_index, members=members)
+        )
         first_open_epoch = min([self.first_open_epoch, *(epoch for epoch, _ in without)])
         begun = {
             epoch: np.ones(self.layout.num_blocks, dtype=bool)
             for epoch in range(first_open_epoch, self.first_open_epoch)
         }
         begun |= {
-            epoch: (bits & _BY_SELF > 0) | ((bits > 0) & with_finished._own(epoch))
+            epoch: (bits & _BY_SELF > 0) | ((bits > 0) & with_finished._owned_block_mask(epoch))
             for epoch, bits in self._begun.items()
         }
         for epoch, number in without:
             begun[epoch][number] = False
-        return self._progress(first_open_epoch, begun)
+        return self._pack_progress(first_open_epoch, begun)
 
-    def merge(self, progress: BlockProgress, *, is_own: bool = False) -> None:
+    def merge_progress(self, progress: BlockProgress, *, is_own: bool = False) -> None:
         """Adds the blocks that another peer knows to be begun, or with `is_own` those from this peer's checkpoint."""
         flag = np.uint8(_BY_SELF if is_own else _BY_OTHERS)
         for epoch, bits in progress.begun.items():
             begun = np.unpackbits(np.frombuffer(bytes.fromhex(bits), dtype=np.uint8))[: self.layout.num_blocks]
             if epoch >= self.first_open_epoch and len(begun) == self.layout.num_blocks:
-                self._begun_in(epoch)[:] |= begun * flag
+                self._begun_flags(epoch)[:] |= begun * flag
         self._drop_finished_epochs(max(self.first_open_epoch, progress.first_open_epoch))
 
-    def _progress(self, first_open_epoch: int, begun: Mapping[int, NDArray[Any]]) -> BlockProgress:
+    def _pack_progress(self, first_open_epoch: int, begun: Mapping[int, NDArray[Any]]) -> BlockProgress:
         packed = {epoch: np.packbits(bits).tobytes().hex() for epoch, bits in begun.items()}
         return BlockProgress(self.layout, tuple(sorted(self.members)), first_open_epoch, packed)
 
@@ -232,20 +234,20 @@ class BlockTracker:
             self._begun = {epoch: bits for epoch, bits in self._begun.items() if epoch >= first_open_epoch}
             self._owned = {epoch: owned for epoch, owned in self._owned.items() if epoch >= first_open_epoch}
 
-    def _unbegun(self, epoch: int) -> NDArray[np.bool_]:
-        own = self._own(epoch)
+    def _pending_block_mask(self, epoch: int) -> NDArray[np.bool_]:
+        own = self._owned_block_mask(epoch)
         return own & (self._begun[epoch] == 0) if epoch in self._begun else own
 
-    def _own(self, epoch: int) -> NDArray[np.bool_]:
+    def _owned_block_mask(self, epoch: int) -> NDArray[np.bool_]:
         if epoch not in self._owned:
-            self._owned[epoch] = self.layout.owners(epoch, self.members) == self.own
+            self._owned[epoch] = self.layout.block_owners(epoch, self.members) == self.peer_index
         return self._owned[epoch]
 
-    def _begun_in(self, epoch: int) -> NDArray[np.uint8]:
+    def _begun_flags(self, epoch: int) -> NDArray[np.uint8]:
         return self._begun.setdefault(epoch, np.zeros(self.layout.num_blocks, dtype=np.uint8))
 
 
-def encode_within(trackers: Sequence[BlockTracker], *, max_bytes: int) -> bytes:
+def encode_progress_with_limit(trackers: Sequence[BlockTracker], *, max_bytes: int) -> bytes:
     """Encodes the progress of all trackers in at most `max_bytes`, for at least half of the epochs that would fit.
 
     The latest epochs are left out. If a peer that is far ahead leaves before it has published them, others repeat
@@ -254,13 +256,16 @@ def encode_within(trackers: Sequence[BlockTracker], *, max_bytes: int) -> bytes:
     Raises:
         UserError: there are too many trackers.
     """
-    encoded, num_epochs = encode_progress(tracker.progress(max_epochs=0) for tracker in trackers), 1
+    encoded, num_epochs = encode_progress(tracker.progress_to_publish(max_epochs=0) for tracker in trackers), 1
     if len(encoded) > max_bytes:
         raise UserError(
             f"{len(trackers)} samplers are too many to coordinate among {len(trackers[0].members)} peers: create each "
             "peer.sampler once, not in every epoch"
         )
-    while len(longer := encode_progress(tracker.progress(max_epochs=num_epochs) for tracker in trackers)) <= max_bytes:
+    while (
+        len(longer := encode_progress(tracker.progress_to_publish(max_epochs=num_epochs) for tracker in trackers))
+        <= max_bytes
+    ):
         if longer == encoded:  # there are no further epochs
             break
         encoded, num_epochs = longer, 2 * num_epochs

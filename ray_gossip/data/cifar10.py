@@ -12,7 +12,7 @@ from torchvision.datasets.utils import check_integrity
 
 from ray_gossip.config import DataConfig
 from ray_gossip.data.dataset import Dataset, OnProgress, Scale
-from ray_gossip.data.node_cache import download, root_of
+from ray_gossip.data.node_cache import data_root, download
 from ray_gossip.errors import DataError
 
 # over the 50,000 training images
@@ -21,7 +21,7 @@ _SCALE = Scale(mean=(0.4914, 0.4822, 0.4465), std=(0.2470, 0.2435, 0.2616))
 
 def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Dataset:
     """Loads the five training batches and the test batch, and verifies their checksums."""
-    root = root_of(config)
+    root = data_root(config)
     if config.download:
         fetch = partial(CIFAR10, str(root), download=True)
         download(CIFAR10.url, config, root=root, quiet=on_progress is None, fetch=fetch)

@@ -15,8 +15,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.errors import DataError
-from ray_gossip.tensor_memory import bytes_of
-from ray_gossip.text import plural
+from ray_gossip.tensor_memory import tensor_to_bytes
+from ray_gossip.text import format_count
 
 OnProgress = Callable[[int, int], None]  # (images decoded so far, images to decode)
 
@@ -72,7 +72,7 @@ class Dataset:
                 raise DataError(describe_not_finite(f"{split}_labels", counts))
             if len(inputs) != len(labels):
                 raise DataError(
-                    f"{split}_inputs has {plural(len(inputs), 'sample')}, but {split}_labels {len(labels):,}"
+                    f"{split}_inputs has {format_count(len(inputs), 'sample')}, but {split}_labels {len(labels):,}"
                 )
             if self.num_classes is None:
                 labels = labels.float() if labels.is_floating_point() else labels
@@ -102,8 +102,8 @@ class Dataset:
             # A small split repeats some samples.
             indices = torch.arange(_DIGEST_SAMPLES, device="cpu") * len(inputs) // _DIGEST_SAMPLES
             digest.update(f"{list(inputs.shape)} {inputs.dtype} {list(labels.shape)} {self.num_classes}".encode())
-            digest.update(bytes_of(labels))
-            digest.update(bytes_of(inputs[indices]))
+            digest.update(tensor_to_bytes(labels))
+            digest.update(tensor_to_bytes(inputs[indices]))
         digest.update(repr(self.scale).encode())
         return digest.hexdigest()
 
@@ -159,7 +159,7 @@ class Dataset:
     def labels_are(self) -> str:
         """A description of the labels, such as "10 classes"."""
         if self.num_classes is None:
-            return f"{plural(self.num_outputs, 'number')} to predict"
+            return f"{format_count(self.num_outputs, 'number')} to predict"
         return f"{self.num_classes} classes"
 
     @property

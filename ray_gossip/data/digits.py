@@ -16,10 +16,10 @@ from ray_gossip.errors import DataError
 
 def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Dataset:
     """Loads the digits, and holds out every fifth image of each class for testing."""
-    table = torch.from_numpy(np.loadtxt(_file(), delimiter=","))  # [1797, 64 pixels + label] float64
+    table = torch.from_numpy(np.loadtxt(_digits_csv_path(), delimiter=","))  # [1797, 64 pixels + label] float64
     images = table[:, :-1].reshape(-1, 1, 8, 8).float()
     labels = table[:, -1].long()
-    held_out = _every_fifth_of_each_class(labels, num_classes=10)
+    held_out = _stratified_test_mask(labels, num_classes=10)
     mean, std = images[~held_out].mean(), images[~held_out].std()
     images = (images - mean) / std
     return Dataset(
@@ -31,7 +31,7 @@ def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Datase
     )
 
 
-def _file() -> Path:
+def _digits_csv_path() -> Path:
     """Returns the file that `sklearn.datasets.load_digits` reads.
 
     Importing scikit-learn would cost every peer 3.5 s on a slow core; reading the file takes 0.25 s.
@@ -45,7 +45,7 @@ def _file() -> Path:
     return path
 
 
-def _every_fifth_of_each_class(labels: Tensor, *, num_classes: int) -> Tensor:
+def _stratified_test_mask(labels: Tensor, *, num_classes: int) -> Tensor:
     """Returns a deterministic, stratified test mask, [num_samples] bool."""
     mask = torch.zeros_like(labels, dtype=torch.bool)
     for label in range(num_classes):

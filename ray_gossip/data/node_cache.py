@@ -31,14 +31,14 @@ class DecodeJob(NamedTuple):
     decode: Callable[[Images], None]  # fills the array that it is given
 
 
-def root_of(config: DataConfig) -> Path:
+def data_root(config: DataConfig) -> Path:
     """Returns `data.root` with ~ expanded on this node."""
     if config.root is None:
         raise DataError(f"data.name={config.name} is read from disk: set data.root to the folder that holds it")
     return config.root.expanduser()
 
 
-def cached(name: str, config: DataConfig, find: Callable[[], DecodeJob]) -> tuple[Images, list[int]]:
+def load_or_build_cache(name: str, config: DataConfig, find: Callable[[], DecodeJob]) -> tuple[Images, list[int]]:
     """Returns the cached images and labels. Builds the cache first if it is missing or damaged.
 
     The images are memory-mapped copy-on-write, so the peers of a node share one copy and cannot change the file.
@@ -49,16 +49,16 @@ def cached(name: str, config: DataConfig, find: Callable[[], DecodeJob]) -> tupl
     Raises:
         DataError: `find` raised it, the folder is not writable, or another process holds the lock for too long.
     """
-    folder = root_of(config) if config.cache is None else config.cache.expanduser()
+    folder = data_root(config) if config.cache is None else config.cache.expanduser()
     array, manifest = folder / f"{name}.npy", folder / f"{name}.json"
-    found = _read(array, manifest)
+    found = _read_cache(array, manifest)
     if found is None:
         job = find()  # before any write, so that a misspelt folder is not created
         with node_lock(folder, name, config):
-            found = _read(array, manifest)  # another process may have built it meanwhile
+            found = _read_cache(array, manifest)  # another process may have built it meanwhile
             if found is None:
-                _write(array, manifest, job)
-                found = _read(array, manifest)
+                _write_cache(array, manifest, job)
+                found = _read_cache(array, manifest)
     if found is None:
         raise DataError(f"{array} was damaged while it was written: check the disk of {socket.gethostname()}")
     return found
@@ -91,7 +91,7 @@ def node_lock(folder: Path, name: str, config: DataConfig) -> Iterator[None]:
         lock.release()
 
 
-def _read(array: Path, manifest: Path) -> tuple[Images, list[int]] | None:
+def _read_cache(array: Path, manifest: Path) -> tuple[Images, list[int]] | None:
     """Returns None if the cache is missing or damaged."""
     try:
         stored = json.loads(manifest.read_bytes())
@@ -103,7 +103,7 @@ def _read(array: Path, manifest: Path) -> tuple[Images, list[int]] | None:
         return None
 
 
-def _write(array: Path, manifest: Path, job: DecodeJob) -> None:
+def _write_cache(array: Path, manifest: Path, job: DecodeJob) -> None:
     unfinished = array.with_suffix(".unfinished")  # overwrites what a killed process left
     try:
         manifest.unlink(missing_ok=True)

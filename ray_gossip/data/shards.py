@@ -40,10 +40,10 @@ def deal(labels: Tensor, num_shards: int, *, config: DataConfig | None = None, s
         raise ConfigError(f"data.shards={config.shards} splits by class, but {has}: set data.shards=iid or by_size")
     order = torch.randperm(num_samples, generator=torch.Generator().manual_seed(seed), device="cpu")
     if config.shards == "dirichlet":
-        return _dirichlet(order, labels, num_shards, alpha=config.dirichlet_alpha, seed=seed)
+        return _dirichlet_shards(order, labels, num_shards, alpha=config.dirichlet_alpha, seed=seed)
     if config.shards == "by_size":
         sizes = np.fromiter(islice(cycle(config.shard_sizes), num_shards), dtype=np.float64)
-        return _fill_empty([*torch.split(order, _round_to_counts(sizes / sizes.sum(), num_samples))])
+        return _fill_empty_shards([*torch.split(order, _round_to_counts(sizes / sizes.sum(), num_samples))])
     if config.shards == "label_sorted":
         order = order[torch.from_numpy(np.argsort(labels.numpy()[order.numpy()], kind="stable"))]
         shards = order.tensor_split(num_shards)
@@ -60,7 +60,7 @@ def class_counts(labels: Tensor, *, num_classes: int | None) -> tuple[int, ...]:
     return tuple(np.bincount(labels.numpy(), minlength=num_classes).tolist())
 
 
-def _dirichlet(order: Tensor, labels: Tensor, num_shards: int, *, alpha: float, seed: int) -> list[Tensor]:
+def _dirichlet_shards(order: Tensor, labels: Tensor, num_shards: int, *, alpha: float, seed: int) -> list[Tensor]:
     """Draws proportions for each class (Hsu et al., Measuring the Effects of Non-Identical Data Distribution, 2019)."""
     random = np.random.default_rng(seed)
     pieces: list[list[Tensor]] = [[] for _ in range(num_shards)]
@@ -71,7 +71,7 @@ def _dirichlet(order: Tensor, labels: Tensor, num_shards: int, *, alpha: float, 
             pieces, torch.split(of_class, _round_to_counts(proportions, len(of_class))), strict=True
         ):
             piece.append(part)
-    return _fill_empty([torch.cat(piece) for piece in pieces])
+    return _fill_empty_shards([torch.cat(piece) for piece in pieces])
 
 
 def _round_to_counts(proportions: np.ndarray[tuple[int], np.dtype[np.float64]], total: int) -> list[int]:
@@ -81,7 +81,7 @@ def _round_to_counts(proportions: np.ndarray[tuple[int], np.dtype[np.float64]], 
     return [int(size) for size in np.diff(ends, prepend=0)]
 
 
-def _fill_empty(shards: list[Tensor]) -> list[Tensor]:
+def _fill_empty_shards(shards: list[Tensor]) -> list[Tensor]:
     """Moves one sample from the largest shard into each empty one, so that every peer can train."""
     for index, shard in enumerate(shards):
         if not len(shard):

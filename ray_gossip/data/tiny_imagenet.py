@@ -25,9 +25,9 @@ from PIL import Image
 
 from ray_gossip.config import DataConfig
 from ray_gossip.data.dataset import Dataset, OnProgress, Scale
-from ray_gossip.data.node_cache import DecodeJob, Images, cached, download, root_of
+from ray_gossip.data.node_cache import DecodeJob, Images, data_root, download, load_or_build_cache
 from ray_gossip.errors import DataError
-from ray_gossip.text import plural
+from ray_gossip.text import format_count
 
 URL = "http://cs231n.stanford.edu/tiny-imagenet-200.zip"
 MD5 = "90528d7ca1a48142e341f4ef8d21d0de"
@@ -49,7 +49,7 @@ def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Datase
 
     An intact cache is used without looking at the JPEGs, which may have been deleted.
     """
-    images, numbers = cached(NAME, config, partial(_find_images, config, on_progress))
+    images, numbers = load_or_build_cache(NAME, config, partial(_find_images, config, on_progress))
     labels = torch.tensor(numbers)
     num_test = NUM_CLASSES * NUM_VAL_PER_CLASS
     return Dataset(
@@ -64,15 +64,15 @@ def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Datase
 
 def _find_images(config: DataConfig, on_progress: OnProgress | None) -> DecodeJob:
     """Lists the JPEGs and their labels: training images, then validation images. Raises DataError."""
-    root = root_of(config)
-    tree = _Tree(root)
+    root = data_root(config)
+    tree = _DatasetFolder(root)
     try:
-        files = tree.files()
+        files = tree.labelled_files()
     except DataError:
         if not config.download:
             raise
         _download(root, config, tree, quiet=on_progress is None)
-        files = tree.files()
+        files = tree.labelled_files()
     return DecodeJob(
         shape=(len(files), *SHAPE),
         labels=[label for _, label in files],
@@ -80,27 +80,29 @@ def _find_images(config: DataConfig, on_progress: OnProgress | None) -> DecodeJo
     )
 
 
-class _Tree:
+class _DatasetFolder:
     """The published folder. Raises DataError for anything that is missing or differs from the published format."""
 
     def __init__(self, root: Path) -> None:
         self._root, self._folder = root, root / NAME
 
-    def files(self) -> Labelled:
+    def labelled_files(self) -> Labelled:
         if not self._folder.is_dir():
-            raise self._error(f"there is no {self._folder}")
-        wnids = sorted(self._lines("wnids.txt"))
+            raise self._data_error(f"there is no {self._folder}")
+        wnids = sorted(self._read_lines("wnids.txt"))
         if len(set(wnids)) != NUM_CLASSES:
-            raise self._error(f"{self._folder / 'wnids.txt'} names {len(set(wnids))} classes instead of {NUM_CLASSES}")
+            raise self._data_error(
+                f"{self._folder / 'wnids.txt'} names {len(set(wnids))} classes instead of {NUM_CLASSES}"
+            )
         classes = {wnid: number for number, wnid in enumerate(wnids)}
         return [*self._train_files(classes), *self._val_files(classes)]
 
     def _train_files(self, classes: dict[str, int]) -> Labelled:
         files: Labelled = []
         for wnid, number in classes.items():
-            present = self._names(f"train/{wnid}/images")
-            listed = {line.split("\t")[0] for line in self._lines(f"train/{wnid}/{wnid}_boxes.txt")}
-            self._require_all(listed, present, f"train/{wnid}/images")
+            present = self._list_folder(f"train/{wnid}/images")
+            listed = {line.split("\t")[0] for line in self._read_lines(f"train/{wnid}/{wnid}_boxes.txt")}
+            self._check_images_present(listed, present, f"train/{wnid}/images")
             files += [(self._folder / "train" / wnid / "images" / name, number) for name in sorted(listed)]
         return files
 
@@ -109,51 +111,57 @@ class _Tree:
         first = next(iter(classes))
         for pattern in _CLASS_FOLDERS:
             if (self._folder / pattern.format(wnid=first)).is_dir():
-                return self._sorted_val_files(classes, pattern)
-        return self._listed_val_files(classes)
+                return self._val_files_from_class_folders(classes, pattern)
+        return self._val_files_from_annotations(classes)
 
-    def _sorted_val_files(self, classes: dict[str, int], pattern: str) -> Labelled:
+    def _val_files_from_class_folders(self, classes: dict[str, int], pattern: str) -> Labelled:
         files: Labelled = []
         for wnid, number in classes.items():
             folder = pattern.format(wnid=wnid)
-            names = [name for name in self._names(folder) if name.endswith(".JPEG")]
+            names = [name for name in self._list_folder(folder) if name.endswith(".JPEG")]
             if len(names) != NUM_VAL_PER_CLASS:
-                raise self._error(f"{self._folder / folder} has {len(names)} images instead of {NUM_VAL_PER_CLASS}")
+                raise self._data_error(
+                    f"{self._folder / folder} has {len(names)} images instead of {NUM_VAL_PER_CLASS}"
+                )
             files += [(self._folder / folder / name, number) for name in names]
         return sorted(files, key=lambda file: file[0].name)
 
-    def _listed_val_files(self, classes: dict[str, int]) -> Labelled:
+    def _val_files_from_annotations(self, classes: dict[str, int]) -> Labelled:
         annotations = self._folder / "val" / "val_annotations.txt"
-        fields = [line.split("\t") for line in self._lines("val/val_annotations.txt")]
+        fields = [line.split("\t") for line in self._read_lines("val/val_annotations.txt")]
         if any(len(field) < 2 or field[1] not in classes for field in fields):
-            raise self._error(f"{annotations} has lines that are not 'image, class of wnids.txt, ...'")
+            raise self._data_error(f"{annotations} has lines that are not 'image, class of wnids.txt, ...'")
         counts = Counter(field[1] for field in fields)
         for wnid in classes:
             if counts[wnid] != NUM_VAL_PER_CLASS:
-                raise self._error(f"{annotations} has {counts[wnid]} images of {wnid} instead of {NUM_VAL_PER_CLASS}")
-        self._require_all({field[0] for field in fields}, self._names("val/images"), "val/images")
+                raise self._data_error(
+                    f"{annotations} has {counts[wnid]} images of {wnid} instead of {NUM_VAL_PER_CLASS}"
+                )
+        self._check_images_present({field[0] for field in fields}, self._list_folder("val/images"), "val/images")
         return [(self._folder / "val" / "images" / name, classes[wnid]) for name, wnid, *_ in sorted(fields)]
 
-    def _lines(self, name: str) -> list[str]:
+    def _read_lines(self, name: str) -> list[str]:
         try:
             lines = (self._folder / name).read_text().splitlines()
         except (OSError, UnicodeDecodeError):
-            raise self._error(f"{self._folder / name} is missing or not readable") from None
+            raise self._data_error(f"{self._folder / name} is missing or not readable") from None
         return [line for line in lines if line.strip()]
 
-    def _names(self, name: str) -> set[str]:
+    def _list_folder(self, name: str) -> set[str]:
         try:
             return set(os.listdir(self._folder / name))  # noqa: PTH208  (100,000 Path objects cost a second)
         except OSError:
-            raise self._error(f"{self._folder / name} is missing or not readable") from None
+            raise self._data_error(f"{self._folder / name} is missing or not readable") from None
 
-    def _require_all(self, listed: set[str], present: set[str], name: str) -> None:
+    def _check_images_present(self, listed: set[str], present: set[str], name: str) -> None:
         missing = listed - present
         if missing or not listed:
             example = min(missing, default="any at all")
-            raise self._error(f"{self._folder / name} lacks {plural(len(missing), 'listed image')}, such as {example}")
+            raise self._data_error(
+                f"{self._folder / name} lacks {format_count(len(missing), 'listed image')}, such as {example}"
+            )
 
-    def _error(self, problem: str) -> DataError:
+    def _data_error(self, problem: str) -> DataError:
         return DataError(
             f"data.name=tiny_imagenet: {problem}; fetch {URL} and unpack it in data.root={self._root}, or set "
             "data.download=true"
@@ -191,12 +199,12 @@ def _read_pixels(path: Path) -> Images:
     return pixels
 
 
-def _download(root: Path, config: DataConfig, tree: _Tree, *, quiet: bool) -> None:
+def _download(root: Path, config: DataConfig, tree: _DatasetFolder, *, quiet: bool) -> None:
     from torchvision.datasets.utils import download_and_extract_archive  # the import takes 2 s
 
     def fetch() -> None:
         try:
-            tree.files()  # another process may have downloaded them meanwhile, and be reading them
+            tree.labelled_files()  # another process may have downloaded them meanwhile, and be reading them
         except DataError:
             download_and_extract_archive(URL, str(root), filename=f"{NAME}.zip", md5=MD5)
 

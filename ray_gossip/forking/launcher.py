@@ -59,7 +59,7 @@ def code_modified_at() -> int:
     return max(path.stat().st_mtime_ns for path in _PACKAGE.rglob("*.py"))
 
 
-def peer_credentials(connection: socket.socket) -> tuple[int, int]:
+def socket_peer_credentials(connection: socket.socket) -> tuple[int, int]:
     """Returns the process id and user id at the other end of a Unix socket."""
     size = _CREDENTIALS.size
     pid, user, _ = _CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size))
@@ -110,7 +110,7 @@ def send_signal(process: int, number: int, *, pid: int = 0) -> None:
             if error.errno not in (errno.ENOSYS, errno.EBADF):
                 raise
     fields = dict(line.split(":") for line in Path(f"/proc/self/fdinfo/{process}").read_text().splitlines())
-    pid = int(fields["Pid"]) if "Pid" in fields else 0 if is_ready(process, within_s=0.0) else pid
+    pid = int(fields["Pid"]) if "Pid" in fields else 0 if wait_until_readable(process, within_s=0.0) else pid
     if pid < 1:
         raise ProcessLookupError
     os.kill(pid, number)
@@ -128,7 +128,7 @@ def _connect_to_ready_server(python: str) -> socket.socket:
         connection = None if problem else _connect(name)
         if connection is None:
             raise OSError(problem or "its fork server has ended")
-    pid, user = peer_credentials(connection)
+    pid, user = socket_peer_credentials(connection)
     try:
         if user != os.geteuid():
             raise PermissionError("another user of this machine listens on its fork server's socket")
@@ -186,11 +186,11 @@ def start_server(
         os.close(write_end)
     # Read a line, not until EOF: a child that another thread forked meanwhile may hold the pipe open.
     with os.fdopen(report, "rb") as pipe:
-        line = pipe.readline() if is_ready(report, within_s=within_s) else b"it did not answer"
+        line = pipe.readline() if wait_until_readable(report, within_s=within_s) else b"it did not answer"
     return "" if line in (READY, TAKEN) else line.decode(errors="replace").strip() or "it ended at once"
 
 
-def is_ready(descriptor: int, *, within_s: float) -> bool:
+def wait_until_readable(descriptor: int, *, within_s: float) -> bool:
     """Waits until a descriptor is readable. Uses poll, because select fails for descriptors above 1,023."""
     poll = select.poll()
     poll.register(descriptor, select.POLLIN)

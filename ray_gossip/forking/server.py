@@ -28,8 +28,8 @@ class Child:
     """A forked process."""
 
     pid: int
-    ended: int  # a descriptor that becomes readable when the child ends
-    owner_ended: int  # the same for the process that requested it
+    pidfd: int  # a descriptor that becomes readable when the child ends
+    owner_pidfd: int  # the same for the process that requested it
 
 
 class ForkServer(ABC):
@@ -42,7 +42,7 @@ class ForkServer(ABC):
     def __init__(self, listener: socket.socket, *, idle_s: float) -> None:
         self._listener, self._idle_s = listener, idle_s
         self._children: list[Child] = []
-        self._clients: dict[int, int] = {}  # process id -> pidfd; see `_exit_after`
+        self._clients: dict[int, int] = {}  # process id -> pidfd; see `_register_client`
         self._poll = select.poll()
         self._poll.register(listener, select.POLLIN)
 
@@ -55,16 +55,16 @@ class ForkServer(ABC):
                 return
             wait_s = next_poll_s if next_poll_s is not None else None if self._children else self._idle_s
             events = {descriptor for descriptor, _ in self._poll.poll(None if wait_s is None else 1000 * wait_s)}
-            for child in [each for each in self._children if {each.ended, each.owner_ended} & events]:
-                if child.ended not in events:
+            for child in [each for each in self._children if {each.pidfd, each.owner_pidfd} & events]:
+                if child.pidfd not in events:
                     os.kill(child.pid, signal.SIGKILL)
                 _, status = os.waitpid(child.pid, 0)
-                for descriptor in (child.ended, child.owner_ended):
+                for descriptor in (child.pidfd, child.owner_pidfd):
                     self._poll.unregister(descriptor)
                 self._children.remove(child)
                 self._on_child_exit(child, os.waitstatus_to_exitcode(status))
-                os.close(child.ended)
-                os.close(child.owner_ended)
+                os.close(child.pidfd)
+                os.close(child.owner_pidfd)
             for client in [client for client, ended in self._clients.items() if ended in events]:
                 self._poll.unregister(self._clients[client])
                 os.close(self._clients.pop(client))
@@ -74,7 +74,7 @@ class ForkServer(ABC):
                 forked = self._fork(connection)
                 if forked is not None:
                     self._children.append(forked)
-                    for descriptor in (forked.ended, forked.owner_ended):
+                    for descriptor in (forked.pidfd, forked.owner_pidfd):
                         self._poll.register(descriptor, select.POLLIN)
             if events or self._children:
                 last_used = time.monotonic()
@@ -91,24 +91,24 @@ class ForkServer(ABC):
         """Does periodic work. Returns the seconds until it should be called again, or None if nothing is left."""
         return None
 
-    def _exit_after(self, client: int) -> None:
+    def _register_client(self, client: int) -> None:
         """Registers a process. Once all registered ones have ended, the server exits without waiting `idle_s`."""
         if client not in self._clients:
             with contextlib.suppress(ProcessLookupError):
                 self._clients[client] = ended = open_pidfd(client)
                 self._poll.register(ended, select.POLLIN)
 
-    def _close_inherited(self) -> None:
+    def _close_inherited_fds(self) -> None:
         """Closes the server's descriptors in a new child."""
         self._listener.close()
         for child in self._children:
-            os.close(child.ended)
-            os.close(child.owner_ended)
+            os.close(child.pidfd)
+            os.close(child.owner_pidfd)
         for ended in self._clients.values():
             os.close(ended)
 
 
-def prepared(
+def bind_and_preload(
     name: str, report: int, modules: Sequence[str], *, kind: socket.SocketKind, has_threads: bool
 ) -> socket.socket | None:
     """Binds the socket and imports `modules`. Returns None if the name is taken or an import fails.
@@ -127,7 +127,7 @@ def prepared(
     try:
         for module in modules:
             importlib.import_module(module)
-        others = [(each / "comm").read_text().strip() for each in _threads() if each.name != str(os.getpid())]
+        others = [(each / "comm").read_text().strip() for each in _thread_proc_dirs() if each.name != str(os.getpid())]
         if others and not has_threads:
             raise RuntimeError(f"these imports started threads that a fork would lose: {', '.join(others)}")
     except Exception as error:  # an import can raise anything
@@ -148,5 +148,5 @@ def daemonize(module: str, name: str, report: str) -> None:
         importlib.import_module(module).main(name.replace("@", "\0", 1), int(report))
 
 
-def _threads() -> list[Path]:
+def _thread_proc_dirs() -> list[Path]:
     return [*Path("/proc/self/task").iterdir()]

@@ -16,8 +16,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from ray_gossip.forking.launcher import MAX_MESSAGE_BYTES, READY, peer_credentials
-from ray_gossip.forking.server import Child, ForkServer, prepared
+from ray_gossip.forking.launcher import MAX_MESSAGE_BYTES, READY, socket_peer_credentials
+from ray_gossip.forking.server import Child, ForkServer, bind_and_preload
 from ray_gossip.linux import open_pidfd
 
 IDLE_S = 60.0  # the server exits after this long without workers, or when the node's Ray does
@@ -39,7 +39,7 @@ class _WorkerForkServer(ForkServer):
         self._launchers: dict[int, socket.socket] = {}  # by the process id of their worker
 
     def _fork(self, connection: socket.socket) -> Child | None:
-        owner, user = peer_credentials(connection)
+        owner, user = socket_peer_credentials(connection)
         owner_ended = -1
         try:
             if user != os.geteuid():
@@ -56,7 +56,7 @@ class _WorkerForkServer(ForkServer):
             return None
         pid = os.fork()
         if pid == 0:
-            self._close_inherited()
+            self._close_inherited_fds()
             os.close(owner_ended)
             connection.close()
             _run_worker(request, output)
@@ -65,17 +65,17 @@ class _WorkerForkServer(ForkServer):
         connection.settimeout(None)
         child = Child(pid, open_pidfd(pid), owner_ended)
         with contextlib.suppress(OSError):  # the launcher has died, which `serve` notices next
-            socket.send_fds(connection, [b"forked"], [child.ended])
+            socket.send_fds(connection, [b"forked"], [child.pidfd])
         self._launchers[pid] = connection
-        self._exit_after(request["node"])
+        self._register_client(request["node"])
         return child
 
     def _on_child_exit(self, child: Child, code: int) -> None:
         with self._launchers.pop(child.pid) as launcher, contextlib.suppress(OSError):
             launcher.send(json.dumps(code).encode())
 
-    def _close_inherited(self) -> None:
-        super()._close_inherited()
+    def _close_inherited_fds(self) -> None:
+        super()._close_inherited_fds()
         for launcher in self._launchers.values():
             launcher.close()
 
@@ -121,6 +121,6 @@ def apply_thread_count() -> None:
 def main(name: str, report: int, *, idle_s: float = IDLE_S) -> None:
     """Runs the server. `report` is a descriptor that gets one line when it is ready or has failed."""
     os.environ.update(_WITHOUT_THREADS)
-    listener = prepared(name, report, _MODULES, kind=socket.SOCK_SEQPACKET, has_threads=False)
+    listener = bind_and_preload(name, report, _MODULES, kind=socket.SOCK_SEQPACKET, has_threads=False)
     if listener is not None:
         _WorkerForkServer(listener, idle_s=idle_s).serve()

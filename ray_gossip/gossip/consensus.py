@@ -24,7 +24,7 @@ SUMMARY_BYTES = 4 * (1 + _SKETCH_DIM)
 _PATIENCE_ROUNDS = 4  # rounds to wait before a change; without the wait, the distance reached 1.76 times the target
 
 
-def summary(state: NDArray[np.float32], sketch: NDArray[np.float64]) -> bytes:
+def parameter_summary(state: NDArray[np.float32], sketch: NDArray[np.float64]) -> bytes:
     """Returns the norm and a small sketch of the parameters, as float32 [1 + _SKETCH_DIM].
 
     Args:
@@ -47,7 +47,7 @@ def relative_distance(summaries: Sequence[bytes], *, num_peers: int) -> float:
     return math.sqrt(correction * spread_of_sketches(sketches)) / max(float(norms.mean()), 1e-12)
 
 
-class Distance(NamedTuple):
+class ConsensusDistance(NamedTuple):
     """The distance between the members at the beginning of a round."""
 
     round: int
@@ -66,14 +66,14 @@ class ConsensusControl:
     def __init__(self, target: float) -> None:
         self._target = target
         self.proposal = 1
-        self._current = 1  # the multiplier that the swarm uses
-        self._seen = -1  # the latest round whose distance is known
+        self._current_multiplier = 1  # the multiplier that the swarm uses
+        self._last_distance_round = -1  # the latest round whose distance is known
         self._rounds_without_distance = 0  # consecutive rounds without a new distance
         self._rounds_disagreeing = 0  # consecutive rounds in which the swarm's multiplier differed from the proposal
         self._peak = 0.0  # maximum distance since the multiplier changed or the distance exceeded target / 4
         self._rounds_since_peak = 0  # rounds since that maximum
 
-    def begin(self, distance: Distance | None, *, present: int) -> None:
+    def on_round(self, distance: ConsensusDistance | None, *, present: int) -> None:
         """Updates the proposal. Call it once per round.
 
         Args:
@@ -81,14 +81,14 @@ class ConsensusControl:
             present: the multiplier that the swarm uses now.
         """
         self._rounds_disagreeing = 0 if present == self.proposal else self._rounds_disagreeing + 1
-        if present != self._current:
-            self._current, self._peak, self._rounds_since_peak = present, 0.0, 0
-        if distance is None or distance.round <= self._seen or not math.isfinite(distance.value):
+        if present != self._current_multiplier:
+            self._current_multiplier, self._peak, self._rounds_since_peak = present, 0.0, 0
+        if distance is None or distance.round <= self._last_distance_round or not math.isfinite(distance.value):
             self._rounds_without_distance += 1
             if self._rounds_without_distance >= _PATIENCE_ROUNDS:
                 self.proposal = 1
             return
-        self._rounds_without_distance, self._seen = 0, distance.round
+        self._rounds_without_distance, self._last_distance_round = 0, distance.round
         self._update_proposal(distance.value)
 
     def _update_proposal(self, distance: float) -> None:
@@ -98,8 +98,8 @@ class ConsensusControl:
         else:
             self._rounds_since_peak += 1
         if distance > self._target:
-            self.proposal = max(1, min(self.proposal, self._current) // 2)
+            self.proposal = max(1, min(self.proposal, self._current_multiplier) // 2)
         elif self._rounds_disagreeing >= _PATIENCE_ROUNDS:
-            self.proposal = self._current
+            self.proposal = self._current_multiplier
         elif self._rounds_since_peak >= _PATIENCE_ROUNDS and self._rounds_disagreeing == 0:
-            self.proposal = min(MAX_INTERVAL_MULTIPLIER, 2 * self._current)
+            self.proposal = min(MAX_INTERVAL_MULTIPLIER, 2 * self._current_multiplier)

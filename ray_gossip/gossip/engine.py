@@ -13,13 +13,13 @@ from dataclasses import dataclass, field, replace
 
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.external_peers import pack
-from ray_gossip.gossip.final_round import Leaving
+from ray_gossip.gossip.external_peers import pack_record
+from ray_gossip.gossip.final_round import PeerFinisher
 from ray_gossip.gossip.identity import PeerIdentity
-from ray_gossip.gossip.joining import DivergenceGuard, Joining
-from ray_gossip.gossip.members import Roster, View
-from ray_gossip.gossip.network import TIMEOUTS, Interrupted, Network
-from ray_gossip.gossip.pace import Pace, Stopwatch, Waiting, clock, resumed
+from ray_gossip.gossip.joining import DivergenceGuard, SwarmJoiner
+from ray_gossip.gossip.members import MembershipView, Roster
+from ray_gossip.gossip.network import TIMEOUTS, CallInterruptedError, NetworkClient
+from ray_gossip.gossip.pace import RoundTimer, RoundWaitPolicy, Stopwatch, round_timer_at_step, time_without_cpu_waits
 from ray_gossip.gossip.protocols import FinalResult, TrainingState
 from ray_gossip.gossip.round_types import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
@@ -30,7 +30,7 @@ _FIRST_ALLREDUCE_WAIT_S = 5.0  # until the first all-reduce has finished
 _POLL_S = 0.5  # how often a waiting peer checks for a stop request or a dead network process
 
 
-class AllReduceWait:
+class AllReduceWaitLimit:
     """Limits how long local steps wait for an all-reduce.
 
     Waiting keeps the interval at H local steps on a slow network. The limit is needed because an all-reduce may hang.
@@ -39,7 +39,7 @@ class AllReduceWait:
         network: provides `is_leaving`. A peer that is leaving does not wait.
     """
 
-    def __init__(self, network: Network) -> None:
+    def __init__(self, network: NetworkClient) -> None:
         self._network, self._recent_s = network, deque[float](maxlen=16)
 
     def record(self, allreduce_s: float) -> None:
@@ -58,7 +58,7 @@ _LATE_AFTER_S = 0.05  # a groupmate that has not arrived by then counts as late
 
 
 @dataclass
-class _Pending:
+class _PendingRound:
     """The round in flight."""
 
     round: int
@@ -80,12 +80,12 @@ class GossipEngine:
             it gets no shard.
     """
 
-    def __init__(self, config: Config, network: Network, identity: PeerIdentity, *, data: str = "") -> None:
+    def __init__(self, config: Config, network: NetworkClient, identity: PeerIdentity, *, data: str = "") -> None:
         self.gossip, self.swarm, self.peer_index = config.gossip, config.swarm, identity.peer_index
         self.network = network
-        self.pace = Pace(config.gossip, position=0.0)
+        self.pace = RoundTimer(config.gossip, position=0.0)
         self.snapshot = Snapshot(
-            network.snapshot, kept=lambda: network.kept, usual_step_s=lambda: self.pace.usual_step_s
+            network.snapshot, kept=lambda: network.averaging_state, usual_step_s=lambda: self.pace.usual_step_s
         )
         network.set_state_provider(self.snapshot.copy_for_transfer)
         self.roster: Roster | None = None  # confirmed by two rounds in a row; None until the peer has joined
@@ -93,26 +93,32 @@ class GossipEngine:
         self._swarm_settings, self._last_roster = identity.swarm_settings, Roster()
         self._is_external = False
         self._external_records: Future[list[Record]] | None = None
-        self._pending: _Pending | None = None
-        self._began_at: int | None = None  # local step of the latest round
-        self._between_steps, self._allreduce_wait, self._waiting = Stopwatch(), AllReduceWait(network), Waiting()
+        self._pending_round: _PendingRound | None = None
+        self._last_round_step: int | None = None  # local step of the latest round
+        self._step_stopwatch, self._allreduce_wait, self._wait_policy = (
+            Stopwatch(),
+            AllReduceWaitLimit(network),
+            RoundWaitPolicy(),
+        )
         self._snapshot_samples = 0
-        self._leaving = Leaving(network, self.snapshot, identity.place, final_s=config.swarm.final_s)
-        self.rest = self._leaving.rest
-        self._joining = Joining(network, self.snapshot, swarm=config.swarm, peer_index=self.peer_index, data=data)
-        self.is_late = self._joining.is_late
-        self._guard = DivergenceGuard(self._joining.restore, most=config.train.max_restores, notices=self.notices)
+        self._finisher = PeerFinisher(network, self.snapshot, identity.slot, final_s=config.swarm.final_s)
+        self.wait_for_driver_peers = self._finisher.wait_for_driver_peers
+        self._joiner = SwarmJoiner(network, self.snapshot, swarm=config.swarm, peer_index=self.peer_index, data=data)
+        self.is_late = self._joiner.is_late
+        self._divergence_guard = DivergenceGuard(
+            self._joiner.restore_from_peer, most=config.train.max_restores, notices=self.notices
+        )
 
     @property
-    def members(self) -> tuple[int, ...] | None:
+    def data_peer_indices(self) -> tuple[int, ...] | None:
         """The indices of the peers that get a shard of the data."""
-        return None if self.roster is None else self.roster.takers
+        return None if self.roster is None else self.roster.with_shard
 
     def attach(self, state: TrainingState) -> None:
         """Sets the state to average. Call it after the model is on its device."""
         self.snapshot.attach(state)
 
-    def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> View:
+    def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> MembershipView:
         """Joins a swarm at its start. Waits at most `swarm.start_s` for all initial peers.
 
         Args:
@@ -120,10 +126,10 @@ class GossipEngine:
                 done.
             has_swarm_model: this peer already holds the swarm's model, so it skips the comparison with the first peer.
         """
-        view = self._joining.start_swarm(
+        view = self._joiner.start_swarm(
             num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=has_swarm_model
         )
-        self._start(resumed(self.gossip, local_step), view)
+        self._start_pace(round_timer_at_step(self.gossip, local_step), view)
         return view
 
     def join_running(self, *, own_step: int | None = None) -> int:
@@ -139,13 +145,13 @@ class GossipEngine:
         Raises:
             SwarmError: no peer answered or shared its model within `swarm.start_s`.
         """
-        joined = self._joining.join_running(own_step=own_step)
+        joined = self._joiner.join_running(own_step=own_step)
         self._is_external = True
-        pace = Pace(self.gossip, position=self._position(joined.local_step), round=joined.from_round)
-        self._start(pace, joined.view)
+        pace = RoundTimer(self.gossip, position=self._pace_position(joined.local_step), round=joined.from_round)
+        self._start_pace(pace, joined.view)
         return joined.local_step
 
-    def enter(self, *, num_initial_peers: int) -> int:
+    def join_and_load_model(self, *, num_initial_peers: int) -> int:
         """Joins a swarm that is running or about to start, and loads its model in both cases.
 
         Returns:
@@ -154,7 +160,7 @@ class GossipEngine:
         Raises:
             SwarmError: see `join_running`.
         """
-        local_step = self._joining.load_state_before_start()
+        local_step = self._joiner.load_state_before_start()
         if local_step is None:
             return self.join_running()
         self.join(num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=True)
@@ -162,61 +168,65 @@ class GossipEngine:
 
     def after_step(self, local_step: int) -> list[RoundReport]:
         """Advances averaging after a local step. Returns reports of the rounds that have ended, usually none."""
-        self.pace.record(self._between_steps.lap())
-        self.network.signals.stepped(self.pace.usual_step_s)
-        self.network.check()
-        self.snapshot.share(local_step)
+        self.pace.record_step_duration(self._step_stopwatch.lap())
+        self.network.signals.record_step(self.pace.usual_step_s)
+        self.network.check_health()
+        self.snapshot.serve_model_requests(local_step)
         reports = []
-        if self._pending is not None and self._has_ended(self._pending, local_step):
-            reports.append(self._complete(local_step))
-        if self._pending is None and self._should_begin(local_step):
-            self._begin(local_step)
+        if self._pending_round is not None and self._wait_for_round_if_next_is_due(self._pending_round, local_step):
+            reports.append(self._complete_round(local_step))
+        if self._pending_round is None and self._should_begin_round(local_step):
+            self._begin_round(local_step)
             if not self.gossip.overlap or self._wait_if_cheap():
-                reports.append(self._complete(local_step))
-        self._between_steps.lap()
+                reports.append(self._complete_round(local_step))
+        self._step_stopwatch.lap()
         return reports
 
-    def finish(self, local_step: int) -> FinalResult:
+    def run_final_rounds(self, local_step: int) -> FinalResult:
         """Runs final rounds with all peers in one group, until they agree or `swarm.final_s` has passed."""
         reports = self.finish_round(local_step)
-        if self._leaving.has_rested:
-            self._joining.warn_if_stopped_early(local_step)
-        self.snapshot.take(local_step)
+        if self._finisher.has_waited_for_peers:
+            self._joiner.warn_if_stopped_early(local_step)
+        self.snapshot.capture(local_step)
         if self.gossip.group_size > 1 and not self.snapshot.is_finite:
-            self._guard.restore(f"at local step {local_step}, its last, its parameters are not finite")
-        return replace(self._leaving.agree(local_step), reports=reports)
+            self._divergence_guard.restore_from_peer(
+                f"at local step {local_step}, its last, its parameters are not finite"
+            )
+        return replace(self._finisher.run_final_rounds(local_step), reports=reports)
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
         """Waits for the round in flight and returns its report, or nothing if there is no round or it times out."""
-        if self._pending is None or (within_s < math.inf and not wait([self._pending.result], timeout=within_s).done):
+        if self._pending_round is None or (
+            within_s < math.inf and not wait([self._pending_round.result], timeout=within_s).done
+        ):
             return []
-        return [self._complete(local_step)]
+        return [self._complete_round(local_step)]
 
-    def restore(self, local_step: int, why: str) -> list[RoundReport]:
+    def restore_from_peer(self, local_step: int, why: str) -> list[RoundReport]:
         """Replaces this peer's diverged model by another peer's. Raises DivergedError if that is not possible."""
-        before = self._guard.count
+        before = self._divergence_guard.num_restores
         reports = self.finish_round(local_step)
-        if self._guard.count == before:
-            self._guard.restore(why)
+        if self._divergence_guard.num_restores == before:
+            self._divergence_guard.restore_from_peer(why)
         return reports
 
     def announce_departure(self) -> None:
         """Announces the departure and stays until the groupmates of the final round have their data."""
-        self._leaving.announce_departure()
+        self._finisher.announce_departure()
 
     def send_to_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
         """Forwards the records of an external peer to the driver. Waits at most `wait_s` for the delivery."""
         if self._is_external and self._swarm_settings.has_driver and records:
-            *_, last = [self.network.call("send_to_driver", record=pack(record)) for record in records]
+            *_, last = [self.network.call("send_to_driver", record=pack_record(record)) for record in records]
             with contextlib.suppress(*TIMEOUTS, SwarmError):
                 last.result(timeout=wait_s)
 
-    def external_records(self) -> list[Record]:
+    def take_external_records(self) -> list[Record]:
         """Returns the records that external peers had sent by the previous call. Never blocks."""
         records: list[Record] = []
         if self._external_records is not None and self._external_records.done():
             done, self._external_records = self._external_records, None
-            with contextlib.suppress(Interrupted):
+            with contextlib.suppress(CallInterruptedError):
                 records = done.result()
         if self._external_records is None:
             self._external_records = self.network.call("take_external_records")
@@ -224,32 +234,35 @@ class GossipEngine:
 
     def shutdown(self) -> None:
         """Announces the departure and ends the network process."""
-        self._leaving.shutdown()
+        self._finisher.shutdown()
 
-    def _start(self, pace: Pace, view: View) -> None:
+    def _start_pace(self, pace: RoundTimer, view: MembershipView) -> None:
         """Starts counting intervals, once this peer has joined."""
-        self.pace, self._snapshot_samples = pace, self.snapshot.state.samples
-        self.roster = self._last_roster = Roster.of(view.present)
-        self._between_steps.lap()
-        self.network.signals.stepped(0.0)  # waiting for the others must not count as being busy
+        self.pace, self._snapshot_samples = pace, self.snapshot.live_state.samples
+        self.roster = self._last_roster = Roster.from_members(view.present)
+        self._step_stopwatch.lap()
+        self.network.signals.record_step(0.0)  # waiting for the others must not count as being busy
 
-    def _position(self, local_step: int) -> float:
+    def _pace_position(self, local_step: int) -> float:
         """Returns this peer's position on its clock: local steps or seconds."""
         return float(local_step) if self.pace.is_in_steps else time.monotonic()
 
-    def _should_begin(self, local_step: int) -> bool:
+    def _should_begin_round(self, local_step: int) -> bool:
         """Returns whether a round is due, or a groupmate has called this peer to one."""
         if self.gossip.group_size == 1:
             return False
-        return self.pace.is_due(self._position(local_step)) or self.network.signals.called >= self.pace.round
+        return (
+            self.pace.is_due(self._pace_position(local_step))
+            or self.network.signals.called_round >= self.pace.next_round
+        )
 
-    def _has_ended(self, pending: _Pending, local_step: int) -> bool:
+    def _wait_for_round_if_next_is_due(self, pending: _PendingRound, local_step: int) -> bool:
         """Returns whether the round in flight has ended.
 
         If the next round is already due, this waits for a running all-reduce, so that the interval stays H local steps
         on a slow network. It never waits for late groupmates.
         """
-        if self.gossip.is_auto or not self.pace.is_due(self._position(local_step)):
+        if self.gossip.has_auto_interval or not self.pace.is_due(self._pace_position(local_step)):
             return bool(pending.result.done())
         while not pending.result.done() and pending.blocked_s < self._allreduce_wait.seconds:
             started = time.monotonic()
@@ -259,7 +272,7 @@ class GossipEngine:
                 break
             wait([pending.result], timeout=min(_POLL_S, self._allreduce_wait.seconds - pending.blocked_s))
             pending.blocked_s += time.monotonic() - started
-            self.network.check()
+            self.network.check_health()
         return bool(pending.result.done())
 
     def _wait_if_cheap(self) -> bool:
@@ -267,61 +280,75 @@ class GossipEngine:
 
         With a longer interval the peers drift apart for several steps anyway, and one more hardly matters.
         """
-        assert self._pending is not None
-        if not self.gossip.is_auto or self.pace.interval(self.pace.round) > 1:
+        assert self._pending_round is not None
+        if not self.gossip.has_auto_interval or self.pace.interval_before(self.pace.next_round) > 1:
             return False
-        self._pending.waited_s = self._waiting.wait(self._pending.result, usual_step_s=self.pace.usual_step_s)
-        return self._pending.result.done()
+        self._pending_round.waited_s = self._wait_policy.wait_while_cheap(
+            self._pending_round.result, usual_step_s=self.pace.usual_step_s
+        )
+        return self._pending_round.result.done()
 
-    def _begin(self, local_step: int) -> None:
-        called = max(self.network.signals.called, self.network.first_round)
-        round = self.pace.begin(self._position(local_step), called=called)
-        self.network.signals.begins(round)  # before the GPU wait, or the others would consider this peer busy
-        self.snapshot.state.synchronize()
-        started = clock()
-        self.snapshot.take(local_step)
-        samples = self.snapshot.state.samples
+    def _begin_round(self, local_step: int) -> None:
+        called = max(self.network.signals.called_round, self.network.first_round)
+        round = self.pace.begin_round(self._pace_position(local_step), called=called)
+        self.network.signals.record_round_start(
+            round
+        )  # before the GPU wait, or the others would consider this peer busy
+        self.snapshot.live_state.synchronize()
+        started = time_without_cpu_waits()
+        self.snapshot.capture(local_step)
+        samples = self.snapshot.live_state.samples
         weight = float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0
         future = self.network.gossip_round(
-            round, local_step=local_step, weight=weight, wait_s=self.pace.wait_s, interval_s=self.pace.interval_s
+            round,
+            local_step=local_step,
+            weight=weight,
+            wait_s=self.pace.groupmate_wait_s,
+            interval_s=self.pace.interval_s,
         )
-        interval_steps = None if self._began_at is None else local_step - self._began_at
-        self._pending = _Pending(round, local_step, future, interval_steps, blocked_s=clock() - started)
-        self._began_at = local_step
+        interval_steps = None if self._last_round_step is None else local_step - self._last_round_step
+        self._pending_round = _PendingRound(
+            round, local_step, future, interval_steps, blocked_s=time_without_cpu_waits() - started
+        )
+        self._last_round_step = local_step
         self._snapshot_samples = samples
 
-    def _complete(self, local_step: int) -> RoundReport:
+    def _complete_round(self, local_step: int) -> RoundReport:
         """Waits for the round in flight and applies its result."""
-        assert self._pending is not None
-        pending, started = self._pending, clock()
+        assert self._pending_round is not None
+        pending, started = self._pending_round, time_without_cpu_waits()
         try:
             result: RoundResult = self.network.wait(pending.result)
-        except Interrupted as died:
-            result = RoundResult.interrupted(pending.round, str(died))
-            self.network.signals.reduce(begins=False)  # it may have died in an all-reduce
-        self._pending = None  # not earlier: Ctrl-C in a notebook ends the wait, but the round still reads the snapshot
+        except CallInterruptedError as died:
+            result = RoundResult.from_interruption(pending.round, str(died))
+            self.network.signals.set_reducing(begins=False)  # it may have died in an all-reduce
+        self._pending_round = (
+            None  # not earlier: Ctrl-C in a notebook ends the wait, but the round still reads the snapshot
+        )
         if result.outcome == "averaged":
-            self.snapshot.state.add_to_state(self.network.delta)
-            self.network.applied(result)
+            self.snapshot.live_state.add_to_state(self.network.delta)
+            self.network.mark_round_applied(result)
         if result.is_diverged:
-            self._guard.restore(f"at local step {pending.local_step} its parameters are not finite")
+            self._divergence_guard.restore_from_peer(
+                f"at local step {pending.local_step} its parameters are not finite"
+            )
         if result.allreduce_s and result.outcome == "averaged":  # a failed all-reduce says nothing about durations
             self._allreduce_wait.record(result.allreduce_s)
-            self._guard.record_averaged_round()
-        position = self._position(local_step)
-        self.pace.end(
+            self._divergence_guard.record_averaged_round()
+        position = self._pace_position(local_step)
+        self.pace.end_round(
             result.round, interval_multiplier=result.interval_multiplier, position=position, is_early=result.is_early
         )
         if result.roster.present:  # empty if the network process died
             self._update_roster(result)
-        blocked_s = pending.blocked_s + clock() - started
-        self.pace.cost.record(
+        blocked_s = pending.blocked_s + time_without_cpu_waits() - started
+        self.pace.auto_interval.record_round_cost(
             blocked_s=blocked_s,
-            processor_s=result.processor_s,
+            processor_s=result.cpu_time_s,
             local_step=local_step,
             usual_step_s=self.pace.usual_step_s,
         )
-        return result.report(
+        return result.to_report(
             peer_index=self.peer_index,
             began_at=pending.local_step,
             ended_at=local_step,

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 import msgpack
 import numpy as np
 
-from ray_gossip.gossip.members import MAX_PEER_INDEX, View
-from ray_gossip.gossip.messages import Malformed, plain
+from ray_gossip.gossip.members import MAX_PEER_INDEX, MembershipView
+from ray_gossip.gossip.messages import MalformedMessageError, unpack_untrusted
 from ray_gossip.mixing import SKETCH_SIZE
 from ray_gossip.records import PeerFinished, PeerLeft, PeerLost, Record, from_json, to_json
 
@@ -22,7 +22,7 @@ _MAX_RECORD_BYTES = 64 * 1024  # per record; a round report has 12,000
 _MAX_STRING_CHARS = 2000  # per string, because the driver prints them
 
 
-def pack(record: Record) -> bytes:
+def pack_record(record: Record) -> bytes:
     """Serializes a record, with its sketches as float32."""
     fields = to_json(record, with_sketches=True)
     for key in fields:
@@ -32,26 +32,26 @@ def pack(record: Record) -> bytes:
     return packed
 
 
-def pack_all(records: Sequence[bytes]) -> bytes:
+def pack_record_batch(records: Sequence[bytes]) -> bytes:
     """Joins serialized records into one message."""
     packed: bytes = msgpack.packb([*records])
     return packed
 
 
-def unpack_all(wire: bytes) -> list[Record]:
-    """Returns the records in a message from `pack_all`. Raises Malformed."""
-    found = plain(wire)
+def unpack_record_batch(wire: bytes) -> list[Record]:
+    """Returns the records in a message from `pack_record_batch`. Raises MalformedMessageError."""
+    found = unpack_untrusted(wire)
     if not isinstance(found, tuple) or not all(isinstance(each, bytes) for each in found):
-        raise Malformed("expected a list of records")
-    return [*map(unpack, found)]
+        raise MalformedMessageError("expected a list of records")
+    return [*map(unpack_record, found)]
 
 
-def unpack(wire: bytes) -> Record:
-    """Deserializes a record and truncates long strings. Raises Malformed."""
+def unpack_record(wire: bytes) -> Record:
+    """Deserializes a record and truncates long strings. Raises MalformedMessageError."""
     try:
         if len(wire) > _MAX_RECORD_BYTES:
             raise ValueError(f"it has {len(wire):,} bytes")
-        fields = plain(wire)
+        fields = unpack_untrusted(wire)
         for key in fields:
             if key.startswith("sketch"):
                 fields[key] = np.frombuffer(fields[key], dtype="<f4").tolist()
@@ -61,13 +61,13 @@ def unpack(wire: bytes) -> Record:
                 fields[key] = fields[key][:_MAX_STRING_CHARS]
         record = from_json(fields)
     except (TypeError, ValueError, AttributeError) as error:
-        raise Malformed(f"invalid record: {error}") from None
+        raise MalformedMessageError(f"invalid record: {error}") from None
     if not 0 <= record.peer_index <= MAX_PEER_INDEX:
-        raise Malformed(f"invalid record: no peer has the index {record.peer_index}")
+        raise MalformedMessageError(f"invalid record: no peer has the index {record.peer_index}")
     return record
 
 
-class ExternalRecords:
+class ExternalRecordBuffer:
     """Buffers the records of external peers until the driver fetches them.
 
     Args:
@@ -80,21 +80,21 @@ class ExternalRecords:
         self._seen: set[str] = set()  # those that have appeared in a view; a declaration may lag behind the records
         self._records: list[Record] = []
 
-    def write(self, peer_id: str, records: Sequence[Record]) -> None:
+    def add_records(self, peer_id: str, records: Sequence[Record]) -> None:
         """Adds records from an external peer.
 
         Raises:
-            Malformed: the records do not all belong to this one external peer.
+            MalformedMessageError: the records do not all belong to this one external peer.
         """
         indices = {record.peer_index for record in records}
         if len(indices) != 1 or min(indices) < self._num_peers or self._present.get(peer_id, *indices) not in indices:
-            raise Malformed(f"{peer_id} sends records of the peers {sorted(indices)}")
+            raise MalformedMessageError(f"{peer_id} sends records of the peers {sorted(indices)}")
         self._present[peer_id] = indices.pop()
         if any(isinstance(record, (PeerFinished, PeerLeft)) for record in records):
             del self._present[peer_id]
         self._records = [*self._records, *records][-_MAX_KEPT:]
 
-    def take(self, view: View) -> list[Record]:
+    def take_records(self, view: MembershipView) -> list[Record]:
         """Returns the records since the last call, plus `PeerLost` for each external peer that has vanished."""
         here = {member.peer_id for member in view.present}
         for member in view.members:

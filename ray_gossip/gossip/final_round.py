@@ -7,11 +7,11 @@ import threading
 import time
 from collections.abc import Iterator
 
-from ray_gossip.causes import Code, codes_of
+from ray_gossip.causes import Code, cause_codes
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.identity import Place
-from ray_gossip.gossip.members import View
-from ray_gossip.gossip.network import TIMEOUTS, Interrupted, Network
+from ray_gossip.gossip.identity import PeerSlot
+from ray_gossip.gossip.members import MembershipView
+from ray_gossip.gossip.network import TIMEOUTS, CallInterruptedError, NetworkClient
 from ray_gossip.gossip.protocols import FinalResult
 from ray_gossip.gossip.round_types import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
@@ -25,75 +25,75 @@ _POLL_S = 0.2
 _REST_S = 1.0  # how often a waiting peer checks for requests of its model
 
 
-class Leaving:
+class PeerFinisher:
     """Runs the end of one peer's training: the wait for slower peers, the final rounds and the departure.
 
     Args:
         final_s: how long the final rounds wait for others.
     """
 
-    def __init__(self, network: Network, snapshot: Snapshot, place: Place, *, final_s: float) -> None:
+    def __init__(self, network: NetworkClient, snapshot: Snapshot, place: PeerSlot, *, final_s: float) -> None:
         self._network, self._snapshot, self._final_s = network, snapshot, final_s
-        self.has_rested = False
+        self.has_waited_for_peers = False
         swarm = place.swarm_settings
-        self._is_driven = swarm.has_driver and place.peer_index < swarm.num_peers  # no external peer
+        self._is_driver_peer = swarm.has_driver and place.peer_index < swarm.num_peers  # no external peer
 
-    def rest(self, local_step: int, over: threading.Event) -> Iterator[None]:
-        """Waits until all peers of the driver have finished; see `Engine.rest`.
+    def wait_for_driver_peers(self, local_step: int, over: threading.Event) -> Iterator[None]:
+        """Waits until all peers of the driver have finished; see `Engine.wait_for_driver_peers`.
 
         They hold their GPUs until then anyway, so the wait is free. Without it, the final round would leave out every
         peer that is slower by more than `final_s`.
         """
-        if not self._is_driven:
+        if not self._is_driver_peer:
             return
-        self._snapshot.take(local_step)
-        self.has_rested, has_declared = True, False
+        self._snapshot.capture(local_step)
+        self.has_waited_for_peers, has_declared = True, False
         while not over.is_set():
-            self._network.check()
-            with contextlib.suppress(Interrupted):  # the next iteration tries again
+            self._network.check_health()
+            with contextlib.suppress(CallInterruptedError):  # the next iteration tries again
                 if not has_declared:
                     self._network.wait(self._network.update_declaration(is_done=True, local_step=local_step))
                     has_declared = True
-            self._snapshot.share(local_step)
+            self._snapshot.serve_model_requests(local_step)
             yield
             over.wait(_REST_S)
 
-    def agree(self, local_step: int) -> FinalResult:
+    def run_final_rounds(self, local_step: int) -> FinalResult:
         """Runs final rounds with all peers in one group, until they agree or `swarm.final_s` has passed."""
         attempt, bytes_sent, had_others, deadline = 0, 0, False, time.monotonic() + self._final_s
         has_restarted = False
         for _ in range(_FINAL_ATTEMPTS):
-            self._snapshot.take(local_step)
-            self._network.wait_until_back(self._final_s)
-            with contextlib.suppress(*TIMEOUTS, Interrupted):  # fall back on the last view, as any round does
+            self._snapshot.capture(local_step)
+            self._network.wait_for_restart(self._final_s)
+            with contextlib.suppress(*TIMEOUTS, CallInterruptedError):  # fall back on the last view, as any round does
                 self._network.read_members().result(timeout=_READ_S)
             wait_s = max(_READ_S, deadline - time.monotonic())
             try:
                 result: RoundResult = self._network.wait(
                     self._network.gossip_round(attempt, is_final=True, local_step=local_step, wait_s=wait_s)
                 )
-            except Interrupted as died:  # the others may still be in this round
-                result, has_restarted = RoundResult.interrupted(attempt, str(died)), True
+            except CallInterruptedError as died:  # the others may still be in this round
+                result, has_restarted = RoundResult.from_interruption(attempt, str(died)), True
                 if time.monotonic() < deadline:
                     continue
             bytes_sent += result.bytes_sent
             had_others |= (
-                len(result.roster.present) > 1 or result.is_isolated or (has_restarted and bool(result.silent))
+                len(result.roster.present) > 1 or result.is_isolated or (has_restarted and bool(result.vanished_peers))
             )
             if result.outcome == "averaged":
-                self._snapshot.state.add_to_state(self._network.delta)
-                self._network.applied(result)
+                self._snapshot.live_state.add_to_state(self._network.delta)
+                self._network.mark_round_applied(result)
             if not result.should_repeat or time.monotonic() > deadline:
                 break
             attempt += 1
-            if Code.OTHER_VIEW in codes_of(result.causes):
+            if Code.OTHER_VIEW in cause_codes(result.causes):
                 time.sleep(_DISAGREE_S)
         return FinalResult(
             reports=[],
             outcome=result.outcome,
             causes=result.causes,
             agreed=result.outcome == "averaged" or (result.outcome == "alone" and not had_others),
-            silent=result.silent,
+            vanished_peers=result.vanished_peers,
             bytes_sent=bytes_sent,
             sketch=result.sketch_after,
         )
@@ -107,7 +107,7 @@ class Leaving:
         with contextlib.suppress(*TIMEOUTS, SwarmError):
             self._network.call("leave").result(timeout=_GOODBYE_S)
             while time.monotonic() < deadline:
-                view: View = self._network.read_members().result(timeout=_GOODBYE_S)
+                view: MembershipView = self._network.read_members().result(timeout=_GOODBYE_S)
                 if not view.present:
                     return
                 time.sleep(_POLL_S)
@@ -116,4 +116,4 @@ class Leaving:
         """Announces the departure and ends the network process."""
         with contextlib.suppress(*TIMEOUTS, SwarmError):  # if it has died, the declaration simply expires
             self._network.call("leave").result(timeout=_LEAVE_S)
-        self._network.end()
+        self._network.shutdown()

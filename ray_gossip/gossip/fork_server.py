@@ -22,12 +22,12 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from ray_gossip.forking.launcher import code_modified_at, peer_credentials
-from ray_gossip.forking.server import Child, ForkServer, prepared
+from ray_gossip.forking.launcher import code_modified_at, socket_peer_credentials
+from ray_gossip.forking.server import Child, ForkServer, bind_and_preload
 from ray_gossip.gossip.identity import network_process_name
 from ray_gossip.gossip.tokens import PEER_FOLDERS
-from ray_gossip.gossip.wire import Wire
-from ray_gossip.linux import process_end_fd
+from ray_gossip.gossip.wire import MessageSocket
+from ray_gossip.linux import open_process_exit_fd
 from ray_gossip.resources import pid_namespace
 from ray_gossip.usage import raise_open_file_limit
 
@@ -37,7 +37,7 @@ _REMOVE_S, _AGAIN_S = 5.0, 0.05  # how long and how often to retry removing a fo
 
 
 @functools.cache  # a restarted network process uses the same fork server, even if the code has changed since
-def address() -> str:
+def fork_server_address() -> str:
     """Returns the address of the fork server for this user, cgroup, Python and version of the code.
 
     It is an abstract socket, so it leaves no file behind.
@@ -52,23 +52,23 @@ class FolderCleanup:
     """Removes the folders of ended network processes, whose DHT process and daemon may still write for a moment."""
 
     def __init__(self) -> None:
-        self._until: dict[str, float] = {}  # folder -> deadline
+        self._deadlines: dict[str, float] = {}  # folder -> deadline
 
     def add(self, folder: str) -> None:
-        self._until[folder] = time.monotonic() + _REMOVE_S
+        self._deadlines[folder] = time.monotonic() + _REMOVE_S
 
     def remove_all(self) -> None:
         """Retries until all folders are removed or their deadlines have passed."""
-        while self.remove():
+        while self.try_remove_once():
             time.sleep(_AGAIN_S)
 
-    def remove(self) -> bool:
+    def try_remove_once(self) -> bool:
         """Tries to remove each folder once. Returns whether any remain."""
-        for folder, until in [*self._until.items()]:
+        for folder, until in [*self._deadlines.items()]:
             shutil.rmtree(folder, ignore_errors=True)
             if not os.path.lexists(folder) or time.monotonic() > until:
-                del self._until[folder]
-        return bool(self._until)
+                del self._deadlines[folder]
+        return bool(self._deadlines)
 
 
 class NetworkForkServer(ForkServer):
@@ -78,15 +78,15 @@ class NetworkForkServer(ForkServer):
         super().__init__(listener, idle_s=_IDLE_S)
         self._serve = serve
         self._folders: dict[int, str] = {}  # temporary folders by process id
-        self._leftovers = FolderCleanup()
+        self._folder_cleanup = FolderCleanup()
 
     def _fork(self, connection: socket.socket) -> Child | None:
         with connection:
-            parent, user = peer_credentials(connection)
+            parent, user = socket_peer_credentials(connection)
             if user != os.getuid():
                 return None
             try:
-                parent_ended = process_end_fd(parent)
+                parent_ended = open_process_exit_fd(parent)
             except ProcessLookupError:  # it has died meanwhile
                 return None
             try:  # in /tmp, because the path of a socket is limited to 107 characters
@@ -96,28 +96,28 @@ class NetworkForkServer(ForkServer):
             pid = os.fork()
             if pid == 0:
                 try:
-                    self._close_inherited()
+                    self._close_inherited_fds()
                     os.close(parent_ended)
                     Path("/proc/self/comm").write_text(network_process_name(parent))
                     with contextlib.suppress(OSError):  # it has died meanwhile
                         # each task of a job may have its own cores
                         os.sched_setaffinity(0, os.sched_getaffinity(parent))
-                    self._serve(Wire(connection), folder=folder)
+                    self._serve(MessageSocket(connection), folder=folder)
                 except BaseException:
                     traceback.print_exc()
                 finally:
                     os._exit(1)
         if folder is not None:
             self._folders[pid] = folder
-        return Child(pid, process_end_fd(pid), parent_ended)
+        return Child(pid, open_process_exit_fd(pid), parent_ended)
 
     def _on_child_exit(self, child: Child, code: int) -> None:
         folder = self._folders.pop(child.pid, None)
         if folder is not None:
-            self._leftovers.add(folder)
+            self._folder_cleanup.add(folder)
 
     def _housekeeping(self) -> float | None:
-        return _AGAIN_S if self._leftovers.remove() else None
+        return _AGAIN_S if self._folder_cleanup.try_remove_once() else None
 
 
 def import_lazily(name: str) -> None:
@@ -136,10 +136,10 @@ def import_lazily(name: str) -> None:
 
 
 def main(name: str, report: int) -> None:
-    """Runs the fork server at the socket `name`. `prepared` reports the start to the descriptor `report`."""
+    """Runs the fork server at the socket `name`. `bind_and_preload` reports the start to the descriptor `report`."""
     raise_open_file_limit()  # each connection needs a descriptor
     import_lazily("scipy.optimize")  # a sixth of the import time; only hivemind's load balancing uses it
     # This imports hivemind and torch. Their OpenBLAS threads are recreated after a fork.
-    listener = prepared(name, report, [_SERVER], kind=socket.SOCK_STREAM, has_threads=True)
+    listener = bind_and_preload(name, report, [_SERVER], kind=socket.SOCK_STREAM, has_threads=True)
     if listener is not None:
         NetworkForkServer(listener, sys.modules[_SERVER].serve).serve()

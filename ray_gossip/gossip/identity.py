@@ -9,8 +9,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
 
-from ray_gossip.addresses import Ports, address_towards, free_port_of
-from ray_gossip.config import Config, mask, meanings
+from ray_gossip.addresses import PortReserver, any_port_multiaddr, local_ip_for_multiaddr
+from ray_gossip.config import Config, flags_by_key, mask_secrets
 from ray_gossip.errors import ConfigError
 from ray_gossip.gossip.tokens import Secret
 
@@ -26,44 +26,46 @@ class SwarmSettings:
     shared: Mapping[str, Any]  # dotted key -> JSON value
 
     @classmethod
-    def of(cls, config: Config, *, run_id: str, has_driver: bool) -> SwarmSettings:
+    def from_config(cls, config: Config, *, run_id: str, has_driver: bool) -> SwarmSettings:
         """Returns the settings of a swarm that starts with this config."""
-        return cls(run_id=run_id, num_peers=config.swarm.num_peers, has_driver=has_driver, shared=_shared(config))
+        return cls(
+            run_id=run_id, num_peers=config.swarm.num_peers, has_driver=has_driver, shared=_shared_config_values(config)
+        )
 
-    def check(self, config: Config, *, only: tuple[str, ...] = ("",)) -> None:
+    def check_config_matches(self, config: Config, *, only: tuple[str, ...] = ("",)) -> None:
         """Raises a ConfigError that lists all shared keys in which `config` differs from the swarm.
 
         Args:
             only: the key prefixes to compare.
         """
-        own = _shared(config)
+        own = _shared_config_values(config)
         keys = sorted(key for key in self.shared.keys() | own.keys() if key.startswith(only))
         differing = [key for key in keys if self.shared.get(key) != own.get(key)]
         if differing:
-            given = ", ".join(f"{key}={_word(own.get(key))}" for key in differing)
-            wanted = " ".join(f"{key}={_word(self.shared.get(key))}" for key in differing)
+            given = ", ".join(f"{key}={_format_config_value(own.get(key))}" for key in differing)
+            wanted = " ".join(f"{key}={_format_config_value(self.shared.get(key))}" for key in differing)
             raise ConfigError(f"this peer has {given}, but the swarm that it joins has other values; give {wanted}")
 
     def to_wire(self) -> str:
         return json.dumps([self.run_id, self.num_peers, self.has_driver, self.shared, self.protocol])
 
 
-def _shared(config: Config) -> dict[str, Any]:
-    values = mask(config.model_dump(mode="json"))
-    return {key: _look_up(values, key) for key, meaning in meanings(Config).items() if meaning.shared}
+def _shared_config_values(config: Config) -> dict[str, Any]:
+    values = mask_secrets(config.model_dump(mode="json"))
+    return {key: _value_at_dotted_key(values, key) for key, meaning in flags_by_key(Config).items() if meaning.shared}
 
 
-def _look_up(values: Mapping[str, Any], key: str) -> Any:
+def _value_at_dotted_key(values: Mapping[str, Any], key: str) -> Any:
     section, _, name = key.rpartition(".")
     return values[section][name] if section else values[name]
 
 
-def _word(value: Any) -> str:
+def _format_config_value(value: Any) -> str:
     return "null" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
 
 
 @dataclass(frozen=True)
-class Listen:
+class ListenOptions:
     """Where a peer listens and who may call it. Addresses look like /ip4/0.0.0.0/tcp/4011; port 0 is any free port."""
 
     host_maddrs: tuple[str, ...] = ("/ip4/127.0.0.1/tcp/0",)
@@ -73,7 +75,7 @@ class Listen:
     secret: Secret | None = field(default=None, repr=False)
 
     @classmethod
-    def towards(cls, initial_peers: Sequence[str], *, announced: Sequence[str] = ()) -> tuple[str, ...]:
+    def default_host_maddrs(cls, initial_peers: Sequence[str], *, announced: Sequence[str] = ()) -> tuple[str, ...]:
         """Returns the default `host_maddrs`.
 
         The peer listens on the announced port, which a router or container forwards, or else on the interface that
@@ -85,17 +87,17 @@ class Listen:
                 return (f"/ip6/::/tcp/{rest[1]}" if kind == "ip6" else f"/ip4/0.0.0.0/tcp/{rest[1]}",)
         if not initial_peers:
             return cls.host_maddrs
-        own = map(address_towards, initial_peers)  # a peer that listens everywhere may list 127.0.0.1 first
-        return (free_port_of(min(own, key=lambda address: ipaddress.ip_address(address).is_loopback)),)
+        own = map(local_ip_for_multiaddr, initial_peers)  # a peer that listens everywhere may list 127.0.0.1 first
+        return (any_port_multiaddr(min(own, key=lambda address: ipaddress.ip_address(address).is_loopback)),)
 
-    def absolute(self) -> Listen:
+    def with_absolute_path(self) -> ListenOptions:
         """Returns a copy that is valid in a process with another working directory."""
         return self if self.identity_path is None else replace(self, identity_path=self.identity_path.absolute())
 
-    def at_port_of(self, multiaddrs: tuple[str, ...]) -> Listen:
+    def with_port_from(self, multiaddrs: tuple[str, ...]) -> ListenOptions:
         """Returns a copy with port 0 replaced by the port in `multiaddrs`, which other peers may already know."""
 
-        def known(host: str) -> str:
+        def with_known_port(host: str) -> str:
             kind = host.split("/")[1]  # ip4 or ip6
             addresses = [
                 each.split("/tcp/")[1] for each in multiaddrs if each.startswith(f"/{kind}/") and "/tcp/" in each
@@ -103,19 +105,19 @@ class Listen:
             ports = {address.split("/")[0] for address in addresses}
             return f"{host.removesuffix('0')}{ports.pop()}" if host.endswith("/tcp/0") and len(ports) == 1 else host
 
-        return replace(self, host_maddrs=tuple(map(known, self.host_maddrs)))
+        return replace(self, host_maddrs=tuple(map(with_known_port, self.host_maddrs)))
 
-    def within(self, ports: Ports) -> Listen:
+    def with_port_in_range(self, ports: PortReserver) -> ListenOptions:
         """Returns a copy with port 0 replaced by a free port of the range. Raises SwarmError if none is free."""
-        return replace(self, host_maddrs=tuple(map(ports.take, self.host_maddrs)))
+        return replace(self, host_maddrs=tuple(map(ports.reserve_port, self.host_maddrs)))
 
     @classmethod
-    def at(cls, ip_address: str, *, secret: Secret | None = None) -> Listen:
-        """Returns a `Listen` for any free port of this IPv4 or IPv6 address."""
-        return cls((free_port_of(ip_address),), secret=secret)
+    def from_ip_address(cls, ip_address: str, *, secret: Secret | None = None) -> ListenOptions:
+        """Returns a `ListenOptions` for any free port of this IPv4 or IPv6 address."""
+        return cls((any_port_multiaddr(ip_address),), secret=secret)
 
 
-class Place(NamedTuple):
+class PeerSlot(NamedTuple):
     """A peer's position in a swarm, assigned by a driver or chosen by the first peer."""
 
     swarm_settings: SwarmSettings
@@ -134,10 +136,10 @@ class InitialPeer:
     samples: int = 0  # seen by these predecessors
     restarts_swarm: bool = False  # no other peer is left, so this one restarts the swarm from the model that it brings
 
-    def place(self, config: Config) -> Place:
+    def to_slot(self, config: Config) -> PeerSlot:
         """Returns this peer's place in a swarm with this config."""
-        swarm_settings = SwarmSettings.of(config, run_id=self.run_id, has_driver=self.has_driver)
-        return Place(swarm_settings, self.peer_index, self.incarnation)
+        swarm_settings = SwarmSettings.from_config(config, run_id=self.run_id, has_driver=self.has_driver)
+        return PeerSlot(swarm_settings, self.peer_index, self.incarnation)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -145,17 +147,17 @@ class PeerIdentity:
     """The identity of a peer that has joined the DHT."""
 
     peer_id: str  # libp2p, base58
-    place: Place
+    slot: PeerSlot
     multiaddrs: tuple[str, ...]
     secret: Secret | None = field(default=None, repr=False)  # of the swarm
 
     @property
     def swarm_settings(self) -> SwarmSettings:
-        return self.place.swarm_settings
+        return self.slot.swarm_settings
 
     @property
     def peer_index(self) -> int:
-        return self.place.peer_index
+        return self.slot.peer_index
 
 
 def network_process_name(parent: int) -> str:

@@ -11,11 +11,11 @@ from typing import Any
 
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError
-from ray_gossip.gossip.members import REFRESH_S, Member, View
-from ray_gossip.gossip.network import Interrupted, Network
+from ray_gossip.gossip.members import REFRESH_S, Member, MembershipView
+from ray_gossip.gossip.network import CallInterruptedError, NetworkClient
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
 from ray_gossip.records import Notice, NoticeCode
-from ray_gossip.training.optimizer_state import forget
+from ray_gossip.training.optimizer_state import reset_optimizer_state
 
 _POLL_S = 0.2  # how often to read the members while waiting for others
 _LARGE_MB = 100.0  # a model of this size takes noticeable time to download
@@ -32,79 +32,85 @@ _NO_OPTIMIZER = (
 class JoinResult:
     """The point at which a joining peer enters the swarm."""
 
-    view: View
+    view: MembershipView
     local_step: int  # of the swarm
     from_round: int  # the first round in which the peer takes part
 
 
-class Joining:
+class SwarmJoiner:
     """Connects one peer to its swarm and gives it the swarm's model.
 
     Args:
         data: a digest of this peer's copy of the swarm's data set. Empty if the peer brings its own data.
     """
 
-    def __init__(self, network: Network, snapshot: Snapshot, *, swarm: SwarmConfig, peer_index: int, data: str) -> None:
+    def __init__(
+        self, network: NetworkClient, snapshot: Snapshot, *, swarm: SwarmConfig, peer_index: int, data: str
+    ) -> None:
         self._network, self._snapshot, self._swarm = network, snapshot, swarm
-        self._peer_index, self._data = peer_index, data
+        self._peer_index, self._data_digest = peer_index, data
         self._has_joined = False
         self._warnings = set[str]()  # about downloads; each is shown once
 
-    def start_swarm(self, *, num_initial_peers: int, local_step: int, has_swarm_model: bool = False) -> View:
+    def start_swarm(self, *, num_initial_peers: int, local_step: int, has_swarm_model: bool = False) -> MembershipView:
         """Starts a swarm together with the other initial peers. Waits at most `swarm.start_s` for them.
 
         Args:
             has_swarm_model: this peer already holds the swarm's model, so it skips the comparison with the first peer.
         """
-        deadline = self._deadline()
-        self._snapshot.take(local_step)
-        self._call(self._network.share_state)
-        began_as = self._snapshot.state.digest()
-        view: View = self._call(lambda: self._network.declare(from_round=0, is_initial_peer=True, began_as=began_as))
-        while self._num_missing(view, num_initial_peers) and time.monotonic() < deadline:
-            self._network.signals.stepped(0.0)  # not busy: a peer that has seen everybody may call this one
-            self._snapshot.share(local_step, within_s=_POLL_S)  # other initial peers may ask for this peer's model
-            view = self._call(self._network.read_members)
-        if self._num_missing(view, num_initial_peers):
-            self._notify(
+        deadline = self._start_deadline()
+        self._snapshot.capture(local_step)
+        self._call_with_retry(self._network.share_state)
+        began_as = self._snapshot.live_state.digest()
+        view: MembershipView = self._call_with_retry(
+            lambda: self._network.declare(from_round=0, is_initial_peer=True, began_as=began_as)
+        )
+        while self._num_missing_peers(view, num_initial_peers) and time.monotonic() < deadline:
+            self._network.signals.record_step(0.0)  # not busy: a peer that has seen everybody may call this one
+            self._snapshot.serve_model_requests(
+                local_step, within_s=_POLL_S
+            )  # other initial peers may ask for this peer's model
+            view = self._call_with_retry(self._network.read_members)
+        if self._num_missing_peers(view, num_initial_peers):
+            self._add_notice(
                 f"only {len(view.members)} of {num_initial_peers} initial peers arrived within "
                 f"swarm.start_s={self._swarm.start_s:g} s: starting without the others"
             )
             # Until the first round, this is the only sign for late peers that the swarm has started.
-            self._call(lambda: self._network.update_declaration(local_step=max(1, local_step)))
-        self._check_data(view)
+            self._call_with_retry(lambda: self._network.update_declaration(local_step=max(1, local_step)))
+        self._check_same_dataset(view)
         view = view if has_swarm_model else self._adopt_first_model(view, began_as, deadline)
         self._has_joined = True
         return view
 
-    def _num_missing(self, view: View, num_initial_peers: int) -> int:
+    def _num_missing_peers(self, view: MembershipView, num_initial_peers: int) -> int:
         """Returns how many initial peers may still come."""
         known = {member.peer_index for member in view.members} | self._network.lost_initial_peers
         return max(0, num_initial_peers - len(known))
 
-    def _adopt_first_model(self, view: View, began_as: str, deadline: float) -> View:
+    def _adopt_first_model(self, view: MembershipView, began_as: str, deadline: float) -> MembershipView:
         """Downloads the first peer's model if this peer's differs. If that peer dies, the next one takes its place."""
         while (first := _first_initial_peer(view)).began_as != began_as and first.peer_index != self._peer_index:
-            answer = self._download(donor=first.peer_id)
+            answer = self._try_download_model(donor=first.peer_id)
             if isinstance(answer, int):
-                self._call(lambda: self._network.call("restart_mixer", is_initial_peer=True))
+                self._call_with_retry(lambda: self._network.call("restart_mixer", is_initial_peer=True))
                 self._warn_of_different_start(first.name)
                 break
             self._pause_or_time_out(deadline, answer)
-            view = self._call(self._network.read_members)
+            view = self._call_with_retry(self._network.read_members)
         return view
 
     def _warn_of_different_start(self, first: str) -> None:
         """Warns that this peer built a different model. A user's loop needs no seed if its model is small."""
         megabytes = self._snapshot.values.nbytes / 1e6
-        if self._data:
+        if self._data_digest:
             fix = "let the random numbers of model.factory come from torch, which is seeded"
         elif megabytes >= _LARGE_MB:
             fix = f"call torch.manual_seed(0) before the model is made, and it need not download {megabytes:,.0f} MB"
         else:
             return
         text = f"this peer began with another model than {first}, and has taken over that one's: {fix}"
-        self._notify(text, code="began_apart")
+        self._add_notice(text, code="began_apart")
 
     def join_running(self, *, own_step: int | None = None) -> JoinResult:
         """Joins a running swarm: downloads a peer's model and takes part from a future round on.
@@ -115,58 +121,64 @@ class Joining:
         Raises:
             SwarmError: no peer answered or shared its model within `swarm.start_s`.
         """
-        deadline = self._deadline()
-        view: View = self._call(self._network.read_members)
+        deadline = self._start_deadline()
+        view: MembershipView = self._call_with_retry(self._network.read_members)
         while not any(member.peer_index != self._peer_index for member in view.present):
             if time.monotonic() > deadline:
                 raise SwarmError("no running swarm was found: is the run id the same, and has it begun?")
             time.sleep(_POLL_S)
-            view = self._call(self._network.read_members)
-        self._check_data(view, unanimous=False)
+            view = self._call_with_retry(self._network.read_members)
+        self._check_same_dataset(view, unanimous=False)
         started = time.monotonic()
         if own_step is None:
-            local_step = self._load_state(deadline)
+            local_step = self._download_from_any_peer(deadline)
         else:
-            local_step = max(own_step, view.local_step)  # the others declare their step only when they begin a round
-            self._snapshot.take(local_step)
-        self._call(self._network.share_state)
+            local_step = max(
+                own_step, view.max_local_step
+            )  # the others declare their step only when they begin a round
+            self._snapshot.capture(local_step)
+        self._call_with_retry(self._network.share_state)
         if not view.rounds_per_s:  # the swarm has just begun, and the next declarations may hold the rate
             time.sleep(max(0.0, REFRESH_S - (time.monotonic() - started)))
-        view = self._call(self._network.read_members)
+        view = self._call_with_retry(self._network.read_members)
         # The declarations may be REFRESH_S old, and the others may need as long to see this peer's.
         from_round = view.latest_round + 2 + math.ceil(2 * REFRESH_S * view.rounds_per_s)
-        declared: View = self._call(lambda: self._network.declare(from_round, is_initial_peer=False))
+        declared: MembershipView = self._call_with_retry(
+            lambda: self._network.declare(from_round, is_initial_peer=False)
+        )
         self._has_joined = True
         return JoinResult(view=declared, local_step=local_step, from_round=from_round)
 
     def is_late(self) -> bool:
         """Returns whether the others have started without this initial peer."""
-        view: View = self._call(self._network.read_members)
-        return view.latest_round >= 0 or view.local_step > 0
+        view: MembershipView = self._call_with_retry(self._network.read_members)
+        return view.latest_round >= 0 or view.max_local_step > 0
 
     def load_state_before_start(self) -> int | None:
         """Loads the model of a swarm that has not started yet and returns its local step. Returns None if it has."""
-        view: View = self._call(self._network.read_members)
-        return self._load_state(self._deadline()) if view.latest_round < 0 else None
+        view: MembershipView = self._call_with_retry(self._network.read_members)
+        return self._download_from_any_peer(self._start_deadline()) if view.latest_round < 0 else None
 
-    def restore(self) -> str:
+    def restore_from_peer(self) -> str:
         """Replaces this peer's model by that of the most advanced peer, and returns the name of that peer.
 
         Raises:
             SwarmError: no peer could provide a model.
         """
         deadline = time.monotonic() + _RESTORE_S
-        if self._snapshot.state.optimizer is not None:
-            forget(self._snapshot.state.optimizer)  # the donor may send no optimizer state to replace it
+        if self._snapshot.live_state.optimizer is not None:
+            reset_optimizer_state(
+                self._snapshot.live_state.optimizer
+            )  # the donor may send no optimizer state to replace it
         while True:
-            view: View = self._call(self._network.read_members)
+            view: MembershipView = self._call_with_retry(self._network.read_members)
             others = [member for member in view.present if member.peer_index != self._peer_index]
             why = "there is no other peer"
             for member in sorted(others, key=lambda member: -member.local_step):
-                if isinstance(answer := self._download(donor=member.peer_id), int):
-                    self._call(lambda: self._network.call("restart_mixer", is_initial_peer=False))
-                    if self._snapshot.state.optimizer is None:
-                        self._notify(_NO_OPTIMIZER)
+                if isinstance(answer := self._try_download_model(donor=member.peer_id), int):
+                    self._call_with_retry(lambda: self._network.call("restart_mixer", is_initial_peer=False))
+                    if self._snapshot.live_state.optimizer is None:
+                        self._add_notice(_NO_OPTIMIZER)
                     return member.name
                 why = f"no other peer has a model to give, {member.name}: {answer}"
             if not others or time.monotonic() > deadline:
@@ -178,54 +190,60 @@ class Joining:
 
         The mean of such distant models may be useless, and nothing evaluates it in a user's loop.
         """
-        view: View = self._call(self._network.read_members)
+        view: MembershipView = self._call_with_retry(self._network.read_members)
         own = next(member for member in view.members if member.peer_index == self._peer_index)
         # A peer that is only slower has fewer local steps, but just as many rounds.
-        if 2 * local_step < view.local_step and 2 * (own.round + 1) <= view.latest_round:
-            self._notify(
-                f"it stopped at local step {local_step}, while others went on to {view.local_step}: its model has the "
+        if 2 * local_step < view.max_local_step and 2 * (own.round + 1) <= view.latest_round:
+            self._add_notice(
+                f"it stopped at local step {local_step}, while others went on to {view.max_local_step}: its model has the "
                 "same weight in the final average and may spoil it; let all peers stop together"
             )
 
-    def _check_data(self, view: View, *, unanimous: bool = True) -> None:
+    def _check_same_dataset(self, view: MembershipView, *, unanimous: bool = True) -> None:
         """Raises ConfigError if another peer has different samples or a different order, since shards would overlap.
 
         Args:
             unanimous: if False, a majority is enough, so that one lying member cannot lock out joining peers.
         """
-        with_data = [each for each in view.present if self._data and each.data and each.peer_index != self._peer_index]
-        others = [member for member in with_data if member.data != self._data]
+        with_data = [
+            each for each in view.present if self._data_digest and each.data and each.peer_index != self._peer_index
+        ]
+        others = [member for member in with_data if member.data != self._data_digest]
         if not others:
             return
         text = f"{others[0].name} has other samples, or in another order: every peer must read the same"
         if unanimous or 2 * len(others) >= len(with_data):
             raise ConfigError(f"data: {text}")
-        self._notify(text)
+        self._add_notice(text)
 
-    def _load_state(self, deadline: float) -> int:
+    def _download_from_any_peer(self, deadline: float) -> int:
         """Downloads the model of any peer, and returns its local step."""
-        rest_id = self._snapshot.rest_id()  # computed once, because it takes seconds for a large model
-        while not isinstance(answer := self._download(rest_id=rest_id), int):
+        rest_id = self._snapshot.unaveraged_digest()  # computed once, because it takes seconds for a large model
+        while not isinstance(answer := self._try_download_model(rest_id=rest_id), int):
             self._pause_or_time_out(deadline, answer)
         return answer
 
-    def _download(self, *, donor: str = "", rest_id: str = "") -> int | str:
+    def _try_download_model(self, *, donor: str = "", rest_id: str = "") -> int | str:
         """Loads the model of `donor`, or of any peer. Returns its local step, or the reason for the failure."""
-        rest_id = rest_id or self._snapshot.rest_id()
-        state_transfer: StateTransfer | str = self._call(
+        rest_id = rest_id or self._snapshot.unaveraged_digest()
+        state_transfer: StateTransfer | str = self._call_with_retry(
             lambda: self._network.call("download", donor=donor, rest_id=rest_id), within_s=math.inf
         )
         if isinstance(state_transfer, str):
             return state_transfer
         if not donor:  # this peer is joining and has not declared itself yet
-            self._network.goes_on = False  # drop what it kept before an absence, even if the donor sends nothing
-            self._network.keep(state_transfer.kept)
-        if self._has_joined and self._snapshot.state.optimizer is not None:
-            forget(self._snapshot.state.optimizer)  # the donor may send no optimizer state to replace it
-        for warning in self._snapshot.take_over(state_transfer):
+            self._network.has_loaded_averaging_state = (
+                False  # drop what it kept before an absence, even if the donor sends nothing
+            )
+            self._network.load_averaging_state(state_transfer.averaging_state)
+        if self._has_joined and self._snapshot.live_state.optimizer is not None:
+            reset_optimizer_state(
+                self._snapshot.live_state.optimizer
+            )  # the donor may send no optimizer state to replace it
+        for warning in self._snapshot.load_transfer(state_transfer):
             if warning not in self._warnings:
                 self._warnings.add(warning)
-                self._notify(warning)
+                self._add_notice(warning)
         return state_transfer.local_step
 
     def _pause_or_time_out(self, deadline: float, latest: str) -> None:
@@ -236,28 +254,28 @@ class Joining:
             )
         time.sleep(_POLL_S)
 
-    def _notify(self, text: str, *, code: NoticeCode | None = None) -> None:
-        self._network.notices.append(Notice.now(text, code=code))
+    def _add_notice(self, text: str, *, code: NoticeCode | None = None) -> None:
+        self._network.notices.append(Notice.create(text, code=code))
 
-    def _deadline(self) -> float:
+    def _start_deadline(self) -> float:
         return time.monotonic() + self._swarm.start_s
 
-    def _call(self, command: Callable[[], Future[Any]], *, within_s: float | None = None) -> Any:
+    def _call_with_retry(self, command: Callable[[], Future[Any]], *, within_s: float | None = None) -> Any:
         """Returns the result of a command, and repeats it if the network process dies.
 
         Each attempt may take `within_s`, by default `swarm.start_s`.
         """
-        deadline, within_s = self._deadline(), self._swarm.start_s if within_s is None else within_s
+        deadline, within_s = self._start_deadline(), self._swarm.start_s if within_s is None else within_s
         while True:
             try:
                 return self._network.wait(command(), within_s=within_s)
-            except Interrupted:
+            except CallInterruptedError:
                 if time.monotonic() > deadline:
                     raise
-                self._network.wait_until_back(deadline - time.monotonic())
+                self._network.wait_for_restart(deadline - time.monotonic())
 
 
-def _first_initial_peer(view: View) -> Member:
+def _first_initial_peer(view: MembershipView) -> Member:
     """Returns the first peer that built its own model. A joining peer may be here before the swarm has started."""
     return next((member for member in view.present if member.began_as), view.present[0])
 
@@ -281,7 +299,7 @@ class DivergenceGuard:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._restore, self._max_restores, self._notices, self._clock = restore, most, notices, clock
-        self.count = self._num_recent = 0
+        self.num_restores = self._num_recent = 0
         self._restored_at = -math.inf  # time of the last restore
 
     def record_averaged_round(self) -> None:
@@ -289,7 +307,7 @@ class DivergenceGuard:
         if self._clock() - self._restored_at >= _FORGET_RESTORES_S:
             self._num_recent = 0
 
-    def restore(self, why: str) -> None:
+    def restore_from_peer(self, why: str) -> None:
         """Replaces this peer's model by another peer's.
 
         Raises:
@@ -299,7 +317,7 @@ class DivergenceGuard:
             raise DivergedError(
                 f"{why}, after train.max_restores={self._max_restores}: {_DIVERGED}: lower optimizer.lr"
             )
-        self.count += 1
+        self.num_restores += 1
         self._num_recent += 1
         try:
             donor = self._restore()
@@ -308,4 +326,4 @@ class DivergenceGuard:
         self._restored_at = self._clock()
         count = f"{self._num_recent} of train.max_restores={self._max_restores}"
         text = f"{_DIVERGED}: {why}; it goes on with the model of {donor}, {count}"
-        self._notices.append(Notice.now(text, code="restored"))
+        self._notices.append(Notice.create(text, code="restored"))

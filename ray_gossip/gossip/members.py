@@ -11,7 +11,7 @@ from typing import Annotated, Any, NamedTuple
 from pydantic import AfterValidator, ConfigDict, Field, ValidationError
 from pydantic import dataclasses as checked
 
-from ray_gossip.gossip.consensus import SUMMARY_BYTES, Distance, relative_distance
+from ray_gossip.gossip.consensus import SUMMARY_BYTES, ConsensusDistance, relative_distance
 
 MAX_ROUNDS_AHEAD = 2**20  # rounds (twelve days at one per second); a member that claims a larger lead is ignored
 _MAX_ROUND = 2**52  # larger rounds are invalid, which leaves this peer room to count on
@@ -59,7 +59,7 @@ class Member:
         return f"peer-{self.peer_index:02d}"
 
     @property
-    def trains(self) -> bool:
+    def is_training(self) -> bool:
         return not (self.left or self.is_done)
 
     def to_wire(self) -> dict[str, Any]:
@@ -78,12 +78,12 @@ class Member:
 
 
 @dataclass(frozen=True)
-class View:
+class MembershipView:
     """The members that one peer knows of at one moment, sorted so that all peers number them alike."""
 
     members: tuple[Member, ...] = ()
 
-    def at(self, round: int, *, is_final: bool = False) -> tuple[Member, ...]:
+    def members_in_round(self, round: int, *, is_final: bool = False) -> tuple[Member, ...]:
         """Returns the members that take part in this round. A final round includes all present members."""
         return tuple(member for member in self.present if is_final or member.from_round <= round)
 
@@ -97,24 +97,24 @@ class View:
         return max((member.round for member in self.present), default=-1)
 
     @property
-    def local_step(self) -> int:
+    def max_local_step(self) -> int:
         """The highest local step of any present member."""
         return max((member.local_step for member in self.present), default=0)
 
     @property
     def rounds_per_s(self) -> float:
         """The median rate of the members that train and know theirs, or 0 if there are none."""
-        rates = [member.rounds_per_s for member in self.members if member.trains and member.rounds_per_s]
+        rates = [member.rounds_per_s for member in self.members if member.is_training and member.rounds_per_s]
         return statistics.median_low(rates) if rates else 0.0
 
     @property
-    def distance(self) -> Distance | None:
+    def consensus_distance(self) -> ConsensusDistance | None:
         """The consensus distance at the latest round for which at least half of the members declared a summary."""
         for round in sorted({member.round for member in self.present if member.summary}, reverse=True):
-            members = self.at(round)
+            members = self.members_in_round(round)
             summaries = [member.summary for member in members if member.round == round and member.summary]
             if len(summaries) >= max(2, len(members) / 2):
-                return Distance(round, relative_distance(summaries, num_peers=len(members)))
+                return ConsensusDistance(round, relative_distance(summaries, num_peers=len(members)))
         return None
 
     @property
@@ -139,7 +139,7 @@ def median_round(members: Iterable[Member]) -> int:
     return rounds[(len(rounds) - 1) // 2] if rounds else 0
 
 
-def plausible(members: Iterable[Member], *, max_round: int) -> list[Member]:
+def members_with_plausible_round(members: Iterable[Member], *, max_round: int) -> list[Member]:
     """Returns the members whose round is plausible. One that claims a later round would drag the swarm along.
 
     Args:
@@ -153,18 +153,18 @@ class Roster(NamedTuple):
     """The sorted peer indices of a round."""
 
     present: tuple[int, ...] = ()  # all members
-    takers: tuple[int, ...] = ()  # the members that get a shard of the swarm's data
+    with_shard: tuple[int, ...] = ()  # the members that get a shard of the swarm's data
 
     @classmethod
-    def of(cls, members: Iterable[Member]) -> Roster:
+    def from_members(cls, members: Iterable[Member]) -> Roster:
         members = list(members)
         return cls(
             present=tuple(sorted({member.peer_index for member in members})),
-            takers=tuple(sorted({member.peer_index for member in members if not member.has_own_data})),
+            with_shard=tuple(sorted({member.peer_index for member in members if not member.has_own_data})),
         )
 
 
-def donors(view: View, own: str) -> list[str]:
+def rank_model_donors(view: MembershipView, own: str) -> list[str]:
     """Returns the peer ids to ask for a model, in order.
 
     The more advanced half comes first, because a stalled peer may have only an old model. That half is shuffled, so

@@ -1,6 +1,6 @@
 """The messages between peers, and their serialization.
 
-Parsing checks types, sizes and ranges, builds only plain values, and raises `Malformed` for anything else.
+Parsing checks types, sizes and ranges, builds only plain values, and raises `MalformedMessageError` for anything else.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _Group = Annotated[tuple[_PeerId, ...], Field(max_length=10_000)]
 _Stage = tuple[bool, _Round, Annotated[int, Field(ge=0, le=1000)]]
 
 
-class Malformed(ValueError):
+class MalformedMessageError(ValueError):
     """The received bytes are not a valid message of the expected type."""
 
 
@@ -33,7 +33,7 @@ class MeetRequest(NamedTuple):
 
     stage: _Stage
     group: _Group
-    excuse: Cause | None
+    skip_cause: Cause | None
     reference_id: int
     due_in_s: _Wait
     wait_s: _Wait
@@ -45,26 +45,26 @@ class MeetReply(NamedTuple):
     present: _Group
     absent: dict[_PeerId, Cause]
     reference_ids: tuple[int, ...]
-    ahead: _Round
+    latest_absent_round: _Round
     moved_to: Annotated[str, Field(max_length=100)]
 
 
 class ProbeRequest(NamedTuple):
-    """Asks whether a peer is coming to a stage, and calls it there if `calls` is set."""
+    """Asks whether a peer is coming to a stage, and calls it there if `is_call_to_round` is set."""
 
     stage: _Stage
-    calls: bool
+    is_call_to_round: bool
 
 
 class ProbeReply(NamedTuple):
-    """The answer to `ProbeRequest`; see `meeting.Answer`."""
+    """The answer to `ProbeRequest`; see `ProbeAnswer`."""
 
     cause: Cause | None
     round: _Round
-    leads: bool
+    is_leader: bool
 
 
-class Ready(NamedTuple):
+class ReadyMessage(NamedTuple):
     """The sender is ready to average with this group, or withdraws."""
 
     stage: _Stage
@@ -96,7 +96,7 @@ class AllReduceHeader(NamedTuple):
     will_switch: bool = False  # the sender has a direct connection that can replace this libp2p stream afterwards
 
 
-class Verdict(NamedTuple):
+class AbortMessage(NamedTuple):
     """The sender gives up the all-reduce and names the peer that caused it."""
 
     blamed: Annotated[str, Field(max_length=100)]  # empty if unknown
@@ -118,10 +118,10 @@ class TransferHeader(NamedTuple):
     is_current: bool
     layout: _Text
     num_elements: _Size
-    rest: tuple[TensorInfo, ...] | None  # None if the donor cannot send them
-    memory: tuple[TensorInfo, ...]
-    rest_id: _Text  # a digest of the rest; a receiver with the same digest stops before it
-    num_kept: _Size  # elements of the averaging state, sent between the state and the optimizer's memory
+    unaveraged_tensors: tuple[TensorInfo, ...] | None  # None if the donor cannot send them
+    optimizer_state: tuple[TensorInfo, ...]
+    unaveraged_digest: _Text  # a digest of the rest; a receiver with the same digest stops before it
+    averaging_state_size: _Size  # elements of the averaging state, sent between the state and the optimizer's memory
 
 
 Message = TypeVar(
@@ -130,11 +130,11 @@ Message = TypeVar(
     MeetReply,
     ProbeRequest,
     ProbeReply,
-    Ready,
+    ReadyMessage,
     ConnectRequest,
     ConnectReply,
     AllReduceHeader,
-    Verdict,
+    AbortMessage,
     TransferHeader,
 )
 _FORMS: dict[Any, TypeAdapter[Any]] = {form: TypeAdapter(form) for form in Message.__constraints__}
@@ -146,16 +146,16 @@ def to_wire(message: Any) -> bytes:
 
 
 def from_wire(form: type[Message], wire: bytes) -> Message:
-    """Parses a message of the type `form`. Raises Malformed."""
+    """Parses a message of the type `form`. Raises MalformedMessageError."""
     try:
-        message: Message = _FORMS[form].validate_python(plain(wire), strict=True)
+        message: Message = _FORMS[form].validate_python(unpack_untrusted(wire), strict=True)
     except ValidationError as error:
-        raise Malformed(f"{form.__name__}: {error.errors()[0]['msg']}") from None
+        raise MalformedMessageError(f"{form.__name__}: {error.errors()[0]['msg']}") from None
     return message
 
 
-def plain(wire: bytes) -> Any:
-    """Unpacks numbers, strings, bytes, tuples and dicts, and raises Malformed for anything else.
+def unpack_untrusted(wire: bytes) -> Any:
+    """Unpacks numbers, strings, bytes, tuples and dicts, and raises MalformedMessageError for anything else.
 
     Control characters in strings become question marks, because the strings may reach a terminal.
     """
@@ -169,22 +169,22 @@ def plain(wire: bytes) -> Any:
             max_ext_len=0,
         )
     except (ValueError, TypeError, msgpack.UnpackException) as error:
-        raise Malformed(f"it cannot be unpacked: {error}") from None
-    return _plain(value)
+        raise MalformedMessageError(f"it cannot be unpacked: {error}") from None
+    return _sanitize_value(value)
 
 
-def _plain(value: Any) -> Any:
+def _sanitize_value(value: Any) -> Any:
     match value:
         case str():
-            return value if value.isprintable() else "".join(map(_readable, value))
+            return value if value.isprintable() else "".join(map(_replace_control_character, value))
         case int() if not -_MAX_INT <= value < _MAX_INT:
-            raise Malformed("a number is too large")
+            raise MalformedMessageError("a number is too large")
         case dict():
-            return {_plain(key): _plain(item) for key, item in value.items()}
+            return {_sanitize_value(key): _sanitize_value(item) for key, item in value.items()}
         case tuple():
-            return tuple(map(_plain, value))
+            return tuple(map(_sanitize_value, value))
     return value
 
 
-def _readable(character: str) -> str:
+def _replace_control_character(character: str) -> str:
     return character if character.isprintable() or character in "\n\t" else "?"

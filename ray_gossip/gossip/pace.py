@@ -32,16 +32,18 @@ class _CpuSample(NamedTuple):
     waited_ns: int
 
 
-class Cost:
+class AutoInterval:
     """Derives the interval for `gossip.steps=auto` from the measured cost of rounds. Runs in the training thread."""
 
     def __init__(self) -> None:
-        self._wanted: deque[float] = deque(maxlen=_RECENT_ROUNDS)  # the intervals that would have met the budgets
+        self._target_intervals: deque[float] = deque(
+            maxlen=_RECENT_ROUNDS
+        )  # the intervals that would have met the budgets
         self._last = _sample_cpu(0)
         self.interval = 1  # local steps between two rounds
 
-    def record(self, *, blocked_s: float, processor_s: float, local_step: int, usual_step_s: float) -> None:
-        """Records the cost of a finished round and updates `interval`.
+    def record_round_cost(self, *, blocked_s: float, processor_s: float, local_step: int, usual_step_s: float) -> None:
+        """Records the cost of a finished round and updates `interval_before`.
 
         Args:
             blocked_s: how long the round blocked local steps.
@@ -56,12 +58,12 @@ class Cost:
         if waited_ns > 0 and own_s > 0.0:
             saturation = min(1.0, waited_ns / (ran_ns + waited_ns) / _SATURATED)
             wanted = max(wanted, saturation * processor_s / own_s / _CPU_BUDGET)
-        self._wanted.append(max(wanted, _MIN_INTERVAL_S / usual_step_s))
+        self._target_intervals.append(max(wanted, _MIN_INTERVAL_S / usual_step_s))
         # The first rounds are the slowest, so a single round may at most double the interval.
-        self.interval = max(1, min(round(statistics.median(self._wanted)), 2 * self.interval))
+        self.interval = max(1, min(round(statistics.median(self._target_intervals)), 2 * self.interval))
 
 
-class Waiting:
+class RoundWaitPolicy:
     """Decides whether local steps wait for the mean of the round that has just begun. Runs in the training thread.
 
     Applying the mean one step late halves the largest learning rate at which peers stay together, because each peer has
@@ -73,15 +75,15 @@ class Waiting:
         self._recent_s: deque[float] = deque(maxlen=_TRIAL_ROUNDS)
         self._pause, self._next_pause = 0, _PAUSE_ROUNDS
 
-    def wait(self, result: Future[Any], *, usual_step_s: float) -> float:
+    def wait_while_cheap(self, result: Future[Any], *, usual_step_s: float) -> float:
         """Waits until the round has ended or waiting becomes too costly. Returns the seconds lost."""
         if self._pause:
             self._pause -= 1
             return 0.0
-        longest_s, started, idle_s, lost_s = _MAX_WAIT_SHARE * usual_step_s, time.monotonic(), _idle_s(), 0.0
+        longest_s, started, idle_s, lost_s = _MAX_WAIT_SHARE * usual_step_s, time.monotonic(), _cpu_idle_s(), 0.0
         while not result.done() and lost_s < longest_s and time.monotonic() < started + usual_step_s:
             wait([result], timeout=max(longest_s - lost_s, longest_s / 4))  # the floor limits the polling rate
-            lost_s = min(time.monotonic() - started, _idle_s() - idle_s)
+            lost_s = min(time.monotonic() - started, _cpu_idle_s() - idle_s)
         self._recent_s.append(lost_s)
         if len(self._recent_s) == _TRIAL_ROUNDS and sum(self._recent_s) > _WAIT_BUDGET * _TRIAL_ROUNDS * usual_step_s:
             self._pause, self._next_pause = self._next_pause, 2 * self._next_pause
@@ -89,22 +91,22 @@ class Waiting:
         return lost_s
 
 
-def _idle_s() -> float:
+def _cpu_idle_s() -> float:
     """Returns the machine's idle time per core, in seconds."""
     return float(psutil.cpu_times().idle) / (psutil.cpu_count() or 1)
 
 
-def clock() -> float:
+def time_without_cpu_waits() -> float:
     """Returns seconds without this thread's waits for a core, which would delay a local step just as much."""
-    _, waited_ns = _scheduled()
+    _, waited_ns = _read_schedstat()
     return time.monotonic() - waited_ns / 1e9
 
 
 def _sample_cpu(local_step: int) -> _CpuSample:
-    return _CpuSample(local_step, time.process_time(), *_scheduled())
+    return _CpuSample(local_step, time.process_time(), *_read_schedstat())
 
 
-def _scheduled() -> tuple[int, int]:
+def _read_schedstat() -> tuple[int, int]:
     """Returns the nanoseconds that this thread has run, and has waited for a core."""
     try:
         with _SCHEDULED.open("rb", buffering=0) as file:  # unbuffered, because each round reads it five times
@@ -120,7 +122,7 @@ _SYNCHRONOUS_S = 5.0  # without overlap, the wait for a missing groupmate is thi
 _RECENT_STEPS = 16  # recent local steps over which the median duration is taken
 
 
-class Pace:
+class RoundTimer:
     """Tracks when one peer's next round is due.
 
     Args:
@@ -130,18 +132,18 @@ class Pace:
 
     def __init__(self, gossip: GossipConfig, *, position: float, round: int = 0) -> None:
         self._gossip = gossip
-        self._began = position  # when the peer began its last round, or joined
-        self.round = round  # the next round
+        self._last_round_position = position  # when the peer began its last round, or joined
+        self.next_round = round  # the next round
         self.interval_multiplier = 1  # set by consensus control
         self._step_s: deque[float] = deque(maxlen=_RECENT_STEPS)
-        self.cost = Cost()
+        self.auto_interval = AutoInterval()
 
     @property
     def is_in_steps(self) -> bool:
         """Whether positions are local steps rather than seconds."""
         return self._gossip.seconds is None
 
-    def interval(self, round: int) -> float:
+    def interval_before(self, round: int) -> float:
         """Returns the distance between the beginning of `round` and that of the previous round.
 
         During warm-up the intervals grow linearly up to the configured one: early on, when gradients are large and
@@ -151,31 +153,31 @@ class Pace:
         share = min(1.0, (round + 1) / (gossip.warmup_rounds + 1))
         if gossip.seconds is not None:
             return self.interval_multiplier * gossip.seconds * share
-        steps = self.cost.interval if gossip.is_auto else gossip.fixed_steps
+        steps = self.auto_interval.interval if gossip.has_auto_interval else gossip.interval_steps_or_default
         return self.interval_multiplier * max(1, int(steps * share + 0.5))  # `round` would round halves to even
 
     def is_due(self, position: float) -> bool:
         """Whether the next round is due by this peer's own count."""
-        return position - self._began >= self.interval(self.round)
+        return position - self._last_round_position >= self.interval_before(self.next_round)
 
-    def begin(self, position: float, *, called: int) -> int:
+    def begin_round(self, position: float, *, called: int) -> int:
         """Begins the next round, or the one to which this peer was called if that is later. Returns its number."""
-        round = max(self.round, called)
-        self._began, self.round = position, round + 1
+        round = max(self.next_round, called)
+        self._last_round_position, self.next_round = position, round + 1
         return round
 
-    def end(self, round: int, *, interval_multiplier: int, position: float, is_early: bool = False) -> None:
+    def end_round(self, round: int, *, interval_multiplier: int, position: float, is_early: bool = False) -> None:
         """Records the end of a round, which is later than the one that was begun if this peer had to catch up.
 
         Args:
             is_early: the others have not begun this round yet, and will within one interval.
         """
-        if round >= self.round:
-            self._began = position + (self.interval(round) if is_early else 0.0)
-            self.round = round + 1
+        if round >= self.next_round:
+            self._last_round_position = position + (self.interval_before(round) if is_early else 0.0)
+            self.next_round = round + 1
         self.interval_multiplier = interval_multiplier
 
-    def record(self, step_s: float) -> None:
+    def record_step_duration(self, step_s: float) -> None:
         """Records the duration of a local step."""
         self._step_s.append(step_s)
 
@@ -187,11 +189,11 @@ class Pace:
     @property
     def interval_s(self) -> float:
         """The seconds from the beginning of the round in flight until the next one is due."""
-        interval = self.interval(self.round)
+        interval = self.interval_before(self.next_round)
         return interval * self.usual_step_s if self.is_in_steps else interval
 
     @property
-    def wait_s(self) -> float:
+    def groupmate_wait_s(self) -> float:
         """How long this peer waits for late groupmates.
 
         With overlap the wait is free, so it lasts one interval. Without overlap it blocks local steps, so it lasts only
@@ -202,21 +204,21 @@ class Pace:
         return min(self._gossip.matchmaking_s or float("inf"), max(MIN_WAIT_S, self.interval_s))
 
 
-def resumed(gossip: GossipConfig, local_step: int) -> Pace:
+def round_timer_at_step(gossip: GossipConfig, local_step: int) -> RoundTimer:
     """Returns the pace of a swarm that starts at `local_step`, with all earlier rounds counted as done.
 
     With an interval in seconds or `gossip.steps=auto`, the first interval begins now, and the round number comes from
     the checkpoint (`Network.first_round`).
     """
-    pace = Pace(gossip, position=0.0)
+    pace = RoundTimer(gossip, position=0.0)
     if not pace.is_in_steps:
-        return Pace(gossip, position=time.monotonic())
-    if gossip.is_auto:
-        return Pace(gossip, position=float(local_step))
-    position = pace.interval(0)
+        return RoundTimer(gossip, position=time.monotonic())
+    if gossip.has_auto_interval:
+        return RoundTimer(gossip, position=float(local_step))
+    position = pace.interval_before(0)
     while position <= local_step:
-        pace.begin(position, called=-1)
-        position += pace.interval(pace.round)
+        pace.begin_round(position, called=-1)
+        position += pace.interval_before(pace.next_round)
     return pace
 
 

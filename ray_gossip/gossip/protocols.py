@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 import torch
 
-from ray_gossip.causes import Causes, describe
+from ray_gossip.causes import Causes, describe_causes
 from ray_gossip.records import Notice, Outcome, Record, RoundReport
 from ray_gossip.training.averaged import ModelState
 
@@ -23,9 +23,9 @@ class StateShape:
     layout: str = ""  # a digest of names, shapes and types
 
     @classmethod
-    def of(cls, averaged: ModelState) -> StateShape:
+    def from_model_state(cls, averaged: ModelState) -> StateShape:
         """Returns the shape of the averaged part of a model."""
-        return cls(size=averaged.size, num_parameters=averaged.num_parameters, layout=averaged.layout)
+        return cls(size=averaged.size, num_parameters=averaged.num_parameters, layout=averaged.layout_digest)
 
 
 class TrainingState(Protocol):
@@ -49,10 +49,10 @@ class TrainingState(Protocol):
     def write_state(self, flat: torch.Tensor) -> None:
         """Replaces the state by `flat`, float32 [size] in host memory."""
 
-    def rest(self) -> dict[str, torch.Tensor]:
+    def unaveraged_tensors(self) -> dict[str, torch.Tensor]:
         """Returns the tensors that are not averaged, without copying them. Safe in any thread."""
 
-    def take_rest(self, rest: Mapping[str, torch.Tensor]) -> list[str]:
+    def load_unaveraged_tensors(self, rest: Mapping[str, torch.Tensor]) -> list[str]:
         """Loads another peer's `split_sparse(rest())`. Returns the names of frozen parameters that differed."""
 
     def digest(self) -> str:
@@ -67,19 +67,19 @@ class FinalResult:
     outcome: Outcome
     causes: Causes
     agreed: bool  # all present peers now hold the same parameters
-    silent: tuple[str, ...]  # names of peers that vanished recently without leaving; the mean lacks them
+    vanished_peers: tuple[str, ...]  # names of peers that vanished recently without leaving; the mean lacks them
     bytes_sent: int
     sketch: tuple[float, ...]
 
     @property
     def cause(self) -> str:
         """`causes` as one line of text."""
-        return describe(self.causes)
+        return describe_causes(self.causes)
 
     @property
-    def lacking(self) -> str:
-        """A sentence about the `silent` peers, which may be dead or about to return."""
-        return f"the final average lacks {', '.join(self.silent)}, which vanished shortly before it"
+    def vanished_peers_warning(self) -> str:
+        """A sentence about the `vanished_peers` peers, which may be dead or about to return."""
+        return f"the final average lacks {', '.join(self.vanished_peers)}, which vanished shortly before it"
 
 
 class Engine(Protocol):
@@ -91,7 +91,7 @@ class Engine(Protocol):
     notices: list[Notice]  # for the user; the caller removes those that it has shown
 
     @property
-    def members(self) -> tuple[int, ...] | None:
+    def data_peer_indices(self) -> tuple[int, ...] | None:
         """The indices of the peers that currently get a shard of the data, or None if unknown."""
 
     def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> object:
@@ -106,22 +106,22 @@ class Engine(Protocol):
     def finish_round(self, local_step: int, *, within_s: float) -> list[RoundReport]:
         """Returns the report of the round in flight, if that ends within `within_s`."""
 
-    def restore(self, local_step: int, why: str) -> list[RoundReport]:
+    def restore_from_peer(self, local_step: int, why: str) -> list[RoundReport]:
         """Replaces this peer's diverged model by another peer's."""
 
-    def rest(self, local_step: int, over: threading.Event) -> Iterator[None]:
+    def wait_for_driver_peers(self, local_step: int, over: threading.Event) -> Iterator[None]:
         """Waits for `over` after the last local step, without taking part in regular rounds.
 
         Only peers that a driver started wait. The generator yields periodically, and the state does not change.
         """
 
-    def finish(self, local_step: int) -> FinalResult:
+    def run_final_rounds(self, local_step: int) -> FinalResult:
         """Averages with all peers until they agree, with a deadline."""
 
     def send_to_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
         """Forwards the records of an external peer to the driver, if the swarm has one."""
 
-    def external_records(self) -> list[Record]:
+    def take_external_records(self) -> list[Record]:
         """Returns the records that external peers have sent to this peer for the driver."""
 
     def shutdown(self) -> None:

@@ -47,17 +47,17 @@ def robust_mean(rule: str, parts: Tensor) -> RobustMean:
     distances = torch.linalg.vector_norm(whole - centre, dim=1)
     usual = distances.sort().values[(len(rows) - 1) // 2]
     outliers = sorted([*rows[distances > OUTLIER_RADIUS * usual].tolist(), *broken.tolist()])
-    values = _trimmed(ranked) if rule == "trimmed" else _clipped(whole, centre, distances, usual)
+    values = _trimmed_mean(ranked) if rule == "trimmed" else _clipped_mean(whole, centre, distances, usual)
     return RobustMean(values, tuple(outliers))
 
 
-def _clipped(whole: Tensor, centre: Tensor, distances: Tensor, usual: Tensor) -> Tensor:
+def _clipped_mean(whole: Tensor, centre: Tensor, distances: Tensor, usual: Tensor) -> Tensor:
     if bool((distances <= CLIP_RADIUS * usual).all()):
         return whole.mean(dim=0)
     kept = (CLIP_RADIUS * usual / distances).clamp(max=1.0).nan_to_num(nan=1.0)  # 0 / 0: it is at the centre
     return centre + (kept[:, None] * (whole - centre)).mean(dim=0)
 
 
-def _trimmed(ranked: Tensor) -> Tensor:
+def _trimmed_mean(ranked: Tensor) -> Tensor:
     cut = max(1, len(ranked) // 4)
     return ranked[cut : len(ranked) - cut].mean(dim=0)

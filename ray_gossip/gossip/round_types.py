@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ray_gossip.causes import MAX_DETAIL_CHARS, Cause, Causes, Code, codes_of, describe
+from ray_gossip.causes import MAX_DETAIL_CHARS, Cause, Causes, Code, cause_codes, describe_causes
 from ray_gossip.gossip.members import Roster
 from ray_gossip.records import Outcome, RoundReport
 
@@ -22,7 +22,7 @@ class Stage(NamedTuple):
     round: int  # final rounds count from 0 again
     position: int = 0  # within the round
 
-    def key_of(self, group: Iterable[str]) -> str:
+    def meeting_key(self, group: Iterable[str]) -> str:
         """Returns the key that identifies the meeting of this group at this stage."""
         return f"{self.is_final:d}.{self.round}.{self.position}:{'.'.join(sorted(group))}"
 
@@ -38,7 +38,7 @@ class RoundResult:
     matchmaking_s: float
     allreduce_s: float
     bytes_sent: int
-    moved: float
+    delta_norm: float
     sketch_before: tuple[float, ...]
     sketch_after: tuple[float, ...]
     interval_multiplier: int  # set by consensus control; it applies to the next interval
@@ -46,13 +46,15 @@ class RoundResult:
     is_isolated: bool  # the peer has lost sight of all other members, of which there were several
     roster: Roster  # the members in this round, including this peer
     is_diverged: bool = False  # this peer's parameters were not finite before the round
-    silent: tuple[str, ...] = ()  # names of peers whose declaration expired recently although they had not left
+    vanished_peers: tuple[str, ...] = ()  # names of peers whose declaration expired recently although they had not left
     indirect_peers: tuple[int, ...] = ()  # members that this peer reaches only through a libp2p stream
-    processor_s: float = 0.0  # CPU time that the network process spent on this round
-    kept_in: int = 0  # the half of `Memory.kept` that becomes current when this round is applied
+    cpu_time_s: float = 0.0  # CPU time that the network process spent on this round
+    averaging_state_index: int = (
+        0  # the half of `Memory.averaging_states` that becomes current when this round is applied
+    )
 
     @classmethod
-    def interrupted(cls, round: int, why: str) -> RoundResult:
+    def from_interruption(cls, round: int, why: str) -> RoundResult:
         """Returns the result of a round during which the network process died. It counts as failed."""
         return cls(
             round=round,
@@ -62,7 +64,7 @@ class RoundResult:
             matchmaking_s=0.0,
             allreduce_s=0.0,
             bytes_sent=0,
-            moved=0.0,
+            delta_norm=0.0,
             sketch_before=(),
             sketch_after=(),
             interval_multiplier=1,
@@ -80,10 +82,10 @@ class RoundResult:
         """
         if self.outcome in ("failed", "partial"):
             return self.round + 1 < _MAX_FAILED_ATTEMPTS
-        codes = codes_of(self.causes)
+        codes = cause_codes(self.causes)
         return Code.OTHER_VIEW in codes or (self.outcome == "alone" and Code.IS_DONE in codes)
 
-    def report(
+    def to_report(
         self, *, peer_index: int, began_at: int, ended_at: int, interval_steps: int | None, blocked_s: float
     ) -> RoundReport:
         """Returns the report of this round for the driver.
@@ -98,7 +100,7 @@ class RoundResult:
             wall_time=time.time(),
             round=self.round,
             outcome=self.outcome,
-            cause=describe(self.causes),
+            cause=describe_causes(self.causes),
             causes=self.causes,
             group=self.group,
             local_step=began_at,
@@ -109,21 +111,21 @@ class RoundResult:
             bytes_sent=self.bytes_sent,
             indirect_peers=self.indirect_peers,
             interval_steps=interval_steps,
-            moved=self.moved,
+            moved=self.delta_norm,
             sketch_before=self.sketch_before,
             sketch_after=self.sketch_after,
         )
 
 
-class NoRound(Exception):
+class RoundAborted(Exception):
     """The round has ended without averaging."""
 
     def __init__(self, outcome: Outcome, *causes: Cause) -> None:
-        super().__init__(describe(causes))
+        super().__init__(describe_causes(causes))
         self.outcome, self.causes = outcome, causes
 
 
-class Behind(Exception):
+class BehindSwarm(Exception):
     """The round is over for this peer's group, and the swarm is at a later round."""
 
     def __init__(self, round: int) -> None:
@@ -141,14 +143,14 @@ class RoundState:
     def __init__(self, peer_index: int, *, round: int, wait_s: float, is_final: bool = False) -> None:
         self.round, self.wait_s, self.is_final = round, wait_s, is_final
         self._num_skips = 0
-        self.resting: list[Cause] = []  # members that are left out because they have finished training
+        self.finished_peer_causes: list[Cause] = []  # members that are left out because they have finished training
         self.due_in_s = 0.0  # after skipping ahead, the peer calls nobody for this long
         self.is_scheduled_alone = False  # the schedule gave this peer no groupmate
         self.group = {peer_index}
         self.causes: list[Cause] = []  # includes missing groupmates of a round that went on without them
         self.matchmaking_s = self.allreduce_s = 0.0
 
-    def move_on(self, behind: Behind, *, interval_s: float, overlap: bool) -> None:
+    def skip_to_later_round(self, behind: BehindSwarm, *, interval_s: float, overlap: bool) -> None:
         """Skips to a later round and waits there for the others.
 
         The peer calls them only after a whole interval. Otherwise a peer that the others do not see would find every
@@ -159,10 +161,10 @@ class RoundState:
                 called.
 
         Raises:
-            NoRound: the peer does not wait for a later round.
+            RoundAborted: the peer does not wait for a later round.
         """
         if self._num_skips == _MAX_SKIPS or not overlap:
-            raise NoRound("alone", behind.cause)
+            raise RoundAborted("alone", behind.cause)
         self._num_skips += 1
         self.round, self.due_in_s = behind.round, interval_s
 

@@ -22,7 +22,7 @@ _BUSY_STEPS = 4
 _MAX_GAP_S = 5.0  # the gap between two checks counts as at most this much silence
 
 
-class _Slot(IntEnum):
+class _SignalIndex(IntEnum):
     STEPPED_NS = 0  # time of the last local step on CLOCK_MONOTONIC, which all processes share
     USUAL_STEP_NS = 1  # the usual duration of a local step
     CALLED = 2  # the latest round to which a groupmate has called this peer
@@ -31,7 +31,7 @@ class _Slot(IntEnum):
     BEGUN = 5  # the latest round that the trainer has begun
 
 
-class Heartbeat:
+class SilenceTimer:
     """Measures how long another process has been silent.
 
     Time in which this process was suspended hardly counts, because the whole machine may have been suspended.
@@ -52,7 +52,7 @@ class Heartbeat:
         return self._silent_s
 
 
-class Signals:
+class SharedSignals:
     """Integers in shared memory. Only one of the two processes writes each of them.
 
     Args:
@@ -62,78 +62,78 @@ class Signals:
     def __init__(self, values: NDArray[np.int64]) -> None:
         self._values = values  # read and written at every local step: as a tensor it would take longer
 
-    def begin(self) -> None:
+    def initialize(self) -> None:
         """Initializes the signals. The training process calls this before it shares them."""
-        self._values[_Slot.CALLED] = self._values[_Slot.BEGUN] = -1
-        self._values[_Slot.STEPPED_NS] = self._values[_Slot.TICKED_NS] = time.monotonic_ns()
+        self._values[_SignalIndex.CALLED] = self._values[_SignalIndex.BEGUN] = -1
+        self._values[_SignalIndex.STEPPED_NS] = self._values[_SignalIndex.TICKED_NS] = time.monotonic_ns()
 
     # ---- used by the training process -----------------------------------------------------------------------------
 
-    def stepped(self, usual_step_s: float) -> None:
+    def record_step(self, usual_step_s: float) -> None:
         """Records that a local step has finished."""
-        self._values[_Slot.STEPPED_NS] = time.monotonic_ns()
-        self._values[_Slot.USUAL_STEP_NS] = int(usual_step_s * 1e9)
+        self._values[_SignalIndex.STEPPED_NS] = time.monotonic_ns()
+        self._values[_SignalIndex.USUAL_STEP_NS] = int(usual_step_s * 1e9)
 
-    def begins(self, round: int) -> None:
+    def record_round_start(self, round: int) -> None:
         """Records that a round begins. The network process gets the command only after the state is copied."""
-        self._values[_Slot.BEGUN] = round
+        self._values[_SignalIndex.BEGUN] = round
 
     @property
-    def called(self) -> int:
+    def called_round(self) -> int:
         """The latest round to which this peer was called, or -1."""
-        return int(self._values[_Slot.CALLED])
+        return int(self._values[_SignalIndex.CALLED])
 
     @property
     def is_reducing(self) -> bool:
         """Whether the round in flight is in its all-reduce."""
-        return bool(self._values[_Slot.IS_REDUCING])
+        return bool(self._values[_SignalIndex.IS_REDUCING])
 
     @property
-    def ticked_ns(self) -> int:
+    def last_heartbeat_ns(self) -> int:
         """The time of the last heartbeat of the network process, on CLOCK_MONOTONIC."""
-        return int(self._values[_Slot.TICKED_NS])
+        return int(self._values[_SignalIndex.TICKED_NS])
 
     # ---- used by the network process ------------------------------------------------------------------------------
 
-    def tick(self) -> None:
+    def record_heartbeat(self) -> None:
         """Records a heartbeat."""
-        self._values[_Slot.TICKED_NS] = time.monotonic_ns()
+        self._values[_SignalIndex.TICKED_NS] = time.monotonic_ns()
 
-    def call(self, round: int) -> None:
+    def record_call_to_round(self, round: int) -> None:
         """Records that a groupmate has begun this round."""
-        self._values[_Slot.CALLED] = max(round, self.called)
+        self._values[_SignalIndex.CALLED] = max(round, self.called_round)
 
-    def reduce(self, begins: bool) -> None:
+    def set_reducing(self, begins: bool) -> None:
         """Records the beginning or the end of an all-reduce."""
-        self._values[_Slot.IS_REDUCING] = int(begins)
+        self._values[_SignalIndex.IS_REDUCING] = int(begins)
 
     @property
-    def begun(self) -> int:
+    def last_started_round(self) -> int:
         """The latest round that the trainer has begun, or -1."""
-        return int(self._values[_Slot.BEGUN])
+        return int(self._values[_SignalIndex.BEGUN])
 
     @property
     def busy_s(self) -> float:
         """The seconds since the last local step if the trainer is busy, for example with evaluation. Otherwise 0."""
-        silent_s = (time.monotonic_ns() - int(self._values[_Slot.STEPPED_NS])) / 1e9
+        silent_s = (time.monotonic_ns() - int(self._values[_SignalIndex.STEPPED_NS])) / 1e9
         return silent_s if silent_s > max(_BUSY_S, _BUSY_STEPS * self.usual_step_s) else 0.0
 
     @property
     def usual_step_s(self) -> float:
         """The usual duration of a local step."""
-        return int(self._values[_Slot.USUAL_STEP_NS]) / 1e9
+        return int(self._values[_SignalIndex.USUAL_STEP_NS]) / 1e9
 
 
 _SIGNALS = 64  # int64 numbers
 
 
-def num_kept(gossip: GossipConfig, num_parameters: int) -> int:
+def averaging_state_size(gossip: GossipConfig, num_parameters: int) -> int:
     """Returns the size of the state that averaging keeps between rounds: reference parameters and outer momentum."""
     arrays = (gossip.compression == "int8") + 2 * (gossip.outer != "none")
     return 1 + arrays * num_parameters if arrays else 0
 
 
-class Memory:
+class SharedBuffers:
     """The shared memory. The training process creates it, and the network process maps the same file.
 
     Args:
@@ -160,4 +160,4 @@ class Memory:
         self.snapshot: Tensor = snapshot.view(torch.float32)
         self.delta: Tensor = delta.view(torch.float32)
         # Two copies, for before and after a round, because the network process may die at any moment.
-        self.kept: list[Tensor] = [each.view(torch.float32) for each in kept]
+        self.averaging_states: list[Tensor] = [each.view(torch.float32) for each in kept]

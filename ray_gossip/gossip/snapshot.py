@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 
 from ray_gossip import usage
-from ray_gossip.errors import SwarmError, one_line
+from ray_gossip.errors import SwarmError, to_safe_line
 from ray_gossip.gossip.protocols import TrainingState
-from ray_gossip.tensor_memory import bytes_of, cpu_copy, is_finite, is_plain, split_sparse
+from ray_gossip.tensor_memory import cpu_copy, is_finite, is_plain, split_sparse, tensor_to_bytes
 from ray_gossip.training.optimizer_state import (
     NotTransferable,
     export_no_state,
@@ -36,22 +36,29 @@ class StateTransfer:
     state: Tensor  # [state_size] float32
     # The tensors that are not averaged; see `split_sparse`. None if the receiver has the same, or the donor has no
     # memory to copy them.
-    rest: Mapping[str, Tensor] | None = field(default_factory=dict)
-    rest_id: str = ""  # see `digest_of`
-    memory: Mapping[str, Tensor] = field(default_factory=dict)  # the optimizer's state; see `training.optimizer_state`
+    unaveraged_tensors: Mapping[str, Tensor] | None = field(default_factory=dict)
+    unaveraged_digest: str = ""  # see `unaveraged_tensors_digest`
+    optimizer_state: Mapping[str, Tensor] = field(
+        default_factory=dict
+    )  # the optimizer's state; see `training.optimizer_state`
     # float32: reference parameters and outer momentum
-    kept: Tensor = field(default_factory=lambda: torch.empty(0, device="cpu"))
+    averaging_state: Tensor = field(default_factory=lambda: torch.empty(0, device="cpu"))
     layout: str = ""  # of the state
     is_current: bool = True  # False if the donor's trainer has stalled and this is its last snapshot
 
     @property
     def num_bytes(self) -> int:
         """The bytes that its tensors occupy."""
-        tensors = [self.state, self.kept, *self.memory.values(), *(self.rest or {}).values()]
+        tensors = [
+            self.state,
+            self.averaging_state,
+            *self.optimizer_state.values(),
+            *(self.unaveraged_tensors or {}).values(),
+        ]
         return sum(tensor.untyped_storage().nbytes() for tensor in tensors)
 
 
-def digest_of(rest: Mapping[str, Tensor]) -> str:
+def unaveraged_tensors_digest(rest: Mapping[str, Tensor]) -> str:
     """Returns a digest of the non-averaged tensors, such as the frozen base of a LoRA.
 
     A joining peer with the same digest skips their download. BatchNorm's batch counters are left out, because they
@@ -62,30 +69,30 @@ def digest_of(rest: Mapping[str, Tensor]) -> str:
         if name.rpartition(".")[2] == "num_batches_tracked":
             continue
         digest.update(f"{name} {list(tensor.shape)} {tensor.dtype}".encode())
-        digest.update(bytes_of(tensor))
+        digest.update(tensor_to_bytes(tensor))
     return digest.hexdigest()
 
 
-class BadTransfer(Exception):
+class BadTransferError(Exception):
     """A downloaded model is corrupt or unusable."""
 
 
-class StaleModel(Exception):
+class StaleModelError(Exception):
     """The donor has only an old model. Another peer may have a current one."""
 
 
-class Sharing:
+class ModelRequestQueue:
     """Passes requests for the model from serving threads to the training thread."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()  # guards the snapshot, so that no reader sees a half-written one
         self._requests, self._wakeup = deque[Future[StateTransfer]](), threading.Event()
 
-    def is_asked_for(self, *, within_s: float = 0.0) -> bool:
+    def has_request(self, *, within_s: float = 0.0) -> bool:
         """Returns whether a request is pending, or arrives within `within_s`."""
         return bool(self._requests) or (within_s > 0 and self._wakeup.wait(within_s))
 
-    def answer(self, copy: Callable[[], StateTransfer]) -> None:
+    def answer_requests(self, copy: Callable[[], StateTransfer]) -> None:
         """Answers all pending requests with one copy. Call it in the training thread, between two local steps.
 
         If the copy fails, only the requests get the error: no other peer may end this peer's training.
@@ -104,7 +111,7 @@ class Sharing:
                 for each in waiting:
                     each.set_result(state_transfer)
 
-    def ask(self, *, within_s: float) -> StateTransfer | None:
+    def request_model(self, *, within_s: float) -> StateTransfer | None:
         """Returns the model after the current local step, or None if no step ends in time. Copying may take longer."""
         model = Future[StateTransfer]()
         self._requests.append(model)
@@ -130,13 +137,13 @@ class Snapshot:
     def __init__(
         self, values: torch.Tensor, *, kept: Callable[[], torch.Tensor], usual_step_s: Callable[[], float]
     ) -> None:
-        self.values, self._kept = values, kept
-        self._usual_step_s, self._sharing = usual_step_s, Sharing()
+        self.values, self._get_averaging_state = values, kept
+        self._usual_step_s, self._model_requests = usual_step_s, ModelRequestQueue()
         self._state: TrainingState | None = None
         self._local_step = 0
 
     @property
-    def state(self) -> TrainingState:
+    def live_state(self) -> TrainingState:
         """The live state that is copied. Available after `attach`."""
         assert self._state is not None
         return self._state
@@ -149,34 +156,36 @@ class Snapshot:
     def attach(self, state: TrainingState) -> None:
         """Sets the live state and takes a first snapshot."""
         self._state = state
-        self.take(local_step=0)
+        self.capture(local_step=0)
 
-    def take(self, local_step: int) -> None:
+    def capture(self, local_step: int) -> None:
         """Copies the live state into the snapshot, which serves rounds, and joining peers while training is paused."""
-        with self._sharing.lock:
-            self.state.read_state(self.values)
+        with self._model_requests.lock:
+            self.live_state.read_state(self.values)
             self._local_step = local_step
 
-    def take_over(self, state_transfer: StateTransfer) -> list[str]:
+    def load_transfer(self, state_transfer: StateTransfer) -> list[str]:
         """Loads another peer's model. Returns warnings about what was overwritten, or did not arrive."""
-        warnings = [] if state_transfer.rest is None else self._take_rest(state_transfer.rest)
-        if self.state.optimizer is not None:
+        warnings = (
+            [] if state_transfer.unaveraged_tensors is None else self._take_rest(state_transfer.unaveraged_tensors)
+        )
+        if self.live_state.optimizer is not None:
             try:
-                import_optimizer_state(self.state.optimizer, state_transfer.memory)
+                import_optimizer_state(self.live_state.optimizer, state_transfer.optimizer_state)
             except Exception as error:  # the model is worth having without the optimizer's state
                 if state_transfer.local_step > 0:  # before the first step there is none to miss
                     warnings.append(f"this peer got the swarm's model, but no optimizer state: {_reason(error)}")
-        self.state.write_state(state_transfer.state)
-        self.take(state_transfer.local_step)
+        self.live_state.write_state(state_transfer.state)
+        self.capture(state_transfer.local_step)
         return warnings
 
-    def share(self, local_step: int, *, within_s: float = 0.0) -> None:
+    def serve_model_requests(self, local_step: int, *, within_s: float = 0.0) -> None:
         """Copies the model for joining peers that are waiting or ask within `within_s`.
 
         Call it in the training thread, between two local steps.
         """
-        if self._sharing.is_asked_for(within_s=within_s):
-            self._sharing.answer(lambda: self._copy(local_step))
+        if self._model_requests.has_request(within_s=within_s):
+            self._model_requests.answer_requests(lambda: self._copy_live_state(local_step))
 
     def copy_for_transfer(self) -> StateTransfer:
         """Returns a copy of the model for a joining peer. Call it outside the training thread.
@@ -191,45 +200,54 @@ class Snapshot:
             budget := _MemoryBudget(self.values)
         ).num_bytes < 0:  # running out of memory would kill one donor after another
             raise SwarmError("its machine has no memory left for a copy of its model")
-        state_transfer = self._sharing.ask(within_s=max(_SHARE_S, 2 * self._usual_step_s()))
+        state_transfer = self._model_requests.request_model(within_s=max(_SHARE_S, 2 * self._usual_step_s()))
         if state_transfer is None:
-            rest, memory = self._rest(budget), export_no_state("the donor did not finish a local step in time")
-            with self._sharing.lock:
+            rest, memory = (
+                self._copy_unaveraged_tensors(budget),
+                export_no_state("the donor did not finish a local step in time"),
+            )
+            with self._model_requests.lock:
                 state_transfer = StateTransfer(
-                    local_step=self._local_step, state=self.values.clone(), rest=rest, memory=memory, is_current=False
+                    local_step=self._local_step,
+                    state=self.values.clone(),
+                    unaveraged_tensors=rest,
+                    optimizer_state=memory,
+                    is_current=False,
                 )
         if not is_finite(state_transfer.state):
             raise SwarmError("its parameters are not finite")
-        rest = {**split_sparse(self.state.rest()), **(state_transfer.rest or {})}
-        return replace(state_transfer, rest_id=digest_of(rest))
+        rest = {**split_sparse(self.live_state.unaveraged_tensors()), **(state_transfer.unaveraged_tensors or {})}
+        return replace(state_transfer, unaveraged_digest=unaveraged_tensors_digest(rest))
 
-    def rest_id(self) -> str:
+    def unaveraged_digest(self) -> str:
         """Returns the digest of this peer's non-averaged tensors."""
-        return digest_of(split_sparse(self.state.rest()))
+        return unaveraged_tensors_digest(split_sparse(self.live_state.unaveraged_tensors()))
 
     def _take_rest(self, rest: Mapping[str, Tensor]) -> list[str]:
         warnings = []
-        if frozen := self.state.take_rest(rest):
+        if frozen := self.live_state.load_unaveraged_tensors(rest):
             warnings.append(f"frozen parameters differed from the swarm's and were overwritten: {_listed(frozen)}")
-        if unsent := [name for name, tensor in split_sparse(self.state.rest()).items() if not is_plain(tensor)]:
+        if unsent := [
+            name for name, tensor in split_sparse(self.live_state.unaveraged_tensors()).items() if not is_plain(tensor)
+        ]:
             warnings.append(f"quantized tensors and tensor subclasses keep this peer's own values: {_listed(unsent)}")
         return warnings
 
-    def _copy(self, local_step: int) -> StateTransfer:
-        budget, kept = _MemoryBudget(self.values), self._kept()
+    def _copy_live_state(self, local_step: int) -> StateTransfer:
+        budget, kept = _MemoryBudget(self.values), self._get_averaging_state()
         fresh = torch.empty_like(self.values)
-        self.state.read_state(fresh)
+        self.live_state.read_state(fresh)
         return StateTransfer(
             local_step=local_step,
             state=fresh,
-            rest=self._rest(budget),
-            kept=kept.clone() if budget.reserve(kept.nbytes) else torch.empty(0, device="cpu"),
-            memory=self._optimizer_state(budget),
+            unaveraged_tensors=self._copy_unaveraged_tensors(budget),
+            averaging_state=kept.clone() if budget.reserve(kept.nbytes) else torch.empty(0, device="cpu"),
+            optimizer_state=self._optimizer_state(budget),
         )
 
     def _optimizer_state(self, budget: _MemoryBudget) -> dict[str, Tensor]:
         """Returns a copy of the optimizer's state, or the reason why there is none."""
-        if (optimizer := self.state.optimizer) is None:
+        if (optimizer := self.live_state.optimizer) is None:
             return export_no_state("the donor did not pass its optimizer to join")
         try:
             if budget.reserve(optimizer_state_bytes(optimizer)):
@@ -238,15 +256,19 @@ class Snapshot:
             return export_no_state(_reason(error))
         return export_no_state("the donor's machine has no memory left for a copy of it")
 
-    def _rest(self, budget: _MemoryBudget) -> dict[str, torch.Tensor] | None:
+    def _copy_unaveraged_tensors(self, budget: _MemoryBudget) -> dict[str, torch.Tensor] | None:
         """Returns a copy of the non-averaged tensors, or None if memory is short. Most joining peers have them."""
-        rest = {name: tensor for name, tensor in split_sparse(self.state.rest()).items() if is_plain(tensor)}
+        rest = {
+            name: tensor
+            for name, tensor in split_sparse(self.live_state.unaveraged_tensors()).items()
+            if is_plain(tensor)
+        }
         has_room = budget.reserve(sum(tensor.numel() * tensor.element_size() for tensor in rest.values()))
         return {name: cpu_copy(tensor) for name, tensor in rest.items()} if has_room else None
 
 
 def _reason(error: Exception) -> str:
-    return one_line(str(error) if isinstance(error, NotTransferable) else f"{type(error).__name__}: {error}")
+    return to_safe_line(str(error) if isinstance(error, NotTransferable) else f"{type(error).__name__}: {error}")
 
 
 def _listed(names: Sequence[str]) -> str:
@@ -260,7 +282,7 @@ class _MemoryBudget:
     """
 
     def __init__(self, state: torch.Tensor) -> None:
-        self.num_bytes = (usage.memory()[0] - state.nbytes) // 2 - state.nbytes
+        self.num_bytes = (usage.free_and_total_memory()[0] - state.nbytes) // 2 - state.nbytes
 
     def reserve(self, num_bytes: int) -> bool:
         """Reserves `num_bytes` if they are available, and returns whether they were."""

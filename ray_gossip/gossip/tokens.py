@@ -53,7 +53,7 @@ class Secret:
         return "Secret(...)"
 
     @classmethod
-    def new(cls) -> Secret:
+    def generate(cls) -> Secret:
         return cls(secrets.token_bytes(_BYTES))
 
     @classmethod
@@ -68,7 +68,7 @@ class Secret:
             advice = "take the file that the first peer names, or make one: openssl rand -hex 32"
             raise UserError(f"a secret has {2 * _BYTES} hexadecimal digits, and {found}; {advice}") from None
 
-    def text(self) -> str:
+    def to_hex(self) -> str:
         return self.value.hex()
 
 
@@ -77,30 +77,32 @@ class RateLimiter:
 
     def __init__(self, *, burst: int = _BURST, per_s: float = _PER_S, clock: Callable[[], float] = time.monotonic):
         self._burst, self._per_s, self._clock = burst, per_s, clock
-        self._left: OrderedDict[bytes, tuple[float, float]] = OrderedDict()  # balance and its time; latest caller last
+        self._balances: OrderedDict[bytes, tuple[float, float]] = (
+            OrderedDict()
+        )  # balance and its time; latest caller last
 
     def admit(self, caller: bytes, num_bytes: int = 0) -> None:
         """Counts a request. Raises Refused if the caller has exceeded its rate."""
         now = self._clock()
-        left, before = self._left.pop(caller, (float(self._burst), now))
+        left, before = self._balances.pop(caller, (float(self._burst), now))
         left = min(self._burst, left + (now - before) * self._per_s)
-        self._left[caller] = (left - 1 - num_bytes / _REQUEST_BYTES if left >= 1 else left), now
-        while len(self._left) > _MAX_CALLERS:
-            self._left.popitem(last=False)
+        self._balances[caller] = (left - 1 - num_bytes / _REQUEST_BYTES if left >= 1 else left), now
+        while len(self._balances) > _MAX_CALLERS:
+            self._balances.popitem(last=False)
         if left < 1:
             raise Refused(
                 f"it asks more than {self._per_s:g} times a second, or for more than "
                 f"{self._per_s * _REQUEST_BYTES / 1e6:.1f} MB"
             )
 
-    def count(self, caller: bytes, num_bytes: int) -> None:
+    def charge_bytes(self, caller: bytes, num_bytes: int) -> None:
         """Charges a caller for the bytes of an answer."""
-        if caller in self._left:
-            left, before = self._left[caller]
-            self._left[caller] = left - num_bytes / _REQUEST_BYTES, before
+        if caller in self._balances:
+            left, before = self._balances[caller]
+            self._balances[caller] = left - num_bytes / _REQUEST_BYTES, before
 
 
-class Tokens:
+class TokenAuthenticator:
     """Creates one peer's tokens and checks those of others. Each process of a peer has its own instance.
 
     Args:
@@ -112,19 +114,21 @@ class Tokens:
         self._keyed = hashlib.blake2b(key=secret.value, digest_size=_BYTES)
         self._own, self._clock = own, clock
         self._rates = RateLimiter()
-        self._seen: OrderedDict[bytes, float] = OrderedDict()  # accepted nonces, and when they may be forgotten
+        self._seen_nonces: OrderedDict[bytes, float] = OrderedDict()  # accepted nonces, and when they may be forgotten
 
-    def ask(self, callee: bytes, endpoint: str, content: bytes = b"") -> bytes:
+    def sign_request(self, callee: bytes, endpoint: str, content: bytes = b"") -> bytes:
         """Returns the token to send before the content of a request."""
         head = _HEAD.pack(VERSION, self._clock(), secrets.token_bytes(16))
-        return head + self._proof(b"ask", self._own, callee, endpoint.encode(), head, content)
+        return head + self._compute_mac(b"ask", self._own, callee, endpoint.encode(), head, content)
 
-    def admit(self, caller: bytes, endpoint: str, token: bytes, content: bytes = b"") -> None:
+    def verify_request(self, caller: bytes, endpoint: str, token: bytes, content: bytes = b"") -> None:
         """Raises Refused unless the token is valid, is used for the first time, and the caller is within its rate."""
         if len(token) != TOKEN_BYTES or not token.startswith(VERSION):
             raise Refused("it shows no proof that it belongs to this run")
         head, proof = token[: _HEAD.size], token[_HEAD.size :]
-        if not hmac.compare_digest(proof, self._proof(b"ask", caller, self._own, endpoint.encode(), head, content)):
+        if not hmac.compare_digest(
+            proof, self._compute_mac(b"ask", caller, self._own, endpoint.encode(), head, content)
+        ):
             raise Refused("its secret is not that of this run")
         now = self._clock()
         _, asked_at, nonce = _HEAD.unpack(head)
@@ -132,26 +136,28 @@ class Tokens:
             raise Refused(
                 f"its clock differs by {abs(now - asked_at):.0f} s from this peer's, or it replays an old request"
             )
-        while self._seen and next(iter(self._seen.values())) < now:
-            self._seen.popitem(last=False)
-        if nonce in self._seen:
+        while self._seen_nonces and next(iter(self._seen_nonces.values())) < now:
+            self._seen_nonces.popitem(last=False)
+        if nonce in self._seen_nonces:
             raise Refused("it replays an earlier request")
         self._rates.admit(caller, len(content))
-        self._seen[nonce] = now + 2 * WINDOW_S
+        self._seen_nonces[nonce] = now + 2 * WINDOW_S
 
-    def answer(self, caller: bytes, endpoint: str, token: bytes, content: bytes) -> bytes:
+    def sign_response(self, caller: bytes, endpoint: str, token: bytes, content: bytes) -> bytes:
         """Returns the proof to send before the content of an answer."""
-        self._rates.count(caller, len(content))
-        return self._proof(b"answer", self._own, caller, endpoint.encode(), token, content)
+        self._rates.charge_bytes(caller, len(content))
+        return self._compute_mac(b"answer", self._own, caller, endpoint.encode(), token, content)
 
-    def check(self, callee: bytes, endpoint: str, token: bytes, answer: bytes) -> bytes:
+    def verify_response(self, callee: bytes, endpoint: str, token: bytes, answer: bytes) -> bytes:
         """Verifies an answer and returns its content. Raises Refused."""
         proof, content = answer[:_BYTES], answer[_BYTES:]
-        if not hmac.compare_digest(proof, self._proof(b"answer", callee, self._own, endpoint.encode(), token, content)):
+        if not hmac.compare_digest(
+            proof, self._compute_mac(b"answer", callee, self._own, endpoint.encode(), token, content)
+        ):
             raise Refused("its answer shows no proof that it belongs to this run")
         return content
 
-    def _proof(self, *parts: bytes) -> bytes:
+    def _compute_mac(self, *parts: bytes) -> bytes:
         proof = self._keyed.copy()
         proof.update(b"".join((*(len(part).to_bytes(8, "big") for part in parts), *parts)))
         return proof.digest()

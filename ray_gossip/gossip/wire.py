@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from ray_gossip.forking.launcher import peer_credentials
+from ray_gossip.forking.launcher import socket_peer_credentials
 from ray_gossip.gossip.snapshot import StateTransfer
 from ray_gossip.linux import create_memfd
 
@@ -36,7 +36,7 @@ class Reply(NamedTuple):
     error: Exception | None = None
 
 
-class Exit(NamedTuple):
+class ExitMessage(NamedTuple):
     """The server gives the reason why it exits."""
 
     why: str
@@ -48,29 +48,29 @@ class ModelRequest(NamedTuple):
     number: int
 
 
-class ModelPromise(NamedTuple):
+class ModelCopyStarted(NamedTuple):
     """The client has begun to copy the model, which may take long."""
 
     number: int
 
 
-class ModelAnswer(NamedTuple):
+class ModelReply(NamedTuple):
     """The client sends the model as a file, or says why it has none."""
 
     number: int
     error: str = ""
 
 
-class Wire:
+class MessageSocket:
     """One end of a connected Unix stream socket. Any thread may send, but only one may receive."""
 
     def __init__(self, connection: socket.socket) -> None:
-        self._socket, self._sending = connection, threading.Lock()
+        self._socket, self._send_lock = connection, threading.Lock()
 
     @property
-    def other(self) -> tuple[int, int]:
+    def remote_credentials(self) -> tuple[int, int]:
         """Process id and user id of the other side."""
-        return peer_credentials(self._socket)
+        return socket_peer_credentials(self._socket)
 
     def fileno(self) -> int:
         return self._socket.fileno()
@@ -86,7 +86,7 @@ class Wire:
         """
         payload = pickle.dumps(message, protocol=5)
         head = _HEAD.pack(len(payload), file is not None)
-        with self._sending:
+        with self._send_lock:
             if file is None:
                 self._socket.sendall(head + payload)  # in one call, so that the other side wakes once
             else:
@@ -102,11 +102,11 @@ class Wire:
         """
         try:
             head, files, _, _ = socket.recv_fds(self._socket, _HEAD.size, 1)
-            head += self._read(_HEAD.size - len(head)) if head else b""
+            head += self._read_exactly(_HEAD.size - len(head)) if head else b""
             if not head:
                 raise EOFError
             size, has_file = _HEAD.unpack(head)
-            message = pickle.loads(self._read(size))  # noqa: S301 - both ends have checked that the user is the same
+            message = pickle.loads(self._read_exactly(size))  # noqa: S301 - both ends have checked that the user is the same
         except TimeoutError:
             raise
         except OSError:
@@ -119,7 +119,7 @@ class Wire:
             self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
 
-    def _read(self, size: int) -> bytes:
+    def _read_exactly(self, size: int) -> bytes:
         whole = bytearray(size)
         view = memoryview(whole)
         while view:
@@ -130,7 +130,7 @@ class Wire:
         return bytes(whole)
 
 
-def packed(state_transfer: StateTransfer) -> int:
+def save_to_memfd(state_transfer: StateTransfer) -> int:
     """Writes a model to a memory file and returns its descriptor, which the caller must close."""
     file = create_memfd("ray_gossip model")
     fields = {field.name: getattr(state_transfer, field.name) for field in dataclasses.fields(state_transfer)}
@@ -143,7 +143,7 @@ def packed(state_transfer: StateTransfer) -> int:
     return file
 
 
-def opened(file: int, *, is_read_only: bool = False) -> StateTransfer:
+def load_from_memfd(file: int, *, is_read_only: bool = False) -> StateTransfer:
     """Reads a model from a memory file, and closes the descriptor.
 
     Args:

@@ -18,7 +18,7 @@ with warnings.catch_warnings():
 
         del torch.jit.script
 
-from ray_gossip.hive.dht import guard_forks, quiet_hivemind, start_dht, stop_dht
+from ray_gossip.hive.dht import install_fork_hooks, silence_hivemind_logs, start_dht, stop_dht
 from ray_gossip.hive.indices import claim_index
 from ray_gossip.hive.patches import (
     limit_dht_requests,
@@ -31,7 +31,7 @@ from ray_gossip.hive.patches import (
 from ray_gossip.hive.streams import patch_streams
 from ray_gossip.hive.swarm_settings import read_swarm_settings
 
-__all__ = ["claim_index", "guard_forks", "quiet_hivemind", "read_swarm_settings", "start_dht", "stop_dht"]
+__all__ = ["claim_index", "install_fork_hooks", "read_swarm_settings", "silence_hivemind_logs", "start_dht", "stop_dht"]
 
 patch_late_answers()
 limit_message_size()

@@ -26,9 +26,16 @@ import torch
 from numpy.typing import NDArray
 
 from ray_gossip.causes import MAX_DETAIL_CHARS, Cause, Code
-from ray_gossip.gossip.messages import AllReduceHeader, Malformed, Ready, Verdict, from_wire, to_wire
+from ray_gossip.gossip.messages import (
+    AbortMessage,
+    AllReduceHeader,
+    MalformedMessageError,
+    ReadyMessage,
+    from_wire,
+    to_wire,
+)
 from ray_gossip.gossip.robust import robust_mean
-from ray_gossip.hive.channel import Channel, Kind
+from ray_gossip.hive.channel import Channel, MessageKind
 from ray_gossip.hive.compression import Codec
 
 _BLOCK = 2**16  # elements: a core's cache holds a few such blocks
@@ -45,18 +52,18 @@ class Segment(NamedTuple):
     codec: Codec
 
 
-class _BadPart(Exception):
+class _BadPartError(Exception):
     """A member sent data that cannot be averaged."""
 
 
-class _NotReady(Exception):
+class _MemberWithdrew(Exception):
     """A member withdrew from the ready check after this peer had completed it."""
 
 
-class _GivenUp(Exception):
+class _MemberAborted(Exception):
     """A member has given up."""
 
-    def __init__(self, verdict: Verdict) -> None:
+    def __init__(self, verdict: AbortMessage) -> None:
         self.verdict = verdict
 
 
@@ -66,17 +73,17 @@ class _Block(NamedTuple):
     codec: Codec
 
     def decode(self, payload: bytes) -> Array:
-        """Returns the decoded values. Raises _BadPart unless there are as many as the block has."""
+        """Returns the decoded values. Raises _BadPartError unless there are as many as the block has."""
         try:
             values = self.codec.decode(payload)
         except ValueError:
-            raise _BadPart from None
+            raise _BadPartError from None
         if len(values) != len(self.values):
-            raise _BadPart
+            raise _BadPartError
         return values
 
 
-class _Reduction:
+class _BlockReduction:
     """Accumulates the mean of one block of this peer's slice.
 
     Args:
@@ -102,14 +109,14 @@ class _Reduction:
             if self._robust != "none" or not self.block.codec.is_lossless:
                 self._parts[member] = part
             is_first = len(self.missing) == len(self._members) - 1
-            total = self._weighted(self.block.values, self._own) if is_first else self._mean
-            np.add(total, self._weighted(part, member), out=self._mean)
+            total = self._apply_weight(self.block.values, self._own) if is_first else self._mean
+            np.add(total, self._apply_weight(part, member), out=self._mean)
             self.missing.discard(member)
             if not self.missing:
-                self._finish()
+                self._finalize_mean()
                 self.is_ready.set()
 
-    def answer(self, member: str) -> Any:
+    def encode_mean_for(self, member: str) -> Any:
         """Returns the encoded mean for a member.
 
         With compression it returns the difference from the member's own part, so that the rounding error is relative to
@@ -119,7 +126,7 @@ class _Reduction:
             return self.block.codec.encode(self._mean)
         return self.block.codec.encode(self._mean - self._parts[member])
 
-    def was_answered(self) -> None:
+    def mark_mean_sent(self) -> None:
         """Records that a member was sent the mean. After the last one, the buffer is turned into the difference."""
         with self._lock:
             self._num_unanswered -= 1
@@ -127,11 +134,11 @@ class _Reduction:
                 self._mean -= self.block.values
                 self.is_done = True
 
-    def _weighted(self, part: Array, member: str) -> Array:
+    def _apply_weight(self, part: Array, member: str) -> Array:
         weight = self._weights[member]
         return part if weight == 1.0 else part * np.float32(weight)
 
-    def _finish(self) -> None:
+    def _finalize_mean(self) -> None:
         if self._robust == "none":
             self._mean /= np.float32(sum(self._weights.values()))
             return
@@ -171,15 +178,15 @@ class AllReduce:
     ) -> None:
         self._group_id, self._members, self._own, self._channels = group_id, members, own, channels
         self._weights, self._equal_weights = {own: weight}, equal_weights
-        self._blocks = _cut(members, segments, difference)
-        self._reductions = [_Reduction(block, members, own, self._weights, robust) for block in self._blocks[own]]
+        self._blocks = _split_into_blocks(members, segments, difference)
+        self._reductions = [_BlockReduction(block, members, own, self._weights, robust) for block in self._blocks[own]]
         self._size = len(difference)
         self._served: set[str] = set()  # members to which everything was sent
         self._num_received = Counter[str]()  # averaged elements received, by sender
         self._has_ended = Event()  # complete or void
-        self._void_at, self._is_over = 0.0, False
-        self._observed: dict[str, Cause] = {}  # failures that this peer observed, by member
-        self._verdicts: dict[str, Verdict] = {}  # verdicts of members that gave up
+        self._failed_at, self._are_channels_aborted = 0.0, False
+        self._observed_failures: dict[str, Cause] = {}  # failures that this peer observed, by member
+        self._abort_messages: dict[str, AbortMessage] = {}  # verdicts of members that gave up
         self._sent_before = sum(channel.bytes_sent for channel in channels.values())
 
     # ---- the result -----------------------------------------------------------------------------------------------
@@ -187,14 +194,14 @@ class AllReduce:
     @property
     def is_complete(self) -> bool:
         """Whether every part of every member is in the mean, and this peer has it."""
-        return self._num_averaged() == self._size
+        return self._num_averaged_elements() == self._size
 
     @property
     def received_share(self) -> float:
         """Share of the elements whose mean has arrived, 0..1."""
-        return self._num_averaged() / max(1, self._size)
+        return self._num_averaged_elements() / max(1, self._size)
 
-    def _num_averaged(self) -> int:
+    def _num_averaged_elements(self) -> int:
         own = sum(len(reduction.block.values) for reduction in self._reductions if reduction.is_done)
         return own + sum(self._num_received.values())
 
@@ -213,18 +220,18 @@ class AllReduce:
         """The causes of a void round, by member. A member that gave up because of another one is not blamed."""
         trusted = {
             sender: message
-            for sender, message in self._verdicts.items()
-            if self._observed.get(sender) != Cause(Code.BAD_PART)
+            for sender, message in self._abort_messages.items()
+            if self._observed_failures.get(sender) != Cause(Code.BAD_PART)
         }
         innocent = {sender for sender, message in trusted.items() if message.blamed != sender}
-        seen = {member: why for member, why in self._observed.items() if member not in innocent}
+        seen = {member: why for member, why in self._observed_failures.items() if member not in innocent}
         reported = {
             message.blamed: message.cause
             for message in trusted.values()
             if message.cause and message.blamed in self._members
         }
         others = {member: why for member, why in reported.items() if member != self._own}
-        return {**others, **seen} or reported or self._observed
+        return {**others, **seen} or reported or self._observed_failures
 
     # ---- running --------------------------------------------------------------------------------------------------
 
@@ -237,13 +244,15 @@ class AllReduce:
             longest_s: give up after this long in total.
         """
         for member in {*self._members} - {self._own} - self._channels.keys():
-            self._blame(member, Cause(Code.LOST))
+            self._fail_because_of(member, Cause(Code.LOST))
         loop, began = asyncio.get_running_loop(), time.monotonic()
-        works = [(work, *to) for to in self._channels.items() for work in (self._send, self._receive)]
+        works = [
+            (work, *to) for to in self._channels.items() for work in (self._send_to_member, self._receive_from_member)
+        ]
         left, ended = itertools.count(len(works) - 1, -1), loop.create_future()
 
         def run(work: Callable[[str, Channel], None], member: str, channel: Channel) -> None:
-            self._guard(work, member, channel)
+            self._run_catching_failures(work, member, channel)
             if next(left) == 0:  # only the last thread wakes the event loop
                 loop.call_soon_threadsafe(ended.set_result, None)
 
@@ -253,28 +262,28 @@ class AllReduce:
         try:
             while works and not ended.done():
                 left_s = min(moved_at + silent_s, began + longest_s) - time.monotonic()
-                await asyncio.wait([ended], timeout=_POLL_S if self._void_at else min(_POLL_S, max(0.0, left_s)))
+                await asyncio.wait([ended], timeout=_POLL_S if self._failed_at else min(_POLL_S, max(0.0, left_s)))
                 now, before = time.monotonic(), num_moved
-                num_moved = sum(channel.num_moved for channel in self._channels.values())
+                num_moved = sum(channel.num_messages for channel in self._channels.values())
                 moved_at = now if num_moved > before else moved_at
-                if self._void_at:
-                    if now > self._void_at + _VERDICT_S:
-                        self._abort()
+                if self._failed_at:
+                    if now > self._failed_at + _VERDICT_S:
+                        self._abort_channels()
                 elif now > min(moved_at + silent_s, began + longest_s):
-                    self._blame_late_ones()
+                    self._fail_on_timeout()
         except asyncio.CancelledError:
-            self._blame(self._own, Cause(Code.GAVE_UP))
+            self._fail_because_of(self._own, Cause(Code.GAVE_UP))
             await asyncio.wait([ended], timeout=_VERDICT_S)  # time to send the verdict
-            self._abort()
+            self._abort_channels()
             raise
 
-    def _abort(self) -> None:
-        self._is_over = True
+    def _abort_channels(self) -> None:
+        self._are_channels_aborted = True
         for channel in self._channels.values():
             channel.abort()
 
-    def _give_up(self) -> None:
-        self._void_at = self._void_at or time.monotonic()
+    def _mark_failed(self) -> None:
+        self._failed_at = self._failed_at or time.monotonic()
         for event in (self._has_ended, *(reduction.is_ready for reduction in self._reductions)):
             event.set()
 
@@ -282,118 +291,122 @@ class AllReduce:
         if self.is_complete:
             self._has_ended.set()
 
-    def _blame(self, member: str, why: Cause) -> None:
+    def _fail_because_of(self, member: str, why: Cause) -> None:
         """Gives up because of this member."""
-        if not self._is_over:
-            self._observed.setdefault(member, why)
-            self._give_up()
+        if not self._are_channels_aborted:
+            self._observed_failures.setdefault(member, why)
+            self._mark_failed()
 
-    def _blame_late_ones(self) -> None:
+    def _fail_on_timeout(self) -> None:
         """Blames members whose parts are missing, or else those whose means are, or else those that do not read."""
         expected = {member: sum(len(block.values) for block in blocks) for member, blocks in self._blocks.items()}
         missing = {member for reduction in self._reductions for member in reduction.missing}
         unanswered = {member for member in self._channels if self._num_received[member] < expected[member]}
         for member in missing or unanswered or {*self._channels} - self._served:
-            self._blame(member, Cause(Code.NO_ANSWER))
-        self._give_up()
+            self._fail_because_of(member, Cause(Code.NO_ANSWER))
+        self._mark_failed()
 
-    def _verdict(self) -> Verdict:
+    def _abort_message(self) -> AbortMessage:
         """Returns the reason that this peer gives the others for a void round."""
-        if self._own in self._observed:
-            return Verdict(self._own, Cause(Code.GAVE_UP))
+        if self._own in self._observed_failures:
+            return AbortMessage(self._own, Cause(Code.GAVE_UP))
         found = self.failures
         if len(found) > 1 and {*found.values()} == {Cause(Code.NO_ANSWER)}:  # some may only be waiting, like this peer
-            return Verdict("", None)
-        return Verdict(*next(iter(found.items()), ("", None)))
+            return AbortMessage("", None)
+        return AbortMessage(*next(iter(found.items()), ("", None)))
 
     # ---- in threads: two for each channel -------------------------------------------------------------------------
 
-    def _guard(self, work: Callable[[str, Channel], None], member: str, channel: Channel) -> None:
+    def _run_catching_failures(self, work: Callable[[str, Channel], None], member: str, channel: Channel) -> None:
         try:
             work(member, channel)
         except OSError:
-            self._blame(member, Cause(Code.LOST))
-        except _BadPart:
-            self._blame(member, Cause(Code.BAD_PART))
-        except _NotReady:
-            self._blame(member, Cause(Code.GAVE_UP))
-        except _GivenUp:
+            self._fail_because_of(member, Cause(Code.LOST))
+        except _BadPartError:
+            self._fail_because_of(member, Cause(Code.BAD_PART))
+        except _MemberWithdrew:
+            self._fail_because_of(member, Cause(Code.GAVE_UP))
+        except _MemberAborted:
             raise
         except Exception as error:  # the others must learn that this peer cannot continue
-            self._blame(self._own, Cause(Code.DECODING_FAILED, f"{type(error).__name__}: {error}"[:MAX_DETAIL_CHARS]))
+            self._fail_because_of(
+                self._own, Cause(Code.DECODING_FAILED, f"{type(error).__name__}: {error}"[:MAX_DETAIL_CHARS])
+            )
 
-    def _send(self, member: str, channel: Channel) -> None:
+    def _send_to_member(self, member: str, channel: Channel) -> None:
         header = AllReduceHeader(self._group_id, self._size, self._weights[self._own], channel.will_switch)
-        channel.send(Kind.BEGIN, to_wire(header))
+        channel.send(MessageKind.BEGIN, to_wire(header))
         for block in self._blocks[member]:
-            if self._void_at:
+            if self._failed_at:
                 break
-            channel.send(Kind.PART, block.codec.encode(block.values))
+            channel.send(MessageKind.PART, block.codec.encode(block.values))
         for reduction in self._reductions:
             reduction.is_ready.wait()
-            if self._void_at:
+            if self._failed_at:
                 break
-            channel.send(Kind.MEAN, reduction.answer(member))
-            reduction.was_answered()
+            channel.send(MessageKind.MEAN, reduction.encode_mean_for(member))
+            reduction.mark_mean_sent()
         else:
             self._served.add(member)
         self._end_if_complete()
         self._has_ended.wait()  # stay, so that a verdict can still be sent
-        if self._void_at:
-            channel.send(Kind.VOID, to_wire(self._verdict()))
+        if self._failed_at:
+            channel.send(MessageKind.VOID, to_wire(self._abort_message()))
             channel.end_sending()
 
-    def _receive(self, member: str, channel: Channel) -> None:
+    def _receive_from_member(self, member: str, channel: Channel) -> None:
         try:
-            self._guard(self._receive_all, member, channel)
+            self._run_catching_failures(self._receive_parts_and_means, member, channel)
             self._end_if_complete()
             with contextlib.suppress(OSError):  # it has sent everything, or is already blamed
-                while self._void_at:  # read on until its verdict arrives
-                    _next(channel)
-        except _GivenUp as given_up:
-            self._verdicts[member] = message = given_up.verdict
+                while self._failed_at:  # read on until its verdict arrives
+                    _receive_message(channel)
+        except _MemberAborted as given_up:
+            self._abort_messages[member] = message = given_up.verdict
             if message.cause and message.blamed == member:
-                self._observed.pop(member, None)  # it was not lost
-                self._blame(member, message.cause)
-            self._give_up()
+                self._observed_failures.pop(member, None)  # it was not lost
+                self._fail_because_of(member, message.cause)
+            self._mark_failed()
 
-    def _receive_all(self, member: str, channel: Channel) -> None:
+    def _receive_parts_and_means(self, member: str, channel: Channel) -> None:
         header = self._read_header(channel)
-        self._check(member, header)
+        self._accept_header(member, header)
         channel.will_switch &= header.will_switch
         for reduction in self._reductions:
-            reduction.add(member, reduction.block.decode(_payload(channel, Kind.PART)))
+            reduction.add(member, reduction.block.decode(_receive_payload(channel, MessageKind.PART)))
         for block in self._blocks[member]:
-            answer = block.decode(_payload(channel, Kind.MEAN))
+            answer = block.decode(_receive_payload(channel, MessageKind.MEAN))
             np.subtract(answer, block.values if block.codec.is_lossless else np.float32(0), out=block.difference)
             self._num_received[member] += len(answer)
 
     def _read_header(self, channel: Channel) -> AllReduceHeader:
-        """Returns the header that a member sends before its first part. Raises _NotReady."""
-        begun, channel.begun = channel.begun, None
+        """Returns the header that a member sends before its first part. Raises _MemberWithdrew."""
+        begun, channel.pending_header = channel.pending_header, None
         if begun is not None:
             return cast(AllReduceHeader, begun)
         while True:
-            kind, payload = _next(channel)
+            kind, payload = _receive_message(channel)
             try:
-                if kind == Kind.BEGIN:
+                if kind == MessageKind.BEGIN:
                     return from_wire(AllReduceHeader, payload)
-                message = from_wire(Ready, payload) if kind == Kind.READY else None
-            except Malformed:
-                raise _BadPart from None
+                message = from_wire(ReadyMessage, payload) if kind == MessageKind.READY else None
+            except MalformedMessageError:
+                raise _BadPartError from None
             if message is None:
-                raise _BadPart
+                raise _BadPartError
             if message.group == self._group_id and not message.is_ready:
-                raise _NotReady
+                raise _MemberWithdrew
 
-    def _check(self, member: str, message: AllReduceHeader) -> None:
+    def _accept_header(self, member: str, message: AllReduceHeader) -> None:
         is_allowed = message.weight == self._weights[self._own] if self._equal_weights else message.weight > 0
         if (message.group_id, message.size) != (self._group_id, self._size) or not is_allowed:
-            raise _BadPart
+            raise _BadPartError
         self._weights[member] = message.weight
 
 
-def _cut(members: Sequence[str], segments: Sequence[Segment], difference: Array) -> dict[str, list[_Block]]:
+def _split_into_blocks(
+    members: Sequence[str], segments: Sequence[Segment], difference: Array
+) -> dict[str, list[_Block]]:
     """Returns the blocks of each member's slice. No block spans two segments."""
     blocks: dict[str, list[_Block]] = {member: [] for member in members}
     size, start = len(difference), 0
@@ -409,20 +422,20 @@ def _cut(members: Sequence[str], segments: Sequence[Segment], difference: Array)
     return blocks
 
 
-def _next(channel: Channel) -> tuple[Kind, bytes]:
-    """Returns the next message. Raises _GivenUp if it is a verdict."""
+def _receive_message(channel: Channel) -> tuple[MessageKind, bytes]:
+    """Returns the next message. Raises _MemberAborted if it is a verdict."""
     kind, payload = channel.receive()
-    if kind == Kind.VOID:
-        verdict = Verdict("", None)
-        with contextlib.suppress(Malformed):
-            verdict = from_wire(Verdict, payload)
-        raise _GivenUp(verdict)
+    if kind == MessageKind.VOID:
+        verdict = AbortMessage("", None)
+        with contextlib.suppress(MalformedMessageError):
+            verdict = from_wire(AbortMessage, payload)
+        raise _MemberAborted(verdict)
     return kind, payload
 
 
-def _payload(channel: Channel, wanted: Kind) -> bytes:
-    """Returns the payload of the next message. Raises _BadPart if it is of another kind, or _GivenUp."""
-    kind, payload = _next(channel)
+def _receive_payload(channel: Channel, wanted: MessageKind) -> bytes:
+    """Returns the payload of the next message. Raises _BadPartError if it is of another kind, or _MemberAborted."""
+    kind, payload = _receive_message(channel)
     if kind != wanted:
-        raise _BadPart
+        raise _BadPartError
     return payload

@@ -14,7 +14,7 @@ from typing import Any
 
 from hivemind.p2p import P2P, P2PHandlerError, PeerID
 
-from ray_gossip.gossip.tokens import TOKEN_BYTES, VERSION, Refused, Secret, Tokens
+from ray_gossip.gossip.tokens import TOKEN_BYTES, VERSION, Refused, Secret, TokenAuthenticator
 
 _TOKEN_S = 10.0  # timeout for the token of a stream
 
@@ -37,18 +37,18 @@ def require_tokens(secret: Secret | None) -> None:
     With None, they do neither.
     """
 
-    async def closed(p2p: P2P) -> None:
+    async def ping_and_wrap_client(p2p: P2P) -> None:
         await _original_ping(p2p)
-        tokens = Tokens(secret, own=p2p.peer_id.to_bytes()) if secret is not None else None
-        p2p._client = OpenClient(p2p._client) if tokens is None else TokenClient(p2p._client, tokens)
+        tokens = TokenAuthenticator(secret, own=p2p.peer_id.to_bytes()) if secret is not None else None
+        p2p._client = OpenSwarmClient(p2p._client) if tokens is None else TokenClient(p2p._client, tokens)
 
     global _refusals_in, _refusals_out
     if _refusals_in < 0:
         _refusals_in, _refusals_out = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    P2P._ping_daemon = closed
+    P2P._ping_daemon = ping_and_wrap_client
 
 
-def refusals() -> tuple[str, ...]:
+def take_refusals() -> tuple[str, ...]:
     """Returns a message for each refusal by or of this peer since the last call, up to about a hundred."""
     content = b""
     with contextlib.suppress(BlockingIOError):
@@ -56,12 +56,12 @@ def refusals() -> tuple[str, ...]:
     return tuple(line.decode(errors="replace") for line in content.splitlines())
 
 
-def _report(sentence: str) -> None:
+def _report_refusal(sentence: str) -> None:
     with contextlib.suppress(BlockingIOError):  # the pipe is full, so there are enough messages
         os.write(_refusals_out, sentence.encode()[: _LINE - 1] + b"\n")
 
 
-class OpenClient:
+class OpenSwarmClient:
     """Wraps hivemind's daemon client in an open swarm, and reports when another peer requires a secret.
 
     Args:
@@ -81,12 +81,12 @@ class OpenClient:
             answer: bytes = await self._daemon.call_unary_handler(callee, proto, content)
         except P2PHandlerError as error:
             if Refused.__name__ in str(error):
-                why = _reason_in(str(error))
+                why = _parse_refusal_reason(str(error))
                 advice = "set both clocks by NTP" if "clock" in why else self._advice
-                _report(f"peer {callee.to_base58()} refused this one, {why}; {advice}")
+                _report_refusal(f"peer {callee.to_base58()} refused this one, {why}; {advice}")
             elif "DecodeError" in str(error):
                 advice = "set swarm.open=true, and give no secret"
-                _report(f"peer {callee.to_base58()} knows of no secret: its swarm is open; {advice}")
+                _report_refusal(f"peer {callee.to_base58()} knows of no secret: its swarm is open; {advice}")
             raise
         return answer
 
@@ -111,17 +111,17 @@ async def _read_token(reader: asyncio.StreamReader) -> bytes:
     return begin if begin != VERSION else begin + await reader.readexactly(TOKEN_BYTES - 1)
 
 
-def _reason_in(error: str) -> str:
+def _parse_refusal_reason(error: str) -> str:
     """Extracts the reason from another peer's `Refused('reason')`."""
     return "".join(error.partition(Refused.__name__)[2].splitlines()).strip("()'\"")[:200]
 
 
-class TokenClient(OpenClient):
+class TokenClient(OpenSwarmClient):
     """Wraps hivemind's daemon client so that every request carries a token."""
 
     _advice = _SECRET_ADVICE
 
-    def __init__(self, client: Any, tokens: Tokens) -> None:
+    def __init__(self, client: Any, tokens: TokenAuthenticator) -> None:
         super().__init__(client)
         self._tokens = tokens
         self._streams = Counter[PeerID]()  # open streams by caller
@@ -129,30 +129,32 @@ class TokenClient(OpenClient):
     async def add_unary_handler(
         self, proto: str, handler: Callable[[bytes, PeerID], Awaitable[bytes]], balanced: bool = False
     ) -> None:
-        async def closed(request: bytes, caller: PeerID) -> bytes:
+        async def authenticated_handler(request: bytes, caller: PeerID) -> bytes:
             token, content = request[:TOKEN_BYTES], request[TOKEN_BYTES:]
-            self._admit(caller, proto, token, content)
+            self._verify_request(caller, proto, token, content)
             answer = await handler(content, caller)
-            return self._tokens.answer(caller.to_bytes(), proto, token, answer) + answer
+            return self._tokens.sign_response(caller.to_bytes(), proto, token, answer) + answer
 
-        await self._daemon.add_unary_handler(proto, closed, balanced)
+        await self._daemon.add_unary_handler(proto, authenticated_handler, balanced)
 
     async def call_unary_handler(self, callee: PeerID, proto: str, content: bytes) -> bytes:
-        token = self._tokens.ask(callee.to_bytes(), proto, content)
+        token = self._tokens.sign_request(callee.to_bytes(), proto, content)
         answer = await super().call_unary_handler(callee, proto, token + content)
         try:
-            return self._tokens.check(callee.to_bytes(), proto, token, answer)
+            return self._tokens.verify_response(callee.to_bytes(), proto, token, answer)
         except Refused as why:
-            _report(f"peer {callee.to_base58()} gave an answer that was rejected: {why}")
+            _report_refusal(f"peer {callee.to_base58()} gave an answer that was rejected: {why}")
             raise
 
     async def stream_handler(self, proto: str, handler: Callable[..., Awaitable[None]], balanced: bool = False) -> None:
-        async def closed(stream: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def authenticated_handler(
+            stream: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        ) -> None:
             # A timer, because `wait_for` creates a task, which costs more than checking the token.
             late = asyncio.get_running_loop().call_later(_TOKEN_S, reader.set_exception, asyncio.TimeoutError())
             try:
                 token = await _read_token(reader)
-                self._admit(stream.peer_id, proto, token)
+                self._verify_request(stream.peer_id, proto, token)
                 if self._streams[stream.peer_id] >= _MAX_STREAMS:
                     raise Refused(f"it has opened {_MAX_STREAMS} streams without closing any")
             except (Refused, asyncio.IncompleteReadError, asyncio.TimeoutError, ConnectionError):
@@ -166,15 +168,15 @@ class TokenClient(OpenClient):
             finally:
                 self._streams -= Counter({stream.peer_id: 1})  # also drops callers without streams
 
-        await self._daemon.stream_handler(proto, closed, balanced)
+        await self._daemon.stream_handler(proto, authenticated_handler, balanced)
 
     async def stream_open(self, callee: PeerID, protocols: Any) -> Any:
         stream, reader, writer = await self._daemon.stream_open(callee, protocols)
-        return stream, reader, _PrefixedWriter(writer, self._tokens.ask(callee.to_bytes(), stream.proto))
+        return stream, reader, _PrefixedWriter(writer, self._tokens.sign_request(callee.to_bytes(), stream.proto))
 
-    def _admit(self, caller: PeerID, proto: str, token: bytes, content: bytes = b"") -> None:
+    def _verify_request(self, caller: PeerID, proto: str, token: bytes, content: bytes = b"") -> None:
         try:
-            self._tokens.admit(caller.to_bytes(), proto, token, content)
+            self._tokens.verify_request(caller.to_bytes(), proto, token, content)
         except Refused as why:
-            _report(f"peer {caller.to_base58()} was refused: {why}")
+            _report_refusal(f"peer {caller.to_base58()} was refused: {why}")
             raise

@@ -10,12 +10,12 @@ from hivemind.averaging.matchmaking import Matchmaking
 from hivemind.p2p import P2PContext, ServicerBase
 from hivemind.proto.averaging_pb2 import NO_CODE, DownloadData, DownloadRequest, JoinRequest, MessageFromLeader
 
-from ray_gossip.gossip.external_peers import ExternalRecords, unpack_all
+from ray_gossip.gossip.external_peers import ExternalRecordBuffer, unpack_record_batch
 from ray_gossip.gossip.snapshot import StateTransfer
-from ray_gossip.hive.connections import Connections
+from ray_gossip.hive.connections import ConnectionPool
 from ray_gossip.hive.membership import Membership
 from ray_gossip.hive.rendezvous import Rendezvous
-from ray_gossip.hive.state_transfer import send
+from ray_gossip.hive.state_transfer import stream_model
 
 
 class GossipAverager(ServicerBase):
@@ -31,9 +31,9 @@ class GossipAverager(ServicerBase):
         *,
         membership: Membership,
         rendezvous: Rendezvous,
-        connections: Connections,
+        connections: ConnectionPool,
         matchmaking: Matchmaking,
-        external: ExternalRecords,
+        external: ExternalRecordBuffer,
         layout: str,
         request_model: Callable[[], Future[StateTransfer]],
     ) -> None:
@@ -44,16 +44,16 @@ class GossipAverager(ServicerBase):
 
     async def rpc_meet(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
         """Adds a groupmate to a meeting that this peer leads."""
-        return await self._rendezvous.answer_meet(request, context.remote_id.to_base58())
+        return await self._rendezvous.handle_meet_request(request, context.remote_id.to_base58())
 
     async def rpc_coming(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
         """Tells a group leader whether this peer is still coming."""
-        self._membership.called_by(caller := context.remote_id.to_base58())
-        return self._rendezvous.answer_coming(request, caller, has_left=self._membership.own.left)
+        self._membership.invalidate_view_if_unknown(caller := context.remote_id.to_base58())
+        return self._rendezvous.handle_probe_request(request, caller, has_left=self._membership.own.left)
 
     async def rpc_connect(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
         """Offers a direct connection to a groupmate."""
-        return await self._connections.answer_connect(request, context.remote_id.to_base58())
+        return await self._connections.handle_connect_request(request, context.remote_id.to_base58())
 
     async def rpc_join_group(self, request: JoinRequest, context: P2PContext) -> AsyncIterator[MessageFromLeader]:
         """Serves hivemind's matchmaking, for `gossip.schedule=hivemind`."""
@@ -63,11 +63,11 @@ class GossipAverager(ServicerBase):
     async def rpc_download_state(self, request: DownloadRequest, context: P2PContext) -> AsyncIterator[DownloadData]:
         """Streams this peer's model to a joining peer."""
         if self.shares_state:
-            async for message in send(self._request_model(), layout=self._layout):
+            async for message in stream_model(self._request_model(), layout=self._layout):
                 yield message
 
     async def rpc_tell(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
         """Accepts records of an external peer for the driver."""
         if self._membership.swarm_settings.has_driver:
-            self._external.write(context.remote_id.to_base58(), unpack_all(request.gather))
+            self._external.add_records(context.remote_id.to_base58(), unpack_record_batch(request.gather))
         return MessageFromLeader(code=NO_CODE)

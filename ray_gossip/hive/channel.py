@@ -25,7 +25,7 @@ _TCP_INFO = struct.Struct("8xI")  # the beginning of Linux's tcp_info, up to tcp
 _KEEPALIVE_S = 30  # routers drop idle connections
 
 
-class Kind(IntEnum):
+class MessageKind(IntEnum):
     """The type of a message."""
 
     HELLO = 0  # proves that the sender has the key
@@ -49,7 +49,7 @@ class Channel:
         self._directions = bytes([is_dialer]), bytes([not is_dialer])
         self._num_sent = self._num_received = 0  # messages
         self.bytes_sent = 0
-        self.begun: Any = None  # the header of an all-reduce that the other end has begun before this end
+        self.pending_header: Any = None  # the header of an all-reduce that the other end has begun before this end
         self._incoming = memoryview(b"")  # reused, because page faults in fresh memory cost more than the copy
         self.is_direct = connection.family != socket.AF_UNIX  # a libp2p stream is a socket to the local daemon
         self.successor: Channel | None = None  # a direct channel that is to replace this stream
@@ -60,7 +60,7 @@ class Channel:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
 
     @property
-    def num_moved(self) -> int:
+    def num_messages(self) -> int:
         """The number of messages so far, in both directions."""
         return self._num_sent + self._num_received
 
@@ -81,7 +81,7 @@ class Channel:
         """Returns whether there is a successor, and drops one that the other end has closed."""
         if self.successor is not None:
             try:
-                self.successor.next_kind()
+                self.successor.peek_kind()
             except OSError:
                 self.successor.close()
                 self.successor = None
@@ -90,7 +90,7 @@ class Channel:
     def fileno(self) -> int:
         return self._socket.fileno()
 
-    def send(self, kind: Kind, payload: Any = b"") -> None:
+    def send(self, kind: MessageKind, payload: Any = b"") -> None:
         """Sends any contiguous buffer. Blocks while the other end does not read.
 
         Raises:
@@ -103,31 +103,31 @@ class Channel:
         self._write(head, encrypted)
         self.bytes_sent += len(head) + len(encrypted)
 
-    def receive(self) -> tuple[Kind, bytes]:
+    def receive(self) -> tuple[MessageKind, bytes]:
         """Returns the next message.
 
         Raises:
             OSError: the connection is lost, or a message fails authentication.
         """
         head = bytearray(_HEAD.size)
-        self._read(memoryview(head))
+        self._read_exactly(memoryview(head))
         number, num_bytes = _HEAD.unpack(head)
         if not _TAG_BYTES <= num_bytes <= MAX_MESSAGE_BYTES + _TAG_BYTES:
             raise ConnectionError(f"a message of {num_bytes:,} bytes exceeds the limit of {MAX_MESSAGE_BYTES:,}")
         if len(self._incoming) < num_bytes:
             self._incoming = memoryview(bytearray(num_bytes))
         encrypted = self._incoming[:num_bytes]
-        self._read(encrypted)
+        self._read_exactly(encrypted)
         nonce = self._directions[1] + self._num_received.to_bytes(11, "big")
         try:
             payload = self._cipher.decrypt(nonce, encrypted, head)
-            kind = Kind(number)
+            kind = MessageKind(number)
         except (InvalidTag, ValueError):
             raise ConnectionError("a message failed authentication") from None
         self._num_received += 1
         return kind, payload
 
-    def next_kind(self) -> int | None:
+    def peek_kind(self) -> int | None:
         """Returns the kind of the message that has begun to arrive, or None. Raises OSError if the connection ended."""
         try:
             begin = self._socket.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
@@ -137,7 +137,7 @@ class Channel:
             raise ConnectionError("the other end has closed the connection")
         return begin[0]
 
-    def has_whole(self, max_bytes: int) -> bool:
+    def has_complete_message(self, max_bytes: int) -> bool:
         """Returns whether the next message has fully arrived. Raises OSError if it exceeds the given size."""
         found = self._socket.recv(_HEAD.size + max_bytes, socket.MSG_PEEK | socket.MSG_DONTWAIT)
         if len(found) < _HEAD.size:
@@ -169,7 +169,7 @@ class Channel:
         if count < len(head) + len(encrypted):
             self._socket.sendall((head + encrypted)[count:])
 
-    def _read(self, missing: memoryview) -> None:
+    def _read_exactly(self, missing: memoryview) -> None:
         while missing:
             count = self._socket.recv_into(missing, len(missing), socket.MSG_WAITALL)
             if not count:
@@ -179,7 +179,7 @@ class Channel:
 
 def dial(address: str, port: int, key: bytes, within_s: float) -> Channel:
     """Connects to a peer that is listening for this one. Raises OSError if it cannot be reached."""
-    return greet(socket.create_connection((address, port), timeout=within_s), key, is_dialer=True)
+    return handshake(socket.create_connection((address, port), timeout=within_s), key, is_dialer=True)
 
 
 def accept(listening: socket.socket, key: bytes, within_s: float) -> Channel:
@@ -191,10 +191,10 @@ def accept(listening: socket.socket, key: bytes, within_s: float) -> Channel:
             connection, _ = listening.accept()
             connection.settimeout(within_s)
             with contextlib.suppress(OSError):  # a connection without the key
-                return greet(connection, key, is_dialer=False)
+                return handshake(connection, key, is_dialer=False)
 
 
-def greet(connection: socket.socket, key: bytes, is_dialer: bool) -> Channel:
+def handshake(connection: socket.socket, key: bytes, is_dialer: bool) -> Channel:
     """Verifies that the other end has the key, within the socket's timeout. Raises OSError otherwise.
 
     The accepting end sends first, so that no data reaches the dialer before it has taken over the socket.
@@ -203,8 +203,8 @@ def greet(connection: socket.socket, key: bytes, is_dialer: bool) -> Channel:
     try:
         for sends in (not is_dialer, is_dialer):
             if sends:
-                channel.send(Kind.HELLO)
-            elif channel.receive()[0] != Kind.HELLO:
+                channel.send(MessageKind.HELLO)
+            elif channel.receive()[0] != MessageKind.HELLO:
                 raise ConnectionError("the other end sent no greeting")
     except BaseException:
         channel.close()

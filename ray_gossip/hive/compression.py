@@ -16,13 +16,13 @@ _NUM_CODES = 256
 class Codec(NamedTuple):
     """Encodes float32 arrays as bytes and decodes them. Decoding raises ValueError for invalid bytes."""
 
-    bytes_each: int  # per value
+    bytes_per_value: int  # per value
     encode: Callable[[NDArray[np.float32]], Any]  # returns a contiguous buffer
     decode: Callable[[Any], NDArray[np.float32]]  # the result may share memory with the buffer
 
     @property
     def is_lossless(self) -> bool:
-        return self.bytes_each == 4
+        return self.bytes_per_value == 4
 
 
 def _encode_half(values: NDArray[np.float32]) -> Any:

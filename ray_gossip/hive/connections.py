@@ -25,20 +25,20 @@ from typing import Any
 from hivemind.p2p import P2P, P2PDaemonError, P2PHandlerError, PeerID
 from hivemind.proto.averaging_pb2 import NO_CODE, JoinRequest, MessageFromLeader
 
-from ray_gossip.addresses import Ports
+from ray_gossip.addresses import PortReserver
 from ray_gossip.causes import Cause, Code
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.messages import (
+    AbortMessage,
     AllReduceHeader,
     ConnectReply,
     ConnectRequest,
-    Malformed,
-    Ready,
-    Verdict,
+    MalformedMessageError,
+    ReadyMessage,
     from_wire,
     to_wire,
 )
-from ray_gossip.hive.channel import KEY_BYTES, Channel, Kind, accept, dial, greet
+from ray_gossip.hive.channel import KEY_BYTES, Channel, MessageKind, accept, dial, handshake
 
 _DIAL_S = 2.0  # a firewall may drop the attempt silently
 _CONNECT_S = 10.0  # for the whole setup
@@ -47,10 +47,10 @@ _LINGER_S = 60.0  # a replaced stream stays open this long, because libp2p may d
 _MAX_CONTROL_BYTES = 200  # of a message between two rounds
 _REREAD_S = 0.02  # pause before reading on when a message is incomplete
 _MAX_IDLE = 256  # connections to keep; with random groups, each peer eventually meets all others
-_ERRORS = (P2PDaemonError, P2PHandlerError, OSError, EOFError, Malformed, SwarmError, asyncio.TimeoutError)
+_ERRORS = (P2PDaemonError, P2PHandlerError, OSError, EOFError, MalformedMessageError, SwarmError, asyncio.TimeoutError)
 
 
-class Connections:
+class ConnectionPool:
     """Opens, keeps and closes the connections of one peer. Runs in the event loop of the network process.
 
     Args:
@@ -70,9 +70,9 @@ class Connections:
         stub: Callable[[str], Any],
         ports: tuple[int, int] | None,
         threads: Executor,
-        hear: Callable[[str, Ready | None], None],
+        hear: Callable[[str, ReadyMessage | None], None],
     ) -> None:
-        self._hear = hear
+        self._on_ready_message = hear
         self._p2p, self._own, self._name, self._stub = p2p, p2p.peer_id.to_base58(), name, stub
         self._ports, self._threads, self._loop = ports, threads, asyncio.get_running_loop()
         self._idle: dict[str, Channel] = {}  # by peer id, most recently used last
@@ -86,9 +86,9 @@ class Connections:
 
     async def start(self) -> None:
         """Starts accepting fallback streams."""
-        await self._p2p.add_binary_stream_handler(self._name, self._take_stream)
+        await self._p2p.add_binary_stream_handler(self._name, self._accept_stream)
 
-    def expect(self, is_expected: bool) -> None:
+    def set_expecting_allreduce(self, is_expected: bool) -> None:
         """Sets whether groupmates may begin an all-reduce before this peer knows that its group is complete.
 
         If not, those that do are told that this peer has ended the round.
@@ -96,8 +96,8 @@ class Connections:
         self._is_expecting = is_expected
         if not is_expected:
             for peer_id, channel in list(self._idle.items()):
-                if channel.begun is not None:
-                    self._lose(peer_id, Code.HAD_ENDED)
+                if channel.pending_header is not None:
+                    self._drop_connection(peer_id, Code.HAD_ENDED)
 
     def is_open(self, peer_id: str) -> bool:
         """Returns whether an idle connection to this peer is open, as far as is known."""
@@ -111,43 +111,43 @@ class Connections:
         """Returns how long a lost packet delays a message to a connected peer."""
         return self._idle[peer_id].retransmit_s
 
-    def tell(self, peer_id: str, message: Ready) -> None:
+    def send_ready(self, peer_id: str, message: ReadyMessage) -> None:
         """Sends a message to a connected peer between rounds. A lost connection is reported to `hear`."""
         if peer_id in self._idle:
             try:
-                self._idle[peer_id].send(Kind.READY, to_wire(message))
+                self._idle[peer_id].send(MessageKind.READY, to_wire(message))
             except OSError:
-                self._lose(peer_id)
+                self._drop_connection(peer_id)
 
-    async def take(self, peer_ids: Collection[str], group_id: bytes) -> dict[str, Channel]:
+    async def acquire_channels(self, peer_ids: Collection[str], group_id: bytes) -> dict[str, Channel]:
         """Returns channels to these peers for one all-reduce. Unreachable peers are left out."""
-        found = await asyncio.gather(*(self._take(peer_id, group_id) for peer_id in peer_ids))
+        found = await asyncio.gather(*(self._acquire_channel(peer_id, group_id) for peer_id in peer_ids))
         channels = {peer_id: channel for peer_id, channel in zip(peer_ids, found, strict=True) if channel is not None}
         for channel in channels.values():
             channel.will_switch = channel.has_successor()
         return channels
 
-    def give_back(self, peer_id: str, channel: Channel) -> None:
+    def release_channel(self, peer_id: str, channel: Channel) -> None:
         """Keeps a channel for later rounds. It must have no unread data."""
         if channel.will_switch and channel.successor is not None:
             stream, channel = channel, channel.successor
             stream.successor = None
             self._loop.call_later(_LINGER_S, stream.close)
-            self._track(peer_id, channel)
+            self._track_connection_type(peer_id, channel)
         if peer_id in self._idle:
-            self._forget(peer_id).close()
+            self._pop_idle_channel(peer_id).close()
         self._idle[peer_id] = channel
-        self._listen_to(peer_id, channel)
+        self._watch_idle_channel(peer_id, channel)
         if len(self._idle) > _MAX_IDLE:
-            self._forget(next(iter(self._idle))).close()
+            self._pop_idle_channel(next(iter(self._idle))).close()
 
     def close(self) -> None:
         for retry in self._retries.values():
             retry.cancel()
         for peer_id in list(self._idle):
-            self._forget(peer_id).close()
+            self._pop_idle_channel(peer_id).close()
 
-    def _forget(self, peer_id: str) -> Channel:
+    def _pop_idle_channel(self, peer_id: str) -> Channel:
         channel = self._idle.pop(peer_id)
         self._loop.remove_reader(channel.fileno())
         os.set_blocking(channel.fileno(), True)  # libuv leaves it non-blocking
@@ -157,48 +157,48 @@ class Connections:
         """Handles an event on an idle channel: a message, the beginning of an all-reduce, or the end of the stream."""
         channel = self._idle[peer_id]
         try:
-            message = _read(channel)
-        except (OSError, Malformed):
-            self._lose(peer_id)
+            message = _poll_ready_message(channel)
+        except (OSError, MalformedMessageError):
+            self._drop_connection(peer_id)
             return
-        if isinstance(message, Ready):
-            self._hear(peer_id, message)
-        elif channel.begun is not None and not self._is_expecting:
-            self._lose(peer_id, Code.HAD_ENDED)
+        if isinstance(message, ReadyMessage):
+            self._on_ready_message(peer_id, message)
+        elif channel.pending_header is not None and not self._is_expecting:
+            self._drop_connection(peer_id, Code.HAD_ENDED)
         else:  # the all-reduce reads what follows, or the message is still incomplete
             self._loop.remove_reader(channel.fileno())
-            if channel.begun is None:
-                self._loop.call_later(_REREAD_S, self._listen_to, peer_id, channel)
+            if channel.pending_header is None:
+                self._loop.call_later(_REREAD_S, self._watch_idle_channel, peer_id, channel)
 
-    def _listen_to(self, peer_id: str, channel: Channel) -> None:
+    def _watch_idle_channel(self, peer_id: str, channel: Channel) -> None:
         if self._idle.get(peer_id) is channel:
             self._loop.add_reader(channel.fileno(), self._on_readable, peer_id)
 
-    def _lose(self, peer_id: str, why: Code | None = None) -> None:
+    def _drop_connection(self, peer_id: str, why: Code | None = None) -> None:
         """Closes a connection, and sends the other end the reason if there is one."""
-        self._end(self._forget(peer_id), why)
-        self._hear(peer_id, None)
+        self._close_with_reason(self._pop_idle_channel(peer_id), why)
+        self._on_ready_message(peer_id, None)
 
-    def _end(self, channel: Channel, why: Code | None) -> None:
+    def _close_with_reason(self, channel: Channel, why: Code | None) -> None:
         if why is not None:
             with contextlib.suppress(OSError):  # the other end may have closed it
-                channel.send(Kind.VOID, to_wire(Verdict(self._own, Cause(why))))
+                channel.send(MessageKind.VOID, to_wire(AbortMessage(self._own, Cause(why))))
         channel.close()
 
-    async def _take(self, peer_id: str, group_id: bytes) -> Channel | None:
+    async def _acquire_channel(self, peer_id: str, group_id: bytes) -> Channel | None:
         if peer_id in self._idle:
-            channel = self._forget(peer_id)
-            with contextlib.suppress(OSError, Malformed):
-                while channel.begun is None and (message := _read(channel)) is not None:
+            channel = self._pop_idle_channel(peer_id)
+            with contextlib.suppress(OSError, MalformedMessageError):
+                while channel.pending_header is None and (message := _poll_ready_message(channel)) is not None:
                     if message.group == group_id and not message.is_ready:
                         raise ConnectionError("the peer is no longer ready")
-                if channel.begun is None or channel.begun.group_id == group_id:
+                if channel.pending_header is None or channel.pending_header.group_id == group_id:
                     return channel
-            self._end(channel, Code.HAD_ENDED)
+            self._close_with_reason(channel, Code.HAD_ENDED)
         with contextlib.suppress(*_ERRORS):
             if self._own < peer_id:
-                channel = await asyncio.wait_for(self._open(peer_id), _CONNECT_S)
-                self._track(peer_id, channel)
+                channel = await asyncio.wait_for(self._open_channel(peer_id), _CONNECT_S)
+                self._track_connection_type(peer_id, channel)
                 return channel
             self._awaited[peer_id] = self._loop.create_future()
             try:
@@ -209,32 +209,37 @@ class Connections:
 
     # ---- the dialing side -----------------------------------------------------------------------------------------
 
-    async def _open(self, peer_id: str) -> Channel:
+    async def _open_channel(self, peer_id: str) -> Channel:
         """Opens a connection for a round, which must not wait for a direct one that has failed before."""
-        if not self.is_indirect(peer_id) and (channel := await self._dial(peer_id, is_successor=False)) is not None:
+        if (
+            not self.is_indirect(peer_id)
+            and (channel := await self._dial_direct(peer_id, is_successor=False)) is not None
+        ):
             return channel
-        reply = await self._request(peer_id, ConnectRequest(""))
+        reply = await self._send_connect_request(peer_id, ConnectRequest(""))
         *_, writer = await self._p2p.call_binary_stream_handler(PeerID.from_base58(peer_id), self._name)
         writer.transport.pause_reading()  # the channel reads from here on
         writer.write(b"\0")  # the first write carries the token
-        return await self._run(greet, await _detached(writer), reply.key, True)
+        return await self._run_in_thread(handshake, await _detach_socket(writer), reply.key, True)
 
-    async def _dial(self, peer_id: str, *, is_successor: bool) -> Channel | None:
+    async def _dial_direct(self, peer_id: str, *, is_successor: bool) -> Channel | None:
         """Returns a direct connection, or None if the peer cannot listen or cannot be reached."""
-        if not (address := await self._address_of(peer_id)):
-            await self._request(peer_id, ConnectRequest("", is_successor))  # any request connects the two daemons
-            address = await self._address_of(peer_id)
-        reply = await self._request(peer_id, ConnectRequest(address, is_successor))
+        if not (address := await self._peer_ip_address(peer_id)):
+            await self._send_connect_request(
+                peer_id, ConnectRequest("", is_successor)
+            )  # any request connects the two daemons
+            address = await self._peer_ip_address(peer_id)
+        reply = await self._send_connect_request(peer_id, ConnectRequest(address, is_successor))
         if reply.port:
             with contextlib.suppress(OSError):
-                return await self._run(dial, address, reply.port, reply.key, _DIAL_S)
+                return await self._run_in_thread(dial, address, reply.port, reply.key, _DIAL_S)
         return None
 
-    async def _request(self, peer_id: str, request: ConnectRequest) -> ConnectReply:
+    async def _send_connect_request(self, peer_id: str, request: ConnectRequest) -> ConnectReply:
         answer = await self._stub(peer_id).rpc_connect(JoinRequest(gather=to_wire(request)))
         return from_wire(ConnectReply, b"".join(answer.gathered))
 
-    async def _address_of(self, peer_id: str) -> str:
+    async def _peer_ip_address(self, peer_id: str) -> str:
         """Returns an IP address at which this peer's daemon is connected to another one, or an empty string."""
         connected = [peer for peer in await self._p2p.list_peers() if peer.peer_id.to_base58() == peer_id]
         multiaddrs = [str(address).strip("/").split("/") for peer in connected for address in peer.addrs]
@@ -243,23 +248,23 @@ class Connections:
 
     # ---- from a stream to a direct connection ---------------------------------------------------------------------
 
-    def _track(self, peer_id: str, channel: Channel) -> None:
+    def _track_connection_type(self, peer_id: str, channel: Channel) -> None:
         """Records a peer's new connection, and starts or stops the retries."""
         if not channel.is_direct:
             self._streams[peer_id] = channel
             if peer_id not in self._retries:
-                self._retries[peer_id] = asyncio.create_task(self._retry(peer_id))
+                self._retries[peer_id] = asyncio.create_task(self._retry_direct_connection(peer_id))
         elif self._streams.pop(peer_id, None) is not None:
             self._retries.pop(peer_id).cancel()
 
-    async def _retry(self, peer_id: str) -> None:
+    async def _retry_direct_connection(self, peer_id: str) -> None:
         """Dials a successor for the stream to this peer, with growing pauses, until a direct connection is in use."""
         pause_s = _MIN_RETRY_S if self._own < peer_id else 1.5 * _MIN_RETRY_S  # the two ends take turns
         while self._retries.get(peer_id) is asyncio.current_task():  # `wait_for` can swallow a cancellation
             await asyncio.sleep(pause_s)
             if self._needs_successor(peer_id):
                 with contextlib.suppress(*_ERRORS):
-                    channel = await asyncio.wait_for(self._dial(peer_id, is_successor=True), _CONNECT_S)
+                    channel = await asyncio.wait_for(self._dial_direct(peer_id, is_successor=True), _CONNECT_S)
                     if channel is not None:
                         self._add_successor(peer_id, channel)
             elif pause_s == _MAX_RETRY_S and self._streams[peer_id].is_closed:  # the peer is probably gone
@@ -278,7 +283,7 @@ class Connections:
 
     # ---- the accepting side ---------------------------------------------------------------------------------------
 
-    async def answer_connect(self, request: JoinRequest, peer_id: str) -> MessageFromLeader:
+    async def handle_connect_request(self, request: JoinRequest, peer_id: str) -> MessageFromLeader:
         """Listens on the address at which the caller sees this peer. Behind a NAT that fails, and the port is 0."""
         address, is_successor = from_wire(ConnectRequest, request.gather)
         key, port = secrets.token_bytes(KEY_BYTES), 0
@@ -288,16 +293,16 @@ class Connections:
             with contextlib.suppress(OSError):
                 before.shutdown(socket.SHUT_RDWR)
         with contextlib.suppress(OSError, ValueError, SwarmError):
-            listening, ports = self._listen(address)
+            listening, ports = self._open_listener(address)
             port, self._listening[peer_id] = listening.getsockname()[1], listening
             task = asyncio.create_task(self._accept(peer_id, listening, ports, key, is_successor=is_successor))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         return MessageFromLeader(code=NO_CODE, gathered=[to_wire(ConnectReply(port, key))])
 
-    def _listen(self, address: str) -> tuple[socket.socket, Ports]:
-        is_v6, ports = ipaddress.ip_address(address).version == 6, Ports(self._ports)  # rejects host names
-        port = int(ports.take(f"/ip{6 if is_v6 else 4}/{address}/tcp/0").rpartition("/")[2])
+    def _open_listener(self, address: str) -> tuple[socket.socket, PortReserver]:
+        is_v6, ports = ipaddress.ip_address(address).version == 6, PortReserver(self._ports)  # rejects host names
+        port = int(ports.reserve_port(f"/ip{6 if is_v6 else 4}/{address}/tcp/0").rpartition("/")[2])
         try:
             family = socket.AF_INET6 if is_v6 else socket.AF_INET
             return socket.create_server((address, port), family=family, backlog=4), ports
@@ -306,56 +311,58 @@ class Connections:
             raise
 
     async def _accept(
-        self, peer_id: str, listening: socket.socket, ports: Ports, key: bytes, *, is_successor: bool
+        self, peer_id: str, listening: socket.socket, ports: PortReserver, key: bytes, *, is_successor: bool
     ) -> None:
-        arrive = self._add_successor if is_successor else self._arrive
+        arrive = self._add_successor if is_successor else self._on_incoming_channel
         try:
             with contextlib.suppress(OSError):
-                arrive(peer_id, await self._run(accept, listening, key, _CONNECT_S / 2))
+                arrive(peer_id, await self._run_in_thread(accept, listening, key, _CONNECT_S / 2))
         finally:
             ports.release()
             if self._listening.get(peer_id) is listening:
                 del self._listening[peer_id]
 
-    async def _take_stream(self, stream: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _accept_stream(self, stream: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer_id = stream.peer_id.to_base58()
         await asyncio.wait_for(reader.readexactly(1), _CONNECT_S)
-        connection = await _detached(writer)
+        connection = await _detach_socket(writer)
         with contextlib.suppress(OSError, KeyError):
-            self._arrive(peer_id, await self._run(greet, connection, self._keys.pop(peer_id), False))
+            self._on_incoming_channel(
+                peer_id, await self._run_in_thread(handshake, connection, self._keys.pop(peer_id), False)
+            )
 
-    def _arrive(self, peer_id: str, channel: Channel) -> None:
-        self._track(peer_id, channel)
+    def _on_incoming_channel(self, peer_id: str, channel: Channel) -> None:
+        self._track_connection_type(peer_id, channel)
         awaited = self._awaited.get(peer_id)
         if awaited is not None and not awaited.done():
             awaited.set_result(channel)
         else:
-            self.give_back(peer_id, channel)
+            self.release_channel(peer_id, channel)
 
-    async def _run(self, function: Callable[..., Channel], *arguments: Any) -> Channel:
+    async def _run_in_thread(self, function: Callable[..., Channel], *arguments: Any) -> Channel:
         return await self._loop.run_in_executor(self._threads, function, *arguments)
 
 
-def _read(channel: Channel) -> Ready | None:
-    """Returns the next `Ready` message if it is complete. The header of an all-reduce goes to `channel.begun`.
+def _poll_ready_message(channel: Channel) -> ReadyMessage | None:
+    """Returns the next `ReadyMessage` message if it is complete. The header of an all-reduce goes to `channel.begun`.
 
     Raises:
         OSError: the channel has ended, or is about to.
-        Malformed: the message is invalid.
+        MalformedMessageError: the message is invalid.
     """
-    kind = channel.next_kind()
-    if kind not in (None, Kind.READY, Kind.BEGIN):
+    kind = channel.peek_kind()
+    if kind not in (None, MessageKind.READY, MessageKind.BEGIN):
         raise ConnectionError("unexpected message between two rounds")
-    if kind is None or not channel.has_whole(_MAX_CONTROL_BYTES):
+    if kind is None or not channel.has_complete_message(_MAX_CONTROL_BYTES):
         return None
     _, payload = channel.receive()
-    if kind == Kind.READY:
-        return from_wire(Ready, payload)
-    channel.begun = from_wire(AllReduceHeader, payload)
+    if kind == MessageKind.READY:
+        return from_wire(ReadyMessage, payload)
+    channel.pending_header = from_wire(AllReduceHeader, payload)
     return None
 
 
-async def _detached(writer: asyncio.StreamWriter) -> socket.socket:
+async def _detach_socket(writer: asyncio.StreamWriter) -> socket.socket:
     """Takes the socket of a stream away from the event loop and returns it."""
     connection = socket.socket(fileno=os.dup(writer.get_extra_info("socket").fileno()))
     connection.settimeout(_CONNECT_S)  # until both ends have greeted

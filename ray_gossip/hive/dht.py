@@ -35,15 +35,15 @@ from hivemind.utils import MAX_DHT_TIME_DISCREPANCY_SECONDS, MPFuture
 from hivemind.utils.mpfuture import UpdateType
 
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.identity import Listen
-from ray_gossip.hive.auth import refusals, require_tokens
-from ray_gossip.hive.dht_records import BoundedRecords, ReadableRecords, SignedRecords
-from ray_gossip.linux import process_end_fd, signal_on_parent_death
+from ray_gossip.gossip.identity import ListenOptions
+from ray_gossip.hive.auth import require_tokens, take_refusals
+from ray_gossip.hive.dht_records import FormatValidator, QuotaValidator, SignatureValidator
+from ray_gossip.linux import open_process_exit_fd, signal_on_parent_death
 
 _Command = tuple[str, list[Any], dict[str, Any]]  # method, arguments, keyword arguments (which may hold a future)
 
 
-class OwnDHT(DHT):
+class LowOverheadDHT(DHT):
     """A DHT that sends its process only the id of each future, which is cheaper than pickling the future.
 
     The shortcut applies to calls from the process that started the DHT.
@@ -135,7 +135,7 @@ _CLOCKS = re.compile(r"local: (?P<local>[\d.]+), peer: (?P<peer>[\d.]+)")  # in 
 _guarded = False
 
 
-def guard_forks() -> None:
+def install_fork_hooks() -> None:
     """Makes every child that is forked later die with this process and close the sockets that are open now.
 
     Shared memory is then freed with the last process that uses it.
@@ -148,12 +148,12 @@ def guard_forks() -> None:
     _guarded = True
     # Restore torch's default of unnamed shared memory, which importing hivemind changes.
     torch.multiprocessing.set_sharing_strategy("file_descriptor")
-    _shorten_sockets()
-    _allow_open_files(_OPEN_FILES)  # that takes one file per tensor, and engine=hivemind shares a whole model
+    _shorten_socket_paths()
+    _raise_open_file_limit(_OPEN_FILES)  # that takes one file per tensor, and engine=hivemind shares a whole model
     parent = os.getpid()
-    inherited = _open_sockets()
+    inherited = _list_open_sockets()
 
-    def in_child() -> None:
+    def after_fork_in_child() -> None:
         signal_on_parent_death(signal.SIGKILL)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the parent's handler is Ray's, which raises
         # A terminal sends these to all its processes. The parent handles them and shuts its children down.
@@ -166,10 +166,10 @@ def guard_forks() -> None:
                 os.close(descriptor)
         gc.freeze()  # otherwise the first full collection writes to every inherited page and copies 60 MB
 
-    os.register_at_fork(after_in_child=in_child)
+    os.register_at_fork(after_in_child=after_fork_in_child)
 
 
-def _shorten_sockets() -> None:
+def _shorten_socket_paths() -> None:
     """Moves the sockets of multiprocessing to /tmp if their paths would be too long. Python 3.15 does this itself."""
     usual = tempfile.gettempdir()
     if len(os.fsencode(usual)) > _MAX_FOLDER_BYTES:
@@ -180,7 +180,7 @@ def _shorten_sockets() -> None:
             tempfile.tempdir = usual
 
 
-def _allow_open_files(number: int) -> None:
+def _raise_open_file_limit(number: int) -> None:
     """Raises the soft limit on open files, often 1,024, as far as the hard limit allows."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = number if hard == resource.RLIM_INFINITY else min(number, hard)
@@ -188,7 +188,7 @@ def _allow_open_files(number: int) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
 
 
-def renew_locks() -> None:
+def reset_inherited_locks() -> None:
     """Replaces the hivemind locks that this process has inherited. Call it before starting any part of hivemind.
 
     Otherwise all children of the fork server share the locks, and one that is killed while holding a lock blocks the
@@ -197,7 +197,7 @@ def renew_locks() -> None:
     MPFuture.reset_backend()
 
 
-def go_to_background() -> None:
+def set_batch_scheduling() -> None:
     """Switches this thread, and the threads and processes that it starts, to SCHED_BATCH.
 
     They keep their share of the cores, but never preempt a process that has just woken, such as a trainer whose GPU has
@@ -208,17 +208,17 @@ def go_to_background() -> None:
 
 
 @contextlib.contextmanager
-def in_background() -> Iterator[None]:
-    """Applies `go_to_background` to the threads and processes that start inside the block."""
+def batch_scheduling() -> Iterator[None]:
+    """Applies `set_batch_scheduling` to the threads and processes that start inside the block."""
     usual, parameters = os.sched_getscheduler(0), os.sched_getparam(0)
-    go_to_background()
+    set_batch_scheduling()
     try:
         yield
     finally:
         os.sched_setscheduler(0, usual, parameters)
 
 
-class AlwaysForked:
+class ForkStartMixin:
     """A mix-in that makes hivemind's averagers fork, whatever start method the program has chosen.
 
     Their futures and tensors are inherited; pickling them to a spawned process is impossible.
@@ -235,17 +235,17 @@ class AlwaysForked:
             process.wait_until_ready(timeout)
 
 
-def _open_sockets() -> dict[int, tuple[int, int]]:
+def _list_open_sockets() -> dict[int, tuple[int, int]]:
     """Returns the identity of each open socket by descriptor, except for sockets that lead to a child process."""
     sockets = {}
     for entry in Path("/proc/self/fd").iterdir():
         identity = _socket_identity(int(entry.name))
-        if identity is not None and not _leads_to_child(int(entry.name)):
+        if identity is not None and not _is_socket_to_child(int(entry.name)):
             sockets[int(entry.name)] = identity
     return sockets
 
 
-def _leads_to_child(descriptor: int) -> bool:
+def _is_socket_to_child(descriptor: int) -> bool:
     """Returns whether a socket leads to a child, such as torch's shared-memory manager, which forks still need."""
     with socket.socket(fileno=os.dup(descriptor)) as duplicate:
         if duplicate.family != socket.AF_UNIX:
@@ -267,7 +267,7 @@ def _socket_identity(descriptor: int) -> tuple[int, int] | None:
     return (status.st_dev, status.st_ino) if stat.S_ISSOCK(status.st_mode) else None
 
 
-def quiet_hivemind() -> None:
+def silence_hivemind_logs() -> None:
     """Silences the logs of hivemind and asyncio. Round reports and notices carry what users need to know."""
     logging.getLogger("hivemind").setLevel(logging.CRITICAL)
     logging.getLogger("asyncio").setLevel(logging.CRITICAL)
@@ -275,7 +275,12 @@ def quiet_hivemind() -> None:
 
 
 def start_dht(
-    *, initial_peers: Sequence[str], listen: Listen, start_s: float, may_be_taken: bool = True, signs: bool = True
+    *,
+    initial_peers: Sequence[str],
+    listen: ListenOptions,
+    start_s: float,
+    may_be_taken: bool = True,
+    signs: bool = True,
 ) -> hivemind.DHT:
     """Starts this process's DHT node and libp2p daemon within `start_s`. Without initial peers, it starts a new DHT.
 
@@ -288,8 +293,8 @@ def start_dht(
         SwarmError: the node cannot listen, or no initial peer answers.
     """
     require_tokens(listen.secret)
-    refusals()  # discard those of an earlier attempt
-    dht = OwnDHT(
+    take_refusals()  # discard those of an earlier attempt
+    dht = LowOverheadDHT(
         initial_peers=list(initial_peers),
         host_maddrs=list(listen.host_maddrs),
         announce_maddrs=list(listen.announce_maddrs) or None,
@@ -303,24 +308,28 @@ def start_dht(
         check_if_identity_free=may_be_taken,
         cache_on_store=False,  # otherwise each peer reads all declarations again after renewing its own
         cache_nearest=0,  # otherwise each read copies all declarations to one more node
-        record_validators=[BoundedRecords(), ReadableRecords(), *(_signed(listen.identity_path) if signs else [])],
+        record_validators=[
+            QuotaValidator(),
+            FormatValidator(),
+            *(_signature_validators(listen.identity_path) if signs else []),
+        ],
     )
     try:
-        with in_background():
+        with batch_scheduling():
             dht.run_in_background(await_ready=False)
         _wait_until_ready(dht, start_s)
     except (P2PDaemonError, OSError, FutureTimeoutError, ValidationError, RuntimeError) as error:
         stop_dht(dht)
         where = f"from {', '.join(initial_peers)}" if initial_peers else f"on {', '.join(listen.host_maddrs)}"
-        raise SwarmError(f"the DHT did not start {where}: {_reason(error)}") from error
+        raise SwarmError(f"the DHT did not start {where}: {_describe_start_error(error)}") from error
     return dht
 
 
-def _signed(identity: Path | None) -> list[SignedRecords]:
+def _signature_validators(identity: Path | None) -> list[SignatureValidator]:
     """Returns the signature validator if the peer has a key file, and creates the file if it is missing."""
     if identity is not None and not identity.exists():
         P2P.generate_identity(str(identity))
-    return [SignedRecords(identity.read_bytes())] if identity is not None else []
+    return [SignatureValidator(identity.read_bytes())] if identity is not None else []
 
 
 def _wait_until_ready(dht: hivemind.DHT, within_s: float) -> None:
@@ -336,7 +345,7 @@ def _wait_until_ready(dht: hivemind.DHT, within_s: float) -> None:
                 raise
 
 
-def keep_files_in(folder: str) -> None:
+def set_temp_dir(folder: str) -> None:
     """Puts the sockets and temporary files of this process and its children into one folder, for later removal."""
     tempfile.tempdir = folder
     P2P._UNIX_SOCKET_PREFIX = f"/unix{folder}/hivemind-"
@@ -347,32 +356,32 @@ class DHTWatcher:
 
     def __init__(self, dht: hivemind.DHT) -> None:
         daemons = [child.pid for child in psutil.Process(dht.pid).children() if child.name() == "p2pd"]
-        self._names = {process_end_fd(dht.pid): "DHT process"} | {
-            process_end_fd(pid): "libp2p daemon" for pid in daemons
+        self._names = {open_process_exit_fd(dht.pid): "DHT process"} | {
+            open_process_exit_fd(pid): "libp2p daemon" for pid in daemons
         }
 
     @property
-    def dead(self) -> str:
+    def dead_process_name(self) -> str:
         """The name of a dead process, or an empty string if both are alive."""
-        return self._first(0)
+        return self._poll_for_exit(0)
 
-    def wait(self, other: int) -> str:
+    def wait_for_exit(self, other: int) -> str:
         """Waits until one of them dies and returns its name. Returns an empty string if `other` becomes readable."""
-        return self._first(None, other)
+        return self._poll_for_exit(None, other)
 
-    def _first(self, within_ms: int | None, *others: int) -> str:
+    def _poll_for_exit(self, within_ms: int | None, *others: int) -> str:
         ends = select.poll()
         for end in (*self._names, *others):
             ends.register(end, select.POLLIN)
         return next((self._names.get(end, "") for end, _ in ends.poll(within_ms)), "")
 
 
-def _reason(error: Exception) -> str:
+def _describe_start_error(error: Exception) -> str:
     """Returns a readable reason why the DHT did not start."""
     text = str(error).strip() or type(error).__name__
     if "bootstrap" in text:  # no initial peer was reached, or none answered
         nobody = "nobody answers there: does that peer still run, and is its port open? 127.0.0.1 is this machine"
-        return next(iter(refusals()), nobody)
+        return next(iter(take_refusals()), nobody)
     clocks = _CLOCKS.search(text)
     if clocks is None:
         return text

@@ -17,7 +17,7 @@ from hivemind.dht.crypto import DHTRecord, RecordValidatorBase
 from hivemind.proto import crypto_pb2
 from hivemind.utils import MSGPackSerializer, get_dht_time
 
-from ray_gossip.gossip.messages import Malformed, plain
+from ray_gossip.gossip.messages import MalformedMessageError, unpack_untrusted
 
 SHORT_LIVED_S = 600.0  # records that expire later are long-lived; ours are the claims to peer indices
 _MAX_SHORT_LIVED, _MAX_LONG_LIVED = 2**26, 2**22  # bytes: enough for 10,000 declarations and 4,000 claims
@@ -31,21 +31,21 @@ class _Quota:
 
     def __init__(self, max_bytes: int, headroom: int = 0) -> None:
         self._max_bytes, self._headroom = max_bytes, headroom
-        self._held: dict[tuple[bytes, bytes], tuple[int, float]] = {}
+        self._reservations: dict[tuple[bytes, bytes], tuple[int, float]] = {}
         self._bytes = 0
         self._scanned_at = -_PAUSE_S
 
     def reserve(self, name: tuple[bytes, bytes], num_bytes: int, expires: float) -> bool:
-        before, until = self._held.get(name, (0, 0.0))
+        before, until = self._reservations.get(name, (0, 0.0))
         if expires <= until:
             return True  # the stored record is newer and stays
         if num_bytes > before and self._bytes + num_bytes + self._headroom - before > self._max_bytes:
             self._drop_expired()
-            before, _ = self._held.get(name, (0, 0.0))
+            before, _ = self._reservations.get(name, (0, 0.0))
         reserved = before if num_bytes <= before else num_bytes + self._headroom
         if reserved > before and self._bytes + reserved - before > self._max_bytes:
             return False
-        self._held[name] = (reserved, expires)
+        self._reservations[name] = (reserved, expires)
         self._bytes += reserved - before
         return True
 
@@ -53,11 +53,11 @@ class _Quota:
         if monotonic() < self._scanned_at + _PAUSE_S:
             return
         now, self._scanned_at = get_dht_time(), monotonic()
-        self._held = {name: held for name, held in self._held.items() if held[1] > now}
-        self._bytes = sum(num_bytes for num_bytes, _ in self._held.values())
+        self._reservations = {name: held for name, held in self._reservations.items() if held[1] > now}
+        self._bytes = sum(num_bytes for num_bytes, _ in self._reservations.values())
 
 
-class BoundedRecords(RecordValidatorBase):
+class QuotaValidator(RecordValidatorBase):
     """Rejects records that exceed the quota. A renewed record replaces its previous version."""
 
     def __init__(
@@ -80,7 +80,7 @@ _MAX_RECORD_BYTES = 64 * 1024  # our largest record, a declaration with a sketch
 _MAX_LIFETIME_S = 8 * 24 * 3600.0  # a claim to a peer index lasts a week
 
 
-class ReadableRecords(RecordValidatorBase):
+class FormatValidator(RecordValidatorBase):
     """Rejects records that are too large, expire too late, or cannot be unpacked."""
 
     def validate(self, record: DHTRecord) -> bool:
@@ -88,8 +88,8 @@ class ReadableRecords(RecordValidatorBase):
         if len(record.value) > _MAX_RECORD_BYTES or not record.expiration_time - get_dht_time() <= _MAX_LIFETIME_S:
             return False
         try:
-            plain(record.value)
-        except Malformed:
+            unpack_untrusted(record.value)
+        except MalformedMessageError:
             return False
         return True
 
@@ -103,13 +103,13 @@ _MAX_VERIFIED = 10_000
 _PADDING = padding.PSS(mgf=padding.MGF1(hashes.SHA256()), salt_length=padding.PSS.DIGEST_LENGTH)
 
 
-def make_identity(path: Path) -> None:
+def write_new_identity(path: Path) -> None:
     """Writes the key of a new peer id to a file."""
     key = Ed25519PrivateKey.generate()
     path.write_bytes(_ED25519_KEY + key.private_bytes_raw() + key.public_key().public_bytes_raw())
 
 
-class SignedRecords(RecordValidatorBase):
+class SignatureValidator(RecordValidatorBase):
     """Signs this peer's records, and verifies that each record is signed by the peer in its subkey.
 
     Args:
@@ -123,25 +123,25 @@ class SignedRecords(RecordValidatorBase):
             key = Ed25519PrivateKey.from_private_bytes(identity[4:36])
             self._public, self._own = b"", _ED25519_ID + key.public_key().public_bytes_raw()
         else:
-            public = self._rsa().public_key()
+            public = self._rsa_private_key().public_key()
             self._public = public.public_bytes(
                 serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
             )
-            self._own = _id_of(self._public)
+            self._own = _rsa_peer_id(self._public)
 
     def sign_value(self, record: DHTRecord) -> bytes:
-        if _owner(record) != self._own:
+        if _record_owner_id(record) != self._own:
             return record.value  # unsigned, so every node rejects it
-        content = _content(record, record.value)
+        content = _bytes_to_sign(record, record.value)
         if self._public:
-            signature = self._rsa().sign(content, _PADDING, hashes.SHA256())
+            signature = self._rsa_private_key().sign(content, _PADDING, hashes.SHA256())
         else:
             signature = Ed25519PrivateKey.from_private_bytes(self._identity[4:36]).sign(content)
         return record.value + signature + self._public + _LENGTHS.pack(len(signature), len(self._public))
 
     def validate(self, record: DHTRecord) -> bool:
         # Each read of the members returns the same records from about twenty nodes.
-        digest = hashlib.blake2b(_content(record, record.value), digest_size=16).digest()
+        digest = hashlib.blake2b(_bytes_to_sign(record, record.value), digest_size=16).digest()
         if digest in self._verified:
             return True
         is_valid = self._verify(record)
@@ -152,17 +152,17 @@ class SignedRecords(RecordValidatorBase):
         return is_valid
 
     def _verify(self, record: DHTRecord) -> bool:
-        owner, parts = _owner(record), _parts(record.value)
+        owner, parts = _record_owner_id(record), _split_signed_value(record.value)
         if owner is None or parts is None:
             return False
         value, signature, public = parts
-        content = _content(record, value)
+        content = _bytes_to_sign(record, value)
         try:
             if owner.startswith(_ED25519_ID) and not public:
                 Ed25519PublicKey.from_public_bytes(owner[len(_ED25519_ID) :]).verify(signature, content)
                 return True
-            key = _public_key(public)
-            if not isinstance(key, RSAPublicKey) or _id_of(public) != owner:
+            key = _parse_public_key(public)
+            if not isinstance(key, RSAPublicKey) or _rsa_peer_id(public) != owner:
                 return False
             if key.public_numbers().e != _RSA_EXPONENT or key.key_size > _RSA_BITS:
                 return False
@@ -172,7 +172,7 @@ class SignedRecords(RecordValidatorBase):
         return True
 
     def strip_value(self, record: DHTRecord) -> bytes:
-        parts = _parts(record.value)
+        parts = _split_signed_value(record.value)
         return record.value if parts is None else parts[0]
 
     @property
@@ -180,12 +180,12 @@ class SignedRecords(RecordValidatorBase):
         """The highest priority, so that this validator signs last and validates first."""
         return 10
 
-    def _rsa(self) -> Any:
+    def _rsa_private_key(self) -> Any:
         data = crypto_pb2.PrivateKey.FromString(self._identity).data
         return serialization.load_der_private_key(data, password=None)
 
 
-def _public_key(public: bytes) -> Any:
+def _parse_public_key(public: bytes) -> Any:
     """Parses a DER public key. Raises ValueError if it is invalid."""
     try:
         return serialization.load_der_public_key(public)
@@ -193,7 +193,7 @@ def _public_key(public: bytes) -> Any:
         raise ValueError("no public key") from error
 
 
-def _owner(record: DHTRecord) -> bytes | None:
+def _record_owner_id(record: DHTRecord) -> bytes | None:
     """Returns the peer id in the subkey of a record, or None."""
     try:
         name = MSGPackSerializer.loads(record.subkey)
@@ -202,7 +202,7 @@ def _owner(record: DHTRecord) -> bytes | None:
     return name if isinstance(name, bytes) else None
 
 
-def _parts(value: bytes) -> tuple[bytes, bytes, bytes] | None:
+def _split_signed_value(value: bytes) -> tuple[bytes, bytes, bytes] | None:
     """Splits a signed value into content, signature and public key. Returns None if it is too short."""
     if len(value) < _LENGTHS.size:
         return None
@@ -213,13 +213,13 @@ def _parts(value: bytes) -> tuple[bytes, bytes, bytes] | None:
     return value[:begin], value[begin : begin + of_signature], value[begin + of_signature : -_LENGTHS.size]
 
 
-def _content(record: DHTRecord, value: bytes) -> bytes:
+def _bytes_to_sign(record: DHTRecord, value: bytes) -> bytes:
     """Returns the bytes that are signed: key, subkey, value and expiration time."""
     content: bytes = MSGPackSerializer.dumps([record.key, record.subkey, value, record.expiration_time])
     return content
 
 
-def _id_of(public: bytes) -> bytes:
+def _rsa_peer_id(public: bytes) -> bytes:
     """Returns the peer id of an RSA key."""
     wrapped = crypto_pb2.PublicKey(key_type=crypto_pb2.RSA, data=public).SerializeToString()
     return _SHA256_ID + hashlib.sha256(wrapped).digest()

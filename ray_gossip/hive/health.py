@@ -10,31 +10,31 @@ from typing import Any
 from hivemind import DHT
 from hivemind.p2p import P2P
 
-from ray_gossip.gossip.shared_memory import Heartbeat
+from ray_gossip.gossip.shared_memory import SilenceTimer
 
 _EVERY_S = 3.0  # each check costs CPU time in three processes
 
 
-async def first_silent(dht: DHT, daemon: P2P, *, silent_s: float) -> str:
+async def wait_for_hung_process(dht: DHT, daemon: P2P, *, silent_s: float) -> str:
     """Pings both processes repeatedly, and returns the name of the first that is silent for `silent_s`.
 
     Args:
         silent_s: excludes time in which this process was suspended itself.
     """
     questions: dict[str, Callable[[], Awaitable[Any]]] = {
-        "DHT process": lambda: dht.run_coroutine(_answer, return_future=True),
+        "DHT process": lambda: dht.run_coroutine(_noop_ping, return_future=True),
         "libp2p daemon": daemon.list_peers,
     }
-    answers, heartbeats = dict.fromkeys(questions, 0), {name: Heartbeat() for name in questions}
+    answers, heartbeats = dict.fromkeys(questions, 0), {name: SilenceTimer() for name in questions}
 
-    async def ask(name: str) -> None:
+    async def ping_forever(name: str) -> None:
         while True:
             with contextlib.suppress(Exception):  # a failed ping only counts as silence
                 await questions[name]()
                 answers[name] += 1
             await asyncio.sleep(_EVERY_S)
 
-    asking = [asyncio.create_task(ask(name)) for name in questions]
+    asking = [asyncio.create_task(ping_forever(name)) for name in questions]
     try:
         while True:
             await asyncio.sleep(_EVERY_S)
@@ -47,5 +47,5 @@ async def first_silent(dht: DHT, daemon: P2P, *, silent_s: float) -> str:
         await asyncio.gather(*asking, return_exceptions=True)
 
 
-async def _answer(dht: DHT, node: Any) -> None:
+async def _noop_ping(dht: DHT, node: Any) -> None:
     """Does nothing. It runs in the DHT process, to show that the process responds."""

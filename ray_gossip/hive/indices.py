@@ -24,8 +24,8 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import SwarmSettings
 from ray_gossip.gossip.members import MAX_PEER_INDEX
 from ray_gossip.hive.dht_records import SHORT_LIVED_S
-from ray_gossip.hive.membership import declarations, members_key
-from ray_gossip.hive.swarm_settings import look_up
+from ray_gossip.hive.membership import members_key, parse_declarations
+from ray_gossip.hive.swarm_settings import get_dht_record
 
 _CLAIM_TTL_S = 7 * 24 * 3600.0  # a claim outlives its peer, because the peer's curves and folder remain
 _GAP = 1000  # the largest gap between two consecutive indices
@@ -44,25 +44,25 @@ def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: f
     key, own = f"{swarm_settings.run_id}.indices", dht.peer_id.to_bytes()
 
     # A claim expires after a week, but its peer may still be a member.
-    there = declarations(look_up(dht, members_key(swarm_settings.run_id), within_s=within_s))
+    there = parse_declarations(get_dht_record(dht, members_key(swarm_settings.run_id), within_s=within_s))
     living = {PeerID.from_base58(member.peer_id).to_bytes(): member.peer_index for member, _ in there}
 
     looked_at = 0.0
 
-    def claims() -> dict[bytes, int]:
+    def read_claims() -> dict[bytes, int]:
         nonlocal looked_at
         looked_at = time.monotonic()
-        record = look_up(dht, key, within_s=max(1.0, deadline - time.monotonic()))
+        record = get_dht_record(dht, key, within_s=max(1.0, deadline - time.monotonic()))
         values = record.value if record is not None and isinstance(record.value, dict) else {}
         # short-lived records have a larger quota, which would allow too many claims
         least = get_dht_time() + SHORT_LIVED_S
         return living | {
             peer: entry.value
             for peer, entry in values.items()
-            if _is_index(peer, entry.value) and entry.expiration_time > least
+            if _is_valid_claim(peer, entry.value) and entry.expiration_time > least
         }
 
-    def claim(index: int) -> None:
+    def store_claim(index: int) -> None:
         stored = dht.store(
             key, subkey=own, value=index, expiration_time=get_dht_time() + _CLAIM_TTL_S, return_future=True
         )
@@ -72,19 +72,19 @@ def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: f
             raise SwarmError(f"the swarm's DHT did not answer within {within_s:g} s") from None
 
     def pause() -> None:
-        _pause(deadline, within_s, took_s=time.monotonic() - looked_at)
+        _wait_for_claim_to_spread(deadline, within_s, took_s=time.monotonic() - looked_at)
 
-    return choose_index(own, claims, claim, first=swarm_settings.num_peers, pause=pause)
+    return choose_index(own, read_claims, store_claim, first=swarm_settings.num_peers, pause=pause)
 
 
-def _pause(deadline: float, within_s: float, *, took_s: float = 0.0) -> None:
+def _wait_for_claim_to_spread(deadline: float, within_s: float, *, took_s: float = 0.0) -> None:
     """Waits until other peers can see this peer's claim. Raises SwarmError after the deadline."""
     if time.monotonic() > deadline:
         raise SwarmError(f"no peer index was free within {within_s:g} s: others claim each that this peer claims")
     time.sleep(max(_SETTLE_S, took_s))
 
 
-def _is_index(peer: Any, value: Any) -> bool:
+def _is_valid_claim(peer: Any, value: Any) -> bool:
     """Returns whether a DHT entry is a valid claim."""
     return isinstance(peer, bytes) and type(value) is int and 0 <= value <= MAX_PEER_INDEX
 
@@ -142,13 +142,15 @@ def next_index(claimed: Iterable[int], *, first: int) -> int:
     return last + 1
 
 
-def exchange_names(dht: hivemind.DHT, run_id: str, peer_index: int, *, count: int, within_s: float) -> dict[str, int]:
+def exchange_peer_indices(
+    dht: hivemind.DHT, run_id: str, peer_index: int, *, count: int, within_s: float
+) -> dict[str, int]:
     """Publishes this peer's index, and returns the index of each peer id once `count` peers have done the same."""
     deadline, key = time.monotonic() + within_s, f"{run_id}.names"
     expires = get_dht_time() + _CLAIM_TTL_S
     dht.store(key, subkey=dht.peer_id.to_base58(), value=peer_index, expiration_time=expires, return_future=True)
     while True:
-        record = look_up(dht, key, within_s=within_s)
+        record = get_dht_record(dht, key, within_s=within_s)
         values = record.value if record is not None and isinstance(record.value, dict) else {}
         if len(values) >= count or time.monotonic() > deadline:
             return {str(peer_id): entry.value for peer_id, entry in values.items()}

@@ -10,15 +10,15 @@ from hivemind.utils import MPFuture, get_dht_time
 
 from ray_gossip.causes import Cause, Code
 from ray_gossip.gossip.meeting import MeetingResult
-from ray_gossip.gossip.messages import Malformed, plain, to_wire
-from ray_gossip.gossip.round_types import NoRound, Stage
+from ray_gossip.gossip.messages import MalformedMessageError, to_wire, unpack_untrusted
+from ray_gossip.gossip.round_types import RoundAborted, Stage
 from ray_gossip.hive.mixer import NO_REFERENCE, Mixer
 from ray_gossip.hive.rendezvous import Rendezvous
 
 WINDOW_S = 5.0  # the default of `gossip.matchmaking_s`
 
 
-async def match(
+async def find_group_with_hivemind(
     matchmaking: Matchmaking,
     stage: Stage,
     excuse: Cause | None,
@@ -33,10 +33,10 @@ async def match(
         excuse: set if this peer cannot take part.
 
     Raises:
-        NoRound: this peer cannot take part, or found no group.
+        RoundAborted: this peer cannot take part, or found no group.
     """
     if excuse:
-        raise NoRound("failed", Cause(Code.NOT_SENT), excuse)
+        raise RoundAborted("failed", Cause(Code.NOT_SENT), excuse)
     deadline = get_dht_time() + 2 * window_s
     step = StepControl(
         scheduled_time=get_dht_time() + window_s,
@@ -47,16 +47,16 @@ async def match(
     )
     step.attach(MPFuture(), MPFuture())
     step.allow_allreduce()
-    rendezvous.go_to(stage, ())
+    rendezvous.set_stage(stage, ())
     found = await matchmaking.look_for_group(step)
     if found is None:
-        raise NoRound("alone", Cause(Code.NOBODY_FOUND, f"{2 * window_s:g}"))
+        raise RoundAborted("alone", Cause(Code.NOBODY_FOUND, f"{2 * window_s:g}"))
     present = tuple(peer_id.to_base58() for peer_id in found.peer_ids)
     return MeetingResult(found.group_id, present, {}, frozenset(map(_parse_reference_id, found.gathered)))
 
 
 def _parse_reference_id(wire: bytes) -> int:
-    with contextlib.suppress(Malformed):
-        reference_id = plain(wire)
+    with contextlib.suppress(MalformedMessageError):
+        reference_id = unpack_untrusted(wire)
         return reference_id if type(reference_id) is int else NO_REFERENCE
     return NO_REFERENCE

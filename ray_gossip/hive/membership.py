@@ -27,9 +27,9 @@ from ray_gossip.gossip.members import (
     MAX_ROUNDS_PER_S,
     REFRESH_S,
     Member,
-    View,
+    MembershipView,
     median_round,
-    plausible,
+    members_with_plausible_round,
 )
 from ray_gossip.hive.reconnect import Reconnector
 from ray_gossip.hive.swarm_settings import declare_swarm_settings, renew_swarm_settings
@@ -52,7 +52,7 @@ def members_key(run_id: str) -> str:
     return f"{run_id}.members"
 
 
-def declarations(record: ValueWithExpiration[Any] | None) -> Iterator[tuple[Member, float]]:
+def parse_declarations(record: ValueWithExpiration[Any] | None) -> Iterator[tuple[Member, float]]:
     """Yields the valid members in a DHT record, each with the DHT time at which its declaration expires."""
     latest = get_dht_time() + _MAX_TTL_S
     values = record.value if record is not None and isinstance(record.value, dict) else {}
@@ -62,9 +62,9 @@ def declarations(record: ValueWithExpiration[Any] | None) -> Iterator[tuple[Memb
             yield member, entry.expiration_time
 
 
-def view_of(
+def build_view(
     declared: Iterable[tuple[Member, float]], own: Member, *, max_round: int = MAX_ROUNDS_AHEAD, has_driver: bool = True
-) -> View:
+) -> MembershipView:
     """Returns the view that results from the declarations and from `own`, which may not have spread yet.
 
     The declaration of a lost peer is dropped once its replacement has declared itself.
@@ -75,13 +75,13 @@ def view_of(
             ignored.
     """
     others = [member for member, _ in declared if member.peer_id != own.peer_id]
-    others = plausible(others, max_round=max_round)
+    others = members_with_plausible_round(others, max_round=max_round)
     members = [own, *(each for each in others if has_driver or not each.incarnation)]
     latest: dict[int, int] = {}
     for member in members:
         latest[member.peer_index] = max(member.incarnation, latest.get(member.peer_index, 0))
     current = [each for each in members if each.incarnation == latest[each.peer_index] or each is own]
-    return View(tuple(sorted(current, key=lambda member: (member.peer_index, member.peer_id))))
+    return MembershipView(tuple(sorted(current, key=lambda member: (member.peer_index, member.peer_id))))
 
 
 class Membership:
@@ -97,11 +97,11 @@ class Membership:
         self._dht, self.swarm_settings, self.own, self._control = dht, swarm_settings, own, control
         self._key = members_key(swarm_settings.run_id)
         self._subkey = PeerID.from_base58(own.peer_id).to_bytes()
-        self.view = View()
+        self.view = MembershipView()
         # by peer id: the declarations in the view, and their expiry
         self._declared: dict[str, tuple[Member, float]] = {}
-        self._assumed = set[str]()  # those taken over from the previous process, until the DHT confirms them
-        self._base: tuple[int, float] | None = None  # the base of `max_round`: a round and its time
+        self._unconfirmed_peers = set[str]()  # those taken over from the previous process, until the DHT confirms them
+        self._max_round_base: tuple[int, float] | None = None  # the base of `max_round`: a round and its time
         self._next_base = (-1, 0.0)  # the next base
         self._rate_since: tuple[int, float] | None = None  # a round and its time, from which the rate is measured
         self._read_at = float("-inf")
@@ -109,27 +109,27 @@ class Membership:
         self._vanished: dict[str, tuple[Member, float]] = {}  # by peer id, with the time of expiry
         self._reconnector = Reconnector(dht)
         self._declared_at = float("-inf")
-        self._took_s = 0.0  # duration of the last store
+        self._store_duration_s = 0.0  # duration of the last store
         self._expires_at = 0.0  # DHT time at which the last declaration expires
-        self._held_until = 0.0  # the same for the last declaration that the DHT accepted
-        self._renewing: asyncio.Task[None] | None = None
-        self._declaring: asyncio.Task[None] | None = None
-        self._reading: asyncio.Task[View] | None = None
+        self._accepted_expires_at = 0.0  # the same for the last declaration that the DHT accepted
+        self._renew_task: asyncio.Task[None] | None = None
+        self._declare_task: asyncio.Task[None] | None = None
+        self._read_task: asyncio.Task[MembershipView] | None = None
 
-    async def join(self, from_round: int, *, began_as: str = "") -> View:
+    async def join(self, from_round: int, *, began_as: str = "") -> MembershipView:
         """Declares this peer, and renews the declaration every few seconds.
 
         The renewal does not depend on local steps, so a peer stays a member during a long evaluation or save.
         """
         self.own = replace(self.own, from_round=from_round, round=from_round - 1, began_as=began_as)
-        self._base = self._next_base = (from_round, monotonic())
-        await self._declare()
+        self._max_round_base = self._next_base = (from_round, monotonic())
+        await self._store_declaration()
         await declare_swarm_settings(self._dht, self.swarm_settings)
-        if self._renewing is None:
-            self._renewing = asyncio.create_task(self._renew())
-        return await self.read()
+        if self._renew_task is None:
+            self._renew_task = asyncio.create_task(self._renew_declaration_loop())
+        return await self.read_members()
 
-    async def join_again(self, *, called: int, began_as: str, before: Sequence[Member] = ()) -> int:
+    async def rejoin_after_restart(self, *, called: int, began_as: str, before: Sequence[Member] = ()) -> int:
         """Declares this peer again after its previous network process has died.
 
         Args:
@@ -141,8 +141,8 @@ class Membership:
         """
         expires_at = get_dht_time() + MEMBER_TTL_S
         self._declared = {member.peer_id: (member, expires_at) for member in before}
-        self._assumed = set(self._declared)
-        view = await self.read()
+        self._unconfirmed_peers = set(self._declared)
+        view = await self.read_members()
         from_round = max(view.latest_round, called) + _AHEAD
         declared, self._expires_at = self._declared.get(self.own.peer_id, (self.own, 0.0))
         if self._expires_at - get_dht_time() > MAX_DHT_TIME_DISCREPANCY_SECONDS:
@@ -153,23 +153,23 @@ class Membership:
     async def leave(self) -> None:
         """Announces the departure."""
         self.own = replace(self.own, left=True)
-        if self._renewing is not None:
-            self._renewing.cancel()
-        await self._declare()
+        if self._renew_task is not None:
+            self._renew_task.cancel()
+        await self._store_declaration()
 
-    async def tell(self, **fields: Any) -> View:
+    async def update_declaration(self, **fields: Any) -> MembershipView:
         """Declares new values for these fields of `Member`, and returns a fresh view."""
         self.own = replace(self.own, **fields)
-        await self._declare()
-        return await self.read()
+        await self._store_declaration()
+        return await self.read_members()
 
     async def reconnect(self, peer_ids: Sequence[str]) -> None:
         """Reconnects to these DHT nodes and stores this peer's declaration again."""
-        await self._reconnector.meet(peer_ids)
-        if self._renewing is not None:
-            await self._declare()
+        await self._reconnector.ping_and_wait(peer_ids)
+        if self._renew_task is not None:
+            await self._store_declaration()
 
-    async def read(self) -> View:
+    async def read_members(self) -> MembershipView:
         """Reads the members from the DHT.
 
         If a node times out, the answer may lack a member or hold an old declaration. So the newest declaration seen of
@@ -177,33 +177,35 @@ class Membership:
         """
         record = await self._dht.get(self._key, latest=True, return_future=True)
         now = get_dht_time()
-        answered = {each[0].peer_id: each for each in declarations(record)}
+        answered = {each[0].peer_id: each for each in parse_declarations(record)}
         if self.own.peer_id in answered:
-            self._held_until = max(self._held_until, answered[self.own.peer_id][1])
+            self._accepted_expires_at = max(self._accepted_expires_at, answered[self.own.peer_id][1])
         known = self._declared | {
             peer_id: each
             for peer_id, each in answered.items()
-            if peer_id in self._assumed or each[1] >= self._declared.get(peer_id, each)[1]
+            if peer_id in self._unconfirmed_peers or each[1] >= self._declared.get(peer_id, each)[1]
         }
-        self._assumed -= answered.keys()
+        self._unconfirmed_peers -= answered.keys()
         self._declared = {peer_id: each for peer_id, each in known.items() if each[1] > now}
         expired = known.keys() - self._declared.keys() - {self.own.peer_id}
         vanished = [peer_id for peer_id in expired if not known[peer_id][0].left]
         self._vanished |= {peer_id: (known[peer_id][0], now) for peer_id in vanished}
-        self._reconnector.note(present=self._declared, vanished=vanished)
-        self._reconnector.call([*(self._declared.keys() - answered.keys() - {self.own.peer_id}), *vanished])
+        self._reconnector.update_vanished_peers(present=self._declared, vanished=vanished)
+        self._reconnector.ping_in_background(
+            [*(self._declared.keys() - answered.keys() - {self.own.peer_id}), *vanished]
+        )
         self._vanished = {
             peer_id: (member, at)
             for peer_id, (member, at) in self._vanished.items()
             if now - at < _RECENT_S and peer_id not in self._declared
         }
-        self._advance_base()
+        self._advance_max_round_base()
         has_driver = self.swarm_settings.has_driver
-        self.view = view_of(self._declared.values(), self.own, max_round=self.max_round, has_driver=has_driver)
+        self.view = build_view(self._declared.values(), self.own, max_round=self.max_round, has_driver=has_driver)
         self._read_at, self.is_view_suspect = monotonic(), False
         return self.view
 
-    def called_by(self, peer_id: str) -> None:
+    def invalidate_view_if_unknown(self, peer_id: str) -> None:
         """Marks the view as outdated if the caller is unknown, so that the next round includes the new member."""
         if peer_id not in self._declared:
             self._read_at = float("-inf")
@@ -216,18 +218,18 @@ class Membership:
         All peers get similar limits, so they can follow any peer that was led ahead. A peer that has not joined yet
         uses the median round of the members.
         """
-        if self._base is None:
+        if self._max_round_base is None:
             return median_round(member for member, _ in self._declared.values()) + MAX_ROUNDS_AHEAD
-        return _max_round_from(*self._base)
+        return _max_round_from(*self._max_round_base)
 
-    def _advance_base(self) -> None:
+    def _advance_max_round_base(self) -> None:
         """Moves the base of `max_round` forward, unless that would exclude a member.
 
         An honest member that was led far ahead is thus followed as soon as this peer's clock allows it.
         """
-        is_over = self._base is not None and monotonic() > self._next_base[1] + _REBASE_S
+        is_over = self._max_round_base is not None and monotonic() > self._next_base[1] + _REBASE_S
         if is_over and all(member.round <= _max_round_from(*self._next_base) for member, _ in self._declared.values()):
-            self._base, self._next_base = self._next_base, (self.own.round, monotonic())
+            self._max_round_base, self._next_base = self._next_base, (self.own.round, monotonic())
 
     @property
     def is_isolated(self) -> bool:
@@ -235,7 +237,7 @@ class Membership:
         return len(self.view.present) <= 1 and len(self._vanished) >= _SEVERAL
 
     @property
-    def silent(self) -> tuple[str, ...]:
+    def vanished_peers(self) -> tuple[str, ...]:
         """The names of members that vanished recently without leaving, unless another peer has their index now."""
         names = {member.name for member, _ in self._vanished.values()}
         return tuple(sorted(names - {member.name for member in self.view.present}))
@@ -251,9 +253,9 @@ class Membership:
     @property
     def has_expired(self) -> bool:
         """Whether the DHT has accepted no declaration for so long that the others leave this peer out."""
-        return self._held_until < get_dht_time()
+        return self._accepted_expires_at < get_dht_time()
 
-    async def at_round(self, round: int, *, local_step: int, summary: bytes = b"") -> View:
+    async def view_for_round(self, round: int, *, local_step: int, summary: bytes = b"") -> MembershipView:
         """Returns the view for a round that begins now, or the previous view if the DHT is slow.
 
         This peer's own progress is declared in the background.
@@ -261,25 +263,25 @@ class Membership:
         Args:
             summary: of this peer's parameters, for consensus control, which needs a fresh view in every round.
         """
-        if self._renewing is not None and self._renewing.done():
-            self._renewing.result()  # raises the error that stopped the renewals
+        if self._renew_task is not None and self._renew_task.done():
+            self._renew_task.result()  # raises the error that stopped the renewals
         if self.own.round < self.own.from_round and round > self.max_round:  # only a resumed run starts there
-            self._base = self._next_base = (round, monotonic())
+            self._max_round_base = self._next_base = (round, monotonic())
         self.own = replace(self.own, round=round, local_step=local_step, summary=summary)
-        self._measure_rate()
+        self._measure_round_rate()
         age_s = monotonic() - self._read_at
         if self._control is not None or age_s > (_SUSPECT_REFRESH_S if self.is_view_suspect else REFRESH_S):
-            if self._declaring is None or self._declaring.done():
-                self._declaring = asyncio.create_task(self._declare())
-            if self._reading is None or self._reading.done():
-                self._reading = asyncio.create_task(self.read())
-                awaited = {self._reading, self._declaring} if self.has_expired else {self._reading}
+            if self._declare_task is None or self._declare_task.done():
+                self._declare_task = asyncio.create_task(self._store_declaration())
+            if self._read_task is None or self._read_task.done():
+                self._read_task = asyncio.create_task(self.read_members())
+                awaited = {self._read_task, self._declare_task} if self.has_expired else {self._read_task}
                 await asyncio.wait(awaited, timeout=_READ_S)
         if self.is_superseded:
             raise SwarmError("the swarm considered this peer dead, and has replaced it")
         return self.view
 
-    def _measure_rate(self) -> None:
+    def _measure_round_rate(self) -> None:
         """Updates this peer's rounds per second, from which a joining peer chooses its first round."""
         round, now = self.own.round, monotonic()
         if self._rate_since is None:
@@ -293,15 +295,15 @@ class Membership:
     def interval_multiplier(self) -> int:
         """The interval multiplier that the swarm's consensus control has chosen."""
         others = (member for member in self.view.present if member.peer_id != self.own.peer_id)
-        return View((*others, self.own)).interval_multiplier
+        return MembershipView((*others, self.own)).interval_multiplier
 
-    def control_consensus(self) -> None:
+    def update_interval_proposal(self) -> None:
         """Updates this peer's proposal. Call it once per round."""
         if self._control is not None:
-            self._control.begin(self.view.distance, present=self.interval_multiplier)
+            self._control.on_round(self.view.consensus_distance, present=self.interval_multiplier)
             self.own = replace(self.own, stretch=self._control.proposal)
 
-    async def _declare(self) -> None:
+    async def _store_declaration(self) -> None:
         started = monotonic()
         self._expires_at = expires_at = max(get_dht_time() + self._ttl_s, self._expires_at + _LATER_S)
         was_taken = await self._dht.store(
@@ -311,21 +313,21 @@ class Membership:
             expiration_time=expires_at,
             return_future=True,
         )
-        if was_taken:  # only the last node's answer; `read` finds out whether another node stored it
-            self._held_until = max(self._held_until, expires_at)
-        self._declared_at, self._took_s = started, monotonic() - started
+        if was_taken:  # only the last node's answer; `read_members` finds out whether another node stored it
+            self._accepted_expires_at = max(self._accepted_expires_at, expires_at)
+        self._declared_at, self._store_duration_s = started, monotonic() - started
 
     @property
     def _ttl_s(self) -> float:
         """The lifetime of a declaration. It grows with the time that a store takes, so that slow peers stay members."""
-        return min(MEMBER_TTL_S + _RENEWAL_ATTEMPTS * self._took_s, _MAX_OWN_TTL_S)
+        return min(MEMBER_TTL_S + _RENEWAL_ATTEMPTS * self._store_duration_s, _MAX_OWN_TTL_S)
 
-    async def _renew(self) -> None:
+    async def _renew_declaration_loop(self) -> None:
         for turn in itertools.count(1):
             await asyncio.sleep(REDECLARE_S)
-            self._reconnector.ping_some()
+            self._reconnector.ping_some_vanished_peers()
             if monotonic() - self._declared_at > REDECLARE_S / 2:  # otherwise a round has just declared it
-                await self._declare()
+                await self._store_declaration()
             if turn % _SETTINGS_TURNS == 0:
                 every_s, num_members = _SETTINGS_TURNS * REDECLARE_S, len(self.view.present)
                 await renew_swarm_settings(self._dht, self.swarm_settings, num_members=num_members, every_s=every_s)

@@ -48,28 +48,28 @@ class Mixer:
         if is_initial_peer:
             self.set_reference(state)
 
-    def keep(self, out: torch.Tensor) -> None:
+    def save_averaging_state(self, out: torch.Tensor) -> None:
         """Copies the state that later rounds depend on into `out`, float32 [num_kept]."""
         if out.numel():
             out[0] = float(self._reference is not None)
-            for there, here in zip(self._split(out), self._arrays(), strict=True):
+            for there, here in zip(self._split_averaging_state(out), self._state_tensors(), strict=True):
                 there.copy_(here)
 
-    def restore(self, kept: torch.Tensor) -> None:
-        """Loads the state that `keep` has written. Call it after `start`."""
+    def load_averaging_state(self, kept: torch.Tensor) -> None:
+        """Loads the state that `save_averaging_state` has written. Call it after `start`."""
         if kept.numel():
             if kept[0] and self._reference is None:
                 self._reference = torch.empty(self._num_parameters)
-            for there, here in zip(self._split(kept), self._arrays(), strict=True):
+            for there, here in zip(self._split_averaging_state(kept), self._state_tensors(), strict=True):
                 here.copy_(there)
-            self.reference_id = NO_REFERENCE if self._reference is None else reference_id(self._reference)
+            self.reference_id = NO_REFERENCE if self._reference is None else compute_reference_id(self._reference)
 
-    def _arrays(self) -> list[torch.Tensor]:
+    def _state_tensors(self) -> list[torch.Tensor]:
         outer = () if self._outer is None else map(torch.from_numpy, self._outer.kept)
         return [*([] if self._reference is None else [self._reference]), *outer]
 
-    def _split(self, kept: torch.Tensor) -> list[torch.Tensor]:
-        """Returns the views into `kept` that correspond to `_arrays`. The reference parameters are stored last."""
+    def _split_averaging_state(self, kept: torch.Tensor) -> list[torch.Tensor]:
+        """Returns the views into `kept` that correspond to `_state_tensors`. The reference parameters are stored last."""
         arrays = kept[1:].split(self._num_parameters) if self._num_parameters else []
         num_outer = 0 if self._outer is None else 2
         return [*([] if self._reference is None else [arrays[-1]]), *arrays[:num_outer]]
@@ -86,15 +86,15 @@ class Mixer:
         """
         if self._gossip.compression == "int8":
             self._reference = state[: self._num_parameters].clone()
-            self.reference_id = reference_id(self._reference)
-        self.restart_outer(state)
+            self.reference_id = compute_reference_id(self._reference)
+        self.restart_outer_momentum(state)
 
-    def restart_outer(self, state: torch.Tensor) -> None:
+    def restart_outer_momentum(self, state: torch.Tensor) -> None:
         """Continues outer momentum from `state` after a plain mean, which must not count as a pseudo-gradient."""
         if self._outer is not None:
             self._outer.restart(state[: self._num_parameters].numpy())
 
-    def refusal(self, state: torch.Tensor) -> Cause | None:
+    def fp16_overflow_cause(self, state: torch.Tensor) -> Cause | None:
         """Returns a cause if float16 would clip the parameters. int8 falls back on float16, so the same applies."""
         if self._gossip.compression == "none" or not self._num_parameters:
             return None
@@ -102,7 +102,7 @@ class Mixer:
         largest = max(-float(low), float(high))
         return Cause(Code.OUT_OF_RANGE, f"{MAX_FLOAT16:g}: {largest:.3g}") if largest > MAX_FLOAT16 else None
 
-    def outgoing(
+    def segments_to_send(
         self, state: torch.Tensor, *, exact: bool, reference_ids: frozenset[int], begin: int = 0
     ) -> list[Segment]:
         """Returns the non-empty segments to send, each with its codec.
@@ -113,7 +113,7 @@ class Mixer:
             reference_ids: those of the group. Unless all are equal, int8 falls back on float16, because 8 bits
                 are too coarse for raw parameters.
         """
-        num_parameters = self._num_parameters_of(state, begin)
+        num_parameters = self._num_parameters_in_fragment(state, begin)
         parameters, others = state[:num_parameters], state[num_parameters:]
         compression = "none" if exact else self._gossip.compression
         if compression == "none":
@@ -126,7 +126,7 @@ class Mixer:
         sent = [Segment(parameters.numpy(), CODECS[compression]), Segment(others.numpy(), CODECS["none"])]
         return [segment for segment in sent if len(segment.values)]
 
-    def change(
+    def difference_to_update(
         self, state: torch.Tensor, difference: torch.Tensor, *, alpha: float, plain: bool, begin: int = 0
     ) -> None:
         """Turns `difference`, the group's mean minus `state`, into the update of the state, in place.
@@ -137,15 +137,15 @@ class Mixer:
             if alpha != 1.0:
                 difference *= alpha
         elif np.isfinite(difference.numpy()).all():  # a non-finite mean must not enter the outer momentum
-            num_parameters = self._num_parameters_of(state, begin)
+            num_parameters = self._num_parameters_in_fragment(state, begin)
             own, change = state[:num_parameters].numpy(), difference[:num_parameters].numpy()
             change[:] = self._outer.step(own + change, begin=begin) - own
 
-    def _num_parameters_of(self, piece: torch.Tensor, begin: int) -> int:
+    def _num_parameters_in_fragment(self, piece: torch.Tensor, begin: int) -> int:
         return min(max(0, self._num_parameters - begin), len(piece))
 
 
-def reference_id(reference: torch.Tensor) -> int:
+def compute_reference_id(reference: torch.Tensor) -> int:
     """Returns an id that is equal for reference parameters that differ only by rounding.
 
     It hashes four rounded random projections. In at most 1 % of cases, rounding still changes the id, and the peers

@@ -27,16 +27,23 @@ from hivemind.p2p import P2P, P2PContext, PeerID
 from hivemind.proto import averaging_pb2
 from hivemind.utils import MPFuture
 
-from ray_gossip.addresses import Ports
-from ray_gossip.causes import MAX_DETAIL_CHARS, Cause, Code, describe
+from ray_gossip.addresses import PortReserver
+from ray_gossip.causes import MAX_DETAIL_CHARS, Cause, Code, describe_causes
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, UserError
 from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.gossip.identity import Listen, PeerIdentity
+from ray_gossip.gossip.identity import ListenOptions, PeerIdentity
 from ray_gossip.gossip.protocols import FinalResult, TrainingState
-from ray_gossip.hive.dht import AlwaysForked, DHTWatcher, guard_forks, quiet_hivemind, start_dht, stop_dht
-from ray_gossip.hive.indices import exchange_names
-from ray_gossip.hive.patches import CleanShutdown
+from ray_gossip.hive.dht import (
+    DHTWatcher,
+    ForkStartMixin,
+    install_fork_hooks,
+    silence_hivemind_logs,
+    start_dht,
+    stop_dht,
+)
+from ray_gossip.hive.indices import exchange_peer_indices
+from ray_gossip.hive.patches import CleanShutdownMixin
 from ray_gossip.records import Outcome, Record, RoundReport
 
 _MATCHMAKING_S = 3.0  # as in hivemind's quickstart
@@ -47,7 +54,7 @@ _REFRESH_S = {"min_refresh_period": 0.1, "default_refresh_period": 0.2, "max_ref
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Observed:
+class _RoundMeasurements:
     """The measurements of one round, taken in the averager process."""
 
     wall_time: float
@@ -60,51 +67,51 @@ class _Observed:
 
 
 @dataclass
-class _Traffic:
+class _ByteCounter:
     """Counts the bytes that a peer sends."""
 
     bytes_sent: int = 0
 
-    def take(self) -> int:
+    def take_bytes_sent(self) -> int:
         """Returns the bytes since the previous call."""
         taken, self.bytes_sent = self.bytes_sent, 0
         return taken
 
 
-class _CountedStub:
+class _ByteCountingStub:
     """Wraps a groupmate's stub and counts the bytes of the parts sent to it."""
 
-    def __init__(self, stub: Any, traffic: _Traffic) -> None:
+    def __init__(self, stub: Any, traffic: _ByteCounter) -> None:
         self._stub, self._traffic = stub, traffic
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stub, name)
 
     async def rpc_aggregate_part(self, parts: AsyncIterator[averaging_pb2.AveragingData]) -> Any:
-        return await self._stub.rpc_aggregate_part(_counted(parts, self._traffic))
+        return await self._stub.rpc_aggregate_part(_count_message_bytes(parts, self._traffic))
 
 
-async def _counted(
-    messages: AsyncIterator[averaging_pb2.AveragingData], traffic: _Traffic
+async def _count_message_bytes(
+    messages: AsyncIterator[averaging_pb2.AveragingData], traffic: _ByteCounter
 ) -> AsyncIterator[averaging_pb2.AveragingData]:
     async for message in messages:
         traffic.bytes_sent += message.ByteSize()
         yield message
 
 
-class _ObservedAverager(AlwaysForked, CleanShutdown, TrainingStateAverager):
+class _InstrumentedAverager(ForkStartMixin, CleanShutdownMixin, TrainingStateAverager):
     """hivemind's averager, extended to report what each round received and sent."""
 
     _rpc_handlers = None
     _stub_type = None
-    _traffic: ClassVar = _Traffic()  # per process; each has one averager
+    _traffic: ClassVar = _ByteCounter()  # per process; each has one averager
 
     @classmethod
     def get_stub(cls, p2p: P2P, peer: PeerID, *, namespace: str | None = None) -> Any:
-        return _CountedStub(super().get_stub(p2p, peer, namespace=namespace), cls._traffic)
+        return _ByteCountingStub(super().get_stub(p2p, peer, namespace=namespace), cls._traffic)
 
     def __init__(self, **options: Any) -> None:
-        self.observed: multiprocessing.SimpleQueue[_Observed] = multiprocessing.SimpleQueue()
+        self.observed: multiprocessing.SimpleQueue[_RoundMeasurements] = multiprocessing.SimpleQueue()
         super().__init__(**options)
 
     async def _step(self, *, step: StepControl, future_for_init: MPFuture[Any]) -> None:
@@ -117,13 +124,13 @@ class _ObservedAverager(AlwaysForked, CleanShutdown, TrainingStateAverager):
             return  # a pre-scheduled round that hivemind cancelled or joined only to assist others
         peer_ids = self._group.peer_ids if self._group is not None else (self.peer_id,)
         self.observed.put(
-            _Observed(
+            _RoundMeasurements(
                 wall_time=time.time(),
                 peer_ids=tuple(peer_id.to_base58() for peer_id in peer_ids),
                 received_share=self._share,
                 matchmaking_s=self._began - started if self._group else time.monotonic() - started,
                 allreduce_s=time.monotonic() - self._began if self._group else 0.0,
-                bytes_sent=self._traffic.take(),
+                bytes_sent=self._traffic.take_bytes_sent(),
                 cause=(str(error).splitlines() or [type(error).__name__])[0] if error else "",
             )
         )
@@ -137,11 +144,11 @@ class _ObservedAverager(AlwaysForked, CleanShutdown, TrainingStateAverager):
     async def rpc_aggregate_part(
         self, stream: AsyncIterator[averaging_pb2.AveragingData], context: P2PContext
     ) -> AsyncIterator[averaging_pb2.AveragingData]:
-        async for message in _counted(super().rpc_aggregate_part(stream, context), self._traffic):
+        async for message in _count_message_bytes(super().rpc_aggregate_part(stream, context), self._traffic):
             yield message
 
 
-class _ObservedOptimizer(hivemind.Optimizer):
+class _InstrumentedOptimizer(hivemind.Optimizer):
     """hivemind's optimizer with the observed averager. It also measures how long a round blocks local steps."""
 
     blocked_s = 0.0  # in the last round
@@ -151,8 +158,8 @@ class _ObservedOptimizer(hivemind.Optimizer):
         super()._update_global_epoch(grad_scaler)
         self.blocked_s = time.monotonic() - started
 
-    def _make_state_averager(self, **options: Any) -> _ObservedAverager:
-        return _ObservedAverager(
+    def _make_state_averager(self, **options: Any) -> _InstrumentedAverager:
+        return _InstrumentedAverager(
             dht=self.dht,
             prefix=f"{self.run_id}_state_averager",
             min_matchmaking_time=self.matchmaking_time,
@@ -179,23 +186,23 @@ class HivemindEngine:
             identity,
             identity.peer_index,
         )
-        self.members: tuple[int, ...] | None = None  # hivemind does not expose them
-        guard_forks()
-        quiet_hivemind()
-        self._ports = Ports(config.swarm.port_range)
-        listen = Listen((f"{identity.multiaddrs[0].partition('/tcp/')[0]}/tcp/0",), secret=identity.secret).within(
-            self._ports
-        )
+        self.data_peer_indices: tuple[int, ...] | None = None  # hivemind does not expose them
+        install_fork_hooks()
+        silence_hivemind_logs()
+        self._ports = PortReserver(config.swarm.port_range)
+        listen = ListenOptions(
+            (f"{identity.multiaddrs[0].partition('/tcp/')[0]}/tcp/0",), secret=identity.secret
+        ).with_port_in_range(self._ports)
         self.dht = start_dht(
             initial_peers=identity.multiaddrs, listen=listen, start_s=config.swarm.start_s, signs=False
         )
         self._watcher = DHTWatcher(self.dht)
         self.run_id = identity.swarm_settings.run_id
-        self.notices, self.rest = gossip_engine.notices, gossip_engine.rest
+        self.notices, self.wait_for_driver_peers = gossip_engine.notices, gossip_engine.wait_for_driver_peers
         self._averaged_bytes = 4 * gossip_engine.network.snapshot.numel()
-        self._names: dict[str, int] = {}  # peer id -> peer index
+        self._peer_indices: dict[str, int] = {}  # peer id -> peer index
         self._rounds = 0
-        self._optimizer: _ObservedOptimizer | None = None
+        self._optimizer: _InstrumentedOptimizer | None = None
 
     def attach(self, state: TrainingState) -> None:
         """Wraps the trainer's optimizer. hivemind runs one optimizer step with zero gradients here."""
@@ -203,7 +210,7 @@ class HivemindEngine:
         matchmaking_s = gossip.matchmaking_s or _MATCHMAKING_S
         round_s = matchmaking_s + 2 * self._averaged_bytes / _BYTES_PER_S  # hivemind advises a timeout of twice this
         if gossip.group_size > 1:
-            self._optimizer = state.optimizer = _ObservedOptimizer(
+            self._optimizer = state.optimizer = _InstrumentedOptimizer(
                 dht=self.dht,
                 run_id=f"{self.run_id}-hivemind",
                 optimizer=state.optimizer,
@@ -211,7 +218,7 @@ class HivemindEngine:
                 delay_state_averaging=False,
                 batch_size_per_step=batch_size,
                 # hivemind counts the swarm's samples: this is `steps` local steps of every peer
-                target_batch_size=batch_size * gossip.fixed_steps * self.config.swarm.num_peers,
+                target_batch_size=batch_size * gossip.interval_steps_or_default * self.config.swarm.num_peers,
                 matchmaking_time=matchmaking_s,
                 # This also limits how long the last peer blocks in a round after all others have left.
                 averaging_timeout=min(gossip.allreduce_s, 2 * round_s),
@@ -233,7 +240,9 @@ class HivemindEngine:
         view = self._gossip_engine.join(
             num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=has_swarm_model
         )
-        self._names = exchange_names(self.dht, self.run_id, self.peer_index, count=len(view.members), within_s=5.0)
+        self._peer_indices = exchange_peer_indices(
+            self.dht, self.run_id, self.peer_index, count=len(view.members), within_s=5.0
+        )
         if self._optimizer is not None:  # restart its clock, so that the wait for others is not taken for a slow step
             self._optimizer.tracker.report_local_progress(self._optimizer.local_epoch, samples_accumulated=0)
 
@@ -243,44 +252,44 @@ class HivemindEngine:
 
     def finish_round(self, local_step: int, *, within_s: float) -> list[RoundReport]:
         """Shuts hivemind's optimizer down and returns its last reports. Its rounds end within a local step."""
-        return [*self.after_step(local_step), *self._end_rounds(local_step, cancels=within_s < float("inf"))]
+        return [*self.after_step(local_step), *self._shutdown_optimizer(local_step, cancels=within_s < float("inf"))]
 
-    def restore(self, local_step: int, why: str) -> list[RoundReport]:
+    def restore_from_peer(self, local_step: int, why: str) -> list[RoundReport]:
         """Raises UserError: hivemind downloads models only through its progress tracker."""
         raise UserError("engine=hivemind cannot restore a diverged peer; use engine=gossip")
 
     def send_to_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
         """Does nothing, because this engine has no external peers."""
 
-    def external_records(self) -> list[Record]:
+    def take_external_records(self) -> list[Record]:
         """Returns no records, because this engine has no external peers."""
         return []
 
     def after_step(self, local_step: int) -> list[RoundReport]:
         """Returns reports of the rounds that hivemind has ended since the last call."""
-        self._gossip_engine.network.signals.stepped(0.0)
-        self._gossip_engine.network.check()
-        if dead := self._watcher.dead:
+        self._gossip_engine.network.signals.record_step(0.0)
+        self._gossip_engine.network.check_health()
+        if dead := self._watcher.dead_process_name:
             raise SwarmError(f"the {dead} of this peer died")
         if self._optimizer is None:
             return []
         if not self._optimizer.is_alive():
             raise SwarmError("the averager process of this peer died")
-        return self._reports(self._optimizer, local_step)
+        return self._take_reports(self._optimizer, local_step)
 
-    def finish(self, local_step: int) -> FinalResult:
+    def run_final_rounds(self, local_step: int) -> FinalResult:
         """Runs the final rounds of the `gossip` engine."""
         reports = self.finish_round(local_step, within_s=float("inf"))
-        return dataclasses.replace(self._gossip_engine.finish(local_step), reports=reports)
+        return dataclasses.replace(self._gossip_engine.run_final_rounds(local_step), reports=reports)
 
     def shutdown(self) -> None:
         """Leaves the swarm and ends the processes of both engines."""
-        self._end_rounds(0, cancels=True)
+        self._shutdown_optimizer(0, cancels=True)
         self._gossip_engine.shutdown()
         stop_dht(self.dht)
         self._ports.release()
 
-    def _end_rounds(self, local_step: int, *, cancels: bool) -> list[RoundReport]:
+    def _shutdown_optimizer(self, local_step: int, *, cancels: bool) -> list[RoundReport]:
         optimizer, self._optimizer = self._optimizer, None
         if optimizer is None or not optimizer.is_alive():
             return []
@@ -288,17 +297,19 @@ class HivemindEngine:
             optimizer.scheduled_state.cancel()  # otherwise the shutdown waits up to averaging_timeout for the round
             optimizer.scheduled_state = None
         optimizer.shutdown()
-        return self._reports(optimizer, local_step)
+        return self._take_reports(optimizer, local_step)
 
-    def _reports(self, optimizer: _ObservedOptimizer, local_step: int) -> list[RoundReport]:
+    def _take_reports(self, optimizer: _InstrumentedOptimizer, local_step: int) -> list[RoundReport]:
         observed = optimizer.state_averager.observed
         reports: list[RoundReport] = []
         while not observed.empty():
-            reports.append(self._report(observed.get(), local_step, blocked_s=optimizer.blocked_s))
+            reports.append(self._build_report(observed.get(), local_step, blocked_s=optimizer.blocked_s))
         return reports
 
-    def _report(self, observed: _Observed, local_step: int, *, blocked_s: float) -> RoundReport:
-        group = tuple(sorted(self._names[peer_id] for peer_id in observed.peer_ids if peer_id in self._names))
+    def _build_report(self, observed: _RoundMeasurements, local_step: int, *, blocked_s: float) -> RoundReport:
+        group = tuple(
+            sorted(self._peer_indices[peer_id] for peer_id in observed.peer_ids if peer_id in self._peer_indices)
+        )
         outcome: Outcome
         if len(observed.peer_ids) == 1:
             outcome = "alone"
@@ -315,7 +326,7 @@ class HivemindEngine:
             wall_time=observed.wall_time,
             round=self._rounds - 1,
             outcome=outcome,
-            cause=describe(causes),
+            cause=describe_causes(causes),
             causes=tuple(causes),
             group=group,
             local_step=local_step,

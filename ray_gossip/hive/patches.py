@@ -25,7 +25,7 @@ from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils.asyncio import achain, as_aiter
 from hivemind.utils.timed_storage import TimedStorage
 
-from ray_gossip.hive.streams import until_closed
+from ray_gossip.hive.streams import wait_until_caller_closes
 
 _MAX_MESSAGE_BYTES = 2**22  # per message; a part has 512 KB
 _MESSAGE_S = 60.0  # timeout from the first byte of a message to its last
@@ -35,7 +35,7 @@ _TIDY_S = 5.0
 _MAX_ENDED_GROUPS = 200  # ended groups to remember; parts may still arrive for the last two
 
 
-class _AwaitedCalls(dict[UUID, "asyncio.Future[bytes]"]):
+class _PendingCalls(dict[UUID, "asyncio.Future[bytes]"]):
     """Pending calls by id. `in` finds only those that still wait for an answer."""
 
     def __contains__(self, call_id: object) -> bool:
@@ -57,8 +57,8 @@ def patch_late_answers() -> None:
     cancelled future. The task then dies silently of `InvalidStateError`, and the process never receives another answer
     or request. The client also leaks the task of every request that is cancelled or never answered.
     """
-    if ControlClient.__init__ is not _init:
-        ControlClient.__init__ = _init
+    if ControlClient.__init__ is not _patched_control_client_init:
+        ControlClient.__init__ = _patched_control_client_init
 
 
 def patch_daemons() -> None:
@@ -71,13 +71,13 @@ def patch_daemons() -> None:
     connection (TCP simultaneous open) whose handshake fails, and neither retries for 5 s. That is rare on one machine,
     but cost up to a sixth of the rounds at a latency of 20 ms.
     """
-    if P2P._make_process_args is not _arguments:
-        P2P._make_process_args = staticmethod(_arguments)
+    if P2P._make_process_args is not _patched_make_process_args:
+        P2P._make_process_args = staticmethod(_patched_make_process_args)
 
 
 def limit_message_size() -> None:
     """Ends a stream whose next message is too long or too slow. hivemind buffers any length for any time."""
-    P2P.receive_raw_data = staticmethod(_receive)
+    P2P.receive_raw_data = staticmethod(_patched_receive_raw_data)
 
 
 def patch_routing_table() -> None:
@@ -86,7 +86,7 @@ def patch_routing_table() -> None:
     A peer can name a new id in each request, and hivemind keeps them all. A few hundred of them crowd out all other
     nodes, so that records are stored nowhere.
     """
-    DHTProtocol.update_routing_table = _update_routing_table
+    DHTProtocol.update_routing_table = _patched_update_routing_table
 
 
 def limit_dht_requests() -> None:
@@ -94,8 +94,8 @@ def limit_dht_requests() -> None:
 
     hivemind reads and sorts any number of nodes in an answer, and returns a record as often as a request names it.
     """
-    DHTProtocol.get_stub = _get_stub
-    DHTProtocol.rpc_find, DHTProtocol.rpc_store = _answer_find, _answer_store
+    DHTProtocol.get_stub = _patched_get_stub
+    DHTProtocol.rpc_find, DHTProtocol.rpc_store = _patched_rpc_find, _patched_rpc_store
 
 
 def patch_storage() -> None:
@@ -105,11 +105,11 @@ def patch_storage() -> None:
     Resending a peer's older declaration makes it drop the newer one early. And expired subkeys stay until their key is
     read.
     """
-    TimedStorage.store = _store
-    DHTLocalStorage.store_subkey = _store_subkey
+    TimedStorage.store = _patched_store
+    DHTLocalStorage.store_subkey = _patched_store_subkey
 
 
-def _store(self: TimedStorage[Any, Any], key: Any, value: Any, expiration_time: float) -> bool:
+def _patched_store(self: TimedStorage[Any, Any], key: Any, value: Any, expiration_time: float) -> bool:
     held = self.data.get(key)
     if held is not None and held.expiration_time >= expiration_time:
         return False
@@ -120,7 +120,7 @@ def _store(self: TimedStorage[Any, Any], key: Any, value: Any, expiration_time: 
     return was_stored
 
 
-def _store_subkey(self: DHTLocalStorage, key: Any, subkey: Any, value: bytes, expiration_time: float) -> bool:
+def _patched_store_subkey(self: DHTLocalStorage, key: Any, subkey: Any, value: bytes, expiration_time: float) -> bool:
     if monotonic() > self.__dict__.get("tidied_at", 0.0) + _TIDY_S:
         self.tidied_at = monotonic()
         for held, _ in list(self.data.values()):
@@ -129,7 +129,9 @@ def _store_subkey(self: DHTLocalStorage, key: Any, subkey: Any, value: bytes, ex
     return was_stored
 
 
-async def _update_routing_table(self: DHTProtocol, node_id: Any, peer_id: PeerID, responded: bool = True) -> None:
+async def _patched_update_routing_table(
+    self: DHTProtocol, node_id: Any, peer_id: PeerID, responded: bool = True
+) -> None:
     table = self.routing_table
     if responded and node_id is not None:
         if table.get(node_id=node_id, default=peer_id) != peer_id:
@@ -140,19 +142,23 @@ async def _update_routing_table(self: DHTProtocol, node_id: Any, peer_id: PeerID
     await _original_update(self, node_id, peer_id, responded)
 
 
-async def _answer_find(self: DHTProtocol, request: dht_pb2.FindRequest, context: P2PContext) -> dht_pb2.FindResponse:
+async def _patched_rpc_find(
+    self: DHTProtocol, request: dht_pb2.FindRequest, context: P2PContext
+) -> dht_pb2.FindResponse:
     if len(request.keys) > _MAX_FIND_KEYS or len({*request.keys}) < len(request.keys):
         raise ValueError(f"a request may name at most {_MAX_FIND_KEYS} keys, each only once")
     return await _original_find(self, request, context)
 
 
-async def _answer_store(self: DHTProtocol, request: dht_pb2.StoreRequest, context: P2PContext) -> dht_pb2.StoreResponse:
+async def _patched_rpc_store(
+    self: DHTProtocol, request: dht_pb2.StoreRequest, context: P2PContext
+) -> dht_pb2.StoreResponse:
     if len(request.keys) > _MAX_STORE_KEYS:
         raise ValueError(f"{len(request.keys):,} records in one request exceed the limit of {_MAX_STORE_KEYS:,}")
     return await _original_store_all(self, request, context)
 
 
-def _get_stub(self: DHTProtocol, peer: PeerID) -> _LimitedStub:
+def _patched_get_stub(self: DHTProtocol, peer: PeerID) -> _LimitedStub:
     return _LimitedStub(_original_stub(self, peer), self.bucket_size)
 
 
@@ -172,14 +178,14 @@ class _LimitedStub:
         return response
 
 
-async def _receive(reader: asyncio.StreamReader) -> bytes:
+async def _patched_receive_raw_data(reader: asyncio.StreamReader) -> bytes:
     num_bytes = int.from_bytes(await reader.readexactly(P2P.HEADER_LEN), P2P.BYTEORDER)
     if num_bytes > _MAX_MESSAGE_BYTES:
         raise ValueError(f"a message of {num_bytes:,} bytes exceeds the limit of {_MAX_MESSAGE_BYTES:,}")
     return await asyncio.wait_for(reader.readexactly(num_bytes), _MESSAGE_S)
 
 
-class CleanShutdown:
+class CleanShutdownMixin:
     """A mix-in for hivemind's averagers: a shutdown cancels running all-reduces, and late parts are refused at once.
 
     Without it, a shutdown during an all-reduce mistakes the future of the all-reduce for the all-reduce, so it ends
@@ -207,7 +213,7 @@ class CleanShutdown:
         first = await anext(stream)
         if first.group_id in self._ended_groups:
             yield averaging_pb2.AveragingData(code=averaging_pb2.BAD_GROUP_ID)
-            await until_closed()
+            await wait_until_caller_closes()
             return
         averager: Any = super()
         async for message in averager.rpc_aggregate_part(achain(as_aiter(first), stream), context):
@@ -230,9 +236,9 @@ _original_find, _original_store_all = DHTProtocol.rpc_find, DHTProtocol.rpc_stor
 _original_init = ControlClient.__init__
 
 
-def _init(self: Any, *args: Any, **options: Any) -> None:
+def _patched_control_client_init(self: Any, *args: Any, **options: Any) -> None:
     _original_init(self, *args, **options)
-    self._pending_calls, self._handler_tasks = _AwaitedCalls(), _HandlerTasks()
+    self._pending_calls, self._handler_tasks = _PendingCalls(), _HandlerTasks()
 
 
 # A setting of go-libp2p; see `patch_daemons`. Turning it off rules out hole punching through home routers.
@@ -241,7 +247,7 @@ _NO_RELAY = Path(__file__).with_name("p2pd.json")
 _original_arguments = P2P._make_process_args
 
 
-def _arguments(*words: Any, relay: bool, **options: Any) -> list[str]:
+def _patched_make_process_args(*words: Any, relay: bool, **options: Any) -> list[str]:
     os.environ.setdefault(_SAME_PORT, "false")  # the daemon is about to start and inherits this
     settings = {} if relay else {"f": _NO_RELAY}
     found: list[str] = _original_arguments(*words, relay=relay, **settings, **options)

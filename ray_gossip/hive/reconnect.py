@@ -32,7 +32,7 @@ _FIND_S = 1  # timeout, because the daemon would search for a peer that has just
 _PINGS_AT_ONCE = 4  # vanished peers that are pinged every few seconds
 
 
-async def dial(daemon: P2P, addresses: Sequence[str]) -> list[str]:
+async def dial_peers(daemon: P2P, addresses: Sequence[str]) -> list[str]:
     """Connects to these multiaddrs, and returns the ids of the peers that were reached."""
     by_peer: dict[str, list[Multiaddr]] = {}
     for address in addresses:
@@ -57,7 +57,9 @@ async def listening_addresses(daemon: P2P, peer_ids: Collection[str]) -> list[st
     connected = [each for each in await daemon.list_peers() if each.peer_id.to_base58() in peer_ids]
     found = list[str]()
     for peer in random.sample(connected, min(_MAX_PEERS, len(connected))):
-        announced = [_full_address(address, peer.peer_id) for address in await _announced_by(daemon, peer.peer_id)]
+        announced = [
+            _full_address(address, peer.peer_id) for address in await _announced_addresses(daemon, peer.peer_id)
+        ]
         found += [address for address in announced if address][:_MAX_ADDRESSES]
     return found
 
@@ -71,7 +73,7 @@ def _full_address(address: bytes, peer_id: PeerID) -> str:
     return ""
 
 
-async def _announced_by(daemon: P2P, peer_id: PeerID) -> list[bytes]:
+async def _announced_addresses(daemon: P2P, peer_id: PeerID) -> list[bytes]:
     """Returns the addresses that a connected peer has announced. FIND_PEER reads them from the daemon's cache."""
     reader, writer = await daemon._client.control.daemon_connector.open_connection()
     try:
@@ -90,9 +92,9 @@ class Reconnector:
     def __init__(self, dht: hivemind.DHT) -> None:
         self._dht = dht
         self._vanished: dict[str, None] = {}  # peer ids, most recent last
-        self._calling: asyncio.Task[None] | None = None
+        self._ping_task: asyncio.Task[None] | None = None
 
-    def note(self, *, present: Iterable[str], vanished: Iterable[str]) -> None:
+    def update_vanished_peers(self, *, present: Iterable[str], vanished: Iterable[str]) -> None:
         """Records which peers are present, and which have vanished without leaving."""
         for peer_id in present:
             self._vanished.pop(peer_id, None)
@@ -100,16 +102,16 @@ class Reconnector:
         for peer_id in list(self._vanished)[:-_MAX_VANISHED]:
             del self._vanished[peer_id]
 
-    def ping_some(self) -> None:
+    def ping_some_vanished_peers(self) -> None:
         """Pings a few vanished peers. They may be back, or this peer may have been the absent one."""
-        self.call(random.sample(list(self._vanished), min(_PINGS_AT_ONCE, len(self._vanished))))
+        self.ping_in_background(random.sample(list(self._vanished), min(_PINGS_AT_ONCE, len(self._vanished))))
 
-    def call(self, peer_ids: Sequence[str]) -> None:
+    def ping_in_background(self, peer_ids: Sequence[str]) -> None:
         """Pings these peers in the background, unless earlier pings are still running."""
-        if peer_ids and (self._calling is None or self._calling.done()):
-            self._calling = asyncio.create_task(self.meet(peer_ids))
+        if peer_ids and (self._ping_task is None or self._ping_task.done()):
+            self._ping_task = asyncio.create_task(self.ping_and_wait(peer_ids))
 
-    async def meet(self, peer_ids: Sequence[str]) -> None:
+    async def ping_and_wait(self, peer_ids: Sequence[str]) -> None:
         """Pings these peers and waits for the result."""
         # A dead DHT process is detected elsewhere, and a stalled one gets another try later.
         with contextlib.suppress(OSError, asyncio.TimeoutError):
@@ -120,8 +122,8 @@ class Reconnector:
 async def _ping_peers(dht: hivemind.DHT, node: DHTNode, *, peer_ids: Sequence[str]) -> None:
     """Runs in the DHT process. An answered ping puts each of the two nodes back into the other's routing table."""
 
-    async def call(peer_id: PeerID) -> None:
+    async def ping(peer_id: PeerID) -> None:
         if await node.protocol.call_ping(peer_id) is not None:
             node.blacklist.register_success(peer_id)
 
-    await asyncio.gather(*(call(PeerID.from_base58(peer_id)) for peer_id in peer_ids))
+    await asyncio.gather(*(ping(PeerID.from_base58(peer_id)) for peer_id in peer_ids))

@@ -13,14 +13,14 @@ from hivemind.p2p import P2PDaemonError, P2PHandlerError
 from hivemind.proto.averaging_pb2 import BEGIN_ALLREDUCE, NO_CODE, JoinRequest, MessageFromLeader
 
 from ray_gossip.causes import Cause, Code
-from ray_gossip.gossip.meeting import Answer, Arrival, Meeting, MeetingResult
+from ray_gossip.gossip.meeting import Arrival, GroupMeeting, MeetingResult, ProbeAnswer
 from ray_gossip.gossip.messages import (
-    Malformed,
+    MalformedMessageError,
     MeetReply,
     MeetRequest,
     ProbeReply,
     ProbeRequest,
-    Ready,
+    ReadyMessage,
     from_wire,
     to_wire,
 )
@@ -42,37 +42,37 @@ class ReadyCheck:
         own: str,
         *,
         at: Callable[[], Stage],
-        tell: Callable[[str, Ready], None],
+        tell: Callable[[str, ReadyMessage], None],
         on_call: Callable[[Stage], Cause | None],
     ) -> None:
-        self._own, self._at, self._tell, self._on_call = own, at, tell, on_call
-        self._ready: dict[str, Ready] = {}  # the latest message of each peer
-        self._wanted: Ready | None = None  # the message that this peer is waiting for
+        self._own, self._current_stage, self._send_ready, self._on_call = own, at, tell, on_call
+        self._ready: dict[str, ReadyMessage] = {}  # the latest message of each peer
+        self._expected_message: ReadyMessage | None = None  # the message that this peer is waiting for
         self._others: frozenset[str] = frozenset()  # the peers that must send it
         self._ended: asyncio.Future[bool] | None = None
 
-    async def all_ready(
+    async def wait_until_all_ready(
         self, stage: Stage, group: Sequence[str], *, reference_id: int, within_s: float
     ) -> MeetingResult | None:
         """Announces that this peer is ready and waits for its groupmates. Returns None if one of them is not ready."""
-        digest = hashlib.blake2b(stage.key_of(group).encode(), digest_size=16).digest()
-        self._wanted = wanted = Ready(stage, digest, reference_id)
+        digest = hashlib.blake2b(stage.meeting_key(group).encode(), digest_size=16).digest()
+        self._expected_message = wanted = ReadyMessage(stage, digest, reference_id)
         self._others = frozenset(group) - {self._own}
         self._ended = asyncio.get_running_loop().create_future()
         is_complete = False
         try:
             for other in self._others:
-                self._tell(other, wanted)
-            self._compare()
+                self._send_ready(other, wanted)
+            self._end_if_decided()
             is_complete = await asyncio.wait_for(self._ended, within_s)
         except asyncio.TimeoutError:
             pass
         finally:
-            self._wanted = None
+            self._expected_message = None
             received = [self._ready.pop(other, None) for other in self._others]
             if not is_complete:
                 for other in self._others:
-                    self._tell(other, wanted._replace(is_ready=False))
+                    self._send_ready(other, wanted._replace(is_ready=False))
         if not is_complete:
             return None
         order = sorted(group)
@@ -81,9 +81,9 @@ class ReadyCheck:
             digest, tuple(order), {}, frozenset({reference_id, *(each.reference_id for each in received if each)})
         )
 
-    def hear(self, peer: str, message: Ready | None) -> None:
+    def on_ready_message(self, peer: str, message: ReadyMessage | None) -> None:
         """Handles a message from a connected peer. None means that the connection was lost."""
-        wanted = self._wanted if peer in self._others else None
+        wanted = self._expected_message if peer in self._others else None
         if message is None or not message.is_ready:
             if peer in self._ready and (message is None or message.group == self._ready[peer].group):
                 del self._ready[peer]
@@ -91,28 +91,28 @@ class ReadyCheck:
                 self._end(False)
             return
         stage = Stage(*message.stage)
-        if stage > self._at():
+        if stage > self._current_stage():
             is_coming = not self._on_call(stage)
         else:
             is_coming = wanted is not None and message.group == wanted.group
         if is_coming:
             self._ready[peer] = message
-            self._compare()
+            self._end_if_decided()
         else:
-            self._tell(peer, message._replace(is_ready=False))
+            self._send_ready(peer, message._replace(is_ready=False))
 
-    def _compare(self) -> None:
+    def _end_if_decided(self) -> None:
         """Ends the wait if all groupmates are ready, or if one is ready for another stage or group."""
-        if self._wanted is None:
+        if self._expected_message is None:
             return
         received = [self._ready[other] for other in self._others if other in self._ready]
-        if any(each[:2] != self._wanted[:2] for each in received):
+        if any(each[:2] != self._expected_message[:2] for each in received):
             self._end(False)
         elif len(received) == len(self._others):
             self._end(True)
 
     def _end(self, is_complete: bool) -> None:
-        if self._wanted is not None and self._ended is not None and not self._ended.done():
+        if self._expected_message is not None and self._ended is not None and not self._ended.done():
             self._ended.set_result(is_complete)
 
 
@@ -141,7 +141,7 @@ class Stub(Protocol):
     async def rpc_coming(self, request: JoinRequest, timeout: float | None = None) -> MessageFromLeader: ...
 
 
-class NoMeeting(Exception):
+class MeetingFailed(Exception):
     """This peer's group could not meet.
 
     Args:
@@ -181,105 +181,116 @@ class Rendezvous:
         max_round: Callable[[], int],
         is_connected: Callable[[str], bool] = lambda _: False,
         retransmit_s: Callable[[str], float] = lambda _: 0.0,
-        tell: Callable[[str, Ready], None] = lambda *_: None,
+        tell: Callable[[str, ReadyMessage], None] = lambda *_: None,
     ) -> None:
-        self._peer_id, self._schema_hash, self._cap_s, self._stub = peer_id, schema_hash, cap_s, stub
+        self._peer_id, self._schema_hash, self._max_wait_s, self._stub = peer_id, schema_hash, cap_s, stub
         self._others, self._on_call, self._max_round, self._is_connected = others, on_call, max_round, is_connected
         self._retransmit_s = retransmit_s
         self._stage = Stage(is_final=False, round=-1)
-        self._ready_check = ReadyCheck(peer_id, at=lambda: self._stage, tell=tell, on_call=self._is_called)
-        self.hear = self._ready_check.hear
+        self._ready_check = ReadyCheck(
+            peer_id, at=lambda: self._stage, tell=tell, on_call=self._on_ready_for_later_stage
+        )
+        self.on_ready_message = self._ready_check.on_ready_message
         self._key = ""
         self._has_met = False  # this peer's meeting at the current stage is over
-        self._open: dict[str, Meeting] = {}  # meetings that this peer leads, by key; some may have ended
-        self._ended: dict[str, Meeting] = {}  # oldest first
+        self._open_meetings: dict[str, GroupMeeting] = {}  # meetings that this peer leads, by key; some may have ended
+        self._ended_meetings: dict[str, GroupMeeting] = {}  # oldest first
         self._spread_round = -1  # the latest round that is known to have begun
         self._spreading: set[asyncio.Task[None]] = set()
-        self._silent: set[str] = set()  # peers that left a call unanswered and have sent nothing since
+        self._unresponsive_peers: set[str] = set()  # peers that left a call unanswered and have sent nothing since
 
     @property
     def round(self) -> int:
         """This peer's current round."""
         return self._stage.round
 
-    def go_to(self, stage: Stage, group: Sequence[str]) -> None:
+    def set_stage(self, stage: Stage, group: Sequence[str]) -> None:
         """Sets the stage and the group that this peer reports when others ask."""
-        self._stage, self._key, self._has_met = stage, stage.key_of(group), False
+        self._stage, self._key, self._has_met = stage, stage.meeting_key(group), False
 
-    def has_ended(self, *, is_last: bool = False) -> None:
+    def mark_round_ended(self, *, is_last: bool = False) -> None:
         """Marks the current round as over for this peer. With `is_last`, it will come to no further round."""
         if is_last or not self._stage.is_final:  # else peers with another view must learn that, and retry
-            self.go_to(Stage(is_final=True, round=_NEVER) if is_last else self._stage._replace(position=_NEVER), ())
+            self.set_stage(Stage(is_final=True, round=_NEVER) if is_last else self._stage._replace(position=_NEVER), ())
 
-    async def attend(self, stage: Stage, group: Sequence[str], arrival: Arrival) -> MeetingResult:
+    async def form_group(self, stage: Stage, group: Sequence[str], arrival: Arrival) -> MeetingResult:
         """Forms the group, by a ready check if possible, else at the first leader that answers.
 
         Args:
             group: peer ids, in the order in which they serve as leader.
 
         Raises:
-            NoMeeting: nobody could be reached, or the leader does not answer.
+            MeetingFailed: nobody could be reached, or the leader does not answer.
         """
         others = {*group} - {self._peer_id}
-        can_check_ready = not (stage.is_final or arrival.excuse or arrival.due_in_s or others & self._silent)
+        can_check_ready = not (
+            stage.is_final or arrival.skip_cause or arrival.due_in_s or others & self._unresponsive_peers
+        )
         can_check_ready = can_check_ready and all(map(self._is_connected, others))
         if arrival.due_in_s == 0:
-            self._spread(stage, skip=others if can_check_ready else frozenset())
+            self._gossip_round_start(stage, skip=others if can_check_ready else frozenset())
         result = None
         if can_check_ready:
             retransmit_s = max(map(self._retransmit_s, others), default=0.0)
             within_s = min(arrival.wait_s, max(_READY_S, _READY_RETRANSMITS * retransmit_s))
-            result = await self._ready_check.all_ready(
+            result = await self._ready_check.wait_until_all_ready(
                 stage, group, reference_id=arrival.reference_id, within_s=within_s
             )
         if result is None:
-            result = await self._attend(stage, group, arrival)
+            result = await self._meet_at_first_live_leader(stage, group, arrival)
         self._has_met = True
-        self._silent |= {peer_id for peer_id, why in result.absent.items() if why.code is Code.SILENT}
+        self._unresponsive_peers |= {peer_id for peer_id, why in result.absent.items() if why.code is Code.SILENT}
         return result
 
-    async def _attend(self, stage: Stage, group: Sequence[str], arrival: Arrival) -> MeetingResult:
+    async def _meet_at_first_live_leader(self, stage: Stage, group: Sequence[str], arrival: Arrival) -> MeetingResult:
         outgoing = MeetRequest(
-            stage, tuple(group), arrival.excuse, arrival.reference_id, float(arrival.due_in_s), float(arrival.wait_s)
+            stage,
+            tuple(group),
+            arrival.skip_cause,
+            arrival.reference_id,
+            float(arrival.due_in_s),
+            float(arrival.wait_s),
         )
-        request = JoinRequest(schema_hash=self._schema_hash, group_key=stage.key_of(group), gather=to_wire(outgoing))
+        request = JoinRequest(
+            schema_hash=self._schema_hash, group_key=stage.meeting_key(group), gather=to_wire(outgoing)
+        )
         last = self._peer_id
         for leader in group:
             is_there = leader == self._peer_id or self._is_connected(leader)
             if not is_there and not await self._can_lead(leader, stage, request.group_key):
                 continue
             try:
-                result = await self._attend_at(leader, stage, group, arrival, request)
+                result = await self._meet_at_leader(leader, stage, group, arrival, request)
                 for _ in group:
                     if not result.moved_to:
                         return result
                     last = result.moved_to
-                    result = await self._attend_at(last, stage, group, arrival, request)
+                    result = await self._meet_at_leader(last, stage, group, arrival, request)
             except GONE:
                 continue
-        raise NoMeeting({last: Cause(Code.SILENT)})
+        raise MeetingFailed({last: Cause(Code.SILENT)})
 
-    async def _attend_at(
+    async def _meet_at_leader(
         self, leader: str, stage: Stage, group: Sequence[str], arrival: Arrival, request: JoinRequest
     ) -> MeetingResult:
         if leader == self._peer_id:
-            return await self._meeting(stage, group).attend(leader, arrival)
-        limit_s = arrival.due_in_s + min(self._cap_s(stage), arrival.wait_s) + ANSWER_S
+            return await self._get_or_open_meeting(stage, group).attend(leader, arrival)
+        limit_s = arrival.due_in_s + min(self._max_wait_s(stage), arrival.wait_s) + ANSWER_S
         answering = asyncio.ensure_future(self._stub(leader).rpc_meet(request, timeout=limit_s))
         try:
             ended, _ = await asyncio.wait({answering}, timeout=_LEADER_ANSWER_S)
             if not ended and self._is_connected(leader) and not await self._can_lead(leader, stage, request.group_key):
                 raise ConnectionError("the leader is connected but does not answer")
             return _parse_reply(await answering, group)
-        except Malformed:
-            raise NoMeeting({leader: Cause(Code.BAD_ANSWER)}) from None
+        except MalformedMessageError:
+            raise MeetingFailed({leader: Cause(Code.BAD_ANSWER)}) from None
         except asyncio.TimeoutError:
-            self._silent.add(leader)
-            raise NoMeeting({leader: Cause(Code.NO_ANSWER)}) from None
+            self._unresponsive_peers.add(leader)
+            raise MeetingFailed({leader: Cause(Code.NO_ANSWER)}) from None
         finally:
             answering.cancel()
 
-    async def answer_meet(self, request: JoinRequest, caller: str) -> MessageFromLeader:
+    async def handle_meet_request(self, request: JoinRequest, caller: str) -> MessageFromLeader:
         """Adds a groupmate to a meeting that this peer leads, and answers with the members that will average.
 
         Raises:
@@ -290,51 +301,58 @@ class Rendezvous:
         message = from_wire(MeetRequest, request.gather)
         if not {caller, self._peer_id} <= {*message.group}:
             raise ValueError(f"{caller} is not in this group")
-        self._silent.discard(caller)
+        self._unresponsive_peers.discard(caller)
         arrival = Arrival(
-            excuse=message.excuse, reference_id=message.reference_id, due_in_s=message.due_in_s, wait_s=message.wait_s
+            skip_cause=message.skip_cause,
+            reference_id=message.reference_id,
+            due_in_s=message.due_in_s,
+            wait_s=message.wait_s,
         )
         if len(message.group) > 2 * len(self._others()) + _GROUP_MARGIN:
             raise ValueError(f"a group of {len(message.group)} is larger than this swarm")
-        found = await self._meeting(Stage(*message.stage), message.group, caller=caller).attend(caller, arrival)
-        outgoing = MeetReply(found.present, found.absent, tuple(found.reference_ids), found.ahead, found.moved_to)
+        found = await self._get_or_open_meeting(Stage(*message.stage), message.group, caller=caller).attend(
+            caller, arrival
+        )
+        outgoing = MeetReply(
+            found.present, found.absent, tuple(found.reference_ids), found.latest_absent_round, found.moved_to
+        )
         return MessageFromLeader(code=BEGIN_ALLREDUCE, group_id=found.group_id, gathered=[to_wire(outgoing)])
 
-    def answer_coming(self, request: JoinRequest, caller: str, *, has_left: bool) -> MessageFromLeader:
+    def handle_probe_request(self, request: JoinRequest, caller: str, *, has_left: bool) -> MessageFromLeader:
         """Answers whether this peer is still coming to the meeting `group_key`. The request may also call it there."""
-        self._silent.discard(caller)
+        self._unresponsive_peers.discard(caller)
         message = from_wire(ProbeRequest, request.gather)
         leads = False
         if has_left:
-            answer = Answer(Cause(Code.HAS_LEFT))
+            answer = ProbeAnswer(Cause(Code.HAS_LEFT))
         elif request.schema_hash != self._schema_hash:
-            answer = Answer(Cause(Code.OTHER_MODEL))
+            answer = ProbeAnswer(Cause(Code.OTHER_MODEL))
         else:
-            answer = self._own_answer(Stage(*message.stage), request.group_key, message.calls)
-            leads = self._leads(request.group_key)
+            answer = self._answer_probe(Stage(*message.stage), request.group_key, message.is_call_to_round)
+            leads = self._is_leading(request.group_key)
         return MessageFromLeader(code=NO_CODE, gathered=[to_wire(ProbeReply(answer.cause, answer.round, leads))])
 
-    def _own_answer(self, stage: Stage, key: str, calls: bool) -> Answer:
+    def _answer_probe(self, stage: Stage, key: str, calls: bool) -> ProbeAnswer:
         if self._stage > stage:
             if self._stage.is_final:
                 if calls and stage.round <= self._max_round():  # other peers may still be training, so spread the call
-                    self._spread(stage)
-                return Answer(Cause(Code.IS_DONE))
-            return Answer(Cause(Code.AHEAD), self._stage.round)
+                    self._gossip_round_start(stage)
+                return ProbeAnswer(Cause(Code.IS_DONE))
+            return ProbeAnswer(Cause(Code.AHEAD), self._stage.round)
         if self._stage == stage and key not in ("", self._key):
-            return Answer(Cause(Code.OTHER_VIEW), stage.round)
+            return ProbeAnswer(Cause(Code.OTHER_VIEW), stage.round)
         if self._stage == stage and self._has_met:
-            return Answer(Cause(Code.HAS_MET), stage.round)
+            return ProbeAnswer(Cause(Code.HAS_MET), stage.round)
         if calls and self._stage < stage and stage.round <= self._max_round():
-            self._spread(stage)
-            return Answer(self._on_call(stage))
-        return Answer()
+            self._gossip_round_start(stage)
+            return ProbeAnswer(self._on_call(stage))
+        return ProbeAnswer()
 
-    def _is_called(self, stage: Stage) -> Cause | None:
+    def _on_ready_for_later_stage(self, stage: Stage) -> Cause | None:
         """Handles a connected groupmate that is ready for a later stage."""
         return self._on_call(stage) if stage.round <= self._max_round() else Cause(Code.OTHER_VIEW)
 
-    def _spread(self, stage: Stage, *, skip: Collection[str] = ()) -> None:
+    def _gossip_round_start(self, stage: Stage, *, skip: Collection[str] = ()) -> None:
         """Notifies a few random peers that a round has begun. They do the same, so the news spreads by gossip.
 
         A meeting calls only its own group. Without this, groups of slow peers would never be called, and would average
@@ -347,98 +365,102 @@ class Rendezvous:
             self._spread_round = stage.round
             others = [peer_id for peer_id in self._others() if peer_id != self._peer_id and peer_id not in skip]
             for peer_id in random.sample(others, min(_FANOUT, len(others))):
-                task = asyncio.create_task(self._tell(peer_id, stage))
+                task = asyncio.create_task(self._send_round_start(peer_id, stage))
                 self._spreading.add(task)
                 task.add_done_callback(self._spreading.discard)
 
-    async def _tell(self, peer_id: str, stage: Stage) -> None:
+    async def _send_round_start(self, peer_id: str, stage: Stage) -> None:
         with contextlib.suppress(asyncio.TimeoutError):  # gossip tolerates lost messages
-            await self._ask(peer_id, stage, "", within_s=_PROBE_ANSWER_S, calls=True)
+            await self._probe_peer(peer_id, stage, "", within_s=_PROBE_ANSWER_S, calls=True)
 
-    def _leads(self, key: str) -> bool:
-        return key in self._open and not self._open[key].has_ended
+    def _is_leading(self, key: str) -> bool:
+        return key in self._open_meetings and not self._open_meetings[key].has_ended
 
-    def _make_room(self, caller: str) -> None:
+    def _evict_old_meetings(self, caller: str) -> None:
         """Drops old meetings. Raises ValueError if a remote caller would exceed the limits on open meetings."""
-        for key in [key for key, meeting in self._open.items() if meeting.has_ended]:
-            self._ended[key] = self._open.pop(key)
-        while self._ended:
-            key, oldest = next(iter(self._ended.items()))
-            if oldest.age_s <= _KEPT_S and len(self._ended) <= _MAX_ENDED:
+        for key in [key for key, meeting in self._open_meetings.items() if meeting.has_ended]:
+            self._ended_meetings[key] = self._open_meetings.pop(key)
+        while self._ended_meetings:
+            key, oldest = next(iter(self._ended_meetings.items()))
+            if oldest.age_s <= _KEPT_S and len(self._ended_meetings) <= _MAX_ENDED:
                 break
-            del self._ended[key]
-        openers = [meeting.opened_by for meeting in self._open.values()]
+            del self._ended_meetings[key]
+        openers = [meeting.opened_by for meeting in self._open_meetings.values()]
         if caller and (len(openers) >= _MAX_OPEN or openers.count(caller) >= _MAX_OPEN_PER_CALLER):
             raise ValueError("too many meetings are open here")
 
-    def _meeting(self, stage: Stage, group: Sequence[str], *, caller: str = "") -> Meeting:
+    def _get_or_open_meeting(self, stage: Stage, group: Sequence[str], *, caller: str = "") -> GroupMeeting:
         """Returns the meeting of this group, and opens it for the first arrival. Late peers get the ended meeting."""
-        key = stage.key_of(group)
-        meeting = self._open.get(key) or self._ended.get(key)
-        if meeting is None or meeting.is_deserted:
-            self._make_room(caller)
-            self._ended.pop(key, None)
+        key = stage.meeting_key(group)
+        meeting = self._open_meetings.get(key) or self._ended_meetings.get(key)
+        if meeting is None or meeting.is_abandoned:
+            self._evict_old_meetings(caller)
+            self._ended_meetings.pop(key, None)
 
-            async def probe(peer_id: str, calls: bool) -> Answer:
-                was_silent = peer_id in self._silent
+            async def probe(peer_id: str, calls: bool) -> ProbeAnswer:
+                was_silent = peer_id in self._unresponsive_peers
                 within_s = _SILENT_ANSWER_S if was_silent else _PROBE_ANSWER_S
                 try:
-                    return await self._ask(peer_id, stage, key, within_s=within_s, calls=calls)
+                    return await self._probe_peer(peer_id, stage, key, within_s=within_s, calls=calls)
                 except asyncio.TimeoutError:
                     if was_silent:
-                        return Answer(Cause(Code.SILENT))
+                        return ProbeAnswer(Cause(Code.SILENT))
                     raise  # it may be hung or only busy, so the meeting asks again
 
             earlier = frozenset(group[: group.index(self._peer_id)])
             back_s = _RESTART_WAIT_S if stage.is_final else 0.0
-            meeting = self._open[key] = Meeting(frozenset(group), probe, self._cap_s(stage), earlier, back_s, caller)
+            meeting = self._open_meetings[key] = GroupMeeting(
+                frozenset(group), probe, self._max_wait_s(stage), earlier, back_s, caller
+            )
         return meeting
 
     async def _can_lead(self, peer_id: str, stage: Stage, key: str) -> bool:
-        within_s = _SILENT_ANSWER_S if peer_id in self._silent else _LEADER_ANSWER_S
+        within_s = _SILENT_ANSWER_S if peer_id in self._unresponsive_peers else _LEADER_ANSWER_S
         try:
-            answer = await self._ask(peer_id, stage, key, within_s=within_s)
+            answer = await self._probe_peer(peer_id, stage, key, within_s=within_s)
         except asyncio.TimeoutError:
-            self._silent.add(peer_id)
+            self._unresponsive_peers.add(peer_id)
             return False
         return answer.cause is None or answer.cause.code not in (Code.UNREACHABLE, Code.OTHER_MODEL, Code.BAD_ANSWER)
 
-    async def _ask(self, peer_id: str, stage: Stage, key: str, *, within_s: float, calls: bool = False) -> Answer:
+    async def _probe_peer(
+        self, peer_id: str, stage: Stage, key: str, *, within_s: float, calls: bool = False
+    ) -> ProbeAnswer:
         """Asks a peer whether it is coming.
 
         Raises:
             asyncio.TimeoutError: the peer did not answer, although its machine accepted the connection.
         """
         if peer_id == self._peer_id:
-            return self._own_answer(stage, key, calls)
+            return self._answer_probe(stage, key, calls)
         request = JoinRequest(schema_hash=self._schema_hash, group_key=key, gather=to_wire(ProbeRequest(stage, calls)))
         try:
             answer = await self._stub(peer_id).rpc_coming(request, timeout=within_s)
         except GONE:
-            return Answer(Cause(Code.UNREACHABLE))
-        self._silent.discard(peer_id)
+            return ProbeAnswer(Cause(Code.UNREACHABLE))
+        self._unresponsive_peers.discard(peer_id)
         try:
-            message = from_wire(ProbeReply, _payload_of(answer))
-        except Malformed:
-            return Answer(Cause(Code.BAD_ANSWER))
-        return Answer(message.cause, message.round, message.leads)
+            message = from_wire(ProbeReply, _reply_payload(answer))
+        except MalformedMessageError:
+            return ProbeAnswer(Cause(Code.BAD_ANSWER))
+        return ProbeAnswer(message.cause, message.round, message.is_leader)
 
 
-def _payload_of(answer: MessageFromLeader) -> bytes:
+def _reply_payload(answer: MessageFromLeader) -> bytes:
     return bytes(answer.gathered[0]) if len(answer.gathered) == 1 else b""
 
 
 def _parse_reply(answer: MessageFromLeader, group: Sequence[str]) -> MeetingResult:
-    """Parses the leader's answer. Raises Malformed if it does not fit the group."""
-    message = from_wire(MeetReply, _payload_of(answer))
+    """Parses the leader's answer. Raises MalformedMessageError if it does not fit the group."""
+    message = from_wire(MeetReply, _reply_payload(answer))
     named = {*message.present, *message.absent} | ({message.moved_to} if message.moved_to else set())
     if not named <= {*group} or len({*message.present}) < len(message.present) or len(answer.group_id) > _ID_BYTES:
-        raise Malformed("the answer names peers outside the group")
+        raise MalformedMessageError("the answer names peers outside the group")
     return MeetingResult(
         answer.group_id,
         message.present,
         message.absent,
         frozenset(message.reference_ids),
-        message.ahead,
+        message.latest_absent_round,
         message.moved_to,
     )

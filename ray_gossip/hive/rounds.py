@@ -11,22 +11,22 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from ray_gossip.causes import Cause, Causes, Code, codes_of, of_peers
+from ray_gossip.causes import Cause, Causes, Code, cause_codes, causes_with_peer_indices
 from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import COMPRESSION_RATIOS, MIN_ROBUST_GROUP
-from ray_gossip.gossip.absence import Absence
-from ray_gossip.gossip.consensus import summary
+from ray_gossip.gossip.absence import AbsenceDetector
+from ray_gossip.gossip.consensus import parameter_summary
 from ray_gossip.gossip.meeting import Arrival, MeetingResult, check_quorum
-from ray_gossip.gossip.members import Member, Roster, View
-from ray_gossip.gossip.round_types import Behind, NoRound, RoundResult, RoundState, Stage
-from ray_gossip.gossip.shared_memory import Signals
+from ray_gossip.gossip.members import Member, MembershipView, Roster
+from ray_gossip.gossip.round_types import BehindSwarm, RoundAborted, RoundResult, RoundState, Stage
+from ray_gossip.gossip.shared_memory import SharedSignals
 from ray_gossip.hive.allreduce import AllReduce
-from ray_gossip.hive.connections import Connections
+from ray_gossip.hive.connections import ConnectionPool
 from ray_gossip.hive.membership import Membership
 from ray_gossip.hive.mixer import Mixer
-from ray_gossip.hive.rendezvous import NoMeeting, Rendezvous
+from ray_gossip.hive.rendezvous import MeetingFailed, Rendezvous
 from ray_gossip.mixing import Sketch
-from ray_gossip.mixing.schedule import group_of, radices
+from ray_gossip.mixing.schedule import grid_shape, group_of_member
 from ray_gossip.records import Outcome
 
 _MIN_DEADLINE_S = 5.0  # a machine may stall for a second or two
@@ -35,7 +35,7 @@ _MIN_SAMPLES = 3  # all-reduces needed to learn a deadline
 _RECENT_SAMPLES = 16
 
 
-class Rounds:
+class RoundRunner:
     """Runs this peer's averaging rounds, one at a time.
 
     Args:
@@ -53,21 +53,21 @@ class Rounds:
         delta: torch.Tensor,
         num_parameters: int,
         seed: int,
-        signals: Signals,
+        signals: SharedSignals,
         membership: Membership,
         rendezvous: Rendezvous,
-        connections: Connections,
+        connections: ConnectionPool,
         mixer: Mixer,
-        group_mean: GroupMean,
+        group_mean: GroupAverager,
         match: Callable[[Stage, Cause | None], Awaitable[MeetingResult]],
     ) -> None:
         self._gossip, self._seed, self._num_parameters = gossip, seed, num_parameters
         self._snapshot, self._delta, self._signals = snapshot, delta, signals
         self._membership, self._rendezvous, self._mixer = membership, rendezvous, mixer
-        self._connections, self._group_mean, self._match = connections, group_mean, match
+        self._connections, self._group_mean, self._find_group_with_hivemind = connections, group_mean, match
         self._num_fragments = min(gossip.fragments, len(snapshot))
         self._sketch = Sketch(num_parameters)
-        self._absence = Absence(membership.swarm_settings)
+        self._absence = AbsenceDetector(membership.swarm_settings)
 
     async def run(
         self,
@@ -89,39 +89,39 @@ class Rounds:
         """
         sent_before, processor_s = self._group_mean.bytes_sent, time.process_time()
         snapshot = self._snapshot
-        before = self._sketch_of(snapshot)
+        before = self._sketch_parameters(snapshot)
         declared = b""
         if self._gossip.consensus_target is not None:
-            declared = summary(snapshot[: self._num_parameters].numpy(), before)
+            declared = parameter_summary(snapshot[: self._num_parameters].numpy(), before)
         run = RoundState(self._membership.own.peer_index, round=round, wait_s=wait_s, is_final=is_final)
         outcome: Outcome = "averaged"
         change: NDArray[np.float64] | None = None  # a sketch of the delta
         try:
             while change is None:
                 try:
-                    view = await self._view(run, local_step, declared)
+                    view = await self._view_for_round(run, local_step, declared)
                     own, step_s = self._membership.own, self._signals.usual_step_s
                     if not run.is_final and self._absence.is_stale(run.round, own, step_s=step_s):
-                        raise NoRound("alone", Cause(Code.WAS_AWAY))
+                        raise RoundAborted("alone", Cause(Code.WAS_AWAY))
                     change = await self._run_stages(view, snapshot, before, weight, run)
-                except Behind as behind:
+                except BehindSwarm as behind:
                     if behind.round > self._membership.max_round:
-                        raise NoRound("alone", behind.cause) from None
-                    run.move_on(behind, interval_s=interval_s, overlap=self._gossip.overlap)
-        except NoRound as ended:
+                        raise RoundAborted("alone", behind.cause) from None
+                    run.skip_to_later_round(behind, interval_s=interval_s, overlap=self._gossip.overlap)
+        except RoundAborted as ended:
             outcome = ended.outcome
             run.causes[:0] = ended.causes
         finally:
-            self._signals.reduce(begins=False)
-            self._connections.expect(False)
+            self._signals.set_reducing(begins=False)
+            self._connections.set_expecting_allreduce(False)
         self._membership.is_view_suspect |= bool(run.causes)
         if not run.is_final:
-            self._membership.control_consensus()
+            self._membership.update_interval_proposal()
         moved, after = 0.0, before
         if change is not None:
             self._absence.reset(run.round, self._membership.own)
             moved, after = float(torch.linalg.vector_norm(self._delta)), before + change
-        members = view.at(run.round, is_final=is_final)
+        members = view.members_in_round(run.round, is_final=is_final)
         indirect_peers = [member.peer_index for member in members if self._connections.is_indirect(member.peer_id)]
         return RoundResult(
             round=run.round,
@@ -131,31 +131,31 @@ class Rounds:
             matchmaking_s=run.matchmaking_s,
             allreduce_s=run.allreduce_s,
             bytes_sent=self._group_mean.bytes_sent - sent_before,
-            moved=moved,
+            delta_norm=moved,
             sketch_before=tuple(before.tolist()),
             sketch_after=tuple(after.tolist()),
             interval_multiplier=self._membership.interval_multiplier,
             is_early=run.is_early,
             is_isolated=self._membership.is_isolated,
             is_diverged=not np.isfinite(before).all(),
-            roster=Roster.of(members),
-            silent=self._membership.silent,
+            roster=Roster.from_members(members),
+            vanished_peers=self._membership.vanished_peers,
             indirect_peers=tuple(sorted(indirect_peers)),
-            processor_s=time.process_time() - processor_s,
+            cpu_time_s=time.process_time() - processor_s,
         )
 
-    async def _view(self, run: RoundState, local_step: int, summary: bytes) -> View:
+    async def _view_for_round(self, run: RoundState, local_step: int, summary: bytes) -> MembershipView:
         """Returns the members for this round. A peer that is several rounds behind skips to the swarm's round."""
         if run.is_final:
             return self._membership.view
-        view = await self._membership.at_round(run.round, local_step=local_step, summary=summary)
+        view = await self._membership.view_for_round(run.round, local_step=local_step, summary=summary)
         if view.latest_round > run.round + 1:
             run.round = view.latest_round
-            view = await self._membership.at_round(run.round, local_step=local_step, summary=summary)
+            view = await self._membership.view_for_round(run.round, local_step=local_step, summary=summary)
         return view
 
     async def _run_stages(
-        self, view: View, snapshot: torch.Tensor, sketch: NDArray[np.float64], weight: float, run: RoundState
+        self, view: MembershipView, snapshot: torch.Tensor, sketch: NDArray[np.float64], weight: float, run: RoundState
     ) -> NDArray[np.float64]:
         """Runs the stages of a round, writes the change of the state into `delta`, and returns a sketch of it.
 
@@ -165,38 +165,44 @@ class Rounds:
             sketch: of the snapshot.
 
         Raises:
-            NoRound: no stage was completed.
-            Behind: this peer came too late.
+            RoundAborted: no stage was completed.
+            BehindSwarm: this peer came too late.
         """
         # the others do not see this peer, but would follow its calls
         if self._membership.has_expired and not run.is_final:
-            raise NoRound("alone", Cause(Code.EXPIRED))
-        members = [each for each in view.at(run.round, is_final=run.is_final) if run.is_final or not each.is_done]
-        resting = [each for each in view.at(run.round) if each.is_done and not run.is_final]
-        run.resting = [Cause(Code.IS_DONE, peer_index=each.peer_index) for each in resting]
+            raise RoundAborted("alone", Cause(Code.EXPIRED))
+        members = [
+            each for each in view.members_in_round(run.round, is_final=run.is_final) if run.is_final or not each.is_done
+        ]
+        resting = [each for each in view.members_in_round(run.round) if each.is_done and not run.is_final]
+        run.finished_peer_causes = [Cause(Code.IS_DONE, peer_index=each.peer_index) for each in resting]
         if self._membership.own.left:  # it left just as this round began
-            raise NoRound("alone", Cause(Code.HAS_LEFT, peer_index=self._membership.own.peer_index))
-        is_exact = run.is_final or self._is_exact(run.round)
-        excuse = None if is_exact else self._mixer.refusal(snapshot)
+            raise RoundAborted("alone", Cause(Code.HAS_LEFT, peer_index=self._membership.own.peer_index))
+        is_exact = run.is_final or self._is_exact_round(run.round)
+        excuse = None if is_exact else self._mixer.fp16_overflow_cause(snapshot)
         if not np.isfinite(sketch).all():
             excuse = Cause(Code.NOT_FINITE)
-        begin, end = (0, len(snapshot)) if is_exact else self._fragment(run.round)
+        begin, end = (0, len(snapshot)) if is_exact else self._fragment_bounds(run.round)
         own = state = snapshot[begin:end]
         total = self._delta[begin:end]
         if self._num_fragments > 1:
             self._delta[:begin] = self._delta[end:] = 0.0
-        stages = self._schedules(run, len(members))
+        stages = self._stage_schedules(run, len(members))
         needs_state = len(stages) > 1 or (is_exact and self._mixer.uses_reference)
         is_complete = True
         for index, (schedule, turn) in enumerate(stages):
             out = total if index == 0 else torch.empty_like(total)
             earlier_group = set(run.group)
             try:
-                result = await self._meet(Stage(run.is_final, run.round, index), members, schedule, turn, excuse, run)
-                await self._reduce(result, members, state, run, out=out, weight=weight, is_exact=is_exact, begin=begin)
+                result = await self._form_group(
+                    Stage(run.is_final, run.round, index), members, schedule, turn, excuse, run
+                )
+                await self._allreduce_stage(
+                    result, members, state, run, out=out, weight=weight, is_exact=is_exact, begin=begin
+                )
                 if len(stages) > 1 and not np.isfinite(out.numpy()).all():
-                    raise NoRound("failed", Cause(Code.MEAN_NOT_FINITE))
-            except NoRound as ended:
+                    raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
+            except RoundAborted as ended:
                 if index == 0:
                     raise
                 # The groupmates of the completed stages keep them. Taking them back here would move the swarm's mean.
@@ -208,18 +214,20 @@ class Rounds:
                 total += out
             if needs_state:  # avoids a needless copy of a large model
                 state = own + total
-        self._mixer.change(own, total, alpha=1.0 if is_exact else self._gossip.alpha, plain=is_exact, begin=begin)
-        change = self._sketch_of(self._delta)
+        self._mixer.difference_to_update(
+            own, total, alpha=1.0 if is_exact else self._gossip.alpha, plain=is_exact, begin=begin
+        )
+        change = self._sketch_parameters(self._delta)
         if not np.isfinite(change).all():
-            raise NoRound("failed", Cause(Code.MEAN_NOT_FINITE))
+            raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
         if is_exact and needs_state:
             if is_complete:
                 self._mixer.set_reference(state)
             else:
-                self._mixer.restart_outer(state)
+                self._mixer.restart_outer_momentum(state)
         return change
 
-    async def _reduce(
+    async def _allreduce_stage(
         self,
         result: MeetingResult,
         members: Sequence[Member],
@@ -231,24 +239,26 @@ class Rounds:
         is_exact: bool,
         begin: int,
     ) -> None:
-        """Runs the all-reduce of one stage, and writes the group's mean minus `state` into `out`. Raises NoRound."""
+        """Runs the all-reduce of one stage, and writes the group's mean minus `state` into `out`. Raises RoundAborted."""
         indices = {member.peer_id: member.peer_index for member in members}
-        absent = of_peers(result.absent, indices)
+        absent = causes_with_peer_indices(result.absent, indices)
         if self._gossip.robust != "none" and len(result.present) < MIN_ROBUST_GROUP:
-            raise NoRound("alone", Cause(Code.TOO_FEW, str(len(result.present))), *absent, *run.resting)
+            raise RoundAborted(
+                "alone", Cause(Code.TOO_FEW, str(len(result.present))), *absent, *run.finished_peer_causes
+            )
         run.group |= {member.peer_index for member in members if member.peer_id in result.present}
         run.causes += absent
         started = time.monotonic()
-        self._signals.reduce(begins=True)
+        self._signals.set_reducing(begins=True)
         try:
             # Exact rounds are unweighted: later stages would need the weights of whole groups.
-            run.causes += await self._group_mean.difference(
+            run.causes += await self._group_mean.allreduce_difference(
                 result, state, 1.0 if is_exact else weight, indices, out=out, exact=is_exact, begin=begin
             )
         finally:
             run.allreduce_s += time.monotonic() - started
 
-    def _sketch_of(self, state: torch.Tensor) -> NDArray[np.float64]:
+    def _sketch_parameters(self, state: torch.Tensor) -> NDArray[np.float64]:
         """Returns a sketch of the parameters, which is finite only if the whole state is.
 
         Running statistics are left out because their scale is arbitrary, and momentum because it stays noisy even when
@@ -258,26 +268,26 @@ class Rounds:
         found = self._sketch(values[: self._num_parameters])
         return found if np.isfinite(values[self._num_parameters :]).all() else np.full_like(found, np.nan)
 
-    def _fragment(self, round: int) -> tuple[int, int]:
+    def _fragment_bounds(self, round: int) -> tuple[int, int]:
         """Returns where the fragment of this round begins and ends."""
         size, at = len(self._snapshot), round % self._num_fragments
         return at * size // self._num_fragments, (at + 1) * size // self._num_fragments
 
-    def _is_exact(self, round: int) -> bool:
+    def _is_exact_round(self, round: int) -> bool:
         return self._gossip.exact_every > 0 and (round + 1) % self._gossip.exact_every == 0
 
-    def _schedules(self, run: RoundState, num_members: int) -> list[tuple[str, int]]:
+    def _stage_schedules(self, run: RoundState, num_members: int) -> list[tuple[str, int]]:
         """Returns the schedule of each stage, and the round number to pass to it."""
         if run.is_final:
             return [("all", run.round)]
-        if self._is_exact(run.round):
-            sides = radices(num_members, self._gossip.group_size)
+        if self._is_exact_round(run.round):
+            sides = grid_shape(num_members, self._gossip.group_size)
             if sides and (self._gossip.robust == "none" or min(sides) >= MIN_ROBUST_GROUP):
                 return [("grid", turn) for turn in range(len(sides))]
             return [("all", run.round)]
         return [(self._gossip.schedule, run.round // self._num_fragments)]
 
-    async def _meet(
+    async def _form_group(
         self,
         stage: Stage,
         members: Sequence[Member],
@@ -286,45 +296,47 @@ class Rounds:
         excuse: Cause | None,
         run: RoundState,
     ) -> MeetingResult:
-        """Forms the group of one stage. Raises NoRound or Behind."""
+        """Forms the group of one stage. Raises RoundAborted or BehindSwarm."""
         started = time.monotonic()
-        self._connections.expect(True)
+        self._connections.set_expecting_allreduce(True)
         try:
             if schedule == "hivemind":
-                return await self._match(stage, excuse)
-            return await self._attend(stage, members, self._scheduled_group(members, schedule, turn), excuse, run)
+                return await self._find_group_with_hivemind(stage, excuse)
+            return await self._form_scheduled_group(
+                stage, members, self._scheduled_group(members, schedule, turn), excuse, run
+            )
         finally:
             run.matchmaking_s += time.monotonic() - started
 
-    async def _attend(
+    async def _form_scheduled_group(
         self, stage: Stage, members: Sequence[Member], group: Sequence[str], excuse: Cause | None, run: RoundState
     ) -> MeetingResult:
-        self._rendezvous.go_to(stage, group)
+        self._rendezvous.set_stage(stage, group)
         run.is_scheduled_alone = len(group) == 1
         if run.is_scheduled_alone:
             if len(members) > 1:
-                raise NoRound("alone", Cause(Code.SCHEDULED_ALONE))
+                raise RoundAborted("alone", Cause(Code.SCHEDULED_ALONE))
             nobody = Cause(Code.CUT_OFF if self._membership.is_isolated else Code.NO_OTHERS)
-            raise NoRound("alone", *(run.resting or [nobody]))
+            raise RoundAborted("alone", *(run.finished_peer_causes or [nobody]))
         indices = {member.peer_id: member.peer_index for member in members}
         arrival = Arrival(
-            excuse=excuse, reference_id=self._mixer.reference_id, due_in_s=run.due_in_s, wait_s=run.wait_s
+            skip_cause=excuse, reference_id=self._mixer.reference_id, due_in_s=run.due_in_s, wait_s=run.wait_s
         )
         try:
-            result = await self._rendezvous.attend(stage, group, arrival)
-        except NoMeeting as error:
-            raise NoRound("failed", *of_peers(error.causes, indices)) from None
+            result = await self._rendezvous.form_group(stage, group, arrival)
+        except MeetingFailed as error:
+            raise RoundAborted("failed", *causes_with_peer_indices(error.causes, indices)) from None
         if excuse:
-            raise NoRound("failed", Cause(Code.NOT_SENT), excuse)
+            raise RoundAborted("failed", Cause(Code.NOT_SENT), excuse)
         # An incomplete stage would weigh its members more than those of other groups: the mean would move.
-        smallest = 2 if run.is_final else len(group) if self._is_exact(run.round) else self._gossip.min_group_size
+        smallest = 2 if run.is_final else len(group) if self._is_exact_round(run.round) else self._gossip.min_group_size
         check_quorum(result, stage, own=self._membership.own.peer_id, smallest=smallest, indices=indices)
         return result
 
     def _scheduled_group(self, members: Sequence[Member], schedule: str, turn: int) -> list[str]:
         """Returns the peer ids of this stage's group, in the order in which they serve as its leader."""
         position = [member.peer_id for member in members].index(self._membership.own.peer_id)
-        chosen = group_of(
+        chosen = group_of_member(
             position,
             schedule,
             round=turn,
@@ -339,7 +351,7 @@ class Rounds:
         return group[first:] + group[:first]
 
 
-class GroupMean:
+class GroupAverager:
     """Runs the all-reduce of a group that has met, and turns its failures into causes.
 
     Args:
@@ -349,13 +361,13 @@ class GroupMean:
     """
 
     def __init__(
-        self, connections: Connections, *, own: str, mixer: Mixer, gossip: GossipConfig, threads: Executor
+        self, connections: ConnectionPool, *, own: str, mixer: Mixer, gossip: GossipConfig, threads: Executor
     ) -> None:
         self._connections, self._own, self._mixer, self._threads = connections, own, mixer, threads
-        self._gossip, self._deadline = gossip, Deadline(gossip.allreduce_s)
+        self._gossip, self._deadline = gossip, AdaptiveTimeout(gossip.allreduce_s)
         self.bytes_sent = 0  # in all rounds so far
 
-    async def difference(
+    async def allreduce_difference(
         self,
         result: MeetingResult,
         state: torch.Tensor,
@@ -374,13 +386,13 @@ class GroupMean:
             exact: disables compression.
 
         Raises:
-            NoRound: the all-reduce did not complete.
+            RoundAborted: the all-reduce did not complete.
         """
-        segments = self._mixer.outgoing(state, exact=exact, reference_ids=result.reference_ids, begin=begin)
-        num_bytes = sum(len(values) * codec.bytes_each for values, codec in segments)
+        segments = self._mixer.segments_to_send(state, exact=exact, reference_ids=result.reference_ids, begin=begin)
+        num_bytes = sum(len(values) * codec.bytes_per_value for values, codec in segments)
         started, members = time.monotonic(), result.present
         others = [member for member in members if member != self._own]
-        channels = await self._connections.take(others, result.group_id)
+        channels = await self._connections.acquire_channels(others, result.group_id)
         allreduce = AllReduce(
             group_id=result.group_id,
             members=members,
@@ -395,36 +407,36 @@ class GroupMean:
         try:
             await allreduce.run(
                 self._threads,
-                silent_s=self._deadline.seconds_for(num_bytes),
-                longest_s=self._longest_s(2 * num_bytes * (len(members) - 1) / len(members), exact=exact),
+                silent_s=self._deadline.timeout_s(num_bytes),
+                longest_s=self._total_timeout_s(2 * num_bytes * (len(members) - 1) / len(members), exact=exact),
             )
         finally:
             self.bytes_sent += allreduce.bytes_sent
             for member, channel in channels.items():
                 if allreduce.is_complete:
-                    self._connections.give_back(member, channel)
+                    self._connections.release_channel(member, channel)
                 else:
                     channel.close()
         took_s = time.monotonic() - started
         if allreduce.is_complete:
             self._deadline.record(took_s, num_bytes)
-            return of_peers(dict.fromkeys(allreduce.outliers, Cause(Code.FAR_OUT)), indices)
-        causes = of_peers(allreduce.failures, indices)
-        if Code.NO_ANSWER in codes_of(causes):
-            self._deadline.missed()
-            raise NoRound("failed", Cause(Code.TOOK_LONGER, f"{took_s:.1f}"), *causes)
+            return causes_with_peer_indices(dict.fromkeys(allreduce.outliers, Cause(Code.FAR_OUT)), indices)
+        causes = causes_with_peer_indices(allreduce.failures, indices)
+        if Code.NO_ANSWER in cause_codes(causes):
+            self._deadline.reset()
+            raise RoundAborted("failed", Cause(Code.TOOK_LONGER, f"{took_s:.1f}"), *causes)
         share = allreduce.received_share
-        raise NoRound("partial" if share > 0 else "failed", Cause(Code.INCOMPLETE, f"{share:.0%}"), *causes)
+        raise RoundAborted("partial" if share > 0 else "failed", Cause(Code.INCOMPLETE, f"{share:.0%}"), *causes)
 
-    def _longest_s(self, sent_bytes: float, *, exact: bool) -> float:
-        longest_s = self._gossip.longest_s(sent_bytes)
+    def _total_timeout_s(self, sent_bytes: float, *, exact: bool) -> float:
+        longest_s = self._gossip.allreduce_timeout_s(sent_bytes)
         if exact:  # the whole state travels uncompressed, and a large group sends up to twice as much as a pair
             times = 2 * self._gossip.fragments * COMPRESSION_RATIOS[self._gossip.compression]
             longest_s = max(longest_s, times * self._gossip.allreduce_s)
         return longest_s
 
 
-class Deadline:
+class AdaptiveTimeout:
     """Learns from recent all-reduces how long one may go without progress.
 
     Args:
@@ -435,7 +447,7 @@ class Deadline:
         self._cap_s = cap_s
         self._recent: deque[tuple[float, int]] = deque(maxlen=_RECENT_SAMPLES)  # seconds, bytes
 
-    def seconds_for(self, num_bytes: int) -> float:
+    def timeout_s(self, num_bytes: int) -> float:
         """Returns the deadline in seconds for an all-reduce of `num_bytes`."""
         if len(self._recent) < _MIN_SAMPLES:
             return self._cap_s
@@ -446,6 +458,6 @@ class Deadline:
         """Records a finished all-reduce."""
         self._recent.append((seconds, max(1, num_bytes)))
 
-    def missed(self) -> None:
+    def reset(self) -> None:
         """Forgets the recent durations after a timeout, because the network may have become slower."""
         self._recent.clear()

@@ -27,10 +27,10 @@ from torch import Tensor
 
 from ray_gossip import usage
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.messages import Malformed, TensorInfo, TransferHeader, from_wire, to_wire
-from ray_gossip.gossip.snapshot import BadTransfer, StaleModel, StateTransfer
+from ray_gossip.gossip.messages import MalformedMessageError, TensorInfo, TransferHeader, from_wire, to_wire
+from ray_gossip.gossip.snapshot import BadTransferError, StaleModelError, StateTransfer
 from ray_gossip.hive.rendezvous import GONE
-from ray_gossip.tensor_memory import bytes_of
+from ray_gossip.tensor_memory import tensor_to_bytes
 
 _CHUNK_BYTES = 2**19
 _DIGEST_BYTES = 16
@@ -42,7 +42,7 @@ _MIN_BYTES_PER_S = 20_000.0  # bytes per second; a slower donor is dropped
 _QUANTIZED = ("quint8", "qint8", "qint32", "quint4x2", "quint2x4")  # not plain numbers
 
 
-async def send(model: Future[StateTransfer], *, layout: str) -> AsyncIterator[averaging_pb2.DownloadData]:
+async def stream_model(model: Future[StateTransfer], *, layout: str) -> AsyncIterator[averaging_pb2.DownloadData]:
     """Yields the messages of a donor.
 
     While the training process finishes its step and copies the model, it yields keep-alive messages. It yields none
@@ -58,25 +58,25 @@ async def send(model: Future[StateTransfer], *, layout: str) -> AsyncIterator[av
         state_transfer.is_current,
         state_transfer.layout,
         state_transfer.state.numel(),
-        None if state_transfer.rest is None else _described(state_transfer.rest),
-        _described(state_transfer.memory),
-        state_transfer.rest_id,
-        state_transfer.kept.numel(),
+        None if state_transfer.unaveraged_tensors is None else _describe_tensors(state_transfer.unaveraged_tensors),
+        _describe_tensors(state_transfer.optimizer_state),
+        state_transfer.unaveraged_digest,
+        state_transfer.averaging_state.numel(),
     )
     yield averaging_pb2.DownloadData(metadata=to_wire(head))
     loop, digest = asyncio.get_running_loop(), hashlib.blake2b(digest_size=_DIGEST_BYTES)
     for tensors in (
-        [state_transfer.state, state_transfer.kept, *state_transfer.memory.values()],
-        [*(state_transfer.rest or {}).values()],
+        [state_transfer.state, state_transfer.averaging_state, *state_transfer.optimizer_state.values()],
+        [*(state_transfer.unaveraged_tensors or {}).values()],
     ):
-        for chunk in itertools.chain.from_iterable(map(_chunks, tensors)):
-            payload = await loop.run_in_executor(None, bytes_of, chunk)
+        for chunk in itertools.chain.from_iterable(map(_split_into_chunks, tensors)):
+            payload = await loop.run_in_executor(None, tensor_to_bytes, chunk)
             digest.update(payload)
             yield averaging_pb2.DownloadData(tensor_part=runtime_pb2.Tensor(buffer=payload))
         yield averaging_pb2.DownloadData(metadata=digest.digest())
 
 
-async def fetch(
+async def download_model(
     asked: Sequence[str], *, stub: Callable[[str], Any], size: int, layout: str, rest_id: str = ""
 ) -> StateTransfer | str:
     """Returns the model of one of these peers, preferably a current one, or the reason why none sent any.
@@ -93,11 +93,13 @@ async def fetch(
         try:
             stream = await stub(peer_id).rpc_download_state(averaging_pb2.DownloadRequest())
             async with contextlib.aclosing(stream):
-                state_transfer = await receive(stream, size=size, layout=layout, rest_id=rest_id, takes_old=takes_old)
+                state_transfer = await receive_model(
+                    stream, size=size, layout=layout, rest_id=rest_id, takes_old=takes_old
+                )
         except SwarmError as error:
             why, others[peer_id] = str(error), error
             continue
-        except (*GONE, asyncio.TimeoutError, EOFError, BadTransfer, StaleModel) as error:
+        except (*GONE, asyncio.TimeoutError, EOFError, BadTransferError, StaleModelError) as error:
             why = _describe_error(error)
             continue
         if state_transfer is not None:
@@ -115,7 +117,7 @@ def _describe_error(error: BaseException) -> str:
     return "could not be reached" if isinstance(error, GONE) else text
 
 
-async def receive(
+async def receive_model(
     messages: AsyncIterator[averaging_pb2.DownloadData],
     *,
     size: int,
@@ -129,20 +131,20 @@ async def receive(
         takes_old: accept the last snapshot of a stalled donor.
 
     Raises:
-        StaleModel: the model is old.
+        StaleModelError: the model is old.
         SwarmError: the donor averages different tensors.
-        BadTransfer: the data is corrupt or cannot be held.
+        BadTransferError: the data is corrupt or cannot be held.
         EOFError: the stream ended early.
         asyncio.TimeoutError: the donor is silent or too slow.
     """
     try:
-        head = await _first(messages)
+        head = await _next_after_keep_alives(messages)
     except StopAsyncIteration:
         return None
     try:
         offered = from_wire(TransferHeader, head.metadata)
-    except Malformed as error:
-        raise BadTransfer(f"the header of its model is invalid: {error}") from None
+    except MalformedMessageError as error:
+        raise BadTransferError(f"the header of its model is invalid: {error}") from None
     if (offered.num_elements, offered.layout) != (size, layout):
         theirs = offered.num_elements
         other = f"{theirs:,} elements, this peer has {size:,}" if theirs != size else "other tensors"
@@ -150,40 +152,45 @@ async def receive(
             f"the swarm averages {other}: use the same model, with the same parts frozen and the same extra_tensors"
         )
     if not (offered.is_current or takes_old):
-        raise StaleModel(f"its training has stalled at local step {offered.local_step}")
-    is_known = bool(rest_id) and offered.rest_id == rest_id
-    coming = () if is_known else offered.rest
+        raise StaleModelError(f"its training has stalled at local step {offered.local_step}")
+    is_known = bool(rest_id) and offered.unaveraged_digest == rest_id
+    coming = () if is_known else offered.unaveraged_tensors
     if coming is None:
-        raise BadTransfer(
+        raise BadTransferError(
             "its machine has no memory left for a copy of its frozen tensors, which differ from this peer's"
         )
-    _check_memory([*offered.memory, *coming], more_bytes=4 * (size + offered.num_kept))
-    state, kept, memory, rest = torch.empty(size), torch.empty(offered.num_kept), _empty(offered.memory), _empty(coming)
+    _check_memory([*offered.optimizer_state, *coming], more_bytes=4 * (size + offered.averaging_state_size))
+    state, kept, memory, rest = (
+        torch.empty(size),
+        torch.empty(offered.averaging_state_size),
+        _allocate_tensors(offered.optimizer_state),
+        _allocate_tensors(coming),
+    )
     digest, began, num_bytes = hashlib.blake2b(digest_size=_DIGEST_BYTES), monotonic(), 0
     for tensors in ([state, kept, *memory.values()], *([] if is_known else [[*rest.values()]])):
-        for chunk in itertools.chain.from_iterable(map(_chunks, tensors)):
-            payload = bytearray((await _next(messages)).tensor_part.buffer)
+        for chunk in itertools.chain.from_iterable(map(_split_into_chunks, tensors)):
+            payload = bytearray((await _next_message(messages)).tensor_part.buffer)
             if len(payload) != chunk.nbytes:
-                raise BadTransfer(f"a part of its model has {len(payload)} bytes, not {chunk.nbytes}")
+                raise BadTransferError(f"a part of its model has {len(payload)} bytes, not {chunk.nbytes}")
             num_bytes += len(payload)
             if monotonic() - began > _PROGRESS_S + num_bytes / _MIN_BYTES_PER_S:
                 raise asyncio.TimeoutError("its model arrives too slowly")
             digest.update(payload)
             chunk.copy_(torch.frombuffer(payload, dtype=chunk.dtype))
-        if (await _next(messages)).metadata != digest.digest():
-            raise BadTransfer("the checksum of its model does not match")
+        if (await _next_message(messages)).metadata != digest.digest():
+            raise BadTransferError("the checksum of its model does not match")
     return StateTransfer(
         local_step=offered.local_step,
         state=state,
-        rest=None if is_known else rest,
-        memory=memory,
-        kept=kept,
+        unaveraged_tensors=None if is_known else rest,
+        optimizer_state=memory,
+        averaging_state=kept,
         layout=layout,
         is_current=offered.is_current,
     )
 
 
-async def _first(messages: AsyncIterator[averaging_pb2.DownloadData]) -> averaging_pb2.DownloadData:
+async def _next_after_keep_alives(messages: AsyncIterator[averaging_pb2.DownloadData]) -> averaging_pb2.DownloadData:
     """Returns the first message that is not a keep-alive."""
     began = monotonic()  # no outer `wait_for`: before Python 3.12, nested ones can lose a timeout
     while (message := await asyncio.wait_for(anext(messages), _PROGRESS_S)).metadata == _KEEP_ALIVE:
@@ -192,35 +199,35 @@ async def _first(messages: AsyncIterator[averaging_pb2.DownloadData]) -> averagi
     return message
 
 
-async def _next(messages: AsyncIterator[averaging_pb2.DownloadData]) -> averaging_pb2.DownloadData:
+async def _next_message(messages: AsyncIterator[averaging_pb2.DownloadData]) -> averaging_pb2.DownloadData:
     try:
         return await asyncio.wait_for(anext(messages), _PROGRESS_S)
     except StopAsyncIteration:
         raise EOFError("the transfer ended early") from None
 
 
-def _described(tensors: Mapping[str, Tensor]) -> tuple[TensorInfo, ...]:
+def _describe_tensors(tensors: Mapping[str, Tensor]) -> tuple[TensorInfo, ...]:
     return tuple(
         TensorInfo(name, str(each.dtype).removeprefix("torch."), tuple(each.shape)) for name, each in tensors.items()
     )
 
 
 def _check_memory(described: Sequence[TensorInfo], *, more_bytes: int) -> None:
-    """Raises BadTransfer if the announced tensors have unknown types or do not fit into memory."""
+    """Raises BadTransferError if the announced tensors have unknown types or do not fit into memory."""
     num_bytes = more_bytes
     for each in described:
         dtype = getattr(torch, each.dtype, None)
         if not isinstance(dtype, torch.dtype) or each.dtype in _QUANTIZED:
-            raise BadTransfer("its model has tensors of an unsupported type")
+            raise BadTransferError("its model has tensors of an unsupported type")
         num_bytes += math.prod(each.shape) * dtype.itemsize
-    if num_bytes > (room := usage.memory()[0]):
-        raise BadTransfer(f"its model takes {num_bytes:,} bytes, and this machine has {room:,} left")
+    if num_bytes > (room := usage.free_and_total_memory()[0]):
+        raise BadTransferError(f"its model takes {num_bytes:,} bytes, and this machine has {room:,} left")
 
 
-def _empty(described: Sequence[TensorInfo]) -> dict[str, Tensor]:
+def _allocate_tensors(described: Sequence[TensorInfo]) -> dict[str, Tensor]:
     return {each.name: torch.empty(each.shape, dtype=getattr(torch, each.dtype)) for each in described}
 
 
-def _chunks(tensor: Tensor) -> Iterator[Tensor]:
+def _split_into_chunks(tensor: Tensor) -> Iterator[Tensor]:
     """Returns the chunks of a contiguous tensor, in order."""
     return iter(tensor.reshape(-1).split(max(1, _CHUNK_BYTES // tensor.element_size()))) if tensor.numel() else iter(())

@@ -22,10 +22,10 @@ _AGAIN_S = 0.1
 
 def patch_streams() -> None:
     """Makes each stream end with its answer, even if requests remain unread."""
-    P2P._add_protobuf_stream_handler = _add_handler
+    P2P._add_protobuf_stream_handler = _patched_add_stream_handler
 
 
-async def until_closed() -> None:
+async def wait_until_caller_closes() -> None:
     """Waits after the last answer until the caller closes the stream.
 
     If the answering side closes it, libp2p's daemon sometimes drops data in flight (about one in 2,000 streams of 48
@@ -34,7 +34,7 @@ async def until_closed() -> None:
     await asyncio.sleep(_LINGER_S)  # cancelled as soon as the stream is closed
 
 
-async def _add_handler(
+async def _patched_add_stream_handler(
     self: P2P,
     name: str,
     handler: Callable[[AsyncGenerator[Any, None], P2PContext], AsyncGenerator[Any, None]],
@@ -44,21 +44,21 @@ async def _add_handler(
 ) -> None:
     """Registers a stream handler, with hivemind's signature. Errors of `handler` are sent to the caller."""
 
-    async def answer(info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle_stream(info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         context = P2PContext(handle_name=name, local_id=self.peer_id, remote_id=info.peer_id)
         requests = asyncio.Queue[Any](max_prefetch)  # None marks the end of the requests
-        reading = asyncio.create_task(_read(reader, requests, input_protobuf_type))
-        answering = asyncio.create_task(_write(handler(_until_none(requests), context), writer))
+        reading = asyncio.create_task(_read_requests(reader, requests, input_protobuf_type))
+        answering = asyncio.create_task(_write_responses(handler(_iterate_requests(requests), context), writer))
         try:
             await asyncio.wait({reading, answering}, return_when=asyncio.FIRST_COMPLETED)
         finally:
             writer.close()
-            await _end(reading, answering)
+            await _cancel_and_wait(reading, answering)
 
-    await self.add_binary_stream_handler(name, answer, balanced=balanced)
+    await self.add_binary_stream_handler(name, handle_stream, balanced=balanced)
 
 
-async def _end(*tasks: asyncio.Task[None]) -> None:
+async def _cancel_and_wait(*tasks: asyncio.Task[None]) -> None:
     """Cancels the tasks until they have ended. Before Python 3.12, `wait_for` can swallow a cancellation."""
     left = set(tasks)
     while left:
@@ -69,19 +69,19 @@ async def _end(*tasks: asyncio.Task[None]) -> None:
             _ = task.cancelled() or task.exception()  # marks the exception as retrieved
 
 
-async def _read(reader: asyncio.StreamReader, requests: asyncio.Queue[Any], kind: type[Any]) -> None:
+async def _read_requests(reader: asyncio.StreamReader, requests: asyncio.Queue[Any], kind: type[Any]) -> None:
     """Reads requests until the caller closes the stream, which raises an exception."""
     while True:
         request, _ = await P2P.receive_protobuf(kind, reader)
         await requests.put(request)
 
 
-async def _until_none(requests: asyncio.Queue[Any]) -> AsyncGenerator[Any, None]:
+async def _iterate_requests(requests: asyncio.Queue[Any]) -> AsyncGenerator[Any, None]:
     while (request := await requests.get()) is not None:
         yield request
 
 
-async def _write(answers: AsyncGenerator[Any, None], writer: asyncio.StreamWriter) -> None:
+async def _write_responses(answers: AsyncGenerator[Any, None], writer: asyncio.StreamWriter) -> None:
     try:
         async with contextlib.aclosing(answers):
             async for answer in answers:

@@ -56,19 +56,25 @@ def read_swarm_settings(dht: hivemind.DHT, *, within_s: float) -> SwarmSettings:
     """
     deadline = time.monotonic() + within_s
     while not (
-        copies := list(_copies(look_up(dht, SWARM_SETTINGS_KEY, within_s=max(_POLL_S, deadline - time.monotonic()))))
+        copies := list(
+            _stored_settings_copies(
+                get_dht_record(dht, SWARM_SETTINGS_KEY, within_s=max(_POLL_S, deadline - time.monotonic()))
+            )
+        )
     ):
         if time.monotonic() > deadline:
             raise SwarmError(f"no swarm of ray_gossip was found behind this address within {within_s:g} s")
         time.sleep(_POLL_S)
-    readable = Counter({wire: count for wire, count in Counter(copies).items() if _read(wire) is not None})
-    swarm_settings = _read(readable.most_common(1)[0][0]) if readable else None
+    readable = Counter(
+        {wire: count for wire, count in Counter(copies).items() if _parse_swarm_settings(wire) is not None}
+    )
+    swarm_settings = _parse_swarm_settings(readable.most_common(1)[0][0]) if readable else None
     if swarm_settings is None:
         raise SwarmError("the swarm behind this address speaks another version of ray_gossip")
     return swarm_settings
 
 
-def _copies(record: ValueWithExpiration[Any] | None) -> Iterator[str]:
+def _stored_settings_copies(record: ValueWithExpiration[Any] | None) -> Iterator[str]:
     """Yields the stored copies, except for those with an implausibly long lifetime."""
     latest = get_dht_time() + _TTL_S + MAX_DHT_TIME_DISCREPANCY_SECONDS
     values = record.value if record is not None and isinstance(record.value, dict) else {}
@@ -77,7 +83,7 @@ def _copies(record: ValueWithExpiration[Any] | None) -> Iterator[str]:
             yield entry.value
 
 
-def _read(wire: str) -> SwarmSettings | None:
+def _parse_swarm_settings(wire: str) -> SwarmSettings | None:
     with contextlib.suppress(TypeError, ValueError, RecursionError):
         match json.loads(wire):
             case [str(run_id), int(num_peers), bool(has_driver), dict(shared), SwarmSettings.protocol] if (
@@ -87,7 +93,7 @@ def _read(wire: str) -> SwarmSettings | None:
     return None
 
 
-def look_up(dht: hivemind.DHT, key: str, *, within_s: float) -> ValueWithExpiration[Any] | None:
+def get_dht_record(dht: hivemind.DHT, key: str, *, within_s: float) -> ValueWithExpiration[Any] | None:
     """Returns the DHT's record for a key. It blocks, so do not call it in the event loop.
 
     Raises:

@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 
 from ray_gossip.errors import UserError
 from ray_gossip.loop import LoopPeer, join
-from ray_gossip.loop.session import current
+from ray_gossip.loop.session import current_session
 
 PREFIX = "gossip/"  # of the metrics for a trainer's own loggers
 
@@ -23,7 +23,7 @@ def check_processes(num_processes: int, *, is_ddp: bool, fix: str) -> None:
     """
     if num_processes > 1 and not is_ddp:
         raise UserError(f"this trainer uses {num_processes} devices without DistributedDataParallel: {fix}")
-    session = current()
+    session = current_session()
     if session is not None and num_processes not in (1, session.ranks.size):
         raise UserError(
             f"this trainer uses {num_processes} processes, but a peer of this run has {session.ranks.size}: set "
@@ -31,23 +31,23 @@ def check_processes(num_processes: int, *, is_ddp: bool, fix: str) -> None:
         )
 
 
-def own_folder() -> str | None:
+def peer_folder_name() -> str | None:
     """Returns a folder name that no other peer or run uses, or None if no other peer writes files."""
-    session = current()
+    session = current_session()
     if session is None or session.num_peers == 1:
         return None
     return f"{session.identity.swarm_settings.run_id}-peer-{session.peer_index:02d}"
 
 
-def size_of(batch: Any) -> int | None:
+def infer_batch_size(batch: Any) -> int | None:
     """Returns the length of the first tensor in a batch, or None. Lightning's own function would exhaust iterators."""
     if isinstance(batch, Tensor):
         return len(batch) if batch.dim() else None
     parts = batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, (list, tuple)) else ()
-    return next((size for part in parts if (size := size_of(part)) is not None), None)
+    return next((size for part in parts if (size := infer_batch_size(part)) is not None), None)
 
 
-class Membership:
+class TrainerPeer:
     """A trainer's peer, from the beginning of a training to its end.
 
     Args:
@@ -58,9 +58,9 @@ class Membership:
     def __init__(self, options: Mapping[str, Any], *, how_to_shard: str) -> None:
         self._options, self._how_to_shard = dict(options), how_to_shard
         self.peer: LoopPeer | None = None
-        self._ended: LoopPeer | None = None  # under a driver, it reports evaluations of the averaged model
+        self._finished_peer: LoopPeer | None = None  # under a driver, it reports evaluations of the averaged model
 
-    def begin(
+    def join_swarm(
         self,
         model: nn.Module,
         optimizer: Optimizer | None,
@@ -78,16 +78,16 @@ class Membership:
             UserError, SwarmError: as `join` does.
         """
         if self.peer is not None:  # an earlier training has failed
-            self.end(agree=False)
+            self.leave_swarm(agree=False)
         group = distributed.group.WORLD if num_processes > 1 else None
         options: dict[str, Any] = {"process_group": group, **self._options}
         if trained_later:
             given = options.get("extra_tensors", ())
             options["extra_tensors"] = [*([given] if isinstance(given, str) else given), *trained_later]
         self.peer = join(model, optimizer=optimizer, **options)
-        session = current()
+        session = current_session()
         if session is not None and session.num_peers > 1 and not session.is_sharded:
-            session.say(
+            session.notify(
                 "it trains on the whole data set, as all peers do, and with one seed for all on the same batches: "
                 f"{self._how_to_shard} gives each its part"
             )
@@ -97,14 +97,14 @@ class Membership:
         if self.peer is not None:
             self.peer.step()
 
-    def saw(self, samples: int) -> None:
+    def count_samples(self, samples: int) -> None:
         """Counts samples of this process toward the next step."""
         if self.peer is not None:
             self.peer.saw(samples)
 
     def report(self, metrics: Mapping[str, Any]) -> dict[str, float]:
         """Reports what the trainer logs. Returns metrics of the peer's rounds for it to log, while it trains."""
-        peer = self.peer or self._ended
+        peer = self.peer or self._finished_peer
         if peer is None:
             return {}
         peer.report({name: value for name, value in metrics.items() if not name.startswith(PREFIX)})
@@ -116,9 +116,9 @@ class Membership:
             **{f"{PREFIX}rounds_{outcome}": float(num) for outcome, num in sorted(self.peer.rounds.items())},
         }
 
-    def end(self, *, agree: bool) -> None:
+    def leave_swarm(self, *, agree: bool) -> None:
         """Leaves the swarm, after the final round if `agree`."""
         if self.peer is not None:
             peer, self.peer = self.peer, None
             peer.leave(agree=agree)
-            self._ended = peer if agree and current() is not None else None
+            self._finished_peer = peer if agree and current_session() is not None else None

@@ -10,9 +10,9 @@ from typing import Any
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from ray_gossip.errors import UserError
-from ray_gossip.integrations.callback import Membership, check_processes, own_folder
+from ray_gossip.integrations.callback import TrainerPeer, check_processes, peer_folder_name
 from ray_gossip.loop import shard_of
-from ray_gossip.loop.session import current
+from ray_gossip.loop.session import current_session
 
 # Suffixes of the metrics about speed, which get no curves.
 _SPEED_METRICS = ("_runtime", "_per_second", "total_flos")
@@ -38,12 +38,12 @@ def prepare_trainer(trainer: Trainer, **options: Any) -> Trainer:
         raise UserError("this trainer has a GossipCallback already: prepare it once, and leave the callback out")
     if trainer.train_dataset is not None:  # no callback could do this: the Trainer fixes max_steps before it calls any
         trainer.train_dataset = shard_of(trainer.train_dataset)
-    folder, of_all = own_folder(), Path(trainer.args.output_dir)
+    folder, of_all = peer_folder_name(), Path(trainer.args.output_dir)
     if folder is not None:
         trainer.args.output_dir = str(of_all / folder)
     callback = GossipCallback(**options)
     trainer.callback_handler.callbacks.insert(0, callback)
-    trainer.train = _as_peer(trainer.train, callback, of_all)
+    trainer.train = _wrap_train(trainer.train, callback, of_all)
     return trainer
 
 
@@ -53,7 +53,7 @@ def _check_processes(args: TrainingArguments) -> None:
     check_processes(max(args.world_size, args.n_gpu), is_ddp=is_ddp, fix=fix)
 
 
-def _as_peer(train: Callable[..., Any], callback: GossipCallback, output_dir: Path) -> Callable[..., Any]:
+def _wrap_train(train: Callable[..., Any], callback: GossipCallback, output_dir: Path) -> Callable[..., Any]:
     """Wraps `Trainer.train` to leave the swarm after an error, and to find the checkpoints of all peers.
 
     The trainer tells no callback of an error, and would look only in this peer's folder, which is new in each run.
@@ -63,12 +63,12 @@ def _as_peer(train: Callable[..., Any], callback: GossipCallback, output_dir: Pa
     """
 
     @functools.wraps(train)
-    def trains(*args: Any, **kwargs: Any) -> Any:
+    def wrapped_train(*args: Any, **kwargs: Any) -> Any:
         wanted = args[0] if args else kwargs.get("resume_from_checkpoint")
-        if wanted is True and (session := current()) is not None:
-            there = _furthest(output_dir)
+        if wanted is True and (session := current_session()) is not None:
+            there = _latest_checkpoint(output_dir)
             begins = f"its trainer begins: there is no checkpoint in {output_dir.absolute()}"
-            session.say(f"its trainer goes on from {there}" if there else begins)
+            session.notify(f"its trainer goes on from {there}" if there else begins)
             if args:
                 args = (there, *args[1:])
             else:
@@ -76,13 +76,13 @@ def _as_peer(train: Callable[..., Any], callback: GossipCallback, output_dir: Pa
         try:
             return train(*args, **kwargs)
         except BaseException:
-            callback.membership.end(agree=False)
+            callback.trainer_peer.leave_swarm(agree=False)
             raise
 
-    return trains
+    return wrapped_train
 
 
-def _furthest(output_dir: Path) -> str | None:
+def _latest_checkpoint(output_dir: Path) -> str | None:
     """Returns the latest checkpoint of any peer, or None. All peers load the same one, so none downloads a model."""
     whole = "checkpoint-*/trainer_state.json"  # written last; a lone peer has no folder of its own
     folders = [state.parent for state in (*output_dir.glob(whole), *output_dir.glob(f"*/{whole}"))]
@@ -103,28 +103,28 @@ class GossipCallback(TrainerCallback):
     """
 
     def __init__(self, **options: Any) -> None:
-        self.membership = Membership(options, how_to_shard="prepare_trainer(trainer)")
+        self.trainer_peer = TrainerPeer(options, how_to_shard="prepare_trainer(trainer)")
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         _check_processes(args)
-        if args.auto_find_batch_size and current() is not None:
+        if args.auto_find_batch_size and current_session() is not None:
             raise UserError("auto_find_batch_size trains again and again, and a peer joins once: switch it off")
         optimizer = kwargs["optimizer"]
         kwargs["model"].train()  # as the Trainer does next: running statistics are averaged of layers that train
         optimizer = getattr(optimizer, "optimizer", optimizer)  # accelerate wraps it
-        self.membership.begin(kwargs["model"], optimizer, num_processes=args.world_size)
+        self.trainer_peer.join_swarm(kwargs["model"], optimizer, num_processes=args.world_size)
 
     def on_pre_optimizer_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        self.membership.saw(args.train_batch_size)
+        self.trainer_peer.count_samples(args.train_batch_size)
 
     def on_substep_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        self.membership.saw(args.train_batch_size)  # a last batch that is smaller counts as a whole one
+        self.trainer_peer.count_samples(args.train_batch_size)  # a last batch that is smaller counts as a whole one
 
     def on_log(
         self,
@@ -136,11 +136,11 @@ class GossipCallback(TrainerCallback):
     ) -> None:
         if logs is None:
             return
-        ours = self.membership.report({name: logs[name] for name in logs if not name.endswith(_SPEED_METRICS)})
+        ours = self.trainer_peer.report({name: logs[name] for name in logs if not name.endswith(_SPEED_METRICS)})
         if "loss" in logs:  # not an evaluation, whose logs a hyperparameter search would add up
             logs.update(ours)
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        self.membership.end(agree=True)
+        self.trainer_peer.leave_swarm(agree=True)

@@ -11,30 +11,30 @@ from typing import Any, Literal
 from torch import Tensor
 
 from ray_gossip import data, models
-from ray_gossip.checkpoints.writer import ResumeSource, load
+from ray_gossip.checkpoints.writer import ResumeSource, load_peer_file
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError, DivergedError, OverflowsError, UserError
 from ray_gossip.factory import Factories
 from ray_gossip.gossip.identity import InitialPeer
 from ray_gossip.loop.loop_peer import LoopPeer
-from ray_gossip.loop.saved import Saved
-from ray_gossip.loop.session import Session, Stopped
-from ray_gossip.loop.speaker import Speaker
+from ray_gossip.loop.saved import LoopCheckpointState
+from ray_gossip.loop.session import Session, StopRequested
+from ray_gossip.loop.speaker import SwarmClient
 from ray_gossip.records import Evaluating, Evaluation, Progress, Statistics
-from ray_gossip.text import plural
-from ray_gossip.training.criterion import Measured
+from ray_gossip.text import format_count
+from ray_gossip.training.criterion import EvaluationResult
 from ray_gossip.training.device import is_gpu_initialized
-from ray_gossip.training.loss_spikes import SpikeGuard
-from ray_gossip.training.modes import has_modes
+from ray_gossip.training.loss_spikes import LossSpikeDetector
+from ray_gossip.training.modes import has_train_and_eval_modes
 from ray_gossip.training.optimizer import build_optimizer
 from ray_gossip.training.saved_state import (
+    checkpoint_state,
     load_checkpoint,
     load_snapshot,
     seed_random_numbers,
-    snapshot_of,
-    whole_state,
+    serialize_snapshot,
 )
-from ray_gossip.training.trainer import Trainer, averaged_state
+from ray_gossip.training.trainer import Trainer, build_model_state
 
 _LAST_ROUND_S = 2.0  # a peer that moves to another node waits this long for its round
 _CHANGE_S = 2.0  # to apply the final mean and recalibrate BatchNorm
@@ -72,23 +72,23 @@ class BuiltinLoop:
         if is_new and config.model.weights is not None:
             models.load_weights(self._model, config.model.weights)
         self._optimizer = build_optimizer(config.optimizer, self._model)
-        self._averaged = averaged_state(config, self._model, self._optimizer[0])
+        self._averaged = build_model_state(config, self._model, self._optimizer[0])
         if config.engine == "hivemind" and is_gpu_initialized():
             raise ConfigError(
                 "data.factory or model.factory has used the GPU before engine=hivemind forks: leave all on the CPU"
             )
-        self._between_steps, self._spikes = _FairLock(), SpikeGuard(config.train.loss_spike)
+        self._step_lock, self._spike_detector = _FairLock(), LossSpikeDetector(config.train.loss_spike)
 
     def prepare(self, session: Session) -> None:
         """Moves the model to its device, restores its state and creates the peer. engine=hivemind forks here."""
         config, dataset, self._session = self._config, self._dataset, session
         speaker = None
         if session.network is not None:
-            speaker = Speaker(
+            speaker = SwarmClient(
                 config, session.network, self._averaged, session=session, node=session.node, data=dataset.digest()
             )
         self._sharded_among = tuple(sorted({*range(session.identity.swarm_settings.num_peers), session.peer_index}))
-        shard = self._shard()
+        shard = self._shard_indices()
         session.shard_size = len(shard)
         session.class_counts = data.class_counts(dataset.train_labels[shard], num_classes=dataset.num_classes)
         self.trainer = trainer = Trainer(
@@ -101,76 +101,78 @@ class BuiltinLoop:
             ranks=session.ranks,
         )
         self._restore_state()
-        session.peer = self._peer = LoopPeer(trainer, speaker, Saved(trainer.model, None), session=session)
-        self._peer.local_step, session.samples = trainer.local_step, trainer.samples
-        session.progress, session.state = self._progress, self._checkpoint
+        session.peer = self._peer = LoopPeer(
+            trainer, speaker, LoopCheckpointState(trainer.model, None), session=session
+        )
+        self._peer.local_step, session.earlier_samples = trainer.local_step, trainer.samples
+        session.take_progress, session.get_checkpoint_state = self._take_progress_and_check_loss, self._checkpoint_state
 
     def run(self) -> None:
         """Trains for `train.local_steps`, waits for the other peers, and averages with them.
 
         Raises:
-            Stopped: the driver has asked the loop to end.
+            StopRequested: the driver has asked the loop to end.
         """
-        self._enter()
+        self._join_swarm()
         try:
             self._train()
-            self._finish()
-        except Stopped:
-            self._stop()
+            self._average_and_evaluate()
+        except StopRequested:
+            self._checkpoint_on_stop()
             raise
 
-    def model(self) -> dict[str, Any]:
+    def model_state_dict(self) -> dict[str, Any]:
         """Returns a copy of the model's state_dict. Waits for a change to end, but not for the other peers."""
-        with self._between_steps.held(timeout_s=_CHANGE_S):
-            return self.trainer.model_state()
+        with self._step_lock.hold(timeout_s=_CHANGE_S):
+            return self.trainer.model_state_dict()
 
     def snapshot(self) -> bytes:
         """Returns the state from which other peers can start. Waits for the current step, or for the final round."""
         assert self._session.network is not None
-        with self._between_steps.held():
+        with self._step_lock.hold():
             network = self._session.network
-            return snapshot_of(self.trainer, kept=network.kept.clone(), round=network.round)
+            return serialize_snapshot(self.trainer, kept=network.averaging_state.clone(), round=network.latest_round)
 
-    def _enter(self) -> None:
+    def _join_swarm(self) -> None:
         config, session, trainer, role = self._config, self._session, self.trainer, self._role
-        trainer.distribute()
+        trainer.wrap_in_ddp()
         restarts_swarm = role is not None and role.restarts_swarm
         if role is None or (role.incarnation and not restarts_swarm):
             own_step = trainer.local_step if self._has_snapshot else None
-            trainer.skip_to(self._peer.on_speaker(lambda speaker: speaker.engine.join_running(own_step=own_step)))
+            trainer.skip_to_step(self._peer.on_speaker(lambda speaker: speaker.engine.join_running(own_step=own_step)))
         else:
             self._peer.on_speaker(lambda speaker: self._start_swarm(speaker, restarts=restarts_swarm))
         self._peer.local_step = session.state_step = trainer.local_step
-        if session.identity.place.incarnation or not session.is_supervised:  # the driver knows its initial peers
-            session.put(session.started())
+        if session.identity.slot.incarnation or not session.is_supervised:  # the driver knows its initial peers
+            session.queue_records(session.peer_started_record())
         self._peer.begin_at(trainer.local_step)
         trainer.take_progress()  # keeps the wait for the others out of the first rate
         if config.swarm.gpus_per_peer > 0 and trainer.device.type == "cpu":
             reserved = f"swarm.gpus_per_peer={config.swarm.gpus_per_peer:g} is reserved"
-            session.say(f"{reserved}, but torch finds no GPU here: it trains on the CPU")
+            session.notify(f"{reserved}, but torch finds no GPU here: it trains on the CPU")
         elif config.swarm.gpus_per_peer > session.ranks.size:
-            session.say(
+            session.notify(
                 f"it trains on {session.ranks.size} of its {config.swarm.gpus_per_peer:g} GPUs, one per process"
             )
 
-    def _start_swarm(self, speaker: Speaker, *, restarts: bool) -> None:
+    def _start_swarm(self, speaker: SwarmClient, *, restarts: bool) -> None:
         speaker.engine.join(
             num_initial_peers=self._session.num_initial_peers,
             local_step=self.trainer.local_step,
-            has_swarm_model=restarts or self._session.resumed is not None,
+            has_swarm_model=restarts or self._session.resume_source is not None,
         )
 
     def _train(self) -> None:
         session, trainer, train = self._session, self.trainer, self._config.train
         while trainer.local_step < train.local_steps:
-            session.check(may_save=False)
+            session.raise_if_stopping(may_save=False)
             self._reshard()
-            with self._between_steps.held():
+            with self._step_lock.hold():
                 self._step()
                 if session.stopping.is_set():  # the driver counts the samples up to the last checkpoint
                     session.report_progress()
-                session.checkpoint(trainer.local_step, self._checkpoint)
-            self._pass_on_notices()
+                session.checkpoint_if_due(trainer.local_step, self._checkpoint_state)
+            self._forward_notices()
             if trainer.local_step % train.eval_every == 0 and trainer.local_step < train.local_steps:
                 self._evaluate("peer")
 
@@ -187,81 +189,83 @@ class BuiltinLoop:
                 trainer.step()
                 break
             except OverflowsError as overflows:
-                self._restore_after(overflows)
+                self._restore_after_overflows(overflows)
         peer.step(samples=(trainer.samples - samples_before) // trainer.ranks.size)
         if peer.local_step != trainer.local_step:  # it has caught up after a long absence
-            trainer.skip_to(peer.local_step)
+            trainer.skip_to_step(peer.local_step)
 
-    def _restore_after(self, overflows: OverflowsError) -> None:
+    def _restore_after_overflows(self, overflows: OverflowsError) -> None:
         try:
-            self._peer.on_speaker(lambda speaker: speaker.restore(self.trainer.local_step, str(overflows)))
+            self._peer.on_speaker(lambda speaker: speaker.restore_from_peer(self.trainer.local_step, str(overflows)))
         except (DivergedError, UserError):  # engine=hivemind raises UserError, because it cannot take over a model
             raise overflows from None  # its message names more fixes
 
-    def _finish(self) -> None:
+    def _average_and_evaluate(self) -> None:
         session, peer, local_step = self._session, self._peer, self.trainer.local_step
-        with self._between_steps.held():
+        with self._step_lock.hold():
             peer.on_speaker(lambda speaker: speaker.finish_round(local_step))
         self._evaluate("peer")
-        peer.on_speaker(lambda speaker: speaker.wait_for_others(local_step))
-        with self._between_steps.held():
-            peer.final = final = peer.on_speaker(lambda speaker: speaker.finish(local_step))
-            batch_norm = self.trainer.finish_statistics() if final.agreed else "none"  # SyncBatchNorm needs all ranks
-        if peer.speaker is None:
+        peer.on_speaker(lambda speaker: speaker.wait_for_driver_peers(local_step))
+        with self._step_lock.hold():
+            peer.final = final = peer.on_speaker(lambda speaker: speaker.run_final_rounds(local_step))
+            batch_norm = self.trainer.finalize_batch_norm() if final.agreed else "none"  # SyncBatchNorm needs all ranks
+        if peer.swarm_client is None:
             return
         if final.agreed:
             self._evaluate("merged", batch_norm=batch_norm)
-        if final.silent and not session.identity.swarm_settings.has_driver:  # a driver reports lost peers itself
-            session.say(final.lacking)
-        self._pass_on_notices()
-        session.put(*peer.speaker.engine.external_records())
+        if (
+            final.vanished_peers and not session.identity.swarm_settings.has_driver
+        ):  # a driver reports lost peers itself
+            session.notify(final.vanished_peers_warning)
+        self._forward_notices()
+        session.queue_records(*peer.swarm_client.engine.take_external_records())
 
-    def _stop(self) -> None:
+    def _checkpoint_on_stop(self) -> None:
         """Saves the last checkpoint if the driver wants one, even if the step took longer than it allows a loop."""
-        session, speaker = self._session, self._peer.speaker
+        session, speaker = self._session, self._peer.swarm_client
         session.ranks.disconnect()
-        with self._between_steps.held():
+        with self._step_lock.hold():
             if session.is_moving and speaker is not None:  # the snapshot for its next process includes the result
                 speaker.finish_round(self.trainer.local_step, within_s=_LAST_ROUND_S)
             session.report_progress()
-            session.checkpoint(self.trainer.local_step, self._checkpoint)
+            session.checkpoint_if_due(self.trainer.local_step, self._checkpoint_state)
 
-    def _progress(self) -> list[Progress]:
+    def _take_progress_and_check_loss(self) -> list[Progress]:
         """Returns the progress since the last call. If the loss has spiked, takes over the model of another peer."""
-        trainer, session, speaker = self.trainer, self._session, self._peer.speaker
+        trainer, session, speaker = self.trainer, self._session, self._peer.swarm_client
         if not trainer.has_progress:
             return []
         progress = Progress(peer_index=session.peer_index, wall_time=time.time(), **trainer.take_progress()._asdict())
-        why = self._spikes.see(progress.loss) if progress.loss is not None else ""
+        why = self._spike_detector.check_loss(progress.loss) if progress.loss is not None else ""
         if why and speaker is not None and self._config.engine == "gossip" and not session.stopping.is_set():
-            speaker.restore(trainer.local_step, f"at local step {trainer.local_step} {why}")
+            speaker.restore_from_peer(trainer.local_step, f"at local step {trainer.local_step} {why}")
         return [progress]
 
     def _evaluate(self, model: Literal["peer", "merged"], *, batch_norm: Statistics = "none") -> None:
         """Evaluates the model in rank 0. A long evaluation reports how far it is, and ends early at a stop."""
         session, trainer = self._session, self.trainer
-        if self._peer.speaker is None:
+        if self._peer.swarm_client is None:
             return
         # A schedule-free optimizer moves the parameters for an evaluation, so no other thread may read them.
-        lock = self._between_steps.held() if has_modes(trainer.optimizer) else contextlib.nullcontext()
-        with lock, contextlib.closing(trainer.evaluation()) as evaluation:
+        lock = self._step_lock.hold() if has_train_and_eval_modes(trainer.optimizer) else contextlib.nullcontext()
+        with lock, contextlib.closing(trainer.evaluate_in_batches()) as evaluation:
             reported_at = time.monotonic()
             while True:
                 try:
                     share_done = next(evaluation)
                 except StopIteration as end:
-                    measured: Measured = end.value
+                    measured: EvaluationResult = end.value
                     break
                 if time.monotonic() - reported_at >= _EVALUATING_S:
                     if session.stopping.is_set():
                         return
                     reported_at = time.monotonic()
-                    session.put(
+                    session.queue_records(
                         Evaluating(
                             peer_index=session.peer_index, wall_time=time.time(), model=model, share_done=share_done
                         )
                     )
-        session.put(
+        session.queue_records(
             Evaluation(
                 peer_index=session.peer_index,
                 wall_time=time.time(),
@@ -274,7 +278,7 @@ class BuiltinLoop:
             )
         )
 
-    def _shard(self) -> Tensor:
+    def _shard_indices(self) -> Tensor:
         """Returns this peer's sample indices, [num_samples] int64: a function of the members, config and seed."""
         config, peers = self._config, self._sharded_among
         shards = data.deal(self._dataset.train_labels, len(peers), config=config.data, seed=config.seed)
@@ -282,44 +286,44 @@ class BuiltinLoop:
 
     def _reshard(self) -> None:
         """Takes another shard if the swarm has grown or shrunk, so that every sample is still seen."""
-        peers, own = self._peer.status.sharing_data, self._session.peer_index
+        peers, own = self._peer.status.data_peer_indices, self._session.peer_index
         if peers is None or peers == self._sharded_among or own not in peers:
             return
         self._sharded_among = peers
-        with self._between_steps.held():
-            self.trainer.take_shard(self._shard())
-        self._spikes.reset()
+        with self._step_lock.hold():
+            self.trainer.set_shard(self._shard_indices())
+        self._spike_detector.reset()
         if own == peers[0]:  # one peer says it for all
-            among = plural(len(peers), "peer")
-            self._session.say(f"the data is now sharded among {among}: {self.trainer.num_samples:,} here")
+            among = format_count(len(peers), "peer")
+            self._session.notify(f"the data is now sharded among {among}: {self.trainer.num_samples:,} here")
 
-    def _pass_on_notices(self) -> None:
+    def _forward_notices(self) -> None:
         while self.trainer.notices:
-            self._session.say(self.trainer.notices.pop(0))
+            self._session.notify(self.trainer.notices.pop(0))
 
-    def _checkpoint(self) -> dict[str, Any]:
+    def _checkpoint_state(self) -> dict[str, Any]:
         network = self._session.network
         assert network is not None
-        own = {"dealt_to": list(self._sharded_among), "round": network.round}
-        return whole_state(self.trainer, kept=network.kept) | own
+        own = {"dealt_to": list(self._sharded_among), "round": network.latest_round}
+        return checkpoint_state(self.trainer, kept=network.averaging_state) | own
 
     def _restore_state(self) -> None:
         """Loads the snapshot or the checkpoint, if there is one, and seeds the random number generators."""
-        session, trainer, role, resumed = self._session, self.trainer, self._role, self._session.resumed
-        incarnation, rank = session.identity.place.incarnation, session.ranks.rank
+        session, trainer, role, resumed = self._session, self.trainer, self._role, self._session.resume_source
+        incarnation, rank = session.identity.slot.incarnation, session.ranks.rank
         own_state: dict[str, Any] | None = None
         if self._snapshot is not None:
             found, self._snapshot = load_snapshot(trainer, self._snapshot), None
             own_state = found if incarnation else None  # else it is the snapshot of another swarm
         elif role is not None and resumed is None:
             trainer.batches.skip(role.samples)
-        checkpoint_step = resumed.mark if resumed is not None else 0
+        checkpoint_step = resumed.checkpoint_step if resumed is not None else 0
         seed_random_numbers(self._config.seed, session.peer_index, incarnation, checkpoint_step, rank=rank)
         if resumed is not None:
-            own_state = load(resumed.place, resumed.mark, resumed.name)
+            own_state = load_peer_file(resumed.place, resumed.checkpoint_step, resumed.name)
             load_checkpoint(trainer, own_state, resumed, sharded_among=self._sharded_among)
         if own_state is not None and session.network is not None:
-            session.network.keep(own_state["kept"])
+            session.network.load_averaging_state(own_state["kept"])
             session.network.first_round = own_state.get("round", -1) + 1
 
 
@@ -330,7 +334,7 @@ class _FairLock:
         self._lock, self._next_in_line = threading.Lock(), threading.Lock()
 
     @contextlib.contextmanager
-    def held(self, *, timeout_s: float = -1) -> Iterator[None]:
+    def hold(self, *, timeout_s: float = -1) -> Iterator[None]:
         """Holds the lock. After the timeout, if there is one, it goes on without."""
         with self._next_in_line:
             is_held = self._lock.acquire(timeout=timeout_s)

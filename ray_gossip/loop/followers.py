@@ -23,16 +23,16 @@ from torch import distributed
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from ray_gossip.config import Config
-from ray_gossip.errors import RayGossipError, SwarmError, UserError, one_line
+from ray_gossip.errors import RayGossipError, SwarmError, UserError, to_safe_line
 from ray_gossip.interrupts import terminate_after_grace_period
 from ray_gossip.linux import create_memfd, signal_on_parent_death
 from ray_gossip.training.device import collective_backend
-from ray_gossip.training.ranks import COLLECTIVE_TIMEOUT, Ranks
+from ray_gossip.training.ranks import COLLECTIVE_TIMEOUT, RankGroup
 
 _HOST = "127.0.0.1"
 _POLL_S = 0.05
 _STOPPED_TIMEOUT_S = 5.0  # whoever stopped a process may be about to resume it
-# Standard input holds the import path of rank 0, then the main function, then the arguments of `following`.
+# Standard input holds the import path of rank 0, then the main function, then the arguments of `follower_context`.
 _BOOTSTRAP = """# a rank of a ray_gossip peer
 import pickle, sys
 sys.path[:] = pickle.load(sys.stdin.buffer)
@@ -41,26 +41,26 @@ pickle.load(sys.stdin.buffer)()
 
 
 @dataclass
-class _Process:
+class _RankProcess:
     rank: int
     popen: subprocess.Popen[bytes]
     error_file: BinaryIO  # the process pickles its error into it
     stopped_at: float | None = None
 
 
-class Followers:
+class FollowerProcesses:
     """The ranks 1 to k - 1 of a peer with k processes, seen from rank 0. Does nothing if k is 1.
 
     Create it on the main thread: Linux kills the processes when the thread that started them ends.
 
     Args:
         assignment: is pickled for each process.
-        main: a function at the top level of a module, which each process runs. It enters `following`.
+        main: a function at the top level of a module, which each process runs. It enters `follower_context`.
     """
 
     def __init__(self, config: Config, assignment: Any, *, main: Callable[[], None]) -> None:
         self._config, self._size = config, config.processes_per_peer
-        self._processes: list[_Process] = []
+        self._processes: list[_RankProcess] = []
         if self._size == 1:
             return
         # TCPStore would listen on all interfaces by itself, and it has no authentication.
@@ -70,39 +70,43 @@ class Followers:
         torch.set_num_threads(max(1, torch.get_num_threads() // self._size))
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
         os.environ.setdefault("NCCL_SOCKET_IFNAME", "lo")
-        os.environ.update(_environment(rank=0, size=self._size, port=port))
+        os.environ.update(_torchrun_environment(rank=0, size=self._size, port=port))
         for rank in range(1, self._size):
-            self._processes.append(_start(rank, main, assignment, _environment(rank=rank, size=self._size, port=port)))
+            self._processes.append(
+                _start_rank_process(
+                    rank, main, assignment, _torchrun_environment(rank=rank, size=self._size, port=port)
+                )
+            )
 
-    def connect(self, device: torch.device) -> Ranks:
+    def connect(self, device: torch.device) -> RankGroup:
         """Waits until all ranks are ready, and creates the default process group.
 
         Raises:
             RayGossipError: a rank has failed, or is not ready within `swarm.start_s`.
         """
         if self._size == 1:
-            return Ranks()
+            return RankGroup()
         start_s = self._config.swarm.start_s
         deadline = time.monotonic() + start_s
         while True:
-            if (failure := self.failure(within_s=_POLL_S)) is not None:  # it may have died since it was ready
+            if (failure := self.poll_failure(within_s=_POLL_S)) is not None:  # it may have died since it was ready
                 raise failure
             if self._store.check([_ready_key(process.rank) for process in self._processes]):
                 return _init_process_group(self._config, self._store, device, rank=0)
             if time.monotonic() > deadline:
                 raise SwarmError(f"the other processes of this peer did not come up within swarm.start_s={start_s:g}")
 
-    def failure(self, *, within_s: float = 0.0) -> RayGossipError | None:
+    def poll_failure(self, *, within_s: float = 0.0) -> RayGossipError | None:
         """Returns the error of a rank that has raised, died or been stopped, now or within this time."""
         deadline = time.monotonic() + within_s
         while processes := self._processes:
-            failure = next(filter(None, map(_failure_of, processes)), None)
+            failure = next(filter(None, map(_process_failure, processes)), None)
             if failure is not None or time.monotonic() >= deadline:
                 return failure
             time.sleep(_POLL_S)
         return None
 
-    def finish(self, timeout_s: float) -> None:
+    def wait_for_exit(self, timeout_s: float) -> None:
         """Destroys the process group together with the other ranks, and waits at most this long for them to exit."""
         if self._processes and distributed.is_initialized():
             # NCCL's shutdown waits for every rank and has no deadline, so it needs a thread of its own.
@@ -124,9 +128,9 @@ class Follower:
 
     def __init__(self, assignment: Any) -> None:
         self.assignment, self.rank = assignment, int(os.environ["RANK"])
-        self.ranks: Ranks | None = None
+        self.ranks: RankGroup | None = None
 
-    def connect(self, config: Config, device: torch.device) -> Ranks:
+    def connect(self, config: Config, device: torch.device) -> RankGroup:
         """Tells rank 0 that this rank is ready, and creates the default process group."""
         store = _open_store(config, int(os.environ["MASTER_PORT"]))
         store.set(_ready_key(self.rank), "")
@@ -135,7 +139,7 @@ class Follower:
 
 
 @contextlib.contextmanager
-def following() -> Iterator[Follower]:
+def follower_context() -> Iterator[Follower]:
     """Ties this process to rank 0, and passes an error of the block to it. For the main function of a follower."""
     parent_pid, error_fd, assignment = pickle.load(sys.stdin.buffer)  # noqa: S301 - from rank 0
     os.dup2(os.open(os.devnull, os.O_RDONLY), sys.stdin.fileno())  # releases the memory of the assignment
@@ -150,13 +154,13 @@ def following() -> Iterator[Follower]:
     except Exception as error:
         if follower.ranks is not None and follower.ranks.has_received_error:  # rank 0 reports it
             os._exit(0)
-        os.write(error_fd, pickle.dumps(_portable(error, follower.rank)))
+        os.write(error_fd, pickle.dumps(_to_picklable_error(error, follower.rank)))
         os._exit(1)  # an orderly exit may wait for a collective that never completes
     if distributed.is_initialized():
         distributed.destroy_process_group()
 
 
-def _environment(*, rank: int, size: int, port: int) -> dict[str, str]:
+def _torchrun_environment(*, rank: int, size: int, port: int) -> dict[str, str]:
     """Returns the variables by which Lightning, accelerate and users' scripts recognize a process of torchrun."""
     return {
         "RANK": str(rank),
@@ -171,7 +175,9 @@ def _environment(*, rank: int, size: int, port: int) -> dict[str, str]:
     }
 
 
-def _start(rank: int, main: Callable[[], None], assignment: Any, environment: dict[str, str]) -> _Process:
+def _start_rank_process(
+    rank: int, main: Callable[[], None], assignment: Any, environment: dict[str, str]
+) -> _RankProcess:
     error_file = os.fdopen(create_memfd("ray_gossip error"), "rb")
     with os.fdopen(create_memfd("ray_gossip assignment"), "w+b") as arguments:
         for value in (sys.path, main, (os.getpid(), error_file.fileno(), assignment)):
@@ -184,7 +190,7 @@ def _start(rank: int, main: Callable[[], None], assignment: Any, environment: di
             pass_fds=[error_file.fileno()],
             start_new_session=True,  # Ctrl-C is for rank 0
         )
-    return _Process(rank, popen, error_file)
+    return _RankProcess(rank, popen, error_file)
 
 
 def _open_store(config: Config, port: int, *, master_listen_fd: int | None = None) -> TCPStore:
@@ -203,18 +209,22 @@ def _ready_key(rank: int) -> str:
     return f"ready/{rank}"
 
 
-def _init_process_group(config: Config, store: TCPStore, device: torch.device, *, rank: int) -> Ranks:
+def _init_process_group(config: Config, store: TCPStore, device: torch.device, *, rank: int) -> RankGroup:
     size = config.processes_per_peer
     has_own_gpu = config.swarm.gpus_per_peer >= size  # NCCL refuses ranks that share one
     backend = collective_backend(device) if has_own_gpu else "gloo"
     distributed.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=COLLECTIVE_TIMEOUT)
-    return Ranks(distributed.group.WORLD)
+    return RankGroup(distributed.group.WORLD)
 
 
-def _failure_of(process: _Process) -> RayGossipError | None:
+def _process_failure(process: _RankProcess) -> RayGossipError | None:
     name, exit_code = f"rank {process.rank} of this peer", process.popen.poll()
     if exit_code is None:
-        return SwarmError(f"the process of {name} is stopped") if _stopped_s(process) > _STOPPED_TIMEOUT_S else None
+        return (
+            SwarmError(f"the process of {name} is stopped")
+            if _stopped_duration_s(process) > _STOPPED_TIMEOUT_S
+            else None
+        )
     if exit_code == 0:
         return None
     descriptor = process.error_file.fileno()
@@ -225,7 +235,7 @@ def _failure_of(process: _Process) -> RayGossipError | None:
     return SwarmError(f"the process of {name} {cause}")
 
 
-def _stopped_s(process: _Process) -> float:
+def _stopped_duration_s(process: _RankProcess) -> float:
     """Returns for how long this process has been seen stopped, as by SIGSTOP."""
     is_stopped = False
     with contextlib.suppress(psutil.NoSuchProcess):
@@ -234,9 +244,9 @@ def _stopped_s(process: _Process) -> float:
     return time.monotonic() - process.stopped_at if process.stopped_at is not None else 0.0
 
 
-def _portable(error: Exception, rank: int) -> RayGossipError:
+def _to_picklable_error(error: Exception, rank: int) -> RayGossipError:
     """Returns an error that rank 0 can unpickle and raise. Prints the traceback of an unexpected one."""
     if isinstance(error, UserError):
         return error
     traceback.print_exception(error)
-    return SwarmError(one_line(f"rank {rank} of this peer raised {type(error).__name__}: {error}"))
+    return SwarmError(to_safe_line(f"rank {rank} of this peer raised {type(error).__name__}: {error}"))

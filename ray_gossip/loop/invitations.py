@@ -9,14 +9,14 @@ from typing import Any, NamedTuple
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.identity import PeerIdentity, Place, SwarmSettings
+from ray_gossip.gossip.identity import PeerIdentity, PeerSlot, SwarmSettings
 from ray_gossip.gossip.tokens import Secret
 
 
 class Invitation(NamedTuple):
     """What an initial peer needs to reach the first one."""
 
-    place: Place
+    place: PeerSlot
     multiaddrs: tuple[str, ...]
     secret: Secret | None  # None: the swarm is open, or the user gives each peer the secret
 
@@ -38,7 +38,7 @@ class Invitations:
 
     def send(self, identity: PeerIdentity) -> None:
         """Sends the address of the first peer to the others. Does nothing in those."""
-        secret = identity.secret.text() if identity.secret is not None and self._sends_secret else None
+        secret = identity.secret.to_hex() if identity.secret is not None and self._sends_secret else None
         self._publish(
             {"settings": asdict(identity.swarm_settings), "multiaddrs": identity.multiaddrs, "secret": secret}
         )
@@ -61,7 +61,7 @@ class Invitations:
             raise SwarmError("peer 0 has sent no address: see the output of the machine with rank 0") from error
         if "error" in message:
             raise SwarmError(f"peer 0 could not start the swarm: {message['error']}")
-        place = Place(SwarmSettings(**message["settings"]), self.peer_index)
+        place = PeerSlot(SwarmSettings(**message["settings"]), self.peer_index)
         secret = None if message["secret"] is None else Secret.parse(message["secret"])
         return Invitation(place, tuple(message["multiaddrs"]), secret)
 

@@ -17,28 +17,28 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ray_gossip import models
-from ray_gossip.addresses import check_identity, check_multiaddr
-from ray_gossip.config import Config, read
+from ray_gossip.addresses import check_identity_file, check_multiaddr
+from ray_gossip.config import Config, to_config
 from ray_gossip.errors import UserError
 from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.gossip.identity import Listen, Place, SwarmSettings
-from ray_gossip.gossip.network import Network
+from ray_gossip.gossip.identity import ListenOptions, PeerSlot, SwarmSettings
+from ray_gossip.gossip.network import NetworkClient
 from ray_gossip.gossip.tokens import OPEN, Secret
 from ray_gossip.loop.invitations import Invitations
 from ray_gossip.loop.loop_peer import LoopPeer
-from ray_gossip.loop.output import say
-from ray_gossip.loop.saved import Saved
-from ray_gossip.loop.session import Session, Stopped, current
-from ray_gossip.loop.speaker import Speaker
+from ray_gossip.loop.output import print_notice
+from ray_gossip.loop.saved import LoopCheckpointState
+from ray_gossip.loop.session import Session, StopRequested, current_session
+from ray_gossip.loop.speaker import SwarmClient
 from ray_gossip.loop.uncounted_steps import warn_of_uncounted_steps
 from ray_gossip.records import Notice
 from ray_gossip.resources import machine_id
-from ray_gossip.secret_file import keep, secret_for_swarm
+from ray_gossip.secret_file import secret_for_swarm, store_secret
 from ray_gossip.training.averaged import ModelState
-from ray_gossip.training.named_tensors import unwrapped
-from ray_gossip.training.ranks import Ranks
+from ray_gossip.training.named_tensors import unwrap_model
+from ray_gossip.training.ranks import RankGroup
 from ray_gossip.training.state import LoopState
-from ray_gossip.usage import check_copy
+from ray_gossip.usage import check_memory_for_copy
 
 _SHARED_KEYS = ("engine", "seed", "gossip.")  # the data, the model and the number of steps are each loop's own
 _ONE_PEER_OF_MACHINES = (
@@ -56,7 +56,7 @@ def join(
     initial_peers: Sequence[str] = (),
     founders: int = 1,
     config: Config | Mapping[str, Any] | Path | str | None = None,
-    host_maddrs: Sequence[str] = Listen.host_maddrs,
+    host_maddrs: Sequence[str] = ListenOptions.host_maddrs,
     announce_maddrs: Sequence[str] = (),
     identity_path: Path | str | None = None,
     secret_file: Path | str | None = None,
@@ -104,13 +104,13 @@ def join(
     """
     ddp_models = _ddp_models_in(model)
     group = process_group if process_group is not None or not ddp_models else ddp_models[0].process_group
-    model, optimizer = unwrapped(model), _unwrapped_optimizer(optimizer)
-    if (session := current()) is not None:
+    model, optimizer = unwrap_model(model), _unwrap_optimizer(optimizer)
+    if (session := current_session()) is not None:
         is_given = {
             "initial_peers": bool(initial_peers),
             "founders": founders != 1,
             "config": config is not None,
-            "host_maddrs": tuple(host_maddrs) != Listen.host_maddrs,
+            "host_maddrs": tuple(host_maddrs) != ListenOptions.host_maddrs,
             "announce_maddrs": bool(announce_maddrs),
             "identity_path": identity_path is not None,
             "secret_file": secret_file is not None,
@@ -120,34 +120,38 @@ def join(
             raise UserError(
                 f"join({name}=...): this loop was started by a driver, which has a swarm for it: leave it out"
             )
-        return _join_driver(session, model, optimizer, extra_tensors, group, ddp_models)
+        return _join_driver_swarm(session, model, optimizer, extra_tensors, group, ddp_models)
 
-    settings = read(config)
-    _check(model, optimizer, settings)
+    settings = to_config(config)
+    _check_join_arguments(model, optimizer, settings)
     if not isinstance(founders, int) or founders < 1:
         raise UserError(f"founders={founders!r}: it counts this peer, so give 1 or more")
-    state = LoopState(model, _averaged_state(model, extra_tensors, settings), optimizer, Ranks(group))
+    state = LoopState(model, _build_model_state(model, extra_tensors, settings), optimizer, RankGroup(group))
     saved = (
-        Saved(model, optimizer) if resumed is None else Saved.given(model, optimizer, resumed, rank=state.ranks.rank)
+        LoopCheckpointState(model, optimizer)
+        if resumed is None
+        else LoopCheckpointState.from_state_dict(model, optimizer, resumed, rank=state.ranks.rank)
     )
     speaker, greeting = None, list[str]()
     if state.ranks.rank == 0:
-        with state.ranks.sharing_errors():
+        with state.ranks.broadcast_errors():
             place, secret, secret_hint = None, None, ""
             if invitations is not None and invitations.peer_index > 0:
                 place, initial_peers, secret = invitations.receive()
-                place.swarm_settings.check(settings, only=_SHARED_KEYS)
+                place.swarm_settings.check_config_matches(settings, only=_SHARED_KEYS)
             elif not initial_peers:
-                place = Place(_new_swarm_settings(settings, 1 if invitations is None else invitations.num_peers), 0)
-            listen = _listen(initial_peers, host_maddrs, announce_maddrs, identity_path)
+                place = PeerSlot(_new_swarm_settings(settings, 1 if invitations is None else invitations.num_peers), 0)
+            listen = _build_listen_options(initial_peers, host_maddrs, announce_maddrs, identity_path)
             if secret is None:
-                secret, secret_hint = _secret(settings, secret_file, initial_peers, place)
+                secret, secret_hint = _resolve_secret(settings, secret_file, initial_peers, place)
             earlier = _replace_earlier_peer(model)  # only now that the arguments are known to be valid
-            speaker = _start_speaker(settings, state, replace(listen, secret=secret), initial_peers, place)
-            greeting = _greeting(speaker, settings, secret_hint, num_awaited=0 if initial_peers else founders - 1)
+            speaker = _start_swarm_client(settings, state, replace(listen, secret=secret), initial_peers, place)
+            greeting = _startup_messages(
+                speaker, settings, secret_hint, num_awaited=0 if initial_peers else founders - 1
+            )
             if invitations is not None:
                 invitations.send(speaker.network.identity)
-            if _spans_machines(group):
+            if _has_ranks_on_other_machines(group):
                 greeting.append(_ONE_PEER_OF_MACHINES)
     else:
         earlier = _replace_earlier_peer(model)
@@ -155,53 +159,57 @@ def join(
         peer = LoopPeer(state, speaker, saved, optimizer=optimizer, seed=settings.seed, ddp_models=ddp_models)
     except BaseException:
         if speaker is not None:
-            speaker.network.end()
+            speaker.network.shutdown()
         raise
     peer.earlier, _joined[peer] = earlier, os.getpid()
 
-    def enter(speaker: Speaker) -> int:
+    def enter(speaker: SwarmClient) -> int:
         for line in greeting:
-            speaker.output.say(line)
+            speaker.output.notify(line)
         if initial_peers and invitations is None:
-            return speaker.gossip.enter(num_initial_peers=founders)
-        return start_swarm(speaker.gossip, saved, num_initial_peers=founders)
+            return speaker.gossip_engine.join_and_load_model(num_initial_peers=founders)
+        return start_swarm(speaker.gossip_engine, saved, num_initial_peers=founders)
 
     try:
         if peer.on_speaker(lambda _: saved.local_step) != saved.local_step:
             raise UserError("join(resumed=...) differs from that of rank 0: pass the same state in every rank")
-        _begin(peer, optimizer, enter)
+        _enter_swarm_and_start(peer, optimizer, enter)
     except BaseException:
         peer.leave(agree=False)
         raise
     return peer
 
 
-def start_swarm(engine: GossipEngine, saved: Saved, *, num_initial_peers: int) -> int:
+def start_swarm(engine: GossipEngine, saved: LoopCheckpointState, *, num_initial_peers: int) -> int:
     """Starts a swarm with the other initial peers, or resumes one from their saved models. Returns the local step."""
-    if saved.own is None and engine.is_late():  # its untrained model would undo some of what the others have learned
+    if (
+        saved.user_state is None and engine.is_late()
+    ):  # its untrained model would undo some of what the others have learned
         local_step = engine.join_running()
         text = f"the other peers started without it, so it continues from their model at local step {local_step}"
-        engine.notices.append(Notice.now(text))
+        engine.notices.append(Notice.create(text))
         return local_step
-    if saved.kept is not None:
-        engine.network.keep(saved.kept)
+    if saved.averaging_state is not None:
+        engine.network.load_averaging_state(saved.averaging_state)
         engine.network.first_round = saved.round + 1
-    engine.join(num_initial_peers=num_initial_peers, local_step=saved.local_step, has_swarm_model=saved.own is not None)
+    engine.join(
+        num_initial_peers=num_initial_peers, local_step=saved.local_step, has_swarm_model=saved.user_state is not None
+    )
     return saved.local_step
 
 
-def _begin(peer: LoopPeer, optimizer: Optimizer | None, enter: Callable[[Speaker], int]) -> None:
+def _enter_swarm_and_start(peer: LoopPeer, optimizer: Optimizer | None, enter: Callable[[SwarmClient], int]) -> None:
     for name in ("step", "saw", "report", "checkpoint"):  # a compiled training step may call them
         setattr(peer, name, torch.compiler.disable(getattr(peer, name)))  # not as decorators: it imports the compiler
     peer.begin_at(peer.on_speaker(enter))
-    if peer.speaker is not None:
-        warn_of_uncounted_steps(peer, optimizer, peer.speaker.output.say)
+    if peer.swarm_client is not None:
+        warn_of_uncounted_steps(peer, optimizer, peer.swarm_client.output.notify)
 
 
 # Under a driver
 
 
-def _join_driver(
+def _join_driver_swarm(
     session: Session,
     model: nn.Module,
     optimizer: Optimizer | None,
@@ -214,39 +222,43 @@ def _join_driver(
             "this loop has joined already: in a run of a driver there is one training, so one join, or one Trainer.fit "
             "or Trainer.train; several networks join as one, join(nn.ModuleList([first, second]))"
         )
-    _check(model, optimizer, session.config)
-    averaged = _averaged_state(model, extra_tensors, session.config)
-    state = LoopState(model, averaged, optimizer, _ranks_of(session, group))
-    resumed, rank = session.resumed, session.ranks.rank
-    saved = Saved(model, optimizer) if resumed is None else Saved.of(model, optimizer, resumed, rank=rank)
-    saved.check = check_copy  # skips a checkpoint for which there is no memory
+    _check_join_arguments(model, optimizer, session.config)
+    averaged = _build_model_state(model, extra_tensors, session.config)
+    state = LoopState(model, averaged, optimizer, _select_ranks(session, group))
+    resumed, rank = session.resume_source, session.ranks.rank
+    saved = (
+        LoopCheckpointState(model, optimizer)
+        if resumed is None
+        else LoopCheckpointState.from_checkpoint(model, optimizer, resumed, rank=rank)
+    )
+    saved.check_memory = check_memory_for_copy  # skips a checkpoint for which there is no memory
     speaker = None
     if session.network is not None:
-        speaker = Speaker(session.config, session.network, state.averaged, session=session, node=session.node)
+        speaker = SwarmClient(session.config, session.network, state.averaged, session=session, node=session.node)
     session.peer = peer = LoopPeer(
         state, speaker, saved, optimizer=optimizer, session=session, seed=session.config.seed, ddp_models=ddp_models
     )
-    session.progress = peer.progress
+    session.take_progress = peer.progress
     if (own := peer.resumed) is not None:  # it may have no steps left, and so never call `checkpoint`
-        session.state, session.state_step = (lambda: peer.checkpoint_state(own)), saved.local_step
+        session.get_checkpoint_state, session.state_step = (lambda: peer.checkpoint_state(own)), saved.local_step
 
-    def enter(speaker: Speaker) -> int:
-        if session.identity.place.incarnation:
-            peer.local_step = speaker.gossip.join_running()
+    def enter(speaker: SwarmClient) -> int:
+        if session.identity.slot.incarnation:
+            peer.local_step = speaker.gossip_engine.join_running()
         else:
-            peer.local_step = start_swarm(speaker.gossip, saved, num_initial_peers=session.num_initial_peers)
-        session.put(session.started())  # only now is there a model to describe
+            peer.local_step = start_swarm(speaker.gossip_engine, saved, num_initial_peers=session.num_initial_peers)
+        session.queue_records(session.peer_started_record())  # only now is there a model to describe
         return peer.local_step
 
-    _begin(peer, optimizer, enter)
+    _enter_swarm_and_start(peer, optimizer, enter)
     return peer
 
 
-def _ranks_of(session: Session, group: distributed.ProcessGroup | None) -> Ranks:
+def _select_ranks(session: Session, group: distributed.ProcessGroup | None) -> RankGroup:
     """Returns the ranks that the driver has started, or rank 0 alone if the loop does not use the others.
 
     Raises:
-        Stopped: in the other ranks of such a loop.
+        StopRequested: in the other ranks of such a loop.
     """
     size, wanted = session.ranks.size, 1 if group is None else distributed.get_world_size(group)
     if wanted == size:
@@ -257,23 +269,23 @@ def _ranks_of(session: Session, group: distributed.ProcessGroup | None) -> Ranks
             "the number with swarm.gpus_per_peer or swarm.processes_per_peer"
         )
     if session.ranks.rank > 0:
-        raise Stopped("the loop trains in rank 0 only")
-    session.say(
+        raise StopRequested("the loop trains in rank 0 only")
+    session.notify(
         f"it trains in one of its {size} processes: pass DistributedDataParallel(model) to join, or set "
         "swarm.processes_per_peer=1"
     )
-    return Ranks()
+    return RankGroup()
 
 
 # Without a driver
 
 
-def _listen(
+def _build_listen_options(
     initial_peers: Sequence[str],
     host_maddrs: Sequence[str],
     announce_maddrs: Sequence[str],
     identity_path: Path | str | None,
-) -> Listen:
+) -> ListenOptions:
     options = {"host_maddrs": host_maddrs, "announce_maddrs": announce_maddrs, "initial_peers": initial_peers}
     for option, addresses in options.items():
         if isinstance(addresses, str) or not isinstance(addresses, Sequence):
@@ -281,14 +293,14 @@ def _listen(
         for address in addresses:
             check_multiaddr(option, address, names_peer=option == "initial_peers")
     if identity_path is not None:
-        check_identity("identity_path", identity_path := Path(identity_path))
-    if tuple(host_maddrs) == Listen.host_maddrs:
-        host_maddrs = Listen.towards(initial_peers, announced=announce_maddrs)
-    return Listen(tuple(host_maddrs), tuple(announce_maddrs), identity_path)
+        check_identity_file("identity_path", identity_path := Path(identity_path))
+    if tuple(host_maddrs) == ListenOptions.host_maddrs:
+        host_maddrs = ListenOptions.default_host_maddrs(initial_peers, announced=announce_maddrs)
+    return ListenOptions(tuple(host_maddrs), tuple(announce_maddrs), identity_path)
 
 
-def _secret(
-    config: Config, secret_file: Path | str | None, initial_peers: Sequence[str], place: Place | None
+def _resolve_secret(
+    config: Config, secret_file: Path | str | None, initial_peers: Sequence[str], place: PeerSlot | None
 ) -> tuple[Secret | None, str]:
     """Returns the swarm's secret, and what the greeting adds about it. Creates one for a new swarm."""
     secret = secret_for_swarm(config.swarm, secret_file, option="secret_file", initial_peers=initial_peers)
@@ -296,17 +308,17 @@ def _secret(
         return secret, ""
     if place is None or initial_peers or config.swarm.open:
         return None, OPEN
-    secret = Secret.new()
-    path = keep(secret, run_id=place.swarm_settings.run_id)
+    secret = Secret.generate()
+    path = store_secret(secret, run_id=place.swarm_settings.run_id)
     return secret, f"other users and machines also need a copy of {path}, as secret_file"
 
 
 def _new_swarm_settings(config: Config, num_peers: int) -> SwarmSettings:
-    settings = SwarmSettings.of(config, run_id=f"loop-{secrets.token_hex(4)}", has_driver=False)
+    settings = SwarmSettings.from_config(config, run_id=f"loop-{secrets.token_hex(4)}", has_driver=False)
     return replace(settings, num_peers=num_peers)
 
 
-def _spans_machines(group: distributed.ProcessGroup | None) -> bool:
+def _has_ranks_on_other_machines(group: distributed.ProcessGroup | None) -> bool:
     """Returns whether the group has ranks that torchrun has started on other machines."""
     if group is None or not {"LOCAL_RANK", "LOCAL_WORLD_SIZE"} <= os.environ.keys():
         return False
@@ -315,18 +327,18 @@ def _spans_machines(group: distributed.ProcessGroup | None) -> bool:
     return any(rank not in local for rank in distributed.get_process_group_ranks(group))
 
 
-def _start_speaker(
-    config: Config, state: LoopState, listen: Listen, initial_peers: Sequence[str], place: Place | None
-) -> Speaker:
-    network = Network(config, listen=listen, initial_peers=initial_peers, place=place, shared=_SHARED_KEYS)
+def _start_swarm_client(
+    config: Config, state: LoopState, listen: ListenOptions, initial_peers: Sequence[str], place: PeerSlot | None
+) -> SwarmClient:
+    network = NetworkClient(config, listen=listen, initial_peers=initial_peers, place=place, shared=_SHARED_KEYS)
     try:
-        return Speaker(config, network, state.averaged, session=None, node=machine_id())
+        return SwarmClient(config, network, state.averaged, session=None, node=machine_id())
     except BaseException:
-        network.end()
+        network.shutdown()
         raise
 
 
-def _greeting(speaker: Speaker, config: Config, secret_hint: str, *, num_awaited: int) -> list[str]:
+def _startup_messages(speaker: SwarmClient, config: Config, secret_hint: str, *, num_awaited: int) -> list[str]:
     """Returns the first lines that a peer prints. The address ends its line, so that it is easy to copy."""
     identity = speaker.network.identity
     addresses = " ".join(identity.multiaddrs)
@@ -345,25 +357,25 @@ def _replace_earlier_peer(model: nn.Module) -> WeakSet[LoopPeer]:
     Returns:
         The other peers of this process that are still members.
     """
-    trained, others = _trained(model), WeakSet[LoopPeer]()
+    trained, others = _trainable_parameter_ids(model), WeakSet[LoopPeer]()
     if any(peer.has_left for peer in _joined):
         gc.collect()  # frees the models and shared memory of earlier peers, which a steady loop may keep for long
     for peer, pid in list(_joined.items()):
-        is_member = pid == os.getpid() and not peer.has_left and peer.speaker is not None
-        if trained & _trained(peer.model):
+        is_member = pid == os.getpid() and not peer.has_left and peer.swarm_client is not None
+        if trained & _trainable_parameter_ids(peer.model):
             peer.leave(agree=False)
             if is_member:
-                say(f"peer {peer.peer_index} of this process has left, because its model joins again")
+                print_notice(f"peer {peer.peer_index} of this process has left, because its model joins again")
         elif is_member:
             others.add(peer)
-            say(
+            print_notice(
                 f"peer {peer.peer_index} of this process is still a member, with another model; to end it, unless both "
                 "are meant: for each in peer.earlier: each.leave(agree=False)"
             )
     return others
 
 
-def _trained(model: nn.Module) -> set[int]:
+def _trainable_parameter_ids(model: nn.Module) -> set[int]:
     """Returns the ids of the trainable parameters."""
     return {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
 
@@ -377,13 +389,13 @@ def _ddp_models_in(model: nn.Module) -> list[DistributedDataParallel]:
     return [module for module in modules if isinstance(module, DistributedDataParallel)]
 
 
-def _unwrapped_optimizer(optimizer: Any) -> Any:
+def _unwrap_optimizer(optimizer: Any) -> Any:
     """Returns the optimizer inside of accelerate's wrapper, which has no hooks."""
     is_wrapped = type(optimizer).__module__.startswith("accelerate.")
     return getattr(optimizer, "optimizer", optimizer) if is_wrapped else optimizer
 
 
-def _check(model: nn.Module, optimizer: Optimizer | None, config: Config) -> None:
+def _check_join_arguments(model: nn.Module, optimizer: Optimizer | None, config: Config) -> None:
     if config.engine != "gossip" or config.gossip.average_momentum:
         key = "gossip.average_momentum" if config.engine == "gossip" else "engine=hivemind"
         raise UserError(f"{key} needs the optimizer, which a loop of your own keeps to itself: leave it out")
@@ -393,10 +405,10 @@ def _check(model: nn.Module, optimizer: Optimizer | None, config: Config) -> Non
         raise UserError(f"the optimizer is {type(optimizer).__name__}, not a torch.optim.Optimizer")
     if _is_sharded(model):
         raise UserError("the model is sharded (FSDP, DTensor), but a peer needs all of it: use DistributedDataParallel")
-    models.check(model, called="the model")
+    models.check_can_average(model, called="the model")
 
 
-def _averaged_state(model: nn.Module, extra_tensors: Sequence[str], config: Config) -> ModelState:
+def _build_model_state(model: nn.Module, extra_tensors: Sequence[str], config: Config) -> ModelState:
     names = [extra_tensors] if isinstance(extra_tensors, (str, torch.Tensor, nn.Module)) else list(extra_tensors)
     if not all(isinstance(name, str) for name in names):
         raise UserError("extra_tensors takes names, as in model.state_dict(), not tensors or modules: give their names")

@@ -17,16 +17,16 @@ from torch.optim import Optimizer
 
 from ray_gossip.errors import UserError
 from ray_gossip.gossip.protocols import FinalResult
-from ray_gossip.loop.output import NO_STEPS, farewell
+from ray_gossip.loop.output import NO_STEPS, exit_messages
 from ray_gossip.loop.rank_shards import RankSampler, RankStream
 from ray_gossip.loop.sampler import Item, PeerSampler, PeerStream, epoch_layout
 from ray_gossip.loop.sampler_coordinator import SamplerCoordinator
-from ray_gossip.loop.saved import Saved
+from ray_gossip.loop.saved import LoopCheckpointState
 from ray_gossip.loop.session import Session
-from ray_gossip.loop.speaker import Speaker
+from ray_gossip.loop.speaker import SwarmClient
 from ray_gossip.loop.uneven_inputs import UnevenInputs
 from ray_gossip.records import Outcome, Progress, Record, RoundReport
-from ray_gossip.training.device import free_device, is_capturing_graph
+from ray_gossip.training.device import is_capturing_graph, standalone_device
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.state import LoopState
 
@@ -59,18 +59,18 @@ class LoopPeer:
     def __init__(
         self,
         state: LoopState,
-        speaker: Speaker | None,
-        saved: Saved,
+        speaker: SwarmClient | None,
+        saved: LoopCheckpointState,
         *,
         optimizer: Optimizer | None = None,
         session: Session | None = None,
         seed: int = 0,
         ddp_models: Sequence[DistributedDataParallel] = (),
     ) -> None:
-        self.model, self.averaged, self.speaker = state.model, state.averaged, speaker
-        self._state, self._ranks, self._saved = state, state.ranks, saved
+        self.model, self.averaged, self.swarm_client = state.model, state.averaged, speaker
+        self._state, self._ranks, self._checkpoint_state = state, state.ranks, saved
         self._optimizer, self._session, self._seed = optimizer, session, seed
-        self.device = session.device if session is not None else free_device()
+        self.device = session.device if session is not None else standalone_device()
         self.local_step = 0
         self.final: FinalResult | None = None
         self.earlier: Iterable[LoopPeer] = ()
@@ -81,14 +81,14 @@ class LoopPeer:
         self._samples_seen = self._samples_at_last_step = 0
         self._began_at = self._stepped_at = self._reported_at = time.monotonic()
         self._reported_step = self._reported_samples = 0
-        self.peer_index, self.multiaddrs = self.on_speaker(self._attach)
+        self.peer_index, self.multiaddrs = self.on_speaker(self._attach_engine)
         self._uneven = UnevenInputs(ddp_models if self._ranks.size > 1 else (), self._ranks, catch_up=self._catch_up)
         self._even_step = 0  # the latest local step that all ranks took together
         self._unreturned: list[RoundReport] = []  # rounds that ended with a `Join` block, for the next `step`
         self._has_warned_of_uneven = self._has_warned_of_optimizer = False
         self._step_hook = None
         if optimizer is not None:  # torch.compile(optimizer.step) would trace through the hook, and all of the engine
-            self._step_hook = optimizer.register_step_post_hook(torch.compiler.disable(self._stepped))
+            self._step_hook = optimizer.register_step_post_hook(torch.compiler.disable(self._on_optimizer_step))
         atexit.register(self.leave, agree=False)  # else the others would wait for a loop that has failed
 
     @property
@@ -104,8 +104,8 @@ class LoopPeer:
     @property
     def samples(self) -> int:
         """Samples so far: those passed to `step` and `saw`, or else those that its samplers have yielded."""
-        if self._ranks.size == 1 and self.speaker is not None:
-            return self._samples_seen or self.speaker.status().num_sampled
+        if self._ranks.size == 1 and self.swarm_client is not None:
+            return self._samples_seen or self.swarm_client.status().num_sampled
         return self._samples_seen or self.status.num_sampled  # the same in all ranks
 
     @property
@@ -116,17 +116,17 @@ class LoopPeer:
     @property
     def resumed(self) -> dict[str, Any] | None:
         """What the loop passed to `checkpoint` or `state_dict` before it was interrupted. None for a new run."""
-        return self._saved.own
+        return self._checkpoint_state.user_state
 
     def begin_at(self, local_step: int) -> None:
         """Starts counting at this local step. `join` calls it when the peer has entered the swarm."""
         self.has_begun, self.local_step, self._reported_step = True, local_step, local_step
         self._even_step = local_step
         self._began_at = self._stepped_at = self._reported_at = time.monotonic()
-        if self.speaker is not None:
-            self.speaker.pass_on()
-            self.speaker.drift = DriftCheck(self.averaged, self._optimizer)
-        self._saved.begin()
+        if self.swarm_client is not None:
+            self.swarm_client.forward_reports()
+            self.swarm_client.drift_check = DriftCheck(self.averaged, self._optimizer)
+        self._checkpoint_state.restore_rng_and_hook_optimizer()
 
     def step(self, *, samples: int | None = None) -> list[RoundReport]:
         """Counts a local step. Call it once after each batch, even if several optimizers step.
@@ -149,7 +149,7 @@ class LoopPeer:
             raise UserError("join(optimizer=...) counts the optimizer's steps: leave peer.step() out, or the optimizer")
         if samples is not None:
             self.saw(samples)
-        return self._count()
+        return self._advance_step()
 
     def saw(self, samples: int) -> None:
         """Counts samples of this process toward the next step, for a loop whose optimizer counts the steps."""
@@ -170,10 +170,10 @@ class LoopPeer:
         Raises:
             UserError: the data set is empty.
         """
-        if self.speaker is None:
+        if self.swarm_client is None:
             return RankSampler(None, self._ranks)
-        with self._ranks.sharing_errors():
-            sampler = self._new_sampler(self.speaker, dataset, shuffle=shuffle)
+        with self._ranks.broadcast_errors():
+            sampler = self._new_sampler(self.swarm_client, dataset, shuffle=shuffle)
         return sampler if self._ranks.size == 1 else RankSampler(sampler, self._ranks)
 
     def shard_of(self, stream: Iterable[Item]) -> PeerStream[Item]:
@@ -199,13 +199,13 @@ class LoopPeer:
             UserError: a value is of another type.
         """
         if self._session is not None and not self.has_left:
-            self._session.checkpoint(self.local_step, lambda: self.checkpoint_state(own))
+            self._session.checkpoint_if_due(self.local_step, lambda: self.checkpoint_state(own))
 
     def state_dict(self, **own: Any) -> dict[str, Any]:
         """Returns a copy, in host memory, of all that `join(resumed=...)` needs. See `checkpoint` for `own`."""
-        if self.speaker is None:
+        if self.swarm_client is None:
             raise UserError("peer.state_dict() holds the state of the whole peer: call it in rank 0 only")
-        return self._copy_state(self.speaker, own, on_optimizer_error=None)
+        return self._copy_state(self.swarm_client, own, on_optimizer_error=None)
 
     def checkpoint_state(self, own: Mapping[str, Any]) -> dict[str, Any]:
         """Returns `state_dict` for a driver, whose request must not end the loop. Internal.
@@ -215,27 +215,29 @@ class LoopPeer:
         Raises:
             ResourceError: the model cannot be saved, so this checkpoint is skipped.
         """
-        assert self.speaker is not None
-        return self._copy_state(self.speaker, own, on_optimizer_error=self._warn_of_unsaved_optimizer)
+        assert self.swarm_client is not None
+        return self._copy_state(self.swarm_client, own, on_optimizer_error=self._warn_of_unsaved_optimizer)
 
     def _warn_of_unsaved_optimizer(self, why: str) -> None:
-        if self.speaker is not None and not self._has_warned_of_optimizer:
+        if self.swarm_client is not None and not self._has_warned_of_optimizer:
             self._has_warned_of_optimizer = True
-            self.speaker.output.say(f"its checkpoints lack the optimizer's state, so a resumed run resets it: {why}")
+            self.swarm_client.output.notify(
+                f"its checkpoints lack the optimizer's state, so a resumed run resets it: {why}"
+            )
 
     def _copy_state(
-        self, speaker: Speaker, own: Mapping[str, Any], *, on_optimizer_error: Callable[[str], None] | None
+        self, speaker: SwarmClient, own: Mapping[str, Any], *, on_optimizer_error: Callable[[str], None] | None
     ) -> dict[str, Any]:
         network = speaker.network
-        return self._saved.state(
+        return self._checkpoint_state.state_dict(
             own,
             local_step=self.local_step,
             samples=self._total_samples,
             counts_samples=self._counts_samples,
-            kept=network.kept,
-            averaged=self.averaged.names(),
+            kept=network.averaging_state,
+            averaged=self.averaged.averaged_names(),
             on_optimizer_error=on_optimizer_error,
-        ) | {"round": network.round}
+        ) | {"round": network.latest_round}
 
     def report(self, metrics: Mapping[str, Any]) -> None:
         """Shows metrics as curves and in the live table. Does nothing without a driver, or in other ranks than 0.
@@ -245,7 +247,7 @@ class LoopPeer:
                 a curve: `f1/0`, `f1/1`, ... Other values are skipped with a warning.
         """
         if self._session is not None:
-            self._session.report(metrics, local_step=self.local_step)
+            self._session.report_metrics(metrics, local_step=self.local_step)
 
     def leave(self, *, agree: bool = True) -> Outcome | None:
         """Leaves the swarm. Later calls do nothing.
@@ -270,22 +272,22 @@ class LoopPeer:
             return None
         if agree and self._ranks.size > 1 and sys.exc_info()[1] is not None:
             agree = False  # in a `finally`, the other ranks may never come: they wait for this one's gradients
-            if self.speaker is not None:
-                self.speaker.output.say("leave() skips the final round, because an exception is being handled")
+            if self.swarm_client is not None:
+                self.swarm_client.output.notify("leave() skips the final round, because an exception is being handled")
         try:
-            if self.speaker is not None and self.speaker.samplers is not None:
-                self.speaker.samplers.publish_final()
+            if self.swarm_client is not None and self.swarm_client.sampler_coordinator is not None:
+                self.swarm_client.sampler_coordinator.publish_final_progress()
             if agree:
-                self.final = self.on_speaker(self._agree)
-            elif self.speaker is not None and self._can_read_model():
-                self.speaker.warn_of_drift()
+                self.final = self.on_speaker(self._run_final_round)
+            elif self.swarm_client is not None and self._can_read_model():
+                self.swarm_client.warn_of_drift()
         finally:
             self._ranks.disconnect()
-            if self.speaker is not None:
-                self.speaker.engine.shutdown()
-        if agree and self._session is not None and self.speaker is not None:
-            with self._state.evaluated():  # only now, because the network process has released its memory
-                self._session.keep(self.model, self.status.present)
+            if self.swarm_client is not None:
+                self.swarm_client.engine.shutdown()
+        if agree and self._session is not None and self.swarm_client is not None:
+            with self._state.optimizer_eval_mode():  # only now, because the network process has released its memory
+                self._session.store_final_model(self.model, self.status.present)
         return self.final.outcome if self.final is not None else None
 
     def progress(self) -> Sequence[Record]:
@@ -308,9 +310,11 @@ class LoopPeer:
             )
         ]
 
-    def on_speaker(self, action: Callable[[Speaker], _Result]) -> _Result:
+    def on_speaker(self, action: Callable[[SwarmClient], _Result]) -> _Result:
         """Runs an action in rank 0, and gives all ranks its result and its changes to the model. Internal."""
-        result, self.status = self._ranks.call(self.speaker, lambda speaker: (action(speaker), speaker.status()))
+        result, self.status = self._ranks.call_on_rank_zero(
+            self.swarm_client, lambda speaker: (action(speaker), speaker.status())
+        )
         self.rounds, self.bytes_sent = self.status.rounds, self.status.bytes_sent
         return result
 
@@ -323,7 +327,7 @@ class LoopPeer:
     @property
     def _total_samples(self) -> int:
         """Includes the samples of this peer's earlier incarnations."""
-        return self.samples + (self._session.samples if self._session is not None else 0)
+        return self.samples + (self._session.earlier_samples if self._session is not None else 0)
 
     def _can_read_model(self) -> bool:
         """Returns whether the device surely answers: after an error it may be broken, or wait for a dead rank."""
@@ -331,30 +335,30 @@ class LoopPeer:
         has_crashed = sys.exc_info()[1] is not None or hasattr(sys, "last_value")  # the latter at exit
         return not is_stopped and not has_crashed
 
-    def _attach(self, speaker: Speaker) -> tuple[int, tuple[str, ...]]:
+    def _attach_engine(self, speaker: SwarmClient) -> tuple[int, tuple[str, ...]]:
         speaker.engine.attach(self._state)
         return speaker.network.identity.peer_index, speaker.network.identity.multiaddrs
 
-    def _new_sampler(self, speaker: Speaker, dataset: Sized, *, shuffle: bool) -> PeerSampler:
+    def _new_sampler(self, speaker: SwarmClient, dataset: Sized, *, shuffle: bool) -> PeerSampler:
         num_initial_peers = speaker.network.identity.swarm_settings.num_peers
         layout = epoch_layout(dataset, num_initial_peers=num_initial_peers, seed=self._seed, shuffle=shuffle)
-        if speaker.samplers is None:
-            speaker.samplers = SamplerCoordinator(
+        if speaker.sampler_coordinator is None:
+            speaker.sampler_coordinator = SamplerCoordinator(
                 lambda note: speaker.network.update_declaration(note=note),
                 own=self.peer_index,
                 present=self.status.present,
                 goes_on=self.resumed is not None,
                 num_told=lambda: self._samples_seen,
             )
-        sampler = PeerSampler(layout, speaker.samplers)
-        self._saved.add(sampler)
+        sampler = PeerSampler(layout, speaker.sampler_coordinator)
+        self._checkpoint_state.register_sampler(sampler)
         return sampler
 
-    def _stepped(self, optimizer: Optimizer, *_: Any) -> None:
+    def _on_optimizer_step(self, optimizer: Optimizer, *_: Any) -> None:
         if not getattr(optimizer, "found_inf", None):  # a fused optimizer skips the step by itself after an overflow
-            self._count()
+            self._advance_step()
 
-    def _count(self) -> list[RoundReport]:
+    def _advance_step(self) -> list[RoundReport]:
         if os.getpid() != self._pid:
             raise UserError(f"process {self._pid} has joined, not this one, which was forked from it: join here")
         if self.has_left:
@@ -378,16 +382,18 @@ class LoopPeer:
         self.local_step, self._samples_seen = max(steps), self._samples_at_last_step + sum(samples)
         if not (num_steps := self.local_step - self._even_step):
             return
-        if self.speaker is not None and not self._has_warned_of_uneven:
+        if self.swarm_client is not None and not self._has_warned_of_uneven:
             self._has_warned_of_uneven = True
-            self.speaker.output.say(
+            self.swarm_client.output.notify(
                 f"a rank ran out of batches after local step {self._even_step}, and others went on to "
                 f"{self.local_step}: rounds pause from then until the join block ends"
             )
         self._unreturned = self._after_steps(num_steps)
 
     def _after_steps(self, num_steps: int) -> list[RoundReport]:
-        self._state.count(self._samples_seen - self._samples_at_last_step if self._counts_samples else num_steps)
+        self._state.count_samples(
+            self._samples_seen - self._samples_at_last_step if self._counts_samples else num_steps
+        )
         self._samples_at_last_step = self._samples_seen
         self.local_step, reports = self.on_speaker(lambda speaker: speaker.after_step(self.local_step))
         self._even_step, self._stepped_at = self.local_step, time.monotonic()
@@ -396,20 +402,20 @@ class LoopPeer:
 
     def _warn_after_leaving(self) -> None:
         if self._session is not None:
-            self._session.check()
-        if self.speaker is not None and not self._has_warned_after_leaving:
+            self._session.raise_if_stopping()
+        if self.swarm_client is not None and not self._has_warned_after_leaving:
             self._has_warned_after_leaving = True
-            self.speaker.output.say("the loop trains on after leave(), so its steps are no longer averaged")
+            self.swarm_client.output.notify("the loop trains on after leave(), so its steps are no longer averaged")
 
-    def _agree(self, speaker: Speaker) -> FinalResult:
+    def _run_final_round(self, speaker: SwarmClient) -> FinalResult:
         if self.local_step == 0:
-            speaker.output.say(NO_STEPS)
+            speaker.output.notify(NO_STEPS)
         speaker.finish_round(self.local_step)
-        speaker.wait_for_others(self.local_step)
-        final = speaker.finish(self.local_step)
+        speaker.wait_for_driver_peers(self.local_step)
+        final = speaker.run_final_rounds(self.local_step)
         if not isinstance(speaker.output, Session):  # a driver prints a summary
-            for text in farewell(final, speaker.status().rounds, has_met=speaker.output.has_met):
-                speaker.output.say(text)
+            for text in exit_messages(final, speaker.status().rounds, has_met=speaker.output.has_seen_other_peer):
+                speaker.output.notify(text)
         if final.outcome == "averaged":
-            speaker.gossip.announce_departure()
+            speaker.gossip_engine.announce_departure()
         return final

@@ -10,7 +10,7 @@ from torch.utils.data import Sampler
 
 from ray_gossip.errors import UserError
 from ray_gossip.loop.sampler import PeerSampler
-from ray_gossip.training.ranks import Ranks
+from ray_gossip.training.ranks import RankGroup
 
 _Item = TypeVar("_Item")
 _CHUNK = 128  # indices for each rank in one message, so that a step needs at most about one
@@ -28,18 +28,18 @@ class RankSampler(Sampler[int]):
         epoch: the epoch of the next iteration, 0 for the first.
     """
 
-    def __init__(self, sampler: PeerSampler | None, ranks: Ranks) -> None:
+    def __init__(self, sampler: PeerSampler | None, ranks: RankGroup) -> None:
         self._sampler, self._ranks = sampler, ranks
-        self._call(lambda _: None)
+        self._call_on_rank_zero(lambda _: None)
 
     def set_epoch(self, epoch: int) -> None:
         """See `PeerSampler.set_epoch`."""
-        self._call(lambda sampler: sampler.set_epoch(epoch))
+        self._call_on_rank_zero(lambda sampler: sampler.set_epoch(epoch))
 
     def epochs(self, num_epochs: int) -> Iterator[int]:
         """See `PeerSampler.epochs`."""
         epochs = iter(()) if self._sampler is None else self._sampler.epochs(num_epochs)
-        while (epoch := self._call(lambda _: next(epochs, None))) is not None:
+        while (epoch := self._call_on_rank_zero(lambda _: next(epochs, None))) is not None:
             yield epoch
 
     def state_dict(self, *, seen: int | None = None) -> dict[str, Any]:
@@ -54,25 +54,25 @@ class RankSampler(Sampler[int]):
             self._sampler.load_state_dict(state)
 
     def __iter__(self) -> Iterator[int]:
-        indices = self._indices_of_peer()
+        indices = self._broadcast_peer_indices()
         while group := list(islice(indices, self._ranks.size)):
             yield group[self._ranks.rank % len(group)]
 
     def __len__(self) -> int:
-        return -(-self._num_of_peer // self._ranks.size)
+        return -(-self._num_peer_samples // self._ranks.size)
 
-    def _indices_of_peer(self) -> Iterator[int]:
+    def _broadcast_peer_indices(self) -> Iterator[int]:
         """Sends many indices at a time. A checkpoint counts those that are not passed on yet as unseen."""
         indices = iter(self._sampler if self._sampler is not None else ())
-        while chunk := self._call(lambda _: list(islice(indices, _CHUNK * self._ranks.size))):
+        while chunk := self._call_on_rank_zero(lambda _: list(islice(indices, _CHUNK * self._ranks.size))):
             for num_passed, index in enumerate(chunk, start=1):
                 if self._sampler is not None:
-                    self._sampler.hold_back(len(chunk) - num_passed)
+                    self._sampler.set_num_prefetched(len(chunk) - num_passed)
                 yield index
 
-    def _call(self, action: Callable[[PeerSampler], _Item]) -> _Item:
+    def _call_on_rank_zero(self, action: Callable[[PeerSampler], _Item]) -> _Item:
         """Also refreshes `epoch` and the length, which a single rank may then read, as a progress bar does."""
-        result, self.epoch, self._num_of_peer = self._ranks.call(
+        result, self.epoch, self._num_peer_samples = self._ranks.call_on_rank_zero(
             self._sampler, lambda sampler: (action(sampler), sampler.epoch, len(sampler))
         )
         return result

@@ -31,7 +31,7 @@ def epoch_layout(dataset: Sized, *, num_initial_peers: int, seed: int, shuffle: 
 class _YieldedBlock(NamedTuple):
     """A block that the sampler has begun to yield."""
 
-    before: int  # samples yielded before this block
+    num_yielded_before: int  # samples yielded before this block
     block: Block
     offset: int  # the position in the block at which it started
     size: int  # samples from that position on
@@ -49,12 +49,12 @@ class PeerSampler(Sampler[int]):
     """
 
     def __init__(self, layout: EpochLayout, coordinator: SamplerCoordinator) -> None:
-        self._coordinator, self._tracker = coordinator, coordinator.add(layout)
+        self._coordinator, self._tracker = coordinator, coordinator.register_sampler(layout)
         self._epoch: int | None = None  # from `set_epoch`
-        self._is_known = False
+        self._is_seen_by_peers = False
         self._remaining: list[int] = []  # of the current block, reversed
         self._num_yielded = 0  # since the sampler was created or loaded
-        self._num_held_back = 0
+        self._num_prefetched = 0
         self._iteration_start = (0, 0)  # samples yielded and reported when this iteration began
         self._yielded: deque[_YieldedBlock] = deque(maxlen=2 * MAX_BLOCKS)
         self._offsets: dict[Block, int] = {}  # where to resume in blocks that a loaded state left unfinished
@@ -78,7 +78,7 @@ class PeerSampler(Sampler[int]):
         Raises:
             UserError: the sampler was not iterated in an epoch.
         """
-        self._wait_until_known()
+        self._wait_until_seen_by_peers()
         while (epoch := self._earliest_epoch()) < num_epochs:
             before = self._num_yielded
             self.set_epoch(epoch)
@@ -86,26 +86,26 @@ class PeerSampler(Sampler[int]):
             if self._num_yielded == before:
                 raise UserError("peer.sampler(...).epochs cannot advance: iterate the sampler in every epoch")
             if self._earliest_epoch() >= num_epochs:
-                self._coordinator.exchange_now()  # a lost peer may have left blocks
+                self._coordinator.exchange_progress_now()  # a lost peer may have left blocks
 
     def __iter__(self) -> Iterator[int]:
-        self._wait_until_known()
-        self._iteration_start = (self._num_yielded, self._coordinator.num_told())
+        self._wait_until_seen_by_peers()
+        self._iteration_start = (self._num_yielded, self._coordinator.num_reported_samples())
         last = self.epoch
         while self._remaining or self._begin_block(last):
             self._num_yielded += 1
-            self._coordinator.num_given += 1
+            self._coordinator.num_yielded += 1
             yield self._remaining.pop()
         self._epoch = None
 
     def __len__(self) -> int:
         """Returns the number of samples that this peer owns in the epoch, with the current members."""
-        return self._tracker.num_own(self.epoch)
+        return self._tracker.num_owned_samples(self.epoch)
 
-    def hold_back(self, num_samples: int) -> None:
+    def set_num_prefetched(self, num_samples: int) -> None:
         """Counts the latest yielded samples as not yielded yet, for a caller that has fetched them ahead."""
-        self._coordinator.num_given += self._num_held_back - num_samples
-        self._num_held_back = num_samples
+        self._coordinator.num_yielded += self._num_prefetched - num_samples
+        self._num_prefetched = num_samples
 
     @property
     def num_seen(self) -> int | None:
@@ -114,12 +114,12 @@ class PeerSampler(Sampler[int]):
         Samples that an earlier iteration dropped, as with drop_last, count as seen.
         """
         yielded, reported = self._iteration_start
-        seen = yielded + self._coordinator.num_told() - reported
+        seen = yielded + self._coordinator.num_reported_samples() - reported
         return seen if self._can_rewind_to(seen) else None
 
     def _can_rewind_to(self, num_samples: int) -> bool:
         """Returns whether this position has been reached, and is recent enough that its block is remembered."""
-        return (self._yielded[0].before if self._yielded else 0) <= num_samples <= self._num_yielded
+        return (self._yielded[0].num_yielded_before if self._yielded else 0) <= num_samples <= self._num_yielded
 
     def state_dict(self, *, seen: int | None = None) -> dict[str, Any]:
         """Returns the sampler's position as plain data, including the blocks that departed peers had begun.
@@ -131,16 +131,16 @@ class PeerSampler(Sampler[int]):
         Raises:
             ValueError: `seen` is more than was yielded, or too far back.
         """
-        seen = self._num_yielded - self._num_held_back if seen is None else seen
+        seen = self._num_yielded - self._num_prefetched if seen is None else seen
         if not self._can_rewind_to(seen):
             raise ValueError(
                 f"state_dict(seen={seen}): expected {self._num_yielded}, the samples yielded, or a few less"
             )
         offsets = dict(self._offsets)
         for yielded in self._yielded:
-            if seen < yielded.before + yielded.size:
-                offsets[yielded.block] = yielded.offset + max(0, seen - yielded.before)
-        progress = self._tracker.progress_to_save(without=offsets, finished=self._coordinator.finished)
+            if seen < yielded.num_yielded_before + yielded.size:
+                offsets[yielded.block] = yielded.offset + max(0, seen - yielded.num_yielded_before)
+        progress = self._tracker.progress_to_save(without=offsets, finished=self._coordinator.finished_peers)
         return progress.to_dict() | {"offsets": [[*block, offset] for block, offset in offsets.items()]}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -156,7 +156,7 @@ class PeerSampler(Sampler[int]):
             saved = BlockProgress.from_dict(state)
             offsets = {(epoch, block): offset for epoch, block, offset in state["offsets"]}
             for (epoch, block), offset in offsets.items():
-                start, end = layout.bounds(block)
+                start, end = layout.block_bounds(block)
                 if epoch < 0 or not 0 <= block < layout.num_blocks or not 0 <= offset < end - start:
                     raise ValueError(f"offset {offset} in block {block} of epoch {epoch}")
         except (ValueError, TypeError, KeyError, AttributeError) as error:
@@ -165,19 +165,19 @@ class PeerSampler(Sampler[int]):
             raise UserError(
                 f"the saved sampler has {saved.layout}, but this one has {layout}: give it the same data and seed"
             )
-        self._tracker.merge(replace(saved, layout=layout), is_own=True)
+        self._tracker.merge_progress(replace(saved, layout=layout), is_own=True)
         for block in offsets:
-            self._tracker.begin(block)
+            self._tracker.mark_begun(block)
         self._offsets |= offsets
 
-    def _wait_until_known(self) -> None:
-        if not self._is_known:
-            self._coordinator.wait_until_known(self._tracker)
-            self._is_known = True
+    def _wait_until_seen_by_peers(self) -> None:
+        if not self._is_seen_by_peers:
+            self._coordinator.wait_until_seen_by_peers(self._tracker)
+            self._is_seen_by_peers = True
 
     def _earliest_epoch(self) -> int:
         """Returns the earliest epoch in which this peer has samples left."""
-        return min([self._tracker.epoch, *(epoch for epoch, _ in self._offsets)])
+        return min([self._tracker.next_block_epoch, *(epoch for epoch, _ in self._offsets)])
 
     def _begin_block(self, last: int) -> bool:
         """Begins the next block up to epoch `last`. Returns False if there is none.
@@ -186,12 +186,12 @@ class PeerSampler(Sampler[int]):
         them.
         """
         left_over = min((block for block in self._offsets if block[0] <= last), default=None)
-        block = left_over or self._tracker.next(last=last)
+        block = left_over or self._tracker.next_block(last=last)
         if block is None:
             return False
-        self._tracker.begin(block)
+        self._tracker.mark_begun(block)
         offset = self._offsets.pop(block, 0)
-        self._remaining = self._tracker.samples(block).tolist()[: offset - 1 if offset else None : -1]
+        self._remaining = self._tracker.sample_indices(block).tolist()[: offset - 1 if offset else None : -1]
         self._yielded.append(_YieldedBlock(self._num_yielded, block, offset, len(self._remaining)))
         return True
 

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
 
-from ray_gossip.data.blocks import BlockProgress, BlockTracker, EpochLayout, decode_progress, encode_within
+from ray_gossip.data.blocks import BlockProgress, BlockTracker, EpochLayout, decode_progress, encode_progress_with_limit
 from ray_gossip.errors import SwarmError, UserError
-from ray_gossip.gossip.members import MAX_NOTE_BYTES, Member, View
+from ray_gossip.gossip.members import MAX_NOTE_BYTES, Member, MembershipView
 
 _ALL_NOTES_BYTES = 1 << 20  # the limit for all peers together, because every peer reads them all
 _MIN_NOTE_BYTES = 4096
@@ -37,29 +37,29 @@ class SamplerCoordinator:
 
     def __init__(
         self,
-        tell: Callable[[bytes], Future[View]],
+        tell: Callable[[bytes], Future[MembershipView]],
         *,
         own: int,
         present: Iterable[int],
         goes_on: bool = False,
         num_told: Callable[[], int] = lambda: 0,
     ) -> None:
-        self._publish, self.own, self._is_resumed, self.num_told = tell, own, goes_on, num_told
+        self._publish, self.peer_index, self._is_resumed, self.num_reported_samples = tell, own, goes_on, num_told
         self._trackers: list[BlockTracker] = []
         self._present = self._seen_last = frozenset(present)
-        self._pending: Future[View] | None = None
+        self._pending: Future[MembershipView] | None = None
         self._published_at, self._every_s = float("-inf"), _EVERY_S
         self._has_left = False
-        self.num_given = 0  # samples that all samplers have yielded
-        self.finished: frozenset[int] = frozenset()  # live peers that have finished training
+        self.num_yielded = 0  # samples that all samplers have yielded
+        self.finished_peers: frozenset[int] = frozenset()  # live peers that have finished training
 
-    def add(self, layout: EpochLayout) -> BlockTracker:
+    def register_sampler(self, layout: EpochLayout) -> BlockTracker:
         """Registers a sampler. Samplers of different peers are matched by the order of their creation."""
-        tracker = BlockTracker(layout, own=self.own, members=self._present)
+        tracker = BlockTracker(layout, own=self.peer_index, members=self._present)
         self._trackers.append(tracker)
         return tracker
 
-    def exchange(self) -> None:
+    def exchange_progress_if_due(self) -> None:
         """Applies a finished exchange, and starts the next one if it is due. Does not block."""
         if self._pending is not None and self._pending.done():
             done, self._pending = self._pending, None
@@ -68,7 +68,7 @@ class SamplerCoordinator:
         if self._trackers and self._pending is None and time.monotonic() - self._published_at > self._every_s:
             self._start_exchange()
 
-    def exchange_now(self) -> View | None:
+    def exchange_progress_now(self) -> MembershipView | None:
         """Publishes this peer's progress and waits for the others'. Returns None if the network process is down."""
         try:
             view = self._start_exchange().result(timeout=_ANSWER_S)
@@ -79,13 +79,13 @@ class SamplerCoordinator:
         self._apply_view(view)
         return view
 
-    def publish_final(self) -> None:
+    def publish_final_progress(self) -> None:
         """Publishes the final progress before this peer leaves, so that nobody repeats its blocks."""
         deadline, self._has_left = time.monotonic() + _ANSWER_S, True
-        while self.exchange_now() is None and time.monotonic() < deadline:
+        while self.exchange_progress_now() is None and time.monotonic() < deadline:
             time.sleep(_POLL_S)
 
-    def wait_until_known(self, tracker: BlockTracker) -> None:
+    def wait_until_seen_by_peers(self, tracker: BlockTracker) -> None:
         """Waits, for at most 30 s, until the other peers count this one as a member and leave its blocks alone.
 
         They see a joining peer within seconds. Initial peers already know each other. They wait only after a resume,
@@ -95,51 +95,55 @@ class SamplerCoordinator:
         while True:
             if self._has_left:
                 raise UserError("this peer has left the swarm, so its sampler gets no more samples")
-            view = self.exchange_now()
-            others = self._others(view) if view is not None else []
+            view = self.exchange_progress_now()
+            others = self._progress_of_other_peers(view) if view is not None else []
             _check_same_data(others, number, tracker.layout)
             training = [
-                _progress_for(published, number, tracker.layout) for member, published in others if member.trains
+                _matching_progress(published, number, tracker.layout)
+                for member, published in others
+                if member.is_training
             ]
-            is_known = all(not self._is_resumed if each is None else self.own in each.members for each in training)
+            is_known = all(
+                not self._is_resumed if each is None else self.peer_index in each.members for each in training
+            )
             if (view is not None and is_known) or time.monotonic() > deadline:
                 return
             time.sleep(_POLL_S)
 
-    def _start_exchange(self) -> Future[View]:
+    def _start_exchange(self) -> Future[MembershipView]:
         self._published_at = time.monotonic()
         max_bytes = max(_MIN_NOTE_BYTES, min(MAX_NOTE_BYTES, _ALL_NOTES_BYTES // max(1, len(self._present))))
-        note, num_peers = encode_within(self._trackers, max_bytes=max_bytes), len(self._present)
+        note, num_peers = encode_progress_with_limit(self._trackers, max_bytes=max_bytes), len(self._present)
         every_s = 2 * len(note) * num_peers * min(num_peers, _REPLICAS) / _BYTES_PER_S
         self._every_s = min(max(_EVERY_S, every_s), _MAX_EVERY_S)
         self._pending = self._publish(note)
         return self._pending
 
-    def _apply_view(self, view: View) -> None:
-        others = self._others(view)
-        present = {member.peer_index for member, _ in others if member.trains}
-        if not others and len(self._seen_last - {self.own}) >= _CUT_OFF_PEERS:
+    def _apply_view(self, view: MembershipView) -> None:
+        others = self._progress_of_other_peers(view)
+        present = {member.peer_index for member, _ in others if member.is_training}
+        if not others and len(self._seen_last - {self.peer_index}) >= _CUT_OFF_PEERS:
             return  # this peer was cut off, and keeps to its own blocks
-        left = {member.peer_index for member, _ in others if not member.trains}
-        self.finished = frozenset(member.peer_index for member, _ in others if member.is_done and not member.left)
+        left = {member.peer_index for member, _ in others if not member.is_training}
+        self.finished_peers = frozenset(member.peer_index for member, _ in others if member.is_done and not member.left)
         # One view may briefly lack a member, so a peer counts as gone only when it is missing twice.
         self._present, self._seen_last = frozenset((present | self._seen_last) - left), frozenset(present)
         for number, tracker in enumerate(self._trackers):
             absent = {
                 member.peer_index
                 for member, published in others
-                if _lacks_sampler(member, published, number, tracker.layout)
+                if _is_training_without_sampler(member, published, number, tracker.layout)
             }
             tracker.set_members(self._present - absent)
             for _, published in others:
-                if progress := _progress_for(published, number, tracker.layout):
-                    tracker.merge(progress)
+                if progress := _matching_progress(published, number, tracker.layout):
+                    tracker.merge_progress(progress)
 
-    def _others(self, view: View) -> list[tuple[Member, list[BlockProgress]]]:
-        return [(each, decode_progress(each.note)) for each in view.members if each.peer_index != self.own]
+    def _progress_of_other_peers(self, view: MembershipView) -> list[tuple[Member, list[BlockProgress]]]:
+        return [(each, decode_progress(each.note)) for each in view.members if each.peer_index != self.peer_index]
 
 
-def _progress_for(published: list[BlockProgress], number: int, layout: EpochLayout) -> BlockProgress | None:
+def _matching_progress(published: list[BlockProgress], number: int, layout: EpochLayout) -> BlockProgress | None:
     return published[number] if number < len(published) and published[number].layout == layout else None
 
 
@@ -153,6 +157,8 @@ def _check_same_data(others: Iterable[tuple[Member, list[BlockProgress]]], numbe
             )
 
 
-def _lacks_sampler(member: Member, published: list[BlockProgress], number: int, layout: EpochLayout) -> bool:
+def _is_training_without_sampler(
+    member: Member, published: list[BlockProgress], number: int, layout: EpochLayout
+) -> bool:
     """Returns whether a member trains on other data: it has begun a round without such a sampler."""
-    return _progress_for(published, number, layout) is None and member.round >= member.from_round
+    return _matching_progress(published, number, layout) is None and member.round >= member.from_round

@@ -10,11 +10,15 @@ from torch import Tensor, distributed, nn
 from torch.optim import Optimizer
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from ray_gossip.checkpoints.writer import ResumeSource, load
-from ray_gossip.errors import ResourceError, UserError, one_line
-from ray_gossip.tensor_memory import copied
-from ray_gossip.training.named_tensors import without_prefix
-from ray_gossip.training.optimizer_state import match_parameter_strides, move_state_to_parameters, optimizer_signature
+from ray_gossip.checkpoints.writer import ResumeSource, load_peer_file
+from ray_gossip.errors import ResourceError, UserError, to_safe_line
+from ray_gossip.tensor_memory import copy_state_to_cpu
+from ray_gossip.training.named_tensors import strip_wrapper_prefix
+from ray_gossip.training.optimizer_state import (
+    match_parameter_strides,
+    move_state_to_parameter_device,
+    optimizer_signature,
+)
 from ray_gossip.training.saved_state import random_states, set_random_states
 
 if TYPE_CHECKING:
@@ -24,7 +28,7 @@ _PLAIN = (bool, int, float, str, bytes, type(None))
 _MISFITS = (RuntimeError, ValueError, KeyError, TypeError, AttributeError)  # raised by loading another model's state
 
 
-class Saved:
+class LoopCheckpointState:
     """The saved state of a loop. Creating it loads the model and the optimizer.
 
     Args:
@@ -50,15 +54,17 @@ class Saved:
         self._model, self._optimizer = model, optimizer
         self._sampler_states, self._samplers = samplers, list["PeerSampler"]()
         self.local_step, self.round = 0, -1
-        self.own: dict[str, Any] | None = None
-        self.kept: Tensor | None = None
-        self.check: Callable[[int], None] = lambda _: None
+        self.user_state: dict[str, Any] | None = None
+        self.averaging_state: Tensor | None = None
+        self.check_memory: Callable[[int], None] = lambda _: None
         self._random: Mapping[str, Any] | None = None
         if state is not None:
             self._load(state)
 
     @classmethod
-    def given(cls, model: nn.Module, optimizer: Optimizer | None, state: Mapping[str, Any], *, rank: int = 0) -> Saved:
+    def from_state_dict(
+        cls, model: nn.Module, optimizer: Optimizer | None, state: Mapping[str, Any], *, rank: int = 0
+    ) -> LoopCheckpointState:
         """Loads the argument of `join(resumed=...)`. Its random number generators are those of rank 0.
 
         Raises:
@@ -69,20 +75,23 @@ class Saved:
             return cls(model, optimizer, state=state, samplers=[state["samplers"]])
         except _MISFITS as error:
             raise UserError(
-                f"join(resumed=...) was saved from a different model or optimizer: {_line(error)}"
+                f"join(resumed=...) was saved from a different model or optimizer: {_error_as_one_line(error)}"
             ) from error
 
     @classmethod
-    def of(cls, model: nn.Module, optimizer: Optimizer | None, resumed: ResumeSource, *, rank: int = 0) -> Saved:
+    def from_checkpoint(
+        cls, model: nn.Module, optimizer: Optimizer | None, resumed: ResumeSource, *, rank: int = 0
+    ) -> LoopCheckpointState:
         """Loads a checkpoint.
 
         Raises:
             UserError: it belongs to another model or optimizer.
             SwarmError: it cannot be read.
         """
-        state = load(resumed.place, resumed.mark, resumed.name)
+        state = load_peer_file(resumed.place, resumed.checkpoint_step, resumed.name)
         samplers = [
-            load(resumed.place, resumed.mark, name, only="samplers")["samplers"] for name in resumed.sampler_files
+            load_peer_file(resumed.place, resumed.checkpoint_step, name, only="samplers")["samplers"]
+            for name in resumed.sampler_files
         ]
         try:
             if rank > 0 or not resumed.is_same_shard:  # processes that load one file need different random numbers
@@ -90,17 +99,17 @@ class Saved:
             return cls(model, optimizer, state=state, samplers=samplers)
         except _MISFITS as error:
             raise UserError(
-                f"checkpoint {resumed.mark} was saved from a different model or optimizer: {_line(error)}"
+                f"checkpoint {resumed.checkpoint_step} was saved from a different model or optimizer: {_error_as_one_line(error)}"
             ) from error
 
-    def begin(self) -> None:
+    def restore_rng_and_hook_optimizer(self) -> None:
         """Restores the random number generators. The optimizer's state moves to the model's device at its next step."""
         if self._random is not None:
             set_random_states(self._random)
         if self._optimizer is not None:
-            self._optimizer.register_step_pre_hook(_move_state_once())
+            self._optimizer.register_step_pre_hook(_make_move_state_hook())
 
-    def add(self, sampler: PeerSampler) -> None:
+    def register_sampler(self, sampler: PeerSampler) -> None:
         """Registers the loop's next sampler, and restores its position. Samplers are matched by their order."""
         number = len(self._samplers)
         self._samplers.append(sampler)
@@ -108,7 +117,7 @@ class Saved:
             if number < len(states):
                 sampler.load_state_dict(states[number])
 
-    def state(
+    def state_dict(
         self,
         own: Mapping[str, Any],
         *,
@@ -139,41 +148,41 @@ class Saved:
             "optimizer": self._optimizer_state(on_optimizer_error),
             "optimizer_kind": None if self._optimizer is None else optimizer_signature(self._optimizer),
             "random": random_states(),
-            "kept": copied(kept, check=self.check),
+            "kept": copy_state_to_cpu(kept, check=self.check_memory),
             "averaged": [*averaged],
             "samplers": [each.state_dict(seen=each.num_seen if is_exact else None) for each in self._samplers],
-            "own": {name: self._plain(value, f"checkpoint({name}=...)") for name, value in own.items()},
+            "own": {name: self._copy_serializable(value, f"checkpoint({name}=...)") for name, value in own.items()},
         }
 
     def _model_state(self, *, may_skip: bool) -> Any:
         try:
-            return self._plain(self._model, "the model")
+            return self._copy_serializable(self._model, "the model")
         except Exception as error:  # a user's model may raise anything
             if not may_skip:
                 raise
-            raise ResourceError(one_line(_line(error))) from error
+            raise ResourceError(to_safe_line(_error_as_one_line(error))) from error
 
     def _optimizer_state(self, on_error: Callable[[str], None] | None) -> Any:
         if self._optimizer is None:
             return None
         try:
-            return self._plain(self._optimizer, "the optimizer")
+            return self._copy_serializable(self._optimizer, "the optimizer")
         except Exception as error:  # a user's optimizer may raise anything, as ZeroRedundancyOptimizer does
             if on_error is None or isinstance(error, ResourceError):
                 raise
-            on_error(one_line(_line(error)))
+            on_error(to_safe_line(_error_as_one_line(error)))
             return None
 
-    def _plain(self, value: Any, called: str) -> Any:
+    def _copy_serializable(self, value: Any, called: str) -> Any:
         """Returns a copy that loads without running code. Raises UserError if there is none."""
         has_state = hasattr(value, "state_dict") and not isinstance(value, type)
         try:
             with _RefuseCollectives(called) if distributed.is_initialized() else contextlib.nullcontext():
                 state = value.state_dict() if has_state else value
-            found = copied(state, check=self.check)
+            found = copy_state_to_cpu(state, check=self.check_memory)
         except RecursionError:
             raise UserError(f"{called} holds itself") from None
-        _check_plain(found, called)
+        _check_serializable(found, called)
         return found
 
     def _load(self, state: Mapping[str, Any]) -> None:
@@ -182,11 +191,16 @@ class Saved:
             raise ValueError(f"local step {local_step}, and kept a {type(kept).__name__}")
         if random is not None and random.keys() != random_states().keys():
             raise ValueError(f"random numbers of {', '.join(random) or 'nothing'}")
-        self._model.load_state_dict(without_prefix(state["model"], self._model))
+        self._model.load_state_dict(strip_wrapper_prefix(state["model"], self._model))
         if self._optimizer is not None and state["optimizer"] is not None:
             _check_same_optimizer(self._optimizer, state["optimizer_kind"], state["optimizer"])
             self._optimizer.load_state_dict(state["optimizer"])
-        self._random, self.local_step, self.own, self.kept = random, local_step, dict(state["own"]), kept
+        self._random, self.local_step, self.user_state, self.averaging_state = (
+            random,
+            local_step,
+            dict(state["own"]),
+            kept,
+        )
         self.round = int(state.get("round", -1))
 
 
@@ -223,7 +237,7 @@ def _check_same_optimizer(optimizer: Optimizer, signature: str | None, state: Ma
         )
 
 
-def _move_state_once() -> Callable[..., None]:
+def _make_move_state_hook() -> Callable[..., None]:
     """Returns a hook that acts once. It cannot remove itself, because torch iterates over the hooks."""
     is_first = True
 
@@ -231,16 +245,16 @@ def _move_state_once() -> Callable[..., None]:
         nonlocal is_first
         if is_first:
             is_first = False
-            move_state_to_parameters(optimizer)
+            move_state_to_parameter_device(optimizer)
             match_parameter_strides(optimizer)
 
     return hook
 
 
-def _check_plain(value: Any, called: str) -> None:
+def _check_serializable(value: Any, called: str) -> None:
     if isinstance(value, (Mapping, list)):
         for each in [*value, *value.values()] if isinstance(value, Mapping) else value:
-            _check_plain(each, called)
+            _check_serializable(each, called)
     elif type(value) not in (*_PLAIN, Tensor):
         raise UserError(
             f"{called} holds a {type(value).__name__}, which a checkpoint cannot store: pass objects with a "
@@ -248,5 +262,5 @@ def _check_plain(value: Any, called: str) -> None:
         )
 
 
-def _line(error: Exception) -> str:
+def _error_as_one_line(error: Exception) -> str:
     return "; ".join(map(str.strip, (str(error) or type(error).__name__).splitlines()))

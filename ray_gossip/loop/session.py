@@ -20,15 +20,15 @@ from torch import nn
 
 from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
 from ray_gossip.config import Config
-from ray_gossip.errors import one_line
+from ray_gossip.errors import to_safe_line
 from ray_gossip.gossip.identity import PeerIdentity
 from ray_gossip.gossip.members import Roster
-from ray_gossip.gossip.network import Network
+from ray_gossip.gossip.network import NetworkClient
 from ray_gossip.records import Notice, PeerStarted, Record, Reported, RoundReport
 from ray_gossip.resources import pid_namespace
-from ray_gossip.tensor_memory import copied
+from ray_gossip.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.device import describe_device
-from ray_gossip.training.ranks import Ranks
+from ray_gossip.training.ranks import RankGroup
 
 if TYPE_CHECKING:
     from ray_gossip.loop.loop_peer import LoopPeer
@@ -40,7 +40,7 @@ _CAN_WAIT = (RoundReport, Reported, Notice)  # these may come with every step, s
 _current: Session | None = None
 
 
-class Stopped(BaseException):
+class StopRequested(BaseException):
     """The driver has asked this loop to end. It is no `Exception`, so that `except Exception` does not catch it."""
 
 
@@ -51,28 +51,30 @@ class Session:
     config: Config
     identity: PeerIdentity
     device: torch.device
-    network: Network | None = None  # None in the other ranks than 0
-    ranks: Ranks = field(default_factory=Ranks)
+    network: NetworkClient | None = None  # None in the other ranks than 0
+    ranks: RankGroup = field(default_factory=RankGroup)
     node: str = ""  # peers with the same node share a machine
     num_initial_peers: int = 1  # the first step waits for them
-    samples: int = 0  # that this peer's earlier incarnations have seen
-    saving: CheckpointSaver | None = None  # None: the run saves no checkpoints
-    resumed: ResumeSource | None = None  # the checkpoint to resume from
+    earlier_samples: int = 0  # that this peer's earlier incarnations have seen
+    checkpoint_saver: CheckpointSaver | None = None  # None: the run saves no checkpoints
+    resume_source: ResumeSource | None = None  # the checkpoint to resume from
 
     # Set by the loop.
     peer: LoopPeer | None = None  # once it has joined
-    progress: Callable[[], Sequence[Record]] = list  # returns the records of the steps since the last call
+    take_progress: Callable[[], Sequence[Record]] = list  # returns the records of the steps since the last call
     shard_size: int = 0  # known for the built-in loop
     class_counts: tuple[int, ...] = ()  # the same
     is_sharded: bool = False  # the loop has called `shard_of`
-    state: Callable[[], dict[str, Any]] | None = None  # returns a copy for a checkpoint; None: the loop saves none
+    get_checkpoint_state: Callable[[], dict[str, Any]] | None = (
+        None  # returns a copy for a checkpoint; None: the loop saves none
+    )
     state_step: int = -1  # the local step for which `state` is valid
     last_step: int | None = None  # once the loop waits for the other peers
-    final_model: dict[str, Any] | None = None  # see `keep`
+    final_model: dict[str, Any] | None = None  # see `store_final_model`
 
     # Between the threads of the loop and the worker.
     records: SimpleQueue[Record] = field(default_factory=SimpleQueue)
-    has_news: threading.Event = field(default_factory=threading.Event)  # `records` should be sent now
+    flush_requested: threading.Event = field(default_factory=threading.Event)  # `records` should be sent now
     stopping: threading.Event = field(default_factory=threading.Event)
     is_moving: bool = False  # the loop is to end because the peer moves to another node
     may_finish: threading.Event = field(default_factory=threading.Event)  # all peers are done, or this one is to stop
@@ -100,23 +102,23 @@ class Session:
 
     # Records for the driver
 
-    def put(self, *records: Record) -> None:
+    def queue_records(self, *records: Record) -> None:
         """Queues records. Drops them in the other ranks than 0, because the driver sees a peer as one."""
         for record in records if self.ranks.rank == 0 else ():
             self.records.put(record)
             if not isinstance(record, _CAN_WAIT):
-                self.has_news.set()
+                self.flush_requested.set()
 
-    def say(self, text: str) -> None:
-        self.notice(Notice.now(text))
+    def notify(self, text: str) -> None:
+        self.report_notice(Notice.create(text))
 
-    def notice(self, notice: Notice) -> None:
-        self.put(replace(notice, peer_index=self.peer_index))
+    def report_notice(self, notice: Notice) -> None:
+        self.queue_records(replace(notice, peer_index=self.peer_index))
 
-    def rounds(self, reports: Sequence[RoundReport], roster: Roster | None) -> None:
-        self.put(*reports)
+    def report_rounds(self, reports: Sequence[RoundReport], roster: Roster | None) -> None:
+        self.queue_records(*reports)
 
-    def started(self) -> PeerStarted:
+    def peer_started_record(self) -> PeerStarted:
         """Describes this peer. A user's loop has no model until it joins."""
         identity = self.network.identity if self.network is not None else self.identity  # a restart may change it
         device = describe_device(self.device)
@@ -131,8 +133,8 @@ class Session:
             num_parameters=0,
             num_samples=self.shard_size,
             class_counts=self.class_counts,
-            incarnation=identity.place.incarnation,
-            samples=self.samples,
+            incarnation=identity.slot.incarnation,
+            samples=self.earlier_samples,
             pid_namespace=pid_namespace(),
         )
         if (peer := self.peer) is None:
@@ -142,7 +144,7 @@ class Session:
             local_step=peer.local_step,
             num_parameters=sum(parameter.numel() for parameter in peer.model.parameters()),
             averaged_bytes=4 * peer.averaged.size,
-            averaged=peer.averaged.tensors() if self.peer_index == 0 or not self.is_supervised else (),
+            averaged=peer.averaged.describe_tensors() if self.peer_index == 0 or not self.is_supervised else (),
         )
 
     @property
@@ -155,43 +157,45 @@ class Session:
     def report_progress(self) -> None:
         """Queues the progress since the last call. For the thread of the loop."""
         self._reported_at = time.monotonic()
-        self.put(*self.progress())
+        self.queue_records(*self.take_progress())
 
-    def report(self, metrics: Any, *, local_step: int) -> None:
+    def report_metrics(self, metrics: Any, *, local_step: int) -> None:
         """Queues the metrics that can be drawn as curves. The first peer warns once about each of the others.
 
         Raises:
-            Stopped: the loop is to end.
+            StopRequested: the loop is to end.
         """
-        self.check()
-        points, skipped = curve_points(metrics)
+        self.raise_if_stopping()
+        points, skipped = metrics_to_scalars(metrics)
         for name, why in skipped.items():
             if self.peer_index == 0 and name not in self._skipped_metrics:
                 self._skipped_metrics.add(name)
-                self.say(f"peer.report skips {name}: {why}")
-        self.put(Reported(peer_index=self.peer_index, wall_time=time.time(), local_step=local_step, metrics=points))
+                self.notify(f"peer.report skips {name}: {why}")
+        self.queue_records(
+            Reported(peer_index=self.peer_index, wall_time=time.time(), local_step=local_step, metrics=points)
+        )
 
     # Requests of the driver, from any thread
 
-    def save(self, step: int) -> None:
+    def request_checkpoint(self, step: int) -> None:
         """Asks for this peer's part of a checkpoint, if its loop saves any."""
-        if self.saving is None or self.state is None:
+        if self.checkpoint_saver is None or self.get_checkpoint_state is None:
             return
         if self.last_step in (None, self.state_step):
-            self.saving.ask(step)
+            self.checkpoint_saver.request_save(step)
         elif not self._has_warned_of_old_state:
             self._has_warned_of_old_state = True
-            self.say(
+            self.notify(
                 "no further checkpoint can be completed: its loop has not called peer.checkpoint after its last step"
             )
 
-    def stop(self, *, saves_within_s: float = 0.0) -> None:
+    def request_stop(self, *, saves_within_s: float = 0.0) -> None:
         """Asks the loop to end.
 
         Args:
             saves_within_s: a loop that saves checkpoints has this long to reach its next one.
         """
-        if self.saving is not None and self.state is not None:
+        if self.checkpoint_saver is not None and self.get_checkpoint_state is not None:
             self._save_deadline = time.monotonic() + saves_within_s
         if self.network is not None:
             self.network.is_leaving = True
@@ -200,53 +204,53 @@ class Session:
 
     # For the thread of the loop
 
-    def check(self, *, may_save: bool = True) -> None:
-        """Raises Stopped if the loop is to end.
+    def raise_if_stopping(self, *, may_save: bool = True) -> None:
+        """Raises StopRequested if the loop is to end.
 
         Args:
             may_save: let the loop go on for as long as it may still reach its last checkpoint.
         """
         if self.stopping.is_set() and (not may_save or time.monotonic() > self._save_deadline):
-            raise Stopped("the run is being stopped")
+            raise StopRequested("the run is being stopped")
 
-    def checkpoint(self, local_step: int, state: Callable[[], dict[str, Any]]) -> None:
+    def checkpoint_if_due(self, local_step: int, state: Callable[[], dict[str, Any]]) -> None:
         """Saves this peer if a checkpoint is due. Call it between two local steps.
 
         Raises:
-            Stopped: the loop is to end.
+            StopRequested: the loop is to end.
         """
-        self.state, self.state_step = state, local_step
+        self.get_checkpoint_state, self.state_step = state, local_step
         if self.stopping.is_set():
             deadline, self._save_deadline = self._save_deadline, -math.inf
-            if self.saving is not None:
-                self.saving.last(state, within_s=deadline - time.monotonic())
-            self.check(may_save=False)
-        elif self.saving is not None:
-            self.saving.after_step(local_step, state)
+            if self.checkpoint_saver is not None:
+                self.checkpoint_saver.save_final(state, within_s=deadline - time.monotonic())
+            self.raise_if_stopping(may_save=False)
+        elif self.checkpoint_saver is not None:
+            self.checkpoint_saver.after_step(local_step, state)
 
-    def checkpoint_again(self) -> None:
-        """Does the same while the loop waits for the other peers, if it has called `checkpoint` after its last step."""
-        if self.state is not None and self.state_step == self.last_step:
-            self.checkpoint(self.state_step, self.state)
-        self.check(may_save=self.state_step == self.last_step)
+    def checkpoint_while_waiting(self) -> None:
+        """Does the same while the loop waits for the other peers, if it has called `checkpoint_if_due` after its last step."""
+        if self.get_checkpoint_state is not None and self.state_step == self.last_step:
+            self.checkpoint_if_due(self.state_step, self.get_checkpoint_state)
+        self.raise_if_stopping(may_save=self.state_step == self.last_step)
 
-    def keep(self, model: nn.Module, present: Sequence[int]) -> None:
+    def store_final_model(self, model: nn.Module, present: Sequence[int]) -> None:
         """Copies the model after the final round, because the script may change it later.
 
         Only the first two of the `present` peers do, since the copies of all may not fit into a machine's memory. The
         driver asks the second if the first has died.
         """
         if self.peer_index in sorted(present)[:2]:
-            self.final_model = copied(model.state_dict())
+            self.final_model = copy_state_to_cpu(model.state_dict())
 
 
-def current() -> Session | None:
+def current_session() -> Session | None:
     """Returns the session of this process, or None if no driver has started it."""
     return _current
 
 
 @contextlib.contextmanager
-def within(session: Session) -> Iterator[None]:
+def use_session(session: Session) -> Iterator[None]:
     """Makes this the current session for all threads."""
     global _current
     _current = session
@@ -256,7 +260,7 @@ def within(session: Session) -> Iterator[None]:
         _current = None
 
 
-def curve_points(metrics: Any) -> tuple[dict[str, float], dict[str, str]]:
+def metrics_to_scalars(metrics: Any) -> tuple[dict[str, float], dict[str, str]]:
     """Returns the values that metrics add to curves, and by name why the other metrics cannot be drawn.
 
     A tensor, an array, a list or a mapping has a curve for each of its elements: `f1/0`, `f1/1`, ...
@@ -266,23 +270,23 @@ def curve_points(metrics: Any) -> tuple[dict[str, float], dict[str, str]]:
     points, skipped = dict[str, float](), dict[str, str]()
     for name, value in metrics.items():
         try:
-            of_value = dict(islice(_elements(str(name), value), MOST_ELEMENTS + 1))
+            of_value = dict(islice(_flatten_metric(str(name), value), MOST_ELEMENTS + 1))
             if len(of_value) > MOST_ELEMENTS:
                 raise ValueError(_TOO_MANY)
             points |= of_value
         except Exception as error:  # the user's object may raise anything, and a curve is not worth a failed run
-            skipped[one_line(repr(name))] = one_line(str(error) or type(error).__name__)
+            skipped[to_safe_line(repr(name))] = to_safe_line(str(error) or type(error).__name__)
     return points, skipped
 
 
-def _elements(name: str, value: Any) -> Iterator[tuple[str, float]]:
+def _flatten_metric(name: str, value: Any) -> Iterator[tuple[str, float]]:
     if hasattr(value, "tolist"):  # torch, numpy and pandas
         if (size := math.prod(value.shape)) > MOST_ELEMENTS:
             raise ValueError(_TOO_MANY)
         value = value.item() if size == 1 else value.tolist()
     if isinstance(value, (Mapping, list, tuple)):
         for key, part in value.items() if isinstance(value, Mapping) else enumerate(value):
-            yield from _elements(f"{name}/{key}", part)
+            yield from _flatten_metric(f"{name}/{key}", part)
     elif not name or not name.isprintable():
         raise ValueError("a name must be one line of text")
     else:

@@ -10,8 +10,8 @@ from torch.utils.data import IterableDataset, Subset
 
 from ray_gossip.errors import UserError
 from ray_gossip.loop.sampler import PeerStream, SizedPeerStream
-from ray_gossip.loop.session import current
-from ray_gossip.text import plural
+from ray_gossip.loop.session import current_session
+from ray_gossip.text import format_count
 
 
 def shard_of(dataset: Any) -> Any:
@@ -28,7 +28,7 @@ def shard_of(dataset: Any) -> Any:
     Raises:
         UserError: it is no data set, or has fewer samples than there are peers.
     """
-    session = current()
+    session = current_session()
     if session is None:
         return dataset
     session.is_sharded, num_peers = True, session.num_peers
@@ -46,7 +46,9 @@ def shard_of(dataset: Any) -> Any:
         kind = SizedPeerStream if isinstance(dataset, Sized) else PeerStream
         return kind(dataset, own=own, members=partial(range, num_peers))
     if len(dataset) < num_peers:
-        raise UserError(f"shard_of(dataset): it has {plural(len(dataset), 'sample')}, and there are {num_peers} peers")
+        raise UserError(
+            f"shard_of(dataset): it has {format_count(len(dataset), 'sample')}, and there are {num_peers} peers"
+        )
     if is_hugging_face:
         return dataset.shard(  # type: ignore[attr-defined]
             num_shards=num_peers, index=own, contiguous=False

@@ -12,9 +12,9 @@ from typing import NamedTuple
 from ray_gossip.config import Config
 from ray_gossip.gossip.absence import rejoin_if_absent
 from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.gossip.network import Network
+from ray_gossip.gossip.network import NetworkClient
 from ray_gossip.gossip.protocols import Engine, FinalResult, StateShape
-from ray_gossip.loop.output import Screen
+from ray_gossip.loop.output import StderrReporter
 from ray_gossip.loop.sampler_coordinator import SamplerCoordinator
 from ray_gossip.loop.session import Session
 from ray_gossip.records import Outcome, PeerDone, RoundReport
@@ -22,17 +22,17 @@ from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.drift import DriftCheck
 
 
-class Status(NamedTuple):
+class SwarmStatus(NamedTuple):
     """What every rank of a peer knows about its swarm."""
 
     present: tuple[int, ...]  # indices of the peers that were there in the latest rounds
-    sharing_data: tuple[int, ...] | None  # indices of the peers that shard the swarm's data set; None: not known
+    data_peer_indices: tuple[int, ...] | None  # indices of the peers that shard the swarm's data set; None: not known
     rounds: Counter[Outcome]  # that have ended
     bytes_sent: int
     num_sampled: int  # indices that the peer's samplers have yielded
 
 
-class Speaker:
+class SwarmClient:
     """Runs the engine of a peer, and passes what happens to the driver or to standard error.
 
     Args:
@@ -45,34 +45,34 @@ class Speaker:
     def __init__(
         self,
         config: Config,
-        network: Network,
+        network: NetworkClient,
         averaged: ModelState,
         *,
         session: Session | None,
         node: str,
         data: str = "",
     ) -> None:
-        network.open(StateShape.of(averaged), node=node, data=data)
+        network.open(StateShape.from_model_state(averaged), node=node, data=data)
         self.network, self._session = network, session
-        self.output: Session | Screen = session or Screen(config, network.identity.peer_index)
-        self.gossip = GossipEngine(config, network, network.identity, data=data)
-        self.engine: Engine = self.gossip
+        self.output: Session | StderrReporter = session or StderrReporter(config, network.identity.peer_index)
+        self.gossip_engine = GossipEngine(config, network, network.identity, data=data)
+        self.engine: Engine = self.gossip_engine
         if config.engine == "hivemind":
             from ray_gossip.hive.optimizer_engine import HivemindEngine
 
-            self.engine = HivemindEngine(config, self.gossip, network.identity)
-        self.samplers: SamplerCoordinator | None = None  # once the loop has a sampler
-        self.drift: DriftCheck | None = None  # once the peer has the swarm's model
+            self.engine = HivemindEngine(config, self.gossip_engine, network.identity)
+        self.sampler_coordinator: SamplerCoordinator | None = None  # once the loop has a sampler
+        self.drift_check: DriftCheck | None = None  # once the peer has the swarm's model
         self._rounds, self._bytes_sent = Counter[Outcome](), 0
 
-    def status(self) -> Status:
-        roster = self.gossip.roster
-        return Status(
-            present=roster.present if roster is not None else (self.gossip.peer_index,),
-            sharing_data=self.engine.members,
+    def status(self) -> SwarmStatus:
+        roster = self.gossip_engine.roster
+        return SwarmStatus(
+            present=roster.present if roster is not None else (self.gossip_engine.peer_index,),
+            data_peer_indices=self.engine.data_peer_indices,
             rounds=self._rounds,
             bytes_sent=self._bytes_sent,
-            num_sampled=self.samplers.num_given if self.samplers is not None else 0,
+            num_sampled=self.sampler_coordinator.num_yielded if self.sampler_coordinator is not None else 0,
         )
 
     def after_step(self, local_step: int) -> tuple[int, list[RoundReport]]:
@@ -83,70 +83,70 @@ class Speaker:
             have ended.
 
         Raises:
-            Stopped: the driver has asked the loop to end.
+            StopRequested: the driver has asked the loop to end.
         """
         if self._session is not None:
-            self._session.check()
+            self._session.raise_if_stopping()
             if self._session.is_report_due():
                 self._report_progress(self._session)
-        if self.samplers is not None:
-            self.samplers.exchange()
+        if self.sampler_coordinator is not None:
+            self.sampler_coordinator.exchange_progress_if_due()
         reports = self.engine.after_step(local_step)
         local_step = rejoin_if_absent(self.engine, local_step, reports)
-        self.pass_on(reports)
+        self.forward_reports(reports)
         self.warn_of_drift(only_if_due=True)
         # The sketches are for the driver: a loop that keeps its reports would keep 16 KB of each.
         return local_step, [replace(report, sketch_before=(), sketch_after=()) for report in reports]
 
-    def restore(self, local_step: int, why: str) -> None:
+    def restore_from_peer(self, local_step: int, why: str) -> None:
         """Takes over the model of another peer, because this one has diverged. Raises DivergedError."""
-        self.pass_on(self.engine.restore(local_step, why))
+        self.forward_reports(self.engine.restore_from_peer(local_step, why))
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> None:
         """Waits for the round in flight and applies its result. For after the last local step."""
         if self._session is not None:
             self._report_progress(self._session)
-        self.pass_on(self.engine.finish_round(local_step, within_s=within_s))
+        self.forward_reports(self.engine.finish_round(local_step, within_s=within_s))
 
-    def wait_for_others(self, local_step: int) -> None:
+    def wait_for_driver_peers(self, local_step: int) -> None:
         """Waits until the driver says that all its peers are done, and saves this peer when it saves them.
 
         Raises:
-            Stopped: the driver has asked the loop to end.
+            StopRequested: the driver has asked the loop to end.
         """
         if (session := self._session) is None:
             return
-        session.put(PeerDone(peer_index=session.peer_index, wall_time=time.time(), local_step=local_step))
+        session.queue_records(PeerDone(peer_index=session.peer_index, wall_time=time.time(), local_step=local_step))
         session.last_step = local_step
-        for _ in self.engine.rest(local_step, session.may_finish):
-            self.pass_on()
-            session.put(*self.engine.external_records())
-            session.checkpoint_again()
-        self.pass_on()
-        session.checkpoint_again()
+        for _ in self.engine.wait_for_driver_peers(local_step, session.may_finish):
+            self.forward_reports()
+            session.queue_records(*self.engine.take_external_records())
+            session.checkpoint_while_waiting()
+        self.forward_reports()
+        session.checkpoint_while_waiting()
 
-    def finish(self, local_step: int) -> FinalResult:
+    def run_final_rounds(self, local_step: int) -> FinalResult:
         """Runs the final round, in which all peers average."""
         self.warn_of_drift()
-        final = self.engine.finish(local_step)
+        final = self.engine.run_final_rounds(local_step)
         self._bytes_sent += final.bytes_sent
-        self.pass_on(final.reports)
+        self.forward_reports(final.reports)
         return final
 
-    def pass_on(self, reports: Sequence[RoundReport] = ()) -> None:
+    def forward_reports(self, reports: Sequence[RoundReport] = ()) -> None:
         """Counts these rounds, and passes them and the engine's notices to the output."""
         self._rounds.update(report.outcome for report in reports)
         self._bytes_sent += sum(report.bytes_sent for report in reports)
-        self.output.rounds(reports, self.gossip.roster)
+        self.output.report_rounds(reports, self.gossip_engine.roster)
         while self.engine.notices:
-            self.output.notice(self.engine.notices.pop(0))
+            self.output.report_notice(self.engine.notices.pop(0))
 
     def warn_of_drift(self, *, only_if_due: bool = False) -> None:
         """Warns of tensors that training has changed although they are not averaged."""
-        if self.drift is not None:
-            for text in self.drift.check_if_due() if only_if_due else self.drift.check():
-                self.output.say(text)
+        if self.drift_check is not None:
+            for text in self.drift_check.find_drift_if_due() if only_if_due else self.drift_check.find_drift():
+                self.output.notify(text)
 
     def _report_progress(self, session: Session) -> None:
         session.report_progress()
-        session.put(*self.engine.external_records())
+        session.queue_records(*self.engine.take_external_records())

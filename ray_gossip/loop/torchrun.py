@@ -14,12 +14,12 @@ from torch.distributed import PrefixStore, Store, rendezvous  # type: ignore[att
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from ray_gossip.addresses import address_towards, free_port_of
-from ray_gossip.errors import UserError, one_line
+from ray_gossip.addresses import any_port_multiaddr, local_ip_for_multiaddr
+from ray_gossip.errors import UserError, to_safe_line
 from ray_gossip.loop.invitations import Invitations
 from ray_gossip.loop.join_swarm import join
 from ray_gossip.loop.loop_peer import LoopPeer
-from ray_gossip.loop.session import current
+from ray_gossip.loop.session import current_session
 from ray_gossip.secret_file import FILE, TEXT
 from ray_gossip.training.device import CPU, collective_backend, set_current_device
 
@@ -92,13 +92,13 @@ def join_torchrun(
     if len(machines) > 1 and not options.get("announce_maddrs"):
         addresses = [machine.address for machine in machines]
         own = _reachable_address(addresses[int(os.environ["GROUP_RANK"])], addresses)
-        options.setdefault("host_maddrs", [free_port_of(own)])
+        options.setdefault("host_maddrs", [any_port_multiaddr(own)])
     invitations = Invitations(store, peer_index=peer_index, num_peers=len(peers), sends_secret=not _has_secret(options))
     try:
         return model, join(model, optimizer=optimizer, invitations=invitations, **options)
     except Exception as error:
         if distributed.get_rank() == 0:
-            invitations.cancel(one_line(str(error)))
+            invitations.cancel(to_safe_line(str(error)))
         raise
 
 
@@ -132,7 +132,7 @@ def _check_arguments(
 
 
 def _check_launcher() -> None:
-    if current() is not None:
+    if current_session() is not None:
         raise UserError("this loop was started by a driver, not by torchrun: call ray_gossip.join instead")
     if missing := [name for name in _VARIABLES if not os.environ.get(name)]:
         raise UserError(
@@ -160,7 +160,7 @@ def _gather_machines(store: Store) -> list[_Machine]:
 
 
 def _address_towards_host(host: str) -> str:
-    return address_towards(f"/dns/{host}/tcp/1")  # any port has the same route
+    return local_ip_for_multiaddr(f"/dns/{host}/tcp/1")  # any port has the same route
 
 
 def _new_peer_group(peers: list[list[int]], peer_index: int) -> distributed.ProcessGroup:

@@ -23,26 +23,32 @@ TRAINS_INSTEAD = (
 _FIRST_STEP_S = 300.0  # a model may take minutes to compile
 
 
-class _Watch:
+class _UncountedStepDetector:
     """Counts the steps of other optimizers on one peer's model. Keeps neither the peer nor its optimizer alive."""
 
     def __init__(self, peer: LoopPeer, optimizer: Optimizer, warn: Callable[[str], None]) -> None:
-        self._given, self._warn = ref(optimizer), warn
-        self._trained = {id(parameter) for parameter in peer.model.parameters() if parameter.requires_grad}
+        self._joined_optimizer, self._warn = ref(optimizer), warn
+        self._trainable_parameter_ids = {
+            id(parameter) for parameter in peer.model.parameters() if parameter.requires_grad
+        }
         self._local_step = self._num_steps = 0
         self._has_warned = False
 
-    def stepped(self, peer: LoopPeer, optimizer: Optimizer) -> None:
-        if peer.local_step != self._local_step or optimizer is self._given():
+    def on_optimizer_step(self, peer: LoopPeer, optimizer: Optimizer) -> None:
+        if peer.local_step != self._local_step or optimizer is self._joined_optimizer():
             self._local_step, self._num_steps = peer.local_step, 0
-        elif any(id(parameter) in self._trained for group in optimizer.param_groups for parameter in group["params"]):
+        elif any(
+            id(parameter) in self._trainable_parameter_ids
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+        ):
             self._num_steps += 1
             if self._num_steps == _MANY and not self._has_warned:
                 self._has_warned = True
                 self._warn(TRAINS_INSTEAD)
 
 
-_watches: WeakKeyDictionary[LoopPeer, _Watch] = WeakKeyDictionary()
+_watches: WeakKeyDictionary[LoopPeer, _UncountedStepDetector] = WeakKeyDictionary()
 
 
 def warn_of_uncounted_steps(peer: LoopPeer, optimizer: Optimizer | None, warn: Callable[[str], None]) -> None:
@@ -59,18 +65,18 @@ def warn_of_uncounted_steps(peer: LoopPeer, optimizer: Optimizer | None, warn: C
     threading.Thread(target=wait_for_first_step, name="first step", daemon=True).start()
     if optimizer is not None:
         _register_hook()
-        _watches[peer] = _Watch(peer, optimizer, warn)
+        _watches[peer] = _UncountedStepDetector(peer, optimizer, warn)
 
 
 @functools.cache
 def _register_hook() -> None:
     """The hook stays for the life of the process: torch fails if one is removed while it calls them."""
-    register_optimizer_step_post_hook(torch.compiler.disable(_stepped))
+    register_optimizer_step_post_hook(torch.compiler.disable(_on_any_optimizer_step))
 
 
-def _stepped(optimizer: Optimizer, *_: Any) -> None:
+def _on_any_optimizer_step(optimizer: Optimizer, *_: Any) -> None:
     for peer, watch in list(_watches.items()):
         if peer.has_left:
             _watches.pop(peer, None)
         else:
-            watch.stepped(peer, optimizer)
+            watch.on_optimizer_step(peer, optimizer)

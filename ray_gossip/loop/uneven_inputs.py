@@ -18,7 +18,7 @@ from torch.distributed.algorithms.join import JoinHook
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
-from ray_gossip.training.ranks import Ranks
+from ray_gossip.training.ranks import RankGroup
 
 # The hooks look their watcher up here, so that a model can still be pickled and copied.
 _watchers: WeakKeyDictionary[DistributedDataParallel, UnevenInputs] = WeakKeyDictionary()
@@ -39,7 +39,7 @@ class UnevenInputs:
     """
 
     def __init__(
-        self, models: Sequence[DistributedDataParallel], ranks: Ranks, *, catch_up: Callable[[bool], None]
+        self, models: Sequence[DistributedDataParallel], ranks: RankGroup, *, catch_up: Callable[[bool], None]
     ) -> None:
         self._models, self._ranks, self._catch_up = models, ranks, catch_up
         self._forward_hooks: dict[DistributedDataParallel, RemovableHandle] = {}

@@ -7,10 +7,10 @@ import traceback
 from typing import Any
 
 from ray_gossip.config import Config
-from ray_gossip.errors import UserError, one_line
-from ray_gossip.factory import Factories, find, loop_arguments
-from ray_gossip.loop.session import Session, Stopped
-from ray_gossip.tensor_memory import copied
+from ray_gossip.errors import UserError, to_safe_line
+from ray_gossip.factory import Factories, bind_loop_arguments, import_callable
+from ray_gossip.loop.session import Session, StopRequested
+from ray_gossip.tensor_memory import copy_state_to_cpu
 
 INSTEAD_OF_RAY_TRAIN = (
     "in a loop that has joined, call peer.report for ray.train.report, peer.rank and peer.world_size for get_context, "
@@ -24,7 +24,7 @@ class UserLoop:
 
     def __init__(self, config: Config, factories: Factories) -> None:
         self._name = config.train.loop or ""
-        self._function = factories.loop or find("train.loop", self._name)
+        self._function = factories.loop or import_callable("train.loop", self._name)
         self._argument = dict(config.train.loop_args) if factories.loop_config is None else factories.loop_config
 
     def prepare(self, session: Session) -> None:
@@ -34,50 +34,52 @@ class UserLoop:
         """Calls the function, and runs the final round if the function has not.
 
         Raises:
-            Stopped: the driver has asked the loop to end.
+            StopRequested: the driver has asked the loop to end.
             UserError: the function has not joined.
             BaseException: whatever the function raises before its final round.
         """
         session = self._session
         try:
-            self._call()
-        except Stopped:
+            self._call_user_function()
+        except StopRequested:
             session.report_progress()
             raise
         except BaseException as error:
             if session.peer is None or session.peer.final is None or session.ranks.rank > 0:
                 session.report_progress()
                 raise
-            raised = one_line(f"{type(error).__name__}: {error}".rstrip(": "))
-            session.say(f"its training is done and its model is kept; after that its script raised {raised}")
+            raised = to_safe_line(f"{type(error).__name__}: {error}".rstrip(": "))
+            session.notify(f"its training is done and its model is kept; after that its script raised {raised}")
         if session.peer is None:
             raise UserError("train.loop ended without ray_gossip.join(model): nothing was averaged")
         session.peer.leave()
         session.report_progress()
-        if session.peer.final is not None and session.peer.final.silent:
-            session.say(session.peer.final.lacking)
+        if session.peer.final is not None and session.peer.final.vanished_peers:
+            session.notify(session.peer.final.vanished_peers_warning)
 
-    def model(self) -> dict[str, Any]:
+    def model_state_dict(self) -> dict[str, Any]:
         """Returns the model's state_dict after the final round, if this peer has kept it, or else as it is now."""
         assert self._session.peer is not None
-        return self._session.final_model or copied(self._session.peer.model.state_dict())
+        return self._session.final_model or copy_state_to_cpu(self._session.peer.model.state_dict())
 
     def snapshot(self) -> None:
         """Returns None, because only the function knows when its state is consistent."""
 
-    def _call(self) -> None:
+    def _call_user_function(self) -> None:
         try:
-            self._function(*loop_arguments("train.loop", self._name, inspect.signature(self._function), self._argument))
+            self._function(
+                *bind_loop_arguments("train.loop", self._name, inspect.signature(self._function), self._argument)
+            )
         except SystemExit as end:  # Ray would take it for the end of the process
             if end.code not in (None, 0):
                 raise UserError(f"the loop called sys.exit({end.code!r})") from end
         except Exception as error:
-            if is_of_ray_train(error):
-                raise UserError(f"{one_line(str(error)).partition('. ')[0]}; {INSTEAD_OF_RAY_TRAIN}") from error
+            if is_raised_by_ray_train(error):
+                raise UserError(f"{to_safe_line(str(error)).partition('. ')[0]}; {INSTEAD_OF_RAY_TRAIN}") from error
             raise
 
 
-def is_of_ray_train(error: Exception) -> bool:
+def is_raised_by_ray_train(error: Exception) -> bool:
     """Returns whether a function of Ray Train has raised this error, as they do outside of Ray Train's workers."""
     frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
     return bool(frames) and str(frames[-1].f_globals.get("__name__")).startswith("ray.train.")

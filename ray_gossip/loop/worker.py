@@ -10,29 +10,29 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from ray_gossip.causes import Cause, Code, describe
+from ray_gossip.causes import Cause, Code, describe_causes
 from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
 from ray_gossip.config import Config
-from ray_gossip.errors import one_line
+from ray_gossip.errors import to_safe_line
 from ray_gossip.factory import NAMED
-from ray_gossip.gossip.identity import InitialPeer, Listen
-from ray_gossip.gossip.network import Network
+from ray_gossip.gossip.identity import InitialPeer, ListenOptions
+from ray_gossip.gossip.network import NetworkClient
 from ray_gossip.loop.builtin_loop import BuiltinLoop
-from ray_gossip.loop.followers import Followers, following
+from ray_gossip.loop.followers import FollowerProcesses, follower_context
 from ray_gossip.loop.loop_peer import LoopPeer
-from ray_gossip.loop.session import Session, Stopped, within
+from ray_gossip.loop.session import Session, StopRequested, use_session
 from ray_gossip.loop.user_loop import UserLoop
 from ray_gossip.records import PeerFinished, PeerLeft, PeerStarted, Record
 from ray_gossip.training.device import peak_memory_bytes, reserved_device, set_current_device
-from ray_gossip.training.saved_state import in_pieces
-from ray_gossip.usage import Meter
+from ray_gossip.training.saved_state import serialize_in_chunks
+from ray_gossip.usage import UsageMeter
 
 _POLL_S = 0.2
 _FOLLOWER_EXIT_S = 1.0  # a collective fails a moment before the exit of the process that caused it can be seen
 
 
 @dataclass(frozen=True)
-class Assignment:
+class WorkerSpec:
     """What every process of a peer needs to build its loop.
 
     Attributes:
@@ -72,9 +72,9 @@ class Worker:
 
     def __init__(
         self,
-        assignment: Assignment,
+        assignment: WorkerSpec,
         *,
-        listen: Listen,
+        listen: ListenOptions,
         initial_peers: Callable[[], Sequence[str]],
         node: str = "",
         checkpoint_dir: str | None = None,
@@ -82,17 +82,19 @@ class Worker:
         self.config = config = assignment.config
         role = assignment.role
         with contextlib.ExitStack() as on_failure:
-            self._followers = Followers(config, assignment, main=follow)
+            self._followers = FollowerProcesses(config, assignment, main=follower_main)
             on_failure.callback(self._followers.kill)
             self._loop = assignment.build_loop()
-            place = role.place(config) if role is not None else None
-            self._network = network = Network(config, listen=listen, initial_peers=initial_peers(), place=place)
-            on_failure.callback(network.end)
+            place = role.to_slot(config) if role is not None else None
+            self._network = network = NetworkClient(config, listen=listen, initial_peers=initial_peers(), place=place)
+            on_failure.callback(network.shutdown)
             device = reserved_device(config)
             ranks = self._followers.connect(device)
-            ranks.call(network, lambda network: replace(network.identity, secret=None))
+            ranks.call_on_rank_zero(network, lambda network: replace(network.identity, secret=None))
             index = network.identity.peer_index
-            self._saving = CheckpointSaver(checkpoint_dir, every_steps=config.checkpoint.every_steps, peer_index=index)
+            self._checkpoint_saver = CheckpointSaver(
+                checkpoint_dir, every_steps=config.checkpoint.every_steps, peer_index=index
+            )
             self.session = Session(
                 config,
                 network.identity,
@@ -100,17 +102,17 @@ class Worker:
                 network=network,
                 ranks=ranks,
                 node=node,
-                samples=role.samples if role is not None else 0,
-                saving=self._saving,
-                resumed=assignment.resumed,
+                earlier_samples=role.samples if role is not None else 0,
+                checkpoint_saver=self._checkpoint_saver,
+                resume_source=assignment.resumed,
             )
             self._loop.prepare(self.session)
             on_failure.pop_all()
         gpu_bytes = None if device.type == "cpu" else lambda: peak_memory_bytes(device)
-        self._meter = Meter(network_pid=lambda: network.pid, place=checkpoint_dir, device_bytes=gpu_bytes)
+        self._meter = UsageMeter(network_pid=lambda: network.pid, place=checkpoint_dir, device_bytes=gpu_bytes)
         self._thread = threading.Thread(target=self._run_loop, name="train loop", daemon=True)
         self._error: BaseException | None = None
-        self._ending: list[Record] = []
+        self._final_records: list[Record] = []
         self._is_over = False
         self.rank_failed_at = math.inf  # when another rank was found to have failed
 
@@ -118,8 +120,8 @@ class Worker:
     def local_step(self) -> int:
         return self.session.peer.local_step if self.session.peer is not None else 0
 
-    def started(self) -> PeerStarted:
-        return self.session.started()
+    def peer_started_record(self) -> PeerStarted:
+        return self.session.peer_started_record()
 
     def multiaddrs(self) -> tuple[str, ...]:
         return self._network.identity.multiaddrs
@@ -136,43 +138,43 @@ class Worker:
         """
         self.session.num_initial_peers = num_initial_peers
         self._thread.start()
-        yield from self.records()
-        if self._ending:
-            yield self._ending
-        if self._error is not None and not isinstance(self._error, Stopped):
+        yield from self.stream_records()
+        if self._final_records:
+            yield self._final_records
+        if self._error is not None and not isinstance(self._error, StopRequested):
             raise self._error
 
-    def records(self, *, within_s: float = math.inf) -> Iterator[list[Record]]:
+    def stream_records(self, *, within_s: float = math.inf) -> Iterator[list[Record]]:
         """Yields the records of the running loop until it ends, or for at most this long."""
         session, began_at = self.session, time.monotonic()
         yielded_at = began_at
         while not self._is_over and time.monotonic() - began_at < within_s:
-            has_news = session.has_news.wait(_POLL_S)
-            saved = self._saving.take_records()
+            has_news = session.flush_requested.wait(_POLL_S)
+            saved = self._checkpoint_saver.take_records()
             # The loop reports its progress more often than this, unless a step takes long.
             if has_news or saved or time.monotonic() - yielded_at > 2 * session.report_every_s:
                 yielded_at = time.monotonic()
                 if records := [*self._take_records(), *saved]:
                     yield records
             self._check_followers()
-        if records := [*self._take_records(), *self._saving.take_records()]:
+        if records := [*self._take_records(), *self._checkpoint_saver.take_records()]:
             yield records
 
-    def save(self, step: int, *, is_last: bool = False) -> None:
+    def request_checkpoint(self, step: int, *, is_last: bool = False) -> None:
         """Asks for this peer's part of the checkpoint with this step.
 
         Args:
             is_last: this is the checkpoint for which the loop waits after `stop(saves=True)`.
         """
-        (self._saving.request_final if is_last else self.session.save)(step)
+        (self._checkpoint_saver.request_final_save if is_last else self.session.request_checkpoint)(step)
 
-    def agree(self, checkpoint_step: int | None = None) -> None:
+    def begin_final_round(self, checkpoint_step: int | None = None) -> None:
         """Begins the final round, after saving this checkpoint if the loop's state is that of its last step."""
         if checkpoint_step is not None and self.session.state_step == self.local_step:
-            self.session.save(checkpoint_step)
+            self.session.request_checkpoint(checkpoint_step)
         self.session.may_finish.set()
 
-    def begin_without(self, peer_index: int) -> None:
+    def stop_waiting_for_peer(self, peer_index: int) -> None:
         """Stops waiting for an initial peer that is lost."""
         self._network.lost_initial_peers |= {peer_index}
 
@@ -181,9 +183,9 @@ class Worker:
 
         Args:
             saves: the loop ends at its next checkpoint instead, if that comes within a quarter of `swarm.stop_s`, and
-                waits there for a last `save`.
+                waits there for a last `request_checkpoint`.
         """
-        self.session.stop(saves_within_s=self.config.swarm.stop_s / 4 if saves else 0.0)
+        self.session.request_stop(saves_within_s=self.config.swarm.stop_s / 4 if saves else 0.0)
         return self.local_step
 
     def leave(self) -> None:
@@ -191,9 +193,9 @@ class Worker:
         self.session.is_moving = True
         self.stop()
 
-    def model(self) -> Iterator[bytes]:
+    def serialized_model_chunks(self) -> Iterator[bytes]:
         """Yields the model's state_dict in the format of `torch.save`, piece by piece."""
-        return in_pieces(self._loop.model())
+        return serialize_in_chunks(self._loop.model_state_dict())
 
     def snapshot(self) -> bytes | None:
         """Returns the state from which other peers can start, or None for a user's loop."""
@@ -206,7 +208,7 @@ class Worker:
             if self.session.peer is not None:
                 self.session.peer.leave(agree=False)
             else:
-                self._network.end()
+                self._network.shutdown()
         finally:
             self._followers.kill()
 
@@ -216,77 +218,82 @@ class Worker:
         After the final round the model is safe, so the failure is only a notice, and the loop gets some time to end.
         """
         session = self.session
-        if (failure := self._followers.failure()) is not None:
+        if (failure := self._followers.poll_failure()) is not None:
             self._followers.kill()
             self.rank_failed_at = time.monotonic()
             if session.peer is None or session.peer.final is None:
                 raise failure
-            session.say(f"its training is done and its model is kept; after that, {failure}")
+            session.notify(f"its training is done and its model is kept; after that, {failure}")
         elif session.peer is not None and time.monotonic() > self.rank_failed_at + self.config.swarm.final_s:
-            self._ending, self._is_over = [_finished(session.peer, samples_before=session.samples)], True
+            self._final_records, self._is_over = (
+                [_peer_finished_record(session.peer, samples_before=session.earlier_samples)],
+                True,
+            )
 
     def _run_loop(self) -> None:
         try:
-            self._ending = self._run_to_the_end()
+            self._final_records = self._run_loop_to_final_record()
         except BaseException as error:  # `run` raises it
             is_collective = isinstance(error, RuntimeError)
-            self._error = (self._followers.failure(within_s=_FOLLOWER_EXIT_S) if is_collective else None) or error
+            self._error = (self._followers.poll_failure(within_s=_FOLLOWER_EXIT_S) if is_collective else None) or error
         finally:
-            self._saving.finish()
+            self._checkpoint_saver.wait_for_write()
             self._is_over = True
-            self.session.has_news.set()
+            self.session.flush_requested.set()
 
-    def _run_to_the_end(self) -> list[Record]:
+    def _run_loop_to_final_record(self) -> list[Record]:
         """Returns the record that ends this peer's stream, if there is one."""
         session = self.session
         try:
-            _run(self._loop, session)
+            _run_in_session(self._loop, session)
         except BaseException as error:
             # The SIGTERM that moves a peer may also have ended the DataLoader workers of a user's loop.
-            if not session.is_moving or not (isinstance(error, Stopped) or isinstance(self._loop, UserLoop)):
+            if not session.is_moving or not (isinstance(error, StopRequested) or isinstance(self._loop, UserLoop)):
                 raise
-            if not isinstance(error, Stopped):
-                session.say(one_line(f"its loop raised while the peer was leaving: {type(error).__name__}: {error}"))
+            if not isinstance(error, StopRequested):
+                session.notify(
+                    to_safe_line(f"its loop raised while the peer was leaving: {type(error).__name__}: {error}")
+                )
             self.shutdown()
             return [PeerLeft(peer_index=session.peer_index, wall_time=time.time(), local_step=self.local_step)]
-        self._followers.finish(self.config.swarm.final_s)  # a user's script may have more to do in every rank
+        self._followers.wait_for_exit(self.config.swarm.final_s)  # a user's script may have more to do in every rank
         assert session.peer is not None
-        return [_finished(session.peer, samples_before=session.samples)]
+        return [_peer_finished_record(session.peer, samples_before=session.earlier_samples)]
 
     def _take_records(self) -> list[Record]:
         session = self.session
-        session.has_news.clear()
+        session.flush_requested.clear()
         records = [session.records.get_nowait() for _ in range(session.records.qsize())]
         if session.peer is not None and session.peer.has_begun and not session.peer.has_left:
-            records += self._meter.take(peer_index=session.peer_index, local_step=self.local_step)
+            records += self._meter.measure_if_due(peer_index=session.peer_index, local_step=self.local_step)
         return records
 
 
-def follow() -> None:
+def follower_main() -> None:
     """Runs the same loop as rank 0. This is the main function of a peer's other ranks."""
-    with following() as follower:
-        assignment: Assignment = follower.assignment
+    with follower_context() as follower:
+        assignment: WorkerSpec = follower.assignment
         device = reserved_device(assignment.config, rank=follower.rank)
         set_current_device(device)  # before any code of the user, which would else run on the GPU of rank 0
         loop = assignment.build_loop()
         ranks = follower.connect(assignment.config, device)
-        identity = ranks.call(None, lambda network: network.identity)
-        session = Session(assignment.config, identity, device, ranks=ranks, resumed=assignment.resumed)
+        identity = ranks.call_on_rank_zero(None, lambda network: network.identity)
+        session = Session(assignment.config, identity, device, ranks=ranks, resume_source=assignment.resumed)
         loop.prepare(session)
-        with contextlib.suppress(Stopped):
-            _run(loop, session)
+        with contextlib.suppress(StopRequested):
+            _run_in_session(loop, session)
 
 
-def _run(loop: BuiltinLoop | UserLoop, session: Session) -> None:
+def _run_in_session(loop: BuiltinLoop | UserLoop, session: Session) -> None:
     set_current_device(session.device)
     try:
-        with within(session):
+        with use_session(session):
             loop.run()
     finally:
         session.ranks.disconnect()
 
 
-def _finished(peer: LoopPeer, *, samples_before: int) -> PeerFinished:
+def _peer_finished_record(peer: LoopPeer, *, samples_before: int) -> PeerFinished:
     final = peer.final
     causes = final.causes if final is not None else (Cause(Code.LEFT_BY_ITSELF),)
     return PeerFinished(
@@ -297,7 +304,7 @@ def _finished(peer: LoopPeer, *, samples_before: int) -> PeerFinished:
         train_s=peer.train_s,
         bytes_sent=peer.bytes_sent,
         final_outcome=final.outcome if final is not None else "alone",
-        final_cause=describe(causes),
+        final_cause=describe_causes(causes),
         final_causes=causes,
         sketch=final.sketch if final is not None else (),
     )

@@ -46,7 +46,7 @@ class SteadySpread(NamedTuple):
 
 def contraction(num_peers: int, num_groups: float, alpha: float = 1.0) -> float:
     """Returns lambda = 1 - alpha (2 - alpha) (N - K) / (N - 1). K includes lone peers and may be a mean."""
-    return 1 - alpha * (2 - alpha) * _taken_away(num_peers, num_groups)
+    return 1 - alpha * (2 - alpha) * _within_group_share(num_peers, num_groups)
 
 
 def grid_contraction(radices: Sequence[int], num_rounds: int) -> float:
@@ -82,7 +82,8 @@ def contraction_with_failures(
     p, q = failure_p, 1 - failure_p
     if mode == "regroup":
         moved = sum(
-            _binomial(alive, num_peers, q) * (alive - alive // group_size) for alive in range(group_size, num_peers + 1)
+            _binomial_pmf(alive, num_peers, q) * (alive - alive // group_size)
+            for alive in range(group_size, num_peers + 1)
         )
         share = moved / num_peers
     elif mode == "rest":
@@ -100,7 +101,7 @@ def pipelined_contraction(num_peers: int, num_groups: float, alpha: float = 1.0)
     # The state is x_r and x_{r-1}.
     stay: _Matrix = [[1, 0], [1, 0]]
     leave: _Matrix = [[0, -alpha], [0, 0]]
-    return _spectral_radius(stay, leave, _taken_away(num_peers, num_groups))
+    return _spectral_radius(stay, leave, _within_group_share(num_peers, num_groups))
 
 
 def outer_contraction(num_peers: int, num_groups: float, *, lr: float, momentum: float, nesterov: bool = True) -> float:
@@ -116,7 +117,7 @@ def outer_contraction(num_peers: int, num_groups: float, *, lr: float, momentum:
     # The state is the reference parameters r and the velocity. The gradient is Q r.
     stay: _Matrix = [[1, -lr * of_velocity], [0, momentum]]
     leave: _Matrix = [[-lr * of_gradient, 0], [1, 0]]
-    return _spectral_radius(stay, leave, _taken_away(num_peers, num_groups))
+    return _spectral_radius(stay, leave, _within_group_share(num_peers, num_groups))
 
 
 def injected_spread(num_peers: int, local_steps: int, lr: float, noise_variance: float) -> float:
@@ -139,12 +140,12 @@ def bytes_per_round(model_bytes: float, group_size: int) -> float:
     return 2 * (group_size - 1) / group_size * model_bytes
 
 
-def _taken_away(num_peers: int, num_groups: float) -> float:
+def _within_group_share(num_peers: int, num_groups: float) -> float:
     """Returns c, the share of the squared spread that lies within groups."""
     return (num_peers - num_groups) / (num_peers - 1)
 
 
-def _binomial(successes: int, trials: int, p: float) -> float:
+def _binomial_pmf(successes: int, trials: int, p: float) -> float:
     """Returns the binomial probability, computed with logarithms so that it works for thousands of trials."""
     if p in (0, 1):
         return float(successes == trials * p)

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ray_gossip.mixing.outer import OuterMomentum
-from ray_gossip.mixing.schedule import groups
+from ray_gossip.mixing.schedule import groups_for_round
 from ray_gossip.mixing.simulation import Simulation, simulate
 
 MOST_SIMULATED = 512  # peers; larger swarms behave the same per peer, unless the schedule mixes slowly
@@ -31,7 +31,7 @@ _ALL = slice(None)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Steady:
+class SteadyState:
     """The steady state of a training swarm."""
 
     distance: float  # before a round, in units of the distance that one interval adds; inf if it diverges
@@ -43,8 +43,8 @@ class Forecast:
     """The predicted mixing of a swarm."""
 
     rounds_to_agree: int | None  # until the distance is a hundredth, without local steps; None if over 100
-    fresh: Steady  # if local steps move a peer in a new direction each time, as batch noise does
-    lasting: Steady  # if they move it in the same direction, as skewed data does; real training lies between
+    fresh: SteadyState  # if local steps move a peer in a new direction each time, as batch noise does
+    lasting: SteadyState  # if they move it in the same direction, as skewed data does; real training lies between
     contraction: tuple[float, float]  # range for nine in ten swarms; on a grid it depends on whose data differ
     num_groupmates: float  # mean per peer and round, counting 0 for a lone peer
     part_sent: float  # share of the state that a peer sends in a round with groupmates: 2 (1 - K / N) for K groups
@@ -88,7 +88,7 @@ def forecast(
 
     apart, rounds = swarm_of(MOST_SIMULATED if outer is None else _MAX_WITH_OUTER)
     simulated, size = apart.shape
-    meet = partial(groups, schedule, group_size=group_size, nodes=nodes[:simulated], cross_every=cross_every)
+    meet = partial(groups_for_round, schedule, group_size=group_size, nodes=nodes[:simulated], cross_every=cross_every)
     met = [
         len(group)
         for round in range(min(_SETTLING, 4 * cross_every))
@@ -107,16 +107,16 @@ def forecast(
     unit = apart.var(axis=0)  # of each coordinate
     if not last <= unit.sum():
         growth = (last / float(unit.sum())) ** (1 / _MAX_ROUNDS) if math.isfinite(last) else math.inf
-        fresh = lasting = Steady(distance=math.inf, contraction=growth)
+        fresh = lasting = SteadyState(distance=math.inf, contraction=growth)
         of_swarms = [growth]
     else:
         settling = max(_SETTLING, num_rounds or _MAX_ROUNDS)
         steady = settling + max(_STEADY, _MEETINGS // simulated)
         train = partial(rounds, np.zeros_like(apart), num_rounds=steady)
         of_noise = np.full(size, 1 - 1 / simulated)
-        fresh = _steady(train(noise=1.0), settling, unit=of_noise, fragments=fragments, is_lasting=False)
+        fresh = _steady_state(train(noise=1.0), settling, unit=of_noise, fragments=fragments, is_lasting=False)
         drifted = train(drift=apart)
-        of_drift = partial(_steady, drifted, settling, unit=unit, fragments=fragments, is_lasting=True)
+        of_drift = partial(_steady_state, drifted, settling, unit=unit, fragments=fragments, is_lasting=True)
         lasting = of_drift()
         swarms = [slice(first, first + _DIRECTIONS) for first in range(0, size - _DIRECTIONS + 1, _DIRECTIONS)]
         of_swarms = [of_drift(coordinates=each).contraction for each in swarms] or [lasting.contraction]
@@ -143,7 +143,7 @@ def _rounds_to_agree(apart: NDArray[np.float64], rounds: Callable[..., Simulatio
     return None
 
 
-def _steady(
+def _steady_state(
     run: Simulation,
     settling: int,
     *,
@@ -151,7 +151,7 @@ def _steady(
     fragments: int,
     is_lasting: bool,
     coordinates: slice = _ALL,
-) -> Steady:
+) -> SteadyState:
     """Returns the steady state of a state with n fragments, each of which was last averaged 0 to n - 1 rounds ago.
 
     Args:
@@ -172,4 +172,4 @@ def _steady(
 
     just_before = sum(map(spread, range(1, n + 1))) / n
     just_after = sum(map(spread, range(n))) / n
-    return Steady(distance=math.sqrt(just_before), contraction=just_after / just_before)
+    return SteadyState(distance=math.sqrt(just_before), contraction=just_after / just_before)

@@ -29,8 +29,8 @@ _DEALS = 64  # a ragged grid repeats after this many rounds, which bounds the wo
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Request:
-    """The input of a schedule; see `groups`."""
+class _ScheduleInput:
+    """The input of a schedule; see `groups_for_round`."""
 
     round: int
     num_members: int
@@ -44,11 +44,11 @@ class _Request:
 class _Schedule:
     """A schedule and the properties that `ray-gossip plan` needs to know."""
 
-    split: Callable[[_Request], Iterable[NDArray[Any]]]
+    split: Callable[[_ScheduleInput], Iterable[NDArray[Any]]]
     mixes_slowly: bool = False  # the contraction per round approaches 1 as the swarm grows
 
 
-def groups(
+def groups_for_round(
     schedule: str,
     *,
     round: int,
@@ -79,7 +79,7 @@ def groups(
         )
     if num_members == 0:
         return ()
-    request = _Request(
+    request = _ScheduleInput(
         round=round,
         num_members=num_members,
         group_size=group_size,
@@ -90,7 +90,7 @@ def groups(
     return tuple(sorted(tuple(sorted(group.tolist())) for group in _SCHEDULES[schedule].split(request)))
 
 
-def group_of(
+def group_of_member(
     position: int,
     schedule: str,
     *,
@@ -101,10 +101,10 @@ def group_of(
     nodes: Sequence[Hashable] | None = None,
     cross_every: int = 4,
 ) -> tuple[int, ...]:
-    """Returns the group of the member at `position`, including that member. See `groups` for the arguments."""
+    """Returns the group of the member at `position`, including that member. See `groups_for_round` for the arguments."""
     if not 0 <= position < num_members:
         raise ValueError(f"position {position} is not in a swarm of {num_members}")
-    everyone = groups(
+    everyone = groups_for_round(
         schedule,
         round=round,
         num_members=num_members,
@@ -116,13 +116,13 @@ def group_of(
     return next(group for group in everyone if position in group)
 
 
-def mixes_slowly(schedule: str) -> bool:
+def is_slow_mixing(schedule: str) -> bool:
     """Returns whether the schedule mixes ever more slowly as the swarm grows."""
     return schedule in _SCHEDULES and _SCHEDULES[schedule].mixes_slowly
 
 
 @functools.cache
-def radices(num_members: int, group_size: int) -> tuple[int, ...] | None:
+def grid_shape(num_members: int, group_size: int) -> tuple[int, ...] | None:
     """Returns the sides, each at most `group_size`, of a grid with exactly `num_members` cells, or None.
 
     The sides are as few as possible, then as equal as possible, largest first: 8 by 2 is (2, 2, 2), 6 by 4 is (3, 2).
@@ -135,18 +135,18 @@ def radices(num_members: int, group_size: int) -> tuple[int, ...] | None:
     found: list[tuple[int, ...]] = []
     for side in range(2, group_size + 1):
         if num_members % side == 0:
-            others = radices(num_members // side, group_size)
+            others = grid_shape(num_members // side, group_size)
             if others is not None:
                 found.append(tuple(sorted((side, *others), reverse=True)))
     return min(found, key=lambda sides: (len(sides), sum(sides)), default=None)
 
 
-def _random(request: _Request) -> Iterable[_Order]:
+def _random_groups(request: _ScheduleInput) -> Iterable[_Order]:
     """Fresh random groups each round: best under churn, since nothing depends on who was there before.
 
     If one member must stay alone (an odd number in pairs), that role rotates, so nobody is left out twice in a row.
     """
-    order = _shuffled(request.num_members, request.seed, request.round)
+    order = _seeded_permutation(request.num_members, request.seed, request.round)
     num_groups = _num_groups(request)
     if request.num_members // num_groups == 1:
         lone = request.round % request.num_members
@@ -154,20 +154,20 @@ def _random(request: _Request) -> Iterable[_Order]:
     return np.array_split(order, num_groups)  # the smaller groups come last
 
 
-def _grid(request: _Request) -> Iterable[_Order]:
+def _grid_groups(request: _ScheduleInput) -> Iterable[_Order]:
     """A mixed-radix hypercube: round r averages along axis r mod d, so any d consecutive rounds are exact.
 
     An axis of at most half of group_size would make needlessly many groups, and mix worse than `random` in
     the meantime: neighbouring lines along the next axis are then joined up to group_size. Averaging over
     joined lines commutes with averaging along every axis, so d rounds stay exact. Without a full grid (see
-    `radices`) the groups are those of `_ragged_grid`.
+    `grid_shape`) the groups are those of `_ragged_grid_groups`.
 
     References:
         Ryabinin et al., Moshpit SGD, https://arxiv.org/abs/2103.03239: grids whose sides are all M.
     """
-    sides = radices(request.num_members, request.group_size)
+    sides = grid_shape(request.num_members, request.group_size)
     if sides is None:
-        return _ragged_grid(request)
+        return _ragged_grid_groups(request)
     cells = np.arange(request.num_members).reshape(sides)
     if len(sides) == 1:
         return [cells]
@@ -179,7 +179,7 @@ def _grid(request: _Request) -> Iterable[_Order]:
     return [group for block in blocks for group in block.reshape(-1, block.shape[-2] * block.shape[-1])]
 
 
-def _ragged_grid(request: _Request) -> Iterable[_Order]:
+def _ragged_grid_groups(request: _ScheduleInput) -> Iterable[_Order]:
     """Approximates a grid for a number of members that has none, by dealing each round's groups out like cards.
 
     Groups are cut from a row of all members. The next row is this one dealt out, last card first, to as many hands as
@@ -192,17 +192,17 @@ def _ragged_grid(request: _Request) -> Iterable[_Order]:
     per round for 31 by 8: a grid of side 8 with empty cells 0.27, `random` 0.08, this 0.013.
     """
     num_groups = _num_groups(request)
-    return np.array_split(_dealt(request.num_members, num_groups, request.round % _DEALS), num_groups)
+    return np.array_split(_ragged_grid_order(request.num_members, num_groups, request.round % _DEALS), num_groups)
 
 
 @functools.lru_cache(2 * _DEALS)  # each round builds on the previous one
-def _dealt(num_members: int, num_groups: int, times: int) -> _Order:
+def _ragged_grid_order(num_members: int, num_groups: int, times: int) -> _Order:
     if times == 0:
         return np.arange(num_members)
-    return np.concatenate(_deal(_dealt(num_members, num_groups, times - 1)[::-1], num_groups))
+    return np.concatenate(_split_round_robin(_ragged_grid_order(num_members, num_groups, times - 1)[::-1], num_groups))
 
 
-def _ring(request: _Request) -> Iterable[_Order]:
+def _ring_groups(request: _ScheduleInput) -> Iterable[_Order]:
     """Groups of neighbours on a ring. The cuts move by half a group each round, so values travel around the ring.
 
     It serves as a baseline: unlike random groups, it mixes more slowly as the swarm grows.
@@ -214,12 +214,12 @@ def _ring(request: _Request) -> Iterable[_Order]:
     return np.array_split(ring, num_groups)
 
 
-def _all(request: _Request) -> Iterable[_Order]:
+def _single_group(request: _ScheduleInput) -> Iterable[_Order]:
     """One group: local SGD with an all-reduce."""
     return [np.arange(request.num_members)]
 
 
-def _local(request: _Request) -> Iterable[_Order]:
+def _node_local_groups(request: _ScheduleInput) -> Iterable[_Order]:
     """Random groups within each node, where the network is fast; every `cross_every`-th round, across nodes.
 
     A cross round lines members up node after node and deals them out, so that a group holds as few members of
@@ -228,34 +228,34 @@ def _local(request: _Request) -> Iterable[_Order]:
     if request.nodes is None or len(request.nodes) != request.num_members:
         raise ValueError(f"schedule 'local' needs the node of each of the {request.num_members} members")
     by_node: dict[Hashable, list[int]] = {}  # in shuffled order, nodes and their members alike
-    for position in _shuffled(request.num_members, request.seed, request.round).tolist():
+    for position in _seeded_permutation(request.num_members, request.seed, request.round).tolist():
         by_node.setdefault(request.nodes[position], []).append(position)
     members = [np.array(positions) for positions in by_node.values()]
     if request.round % request.cross_every == request.cross_every - 1:
-        return _deal(np.concatenate(members), _num_groups(request))
+        return _split_round_robin(np.concatenate(members), _num_groups(request))
     return [group for node in members for group in np.array_split(node, math.ceil(len(node) / request.group_size))]
 
 
-def _num_groups(request: _Request) -> int:
+def _num_groups(request: _ScheduleInput) -> int:
     return math.ceil(request.num_members / request.group_size)
 
 
-def _deal(order: _Order, num_groups: int) -> list[_Order]:
+def _split_round_robin(order: _Order, num_groups: int) -> list[_Order]:
     """Deals the members out like cards. Hand j has the size of group j of `np.array_split`."""
     return [order[hand::num_groups] for hand in range(num_groups)]
 
 
-def _shuffled(num_members: int, *seed: int) -> _Order:
+def _seeded_permutation(num_members: int, *seed: int) -> _Order:
     """Returns range(num_members) in an order that depends only on the seed; see the module docstring."""
     words = np.random.PCG64(seed).random_raw(num_members)
     return np.argsort(words, kind="stable")
 
 
 _SCHEDULES = {
-    "random": _Schedule(_random),
-    "grid": _Schedule(_grid),
-    "ring": _Schedule(_ring, mixes_slowly=True),
-    "all": _Schedule(_all),
-    "local": _Schedule(_local),
+    "random": _Schedule(_random_groups),
+    "grid": _Schedule(_grid_groups),
+    "ring": _Schedule(_ring_groups, mixes_slowly=True),
+    "all": _Schedule(_single_group),
+    "local": _Schedule(_node_local_groups),
 }
 SCHEDULES: tuple[str, ...] = tuple(_SCHEDULES)

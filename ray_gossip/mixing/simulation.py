@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from ray_gossip.mixing.closed_form import FailureMode
 from ray_gossip.mixing.outer import OuterMomentum
-from ray_gossip.mixing.schedule import Groups, groups
+from ray_gossip.mixing.schedule import Groups, groups_for_round
 
 Codec = Callable[[NDArray[Any]], NDArray[Any]]
 """Compresses and decompresses each row of an array [num_peers, size]."""
@@ -69,7 +69,7 @@ def average_round(values: NDArray[Any], groups: Groups, alpha: float = 1.0, *, c
     The codec applies both to the values that peers send and to the deltas that they get back, as in hivemind.
     """
     sent = codec(values)
-    return values + alpha * codec(_means(sent, groups) - sent)
+    return values + alpha * codec(_group_means(sent, groups) - sent)
 
 
 def simulate(
@@ -108,7 +108,7 @@ def simulate(
     for round in range(num_rounds):
         local = noise * rng.standard_normal(values.shape) + drift
         snapshot = values + local if overlap == "none" else values
-        met = groups(
+        met = groups_for_round(
             schedule,
             round=round,
             num_members=len(values),
@@ -118,9 +118,9 @@ def simulate(
             cross_every=cross_every,
         )
         alive = rng.random(len(values)) >= failures.probability
-        survived = _surviving(met, alive, failures.mode, group_size, rng)
+        survived = _surviving_groups(met, alive, failures.mode, group_size, rng)
         sent = codec(snapshot)
-        means = _sliced_means(sent, met, alive) if failures.mode == "slice" else _means(sent, survived)
+        means = _group_means_by_slice(sent, met, alive) if failures.mode == "slice" else _group_means(sent, survived)
         target = snapshot + codec(means - sent)
         if outers:
             for peer in itertools.chain.from_iterable(group for group in survived if len(group) > 1):
@@ -133,7 +133,7 @@ def simulate(
     return Simulation(snapshots=before, arrived=after, values=values)
 
 
-def _surviving(
+def _surviving_groups(
     met: Groups, alive: NDArray[np.bool_], mode: FailureMode, group_size: int, rng: np.random.Generator
 ) -> Groups:
     """Returns the groups that average when only some members are alive."""
@@ -147,7 +147,7 @@ def _surviving(
     return tuple(rest for rest in rests if rest)
 
 
-def _means(values: NDArray[Any], met: Groups) -> NDArray[Any]:
+def _group_means(values: NDArray[Any], met: Groups) -> NDArray[Any]:
     """Returns each peer's group mean [num_peers, size], or its own values if it is in no group."""
     means = values.copy()
     if met:
@@ -158,7 +158,7 @@ def _means(values: NDArray[Any], met: Groups) -> NDArray[Any]:
     return means
 
 
-def _sliced_means(values: NDArray[Any], met: Groups, alive: NDArray[np.bool_]) -> NDArray[Any]:
+def _group_means_by_slice(values: NDArray[Any], met: Groups, alive: NDArray[np.bool_]) -> NDArray[Any]:
     """Returns the means over the survivors of each group. A slice whose reducer has failed stays unchanged."""
     means = values.copy()
     for group in met:

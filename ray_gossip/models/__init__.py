@@ -13,10 +13,10 @@ from torch.nn.parameter import is_lazy
 
 from ray_gossip.config import ModelConfig
 from ray_gossip.errors import ConfigError, UserError
-from ray_gossip.factory import Factory, find, make
+from ray_gossip.factory import Factory, call_factory, import_callable
 from ray_gossip.training.averaged import ModelState
-from ray_gossip.training.modes import evaluating
-from ray_gossip.training.named_tensors import unwrapped, without_prefix
+from ray_gossip.training.modes import eval_mode
+from ray_gossip.training.named_tensors import strip_wrapper_prefix, unwrap_model
 
 
 def build(
@@ -50,25 +50,25 @@ def build(
         torch.default_generator.manual_seed(seed)
         if config.factory is None:
             with torch.device("cpu"):
-                return _build_named(config, in_shape=in_shape, num_outputs=num_outputs)
+                return _build_builtin_model(config, in_shape=in_shape, num_outputs=num_outputs)
         classes = {} if num_classes is None else {"num_classes": num_classes}
         offered = {"in_shape": in_shape, "num_outputs": num_outputs, **classes}
-        factory = factory or find("model.factory", config.factory)
+        factory = factory or import_callable("model.factory", config.factory)
         with torch.device("cpu"):  # after the import, which may call torch.set_default_device
-            model: nn.Module = make(
+            model: nn.Module = call_factory(
                 "model.factory", config.factory, factory, returns=nn.Module, args=config.args, offered=offered
             )
             _initialize_lazy_modules(model, torch.zeros(2, *in_shape, dtype=input_type))
     for name, tensor in [*model.named_parameters(), *model.named_buffers()]:
         if tensor.device.type != "cpu":
             raise ConfigError(f"model.factory={config.factory}: {name} is on {tensor.device}, not on the CPU")
-    check(model, called=f"model.factory={config.factory}")
+    check_can_average(model, called=f"model.factory={config.factory}")
     if all(module.training for module in model.modules()):
         model.train()  # a model may override train() to keep some modules in evaluation mode
     return model
 
 
-def _build_named(config: ModelConfig, *, in_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
+def _build_builtin_model(config: ModelConfig, *, in_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
     """Builds the built-in model that `model.name` names."""
     if len(in_shape) != 3:
         raise ConfigError(
@@ -101,15 +101,15 @@ def load_weights(model: nn.Module, path: Path) -> None:
         raise ConfigError(f"model.weights={path} holds no state_dict: write it by torch.save(model.state_dict(), ...)")
     if any(value.isnan().any() for value in state.values()):
         raise ConfigError(f"model.weights={path} holds NaN: the training that wrote it had diverged")
-    model = unwrapped(model)
+    model = unwrap_model(model)
     try:
-        model.load_state_dict(without_prefix(state, model))
+        model.load_state_dict(strip_wrapper_prefix(state, model))
     except RuntimeError as error:
         reason = " ".join(map(str.strip, str(error).splitlines()[1:]))
         raise ConfigError(f"model.weights={path} does not fit this model: {reason}") from error
 
 
-def check(model: nn.Module, *, called: str) -> None:
+def check_can_average(model: nn.Module, *, called: str) -> None:
     """Raises ConfigError, prefixed with `called`, if the model cannot be averaged."""
     try:
         ModelState(model)
@@ -121,11 +121,11 @@ def check(model: nn.Module, *, called: str) -> None:
 def _initialize_lazy_modules(model: nn.Module, inputs: torch.Tensor) -> None:
     """Initializes lazy modules with a forward pass, in evaluation mode so that no statistics change."""
     if any(map(is_lazy, [*model.parameters(), *model.buffers()])):
-        with evaluating(model):
+        with eval_mode(model):
             model(inputs)
 
 
-def _cnn(in_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
+def _build_cnn(in_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
     """Builds a CNN for images of at least 8x8.
 
     Only the first convolution is padded, so an 8x8 image shrinks to 1x1. On the digits that is a quarter faster than
@@ -145,7 +145,7 @@ def _cnn(in_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
     )
 
 
-def _mlp(in_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
+def _build_mlp(in_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
     return nn.Sequential(
         nn.Flatten(),
         nn.Linear(math.prod(in_shape), 128),
@@ -156,4 +156,4 @@ def _mlp(in_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
     )
 
 
-_SMALL_MODELS = {"cnn": _cnn, "mlp": _mlp}
+_SMALL_MODELS = {"cnn": _build_cnn, "mlp": _build_mlp}

@@ -5,7 +5,15 @@ measured.py     the same quantities, measured in a run
 report.py       the table, the advice and the plot
 """
 
-from ray_gossip.plan.expected import Conditions, Expected, expected, state_bytes
-from ray_gossip.plan.report import check, compare, plan
+from ray_gossip.plan.expected import Conditions, Prediction, averaged_state_bytes, predict
+from ray_gossip.plan.report import check_can_predict, compare_run_with_plan, print_plan
 
-__all__ = ["Conditions", "Expected", "check", "compare", "expected", "plan", "state_bytes"]
+__all__ = [
+    "Conditions",
+    "Prediction",
+    "averaged_state_bytes",
+    "check_can_predict",
+    "compare_run_with_plan",
+    "predict",
+    "print_plan",
+]

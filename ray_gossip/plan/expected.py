@@ -21,7 +21,7 @@ _COPIED_BYTE_S = 4e-10  # how long local steps wait per byte in a round: `benchm
 _REPLACEMENT_S = 6.0  # until the replacement of a lost peer trains: `benchmarks/chaos.py`
 
 
-def state_bytes(config: Config) -> int:
+def averaged_state_bytes(config: Config) -> int:
     """Builds the config's model, and returns the size of the state that peers average.
 
     Raises:
@@ -31,7 +31,7 @@ def state_bytes(config: Config) -> int:
         raise ConfigError(f"train.loop={config.train.loop} builds its own model: give its size with --parameters N")
     from ray_gossip import data, models  # load torch
     from ray_gossip.training.optimizer import build_optimizer
-    from ray_gossip.training.trainer import averaged_state
+    from ray_gossip.training.trainer import build_model_state
 
     if config.data.factory is None and config.data.name in PUBLISHED:
         in_shape, num_classes = PUBLISHED[config.data.name]
@@ -42,7 +42,7 @@ def state_bytes(config: Config) -> int:
         except DataError as error:
             raise ConfigError(f"{error}; or give the model's size with --parameters N") from None
         model = models.build(config.model, **dataset.shapes, seed=config.seed)
-    return 4 * averaged_state(config, model, build_optimizer(config.optimizer, model)[0]).size
+    return 4 * build_model_state(config, model, build_optimizer(config.optimizer, model)[0]).size
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,7 +58,7 @@ class Conditions:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Expected:
+class Prediction:
     """The prediction for one group size."""
 
     schedule: str
@@ -75,21 +75,21 @@ class Expected:
 
 def final_round_s(conditions: Conditions) -> float:
     """Returns the duration of the final round, which sends the whole state uncompressed."""
-    return _round_s(2 * (1 - 1 / conditions.num_peers) * conditions.state_bytes, conditions)
+    return _round_duration_s(2 * (1 - 1 / conditions.num_peers) * conditions.state_bytes, conditions)
 
 
-def _round_s(sent_bytes: float, conditions: Conditions) -> float:
+def _round_duration_s(sent_bytes: float, conditions: Conditions) -> float:
     return MIN_ROUND_S + sent_bytes * max(SENT_BYTE_S, 1 / conditions.bytes_per_s)
 
 
-def _steps(gossip: GossipConfig, round_s: float, conditions: Conditions) -> int:
+def _interval_steps(gossip: GossipConfig, round_s: float, conditions: Conditions) -> int:
     """Returns the local steps between two rounds, as configured or as gossip.steps=auto would choose."""
-    if not gossip.is_auto:
-        return gossip.fixed_steps
+    if not gossip.has_auto_interval:
+        return gossip.interval_steps_or_default
     return math.ceil(max(round_s, conditions.state_bytes * _COPIED_BYTE_S / BUDGET) / conditions.step_s)
 
 
-def expected(gossip: GossipConfig, group_size: int, conditions: Conditions) -> Expected:
+def predict(gossip: GossipConfig, group_size: int, conditions: Conditions) -> Prediction:
     """Returns the prediction for these settings, with `group_size` in place of `gossip.group_size`."""
     outer = None
     if gossip.outer != "none":
@@ -108,15 +108,15 @@ def expected(gossip: GossipConfig, group_size: int, conditions: Conditions) -> E
     compressed = 0.5 if gossip.average_momentum else 1.0  # momentum is half of the state, and is not compressed
     sent_fraction = 1 - compressed * (1 - 1 / COMPRESSION_RATIOS[gossip.compression])
     sent_bytes = mixing.part_sent * conditions.state_bytes * sent_fraction
-    round_s = _round_s(sent_bytes, conditions)
-    between_s = gossip.seconds or _steps(gossip, round_s, conditions) * conditions.step_s
+    round_s = _round_duration_s(sent_bytes, conditions)
+    between_s = gossip.seconds or _interval_steps(gossip, round_s, conditions) * conditions.step_s
     blocked_s = max(0.0, round_s - between_s) if gossip.overlap else round_s  # local steps wait for a late round
     interval_s = between_s + blocked_s
     if gossip.seconds and not gossip.overlap:  # the interval includes the round
         interval_s = max(gossip.seconds, round_s + conditions.step_s)
         between_s = interval_s - round_s
     steps = between_s / conditions.step_s
-    return Expected(
+    return Prediction(
         schedule=gossip.schedule,
         group_size=group_size,
         mixing=mixing,

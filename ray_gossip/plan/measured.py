@@ -10,17 +10,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import mean, median, stdev
 
-from ray_gossip.causes import peers_of
+from ray_gossip.causes import peer_indices_in_causes
 from ray_gossip.errors import ConfigError
 from ray_gossip.plan.expected import Conditions
 from ray_gossip.records import Outcome, PeerLost, PeerStarted, Progress, Record, RoundReport
-from ray_gossip.telemetry import SwarmRound, recorded
+from ray_gossip.telemetry import SwarmRound, read_records
 
 _NUM_SKIPPED_ROUNDS = 3  # skipped, because peers start with the same model and have little to mix at first
 
 
 @dataclass(frozen=True, kw_only=True)
-class Measured:
+class RunMeasurements:
     """Averages over the rounds of a run, without the first few."""
 
     there: Conditions  # `--json` prints this name
@@ -34,20 +34,20 @@ class Measured:
     rounds_alone: int  # rounds of other peers that found no group because a peer was lost
 
 
-def measured(run_dir: Path, *, bytes_per_s: float, peers_per_node: int) -> Measured:
+def measure_run(run_dir: Path, *, bytes_per_s: float, peers_per_node: int) -> RunMeasurements:
     """Reads a run's folder.
 
     Raises:
         ConfigError: the folder holds no run, or the run has too few rounds.
     """
-    records = recorded(run_dir)
+    records = read_records(run_dir)
     rounds = [each for each in records if isinstance(each, SwarmRound) and each.round >= _NUM_SKIPPED_ROUNDS]
     reports = [each for each in records if isinstance(each, RoundReport) and each.round >= _NUM_SKIPPED_ROUNDS]
     averaged = [report for report in reports if report.outcome == "averaged"]
     num_peers = max((each.num_peers for each in rounds), default=0)
     complete = [each for each in rounds if each.num_peers == num_peers and each.consensus_distance_before > 0]
     contractions = [each.contraction or 0.0 for each in complete]
-    intervals = [interval for own in _by_peer(reports) for interval in _intervals(own)]
+    intervals = [interval for own in _group_reports_by_peer(reports) for interval in _round_intervals(own)]
     started = [each.averaged_bytes for each in records if isinstance(each, PeerStarted)]
     if not (complete and averaged and intervals and started):
         raise ConfigError(
@@ -55,9 +55,9 @@ def measured(run_dir: Path, *, bytes_per_s: float, peers_per_node: int) -> Measu
             f"first {_NUM_SKIPPED_ROUNDS}"
         )
     num_lost = sum(isinstance(each, PeerLost) for each in records)
-    lost = lost_rounds(records)
+    lost = count_lost_rounds(records)
     lived_s = num_peers * (records[-1].wall_time - records[0].wall_time)
-    return Measured(
+    return RunMeasurements(
         there=Conditions(
             num_peers=num_peers,
             step_s=median(step_s for _, step_s in intervals),
@@ -77,22 +77,22 @@ def measured(run_dir: Path, *, bytes_per_s: float, peers_per_node: int) -> Measu
     )
 
 
-def lost_rounds(records: Sequence[Record]) -> Counter[Outcome]:
+def count_lost_rounds(records: Sequence[Record]) -> Counter[Outcome]:
     """Counts by outcome the rounds that did not average because another peer was lost."""
-    absences = [*_absences(records)]
+    absences = [*_peer_downtimes(records)]
     return Counter(
         each.outcome
         for each in records
         if isinstance(each, RoundReport)
         and each.outcome != "averaged"
         and any(
-            gone_at < each.wall_time < back_at and index in peers_of(each.causes)
+            gone_at < each.wall_time < back_at and index in peer_indices_in_causes(each.causes)
             for index, gone_at, back_at in absences
         )
     )
 
 
-def _absences(records: Sequence[Record]) -> Iterator[tuple[int, float, float]]:
+def _peer_downtimes(records: Sequence[Record]) -> Iterator[tuple[int, float, float]]:
     """Yields the index of each lost peer, the time of its last report, and the time its replacement started."""
     last_report_at: dict[int, float] = {}
     for position, record in enumerate(records):
@@ -105,14 +105,14 @@ def _absences(records: Sequence[Record]) -> Iterator[tuple[int, float, float]]:
             yield index, last_report_at.get(index, record.wall_time), back_at
 
 
-def _by_peer(reports: Sequence[RoundReport]) -> list[list[RoundReport]]:
+def _group_reports_by_peer(reports: Sequence[RoundReport]) -> list[list[RoundReport]]:
     by_peer = defaultdict(list)
     for report in reports:
         by_peer[report.peer_index].append(report)
     return list(by_peer.values())
 
 
-def _intervals(reports: Sequence[RoundReport]) -> Iterator[tuple[float, float]]:
+def _round_intervals(reports: Sequence[RoundReport]) -> Iterator[tuple[float, float]]:
     """Yields for consecutive rounds the interval between them, and the duration of a local step without waiting."""
     for earlier, later in itertools.pairwise(reports):
         num_steps = later.local_step - earlier.local_step

@@ -21,7 +21,7 @@ from ray import cloudpickle
 from ray.util import get_node_ip_address
 
 from ray_gossip.config import Config
-from ray_gossip.errors import DivergedError, RayGossipError, SwarmError, UserError, one_line
+from ray_gossip.errors import DivergedError, RayGossipError, SwarmError, UserError, to_safe_line
 from ray_gossip.factory import Factories
 from ray_gossip.forking.workers import apply_thread_count
 from ray_gossip.interrupts import terminate_after_grace_period
@@ -34,7 +34,7 @@ _FETCH_POLL_S = 1.0
 
 
 @dataclass(frozen=True)
-class Failure:
+class PeerFailure:
     """An exception of a peer as a value, which reaches the driver even if the exception cannot be pickled."""
 
     cause: str  # one line: the exception's type and message, and the line of the user's code that led to it
@@ -43,9 +43,9 @@ class Failure:
     would_recur: bool  # a replacement would raise it too
 
     @classmethod
-    def of(cls, error: Exception) -> Failure:
+    def from_exception(cls, error: Exception) -> PeerFailure:
         location = "" if isinstance(error, RayGossipError) else _user_code_location(error)
-        cause = one_line(f"{type(error).__name__}: {error}".rstrip(": ") + location)
+        cause = to_safe_line(f"{type(error).__name__}: {error}".rstrip(": ") + location)
         trace = "".join(traceback.format_exception(error)).rstrip()
         user_error = error if isinstance(error, UserError) else None
         return cls(cause, trace, user_error, would_recur=isinstance(error, (UserError, DivergedError)))
@@ -87,7 +87,7 @@ class PeerActor:
         secret: Any,
     ) -> None:
         self._index = identity["peer_index"]
-        self._failure: Failure | None = None
+        self._failure: PeerFailure | None = None
         self._pieces: Iterator[bytes] = iter(())
         del sys.argv[1:]  # a user's script would parse Ray's arguments as its own
         if not config.swarm.gpus_per_peer:  # Ray shows all GPUs to such an actor, and trainers would use them
@@ -98,21 +98,21 @@ class PeerActor:
             apply_thread_count()
             pickled_factories = _unpack_user_code(pickled_user_code)
             from ray_gossip.checkpoints.writer import ResumeSource
-            from ray_gossip.gossip.identity import InitialPeer, Listen
-            from ray_gossip.loop.worker import Assignment, Worker
+            from ray_gossip.gossip.identity import InitialPeer, ListenOptions
+            from ray_gossip.loop.worker import Worker, WorkerSpec
 
             role = InitialPeer(**identity, has_driver=True)
             checkpoint = None if resumed is None else ResumeSource(**resumed)
-            self._peer = Worker(
-                Assignment(config, role, pickled_factories, snapshot, checkpoint),
-                listen=Listen.at("127.0.0.1" if loopback else get_node_ip_address(), secret=secret),
+            self._worker = Worker(
+                WorkerSpec(config, role, pickled_factories, snapshot, checkpoint),
+                listen=ListenOptions.from_ip_address("127.0.0.1" if loopback else get_node_ip_address(), secret=secret),
                 initial_peers=lambda: _resolve_multiaddrs(initial_peers),
                 node=machine_id(),
                 checkpoint_dir=checkpoint_dir,
             )
             signal.signal(signal.SIGTERM, self._on_sigterm)
         except Exception as error:
-            self._failure = Failure.of(error)
+            self._failure = PeerFailure.from_exception(error)
 
     def __repr__(self) -> str:
         return f"peer-{self._index:02d}"
@@ -120,11 +120,11 @@ class PeerActor:
     @ray.method(concurrency_group="control")
     def multiaddrs(self) -> tuple[str, ...]:
         """Returns this peer's addresses, or none if it could not start."""
-        return () if self._failure else self._peer.multiaddrs()
+        return () if self._failure else self._worker.multiaddrs()
 
     @ray.method(concurrency_group="control")
-    def started(self) -> PeerStarted | Failure:
-        return self._failure or self._peer.started()
+    def peer_started_record(self) -> PeerStarted | PeerFailure:
+        return self._failure or self._worker.peer_started_record()
 
     @ray.method(concurrency_group="heartbeat")
     def ping(self) -> None:
@@ -135,52 +135,52 @@ class PeerActor:
         apply_fault(kind, for_s=for_s)
 
     @ray.method(num_returns="streaming")
-    def run(self, *, num_initial_peers: int) -> Iterator[list[Record] | Failure]:
+    def run(self, *, num_initial_peers: int) -> Iterator[list[Record] | PeerFailure]:
         try:
-            yield from self._peer.run(num_initial_peers=num_initial_peers)
+            yield from self._worker.run(num_initial_peers=num_initial_peers)
         except Exception as error:
-            yield Failure.of(error)
+            yield PeerFailure.from_exception(error)
 
     @ray.method(concurrency_group="control")
-    def save(self, step: int, *, is_last: bool = False) -> None:
-        self._peer.save(step, is_last=is_last)
+    def request_checkpoint(self, step: int, *, is_last: bool = False) -> None:
+        self._worker.request_checkpoint(step, is_last=is_last)
 
     @ray.method(concurrency_group="control")
-    def agree(self, checkpoint_step: int | None) -> None:
+    def begin_final_round(self, checkpoint_step: int | None) -> None:
         """Begins the final round, after saving the checkpoint with this step if one is given."""
-        self._peer.agree(checkpoint_step)
+        self._worker.begin_final_round(checkpoint_step)
 
     @ray.method(concurrency_group="control")
-    def begin_without(self, peer_index: int) -> None:
+    def stop_waiting_for_peer(self, peer_index: int) -> None:
         """Stops waiting for an initial peer that is lost."""
-        self._peer.begin_without(peer_index)
+        self._worker.stop_waiting_for_peer(peer_index)
 
     @ray.method(concurrency_group="control")
     def stop(self, *, saves: bool) -> int:
-        return self._peer.stop(saves=saves)
+        return self._worker.stop(saves=saves)
 
     @ray.method(concurrency_group="control")
     def leave(self) -> None:
-        self._peer.leave()
+        self._worker.leave()
 
     @ray.method(concurrency_group="control")
-    def model_piece(self, *, is_first: bool) -> bytes:
+    def next_model_chunk(self, *, is_first: bool) -> bytes:
         """Returns the next piece of the serialized model, or b"" after the last."""
         if is_first:
-            self._pieces = self._peer.model()
+            self._pieces = self._worker.serialized_model_chunks()
         return next(self._pieces, b"")
 
     @ray.method(concurrency_group="control")
     def snapshot(self) -> bytes | None:
-        return self._peer.snapshot()
+        return self._worker.snapshot()
 
     @ray.method(concurrency_group="control")
     def shutdown(self) -> None:
-        self._peer.shutdown()
+        self._worker.shutdown()
 
     def _on_sigterm(self, *_: object) -> None:
         terminate_after_grace_period()
-        self._peer.leave()
+        self._worker.leave()
 
 
 def pack_user_code(factories: Factories) -> bytes:
@@ -235,12 +235,12 @@ def _user_code_location(error: Exception) -> str:
     return f" ({frames_of_user[-1].filename}, line {frames_of_user[-1].lineno})" if frames_of_user else ""
 
 
-def ready_now(references: list[Any]) -> list[Any]:
+def ready_references(references: list[Any]) -> list[Any]:
     """Returns the references whose values are on this node. Does not block."""
     return list(ray.wait(references, num_returns=len(references), timeout=0)[0]) if references else []
 
 
-def describe_loss(error: ray.exceptions.RayError) -> str:
+def describe_peer_loss(error: ray.exceptions.RayError) -> str:
     """Returns why Ray lost a peer: a summary in the first line, and Ray's own message below it."""
     text = re.sub(r"\x1b\[\d*m", "", str(error)).strip()
     text = text.partition(" Some common causes include")[0]  # a paragraph of guesses
@@ -249,7 +249,7 @@ def describe_loss(error: ray.exceptions.RayError) -> str:
     return f"its {'node' if 'node has died' in text else 'process'} died\n{text}"
 
 
-def fetch(reference: Any, *, timeout_s: float, on_wait: Callable[[], None] = lambda: None) -> Any:
+def get_with_timeout(reference: Any, *, timeout_s: float, on_wait: Callable[[], None] = lambda: None) -> Any:
     """Returns the value of a reference, or None if it is not computed in time. Its transfer has no time limit."""
     deadline = time.monotonic() + timeout_s
     while not ray.wait([reference], timeout=_FETCH_POLL_S, fetch_local=False)[0]:

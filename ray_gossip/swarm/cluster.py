@@ -21,10 +21,10 @@ from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply
 from ray.experimental.internal_kv import _internal_kv_get
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ray_gossip.environment import RAY, environment
+from ray_gossip.environment import RAY, default_env_vars_context
 from ray_gossip.errors import UserError
 from ray_gossip.forking import launcher
-from ray_gossip.resources import Node, this_machine
+from ray_gossip.resources import Node, local_machine_resources
 
 _DIAL_TIMEOUT_S = 5.0
 _NUM_START_ATTEMPTS = 3
@@ -43,7 +43,7 @@ _NORMAL_PRIORITY = {"env_vars": {"RAY_worker_niceness": "0"}}  # by default, Ray
 
 
 @contextlib.contextmanager
-def cluster(address: str | None) -> Iterator[None]:
+def connect_or_start_ray(address: str | None) -> Iterator[None]:
     """Connects to the Ray cluster at `address`, or starts a local one if it is None, and shuts down on exit.
 
     Does nothing if this process is already connected.
@@ -68,12 +68,12 @@ def connected_address() -> str | None:
     return ray.get_runtime_context().gcs_address if ray.is_initialized() else None
 
 
-def nodes() -> list[Node]:
+def live_node_resources() -> list[Node]:
     """Returns the resources of each live node."""
     return [{"CPU": 0.0, "GPU": 0.0, **node["Resources"]} for node in ray.nodes() if node["Alive"]]
 
 
-def may_grow() -> bool:
+def can_autoscale() -> bool:
     """Returns whether an autoscaler can add nodes. Ray does not reveal which kinds or how many."""
     return any(name and not name.startswith(_READONLY_NODE_TYPE) for name in _node_types())
 
@@ -98,7 +98,7 @@ def _node_types() -> Iterator[str]:
 # Starting workers
 
 
-class Launchers:
+class WorkerLaunchers:
     """Finds, for each node, the command that forks a worker from the fork server.
 
     Args:
@@ -110,7 +110,7 @@ class Launchers:
         self._is_used = is_used and not _CUSTOM_PYTHON_KEYS & {*context.runtime_env}
         self._commands: dict[str, Any] = {context.get_node_id(): _launcher_command()}  # a string or an ObjectRef
 
-    def look(self, nodes: Iterable[str]) -> None:
+    def prefetch_commands(self, nodes: Iterable[str]) -> None:
         """Requests the command of each new node without waiting for it."""
         if not self._is_used:
             return
@@ -118,11 +118,11 @@ class Launchers:
             on_node = NodeAffinitySchedulingStrategy(node, soft=False)
             self._commands[node] = _remote_launcher_command.options(scheduling_strategy=on_node).remote()
 
-    def environment(self, node: str) -> dict[str, Any]:
+    def runtime_env(self, node: str) -> dict[str, Any]:
         """Returns the runtime environment for a worker on `node`, which is "" if Ray has not chosen one yet."""
         if not self._is_used or not node:
             return _NORMAL_PRIORITY
-        self.look([node])
+        self.prefetch_commands([node])
         if not isinstance(self._commands[node], str):
             try:
                 self._commands[node] = ray.get(self._commands[node], timeout=_LAUNCHER_TIMEOUT_S)
@@ -162,12 +162,15 @@ def local_ray() -> Iterator[None]:
         OSError, RuntimeError, ValueError: Ray cannot be started.
     """
     temp_dir, earlier_children = _ray_temp_dir(), set(psutil.Process().children())
-    with _private_token(), environment(RAY):  # the command line has already set RAY, but a script has not
+    with (
+        _temporary_auth_token(),
+        default_env_vars_context(RAY),
+    ):  # the command line has already set RAY, but a script has not
         try:
-            with own_signal_handlers(hold_ctrl_c=True):
+            with preserve_signal_handlers(hold_ctrl_c=True):
                 ray.init(
                     address="local",
-                    num_cpus=int(this_machine()["CPU"]),
+                    num_cpus=int(local_machine_resources()["CPU"]),
                     include_dashboard=False,
                     object_store_memory=_OBJECT_STORE_BYTES,
                     logging_level="ERROR",
@@ -201,7 +204,7 @@ def _ray_temp_dir() -> str | None:
 
 
 @contextlib.contextmanager
-def _private_token() -> Iterator[None]:
+def _temporary_auth_token() -> Iterator[None]:
     """Sets a new authentication token for this Ray, unless the user has configured authentication.
 
     Ray itself would write the token to the home folder, which may not exist, and would then require it for every
@@ -211,7 +214,7 @@ def _private_token() -> Iterator[None]:
         yield
         return
     try:
-        with environment({"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}):
+        with default_env_vars_context({"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}):
             _reload_token()
             yield
     finally:
@@ -226,7 +229,7 @@ def _reload_token() -> None:
 
 
 @contextlib.contextmanager
-def own_signal_handlers(*, hold_ctrl_c: bool) -> Iterator[None]:
+def preserve_signal_handlers(*, hold_ctrl_c: bool) -> Iterator[None]:
     """Restores our signal handlers after `ray.init`, whose SIGTERM handler prints a stack and aborts 3 s later.
 
     Args:
@@ -238,13 +241,13 @@ def own_signal_handlers(*, hold_ctrl_c: bool) -> Iterator[None]:
     terminate, interrupt = signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)
     pending: list[int] = []
 
-    def hold(number: int, frame: Any) -> None:
+    def defer_interrupt(number: int, frame: Any) -> None:
         if pending and callable(interrupt):
             interrupt(number, frame)
         pending.append(number)
 
     if hold_ctrl_c and callable(interrupt):
-        signal.signal(signal.SIGINT, hold)
+        signal.signal(signal.SIGINT, defer_interrupt)
     try:
         yield
     except SystemExit as system_exit:
@@ -267,10 +270,10 @@ def _connect(address: str) -> None:
         if host and port.isdecimal():
             # Fail fast: ray.init retries a closed port for minutes, a wrong token for 20 s, another service forever.
             socket.create_connection((host.strip("[]"), int(port)), timeout=_DIAL_TIMEOUT_S).close()
-            if not _lacks_token():  # GcsClient would abort this process, while ray.init raises an error
+            if not _is_auth_token_missing():  # GcsClient would abort this process, while ray.init raises an error
                 with _silence_stderr():
                     _raylet.GcsClient(address=address)  # type: ignore[attr-defined]
-        with own_signal_handlers(hold_ctrl_c=False):
+        with preserve_signal_handlers(hold_ctrl_c=False):
             ray.init(address=address, logging_level="ERROR", log_to_driver=False, runtime_env=_job_runtime_env())
     except ray.exceptions.RayError as error:
         reason = _first_line(error).split(". ")[0].rstrip(".")
@@ -283,7 +286,7 @@ def _connect(address: str) -> None:
         raise UserError(f"cannot connect to the Ray cluster at {address}: {_first_line(error)}") from error
 
 
-def _lacks_token() -> bool:
+def _is_auth_token_missing() -> bool:
     raylet: Any = _raylet
     if not hasattr(raylet, "AuthenticationTokenLoader"):  # missing in older versions
         return False

@@ -58,7 +58,7 @@ class FaultInjector:
         """The number of planned faults that have not happened yet."""
         return len(self._planned)
 
-    def due(self, rounds: Mapping[int, int]) -> list[Fault]:
+    def take_due_faults(self, rounds: Mapping[int, int]) -> list[Fault]:
         """Returns the faults to inject now, each of them once. Time counts from the first call.
 
         Args:
@@ -75,13 +75,13 @@ class FaultInjector:
                 targets = [index for index in targets if rounds[index] >= (planned.at_round or 0)]
             if targets and (planned.at_s is None or elapsed_s >= planned.at_s):
                 self._planned.remove(planned)
-                faults.append(self._fault(planned.kind, self._random.choice(targets), planned.for_s))
+                faults.append(self._make_fault(planned.kind, self._random.choice(targets), planned.for_s))
         while elapsed_s >= self._next_random_s:
             self._next_random_s += self._draw_interval_s()
             kind, position = self._random.choice(self._faults.kinds), self._random.random()
             targets = sorted(rounds.keys() - self._dying)
             if targets and not (kind in _FATAL_KINDS and len(targets) == 1):  # the last peer survives
-                faults.append(self._fault(kind, targets[int(position * len(targets))], None))
+                faults.append(self._make_fault(kind, targets[int(position * len(targets))], None))
         return faults
 
     def stop(self) -> None:
@@ -92,7 +92,7 @@ class FaultInjector:
     def _draw_interval_s(self) -> float:
         return self._random.expovariate(self._faults_per_s) if self._faults_per_s else math.inf
 
-    def _fault(self, kind: str, peer_index: int, for_s: float | None) -> Fault:
+    def _make_fault(self, kind: str, peer_index: int, for_s: float | None) -> Fault:
         if kind in _FATAL_KINDS:
             self._dying.add(peer_index)
         duration_s = (for_s or self._faults.for_s) if kind in TIMED_FAULTS else 0.0

@@ -11,7 +11,7 @@ import psutil
 import ray
 
 from ray_gossip.records import PeerStarted
-from ray_gossip.swarm.actor import ready_now
+from ray_gossip.swarm.actor import ready_references
 from ray_gossip.swarm.placement import Placement
 
 _PING_EVERY_S = 1.0
@@ -32,7 +32,7 @@ class _Ping:
     is_stopped: bool = False  # at the last inspection; a process that was resumed answers the ping
 
 
-class Heartbeat:
+class HeartbeatMonitor:
     """Pings the process of every peer, with at most one ping in flight for each.
 
     Args:
@@ -44,7 +44,7 @@ class Heartbeat:
         self._pings: dict[int, _Ping] = {}  # by peer index
         self._pinged_at = self._checked_at = time.monotonic()
 
-    def check(self, peers: Mapping[int, tuple[Any, PeerStarted]]) -> dict[int, str]:
+    def find_unresponsive_peers(self, peers: Mapping[int, tuple[Any, PeerStarted]]) -> dict[int, str]:
         """Returns the cause for each peer that has been silent for too long. Does not block; call it regularly.
 
         Args:
@@ -53,7 +53,7 @@ class Heartbeat:
         now = time.monotonic()
         tick_s, self._checked_at = min(now - self._checked_at, _MAX_TICK_S), now
         # A ping that failed counts as answered: the peer's stream reports the failure.
-        answered = set(ready_now([ping.answer for ping in self._pings.values()]))
+        answered = set(ready_references([ping.answer for ping in self._pings.values()]))
         for index, ping in list(self._pings.items()):
             ping.silent_s += tick_s
             if ping.answer in answered or index not in peers or peers[index][0] is not ping.actor:
@@ -71,7 +71,7 @@ class Heartbeat:
             return f"its process has not answered for swarm.silent_s={self._timeout_s:g}: it is stopped or hung"
         if ping.status is None and ping.silent_s >= ping.inspect_at_s:
             ping.status = self._placement.process_status(ping.started)
-        elif ping.status is not None and ready_now([ping.status]):
+        elif ping.status is not None and ready_references([ping.status]):
             try:
                 ping.is_stopped = ray.get(ping.status) == psutil.STATUS_STOPPED
             except ray.exceptions.RayError:  # its node is gone, and the peer's stream will report that

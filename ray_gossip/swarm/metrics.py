@@ -10,7 +10,7 @@ from typing import TypeVar
 from ray.util.metrics import Counter, Gauge, Histogram, Metric
 
 from ray_gossip.records import PeerLost, Record, RoundReport
-from ray_gossip.telemetry import PeerState, SwarmState, means
+from ray_gossip.telemetry import PeerState, SwarmState, mean_metrics
 
 _EVERY_S = 1.0  # computing the gauges takes a while in a large swarm
 _MAX_LABEL = 255  # characters that Ray's exporter accepts
@@ -19,29 +19,32 @@ _ROUND_BUCKETS_S = [0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 60.0]
 _AnyMetric = TypeVar("_AnyMetric", bound=Metric)
 
 
-class Metrics:
+class RayMetrics:
     """The metrics of one run. Call `update_gauges` regularly: Ray drops a gauge that is not set for about 20 s.
 
     Ray prefixes each name with `ray_`. The tag `run` holds the run id, which tells the trials of a sweep apart.
     """
 
     def __init__(self, run_id: str) -> None:
-        def tagged(metric: _AnyMetric) -> _AnyMetric:
+        def with_run_tag(metric: _AnyMetric) -> _AnyMetric:
             metric.set_default_tags({"run": run_id})
             return metric
 
         run = ("run",)
-        self._rounds = tagged(Counter("gossip_rounds", "Rounds, once for each peer", tag_keys=("run", "outcome")))
-        self._round_s = tagged(Histogram("gossip_round_seconds", "Duration of averaged rounds", _ROUND_BUCKETS_S, run))
-        self._bytes = tagged(Counter("gossip_sent_bytes", "Bytes that all peers sent in rounds", run))
-        self._lost = tagged(Counter("gossip_lost_peers", "Lost peers", ("run", "replaced")))
-        self._measure = tagged(Gauge("gossip_measure", "Mean over the live peers", ("run", "measure")))
+        self._rounds = with_run_tag(Counter("gossip_rounds", "Rounds, once for each peer", tag_keys=("run", "outcome")))
+        self._round_s = with_run_tag(
+            Histogram("gossip_round_seconds", "Duration of averaged rounds", _ROUND_BUCKETS_S, run)
+        )
+        self._bytes = with_run_tag(Counter("gossip_sent_bytes", "Bytes that all peers sent in rounds", run))
+        self._lost = with_run_tag(Counter("gossip_lost_peers", "Lost peers", ("run", "replaced")))
+        self._measure = with_run_tag(Gauge("gossip_measure", "Mean over the live peers", ("run", "measure")))
         self._gauges = {
-            tagged(Gauge(f"gossip_{name}", description, run)): read for (name, description), read in _GAUGES.items()
+            with_run_tag(Gauge(f"gossip_{name}", description, run)): read
+            for (name, description), read in _GAUGES.items()
         }
         self._updated_at = -_EVERY_S
 
-    def count(self, record: Record) -> None:
+    def update_counters(self, record: Record) -> None:
         if isinstance(record, RoundReport):
             self._rounds.inc(tags={"outcome": record.outcome})
             if record.outcome == "averaged":
@@ -59,7 +62,7 @@ class Metrics:
         for gauge, read in self._gauges.items():
             if (value := read(state)) is not None:
                 gauge.set(value)
-        for name, mean in means(map(_measures, state.live_peers())).items():
+        for name, mean in mean_metrics(map(_peer_metrics, state.live_peers())).items():
             self._measure.set(mean, tags={"measure": label_of(name)})
 
 
@@ -72,8 +75,8 @@ def label_of(name: str) -> str:
     return label[: _MAX_LABEL - len(checksum)] + checksum
 
 
-def _measures(peer: PeerState) -> Mapping[str, float]:
-    return {**peer.measures, **({} if peer.loss is None else {"training_loss": peer.loss})}
+def _peer_metrics(peer: PeerState) -> Mapping[str, float]:
+    return {**peer.latest_metrics, **({} if peer.loss is None else {"training_loss": peer.loss})}
 
 
 _GAUGES: Mapping[tuple[str, str], Callable[[SwarmState], float | None]] = {

@@ -26,11 +26,11 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ray_gossip import storage
-from ray_gossip.addresses import Ports, free_port_of
+from ray_gossip.addresses import PortReserver, any_port_multiaddr
 from ray_gossip.config import Config
-from ray_gossip.errors import ConfigError, SwarmError, last_line
+from ray_gossip.errors import ConfigError, SwarmError, last_traceback_line
 from ray_gossip.resources import Node, list_gpus
-from ray_gossip.usage import memory
+from ray_gossip.usage import free_and_total_memory
 
 MISSING = "missing"  # the version of a package that is not installed
 
@@ -56,14 +56,16 @@ def check_storage(place: str, *, key: str = "--run-dir ") -> None:
     try:
         storage.write(place, name, b"written by the driver")
     except OSError as error:
-        raise ConfigError(f"cannot write to {key}{place}: {_describe(error)}") from error
+        raise ConfigError(f"cannot write to {key}{place}: {_describe_os_error(error)}") from error
     try:
         hosts = {
-            _probe_storage.options(scheduling_strategy=_pin_to(node)).remote(place, name): node["NodeManagerHostname"]
+            _probe_storage.options(scheduling_strategy=_node_affinity(node)).remote(place, name): node[
+                "NodeManagerHostname"
+            ]
             for node in (nodes if len(nodes) > 1 else ())
         }
         ready, late = ray.wait(list(hosts), num_returns=len(hosts), timeout=_CALL_TIMEOUT_S) if hosts else ([], [])
-        failures = [f"{hosts[probe]} ({reason})" for probe in ready if (reason := _probe_result(probe))]
+        failures = [f"{hosts[probe]} ({reason})" for probe in ready if (reason := _probe_error(probe))]
         failures += [f"{hosts[probe]} (no response within {_CALL_TIMEOUT_S:g} s)" for probe in late]
     finally:
         storage.remove(place, name)
@@ -83,21 +85,21 @@ def _probe_storage(place: str, name: str) -> str:
         storage.write(place, own_name, b"")
         storage.remove(place, own_name)
     except OSError as error:
-        return _describe(error)
+        return _describe_os_error(error)
     return ""
 
 
-def _probe_result(probe: Any) -> str:
+def _probe_error(probe: Any) -> str:
     try:
         return ray.get(probe)
     except (ray.exceptions.TaskUnschedulableError, ray.exceptions.NodeDiedError):
         return ""  # the node is gone since it was listed: autoscalers remove idle nodes
     except ray.exceptions.RayError as error:
-        return last_line(error)
+        return last_traceback_line(error)
 
 
 @dataclass(frozen=True)
-class Facts:
+class NodeFacts:
     """What a node reports about itself. The field names are keys of `doctor --json`."""
 
     versions: Mapping[str, str]
@@ -111,7 +113,7 @@ class Facts:
 
 
 @dataclass
-class Examined:
+class NodeReport:
     """The results for one node. After a `ray_error`, the remaining fields keep their defaults."""
 
     resources: Node
@@ -120,10 +122,10 @@ class Examined:
     listen_error: str = ""
     dial_errors: Mapping[str, str] | None = None  # for each listening node: why this node cannot reach it, or ""
     clock_offset_s: float = 0.0  # positive if it is ahead of the driver
-    facts: Facts | None = None
+    facts: NodeFacts | None = None
 
 
-def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> dict[str, Examined]:
+def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> dict[str, NodeReport]:
     """Examines every live node, and returns the results by node name.
 
     Each node listens as a peer would, dials all others, and reports its clock and its facts.
@@ -132,11 +134,11 @@ def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> di
         check: runs on each node and returns the problems that it finds there.
     """
     nodes = _nodes_by_name()
-    results = {name: Examined({"CPU": 0.0, "GPU": 0.0, **node["Resources"]}) for name, node in nodes.items()}
+    results = {name: NodeReport({"CPU": 0.0, "GPU": 0.0, **node["Resources"]}) for name, node in nodes.items()}
     # like peers, which stay on 127.0.0.1 if there is only one node
     hosts = {name: node["NodeManagerAddress"] if len(nodes) > 1 else "127.0.0.1" for name, node in nodes.items()}
     actors = {
-        name: _NodeProbe.options(scheduling_strategy=_pin_to(node)).remote()  # type: ignore[attr-defined]
+        name: _NodeProbe.options(scheduling_strategy=_node_affinity(node)).remote()  # type: ignore[attr-defined]
         for name, node in nodes.items()
     }
 
@@ -146,7 +148,7 @@ def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> di
             yield
         except ray.exceptions.RayError as error:
             is_late = isinstance(error, ray.exceptions.GetTimeoutError)
-            results[name].ray_error = "it did not respond in time" if is_late else last_line(error)
+            results[name].ray_error = "it did not respond in time" if is_late else last_traceback_line(error)
             ray.kill(actors.pop(name))
 
     def call_all(call: Callable[[str], Any], *, timeout_s: float = _CALL_TIMEOUT_S) -> dict[str, Any]:
@@ -218,13 +220,13 @@ class _NodeProbe:
     def time(self) -> float:
         return time.time()
 
-    def facts(self, config: Config, check: Callable[[Config], list[str]], *, has_gpus: bool) -> Facts:
+    def facts(self, config: Config, check: Callable[[Config], list[str]], *, has_gpus: bool) -> NodeFacts:
         # Ray hides the GPUs that were not reserved.
         environment = {name: value for name, value in os.environ.items() if name != "CUDA_VISIBLE_DEVICES"}
         gpus = list_gpus(environment) if has_gpus and config.swarm.gpus_per_peer > 0 else None
-        return Facts(
+        return NodeFacts(
             versions=package_versions(),
-            memory_free=memory()[0],
+            memory_free=free_and_total_memory()[0],
             shared_free=_free_bytes("/dev/shm"),
             temporary_free=_free_bytes("/tmp"),
             most_open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
@@ -243,10 +245,10 @@ def _libp2p_daemon(host: str, ports: tuple[int, int] | None) -> Iterator[int]:
     package = find_spec("hivemind")  # does not import it
     if package is None or package.origin is None:
         raise SwarmError("hivemind is not installed")
-    program, claimed = Path(package.origin).parent / "hivemind_cli" / "p2pd", Ports(ports)
+    program, claimed = Path(package.origin).parent / "hivemind_cli" / "p2pd", PortReserver(ports)
     with tempfile.TemporaryDirectory(prefix="ray_gossip-", dir="/tmp") as folder, contextlib.ExitStack() as stack:
         stack.callback(claimed.release)
-        address = claimed.take(free_port_of(host))
+        address = claimed.reserve_port(any_port_multiaddr(host))
         command = [str(program), "-listen", f"/unix{folder}/control", "-hostAddrs", address]
         try:
             daemon = subprocess.Popen(
@@ -277,7 +279,7 @@ def _dial_error(address: tuple[str, int]) -> str:
     try:
         socket.create_connection(address, timeout=_DIAL_TIMEOUT_S).close()
     except OSError as error:
-        return _describe(error)
+        return _describe_os_error(error)
     return ""
 
 
@@ -313,9 +315,9 @@ def _nodes_by_name() -> dict[str, dict[str, Any]]:
     return named
 
 
-def _pin_to(node: Mapping[str, Any]) -> NodeAffinitySchedulingStrategy:
+def _node_affinity(node: Mapping[str, Any]) -> NodeAffinitySchedulingStrategy:
     return NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
 
 
-def _describe(error: OSError) -> str:
+def _describe_os_error(error: OSError) -> str:
     return error.strerror or str(error).partition("\n")[0] or type(error).__name__

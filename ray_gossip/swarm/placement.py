@@ -25,10 +25,10 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import SwarmError
 from ray_gossip.records import Notice, PeerStarted
-from ray_gossip.resources import bundle, describe_bundle, num_that_fit, pid_namespace
+from ray_gossip.resources import describe_bundle, num_swarms_that_fit, peer_bundle, pid_namespace
 from ray_gossip.swarm.actor import PeerActor
-from ray_gossip.swarm.cluster import Launchers, cluster_status, nodes
-from ray_gossip.text import plural
+from ray_gossip.swarm.cluster import WorkerLaunchers, cluster_status, live_node_resources
+from ray_gossip.text import format_count
 
 # Ray takes these three timeouts in whole seconds.
 _RESERVE_POLL_S = 1
@@ -59,8 +59,8 @@ class Placement:
         self._draining_polled_at = -math.inf
 
     @cached_property
-    def _launchers(self) -> Launchers:
-        return Launchers(is_used=self._swarm.preload)
+    def _launchers(self) -> WorkerLaunchers:
+        return WorkerLaunchers(is_used=self._swarm.preload)
 
     def reserve(self, deadline: float) -> Iterator[Notice | None]:
         """Waits until Ray has reserved a bundle for every peer, or for at least `swarm.min_peers`.
@@ -70,8 +70,8 @@ class Placement:
         """
         if self._shared_group is not None:
             return
-        if self._swarm.least < self._swarm.num_peers:
-            yield from self._reserve_enough(deadline)
+        if self._swarm.num_required_peers < self._swarm.num_peers:
+            yield from self._reserve_min_peers(deadline)
         else:
             yield from self._reserve_all(deadline)
 
@@ -80,31 +80,33 @@ class Placement:
             remove_placement_group(group)
         self._groups.clear()
 
-    def move(self, index: int) -> None:
+    def move_bundle(self, index: int) -> None:
         """Swaps this peer's bundle for a new one, wherever Ray has room now or later. Keeps one of a shared group."""
         if self._shared_group is None:
             remove_placement_group(self._groups[index])
             self._groups[index] = self._new_group()
 
-    def has_room(self, index: int) -> bool:
+    def is_placed(self, index: int) -> bool:
         """Returns whether Ray has placed this peer's bundle on a node."""
         if time.monotonic() < self._no_room_until.get(index, 0.0):
             return False
-        group, bundle_index = self._bundle_of(index)
+        group, bundle_index = self._group_and_bundle_index(index)
         # PlacementGroup.wait(0) returns False even for a group that is ready.
         table = placement_group_table(group)
         node = table["bundles_to_node_id"].get(bundle_index)
         is_placed = bool(node if self._shared_group is not None else table["state"] == "CREATED")
         self._no_room_until[index] = 0.0 if is_placed else time.monotonic() + _NO_ROOM_CACHE_S
-        self._launchers.look([node] if is_placed and node else [])  # ask early, so that new nodes answer in parallel
+        self._launchers.prefetch_commands(
+            [node] if is_placed and node else []
+        )  # ask early, so that new nodes answer in parallel
         return is_placed
 
-    def indices_with_room(self) -> list[int]:
-        return [index for index in range(self._swarm.num_peers) if self.has_room(index)]
+    def placed_peer_indices(self) -> list[int]:
+        return [index for index in range(self._swarm.num_peers) if self.is_placed(index)]
 
     def is_single_node(self) -> bool:
         """Returns whether the cluster has one node, and the swarm does not expect to grow."""
-        return len(nodes()) == 1 and self._swarm.least == self._swarm.num_peers
+        return len(live_node_resources()) == 1 and self._swarm.num_required_peers == self._swarm.num_peers
 
     def node_of(self, index: int) -> str | None:
         """Returns the id of this peer's node, or None if the peer has no node or cannot move."""
@@ -138,16 +140,16 @@ class Placement:
     def create_actor(self, index: int, *, name: str, **arguments: Any) -> Any:
         """Creates a PeerActor in this peer's bundle, which must have room."""
         resources = {"num_cpus": self._swarm.cpus_per_peer, "num_gpus": self._swarm.gpus_per_peer}
-        actor_class = PeerActor.options(name=name, **resources, **self._options(index))  # type: ignore[attr-defined]
+        actor_class = PeerActor.options(name=name, **resources, **self._scheduling_options(index))  # type: ignore[attr-defined]
         return actor_class.remote(**arguments)
 
     def process_status(self, peer: PeerStarted) -> Any:
         """Returns a reference to psutil's status of this peer's process. It is empty if the process is not found."""
-        return _process_status.options(**self._options(peer.peer_index)).remote(peer.pid, peer.pid_namespace)
+        return _process_status.options(**self._scheduling_options(peer.peer_index)).remote(peer.pid, peer.pid_namespace)
 
     def kill_process(self, peer: PeerStarted) -> None:
         """Sends SIGKILL to this peer's process from a task on its node. Does not block."""
-        _kill_process.options(**self._options(peer.peer_index)).remote(peer.pid, peer.pid_namespace)
+        _kill_process.options(**self._scheduling_options(peer.peer_index)).remote(peer.pid, peer.pid_namespace)
 
     def _reserve_all(self, deadline: float) -> Iterator[Notice | None]:
         """Reserves all bundles as one group, then swaps that for one group for each peer on the same nodes.
@@ -156,11 +158,11 @@ class Placement:
         """
         swarm = self._swarm
         while len(self._groups) < swarm.num_peers:
-            together = placement_group([bundle(swarm)] * swarm.num_peers, strategy=swarm.placement)
+            together = placement_group([peer_bundle(swarm)] * swarm.num_peers, strategy=swarm.placement)
             try:
                 yield from self._wait_until(together.wait, deadline)
                 node_ids = placement_group_table(together)["bundles_to_node_id"]
-                self._launchers.look(node_ids.values())
+                self._launchers.prefetch_commands(node_ids.values())
             finally:
                 remove_placement_group(together)
             self._groups = {index: self._new_group(node_ids[index]) for index in range(swarm.num_peers)}
@@ -177,27 +179,29 @@ class Placement:
         is_strict = self._swarm.placement == "STRICT_SPREAD"
         return not is_strict or all(self.node_of(index) == node_ids[index] for index in self._groups)
 
-    def _reserve_enough(self, deadline: float) -> Iterator[Notice | None]:
+    def _reserve_min_peers(self, deadline: float) -> Iterator[Notice | None]:
         """Requests all bundles and waits for `swarm.min_peers` of them. An autoscaler sees the rest as demand."""
         swarm = self._swarm
         self._groups = {index: self._new_group() for index in range(swarm.num_peers)}
 
         def are_enough(timeout_s: float) -> bool:
-            if len(self.indices_with_room()) < swarm.least:
+            if len(self.placed_peer_indices()) < swarm.num_required_peers:
                 time.sleep(timeout_s)
-            return len(self.indices_with_room()) >= swarm.least
+            return len(self.placed_peer_indices()) >= swarm.num_required_peers
 
         yield from self._wait_until(are_enough, deadline)
-        if len(self.indices_with_room()) < swarm.num_peers:
+        if len(self.placed_peer_indices()) < swarm.num_peers:
             time.sleep(_LATE_BUNDLES_S)
-        if (num_placed := len(self.indices_with_room())) < swarm.num_peers:
-            yield Notice.now(f"there is room for {num_placed} of {swarm.num_peers} peers: the others will join later")
+        if (num_placed := len(self.placed_peer_indices())) < swarm.num_peers:
+            yield Notice.create(
+                f"there is room for {num_placed} of {swarm.num_peers} peers: the others will join later"
+            )
 
     def _wait_until(self, is_ready: Callable[[int], bool], deadline: float) -> Iterator[Notice | None]:
         """Polls `is_ready(timeout_s)`, and tells the user what the run is waiting for."""
         swarm = self._swarm
-        wanted = f"{plural(swarm.least, 'peer')} with {describe_bundle(bundle(swarm))} per peer"
-        if num_that_fit(swarm.model_copy(update={"num_peers": swarm.least}), nodes()):
+        wanted = f"{format_count(swarm.num_required_peers, 'peer')} with {describe_bundle(peer_bundle(swarm))} per peer"
+        if num_swarms_that_fit(swarm.model_copy(update={"num_peers": swarm.num_required_peers}), live_node_resources()):
             why, fix = "other jobs hold the resources", "wait for them, or ask for less"
         else:
             why, fix = "the autoscaler has yet to add nodes", "ask for less, or raise swarm.start_s"
@@ -207,23 +211,23 @@ class Placement:
                 raise SwarmError(f"Ray found no room for {wanted} within swarm.start_s={swarm.start_s:g}: {why}; {fix}")
             if time.monotonic() >= notice_at:
                 notice_at = math.inf
-                yield Notice.now(f"waiting for Ray to find room for {wanted}: {why}")
+                yield Notice.create(f"waiting for Ray to find room for {wanted}: {why}")
             yield None
 
     def _new_group(self, preferred_node: str | None = None) -> PlacementGroup:
-        return placement_group([bundle(self._swarm)], strategy="STRICT_PACK", _soft_target_node_id=preferred_node)
+        return placement_group([peer_bundle(self._swarm)], strategy="STRICT_PACK", _soft_target_node_id=preferred_node)
 
-    def _bundle_of(self, index: int) -> tuple[PlacementGroup, int]:
+    def _group_and_bundle_index(self, index: int) -> tuple[PlacementGroup, int]:
         """Returns this peer's placement group and the index of its bundle in that group."""
         return (self._groups[index], 0) if self._shared_group is None else (self._shared_group, index)
 
-    def _options(self, index: int) -> dict[str, Any]:
+    def _scheduling_options(self, index: int) -> dict[str, Any]:
         """Returns the Ray options that put an actor or a task into this peer's bundle."""
-        group, bundle_index = self._bundle_of(index)
+        group, bundle_index = self._group_and_bundle_index(index)
         node = placement_group_table(group)["bundles_to_node_id"][bundle_index]
         return {
             "scheduling_strategy": PlacementGroupSchedulingStrategy(group, bundle_index),
-            "runtime_env": self._launchers.environment(node),
+            "runtime_env": self._launchers.runtime_env(node),
         }
 
 

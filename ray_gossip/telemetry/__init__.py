@@ -11,36 +11,36 @@
 `recovery` follows injected faults. `curves` and `summary` read the state. Only `log` writes to the disk.
 """
 
-from ray_gossip.telemetry.earlier_runs import clear_untrained, is_untrained, set_earlier_attempt_aside
+from ray_gossip.telemetry.earlier_runs import archive_earlier_attempt, has_untrained_run, remove_untrained_run
 from ray_gossip.telemetry.log import RUN_FILES, RunLog, dump_json
-from ray_gossip.telemetry.observer import Observer, Silence
-from ray_gossip.telemetry.replay import Recorded, Replay, Replayer, config_of, recorded, replay
+from ray_gossip.telemetry.observer import Observer, SilenceMonitor
+from ray_gossip.telemetry.replay import LazyRecords, ReplayedRun, Replayer, read_records, read_run_config, replay_run
 from ray_gossip.telemetry.state import News, PeerState, RunWarning, Status, SwarmRound, SwarmState
-from ray_gossip.telemetry.summary import Summary, means
-from ray_gossip.telemetry.tally import peers_named
+from ray_gossip.telemetry.summary import Summary, mean_metrics
+from ray_gossip.telemetry.tally import format_peers
 
 __all__ = [
     "RUN_FILES",
+    "LazyRecords",
     "News",
     "Observer",
     "PeerState",
-    "Recorded",
-    "Replay",
+    "ReplayedRun",
     "Replayer",
     "RunLog",
     "RunWarning",
-    "Silence",
+    "SilenceMonitor",
     "Status",
     "Summary",
     "SwarmRound",
     "SwarmState",
-    "clear_untrained",
-    "config_of",
+    "archive_earlier_attempt",
     "dump_json",
-    "is_untrained",
-    "means",
-    "peers_named",
-    "recorded",
-    "replay",
-    "set_earlier_attempt_aside",
+    "format_peers",
+    "has_untrained_run",
+    "mean_metrics",
+    "read_records",
+    "read_run_config",
+    "remove_untrained_run",
+    "replay_run",
 ]

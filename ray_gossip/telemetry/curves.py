@@ -10,9 +10,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from ray_gossip.causes import Code, codes_of
+from ray_gossip.causes import Code, cause_codes
 from ray_gossip.config import Config, dump
-from ray_gossip.errors import one_line
+from ray_gossip.errors import to_safe_line
 from ray_gossip.records import (
     OUTCOMES,
     Evaluation,
@@ -37,7 +37,7 @@ _OWN_GROUPS = (f"{BANDS}/", f"{_REPORTED}/", "round/", "swarm/", "usage/")
 _OWN_TAGS = ("train/lr", "train/samples_per_s", "config", "summary")
 
 
-def band(tag: str) -> tuple[str, str, str]:
+def mean_min_max_tags(tag: str) -> tuple[str, str, str]:
     """Returns the tags of the mean, the minimum and the maximum over the peers.
 
     The mean needs its own tag: if the peers had the same one, Custom Scalars would complain that they lack the others.
@@ -47,7 +47,7 @@ def band(tag: str) -> tuple[str, str, str]:
     return f"{BANDS}/{mean}", f"{BANDS}/{tag}_min", f"{BANDS}/{tag}_max"
 
 
-def custom_scalars(config: Config) -> Any:
+def custom_scalars_layout(config: Config) -> Any:
     """Returns the layout of the Custom Scalars tab as a `Summary.Value`."""
     from tensorboard.plugins.custom_scalar.layout_pb2 import Category, Layout
 
@@ -56,22 +56,24 @@ def custom_scalars(config: Config) -> Any:
         measures |= {} if config.train.loss == "mse" else {"eval/accuracy": "accuracy on the test split"}
         measures |= {"eval/loss": "loss on the test split", "train/loss": "training loss"}
         measures |= {f"eval/{name}": f"{name} on the test split" for name in config.train.metrics}
-    learning = [_margin(f"{title}: mean, lowest and highest of the peers", tag) for tag, title in measures.items()]
+    learning = [
+        _margin_chart(f"{title}: mean, lowest and highest of the peers", tag) for tag, title in measures.items()
+    ]
     mixing = [
-        _lines("consensus distance, before and after a round", "swarm/consensus_distance.*"),
-        _lines("rounds so far, counted for each peer", *(f"swarm/rounds_{outcome}" for outcome in OUTCOMES)),
-        _lines("active warnings", "swarm/trouble"),
+        _line_chart("consensus distance, before and after a round", "swarm/consensus_distance.*"),
+        _line_chart("rounds so far, counted for each peer", *(f"swarm/rounds_{outcome}" for outcome in OUTCOMES)),
+        _line_chart("active warnings", "swarm/trouble"),
     ]
     speed = [
-        _lines("samples per second", "swarm/samples_per_s"),
-        _lines("live peers", "swarm/peers"),
-        _lines("MB sent so far", "swarm/sent_mb"),
-        *([_lines("injected faults so far", "swarm/faults")] if config.faults.is_enabled else []),
+        _line_chart("samples per second", "swarm/samples_per_s"),
+        _line_chart("live peers", "swarm/peers"),
+        _line_chart("MB sent so far", "swarm/sent_mb"),
+        *([_line_chart("injected faults so far", "swarm/faults")] if config.faults.is_enabled else []),
     ]
-    peers = [_lines(f"{title}, by peer", f"^{tag}$") for tag, title in measures.items()]
+    peers = [_line_chart(f"{title}, by peer", f"^{tag}$") for tag, title in measures.items()]
     machines = [
-        _lines("memory by peer: training, averaging, helpers, in MB", r"usage/(trainer|network|helpers)_mb"),
-        _lines("memory left on its machine, by peer, in MB", "usage/memory_free_mb"),
+        _line_chart("memory by peer: training, averaging, helpers, in MB", r"usage/(trainer|network|helpers)_mb"),
+        _line_chart("memory left on its machine, by peer, in MB", "usage/memory_free_mb"),
     ]
     categories = {
         "learning": learning,
@@ -82,59 +84,61 @@ def custom_scalars(config: Config) -> Any:
     }
     shown = {title: charts for title, charts in categories.items() if charts}
     layout = Layout(category=[Category(title=title, chart=charts) for title, charts in shown.items()])
-    return _value("custom_scalars__config__", "custom_scalars", layout.SerializeToString())
+    return _summary_value("custom_scalars__config__", "custom_scalars", layout.SerializeToString())
 
 
-def config_text(config: Config) -> Any:
+def config_text_panel(config: Config) -> Any:
     """Returns the config as a `Summary.Value`."""
-    return _value("config", "text", f"```yaml\n{dump(config)}```".encode())
+    return _summary_value("config", "text", f"```yaml\n{dump(config)}```".encode())
 
 
-def summary_text(summary: Mapping[str, Any]) -> Any:
+def summary_text_panel(summary: Mapping[str, Any]) -> Any:
     """Returns a table of the summary as a `Summary.Value`. Lists of objects are left out."""
     values = {key: value for key, value in summary.items() if key != "recovery"}
     values |= {f"recovery: {key}": value for key, value in (summary["recovery"] or {}).items()}
     rows = [
-        f"| {key} | {_cell(value)} |"
+        f"| {key} | {_format_cell(value)} |"
         for key, value in values.items()
         if not isinstance(value, list) or not value or not isinstance(value[0], dict)
     ]
     warnings = [
-        f"\n**warning**: {_cell(each['text'])}{' (resolved)' * each['is_over']}" for each in summary["troubles"]
+        f"\n**warning**: {_format_cell(each['text'])}{' (resolved)' * each['is_over']}" for each in summary["troubles"]
     ]
-    return _value("summary", "text", "\n".join(["| | |", "|---|---|", *rows, *warnings]).encode(errors="replace"))
+    return _summary_value(
+        "summary", "text", "\n".join(["| | |", "|---|---|", *rows, *warnings]).encode(errors="replace")
+    )
 
 
-def _cell(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     match value:
         case None:
             return "-"
         case float():
             return f"{value:.6g}"
         case dict():
-            return ", ".join(f"{_cell(key)} {_cell(each)}" for key, each in value.items()) or "-"
+            return ", ".join(f"{_format_cell(key)} {_format_cell(each)}" for key, each in value.items()) or "-"
         case list():
-            return ", ".join(map(_cell, value)) or "-"
+            return ", ".join(map(_format_cell, value)) or "-"
     # TensorBoard renders Markdown and HTML. An underscore inside a word is no markup.
-    text = html.escape(one_line(str(value)), quote=False)
+    text = html.escape(to_safe_line(str(value)), quote=False)
     return re.sub(r"[\\`*\[\]|]|(?<![^\W_])_|_(?![^\W_])", lambda found: f"&#{ord(found[0])};", text)
 
 
-def _margin(title: str, tag: str) -> Any:
+def _margin_chart(title: str, tag: str) -> Any:
     from tensorboard.plugins.custom_scalar.layout_pb2 import Chart, MarginChartContent
 
-    mean, lower, upper = band(tag)
+    mean, lower, upper = mean_min_max_tags(tag)
     series = MarginChartContent.Series(value=mean, lower=lower, upper=upper)
     return Chart(title=title, margin=MarginChartContent(series=[series]))
 
 
-def _lines(title: str, *tags: str) -> Any:
+def _line_chart(title: str, *tags: str) -> Any:
     from tensorboard.plugins.custom_scalar.layout_pb2 import Chart, MultilineChartContent
 
     return Chart(title=title, multiline=MultilineChartContent(tag=tags))
 
 
-def _value(tag: str, plugin: str, content: bytes) -> Any:
+def _summary_value(tag: str, plugin: str, content: bytes) -> Any:
     from tensorboard.compat.proto.summary_pb2 import Summary, SummaryMetadata
     from tensorboard.compat.proto.tensor_pb2 import TensorProto
     from tensorboard.compat.proto.types_pb2 import DT_STRING
@@ -148,7 +152,7 @@ _OUTCOME: dict[Outcome, int] = {"averaged": 1, "alone": 0, "partial": -1, "faile
 _MAX_GAP_S = 10.0  # the longest gap between two plotted rounds, reached in long runs
 
 
-class Point(NamedTuple):
+class ScalarPoint(NamedTuple):
     run: str  # a subfolder of the run's folder
     tag: str
     value: float
@@ -156,7 +160,7 @@ class Point(NamedTuple):
     wall_time: float  # Unix time
 
 
-class Curves:
+class CurveBuilder:
     """Turns records into points. Pass each record after `state` has folded it."""
 
     def __init__(self, state: SwarmState) -> None:
@@ -168,33 +172,33 @@ class Curves:
         self._last_step: dict[str, int] = defaultdict(int)
         self._num_warnings = 0
 
-    def points(self, record: Record) -> Iterator[Point]:
+    def points_for_record(self, record: Record) -> Iterator[ScalarPoint]:
         if isinstance(record, (Progress, Evaluation, Reported, RoundReport, Usage)) and self._should_plot(record):
             for tag, value in _peer_values(record).items():
-                yield Point(f"peer-{record.peer_index:02d}", tag, value, record.local_step, record.wall_time)
+                yield ScalarPoint(f"peer-{record.peer_index:02d}", tag, value, record.local_step, record.wall_time)
         values, step = self._swarm_values(record)
         for tag, value in values.items():
-            yield Point("swarm", tag, value, step, record.wall_time)
+            yield ScalarPoint("swarm", tag, value, step, record.wall_time)
 
     def _swarm_values(self, record: Record) -> tuple[dict[str, float], int]:
         match record:
             case PeerStarted() | PeerLost() | PeerLeft():
                 live = self._state.live_peers()
-                return {"swarm/peers": len(live)}, self._step("train", [peer.local_step for peer in live])
+                return {"swarm/peers": len(live)}, self._advance_plot_step("train", [peer.local_step for peer in live])
             case Fault():
                 live = self._state.live_peers()
-                count = sum(isinstance(each, Fault) for each in self._state.news)
-                return {"swarm/faults": count}, self._step("train", [peer.local_step for peer in live])
+                count = sum(isinstance(each, Fault) for each in self._state.events)
+                return {"swarm/faults": count}, self._advance_plot_step("train", [peer.local_step for peer in live])
             case RoundReport() | Notice() if len(self._state.active_warnings()) != self._num_warnings:
                 # immediately, because there may be no further report
-                return self._warning_count(), self._step("train", [])
+                return self._update_warning_count(), self._advance_plot_step("train", [])
             case Progress() | Evaluation() | Reported():
-                kind = _kind(record)
-                latest = self._collect(kind, record)
-                values = _aggregate(latest) | (self._totals() if latest and kind == "train" else {})
-                return values, self._step(kind, [each.local_step for each in latest])
+                kind = _record_kind(record)
+                latest = self._collect_latest_records(kind, record)
+                values = _aggregate_over_peers(latest) | (self._swarm_totals() if latest and kind == "train" else {})
+                return values, self._advance_plot_step(kind, [each.local_step for each in latest])
             case PeerFinished() if not any(peer.is_unfinished for peer in self._initial_peers()):
-                return self._final_values(), self._step(
+                return self._final_values(), self._advance_plot_step(
                     "train", [max(peer.local_step for peer in self._state.peers.values())]
                 )
             case SwarmRound() if self._should_plot(record):
@@ -204,13 +208,13 @@ class Curves:
                 }
                 if record.contraction is not None:
                     values["swarm/contraction"] = record.contraction
-                return values, self._step("rounds", [record.local_step])
+                return values, self._advance_plot_step("rounds", [record.local_step])
         return {}, 0
 
     def _should_plot(self, record: Record) -> bool:
         """Returns whether to plot a record. Only successful rounds of a long run are thinned out."""
         went_well = isinstance(record, RoundReport) and (
-            record.outcome == "averaged" or Code.SCHEDULED_ALONE in codes_of(record.causes)
+            record.outcome == "averaged" or Code.SCHEDULED_ALONE in cause_codes(record.causes)
         )
         if not (went_well or isinstance(record, SwarmRound)):
             return True
@@ -221,14 +225,14 @@ class Curves:
         self._plotted_at[record.peer_index] = now
         return True
 
-    def _collect(self, kind: str, record: _Measure) -> Sequence[_Measure]:
+    def _collect_latest_records(self, kind: str, record: _Measure) -> Sequence[_Measure]:
         """Returns the latest record of every peer once each training peer has sent a new one, and nothing before."""
         latest, updated = self._latest[kind], self._updated[kind]
         latest[record.peer_index] = record
         updated.add(record.peer_index)
         peers = self._state.peers.values()
         unfinished = [peer for peer in self._initial_peers() if peer.is_unfinished]
-        awaited = unfinished if kind == "merged" else [peer for peer in peers if peer.trains]
+        awaited = unfinished if kind == "merged" else [peer for peer in peers if peer.is_training]
         if any(peer.peer_index not in updated for peer in awaited):
             return ()
         del self._updated[kind]
@@ -255,28 +259,28 @@ class Curves:
         ]
         distance = self._state.final_consensus_distance
         last = {} if distance is None else {"swarm/consensus_distance": distance}
-        return _aggregate(ended) | self._totals() | last
+        return _aggregate_over_peers(ended) | self._swarm_totals() | last
 
-    def _warning_count(self) -> dict[str, float]:
+    def _update_warning_count(self) -> dict[str, float]:
         self._num_warnings = len(self._state.active_warnings())
         return {"swarm/trouble": self._num_warnings}
 
-    def _totals(self) -> dict[str, float]:
+    def _swarm_totals(self) -> dict[str, float]:
         state = self._state
         return {
             "swarm/peers": len(state.live_peers()),
             "swarm/sent_mb": state.bytes_sent / 1e6,
-            **self._warning_count(),
+            **self._update_warning_count(),
             **{f"swarm/rounds_{outcome}": count for outcome, count in state.rounds.items()},
         }
 
-    def _step(self, kind: str, steps: Sequence[int]) -> int:
+    def _advance_plot_step(self, kind: str, steps: Sequence[int]) -> int:
         mean = round(sum(steps) / len(steps)) if steps else 0
         self._last_step[kind] = max(self._last_step[kind], mean)
         return self._last_step[kind]
 
 
-def _kind(record: _Measure) -> str:
+def _record_kind(record: _Measure) -> str:
     if isinstance(record, Progress):
         return "train"
     if isinstance(record, Reported):
@@ -298,7 +302,7 @@ def _peer_values(record: _Measure | RoundReport | Usage) -> dict[str, float]:
     if isinstance(record, Usage):
         return _usage_values(record)
     if isinstance(record, Evaluation):
-        kind = _kind(record)
+        kind = _record_kind(record)
         accuracy = {} if record.accuracy is None else {"accuracy": record.accuracy}
         return {f"{kind}/{name}": value for name, value in {**accuracy, "loss": record.loss, **record.metrics}.items()}
     known = {"round/moved": record.moved, "round/interval_steps": record.interval_steps}
@@ -308,7 +312,7 @@ def _peer_values(record: _Measure | RoundReport | Usage) -> dict[str, float]:
         "round/matchmaking_s": record.matchmaking_s,
         "round/allreduce_s": record.allreduce_s,
         "round/blocked_s": record.blocked_s,
-        "round/hidden_share": _hidden_share(record),
+        "round/hidden_share": _overlap_fraction(record),
         "round/staleness_steps": record.staleness_steps,
         "round/group_size": len(record.group),
         "round/sent_mb": record.bytes_sent / 1e6,
@@ -332,12 +336,12 @@ def _usage_values(usage: Usage) -> dict[str, float]:
     return {**known, "usage/open_files": usage.open_files}
 
 
-def _hidden_share(record: RoundReport) -> float:
+def _overlap_fraction(record: RoundReport) -> float:
     took_s = record.matchmaking_s + record.allreduce_s
     return max(0.0, 1.0 - record.blocked_s / took_s) if took_s > 0 else 1.0
 
 
-def _aggregate(records: Iterable[_Measure]) -> dict[str, float]:
+def _aggregate_over_peers(records: Iterable[_Measure]) -> dict[str, float]:
     by_tag: dict[str, list[float]] = defaultdict(list)
     for record in records:
         for tag, value in _peer_values(record).items():
@@ -349,5 +353,5 @@ def _aggregate(records: Iterable[_Measure]) -> dict[str, float]:
     for tag, values in by_tag.items():
         points[tag] = sum(values) / len(values)
         if not tag.startswith("merged/"):  # these are the same for all peers
-            points |= dict(zip(band(tag), (points[tag], min(values), max(values)), strict=True))
+            points |= dict(zip(mean_min_max_tags(tag), (points[tag], min(values), max(values)), strict=True))
     return points

@@ -12,7 +12,15 @@ from collections import Counter, deque
 from collections.abc import Sequence
 from itertools import pairwise
 
-from ray_gossip.causes import CHECK_NETWORK, Causes, Code, codes_of, is_expected, main_code, peers_of
+from ray_gossip.causes import (
+    CHECK_NETWORK,
+    Causes,
+    Code,
+    cause_codes,
+    has_expected_cause,
+    main_code,
+    peer_indices_in_causes,
+)
 from ray_gossip.config import GossipConfig
 from ray_gossip.records import (
     LOW_MEMORY_FRACTION,
@@ -28,7 +36,7 @@ from ray_gossip.records import (
     Usage,
 )
 from ray_gossip.telemetry.state import PeerState, RunWarning, SwarmRound, SwarmState, distance_of_sketches
-from ray_gossip.telemetry.tally import IN_A_ROW, SHORT_WINDOW, Tally, Total, peers_named
+from ray_gossip.telemetry.tally import IN_A_ROW, SHORT_WINDOW, RoundTotals, SymptomTally, format_peers
 
 _MIN_ROUNDS = 3  # rounds
 _MAX_QUOTE = 100  # characters of a cause in a warning
@@ -42,33 +50,33 @@ class Diagnostics:
         self._notices: list[Notice] = []
         self._detectors = [detector(state, gossip, self._notices) for detector in DETECTORS]
 
-    def see(self, record: Record) -> list[Notice]:
+    def observe(self, record: Record) -> list[Notice]:
         """Returns the new warnings that a record leads to. The state must have folded the record before."""
         for detector in self._detectors:
             if isinstance(record, (PeerStarted, PeerLost, PeerLeft)):
-                detector.forget(record.peer_index)
+                detector.forget_peer(record.peer_index)
             elif isinstance(record, RunResumed):
-                detector.forget_all()
-            detector.see(record)
-        return self._take()
+                detector.forget_all_peers()
+            detector.observe(record)
+        return self._take_notices()
 
-    def end(self, *, is_saved: bool = False) -> list[Notice]:
+    def check_run_end(self, *, is_saved: bool = False) -> list[Notice]:
         """Returns the new warnings about the end of the run.
 
         Args:
             is_saved: whether the run saved a model.
         """
         for detector in self._detectors:
-            detector.end(is_saved=is_saved)
-        return self._take()
+            detector.check_run_end(is_saved=is_saved)
+        return self._take_notices()
 
-    def _take(self) -> list[Notice]:
+    def _take_notices(self) -> list[Notice]:
         notices, self._notices[:] = [*self._notices], []
         return notices
 
 
 class Detector:
-    """Finds one problem. A subclass overrides `see` or `end`, and calls `warn` or `update`."""
+    """Finds one problem. A subclass overrides `observe` or `end`, and calls `warn` or `warn_or_resolve`."""
 
     kind: str  # names the warning in summary.json
 
@@ -79,16 +87,16 @@ class Detector:
     def setup(self) -> None:
         """Initializes the detector's own state."""
 
-    def see(self, record: Record) -> None:
+    def observe(self, record: Record) -> None:
         """Inspects the next record."""
 
-    def forget(self, peer_index: int) -> None:
+    def forget_peer(self, peer_index: int) -> None:
         """Drops the state of a peer that is gone or has restarted."""
 
-    def forget_all(self) -> None:
+    def forget_all_peers(self) -> None:
         """Drops the state of all peers, because the run is resumed."""
 
-    def end(self, *, is_saved: bool) -> None:
+    def check_run_end(self, *, is_saved: bool) -> None:
         """Inspects the end of the run. May be called more than once."""
 
     @property
@@ -105,9 +113,9 @@ class Detector:
         self.state.warnings[self.kind] = RunWarning(
             kind=self.kind, text=text, first_round=first_round, count=count, is_over=is_over
         )
-        self._notices.append(Notice.now(f"warning: {text}", code="warning"))
+        self._notices.append(Notice.create(f"warning: {text}", code="warning"))
 
-    def update(self, text: str) -> None:
+    def warn_or_resolve(self, text: str) -> None:
         """Gives the warning if `text` is not empty, and resolves it otherwise."""
         if text:
             self.warn(text)
@@ -119,80 +127,84 @@ class Detector:
 
 
 class RoundDetector(Detector):
-    """Finds a symptom that single rounds may have by bad luck. `Tally` decides when it is more than that."""
+    """Finds a symptom that single rounds may have by bad luck. `SymptomTally` decides when it is more than that."""
 
     def setup(self) -> None:
-        self.tally = Tally()
-        self.previous: dict[int, RoundReport] = {}  # by peer index
+        self.tally = SymptomTally()
+        self.previous_reports: dict[int, RoundReport] = {}  # by peer index
 
     def has_symptom(self, report: RoundReport) -> bool | None:
         """Returns None if the round does not count."""
         raise NotImplementedError
 
-    def text(self) -> str:
+    def warning_text(self) -> str:
         raise NotImplementedError
 
-    def in_a_row(self, report: RoundReport) -> int:
+    def consecutive_rounds_threshold(self, report: RoundReport) -> int:
         """Returns how many consecutive rounds of one peer with the symptom are a problem."""
         return IN_A_ROW
 
-    def see(self, record: Record) -> None:
+    def observe(self, record: Record) -> None:
         if isinstance(record, RoundReport) and self.gossip.group_size > 1:
             if (is_bad := self.has_symptom(record)) is not None:
-                self.count(record, is_bad=is_bad)
-            self.previous[record.peer_index] = record
+                self.count_round(record, is_bad=is_bad)
+            self.previous_reports[record.peer_index] = record
 
-    def count(self, report: RoundReport, *, is_bad: bool) -> None:
+    def count_round(self, report: RoundReport, *, is_bad: bool) -> None:
         tally, had_problem = self.tally, self.tally.has_problem
-        tally.add(report, is_bad=is_bad, in_a_row=self.in_a_row(report))
+        tally.add(report, is_bad=is_bad, in_a_row=self.consecutive_rounds_threshold(report))
         if tally.has_problem and not had_problem:
-            self.warn(self.text(), first_round=tally.bad[0].round, count=len(tally.bad))
+            self.warn(self.warning_text(), first_round=tally.bad_rounds[0].round, count=len(tally.bad_rounds))
         elif self.warning is not None:
             self.warning.count += is_bad and tally.has_problem
             self.warning.is_over = not tally.has_problem
 
-    def forget(self, peer_index: int) -> None:
-        self.previous.pop(peer_index, None)
-        self.tally.forget(peer_index)
+    def forget_peer(self, peer_index: int) -> None:
+        self.previous_reports.pop(peer_index, None)
+        self.tally.forget_peer(peer_index)
 
-    def forget_all(self) -> None:
-        for peer_index in [*self.previous]:
-            self.forget(peer_index)
+    def forget_all_peers(self) -> None:
+        for peer_index in [*self.previous_reports]:
+            self.forget_peer(peer_index)
 
-    def others(self, report: RoundReport) -> list[PeerState]:
+    def other_training_peers(self, report: RoundReport) -> list[PeerState]:
         """Returns the other peers that still train."""
-        return [peer for peer in self.state.live_peers() if peer.trains and peer.peer_index != report.peer_index]
+        return [peer for peer in self.state.live_peers() if peer.is_training and peer.peer_index != report.peer_index]
 
 
-class IsolatedPeer(RoundDetector):
+class IsolatedPeerDetector(RoundDetector):
     """A peer sees no other peer, although others are training."""
 
     kind = "isolated"
     JOINING_S = 5.0  # a replacement may become a member only in a later round
 
     def has_symptom(self, report: RoundReport) -> bool | None:
-        codes = codes_of(report.causes)
+        codes = cause_codes(report.causes)
         if Code.NO_OTHERS in codes:
-            return self._others_train(report) or None
+            return self._has_other_training_peers(report) or None
         return Code.CUT_OFF in codes or Code.EXPIRED in codes
 
-    def in_a_row(self, report: RoundReport) -> int:
+    def consecutive_rounds_threshold(self, report: RoundReport) -> int:
         return _MIN_ROUNDS
 
-    def text(self) -> str:
-        last, cut_off = self.tally.bad[-1], "its DHT node is disconnected, suspended or overloaded"
-        if Code.CUT_OFF in codes_of(last.causes) and not self._others_train(last):
+    def warning_text(self) -> str:
+        last, cut_off = self.tally.bad_rounds[-1], "its DHT node is disconnected, suspended or overloaded"
+        if Code.CUT_OFF in cause_codes(last.causes) and not self._has_other_training_peers(last):
             cause = f"although there were several: either they are gone, or {cut_off}; in that case"
         else:
             cause = f"although others are training: {cut_off};"
-        return f"{self.tally.subject} found no other peer, {cause} start fewer peers on its machine, or restart it"
+        return (
+            f"{self.tally.warning_prefix} found no other peer, {cause} start fewer peers on its machine, or restart it"
+        )
 
-    def _others_train(self, report: RoundReport) -> bool:
-        starts = [peer.started for peer in self.others(report) if peer.status == "training" and peer.started]
+    def _has_other_training_peers(self, report: RoundReport) -> bool:
+        starts = [
+            peer.started for peer in self.other_training_peers(report) if peer.status == "training" and peer.started
+        ]
         return any(not start.incarnation or report.wall_time - start.wall_time >= self.JOINING_S for start in starts)
 
 
-class FailedRounds(RoundDetector):
+class FailedRoundsDetector(RoundDetector):
     """Rounds do not average, and no lost peer explains it."""
 
     kind = "rounds"
@@ -200,91 +212,98 @@ class FailedRounds(RoundDetector):
 
     def setup(self) -> None:
         super().setup()
-        self._total, self._lost_at = Total(), -math.inf
+        self._total, self._lost_at = RoundTotals(), -math.inf
 
-    def see(self, record: Record) -> None:
+    def observe(self, record: Record) -> None:
         if isinstance(record, PeerLost):
             self._lost_at = record.wall_time
-        super().see(record)
+        super().observe(record)
 
     def has_symptom(self, report: RoundReport) -> bool | None:
         if report.outcome == "averaged":
             return False
-        if named := peers_of(report.causes):
+        if named := peer_indices_in_causes(report.causes):
             is_explained = any(peer.lost or peer.left for peer in self.state.peers.values() if peer.peer_index in named)
         else:
             is_explained = report.wall_time - self._lost_at < self.MEMBERSHIP_S
-        is_last = len(self.state.initial_peers) > 1 and not self.others(report)
-        return None if is_explained or is_last or is_expected(report.causes) else True
+        is_last = len(self.state.initial_peers) > 1 and not self.other_training_peers(report)
+        return None if is_explained or is_last or has_expected_cause(report.causes) else True
 
-    def in_a_row(self, report: RoundReport) -> int:
-        return SHORT_WINDOW if report.causes and main_code(report.causes).row.is_lasting else IN_A_ROW
+    def consecutive_rounds_threshold(self, report: RoundReport) -> int:
+        return SHORT_WINDOW if report.causes and main_code(report.causes).info.is_lasting else IN_A_ROW
 
-    def text(self) -> str:
-        return f"{self.tally.subject} did not average: {advice_on(self.tally.bad, self.gossip)}"
+    def warning_text(self) -> str:
+        return f"{self.tally.warning_prefix} did not average: {advice_for_failed_rounds(self.tally.bad_rounds, self.gossip)}"
 
-    def count(self, report: RoundReport, *, is_bad: bool) -> None:
-        super().count(report, is_bad=is_bad)
+    def count_round(self, report: RoundReport, *, is_bad: bool) -> None:
+        super().count_round(report, is_bad=is_bad)
         self._total.add(report, is_bad=is_bad)
 
-    def forget(self, peer_index: int) -> None:
-        super().forget(peer_index)
-        self._total.forget_last(peer_index)
+    def forget_peer(self, peer_index: int) -> None:
+        super().forget_peer(peer_index)
+        self._total.forget_last_outcome(peer_index)
 
-    def end(self, *, is_saved: bool) -> None:
+    def check_run_end(self, *, is_saved: bool) -> None:
         """Counts all rounds: a short run may end before the tally has seen enough."""
-        total, bad = self._total, [*self._total.latest_bad]
+        total, bad = self._total, [*self._total.latest_bad_reports]
         if self.warning is None and not (total.num_bad >= _MIN_ROUNDS and total.is_mostly_bad):
             return
-        text = f"{total.text}: {advice_on(bad, self.gossip)}"
+        text = f"{total.warning_prefix}: {advice_for_failed_rounds(bad, self.gossip)}"
         if self.warning is None:
-            self.warn(text, first_round=total.first_bad, is_over=not total.ends_badly)
+            self.warn(text, first_round=total.first_bad_round, is_over=not total.has_mostly_bad_last_rounds)
         warning, code = self.state.warnings[self.kind], _most_common_code([report.causes for report in bad])
         warning.text, warning.count = text, total.num_bad
-        failed_ends = [end for _, end in _finished(self.state) if end.final_outcome != "averaged"]
+        failed_ends = [end for _, end in _finished_initial_peers(self.state) if end.final_outcome != "averaged"]
         if code is not Code.OTHER and any(main_code(end.final_causes) is code for end in failed_ends):
             warning.is_over = False
 
 
-class LateRounds(RoundDetector):
+class LateRoundsDetector(RoundDetector):
     """Rounds begin later than `gossip.steps` or `gossip.seconds` asks for."""
 
     kind = "pace"
     LATE = 1.5  # intervals
 
     def has_symptom(self, report: RoundReport) -> bool | None:
-        gossip, previous = self.gossip, self.previous.get(report.peer_index)
-        if gossip.is_auto or gossip.consensus_target is not None or previous is None or previous.outcome != "averaged":
+        gossip, previous = self.gossip, self.previous_reports.get(report.peer_index)
+        if (
+            gossip.has_auto_interval
+            or gossip.consensus_target is not None
+            or previous is None
+            or previous.outcome != "averaged"
+        ):
             return None  # the interval is not fixed, or a failed round has taken its time
         if gossip.seconds is None:
-            return report.local_step - previous.local_step > self.LATE * gossip.fixed_steps + 1
+            return report.local_step - previous.local_step > self.LATE * gossip.interval_steps_or_default + 1
         return report.wall_time - previous.wall_time > self.LATE * gossip.seconds
 
-    def text(self) -> str:
+    def warning_text(self) -> str:
         gossip = self.gossip
-        every = f"{_interval_key(gossip)}={gossip.seconds or gossip.fixed_steps:g}"
-        duration = _describe_duration(self.tally.bad[-1])
-        return f"{self.tally.subject} began later than every {every}: {duration}; {_cheaper(gossip)}"
+        every = f"{_interval_key(gossip)}={gossip.seconds or gossip.interval_steps_or_default:g}"
+        duration = _describe_duration(self.tally.bad_rounds[-1])
+        return (
+            f"{self.tally.warning_prefix} began later than every {every}: {duration}; {_cheaper_rounds_advice(gossip)}"
+        )
 
 
-class StalledSteps(RoundDetector):
+class StalledStepsDetector(RoundDetector):
     """Local steps wait for rounds for more than a quarter of the time."""
 
     kind = "stall"
 
     def has_symptom(self, report: RoundReport) -> bool | None:
-        previous = self.previous.get(report.peer_index)
+        previous = self.previous_reports.get(report.peer_index)
         if previous is None or report.outcome != "averaged":
             return None
         return report.blocked_s > 0.25 * (report.wall_time - previous.wall_time)
 
-    def text(self) -> str:
-        fix = ("" if self.gossip.overlap else "set gossip.overlap=true, or ") + _cheaper(self.gossip)
+    def warning_text(self) -> str:
+        fix = ("" if self.gossip.overlap else "set gossip.overlap=true, or ") + _cheaper_rounds_advice(self.gossip)
         problem = "held up local steps for more than a quarter of the time"
-        return f"{self.tally.subject} {problem}: {_describe_duration(self.tally.bad[-1])}; {fix}"
+        return f"{self.tally.warning_prefix} {problem}: {_describe_duration(self.tally.bad_rounds[-1])}; {fix}"
 
 
-class Outliers(Detector):
+class OutlierDetector(Detector):
     """`gossip.robust` limits a peer's contribution in half of its rounds."""
 
     kind = "far"
@@ -293,7 +312,7 @@ class Outliers(Detector):
     def setup(self) -> None:
         self._is_far: dict[int, dict[int, bool]] = {}  # by peer index and round: several peers report the same round
 
-    def see(self, record: Record) -> None:
+    def observe(self, record: Record) -> None:
         if not isinstance(record, RoundReport) or self.gossip.robust == "none":
             return
         named = {cause.peer_index for cause in record.causes if cause.code is Code.FAR_OUT}
@@ -304,19 +323,19 @@ class Outliers(Detector):
                 del rounds[min(rounds)]
         far = [index for index, rounds in self._is_far.items() if 2 * sum(rounds.values()) >= self.WINDOW]
         text = (
-            f"{peers_named(far)} sent parameters far from the others' and got less weight: check the GPU, the "
+            f"{format_peers(far)} sent parameters far from the others' and got less weight: check the GPU, the "
             "packages and the data there; if the data are meant to differ that much, set gossip.robust=none"
         )
-        self.update(text if far else "")
+        self.warn_or_resolve(text if far else "")
 
-    def forget(self, peer_index: int) -> None:
+    def forget_peer(self, peer_index: int) -> None:
         self._is_far.pop(peer_index, None)
 
-    def forget_all(self) -> None:
+    def forget_all_peers(self) -> None:
         self._is_far.clear()
 
 
-class Drift(Detector):
+class DriftDetector(Detector):
     """The consensus distance grows for twenty rounds, to a new maximum."""
 
     kind = "distance"
@@ -326,7 +345,7 @@ class Drift(Detector):
         self._distances: deque[float] = deque()  # before each of the latest rounds
         self._num_earlier, self._highest = 0, 0.0  # of the rounds before those
 
-    def see(self, record: Record) -> None:
+    def observe(self, record: Record) -> None:
         if not isinstance(record, SwarmRound) or record.num_peers < 2:
             return
         if len(self._distances) == self.BLOCK * self.NUM_BLOCKS:
@@ -340,23 +359,23 @@ class Drift(Detector):
         is_growing = all(a < b for a, b in pairwise(blocks)) and blocks[-1] > max(2 * blocks[0], self._highest)
         if is_growing and (known is None or known.is_over):
             rise = f"from {blocks[0]:.3g} to {blocks[-1]:.3g} in {len(values)} rounds"
-            text = f"the peers drift apart: the consensus distance rose {rise}; {self._fix()}"
+            text = f"the peers drift apart: the consensus distance rose {rise}; {self._suggest_fix()}"
             self.warn(text, first_round=record.round - len(values) + 1, count=len(values))
         elif known is not None:
             known.count += is_growing
             known.is_over |= blocks[-1] <= blocks[-2]
 
-    def _fix(self) -> str:
+    def _suggest_fix(self) -> str:
         gossip = self.gossip
         keys = ["gossip.outer_lr or gossip.outer_momentum"] if gossip.outer != "none" else []
-        keys += ["optimizer.lr"] if gossip.is_auto else ["optimizer.lr", _interval_key(gossip)]
+        keys += ["optimizer.lr"] if gossip.has_auto_interval else ["optimizer.lr", _interval_key(gossip)]
         return f"lower {', '.join(keys)}" + (f", or raise gossip.alpha={gossip.alpha:g}" if gossip.alpha < 1 else "")
 
 
 # ---- training --------------------------------------------------------------------------------------------------------
 
 
-class HungTraining(Detector):
+class HungTrainingDetector(Detector):
     """A peer's process answers, but takes no local step."""
 
     kind = "hung"
@@ -365,41 +384,41 @@ class HungTraining(Detector):
     def setup(self) -> None:
         self._hung: set[int] = set()
 
-    def see(self, record: Record) -> None:
+    def observe(self, record: Record) -> None:
         peers = self.state.peers
         if isinstance(record, Progress):
             self._hung.add(record.peer_index)
         self._hung = {index for index in self._hung if index in peers and peers[index].idle_s > self.LONG_S}
         if not self._hung:
-            self.update("")
+            self.warn_or_resolve("")
             return
         longest = max((peers[index] for index in self._hung), key=lambda peer: peer.idle_s)
         where = f"process {longest.started.pid} on {longest.started.node}" if longest.started else "its process"
-        self.update(
-            f"no local step of {peers_named(self._hung)} for {longest.idle_s / 60:.0f} min: an evaluation is slow, "
+        self.warn_or_resolve(
+            f"no local step of {format_peers(self._hung)} for {longest.idle_s / 60:.0f} min: an evaluation is slow, "
             f"or a DataLoader, a file server or a GPU hangs; inspect {where}; if you kill it, it is replaced only if "
             "swarm.max_replacements allows it (default with train.loop: 0)"
         )
 
 
-class DifferentStart(Detector):
+class DifferentInitialModelDetector(Detector):
     """The initial peers built different models."""
 
     kind = "apart"
 
-    def see(self, record: Record) -> None:
+    def observe(self, record: Record) -> None:
         if isinstance(record, Notice) and record.code == "began_apart":
             fix = record.text.partition(": ")[2]
             text = f"peers began with different models; they loaded the first peer's model: {fix}"
             self.warn(text, is_over=True)
 
 
-class Divergence(Detector):
+class DivergedPeerDetector(Detector):
     """A peer diverged, and loaded a neighbour's model."""
 
     kind = "restored"
 
-    def see(self, record: Record) -> None:
+    def observe(self, record: Record) -> None:
         if isinstance(record, Notice) and record.code == "restored":
             self.warn("peers diverged and continued from a neighbour's model: lower optimizer.lr", is_over=True)
 
@@ -413,26 +432,26 @@ class ResourceDetector(Detector):
     def setup(self) -> None:
         self._texts: dict[int, str] = {}  # by peer index
 
-    def shortage(self, usage: Usage, peer: str) -> str:
+    def describe_shortage(self, usage: Usage, peer: str) -> str:
         """Returns the warning, or an empty text."""
         raise NotImplementedError
 
-    def see(self, record: Record) -> None:
+    def observe(self, record: Record) -> None:
         if isinstance(record, Usage):
-            self._texts[record.peer_index] = self.shortage(record, f"peer-{record.peer_index:02d}")
-            self.update(next(filter(None, self._texts.values()), ""))
+            self._texts[record.peer_index] = self.describe_shortage(record, f"peer-{record.peer_index:02d}")
+            self.warn_or_resolve(next(filter(None, self._texts.values()), ""))
 
-    def forget(self, peer_index: int) -> None:
+    def forget_peer(self, peer_index: int) -> None:
         self._texts.pop(peer_index, None)
 
-    def forget_all(self) -> None:
+    def forget_all_peers(self) -> None:
         self._texts.clear()
 
 
-class LowMemory(ResourceDetector):
+class LowMemoryDetector(ResourceDetector):
     kind = "memory"
 
-    def shortage(self, usage: Usage, peer: str) -> str:
+    def describe_shortage(self, usage: Usage, peer: str) -> str:
         if usage.memory_free_bytes >= LOW_MEMORY_FRACTION * usage.memory_bytes:
             return ""
         free, total = format_bytes(usage.memory_free_bytes), format_bytes(usage.memory_bytes)
@@ -444,10 +463,10 @@ class LowMemory(ResourceDetector):
         )
 
 
-class LowDisk(ResourceDetector):
+class LowDiskDetector(ResourceDetector):
     kind = "disk"
 
-    def shortage(self, usage: Usage, peer: str) -> str:
+    def describe_shortage(self, usage: Usage, peer: str) -> str:
         if usage.disk_free_bytes is None or usage.disk_free_bytes >= 100e6:
             return ""
         return (
@@ -456,10 +475,10 @@ class LowDisk(ResourceDetector):
         )
 
 
-class LowSharedMemory(ResourceDetector):
+class LowSharedMemoryDetector(ResourceDetector):
     kind = "shared memory"
 
-    def shortage(self, usage: Usage, peer: str) -> str:
+    def describe_shortage(self, usage: Usage, peer: str) -> str:
         if not usage.helper_bytes or usage.shared_free_bytes is None or usage.shared_free_bytes >= 32e6:
             return ""
         return (
@@ -468,10 +487,10 @@ class LowSharedMemory(ResourceDetector):
         )
 
 
-class ManyOpenFiles(ResourceDetector):
+class OpenFileLimitDetector(ResourceDetector):
     kind = "open files"
 
-    def shortage(self, usage: Usage, peer: str) -> str:
+    def describe_shortage(self, usage: Usage, peer: str) -> str:
         if usage.open_files <= 0.8 * usage.most_open_files:
             return ""
         return (
@@ -483,40 +502,40 @@ class ManyOpenFiles(ResourceDetector):
 # ---- the end ---------------------------------------------------------------------------------------------------------
 
 
-class DivergedModel(Detector):
+class DivergedModelDetector(Detector):
     """The saved model is not finite."""
 
     kind = "diverged"
 
-    def end(self, *, is_saved: bool) -> None:
-        if not is_saved or not (finished := _finished(self.state)):
+    def check_run_end(self, *, is_saved: bool) -> None:
+        if not is_saved or not (finished := _finished_initial_peers(self.state)):
             return
         # The run saves the model of the first peer that took part in the final rounds.
         peer, end = min(finished, key=lambda each: (each[1].final_outcome != "averaged", each[1].peer_index))
-        evaluation = peer.merged or peer.evaluation
+        evaluation = peer.merged_evaluation or peer.evaluation
         if not all(map(math.isfinite, end.sketch)):
             what = "its parameters have become nan or infinite"
         elif evaluation and math.isnan(evaluation.loss) and not math.isnan(evaluation.accuracy or 0.0):
             what = "its loss on the test split is nan"  # if the accuracy is nan too, nothing was measured
         else:
             return
-        self.warn(f"the saved model is not finite: {what}; {Code.NOT_FINITE.row.advice}")
+        self.warn(f"the saved model is not finite: {what}; {Code.NOT_FINITE.info.advice}")
 
 
-class Disagreement(Detector):
+class FinalDisagreementDetector(Detector):
     """The peers end with different models."""
 
     kind = "agreement"
     ROUNDING = 1e-5  # relative to the norm; peers with the same mean differ by 2e-8 at most
 
-    def end(self, *, is_saved: bool) -> None:
-        finished = _finished(self.state)
+    def check_run_end(self, *, is_saved: bool) -> None:
+        finished = _finished_initial_peers(self.state)
         if failed := [end for peer, end in finished if not self._has_agreed(peer, end)]:
-            first, peers = failed[0], peers_named(end.peer_index for end in failed)
+            first, peers = failed[0], format_peers(end.peer_index for end in failed)
             cause = f" ({first.final_cause})" if first.final_cause else ""
             what = f"the final round was {first.final_outcome} for {peers}{cause}"
-            fix = advice_on_end([end.final_causes for end in failed])
-        elif self._are_apart([end.sketch for _, end in finished if end.sketch]):
+            fix = advice_for_final_round([end.final_causes for end in failed])
+        elif self._has_different_sketches([end.sketch for _, end in finished if end.sketch]):
             what, fix = "the swarm split into parts that averaged separately", CHECK_NETWORK
         else:
             return
@@ -527,32 +546,32 @@ class Disagreement(Detector):
         """A peer that ends alone has agreed with nobody, unless it was the only one."""
         state = self.state
         is_only_one = sum(each.peer_index in state.initial_peers for each in state.live_peers()) <= 1
-        is_lone_loop = state.total_steps is None and Code.NO_OTHERS in codes_of(end.final_causes)
-        is_measured = peer.merged is not None or is_lone_loop
+        is_lone_loop = state.total_steps is None and Code.NO_OTHERS in cause_codes(end.final_causes)
+        is_measured = peer.merged_evaluation is not None or is_lone_loop
         return end.final_outcome == "averaged" or (end.final_outcome == "alone" and is_only_one and is_measured)
 
-    def _are_apart(self, sketches: Sequence[Sequence[float]]) -> bool:
+    def _has_different_sketches(self, sketches: Sequence[Sequence[float]]) -> bool:
         if len(sketches) < 2:
             return False
         norm = math.sqrt(math.fsum(x * x for sketch in sketches for x in sketch) / len(sketches))
         return distance_of_sketches(sketches) > self.ROUNDING * norm
 
 
-class WorseAverage(Detector):
+class WorseAveragedModelDetector(Detector):
     """The averaged model is less accurate than the peers' own."""
 
     kind = "merged"
     MAX_DROP = 0.03  # of accuracy; healthy short runs dropped by up to 0.021 (ResNet-20 on the digits, 60 steps)
 
-    def end(self, *, is_saved: bool) -> None:
-        peers = [peer for peer, _ in _finished(self.state)]
-        merged = next((peer.merged for peer in peers if peer.merged), None)
+    def check_run_end(self, *, is_saved: bool) -> None:
+        peers = [peer for peer, _ in _finished_initial_peers(self.state)]
+        merged = next((peer.merged_evaluation for peer in peers if peer.merged_evaluation), None)
         accuracies = [peer.accuracy for peer in peers if peer.accuracy is not None]
         if merged is None or merged.accuracy is None or len(accuracies) < 2:
             return
         mean = math.fsum(accuracies) / len(accuracies)
         if merged.accuracy < mean - self.MAX_DROP:
-            key = "optimizer.lr" if self.gossip.is_auto else _interval_key(self.gossip)
+            key = "optimizer.lr" if self.gossip.has_auto_interval else _interval_key(self.gossip)
             also = ", or raise train.recalibrate_samples" if merged.batch_norm != "none" else ""
             self.warn(
                 f"the averaged model is worse than the peers: accuracy {merged.accuracy:.3f}, their mean {mean:.3f}; "
@@ -561,51 +580,53 @@ class WorseAverage(Detector):
 
 
 DETECTORS: tuple[type[Detector], ...] = (
-    HungTraining,
-    IsolatedPeer,
-    Outliers,
-    FailedRounds,
-    LateRounds,
-    StalledSteps,
-    Drift,
-    DifferentStart,
-    Divergence,
-    LowMemory,
-    LowDisk,
-    LowSharedMemory,
-    ManyOpenFiles,
-    DivergedModel,
-    Disagreement,
-    WorseAverage,
+    HungTrainingDetector,
+    IsolatedPeerDetector,
+    OutlierDetector,
+    FailedRoundsDetector,
+    LateRoundsDetector,
+    StalledStepsDetector,
+    DriftDetector,
+    DifferentInitialModelDetector,
+    DivergedPeerDetector,
+    LowMemoryDetector,
+    LowDiskDetector,
+    LowSharedMemoryDetector,
+    OpenFileLimitDetector,
+    DivergedModelDetector,
+    FinalDisagreementDetector,
+    WorseAveragedModelDetector,
 )
 
 
 # ---- advice ----------------------------------------------------------------------------------------------------------
 
 
-def advice_on(reports: Sequence[RoundReport], gossip: GossipConfig) -> str:
+def advice_for_failed_rounds(reports: Sequence[RoundReport], gossip: GossipConfig) -> str:
     """Returns the most common cause of these rounds, quoted from the latest round that has it, and its fix."""
     code = _most_common_code([report.causes for report in reports])
     latest = next(report for report in reversed(reports) if main_code(report.causes) is code)
     quoted = latest.cause if len(latest.cause) <= _MAX_QUOTE else f"{latest.cause[:_MAX_QUOTE]}..."
-    advice = code.row.advice or "peers are out of step, or the network is slow: {interval}"
-    if Code.NO_GROUP in codes_of(latest.causes) and gossip.min_group_size > 2 and not code.row.is_lasting:
+    advice = code.info.advice or "peers are out of step, or the network is slow: {interval}"
+    if Code.NO_GROUP in cause_codes(latest.causes) and gossip.min_group_size > 2 and not code.info.is_lasting:
         advice = f"lower gossip.min_group_size={gossip.min_group_size}"
     wait_s = gossip.matchmaking_s
     fix = advice.format(
-        interval=_rarer(gossip),
+        interval=_longer_interval_advice(gossip),
         compress=f"{_COMPRESS}, " if gossip.compression == "none" else "",
-        late=f"unset gossip.matchmaking_s={wait_s:g}" if wait_s else f"peers are overloaded: {_rarer(gossip)}",
+        late=f"unset gossip.matchmaking_s={wait_s:g}"
+        if wait_s
+        else f"peers are overloaded: {_longer_interval_advice(gossip)}",
     )
     return f"{quoted or 'no cause is known'}; {fix}"
 
 
-def advice_on_end(final_causes: Sequence[Causes]) -> str:
+def advice_for_final_round(final_causes: Sequence[Causes]) -> str:
     """Returns the fix for final rounds that did not average. More time helps only against temporary causes."""
     code = _most_common_code(final_causes)
     latest = next(causes for causes in reversed(final_causes) if main_code(causes) is code)
-    usual = code.row.advice if code.row.is_lasting else "raise swarm.final_s"
-    return next((cause.code.row.final_advice for cause in latest if cause.code.row.final_advice), usual)
+    usual = code.info.advice if code.info.is_lasting else "raise swarm.final_s"
+    return next((cause.code.info.final_advice for cause in latest if cause.code.info.final_advice), usual)
 
 
 def _most_common_code(rounds: Sequence[Causes]) -> Code:
@@ -616,21 +637,25 @@ def _interval_key(gossip: GossipConfig) -> str:
     return "gossip.steps" if gossip.seconds is None else "gossip.seconds"
 
 
-def _rarer(gossip: GossipConfig) -> str:
+def _longer_interval_advice(gossip: GossipConfig) -> str:
     """Returns how to make rounds rarer."""
-    return "set gossip.steps to a number" if gossip.is_auto else f"raise {_interval_key(gossip)}"
+    return "set gossip.steps to a number" if gossip.has_auto_interval else f"raise {_interval_key(gossip)}"
 
 
-def _cheaper(gossip: GossipConfig) -> str:
+def _cheaper_rounds_advice(gossip: GossipConfig) -> str:
     """Returns how to spend less time in rounds."""
-    return f"{_rarer(gossip)}, or {_COMPRESS}" if gossip.compression == "none" else _rarer(gossip)
+    return (
+        f"{_longer_interval_advice(gossip)}, or {_COMPRESS}"
+        if gossip.compression == "none"
+        else _longer_interval_advice(gossip)
+    )
 
 
 def _describe_duration(report: RoundReport) -> str:
     return f"a round takes {report.matchmaking_s:.2g} s to meet and {report.allreduce_s:.2g} s to average"
 
 
-def _finished(state: SwarmState) -> list[tuple[PeerState, PeerFinished]]:
+def _finished_initial_peers(state: SwarmState) -> list[tuple[PeerState, PeerFinished]]:
     """Returns the driver's finished peers. External peers are left out: they may finish early, and therefore alone."""
     own = [peer for peer in state.peers.values() if peer.peer_index in state.initial_peers]
     return [(peer, peer.finished) for peer in own if peer.finished and not peer.lost]

@@ -17,7 +17,7 @@ _CHECKPOINTS = f"checkpoints/{'[0-9]' * 9}"
 _MAX_UNTRAINED_BYTES = 1_000_000  # of events.jsonl; a run that never trained has only a few lines with tracebacks
 
 
-def is_untrained(run_dir: Path) -> bool:
+def has_untrained_run(run_dir: Path) -> bool:
     """Returns whether the folder holds a run that ended before its first step, e.g. because of a bug in a loop.
 
     Returns False for a run that has trained, is still running, or cannot be read.
@@ -32,16 +32,16 @@ def is_untrained(run_dir: Path) -> bool:
     return kinds <= KINDS.keys() and not (kinds & _TRAINING_EVENTS or (run_dir / "model.pt").exists())
 
 
-def clear_untrained(run_dir: Path) -> None:
+def remove_untrained_run(run_dir: Path) -> None:
     """Removes the files of a run that ended before its first step, if there is one. Other files are kept."""
-    if is_untrained(run_dir):
+    if has_untrained_run(run_dir):
         files = _run_files(run_dir, (*_CURVES, *_FILES))
         for file in files:
             file.unlink()
-        _remove_empty(run_dir, files)
+        _remove_empty_parents(run_dir, files)
 
 
-def set_earlier_attempt_aside(run_dir: Path, *, with_checkpoints: bool = False) -> None:
+def archive_earlier_attempt(run_dir: Path, *, with_checkpoints: bool = False) -> None:
     """Moves the files of a failed or interrupted attempt to a new subfolder: `attempt-1`, `attempt-2`, ...
 
     Args:
@@ -55,7 +55,7 @@ def set_earlier_attempt_aside(run_dir: Path, *, with_checkpoints: bool = False) 
         target = aside / path.relative_to(run_dir)
         target.parent.mkdir(parents=True, exist_ok=True)
         path.rename(target)
-    _remove_empty(run_dir, earlier)
+    _remove_empty_parents(run_dir, earlier)
 
 
 def _run_files(run_dir: Path, patterns: Iterable[str]) -> list[Path]:
@@ -69,7 +69,7 @@ def _run_files(run_dir: Path, patterns: Iterable[str]) -> list[Path]:
     return [path for pattern in patterns for path in run_dir.glob(pattern)] if is_run else []
 
 
-def _remove_empty(run_dir: Path, paths: Iterable[Path]) -> None:
+def _remove_empty_parents(run_dir: Path, paths: Iterable[Path]) -> None:
     """Removes the parent folders of these paths if they are empty."""
     for folder in {path.parent for path in paths} - {run_dir}:
         with contextlib.suppress(OSError):

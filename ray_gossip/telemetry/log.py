@@ -20,8 +20,14 @@ from typing import IO, TYPE_CHECKING, Any
 from ray_gossip.config import dump
 from ray_gossip.errors import SwarmError, mask_text
 from ray_gossip.records import Notice, PeerLost, PeerStarted, Record, to_json
-from ray_gossip.storage import Journal, writing
-from ray_gossip.telemetry.curves import Curves, Point, config_text, custom_scalars, summary_text
+from ray_gossip.storage import AppendOnlyFile, open_atomic
+from ray_gossip.telemetry.curves import (
+    CurveBuilder,
+    ScalarPoint,
+    config_text_panel,
+    custom_scalars_layout,
+    summary_text_panel,
+)
 from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.summary import Summary, summarize
 
@@ -46,7 +52,7 @@ class EventFile:
         folder.mkdir(parents=True, exist_ok=True)
         now = time.time()
         name = f"events.out.tfevents.{now:010.0f}.{socket.gethostname()}.{os.getpid()}.{next(_NUMBERS):06}"
-        self._journal = Journal(folder / name)
+        self._journal = AppendOnlyFile(folder / name)
         self._records = RecordWriter(self._journal)
         self._has_header = False
         self._header = [Event(wall_time=now, file_version="brain.Event:2")]
@@ -73,7 +79,7 @@ class EventFile:
 logging.getLogger("matplotlib").setLevel(logging.ERROR)  # it would warn about a read-only home folder
 
 
-def who_met_whom(pair_counts: Mapping[tuple[int, int], int], peers: Sequence[int]) -> bytes:
+def plot_pair_counts(pair_counts: Mapping[tuple[int, int], int], peers: Sequence[int]) -> bytes:
     """Returns a PNG that shows how often each pair of peers averaged together.
 
     Args:
@@ -99,10 +105,10 @@ def who_met_whom(pair_counts: Mapping[tuple[int, int], int], peers: Sequence[int
             for column, count in enumerate(values):
                 if row != column:
                     axes.text(column, row, str(count), ha="center", va="center", color="wk"[count > middle], size=8)
-    return as_png(figure)
+    return figure_to_png(figure)
 
 
-def classes_of_peers(counts: Mapping[int, Sequence[int]]) -> bytes:
+def plot_class_counts(counts: Mapping[int, Sequence[int]]) -> bytes:
     """Returns a PNG that shows how many samples of each class are in each peer's shard.
 
     Args:
@@ -123,10 +129,10 @@ def classes_of_peers(counts: Mapping[int, Sequence[int]]) -> bytes:
         axes.set_yticks(range(len(peers)), [str(peer) for peer in peers])
     if len(rows[0]) <= 20:
         axes.set_xticks(range(len(rows[0])))
-    return as_png(figure)
+    return figure_to_png(figure)
 
 
-def as_png(figure: Figure) -> bytes:
+def figure_to_png(figure: Figure) -> bytes:
     """Renders a figure as a PNG."""
     buffer = io.BytesIO()
     figure.savefig(buffer, format="png")
@@ -166,58 +172,58 @@ class RunLog:
     ) -> None:
         self.run_dir, self.run_id = run_dir, run_id
         self._observer, self._state, self._config = observer, observer.state, observer.config
-        self._kept_until = kept_until
+        self._last_valid_steps = kept_until
         self._started_at = time.time() if started_at is None else started_at
-        self._curves = Curves(self._state)
+        self._curves = CurveBuilder(self._state)
         self._event_files: dict[str, EventFile] = {}  # by the name of the TensorBoard run
-        self._opened_at = self._pictured_at = self._beat_at = time.monotonic()
-        self._classes_are_pictured = self._is_drawing = False
+        self._opened_at = self._pair_image_added_at = self._heartbeat_at = time.monotonic()
+        self._has_class_count_image = self._is_drawing = False
         self._files = ExitStack()
-        self._events: Journal
+        self._events: AppendOnlyFile
         self._has_warned_of_disk = self._is_closed = False
 
     def __enter__(self) -> RunLog:
-        with _or_swarm_error(self.run_dir):
+        with _reraise_as_swarm_error(self.run_dir):
             self.run_dir.mkdir(parents=True, exist_ok=True)
             (self.run_dir / "summary.json").unlink(missing_ok=True)  # a resumed run no longer counts as ended
-        self.save("config.yaml", dump(self._config).encode())
-        with _or_swarm_error(self.run_dir / "events.jsonl"):
-            self._events = Journal(self.run_dir / "events.jsonl")
+        self.save_file("config.yaml", dump(self._config).encode())
+        with _reraise_as_swarm_error(self.run_dir / "events.jsonl"):
+            self._events = AppendOnlyFile(self.run_dir / "events.jsonl")
         self._files.callback(self._events.close)
-        self._add_panels(custom_scalars(self._config), config_text(self._config))
+        self._add_panels(custom_scalars_layout(self._config), config_text_panel(self._config))
         return self
 
     def __exit__(self, *_: object) -> None:
         with self._files:
-            self._add_picture()
+            self._add_pair_count_image()
         self._is_closed = True
 
     def write(self, record: Record) -> None:
         """Passes a record to the observer, and writes the result to `events.jsonl` and TensorBoard."""
-        self._append(self._observer.see(_without_secrets(record)))
+        self._append_records(self._observer.observe(_without_secrets(record)))
         now = time.monotonic()
-        if now - self._pictured_at > max(_PICTURE_S, _PICTURE_SHARE * (now - self._opened_at)):
-            self._add_picture()
-        if isinstance(record, (PeerStarted, PeerLost)) and not self._classes_are_pictured:
-            self._add_classes()
+        if now - self._pair_image_added_at > max(_PICTURE_S, _PICTURE_SHARE * (now - self._opened_at)):
+            self._add_pair_count_image()
+        if isinstance(record, (PeerStarted, PeerLost)) and not self._has_class_count_image:
+            self._add_class_count_image()
 
-    def beat(self) -> None:
+    def heartbeat(self) -> None:
         """Touches `events.jsonl`, so that `ray-gossip status` can tell an idle driver from a dead one."""
-        if time.monotonic() - self._beat_at > _BEAT_S:
-            self._beat_at = time.monotonic()
+        if time.monotonic() - self._heartbeat_at > _BEAT_S:
+            self._heartbeat_at = time.monotonic()
             with self._tolerate_full_disk():
                 os.utime(self.run_dir / "events.jsonl")
 
-    def go_back(self, kept_until: Mapping[str, int]) -> None:
+    def rewind_curves(self, kept_until: Mapping[str, int]) -> None:
         """Discards the points after these steps from TensorBoard, because all peers restart from a checkpoint."""
         for file in self._event_files.values():
             file.close()
         self._event_files.clear()
-        self._kept_until, self._curves = kept_until, Curves(self._state)
+        self._last_valid_steps, self._curves = kept_until, CurveBuilder(self._state)
 
-    def _append(self, records: Iterable[Record]) -> None:
+    def _append_records(self, records: Iterable[Record]) -> None:
         for each in records:
-            points = list(self._curves.points(each))
+            points = list(self._curves.points_for_record(each))
             with self._tolerate_full_disk():
                 self._events.write(f"{dump_json(to_json(each))}\n".encode(errors=_ESCAPED))
                 for point in points:
@@ -232,7 +238,7 @@ class RunLog:
         Raises:
             SwarmError: the file cannot be written.
         """
-        self._append(self._observer.end(is_saved=model is not None))
+        self._append_records(self._observer.check_run_end(is_saved=model is not None))
         summary = summarize(
             self._state,
             run_id=self.run_id,
@@ -241,29 +247,29 @@ class RunLog:
             ended_at=time.time(),
             run_dir=self.run_dir,
             model=model,
-            recovery=self._observer.recovery(),
+            recovery=self._observer.recovery_report(),
         )
         text = dump_json(summary, indent=2)
-        self.save("summary.json", f"{text}\n".encode(errors=_ESCAPED))
+        self.save_file("summary.json", f"{text}\n".encode(errors=_ESCAPED))
         written: Summary = json.loads(text)
         if not self._is_closed:
-            self._add_panels(summary_text(written))
+            self._add_panels(summary_text_panel(written))
         return written
 
-    def save(self, name: str, content: bytes | Iterable[bytes]) -> Path:
+    def save_file(self, name: str, content: bytes | Iterable[bytes]) -> Path:
         """Writes a file into the run's folder atomically, and returns its path.
 
         Raises:
             SwarmError: the file cannot be written.
         """
-        with self.writing(name) as file:
+        with self.open_atomic(name) as file:
             file.writelines([content] if isinstance(content, bytes) else content)
         return self.run_dir / name
 
     @contextmanager
-    def writing(self, name: str) -> Iterator[IO[bytes]]:
-        """Opens a file in the run's folder, which appears only if the block succeeds. Raises like `save`."""
-        with _or_swarm_error(self.run_dir / name), writing(str(self.run_dir), name) as file:
+    def open_atomic(self, name: str) -> Iterator[IO[bytes]]:
+        """Opens a file in the run's folder, which appears only if the block succeeds. Raises like `save_file`."""
+        with _reraise_as_swarm_error(self.run_dir / name), open_atomic(str(self.run_dir), name) as file:
             yield file
 
     @contextmanager
@@ -277,7 +283,7 @@ class RunLog:
                 text = (
                     f"cannot write to {self.run_dir}: {error.strerror}; the run goes on, and what does not fit is lost"
                 )
-                self._state.fold(Notice.now(text))
+                self._state.apply_record(Notice.create(text))
 
     def _add_panels(self, *values: Any) -> None:
         """Adds text or layout values to the swarm's TensorBoard run."""
@@ -286,33 +292,33 @@ class RunLog:
             for value in values:
                 self._add_value("swarm", value, step=step, wall_time=time.time())
 
-    def _add_point(self, point: Point) -> None:
+    def _add_point(self, point: ScalarPoint) -> None:
         from tensorboard.compat.proto.summary_pb2 import Summary
 
         value = Summary.Value(tag=point.tag, simple_value=point.value)
         self._add_value(point.run, value, step=point.step, wall_time=point.wall_time)
 
-    def _add_picture(self) -> None:
+    def _add_pair_count_image(self) -> None:
         """Adds an image of who has averaged with whom so far."""
-        self._pictured_at = time.monotonic()
+        self._pair_image_added_at = time.monotonic()
         if self._state.pair_counts and not self._is_drawing:
             self._is_drawing = True  # stays set after an interrupt, which may leave matplotlib half imported
-            png = who_met_whom(
+            png = plot_pair_counts(
                 self._state.pair_counts, sorted({peer for pair in self._state.pair_counts for peer in pair})
             )
             self._is_drawing = False
             last_round = self._state.last_round
             self._add_image("swarm/who_met_whom", png, step=last_round.local_step if last_round else 0)
 
-    def _add_classes(self) -> None:
+    def _add_class_count_image(self) -> None:
         """Adds an image of the classes in each shard, once every peer has started or is lost."""
         peers = self._state.peers.values()
         if all(peer.started or peer.lost for peer in peers):
-            self._classes_are_pictured = True
+            self._has_class_count_image = True
             counts = {peer.peer_index: peer.started.class_counts for peer in peers if peer.started}
             counts = {peer_index: classes for peer_index, classes in counts.items() if classes}
             if counts:
-                self._add_image("swarm/classes_of_peers", classes_of_peers(counts), step=0)
+                self._add_image("swarm/classes_of_peers", plot_class_counts(counts), step=0)
 
     def _add_image(self, tag: str, png: bytes, *, step: int) -> None:
         from tensorboard.compat.proto.summary_pb2 import Summary
@@ -324,7 +330,7 @@ class RunLog:
 
     def _add_value(self, run: str, value: Any, *, step: int, wall_time: float) -> None:
         if run not in self._event_files:
-            self._event_files[run] = EventFile(self.run_dir / run, kept_until=self._kept_until.get(run))
+            self._event_files[run] = EventFile(self.run_dir / run, kept_until=self._last_valid_steps.get(run))
             self._files.callback(self._event_files[run].close)
         self._event_files[run].add(value, step=step, wall_time=wall_time)
 
@@ -340,7 +346,7 @@ _ESCAPED = "backslashreplace"  # writes undecodable bytes of a path as JSON esca
 
 
 @contextmanager
-def _or_swarm_error(path: Path) -> Iterator[None]:
+def _reraise_as_swarm_error(path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
@@ -349,12 +355,12 @@ def _or_swarm_error(path: Path) -> Iterator[None]:
 
 def dump_json(value: Any, *, indent: int | None = None) -> str:
     """Returns strictly valid JSON, in which nan and infinity become null."""
-    return json.dumps(_finite(value), indent=indent, allow_nan=False, ensure_ascii=False)
+    return json.dumps(_replace_non_finite(value), indent=indent, allow_nan=False, ensure_ascii=False)
 
 
-def _finite(value: Any) -> Any:
+def _replace_non_finite(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: _finite(each) for key, each in value.items()}
+        return {key: _replace_non_finite(each) for key, each in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_finite(each) for each in value]
+        return [_replace_non_finite(each) for each in value]
     return None if isinstance(value, float) and not math.isfinite(value) else value

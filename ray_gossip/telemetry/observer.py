@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from ray_gossip.config import Config
 from ray_gossip.records import Notice, PeerFinished, PeerLost, Progress, Record
 from ray_gossip.telemetry.diagnostics import Diagnostics
-from ray_gossip.telemetry.recovery import Recovery
+from ray_gossip.telemetry.recovery import RecoveryTracker
 from ray_gossip.telemetry.state import SwarmState
 
 
@@ -26,41 +26,44 @@ class Observer:
         indices = range(config.swarm.num_peers) if peers is None else peers
         total_steps = config.train.local_steps if config.train.loop is None else None
         self.state = SwarmState(peers=indices, total_steps=total_steps)
-        self._recovery = Recovery() if config.faults.is_enabled else None
+        self._recovery = RecoveryTracker() if config.faults.is_enabled else None
         self._diagnostics = Diagnostics(self.state, config.gossip)
 
-    def see(self, record: Record) -> list[Record]:
+    def observe(self, record: Record) -> list[Record]:
         """Folds a record into the state. Returns the records to write: itself, completed rounds and new warnings."""
         if isinstance(record, PeerLost) and self.state.has_left_gracefully(record.peer_index):
             return []
-        rounds = self.state.fold(record)
+        rounds = self.state.apply_record(record)
         if self._recovery is not None:
-            self._recovery.see(record)
+            self._recovery.observe(record)
         # a peer that finishes completes earlier rounds, whose points must come before its final ones
         records = [*rounds, record] if isinstance(record, PeerFinished) else [record, *rounds]
-        return [*records, *self._fold_notices(notice for each in records for notice in self._diagnostics.see(each))]
+        return [
+            *records,
+            *self._apply_notices(notice for each in records for notice in self._diagnostics.observe(each)),
+        ]
 
     @property
     def has_recovered(self) -> bool:
         """Whether the run has recovered from all injected faults."""
         return self._recovery is None or self._recovery.has_recovered
 
-    def recovery(self) -> dict[str, Any] | None:
+    def recovery_report(self) -> dict[str, Any] | None:
         """Returns the report on injected faults, or None if fault injection is off."""
         return None if self._recovery is None else self._recovery.report()
 
-    def end(self, *, is_saved: bool) -> list[Record]:
+    def check_run_end(self, *, is_saved: bool) -> list[Record]:
         """Returns the new warnings about the end of the run. It may be called more than once.
 
         Args:
             is_saved: whether the run saved a model.
         """
-        return self._fold_notices(self._diagnostics.end(is_saved=is_saved))
+        return self._apply_notices(self._diagnostics.check_run_end(is_saved=is_saved))
 
-    def _fold_notices(self, notices: Iterable[Notice]) -> list[Record]:
+    def _apply_notices(self, notices: Iterable[Notice]) -> list[Record]:
         records: list[Record] = list(notices)
         for notice in records:
-            self.state.fold(notice)
+            self.state.apply_record(notice)
         return records
 
 
@@ -75,7 +78,7 @@ class _LastStep(NamedTuple):
     longest_s: float  # the longest time so far between two reported steps
 
 
-class Silence:
+class SilenceMonitor:
     """Generates Progress records for peers that report no local step, so that a hung peer is noticed.
 
     Args:
@@ -88,7 +91,7 @@ class Silence:
         self._now_s = 0.0  # excludes the time in which the driver was suspended
         self._last_steps: dict[int, _LastStep] = {}
 
-    def look(self, state: SwarmState) -> list[Progress]:
+    def progress_for_silent_peers(self, state: SwarmState) -> list[Progress]:
         """Returns a Progress with speed 0 for each peer that has been silent for too long. Call it regularly."""
         passed_s = self._clock() - self._checked_at
         if passed_s < _CHECK_EVERY_S:
@@ -106,6 +109,6 @@ class Silence:
             else:
                 silent_s = self._now_s - last.at_s
                 if silent_s > max(peer.idle_s + self._quiet_s, 2 * last.longest_s):
-                    now = peer.stepped_at + silent_s  # by the peer's own clock
+                    now = peer.last_step_at + silent_s  # by the peer's own clock
                     silent.append(replace(peer.progress, wall_time=now, loss=None, samples_per_s=0.0))
         return silent

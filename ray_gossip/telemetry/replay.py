@@ -16,13 +16,13 @@ from typing import IO, Any
 from ray_gossip import causes
 from ray_gossip.config import Config, load
 from ray_gossip.errors import ConfigError
-from ray_gossip.records import KINDS, Notice, PeerStarted, Record, RoundReport, RunResumed, checked
+from ray_gossip.records import KINDS, Notice, PeerStarted, Record, RoundReport, RunResumed, validate_dataclass
 from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.state import RunWarning, SwarmRound, SwarmState
 
 
 @dataclass(frozen=True, kw_only=True)
-class Replay:
+class ReplayedRun:
     """The state of a run, as read from its folder."""
 
     run_dir: Path
@@ -32,7 +32,7 @@ class Replay:
     resumptions: list[RunResumed]  # round numbers may repeat after each of these
     summary: dict[str, Any] | None  # once it has ended
     silent_s: float  # since its driver last wrote
-    num_unread: int = 0  # lines of events.jsonl that are damaged or come from another version
+    num_unreadable_lines: int = 0  # lines of events.jsonl that are damaged or come from another version
 
     @property
     def is_abandoned(self) -> bool:
@@ -51,33 +51,35 @@ class Replayer:
         self._run_dir, self._events = run_dir, run_dir / "events.jsonl"
         if not self._events.is_file():
             raise ConfigError(f"{run_dir} holds no run: there is no events.jsonl in it")
-        self._begin()
+        self._reset()
 
-    def _begin(self) -> None:
-        self._config = config = config_of(self._run_dir)
+    def _reset(self) -> None:
+        self._config = config = read_run_config(self._run_dir)
         self._inode, self._position = self._events.stat().st_ino, 0
-        first = next((each.peer_index for each in _records(self._events) if isinstance(each, PeerStarted)), None)
+        first = next(
+            (each.peer_index for each in _read_events_file(self._events) if isinstance(each, PeerStarted)), None
+        )
         self._has_peer = first is not None
         alone = [first or 0] if config.swarm.num_peers == 1 else None  # a peer that has joined a swarm has any index
-        self._observer, self._num_unread = Observer(config, peers=alone), 0
+        self._observer, self._num_unreadable_lines = Observer(config, peers=alone), 0
         self._rounds, self._resumptions = list[RoundReport](), list[RunResumed]()
 
-    def read(self) -> Replay:
+    def read(self) -> ReplayedRun:
         """Returns the current state. It shares its mutable state and lists with earlier results."""
         # a new inode means that the run has restarted
         if not self._has_peer or self._events.stat().st_ino != self._inode:
-            self._begin()
+            self._reset()
         with self._events.open("rb") as file:
             file.seek(self._position)
-            for record in _records_in(file):
-                self._see(record)
+            for record in _parse_complete_lines(file):
+                self._apply_record(record)
             self._position = file.tell()
-        state, ended = self._observer.state, _summary(self._run_dir / "summary.json")
+        state, ended = self._observer.state, _read_summary(self._run_dir / "summary.json")
         if ended is not None:
             state.warnings = {each["kind"]: RunWarning(**each) for each in ended["troubles"]}
             for peer in state.peers.values():
                 peer.run_has_ended = True
-        return Replay(
+        return ReplayedRun(
             run_dir=self._run_dir,
             config=self._config,
             state=state,
@@ -85,44 +87,44 @@ class Replayer:
             resumptions=self._resumptions,
             summary=ended,
             silent_s=max(0.0, time.time() - self._events.stat().st_mtime),
-            num_unread=self._num_unread,
+            num_unreadable_lines=self._num_unreadable_lines,
         )
 
-    def _see(self, record: Record | None) -> None:
+    def _apply_record(self, record: Record | None) -> None:
         if record is None:
-            self._num_unread += 1
+            self._num_unreadable_lines += 1
             return
-        self._observer.see(record)
+        self._observer.observe(record)
         if isinstance(record, RoundReport):
             self._rounds.append(record)
         elif isinstance(record, RunResumed):
             self._resumptions.append(record)
 
 
-def replay(run_dir: Path) -> Replay:
+def replay_run(run_dir: Path) -> ReplayedRun:
     """Reads a run's folder once. Raises ConfigError like `Replayer`."""
     return Replayer(run_dir).read()
 
 
 @dataclass(frozen=True)
-class Recorded:
+class LazyRecords:
     """The records of a run, read from disk on each iteration, because a run of days would need gigabytes."""
 
     run_dir: Path
 
     def __iter__(self) -> Iterator[Record]:
-        return (record for record in _records(self.run_dir / "events.jsonl") if record is not None)
+        return (record for record in _read_events_file(self.run_dir / "events.jsonl") if record is not None)
 
     def __bool__(self) -> bool:
         return any(True for _ in self)
 
 
-def recorded(run_dir: Path) -> list[Record]:
+def read_records(run_dir: Path) -> list[Record]:
     """Returns all records that a run has written so far, without sketches."""
-    return list(Recorded(run_dir))
+    return list(LazyRecords(run_dir))
 
 
-def config_of(run_dir: Path) -> Config:
+def read_run_config(run_dir: Path) -> Config:
     """Returns the config of a run. Raises ConfigError if it cannot be read."""
     file = run_dir / "config.yaml"
     if not file.is_file():
@@ -133,25 +135,25 @@ def config_of(run_dir: Path) -> Config:
         raise ConfigError(f"{file} cannot be read by this version: {error}") from None
 
 
-def _summary(file: Path) -> dict[str, Any] | None:
+def _read_summary(file: Path) -> dict[str, Any] | None:
     if not file.is_file():
         return None
     try:
         summary: dict[str, Any] = json.loads(file.read_bytes())
         for warning in summary["troubles"]:
-            checked(RunWarning, warning)
+            validate_dataclass(RunWarning, warning)
         summary["model"], summary["consensus_distance"]  # raises KeyError if one is missing
     except (ValueError, TypeError, KeyError):
         raise ConfigError(f"{file} is damaged: remove it to read the run as unfinished") from None
     return summary
 
 
-def _records(events: Path) -> Iterator[Record | None]:
+def _read_events_file(events: Path) -> Iterator[Record | None]:
     with events.open("rb") as file:
-        yield from _records_in(file)
+        yield from _parse_complete_lines(file)
 
 
-def _records_in(file: IO[bytes]) -> Iterator[Record | None]:
+def _parse_complete_lines(file: IO[bytes]) -> Iterator[Record | None]:
     """Yields the record of each line, or None if it is unreadable. Stops before a line that is still being written.
 
     Skips warnings, because the observer derives them again.
@@ -160,29 +162,29 @@ def _records_in(file: IO[bytes]) -> Iterator[Record | None]:
         if not line.endswith(b"\n"):
             file.seek(-len(line), os.SEEK_CUR)
             return
-        record = _record(line)
+        record = _parse_record(line)
         if not (isinstance(record, Notice) and record.code == "warning"):
             yield record
 
 
-def _record(line: bytes) -> Record | None:
+def _parse_record(line: bytes) -> Record | None:
     """Parses a line, or returns None. Reads null as nan, and ignores fields that another version added."""
     try:
-        values = _with_codes(json.loads(line))
+        values = _upgrade_legacy_event(json.loads(line))
         kind = _KINDS[values["event"]]
         known = {field.name: field for field in dataclasses.fields(kind)}
-        taken = {name: _value(value, known[name]) for name, value in values.items() if name in known}
-        return checked(kind, {**({"sketch": ()} if "sketch" in known else {}), **taken})
+        taken = {name: _null_to_nan(value, known[name]) for name, value in values.items() if name in known}
+        return validate_dataclass(kind, {**({"sketch": ()} if "sketch" in known else {}), **taken})
     except (ValueError, TypeError, KeyError, AttributeError):
         return None
 
 
-def _with_codes(values: dict[str, Any]) -> dict[str, Any]:
+def _upgrade_legacy_event(values: dict[str, Any]) -> dict[str, Any]:
     """Adds the codes to an event of a version that stored only sentences."""
     if values["event"] == "RoundReport" and "causes" not in values:
-        values["causes"] = causes.from_text(values["cause"])
+        values["causes"] = causes.parse_causes(values["cause"])
     elif values["event"] == "PeerFinished" and "final_causes" not in values:
-        values["final_causes"] = causes.from_text(values["final_cause"])
+        values["final_causes"] = causes.parse_causes(values["final_cause"])
     elif values["event"] == "Saved" and "has_diverged" not in values:
         values["has_diverged"] = "not finite" in values.get("cause", "")
     elif values["event"] == "Notice" and "code" not in values:
@@ -192,7 +194,7 @@ def _with_codes(values: dict[str, Any]) -> dict[str, Any]:
     return values
 
 
-def _value(value: Any, field: dataclasses.Field[Any]) -> Any:
+def _null_to_nan(value: Any, field: dataclasses.Field[Any]) -> Any:
     # an unknown value would be absent, so null is nan
     if value is None and (field.type == "float" or field.default is None):
         return math.nan

@@ -10,7 +10,7 @@ from typing import Literal
 
 import numpy as np
 
-from ray_gossip.causes import codes_of
+from ray_gossip.causes import cause_codes
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.mixing import spread_of_sketches
 from ray_gossip.records import (
@@ -51,7 +51,7 @@ def distance_of_sketches(sketches: Sequence[Sequence[float]]) -> float:
         return math.sqrt(spread_of_sketches(sketches))
 
 
-def swarm_round(reports: Sequence[RoundReport], *, wall_time: float) -> SwarmRound:
+def summarize_round(reports: Sequence[RoundReport], *, wall_time: float) -> SwarmRound:
     before = distance_of_sketches([report.sketch_before for report in reports])
     # a round that did not average leaves the parameters unchanged, and has no second sketch
     after = distance_of_sketches([report.sketch_after or report.sketch_before for report in reports])
@@ -94,11 +94,11 @@ class PeerState:
     started: PeerStarted | None = None
     progress: Progress | None = None
     first_progress: Progress | None = None
-    stepped_at: float = 0.0  # the Unix time at which it first reported its current local step
+    last_step_at: float = 0.0  # the Unix time at which it first reported its current local step
     evaluation: Evaluation | None = None  # of its own parameters
-    merged: Evaluation | None = None  # of the averaged model
+    merged_evaluation: Evaluation | None = None  # of the averaged model
     evaluating: Evaluating | None = None  # the evaluation in progress
-    round: RoundReport | None = None
+    last_round_report: RoundReport | None = None
     finished: PeerFinished | None = None
     is_done: bool = False  # with its local steps
     lost: PeerLost | None = None
@@ -123,7 +123,7 @@ class PeerState:
             return "final"
         return "training" if self.progress else "starting"
 
-    def measure(self, record: Evaluation | Reported) -> None:
+    def count_measurement(self, record: Evaluation | Reported) -> None:
         self.measured_step = record.local_step
         self.num_measured += 1
 
@@ -138,7 +138,7 @@ class PeerState:
         return self.is_live and self.finished is None
 
     @property
-    def trains(self) -> bool:
+    def is_training(self) -> bool:
         """Whether the peer still has local steps and rounds to do."""
         return self.is_unfinished and not self.is_done
 
@@ -168,10 +168,10 @@ class PeerState:
     @property
     def idle_s(self) -> float:
         """The time since its last local step as of its last report, or 0 if it is not training."""
-        return self.progress.wall_time - self.stepped_at if self.progress and self.status == "training" else 0.0
+        return self.progress.wall_time - self.last_step_at if self.progress and self.status == "training" else 0.0
 
     @property
-    def measures(self) -> dict[str, float]:
+    def latest_metrics(self) -> dict[str, float]:
         """The latest value of each metric, from its evaluations and from its loop's reports."""
         if self.evaluation is None:
             return self.reported
@@ -181,7 +181,11 @@ class PeerState:
     @property
     def groupmates(self) -> tuple[int, ...]:
         """The peers with which it averaged in its last round."""
-        return tuple(index for index in self.round.group if index != self.peer_index) if self.round else ()
+        return (
+            tuple(index for index in self.last_round_report.group if index != self.peer_index)
+            if self.last_round_report
+            else ()
+        )
 
 
 class SwarmState:
@@ -202,12 +206,12 @@ class SwarmState:
         self.causes: Counter[str] = Counter()  # by the name of the code, counted as `rounds` are
         self.bytes_sent = 0
         self.samples = 0  # since each peer's first report, or since the run was resumed
-        self.earlier_s = 0.0  # the duration of the run before it was last resumed
+        self.wall_s_before_resume = 0.0  # the duration of the run before it was last resumed
         self.pair_counts: Counter[tuple[int, int]] = Counter()  # (peer, groupmate) -> rounds averaged together
         self.last_round: SwarmRound | None = None
         self.warnings: dict[str, RunWarning] = {}  # by kind, oldest first; `diagnostics` writes them
-        self.news: list[News] = []  # the events to show to the user, in order
-        self.num_old_news = 0  # how many of them were shown before the run was resumed
+        self.events: list[News] = []  # the events to show to the user, in order
+        self.num_events_before_resume = 0  # how many of them were shown before the run was resumed
         self.first_step_time: float | None = None  # the Unix time of the first local step of an initial peer
         # first and last record of initial peers since the resume
         self._first_record_at, self._last_record_at = math.inf, -math.inf
@@ -218,24 +222,24 @@ class SwarmState:
         """The step at which each peer finishes. None for a user's loop and for a run of fixed duration."""
         return None if self.total_steps == UNLIMITED else self.total_steps
 
-    def fold(self, record: Record) -> list[SwarmRound]:
+    def apply_record(self, record: Record) -> list[SwarmRound]:
         """Updates the state with a record, and returns the rounds that it completes."""
         if isinstance(record, SwarmRound):  # read back from events.jsonl
             self.last_round = record
             return []
         if isinstance(record, RunResumed):
-            self._resume(record.num_peers)
+            self._reset_for_resume(record.num_peers)
             return []
         if record.peer_index in self.initial_peers:  # clocks of external peers may be wrong
             self._first_record_at = min(self._first_record_at, record.wall_time)
             self._last_record_at = max(self._last_record_at, record.wall_time)
         if isinstance(record, News):
-            self.news.append(record)
+            self.events.append(record)
         if not isinstance(record, (Notice, Fault)):
-            self._fold_peer(record, self.peers.setdefault(record.peer_index, self._new_peer(record.peer_index)))
-        return self._complete_rounds(wall_time=record.wall_time)
+            self._apply_peer_record(record, self.peers.setdefault(record.peer_index, self._new_peer(record.peer_index)))
+        return self._pop_complete_rounds(wall_time=record.wall_time)
 
-    def _fold_peer(self, record: Record, peer: PeerState) -> None:
+    def _apply_peer_record(self, record: Record, peer: PeerState) -> None:
         if isinstance(record, (Evaluating, Evaluation)):
             peer.evaluating = record if isinstance(record, Evaluating) else None
         match record:
@@ -246,33 +250,33 @@ class SwarmState:
             case Progress():
                 self.samples += record.samples - peer.progress.samples if peer.progress else 0
                 if peer.progress is None or peer.progress.local_step != record.local_step:
-                    peer.stepped_at = record.wall_time
+                    peer.last_step_at = record.wall_time
                 peer.progress = record
                 peer.first_progress = peer.first_progress or record
                 if record.local_step > 0 and record.peer_index in self.initial_peers:
                     self.first_step_time = min(record.wall_time, self.first_step_time or record.wall_time)
             case Evaluation(model="peer"):
                 peer.evaluation = record
-                peer.measure(record)
+                peer.count_measurement(record)
             case Evaluation(model="merged"):
-                peer.merged = record
+                peer.merged_evaluation = record
             case Reported():
                 peer.reported |= record.metrics
-                peer.measure(record)
+                peer.count_measurement(record)
             case RoundReport():
-                peer.round = record
+                peer.last_round_report = record
                 self.rounds[record.outcome] += 1
-                self.causes.update(sorted(code.value for code in codes_of(record.causes) if code.row.is_counted))
+                self.causes.update(sorted(code.value for code in cause_codes(record.causes) if code.info.is_counted))
                 if record.outcome == "averaged":
                     self.pair_counts.update((record.peer_index, mate) for mate in peer.groupmates)
-                self._count_bytes(peer, peer.bytes_sent + record.bytes_sent)
+                self._update_bytes_sent(peer, peer.bytes_sent + record.bytes_sent)
                 if self.last_round is None or record.round > self.last_round.round:
                     self._open_rounds.setdefault(record.round, {})[record.peer_index] = record
             case PeerDone():
                 peer.is_done, peer.total_steps = True, record.local_step
             case PeerFinished():
                 peer.finished = record
-                self._count_bytes(peer, max(peer.bytes_sent, record.bytes_sent))
+                self._update_bytes_sent(peer, max(peer.bytes_sent, record.bytes_sent))
             case PeerLost() | PeerLeft():
                 if isinstance(record, PeerLost):
                     peer.lost = record
@@ -281,14 +285,14 @@ class SwarmState:
                 for reports in self._open_rounds.values():
                     reports.pop(record.peer_index, None)
 
-    def _resume(self, num_peers: int) -> None:
+    def _reset_for_resume(self, num_peers: int) -> None:
         """Resets the peers for a resumed run. Their last evaluations stay until there are new ones."""
         before, self.initial_peers = self.peers, frozenset(range(num_peers))
         self.peers = {index: self._new_peer(index) for index in range(num_peers)}
         for index in before.keys() & self.peers.keys():
             self.peers[index].evaluation, self.peers[index].reported = before[index].evaluation, before[index].reported
-        self.num_old_news = len(self.news)
-        self.earlier_s += max(0.0, self._last_record_at - self._first_record_at)
+        self.num_events_before_resume = len(self.events)
+        self.wall_s_before_resume += max(0.0, self._last_record_at - self._first_record_at)
         self._first_record_at, self._last_record_at, self.samples = math.inf, -math.inf, 0
         self.first_step_time = self.last_round = None
         self._open_rounds.clear()
@@ -303,7 +307,7 @@ class SwarmState:
 
     def indirect_connections(self) -> list[list[int]]:
         """Returns the sorted pairs of peers that had no direct connection as of their latest rounds."""
-        reports = [peer.round for peer in self.peers.values() if peer.round and not peer.lost]
+        reports = [peer.last_round_report for peer in self.peers.values() if peer.last_round_report and not peer.lost]
         pairs = {frozenset((report.peer_index, other)) for report in reports for other in report.indirect_peers}
         return sorted(sorted(pair) for pair in pairs if len(pair) == 2)
 
@@ -337,21 +341,25 @@ class SwarmState:
     def _new_peer(self, index: int, *, started: PeerStarted | None = None) -> PeerState:
         return PeerState(peer_index=index, total_steps=self.total_steps, started=started)
 
-    def _count_bytes(self, peer: PeerState, total: int) -> None:
+    def _update_bytes_sent(self, peer: PeerState, total: int) -> None:
         self.bytes_sent += total - peer.bytes_sent
         peer.bytes_sent = total
 
-    def _complete_rounds(self, *, wall_time: float) -> list[SwarmRound]:
+    def _pop_complete_rounds(self, *, wall_time: float) -> list[SwarmRound]:
         """Returns the rounds that every training peer has reported or skipped."""
         complete = []
         for number in sorted(self._open_rounds):
-            awaited = any(p.round is None or p.round.round < number for p in self.peers.values() if p.trains)
+            awaited = any(
+                p.last_round_report is None or p.last_round_report.round < number
+                for p in self.peers.values()
+                if p.is_training
+            )
             if awaited and len(self._open_rounds) <= _MAX_OPEN_ROUNDS:
                 break
             reports = [report for report in self._open_rounds.pop(number).values() if report.sketch_before]
             # a single sketch gives a distance only if the swarm has no other peer, not even one that reports elsewhere
             is_lone = len(self.live_peers()) <= 1 and all(report.outcome == "alone" for report in reports)
             if len(reports) >= (1 if is_lone else 2):
-                self.last_round = swarm_round(reports, wall_time=wall_time)
+                self.last_round = summarize_round(reports, wall_time=wall_time)
                 complete.append(self.last_round)
         return complete

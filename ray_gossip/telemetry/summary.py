@@ -33,7 +33,7 @@ def summarize(
         recovery: the report on injected faults.
     """
     peers = [peer for _, peer in sorted(state.peers.items())]
-    merged = _merged(peers)
+    merged = _merged_evaluation(peers)
     is_over = not state.live_peers()  # then a peer that left still counts, because it may have been the only one
     gone = {peer.peer_index for peer in peers if peer.lost or (peer.left and not is_over)}
     averaged = [part for peer in peers if peer.started for part in peer.started.averaged]
@@ -43,7 +43,7 @@ def summarize(
         "num_peers": len(state.initial_peers),
         "merged_accuracy": merged.accuracy if merged else None,
         "merged_loss": merged.loss if merged else None,
-        "reported": means(peer.reported for peer in peers if peer.peer_index not in gone),
+        "reported": mean_metrics(peer.reported for peer in peers if peer.peer_index not in gone),
         "peer_reported": [dict(peer.reported) for peer in peers],
         "merged_metrics": dict(merged.metrics) if merged else {},
         "merged_batch_norm": merged.batch_norm if merged else None,
@@ -62,15 +62,15 @@ def summarize(
         "averaged_tensors": len(averaged) or None,
         "averaged_bytes": sum(part.num_bytes for part in averaged) or None,
         "averaged": [dataclasses.asdict(part) | {"shape": list(part.shape)} for part in averaged],
-        "wall_s": state.earlier_s + ended_at - started_at,
+        "wall_s": state.wall_s_before_resume + ended_at - started_at,
         "time_to_first_step_s": None if state.first_step_time is None else state.first_step_time - started_at,
         "peers_lost": [
             {
                 "peer_index": lost.peer_index,
                 "cause": lost.cause,
-                "is_replaced": _was_replaced(lost, state.news[number:]),
+                "is_replaced": _was_replaced(lost, state.events[number:]),
             }
-            for number, lost in enumerate(state.news)
+            for number, lost in enumerate(state.events)
             if isinstance(lost, PeerLost)
         ],
         "peers_joined": sum(peer.peer_index not in state.initial_peers for peer in peers),
@@ -80,7 +80,7 @@ def summarize(
     }
 
 
-def means(measures: Iterable[Mapping[str, float]]) -> dict[str, float]:
+def mean_metrics(measures: Iterable[Mapping[str, float]]) -> dict[str, float]:
     """Returns the mean of each metric over the mappings that contain it."""
     by_name: dict[str, list[float]] = {}
     for measure in measures:
@@ -93,10 +93,10 @@ def _was_replaced(lost: PeerLost, later: Iterable[News]) -> bool:
     return any(isinstance(news, PeerStarted) and news.peer_index == lost.peer_index for news in later)
 
 
-def _merged(peers: Sequence[PeerState]) -> Evaluation | None:
+def _merged_evaluation(peers: Sequence[PeerState]) -> Evaluation | None:
     """Returns the evaluation of the averaged model, preferably from a peer whose final round averaged."""
     ends = [(peer.finished.final_outcome != "averaged", peer) for peer in peers if peer.finished]
-    return min(ends, key=lambda end: end[0])[1].merged if ends else None
+    return min(ends, key=lambda end: end[0])[1].merged_evaluation if ends else None
 
 
 def _samples_per_s(state: SwarmState) -> float:

@@ -32,17 +32,17 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from ray_gossip.config.error_text import hint
+from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import UserError
 from ray_gossip.records import AveragedTensor, Kind
-from ray_gossip.tensor_memory import Memory, bytes_of, first_overlap, unexpanded
-from ray_gossip.training.device import Upload, download, loads
-from ray_gossip.training.named_tensors import NamedTensor, unwrapped, walk
+from ray_gossip.tensor_memory import MemoryRegion, first_overlap, narrow_expanded_dims, tensor_to_bytes
+from ray_gossip.training.device import HostToDeviceCopier, copy_to_host, transfer_buckets
+from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors, unwrap_model
 
 HOW_TO_ADD = "name it or its module in join(extra_tensors=[...]) or in gossip.extra_tensors"
 
 
-class _Part(NamedTuple):
+class _TensorSpec(NamedTuple):
     """One tensor of the vector."""
 
     kind: Kind
@@ -79,62 +79,64 @@ class ModelState:
     def __init__(
         self, model: nn.Module, *, extra_tensors: Sequence[str] = (), momentum_of: Optimizer | None = None
     ) -> None:
-        self.model = model = unwrapped(model)
+        self.model = model = unwrap_model(model)
         self.num_transfers = 0
         self._optimizer = momentum_of
         self._extra_patterns = extra_tensors
         self._extra_names = _select_extra_tensors(model, extra_tensors)
-        parts: dict[Memory, _Part] = {}
+        parts: dict[MemoryRegion, _TensorSpec] = {}
         self._tied: dict[str, str] = {}  # other names of a tied tensor -> its first name
         for kind, name, tensor in _averaged_tensors(model, self._extra_names):
-            first = parts.setdefault(Memory.of(tensor), _Part(kind, name, tensor.shape, tensor.dtype))
+            first = parts.setdefault(
+                MemoryRegion.from_tensor(tensor), _TensorSpec(kind, name, tensor.shape, tensor.dtype)
+            )
             if first.name != name:
                 self._tied[name] = first.name
         if not any(part.kind == "parameter" for part in parts.values()):
             raise UserError("there are no parameters to train")
-        self._parts = [*parts.values(), *self._momentum_parts()]
-        self._sizes = [part.shape.numel() for part in self._parts]
+        self._specs = [*parts.values(), *self._momentum_specs()]
+        self._sizes = [part.shape.numel() for part in self._specs]
         self.size = sum(self._sizes)
-        self._chunks = [*loads(self._sizes)]
-        self.num_parameters = sum(part.shape.numel() for part in self._parts if part.kind == "parameter")
-        self._upload: Upload | None = None
-        self._checked: list[Any] = []  # the identities of the model's tensors at the last check
+        self._chunks = [*transfer_buckets(self._sizes)]
+        self.num_parameters = sum(part.shape.numel() for part in self._specs if part.kind == "parameter")
+        self._upload: HostToDeviceCopier | None = None
+        self._checked_identities: list[Any] = []  # the identities of the model's tensors at the last check
         self._tensors: list[Tensor] = []  # the tensors of the vector at the last check
         self.current_tensors()  # validates the model
 
     @property
-    def layout(self) -> str:
+    def layout_digest(self) -> str:
         """A digest of the names, shapes and dtypes of the averaged tensors. Groupmates must have the same."""
-        lines = [f"{part.kind} {part.name} {list(part.shape)} {part.dtype}" for part in self._parts]
+        lines = [f"{part.kind} {part.name} {list(part.shape)} {part.dtype}" for part in self._specs]
         return hashlib.blake2b("\n".join(lines).encode(), digest_size=8).hexdigest()
 
-    def tensors(self) -> tuple[AveragedTensor, ...]:
+    def describe_tensors(self) -> tuple[AveragedTensor, ...]:
         """Describes each averaged tensor, for the summary of a run."""
         return tuple(
             AveragedTensor(name=part.name, shape=tuple(part.shape), kind=part.kind, num_bytes=4 * size)
-            for part, size in zip(self._parts, self._sizes, strict=True)
+            for part, size in zip(self._specs, self._sizes, strict=True)
         )
 
-    def names(self) -> list[str]:
+    def averaged_names(self) -> list[str]:
         """Returns the names of the averaged tensors, including all names of tied ones."""
-        return [*(part.name for part in self._parts if part.kind != "momentum"), *self._tied]
+        return [*(part.name for part in self._specs if part.kind != "momentum"), *self._tied]
 
     @torch.no_grad()
-    def read(self, out: Tensor) -> None:
+    def read_flat(self, out: Tensor) -> None:
         """Copies the state into `out`, [size] float32 on the CPU. Waits for queued GPU work."""
         tensors = self.current_tensors()
         for indices, span in self._chunks:
-            download(tensors[indices], out[span])
+            copy_to_host(tensors[indices], out[span])
 
     @torch.no_grad()
-    def add(self, delta: Tensor) -> None:
+    def add_flat(self, delta: Tensor) -> None:
         """Adds `delta`, [size] float32 on the CPU, to the state.
 
         A running variance that would become negative keeps its value, because the layer would return NaN. That happens
         when the variance has dropped during the local steps of the round.
         """
         tensors = self.current_tensors()
-        variances = [tensor for part, tensor in zip(self._parts, tensors, strict=True) if part.is_variance]
+        variances = [tensor for part, tensor in zip(self._specs, tensors, strict=True) if part.is_variance]
         before = [tensor.clone() for tensor in variances]
         for own, pieces in self._upload_chunks(delta, tensors):
             torch._foreach_add_(own, pieces)
@@ -142,18 +144,18 @@ class ModelState:
             tensor.copy_(torch.where(tensor < 0, old, tensor))
 
     @torch.no_grad()
-    def write(self, flat: Tensor) -> None:
+    def write_flat(self, flat: Tensor) -> None:
         """Overwrites the state with `flat`, [size] float32 on the CPU."""
         tensors = self.current_tensors()
         for own, pieces in self._upload_chunks(flat, tensors):
             torch._foreach_copy_(own, pieces)
 
-    def rest(self) -> dict[str, Tensor]:
+    def unaveraged_tensors_by_name(self) -> dict[str, Tensor]:
         """Returns all other parameters and buffers by their first names. They are not copied, to save host memory."""
-        return {found.name: found.tensor for found in self.unaveraged_tensors()}
+        return {found.name: found.tensor for found in self.iter_unaveraged_tensors()}
 
     @torch.no_grad()
-    def take_rest(self, rest: Mapping[str, Tensor]) -> list[str]:
+    def load_unaveraged_tensors(self, rest: Mapping[str, Tensor]) -> list[str]:
         """Copies another peer's `rest` into the model.
 
         Skips tensors that only the other peer has, and non-persistent buffers of another shape or dtype.
@@ -167,7 +169,7 @@ class ModelState:
         """
         self.current_tensors()  # validates the model
         pairs = []
-        for found in self.unaveraged_tensors():
+        for found in self.iter_unaveraged_tensors():
             given, own = rest.get(found.name), found.tensor
             if given is not None and (given.shape, given.dtype) == (own.shape, own.dtype):
                 pairs.append((found, given))
@@ -181,9 +183,9 @@ class ModelState:
             own = found.tensor
             if given is own:  # the other ranks receive their tensors in place
                 continue
-            if isinstance(own, nn.Parameter) and bytes_of(own) != bytes_of(given):
+            if isinstance(own, nn.Parameter) and tensor_to_bytes(own) != tensor_to_bytes(given):
                 differing.append(found.name)
-            unexpanded(own).copy_(unexpanded(given, like=own))
+            narrow_expanded_dims(own).copy_(narrow_expanded_dims(given, like=own))
         self.num_transfers += 1
         return differing
 
@@ -195,27 +197,29 @@ class ModelState:
         training mode. It takes 0.5 s for 100 million parameters.
         """
         digest = hashlib.blake2b(digest_size=8)
-        for found in walk(self.model):
-            if found.is_persistent and not found.is_moving:
+        for found in iter_named_tensors(self.model):
+            if found.is_persistent and not found.is_updated_by_forward:
                 digest.update(f"{found.name} {list(found.tensor.shape)} {found.tensor.dtype}".encode())
-                digest.update(bytes_of(found.tensor))
+                digest.update(tensor_to_bytes(found.tensor))
         return digest.hexdigest()
 
     def current_tensors(self) -> list[Tensor]:
         """Returns the current tensors of the vector. Raises UserError if the model has changed since the start."""
-        present = list(_identities(self.model))
-        if present != self._checked or self._optimizer is not None:  # the full check takes longer than a small round
+        present = list(_tensor_identities(self.model))
+        if (
+            present != self._checked_identities or self._optimizer is not None
+        ):  # the full check takes longer than a small round
             self._tensors = self._look_up_tensors()
-            self._checked = present
+            self._checked_identities = present
         return self._tensors
 
     def _look_up_tensors(self) -> list[Tensor]:
-        named = {found.name: found.tensor for found in walk(self.model)}
+        named = {found.name: found.tensor for found in iter_named_tensors(self.model)}
         tensors = []
-        for part in self._parts:
+        for part in self._specs:
             tensor = named.get(part.name)
             if tensor is not None and part.kind == "momentum":
-                tensor = self._momentum_of(tensor)
+                tensor = self._momentum_buffer(tensor)
             if tensor is None or (tensor.shape, tensor.dtype) != (part.shape, part.dtype):
                 now = "gone" if tensor is None else f"{list(tensor.shape)} {tensor.dtype}"
                 raise UserError(
@@ -223,64 +227,64 @@ class ModelState:
                     "model before join() or after peer.leave()"
                 )
             tensors.append(tensor)
-        memories = [Memory.of(tensor) for tensor in tensors]
-        self._check_disjoint(memories)
-        self._check_complete(set(memories))
+        memories = [MemoryRegion.from_tensor(tensor) for tensor in tensors]
+        self._check_no_shared_memory(memories)
+        self._check_no_new_tensors(set(memories))
         return tensors
 
-    def _check_disjoint(self, memories: list[Memory]) -> None:
+    def _check_no_shared_memory(self, memories: list[MemoryRegion]) -> None:
         """Raises UserError if two parts, or two elements of one, share memory: a delta would be added twice."""
-        for part, memory in zip(self._parts, memories, strict=True):
-            if memory.overlaps_itself:
+        for part, memory in zip(self._specs, memories, strict=True):
+            if memory.has_internal_overlap:
                 raise UserError(f"elements of {part} share memory, so it cannot be averaged: copy it with .clone()")
         if overlap := first_overlap(memories):
-            first, second = (self._parts[index] for index in overlap)
+            first, second = (self._specs[index] for index in overlap)
             raise UserError(
                 f"{first} and {second} overlap in memory: tie them fully, {second} = {first}, or not at all"
             )
 
-    def _check_complete(self, memories: set[Memory]) -> None:
+    def _check_no_new_tensors(self, memories: set[MemoryRegion]) -> None:
         """Raises UserError if a tensor should be averaged now, but was not at the start."""
         for kind, name, tensor in _averaged_tensors(self.model, self._extra_names):
-            if Memory.of(tensor) in memories:
+            if MemoryRegion.from_tensor(tensor) in memories:
                 continue
             if name in self._tied:
                 raise UserError(
                     f"{name} no longer shares memory with {self._tied[name]}: tie them by assigning the parameter "
                     "itself, which survives .to(), not its .data"
                 )
-            if self.is_extra(name):
+            if self.is_extra_tensor(name):
                 raise UserError(f"{name} is not averaged, because it is new: create it before join()")
             other_fix = "freeze it only after join()" if kind == "parameter" else "call model.train() before join()"
             raise UserError(
                 f"{name} is not averaged, because it did not train when this peer joined: {HOW_TO_ADD}, or {other_fix}"
             )
 
-    def is_extra(self, name: str) -> bool:
+    def is_extra_tensor(self, name: str) -> bool:
         """Returns whether `extra_tensors` covers this name."""
-        return any(_matches(pattern, name) for pattern in self._extra_patterns)
+        return any(_matches_pattern(pattern, name) for pattern in self._extra_patterns)
 
-    def unaveraged_tensors(self) -> Iterator[NamedTensor]:
+    def iter_unaveraged_tensors(self) -> Iterator[NamedTensor]:
         """Yields the rest, tied tensors once."""
-        tensors, names = list(walk(self.model)), set(self.names())
-        seen = {Memory.of(found.tensor) for found in tensors if found.name in names}
+        tensors, names = list(iter_named_tensors(self.model)), set(self.averaged_names())
+        seen = {MemoryRegion.from_tensor(found.tensor) for found in tensors if found.name in names}
         for found in tensors:
-            memory = Memory.of(found.tensor)
+            memory = MemoryRegion.from_tensor(found.tensor)
             if memory not in seen:
                 seen.add(memory)
                 yield found
 
-    def _momentum_parts(self) -> list[_Part]:
+    def _momentum_specs(self) -> list[_TensorSpec]:
         if self._optimizer is None:
             return []
         stepped = {id(parameter) for group in self._optimizer.param_groups for parameter in group["params"]}
         return [
-            _Part("momentum", name, parameter.shape, parameter.dtype)
+            _TensorSpec("momentum", name, parameter.shape, parameter.dtype)
             for name, parameter in self.model.named_parameters()
             if parameter.requires_grad and parameter.numel() and id(parameter) in stepped
         ]
 
-    def _momentum_of(self, parameter: Tensor) -> Tensor:
+    def _momentum_buffer(self, parameter: Tensor) -> Tensor:
         """Returns SGD's momentum buffer. A missing one is created as zeros, which gives the same first step."""
         assert self._optimizer is not None
         state = self._optimizer.state[parameter]
@@ -299,7 +303,7 @@ class ModelState:
         torch 2.10, CUDA's `_foreach_copy_` writes all tensors as if they had the dtype of the first.
         """
         if self._upload is None or self._upload.device != tensors[0].device:
-            self._upload = Upload(tensors[0].device)
+            self._upload = HostToDeviceCopier(tensors[0].device)
         arriving = self._upload(flat, [span for _, span in self._chunks])
         for own, chunk in zip([tensors[indices] for indices, _ in self._chunks], arriving, strict=True):
             pieces = torch.split(chunk, [tensor.numel() for tensor in own])
@@ -311,7 +315,7 @@ class ModelState:
             yield from groups.values()
 
 
-def _identities(model: nn.Module) -> Iterator[Any]:
+def _tensor_identities(model: nn.Module) -> Iterator[Any]:
     """Yields values that change when a tensor is replaced, frozen or unfrozen, or a module changes its mode."""
     for module in model.modules():
         for tensor in (*module._parameters.values(), *module._buffers.values()):
@@ -320,7 +324,7 @@ def _identities(model: nn.Module) -> Iterator[Any]:
                 yield id(tensor), address, tensor.shape, tensor.requires_grad, module.training
 
 
-def _matches(pattern: str, name: str) -> bool:
+def _matches_pattern(pattern: str, name: str) -> bool:
     """Returns whether a pattern covers a tensor or one of its modules. torch.compile's prefix does not matter."""
     pattern, name = (text.replace("_orig_mod.", "") for text in (pattern, name))
     return fnmatchcase(f"{name}.", f"{pattern.replace('[', '[[]')}.*")
@@ -328,13 +332,15 @@ def _matches(pattern: str, name: str) -> bool:
 
 def _select_extra_tensors(model: nn.Module, patterns: Sequence[str]) -> set[str]:
     """Returns the names of the tensors that the patterns select. A non-persistent buffer needs its full name."""
-    tensors = list(walk(model))
+    tensors = list(iter_named_tensors(model))
     selected = set()
     for pattern in patterns:
-        matched = [found for found in tensors if _matches(pattern, found.name)]
+        matched = [found for found in tensors if _matches_pattern(pattern, found.name)]
         if not matched:
             names = {found.name for found in tensors} | {found.name.rpartition(".")[0] for found in tensors} - {""}
-            raise UserError(f"extra_tensors: the model has no tensor or module {pattern!r}; {hint(pattern, names)}")
+            raise UserError(
+                f"extra_tensors: the model has no tensor or module {pattern!r}; {suggest_names(pattern, names)}"
+            )
         usable = [
             found for found in matched if found.can_be_averaged and (found.is_persistent or found.name == pattern)
         ]
@@ -352,7 +358,7 @@ def _select_extra_tensors(model: nn.Module, patterns: Sequence[str]) -> set[str]
 def _averaged_tensors(model: nn.Module, extra_names: set[str]) -> Iterator[tuple[Kind, str, Tensor]]:
     """Yields the parameters, then the statistics, under every name. Raises UserError for unsupported ones."""
     statistics: list[tuple[Kind, str, Tensor]] = []
-    for found in walk(model):
+    for found in iter_named_tensors(model):
         name, tensor = found.name, found.tensor
         if is_lazy(tensor):
             raise UserError(f"{name} has no shape yet: run a forward pass first")

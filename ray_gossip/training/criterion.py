@@ -17,7 +17,7 @@ from torch.nn import functional as F
 from ray_gossip.config import TrainConfig
 from ray_gossip.data import IGNORED, Dataset
 from ray_gossip.errors import ConfigError
-from ray_gossip.factory import CALLED_WITH, find_function, run
+from ray_gossip.factory import CALLED_WITH, call_user_function, import_checked_function
 
 Function = Callable[[Any, Tensor], Any]  # (model outputs, labels) -> a scalar
 
@@ -61,7 +61,7 @@ class Criterion:
         outputs = self._prepare_outputs(outputs, labels)
         if self._custom_loss is not None:
             return self._call_custom_loss(self._custom_loss, outputs, labels)
-        if problem := self._shape_problem(outputs, labels):
+        if problem := self._describe_shape_mismatch(outputs, labels):
             raise ConfigError(
                 f"train.loss={self._name}: {problem}; set train.loss=package.module:function to handle the model's "
                 "training outputs with a loss of your own"
@@ -75,10 +75,10 @@ class Criterion:
         return F.mse_loss(outputs, labels)
 
     @torch.no_grad()
-    def measure(self, outputs: Any, labels: Tensor) -> dict[str, BatchSum]:
+    def batch_sums(self, outputs: Any, labels: Tensor) -> dict[str, BatchSum]:
         """Returns a batch's sums of the loss and, for logits, of the accuracy, over labels that are not IGNORED."""
         outputs = self._prepare_outputs(outputs, labels)
-        count = (labels != IGNORED).sum() if self._dataset.num_classes is not None else _length(labels)
+        count = (labels != IGNORED).sum() if self._dataset.num_classes is not None else _batch_size_tensor(labels)
         sums: dict[str, BatchSum] = {}
         if self.has_accuracy(outputs, labels):
             logits, classes = _flatten_labels(outputs, labels)
@@ -97,7 +97,7 @@ class Criterion:
         return bool(self._metrics)
 
     @torch.no_grad()
-    def metrics(self, outputs: Any, labels: Tensor, *, notices: list[str] | None = None) -> dict[str, float]:
+    def compute_metrics(self, outputs: Any, labels: Tensor, *, notices: list[str] | None = None) -> dict[str, float]:
         """Computes the user's metrics.
 
         Args:
@@ -109,7 +109,8 @@ class Criterion:
             key = f"train.metrics.{name}"
             try:
                 values[name] = _to_float(
-                    f"{key}={path}", run(key, path, metric, map_tensors(torch.clone, outputs), labels.clone())
+                    f"{key}={path}",
+                    call_user_function(key, path, metric, map_tensors(torch.clone, outputs), labels.clone()),
                 )
             except ConfigError as error:
                 if notices is None:
@@ -123,7 +124,7 @@ class Criterion:
     def has_accuracy(self, outputs: Any, labels: Tensor) -> bool:
         return isinstance(outputs, Tensor) and outputs.shape == (*labels.shape, self._dataset.num_classes)
 
-    def check(self, outputs: Any, labels: Tensor, *, in_shape: list[int], model: str) -> None:
+    def check_outputs(self, outputs: Any, labels: Tensor, *, in_shape: list[int], model: str) -> None:
         """Tries the loss on the outputs for a few samples. Raises ConfigError if it fails.
 
         Args:
@@ -133,9 +134,9 @@ class Criterion:
         if self._custom_loss is not None:
             if not self.loss(outputs, labels).requires_grad:
                 raise ConfigError(f"train.loss={self._name} has no gradient: compute it from the model's outputs")
-        elif problem := self._shape_problem(self._prepare_outputs(outputs, labels), labels):
+        elif problem := self._describe_shape_mismatch(self._prepare_outputs(outputs, labels), labels):
             raise ConfigError(f"{model}: for inputs {in_shape} {problem}")
-        self.measure(outputs, labels)
+        self.batch_sums(outputs, labels)
 
     def _prepare_outputs(self, outputs: Any, labels: Tensor) -> Any:
         """Converts a float tensor from its autocast dtype to float32. Other outputs are left to custom functions."""
@@ -145,7 +146,7 @@ class Criterion:
             outputs = outputs.squeeze(-1)
         return outputs.float()
 
-    def _shape_problem(self, outputs: Any, labels: Tensor) -> str:
+    def _describe_shape_mismatch(self, outputs: Any, labels: Tensor) -> str:
         """Describes why the built-in loss cannot take these outputs. Returns "" if it can."""
         is_logits = self._name == "cross_entropy"
         wanted = [*labels.shape, *([self._dataset.num_classes] if is_logits else [])]
@@ -159,7 +160,7 @@ class Criterion:
 
     def _call_custom_loss(self, custom_loss: Function, outputs: Any, labels: Tensor) -> Tensor:
         """Returns the custom loss as a scalar tensor. Raises ConfigError if it raises or returns anything else."""
-        loss = run("train.loss", self._name, custom_loss, outputs, labels)
+        loss = call_user_function("train.loss", self._name, custom_loss, outputs, labels)
         if not isinstance(loss, Tensor) or loss.numel() != 1 or not loss.is_floating_point():
             found = list(loss.shape) if isinstance(loss, Tensor) else type(loss).__name__
             raise ConfigError(f"train.loss={self._name} returned {found}, not one number: the mean over the batch")
@@ -193,13 +194,13 @@ def _flatten_labels(logits: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
     return logits.flatten(0, -2), labels.flatten()
 
 
-def _length(labels: Tensor) -> Tensor:
+def _batch_size_tensor(labels: Tensor) -> Tensor:
     return torch.tensor(len(labels), device=labels.device)
 
 
 def _import_function(key: str, path: str) -> Function:
     """Imports a custom loss or metric. Swaps the arguments if the first is `y_true`, as in scikit-learn and Keras."""
-    function = find_function(key, path, takes=CALLED_WITH)
+    function = import_checked_function(key, path, takes=CALLED_WITH)
     with contextlib.suppress(TypeError, ValueError):  # some functions written in C have no signature
         if next(iter(inspect.signature(function).parameters)) == "y_true":
             return lambda outputs, labels: function(labels, outputs)
@@ -213,7 +214,7 @@ def _to_float(label: str, value: Any) -> float:
         raise ConfigError(f"{label} returned {type(value).__name__}, not one number") from None
 
 
-class Measured(NamedTuple):
+class EvaluationResult(NamedTuple):
     """The result of an evaluation."""
 
     accuracy: float | None  # 0..1; None unless the outputs are class logits
@@ -221,7 +222,7 @@ class Measured(NamedTuple):
     metrics: dict[str, float]  # from `train.metrics`
 
 
-def mean_of(sums: Sequence[BatchSum]) -> float:
+def mean_over_batches(sums: Sequence[BatchSum]) -> float:
     """Returns the mean over all batches, or NaN if they have no labels."""
     total, count = (torch.stack(parts).double().sum().item() for parts in zip(*sums, strict=True))
     return total / count if count else math.nan

@@ -57,7 +57,7 @@ def reserved_device(config: Config, *, rank: int = 0) -> torch.device:
     return torch.device(_accelerator_type(), rank * gpus // num_ranks)
 
 
-def free_device() -> torch.device:
+def standalone_device() -> torch.device:
     """Returns the device of a process without a driver: the current GPU, or its rank's under torchrun or srun."""
     if not gpu_count():
         return CPU
@@ -128,7 +128,7 @@ def set_gpu_random_states(saved: Mapping[str, Any]) -> None:
         _accelerator().set_rng_state_all(states)
 
 
-def layout_of(config: Config, dataset: Dataset, device: torch.device) -> torch.memory_format:
+def choose_memory_format(config: Config, dataset: Dataset, device: torch.device) -> torch.memory_format:
     """Returns channels_last for built-in image models on a GPU. A user's model may call `view`, which fails on it."""
     is_fast = device.type != "cpu" and dataset.has_images and config.model.factory is None
     return torch.channels_last if is_fast else torch.contiguous_format
@@ -138,7 +138,7 @@ _LOAD = 2**26  # elements, 256 MB
 _MOST_PINNED = 2**28  # elements, 1 GB
 
 
-def loads(sizes: Sequence[int]) -> Iterator[tuple[slice, slice]]:
+def transfer_buckets(sizes: Sequence[int]) -> Iterator[tuple[slice, slice]]:
     """Yields the tensors that are copied together, and their range in the flat vector.
 
     Many small tensors take one transfer. A large model takes several, so that the device needs no second copy of it.
@@ -152,7 +152,7 @@ def loads(sizes: Sequence[int]) -> Iterator[tuple[slice, slice]]:
     yield slice(first, len(sizes)), slice(begin, end)
 
 
-def download(tensors: Sequence[Tensor], out: Tensor) -> None:
+def copy_to_host(tensors: Sequence[Tensor], out: Tensor) -> None:
     """Concatenates the tensors into `out`, [size] float32 in host memory. Waits for the device."""
     device = tensors[0].device
     pieces = [tensor.reshape(-1).to(device, torch.float32) for tensor in tensors]
@@ -162,7 +162,7 @@ def download(tensors: Sequence[Tensor], out: Tensor) -> None:
         out.copy_(torch.cat(pieces) if pieces[1:] else pieces[0])  # one transfer
 
 
-class Upload:
+class HostToDeviceCopier:
     """Copies flat vectors to a device. Stages them in pinned memory, so that it need not wait for queued steps."""
 
     def __init__(self, device: torch.device) -> None:

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ray_gossip.tensor_memory import Memory, bytes_of, unexpanded
+from ray_gossip.tensor_memory import MemoryRegion, narrow_expanded_dims, tensor_to_bytes
 from ray_gossip.training.averaged import HOW_TO_ADD, ModelState
-from ray_gossip.training.named_tensors import NamedTensor, walk
+from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors
 
 _TIME_SHARE = 0.002  # of training, for checks: each reads all frozen tensors, and waits for the device
 _MIN_INTERVAL_S = 1.0
@@ -48,13 +48,13 @@ class DriftCheck:
         self._reported: set[str] = set()
         self._reset()
 
-    def check_if_due(self) -> list[str]:
-        """Returns the result of `check` if the last one was long enough ago, or else no warnings."""
+    def find_drift_if_due(self) -> list[str]:
+        """Returns the result of `find_drift` if the last one was long enough ago, or else no warnings."""
         if self._num_transfers != self._averaged.num_transfers:
             self._reset()
-        return self.check() if time.monotonic() >= self._due_at else []
+        return self.find_drift() if time.monotonic() >= self._due_at else []
 
-    def check(self) -> list[str]:
+    def find_drift(self) -> list[str]:
         """Returns warnings about the tensors that have changed. Each tensor is reported once."""
         if self._num_transfers != self._averaged.num_transfers:
             self._reset()
@@ -64,7 +64,7 @@ class DriftCheck:
                 self._reported.add(name)
                 changed.setdefault(fix, []).append(name)
         return [
-            f"training changes {_shorten(names)}, which is not averaged, so each peer has its own; {_FIXES[fix]}"
+            f"training changes {_abbreviate_names(names)}, which is not averaged, so each peer has its own; {_FIXES[fix]}"
             for fix, names in changed.items()
         ]
 
@@ -94,37 +94,41 @@ class DriftCheck:
     def _watched_tensors(self) -> Iterator[tuple[NamedTensor, bool]]:
         """Yields the tensors that are not averaged, and whether each is a parameter or buffer."""
         model = self._averaged.model
-        registered = {Memory.of(found.tensor) for found in walk(model)}
-        for found in self._averaged.unaveraged_tensors():
+        registered = {MemoryRegion.from_tensor(found.tensor) for found in iter_named_tensors(model)}
+        for found in self._averaged.iter_unaveraged_tensors():
             is_counter = found.tensor.numel() == 1 and not found.tensor.is_floating_point()
-            is_expected = is_counter and (found.is_moving or self._averaged.is_extra(found.name))
-            if not is_expected and not _is_derived(found):
+            is_expected = is_counter and (found.is_updated_by_forward or self._averaged.is_extra_tensor(found.name))
+            if not is_expected and not _is_derived_tensor(found):
                 yield found, True
         for path, module in model.named_modules():
             for attribute, value in vars(module).items():
-                if isinstance(value, Tensor) and not value.requires_grad and Memory.of(value) not in registered:
+                if (
+                    isinstance(value, Tensor)
+                    and not value.requires_grad
+                    and MemoryRegion.from_tensor(value) not in registered
+                ):
                     found = NamedTensor(f"{path}.{attribute}".lstrip("."), value, module, is_persistent=False)
-                    if not _is_derived(found):
+                    if not _is_derived_tensor(found):
                         yield found, False
 
     def _parameters_outside_model(self) -> list[tuple[str, _Fix]]:
         groups = [] if self._optimizer is None else self._optimizer.param_groups
-        of_model = set(map(Memory.of, self._averaged.model.parameters()))
+        of_model = set(map(MemoryRegion.from_tensor, self._averaged.model.parameters()))
         return [
             (f"optimizer.param_groups[{group_index}]['params'][{index}]", "join")
             for group_index, group in enumerate(groups)
             for index, parameter in enumerate(group["params"])
-            if parameter.requires_grad and Memory.of(parameter) not in of_model
+            if parameter.requires_grad and MemoryRegion.from_tensor(parameter) not in of_model
         ]
 
 
-def _is_derived(found: NamedTensor) -> bool:
+def _is_derived_tensor(found: NamedTensor) -> bool:
     """Returns whether a tensor is no state of the model: it follows from the weights, or belongs to a metric."""
     classes = {kind.__name__ for kind in type(found.module).__mro__}
     if not classes.isdisjoint({"_SpectralNorm", "Metric"}):  # of torch's parametrizations, and of torchmetrics
         return True
     # The older spectral_norm, weight_norm and prune compute `weight` from `weight_orig` or `weight_g`.
-    weight = found.attribute.removesuffix("_u").removesuffix("_v")
+    weight = found.attribute_name.removesuffix("_u").removesuffix("_v")
     is_computed = hasattr(found.module, f"{weight}_orig") or hasattr(found.module, f"{weight}_g")
     return is_computed and not isinstance(found.tensor, nn.Parameter)
 
@@ -133,7 +137,7 @@ def _is_derived(found: NamedTensor) -> bool:
 def _fingerprint(tensor: Tensor) -> _Fingerprint:
     """Reads all values on their device. Of a large tensor only the sums of its rows and columns go to the host."""
     digest = hashlib.blake2b(digest_size=8)
-    values = unexpanded(tensor.detach())
+    values = narrow_expanded_dims(tensor.detach())
     is_plain = type(values) is Tensor and values.layout is torch.strided and not values.is_quantized
     if is_plain and not values.is_complex() and values.numel() > 4 * _ROW_WORDS:
         raw = values.reshape(-1).view(torch.uint8)
@@ -143,11 +147,11 @@ def _fingerprint(tensor: Tensor) -> _Fingerprint:
         sums = [rows.sum(dim, dtype=torch.int32) for dim in (0, 1)]  # exact in any order, unlike sums of floats
         values = torch.cat([*(each.view(torch.uint8) for each in sums), raw[end:]])
     if not values.is_meta:
-        digest.update(bytes_of(values))
+        digest.update(tensor_to_bytes(values))
     return _Fingerprint(tensor.shape, tensor.dtype, digest.digest())
 
 
-def _shorten(names: list[str]) -> str:
+def _abbreviate_names(names: list[str]) -> str:
     if len(names) > _MAX_NAMES + 1:
         names = [*names[:_MAX_NAMES], f"{len(names) - _MAX_NAMES} more"]
     return ", ".join(names)

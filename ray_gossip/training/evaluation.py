@@ -14,11 +14,11 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from ray_gossip.data import Dataset, Normaliser
-from ray_gossip.training.criterion import BatchSum, Criterion, Measured, map_tensors, mean_of
-from ray_gossip.training.modes import evaluating
+from ray_gossip.training.criterion import BatchSum, Criterion, EvaluationResult, map_tensors, mean_over_batches
+from ray_gossip.training.modes import eval_mode
 
 
-def tracking_batch_norms(model: nn.Module) -> list[_BatchNorm]:
+def training_batch_norm_layers(model: nn.Module) -> list[_BatchNorm]:
     """Returns the BatchNorm layers whose statistics training updates. Layers in evaluation mode are left out."""
     return [
         module
@@ -65,20 +65,20 @@ class EvaluationSplit:
         self, dataset: Dataset, *, num_samples: int | None, device: torch.device, layout: torch.memory_format
     ) -> None:
         self._normalise = Normaliser(dataset.scale, device=device, layout=layout)
-        indices = _spread_evenly(len(dataset.test_labels), num_samples)
+        indices = _evenly_spaced_indices(len(dataset.test_labels), num_samples)
         self._inputs, self._labels = dataset.test_inputs[indices].to(device), dataset.test_labels[indices].to(device)
         elements = max(math.prod(dataset.in_shape), math.prod(dataset.label_shape) * (dataset.num_classes or 1))
         self._batch_size = max(3, min(_BATCH_SIZE, _BATCH_ELEMENTS // elements))
         self._stride = 1  # `train.metrics` get the outputs of every n-th sample
 
-    def in_pieces(self, inputs: Tensor) -> Iterator[Tensor]:
+    def normalised_batches(self, inputs: Tensor) -> Iterator[Tensor]:
         """Yields `inputs`, [num_samples, *in_shape], as normalised batches that fit the device's memory.
 
         The batches are copies, because a model may change its inputs in place.
         """
-        return (self._normalise(batch.clone()) for batch in self._batches(inputs))
+        return (self._normalise(batch.clone()) for batch in self._split_into_batches(inputs))
 
-    def first(self, number: int) -> tuple[Tensor, Tensor]:
+    def first_samples(self, number: int) -> tuple[Tensor, Tensor]:
         """Returns the inputs and labels of the first samples."""
         return self._inputs[:number], self._labels[:number].clone()
 
@@ -89,7 +89,7 @@ class EvaluationSplit:
         *,
         precision: Callable[[], AbstractContextManager[None]],
         notices: list[str],
-    ) -> Generator[float, None, Measured]:
+    ) -> Generator[float, None, EvaluationResult]:
         """Evaluates the model, yielding the fraction done after each batch. Its modes and statistics do not change.
 
         Args:
@@ -99,19 +99,25 @@ class EvaluationSplit:
         sums: dict[str, list[BatchSum]] = defaultdict(list)
         kept: list[Any] = []
         num_done = 0
-        with evaluating(model):
-            for inputs, labels in zip(self.in_pieces(self._inputs), self._batches(self._labels), strict=True):
+        with eval_mode(model):
+            for inputs, labels in zip(
+                self.normalised_batches(self._inputs), self._split_into_batches(self._labels), strict=True
+            ):
                 with torch.no_grad(), precision():
                     outputs = model(inputs)
-                for name, batch_sum in criterion.measure(outputs, labels.clone()).items():
+                for name, batch_sum in criterion.batch_sums(outputs, labels.clone()).items():
                     sums[name].append(batch_sum)
                 if criterion.has_metrics:
                     kept.append(map_tensors(partial(self._subsample, size=len(labels)), outputs))
                 num_done += len(labels)
                 yield num_done / len(self._labels)
-        metrics = criterion.metrics(self._concatenate(kept), self._kept_labels(), notices=notices) if kept else {}
-        accuracy = mean_of(sums["accuracy"]) if "accuracy" in sums else None
-        return Measured(accuracy=accuracy, loss=mean_of(sums["loss"]), metrics=metrics)
+        metrics = (
+            criterion.compute_metrics(self._concatenate_outputs(kept), self._subsampled_labels(), notices=notices)
+            if kept
+            else {}
+        )
+        accuracy = mean_over_batches(sums["accuracy"]) if "accuracy" in sums else None
+        return EvaluationResult(accuracy=accuracy, loss=mean_over_batches(sums["loss"]), metrics=metrics)
 
     def check_metrics(self, criterion: Criterion, outputs: Any, *, size: int) -> list[str]:
         """Tries `train.metrics` before training, and decides for how many samples outputs are kept.
@@ -133,13 +139,13 @@ class EvaluationSplit:
         )
         num_bytes = sum(bytes_per_sample) * len(self._labels)
         self._stride = max(1, math.ceil(num_bytes / _MAX_OUTPUT_BYTES))
-        labels = self._kept_labels()
+        labels = self._subsampled_labels()
         indices = torch.arange(len(labels), device="cpu") % size
 
-        def repeated(tensor: Tensor) -> Tensor:
+        def repeat_for_all_samples(tensor: Tensor) -> Tensor:
             return tensor.detach().cpu()[indices] if _is_per_sample(tensor, size) else tensor.detach().cpu()
 
-        criterion.metrics(map_tensors(repeated, outputs), labels)
+        criterion.compute_metrics(map_tensors(repeat_for_all_samples, outputs), labels)
         if self._stride == 1:
             return []
         return [
@@ -150,9 +156,9 @@ class EvaluationSplit:
     def _subsample(self, tensor: Tensor, *, size: int) -> Tensor:
         return (tensor[:: self._stride] if _is_per_sample(tensor, size) else tensor).cpu()
 
-    def _concatenate(self, outputs: Sequence[Any]) -> Any:
+    def _concatenate_outputs(self, outputs: Sequence[Any]) -> Any:
         """Joins the outputs of all batches, as if the model had processed the split at once."""
-        sizes = [len(batch[:: self._stride]) for batch in self._batches(self._labels)]
+        sizes = [len(batch[:: self._stride]) for batch in self._split_into_batches(self._labels)]
 
         def join(*parts: Tensor) -> Tensor:
             if not parts[0].dim():  # one number for each batch, such as an auxiliary loss
@@ -161,15 +167,15 @@ class EvaluationSplit:
 
         return map_tensors(join, *outputs)
 
-    def _kept_labels(self) -> Tensor:
-        return torch.cat([batch[:: self._stride] for batch in self._batches(self._labels)]).cpu()
+    def _subsampled_labels(self) -> Tensor:
+        return torch.cat([batch[:: self._stride] for batch in self._split_into_batches(self._labels)]).cpu()
 
-    def _batches(self, samples: Tensor) -> Sequence[Tensor]:
+    def _split_into_batches(self, samples: Tensor) -> Sequence[Tensor]:
         """Splits into batches of nearly equal size, so that none has the single sample that BatchNorm rejects."""
         return samples.tensor_split(max(1, math.ceil(len(samples) / self._batch_size)))
 
 
-def _spread_evenly(num_samples: int, num_chosen: int | None) -> Tensor | slice:
+def _evenly_spaced_indices(num_samples: int, num_chosen: int | None) -> Tensor | slice:
     """Returns an index of `num_chosen` evenly spaced samples, or a slice of all, which avoids a copy."""
     if num_chosen is None or num_chosen >= num_samples:
         return slice(None)

@@ -11,7 +11,7 @@ _MIN_LOSSES = 10  # fewer say too little
 _IN_A_ROW = 3  # one or two high losses may come from a few hard samples
 
 
-class SpikeGuard:
+class LossSpikeDetector:
     """Watches the losses of a peer.
 
     Args:
@@ -27,7 +27,7 @@ class SpikeGuard:
         self._losses: deque[float] = deque(maxlen=_WINDOW)
         self._num_high = 0  # in a row
 
-    def see(self, loss: float) -> str:
+    def check_loss(self, loss: float) -> str:
         """Returns why the peer has diverged, or "" if it has not. Resets itself after a divergence."""
         if not math.isfinite(loss):
             self.reset()

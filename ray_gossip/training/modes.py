@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 
 
 @contextlib.contextmanager
-def evaluating(model: nn.Module) -> Iterator[None]:
+def eval_mode(model: nn.Module) -> Iterator[None]:
     """Puts all modules into evaluation mode, and then restores the mode of each."""
     modes = [(module, module.training) for module in model.modules()]
     model.eval()
@@ -24,20 +24,20 @@ def evaluating(model: nn.Module) -> Iterator[None]:
             module.training = training
 
 
-def set_training(optimizer: Optimizer) -> None:
+def set_optimizer_train_mode(optimizer: Optimizer) -> None:
     """Puts the optimizer into training mode if it has one, as schedule-free optimizers do."""
-    if has_modes(optimizer):
+    if has_train_and_eval_modes(optimizer):
         optimizer.train()  # type: ignore[attr-defined]
 
 
 @contextlib.contextmanager
-def evaluated_parameters(optimizer: Optimizer | None) -> Iterator[None]:
+def optimizer_eval_mode(optimizer: Optimizer | None) -> Iterator[None]:
     """Puts the optimizer into evaluation mode if it has one, and then restores its mode.
 
     A schedule-free optimizer computes gradients at one point and evaluates the model at another, the average of its
     steps. Its evaluation mode moves the parameters there. This is the model to evaluate, to average and to save.
     """
-    modes: Any = optimizer if has_modes(optimizer) else None
+    modes: Any = optimizer if has_train_and_eval_modes(optimizer) else None
     if modes is None or not all(group.get("train_mode", True) for group in modes.param_groups):
         yield
         return
@@ -48,6 +48,6 @@ def evaluated_parameters(optimizer: Optimizer | None) -> Iterator[None]:
         modes.train()
 
 
-def has_modes(optimizer: Any) -> bool:
+def has_train_and_eval_modes(optimizer: Any) -> bool:
     """Returns whether the optimizer has train() and eval(), as schedule-free optimizers do."""
     return callable(getattr(optimizer, "train", None)) and callable(getattr(optimizer, "eval", None))

@@ -32,13 +32,13 @@ class NamedTensor(NamedTuple):
     @property
     def is_statistic(self) -> bool:
         """Whether it is a running statistic that a forward pass updates in the current mode."""
-        is_running = self.is_persistent and self.tensor.is_floating_point() and self.attribute in _STATISTICS
-        return is_running and self._is_tracked
+        is_running = self.is_persistent and self.tensor.is_floating_point() and self.attribute_name in _STATISTICS
+        return is_running and self._is_tracking_statistics
 
     @property
-    def is_moving(self) -> bool:
+    def is_updated_by_forward(self) -> bool:
         """Whether it is a running statistic, or its count, that a forward pass updates in the current mode."""
-        return self._is_tracked and self.attribute in _MOVED_BY_A_FORWARD_PASS
+        return self._is_tracking_statistics and self.attribute_name in _MOVED_BY_A_FORWARD_PASS
 
     @property
     def can_be_averaged(self) -> bool:
@@ -46,17 +46,17 @@ class NamedTensor(NamedTuple):
         return self.tensor.layout is torch.strided and self.tensor.is_floating_point() and self.tensor.itemsize > 1
 
     @property
-    def attribute(self) -> str:
+    def attribute_name(self) -> str:
         return self.name.rpartition(".")[2]
 
     @property
-    def _is_tracked(self) -> bool:
+    def _is_tracking_statistics(self) -> bool:
         module = self.module
         tracks = module.track_running_stats if isinstance(module, _NormBase) else hasattr(module, "momentum")
         return module.training and bool(tracks)
 
 
-def walk(model: nn.Module) -> Iterator[NamedTensor]:
+def iter_named_tensors(model: nn.Module) -> Iterator[NamedTensor]:
     """Yields every parameter and buffer under each of its names, in the order of the model."""
     for path, module in model.named_modules(remove_duplicate=False):
         prefix = f"{path}." if path else ""
@@ -66,14 +66,14 @@ def walk(model: nn.Module) -> Iterator[NamedTensor]:
             yield NamedTensor(prefix + name, buffer, module, name not in module._non_persistent_buffers_set)
 
 
-def unwrapped(model: nn.Module) -> nn.Module:
+def unwrap_model(model: nn.Module) -> nn.Module:
     """Returns the model inside of torch.compile, DistributedDataParallel and similar wrappers."""
     while attribute := _WRAPPERS.get(type(model).__name__):
         model = getattr(model, attribute)
     return model
 
 
-def without_prefix(state: Mapping[str, Any], model: nn.Module) -> Mapping[str, Any]:
+def strip_wrapper_prefix(state: Mapping[str, Any], model: nn.Module) -> Mapping[str, Any]:
     """Returns a state_dict with the keys of this model, even if it was saved from a wrapped one."""
     names = model.state_dict().keys()
     while state and names.isdisjoint(state):

@@ -15,9 +15,9 @@ from torch import nn
 from torch.optim import Optimizer
 
 from ray_gossip.config import Config, OptimizerConfig
-from ray_gossip.config.error_text import hint, shown
+from ray_gossip.config.error_text import masked_repr, suggest_names
 from ray_gossip.errors import ConfigError
-from ray_gossip.factory import make
+from ray_gossip.factory import call_factory
 
 _COMPILER = "torch._dynamo"
 _STEP_WRAPPER = "_use_grad"  # torch's wrapper around Optimizer.step, which imports the compiler
@@ -63,7 +63,7 @@ def check_optimizer(config: OptimizerConfig) -> None:
     """Builds an optimizer of torch.optim for a dummy tensor. Raises ConfigError for a bad name or bad arguments."""
     avoid_dynamo_import()
     if config.factory is None:
-        _build_named(config, [nn.Parameter(torch.zeros(2, 2))])
+        _build_torch_optimizer(config, [nn.Parameter(torch.zeros(2, 2))])
 
 
 def build_optimizer(config: OptimizerConfig, model: nn.Module) -> tuple[Optimizer, list[str]]:
@@ -71,30 +71,34 @@ def build_optimizer(config: OptimizerConfig, model: nn.Module) -> tuple[Optimize
     avoid_dynamo_import()
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     if config.factory is None:
-        return _build_named(config, trained)
+        return _build_torch_optimizer(config, trained)
     args = {**config.args, "params": trained}
-    optimizer: Optimizer = make(
+    optimizer: Optimizer = call_factory(
         "optimizer.factory", config.factory, None, returns=Optimizer, args=args, offered=config.lr_argument
     )
-    return optimizer, _skipped_options(config, (), owner="a call of optimizer.factory")
+    return optimizer, _skipped_option_notices(config, (), owner="a call of optimizer.factory")
 
 
-def _build_named(config: OptimizerConfig, parameters: Iterable[nn.Parameter]) -> tuple[Optimizer, list[str]]:
-    optimizer_class = _find_class(config.name or "")
+def _build_torch_optimizer(config: OptimizerConfig, parameters: Iterable[nn.Parameter]) -> tuple[Optimizer, list[str]]:
+    optimizer_class = _find_optimizer_class(config.name or "")
     known = inspect.signature(optimizer_class).parameters
     for key in config.args:
         if key not in known:
             others = known.keys() - {"params", "lr", *_OPTIONS}
-            raise ConfigError(f"optimizer.args.{key} is unknown to torch.optim.{config.name}; {hint(key, others)}")
+            raise ConfigError(
+                f"optimizer.args.{key} is unknown to torch.optim.{config.name}; {suggest_names(key, others)}"
+            )
     options = {key: getattr(config, key) for key in _OPTIONS if key in known}
     try:
         optimizer = optimizer_class(parameters, **config.lr_argument, **options, **config.args)
     except (ValueError, TypeError, RuntimeError) as error:
-        raise ConfigError(f"optimizer.args={shown(config.args)}: torch.optim.{config.name} says: {error}") from error
-    return optimizer, _skipped_options(config, options, owner=f"torch.optim.{config.name}")
+        raise ConfigError(
+            f"optimizer.args={masked_repr(config.args)}: torch.optim.{config.name} says: {error}"
+        ) from error
+    return optimizer, _skipped_option_notices(config, options, owner=f"torch.optim.{config.name}")
 
 
-def _skipped_options(config: OptimizerConfig, taken: Container[str], *, owner: str) -> list[str]:
+def _skipped_option_notices(config: OptimizerConfig, taken: Container[str], *, owner: str) -> list[str]:
     return [
         f"optimizer.{key}={value} is skipped: {owner} has no {key}"
         for key in _OPTIONS
@@ -102,7 +106,7 @@ def _skipped_options(config: OptimizerConfig, taken: Container[str], *, owner: s
     ]
 
 
-def _find_class(name: str) -> Callable[..., Optimizer]:
+def _find_optimizer_class(name: str) -> Callable[..., Optimizer]:
     classes = {
         known: member
         for known, member in vars(torch.optim).items()
@@ -111,7 +115,7 @@ def _find_class(name: str) -> Callable[..., Optimizer]:
     if name in _UNSUPPORTED:
         raise ConfigError(f"optimizer.name={name} is not supported: {_UNSUPPORTED[name]}; try SGD or AdamW")
     if name not in classes:
-        raise ConfigError(f"optimizer.name={name} is not in torch.optim; {hint(name, classes)}")
+        raise ConfigError(f"optimizer.name={name} is not in torch.optim; {suggest_names(name, classes)}")
     return classes[name]
 
 

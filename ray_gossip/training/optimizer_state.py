@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.nn import Parameter
 from torch.optim import Adagrad, Optimizer
 
-from ray_gossip.tensor_memory import bytes_of, cpu_copy, from_sparse_parts, is_finite, is_plain, sparse_parts
+from ray_gossip.tensor_memory import cpu_copy, from_sparse_parts, is_finite, is_plain, sparse_parts, tensor_to_bytes
 
 # An exported state maps the first key to JSON, and the others to the tensors that the JSON refers to by number.
 _DESCRIPTION, _TENSOR = "optimizer/description/json", "optimizer/{}/tensor"
@@ -40,7 +40,7 @@ def flatten_optimizer_state(optimizer: Optimizer) -> tuple[str, list[Tensor]]:
             "signature": optimizer_signature(each),
             "options": _state_options(each),
             "state": _encode(_state_by_index(each), tensors),
-            "counters": _encode(group_counters_of(each), tensors),
+            "counters": _encode(param_group_counters(each), tensors),
         }
         for each in _with_wrapped(optimizer)
     ]
@@ -93,7 +93,7 @@ def import_optimizer_state(optimizer: Optimizer, exported: Mapping[str, Tensor])
     tensors = [exported[_TENSOR.format(number)] for number in range(len(exported) - 1)]
     if not all(is_finite(each.reshape(-1)) for each in tensors if each.element_size() > 1):  # float8 has no isfinite
         raise NotTransferable("the donor's is not finite")
-    load_flattened_state(optimizer, bytes_of(exported[_DESCRIPTION]).decode(), tensors)
+    load_flattened_state(optimizer, tensor_to_bytes(exported[_DESCRIPTION]).decode(), tensors)
 
 
 def optimizer_state_bytes(optimizer: Optimizer) -> int:
@@ -237,7 +237,7 @@ def _with_strides_of(parameter: Tensor, value: Tensor) -> Tensor:
     return value
 
 
-def group_counters_of(optimizer: Optimizer) -> list[dict[str, Any]]:
+def param_group_counters(optimizer: Optimizer) -> list[dict[str, Any]]:
     """Returns the changed values of each parameter group that are not constructor arguments.
 
     Schedule-free optimizers and Prodigy keep counters there, such as the number of steps.
@@ -249,7 +249,7 @@ def group_counters_of(optimizer: Optimizer) -> list[dict[str, Any]]:
     ]
 
 
-def param_groups_with(optimizer: Optimizer, counters: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+def param_groups_with_counters(optimizer: Optimizer, counters: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Returns parameter groups for `load_state_dict`, with the given counters and the current hyperparameters."""
     groups: list[dict[str, Any]] = optimizer.state_dict()["param_groups"]
     return [{**group, **_initial_counters(optimizer), **own} for group, own in zip(groups, counters, strict=True)]
@@ -271,7 +271,7 @@ def match_parameter_strides(optimizer: Optimizer) -> None:
                     state[name] = _with_strides_of(parameter, value)
 
 
-def forget(optimizer: Optimizer) -> None:
+def reset_optimizer_state(optimizer: Optimizer) -> None:
     """Resets the optimizer to its initial state, for use after the model was replaced."""
     for each in _with_wrapped(optimizer):
         _reset(each)
@@ -290,7 +290,7 @@ def _reset(optimizer: Optimizer) -> None:
         state["sum"].fill_(optimizer.defaults["initial_accumulator_value"])
 
 
-def move_state_to_parameters(optimizer: Optimizer) -> None:
+def move_state_to_parameter_device(optimizer: Optimizer) -> None:
     """Moves the state to the device of the parameters, in case the model was moved after the state was loaded."""
     for each in _with_wrapped(optimizer):
         for group in each.param_groups:

@@ -10,8 +10,8 @@ from typing import Any, Literal, TypeVar
 import torch
 from torch import Tensor, distributed
 
-from ray_gossip.errors import RayGossipError, SwarmError, UserError, one_line
-from ray_gossip.tensor_memory import unexpanded
+from ray_gossip.errors import RayGossipError, SwarmError, UserError, to_safe_line
+from ray_gossip.tensor_memory import narrow_expanded_dims
 
 _Target = TypeVar("_Target")
 _Result = TypeVar("_Result")
@@ -21,13 +21,13 @@ COLLECTIVE_TIMEOUT = datetime.timedelta(days=14)
 _PIECE_BYTES = 2**26  # the most that one broadcast sends, and the extra memory that it takes in each rank
 
 
-class Ranks:
+class RankGroup:
     """Lets rank 0 act for all ranks of a process group. Without a group, this process is the only rank.
 
     Creating it is a collective call. Messages travel over a gloo group of their own, so that they never wait for a GPU.
 
     Attributes:
-        on_notification: called in the other ranks with what rank 0 passes to `notify`.
+        on_notification: called in the other ranks with what rank 0 passes to `notify_other_ranks`.
         has_received_error: whether this rank has raised an error of rank 0.
         are_uneven: whether some ranks have run out of batches inside torch's `Join`, and do not listen.
     """
@@ -40,19 +40,19 @@ class Ranks:
         self.has_received_error = False
         self.are_uneven = False
         self._members = members  # their global ranks
-        self._messages: Any = None
+        self._message_group: Any = None
         if self.size > 1:
             is_subgroup = self.size < distributed.get_world_size()
-            self._messages = distributed.new_group(
+            self._message_group = distributed.new_group(
                 members, timeout=COLLECTIVE_TIMEOUT, backend="gloo", use_local_synchronization=is_subgroup
             )
 
     @property
     def is_connected(self) -> bool:
         """Whether there are other ranks that listen to rank 0."""
-        return self._messages is not None
+        return self._message_group is not None
 
-    def call(self, target: _Target | None, action: Callable[[_Target], _Result]) -> _Result:
+    def call_on_rank_zero(self, target: _Target | None, action: Callable[[_Target], _Result]) -> _Result:
         """Calls `action(target)` in rank 0, and returns its result or raises its error in every rank.
 
         Args:
@@ -71,24 +71,24 @@ class Ranks:
         if target is None:
             result: _Result = self._receive()
             return result
-        with self.sharing_errors():
+        with self.broadcast_errors():
             result = action(target)
         self._send("result", result)
         return result
 
     @contextlib.contextmanager
-    def sharing_errors(self) -> Iterator[None]:
-        """Makes the other ranks raise an error of this block from their current or next `call`. For rank 0."""
+    def broadcast_errors(self) -> Iterator[None]:
+        """Makes the other ranks raise an error of this block from their current or next `call_on_rank_zero`. For rank 0."""
         try:
             yield
         except BaseException as error:
-            summary = SwarmError(one_line(f"rank 0 of this peer raised {type(error).__name__}: {error}"))
+            summary = SwarmError(to_safe_line(f"rank 0 of this peer raised {type(error).__name__}: {error}"))
             with contextlib.suppress(RuntimeError):  # the other ranks are gone, which may be the cause
                 self._send("error", error if isinstance(error, RayGossipError) else summary)
             raise
 
-    def notify(self, value: Any) -> None:
-        """Runs `on_notification(value)` in the other ranks, during their current or next `call`. For rank 0."""
+    def notify_other_ranks(self, value: Any) -> None:
+        """Runs `on_notification(value)` in the other ranks, during their current or next `call_on_rank_zero`. For rank 0."""
         self._send("notification", value)
 
     @torch.no_grad()
@@ -98,7 +98,7 @@ class Ranks:
         A tensor that any rank holds on the CPU travels over gloo, because NCCL takes no such tensors.
         """
         on_device = torch.tensor([not tensor.is_cpu for tensor in tensors], dtype=torch.int32, device="cpu")
-        distributed.all_reduce(on_device, distributed.ReduceOp.MIN, group=self._messages)
+        distributed.all_reduce(on_device, distributed.ReduceOp.MIN, group=self._message_group)
         alike: dict[tuple[torch.dtype, bool], list[Tensor]] = {}
         for tensor, is_on_device in zip(tensors, on_device.tolist(), strict=True):
             alike.setdefault((tensor.dtype, is_on_device), []).extend(_pieces(tensor))
@@ -107,19 +107,19 @@ class Ranks:
                 if is_on_device:
                     self._broadcast_bucket(bucket, source, bucket[0].device, self.group)
                 else:
-                    self._broadcast_bucket(bucket, source, torch.device("cpu"), self._messages)
+                    self._broadcast_bucket(bucket, source, torch.device("cpu"), self._message_group)
 
     def value_of(self, source: int, value: _Result) -> _Result:
         """Returns the value that the rank `source` passes. It is pickled, so it must be small."""
         message = [value]
-        distributed.broadcast_object_list(message, self._members[source], group=self._messages)
+        distributed.broadcast_object_list(message, self._members[source], group=self._message_group)
         return message[0]
 
     def start_gather(self, *numbers: int) -> Callable[[], list[list[int]]]:
         """Starts to exchange a few numbers. Returns a function that waits for those of all ranks."""
         table = torch.zeros(self.size, len(numbers), dtype=torch.int64, device="cpu")
         table[self.rank] = torch.tensor(numbers, device="cpu")
-        work = distributed.all_reduce(table, group=self._messages, async_op=True)
+        work = distributed.all_reduce(table, group=self._message_group, async_op=True)
 
         def wait() -> list[list[int]]:
             work.wait()
@@ -127,7 +127,7 @@ class Ranks:
 
         return wait
 
-    def mean(self, value: Tensor) -> Tensor:
+    def all_reduce_mean(self, value: Tensor) -> Tensor:
         """Returns the mean of a tensor over the ranks. On a GPU it only queues work."""
         if self.size == 1:
             return value
@@ -137,7 +137,7 @@ class Ranks:
 
     def disconnect(self) -> None:
         """Stops sending to the other ranks, because they may no longer listen. Not a collective call."""
-        self._messages = None
+        self._message_group = None
 
     def _broadcast_bucket(self, bucket: list[Tensor], source: int, device: torch.device, group: Any) -> None:
         sizes = [tensor.numel() for tensor in bucket]
@@ -148,11 +148,11 @@ class Ranks:
         distributed.broadcast(flat.view(torch.uint8), self._members[source], group=group)
         if self.rank != source:
             pairs = zip(torch.split(flat, sizes), bucket, strict=True)
-            received = [unexpanded(piece.view(own.shape), like=own) for piece, own in pairs]
-            torch._foreach_copy_([*map(unexpanded, bucket)], received)
+            received = [narrow_expanded_dims(piece.view(own.shape), like=own) for piece, own in pairs]
+            torch._foreach_copy_([*map(narrow_expanded_dims, bucket)], received)
 
     def _send(self, kind: Literal["result", "error", "notification"], value: Any) -> None:
-        if self._messages is not None:
+        if self._message_group is not None:
             self.value_of(0, (kind, value))
 
     def _receive(self) -> Any:

@@ -15,16 +15,16 @@ from torch import Tensor
 
 from ray_gossip.checkpoints.writer import ResumeSource
 from ray_gossip.errors import ConfigError
-from ray_gossip.tensor_memory import copied
+from ray_gossip.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.device import gpu_random_states, set_gpu_random_states
 from ray_gossip.training.optimizer_state import match_parameter_strides
 from ray_gossip.training.trainer import Trainer
-from ray_gossip.usage import check_copy
+from ray_gossip.usage import check_memory_for_copy
 
 _PIECE_BYTES = 2**26
 
 
-def in_pieces(state: Mapping[str, Any]) -> Iterator[bytes]:
+def serialize_in_chunks(state: Mapping[str, Any]) -> Iterator[bytes]:
     """Yields the output of `torch.save` piece by piece, because a large model may not fit into memory twice.
 
     Raises:
@@ -50,7 +50,7 @@ def in_pieces(state: Mapping[str, Any]) -> Iterator[bytes]:
         raise error
 
 
-def whole_state(trainer: Trainer, *, kept: Tensor) -> dict[str, Any]:
+def checkpoint_state(trainer: Trainer, *, kept: Tensor) -> dict[str, Any]:
     """Returns a copy of the trainer's state in host memory. Call it between two local steps.
 
     Args:
@@ -59,9 +59,9 @@ def whole_state(trainer: Trainer, *, kept: Tensor) -> dict[str, Any]:
     Raises:
         ResourceError: this machine has too little memory for it.
     """
-    with trainer.evaluated():
-        state: dict[str, Any] = copied(trainer.state() | {"kept": kept}, check=check_copy)
-    names = trainer.averaged.names()
+    with trainer.optimizer_eval_mode():
+        state: dict[str, Any] = copy_state_to_cpu(trainer.state_dict() | {"kept": kept}, check=check_memory_for_copy)
+    names = trainer.averaged.averaged_names()
     return state | {
         "position": trainer.batches.samples,
         "seed": trainer.batches.seed,
@@ -73,7 +73,7 @@ def whole_state(trainer: Trainer, *, kept: Tensor) -> dict[str, Any]:
 def load_checkpoint(
     trainer: Trainer, state: Mapping[str, Any], resumed: ResumeSource, *, sharded_among: Sequence[int]
 ) -> None:
-    """Loads a result of `whole_state` before the first local step. Keeps the hyperparameters of the current config.
+    """Loads a result of `checkpoint_state` before the first local step. Keeps the hyperparameters of the current config.
 
     Args:
         sharded_among: the peers that shard the data now. If they are the same, the epoch goes on where it was.
@@ -83,27 +83,31 @@ def load_checkpoint(
     """
     try:
         is_same_shard = resumed.is_same_shard and state["dealt_to"] == list(sharded_among)
-        trainer.load_state({**state, "samples": resumed.samples, "position": state["position"] if is_same_shard else 0})
+        trainer.load_state_dict(
+            {**state, "samples": resumed.samples, "position": state["position"] if is_same_shard else 0}
+        )
         match_parameter_strides(trainer.optimizer)
         if is_same_shard and trainer.ranks.rank == 0:  # processes that load one file need different random numbers
             set_random_states(state["random"])
     except (RuntimeError, ValueError, KeyError, TypeError) as error:
         why = "; ".join(map(str.strip, str(error).splitlines()))
-        raise ConfigError(f"checkpoint {resumed.mark} was saved from a different model or optimizer: {why}") from error
+        raise ConfigError(
+            f"checkpoint {resumed.checkpoint_step} was saved from a different model or optimizer: {why}"
+        ) from error
 
 
-def snapshot_of(trainer: Trainer, **more: Any) -> bytes:
+def serialize_snapshot(trainer: Trainer, **more: Any) -> bytes:
     """Serializes the trainer's state and further values. Call it between two local steps."""
     buffer = io.BytesIO()
-    with trainer.evaluated():
-        torch.save(trainer.state() | more, buffer)
+    with trainer.optimizer_eval_mode():
+        torch.save(trainer.state_dict() | more, buffer)
     return buffer.getvalue()
 
 
 def load_snapshot(trainer: Trainer, snapshot: bytes) -> dict[str, Any]:
-    """Loads a result of `snapshot_of` before the first local step, and returns its contents."""
+    """Loads a result of `serialize_snapshot` before the first local step, and returns its contents."""
     found: dict[str, Any] = torch.load(io.BytesIO(snapshot), map_location="cpu", weights_only=True)
-    trainer.load_state(found)
+    trainer.load_state_dict(found)
     return found
 
 

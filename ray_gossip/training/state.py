@@ -13,10 +13,15 @@ from torch.optim import Optimizer
 from ray_gossip.tensor_memory import is_plain, join_sparse, split_sparse
 from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.device import synchronize
-from ray_gossip.training.modes import evaluated_parameters
-from ray_gossip.training.named_tensors import walk
-from ray_gossip.training.optimizer_state import flatten_optimizer_state, forget, has_state, load_flattened_state
-from ray_gossip.training.ranks import Ranks
+from ray_gossip.training.modes import optimizer_eval_mode
+from ray_gossip.training.named_tensors import iter_named_tensors
+from ray_gossip.training.optimizer_state import (
+    flatten_optimizer_state,
+    has_state,
+    load_flattened_state,
+    reset_optimizer_state,
+)
+from ray_gossip.training.ranks import RankGroup
 
 
 class _Changed(NamedTuple):
@@ -47,9 +52,9 @@ class LoopState:
     """
 
     def __init__(
-        self, model: nn.Module, averaged: ModelState, optimizer: Optimizer | None = None, ranks: Ranks | None = None
+        self, model: nn.Module, averaged: ModelState, optimizer: Optimizer | None = None, ranks: RankGroup | None = None
     ) -> None:
-        self.model, self.averaged, self.ranks = model, averaged, ranks or Ranks()
+        self.model, self.averaged, self.ranks = model, averaged, ranks or RankGroup()
         self.optimizer: Any = optimizer  # engine=hivemind replaces it by a wrapper
         self._own_optimizer = optimizer
         self._num_counted = 0
@@ -61,35 +66,37 @@ class LoopState:
         """The number of samples seen so far."""
         return self._num_counted
 
-    def count(self, samples: int) -> None:
+    def count_samples(self, samples: int) -> None:
         self._num_counted += samples
 
-    def evaluated(self) -> contextlib.AbstractContextManager[None]:
+    def optimizer_eval_mode(self) -> contextlib.AbstractContextManager[None]:
         """Returns a context in which the model holds the parameters to evaluate, average and save."""
-        return evaluated_parameters(self._own_optimizer)
+        return optimizer_eval_mode(self._own_optimizer)
 
     def synchronize(self) -> None:
         synchronize(self.model)
 
     def read_state(self, out: Tensor) -> None:
-        with self.evaluated():
-            self.averaged.read(out)
+        with self.optimizer_eval_mode():
+            self.averaged.read_flat(out)
 
     def add_to_state(self, delta: Tensor) -> None:
-        with self.evaluated():
-            self.averaged.add(delta)
-        self._lead(_Changed())
+        with self.optimizer_eval_mode():
+            self.averaged.add_flat(delta)
+        self._broadcast_to_ranks(_Changed())
 
     def write_state(self, flat: Tensor) -> None:
-        with self.evaluated():
-            self.averaged.write(flat)
-        self._lead(_Changed(rest=self._has_taken_rest, optimizer=True))  # a state transfer sets these two first
+        with self.optimizer_eval_mode():
+            self.averaged.write_flat(flat)
+        self._broadcast_to_ranks(
+            _Changed(rest=self._has_taken_rest, optimizer=True)
+        )  # a state transfer sets these two first
         self._has_taken_rest = False
 
-    def rest(self) -> dict[str, Tensor]:
-        return self.averaged.rest()
+    def unaveraged_tensors(self) -> dict[str, Tensor]:
+        return self.averaged.unaveraged_tensors_by_name()
 
-    def take_rest(self, rest: Mapping[str, Tensor]) -> list[str]:
+    def load_unaveraged_tensors(self, rest: Mapping[str, Tensor]) -> list[str]:
         self._has_taken_rest = True
         return self._load_rest(rest)
 
@@ -101,20 +108,20 @@ class LoopState:
         self._broadcast(_Changed(optimizer=True), source)
 
     def _load_rest(self, rest: Mapping[str, Tensor]) -> list[str]:
-        own = self.averaged.rest()
+        own = self.averaged.unaveraged_tensors_by_name()
         unsent = {name: tensor for name, tensor in split_sparse(own).items() if not is_plain(tensor)}
         given = join_sparse(rest, like=own)
-        for found in walk(self.model):
+        for found in iter_named_tensors(self.model):
             new, old = given.get(found.name), found.tensor
             is_compressed = old.layout not in (torch.strided, torch.sparse_coo) and not isinstance(old, nn.Parameter)
             if is_compressed and new is not None and new.dtype == old.dtype:  # copy_ cannot change its number of values
                 setattr(found.module, found.name.rpartition(".")[2], new.to(old.device))
-        return self.averaged.take_rest(given | unsent)
+        return self.averaged.load_unaveraged_tensors(given | unsent)
 
-    def _lead(self, changed: _Changed) -> None:
+    def _broadcast_to_ranks(self, changed: _Changed) -> None:
         """Sends the changed tensors themselves, not the change, so that all ranks hold the same bits."""
         if self.ranks.is_connected:
-            self.ranks.notify(changed)
+            self.ranks.notify_other_ranks(changed)
             self._broadcast(changed)
 
     def _broadcast(self, changed: _Changed, source: int = 0) -> None:
@@ -126,9 +133,9 @@ class LoopState:
 
     def _broadcast_rest(self, source: int) -> None:
         """Receives each tensor in place, unless it has another shape here, as a cache or a sparse tensor may."""
-        own = {name: tensor for name, tensor in split_sparse(self.rest()).items() if is_plain(tensor)}
+        own = {name: tensor for name, tensor in split_sparse(self.unaveraged_tensors()).items() if is_plain(tensor)}
         outlines = self.ranks.value_of(source, {name: _Outline.of(tensor) for name, tensor in own.items()})
-        live, rest = self.rest(), {}
+        live, rest = self.unaveraged_tensors(), {}
         for name, outline in outlines.items():
             fits = name in live and (live[name].shape, live[name].dtype) == (outline.shape, outline.dtype)
             rest[name] = own[name] if fits or self.ranks.rank == source else self._empty(outline)
@@ -141,7 +148,7 @@ class LoopState:
         optimizer, is_source = self._own_optimizer, self.ranks.rank == source
         description, tensors = "", list[Tensor]()
         if is_source and optimizer is not None:
-            with contextlib.suppress(Exception):  # a user's optimizer may raise anything; `take_over` has said why
+            with contextlib.suppress(Exception):  # a user's optimizer may raise anything; `load_transfer` has said why
                 description, tensors = flatten_optimizer_state(optimizer)
         is_reset = optimizer is not None and not has_state(optimizer)
         description, outlines, is_reset = self.ranks.value_of(
@@ -149,7 +156,7 @@ class LoopState:
         )
         if not is_source:
             if optimizer is not None and (description or is_reset):
-                forget(optimizer)  # first, so that the device never holds two states
+                reset_optimizer_state(optimizer)  # first, so that the device never holds two states
             tensors = [*map(self._empty, outlines)]
         self.ranks.broadcast(tensors, source=source)
         if optimizer is not None and description:  # also in `source`, because flattening coalesces sparse tensors

@@ -17,25 +17,25 @@ from torch.optim.lr_scheduler import LambdaLR
 from ray_gossip.config import Config, TrainConfig
 from ray_gossip.data import Batches, Dataset, batches_of, count_not_finite, describe_not_finite
 from ray_gossip.errors import DataError
-from ray_gossip.factory import run
+from ray_gossip.factory import call_user_function
 from ray_gossip.records import Statistics
-from ray_gossip.tensor_memory import copied
+from ray_gossip.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.averaged import ModelState
-from ray_gossip.training.criterion import Criterion, Measured
-from ray_gossip.training.device import check_precision, layout_of
-from ray_gossip.training.evaluation import EvaluationSplit, recalibrate_batch_norm, tracking_batch_norms
-from ray_gossip.training.modes import evaluating, set_training
-from ray_gossip.training.named_tensors import unwrapped, without_prefix
+from ray_gossip.training.criterion import Criterion, EvaluationResult
+from ray_gossip.training.device import check_precision, choose_memory_format
+from ray_gossip.training.evaluation import EvaluationSplit, recalibrate_batch_norm, training_batch_norm_layers
+from ray_gossip.training.modes import eval_mode, set_optimizer_train_mode
+from ray_gossip.training.named_tensors import strip_wrapper_prefix, unwrap_model
 from ray_gossip.training.optimizer import build_optimizer, lr_schedule
 from ray_gossip.training.optimizer_state import (
-    group_counters_of,
     match_parameter_strides,
-    move_state_to_parameters,
-    param_groups_with,
+    move_state_to_parameter_device,
+    param_group_counters,
+    param_groups_with_counters,
 )
-from ray_gossip.training.ranks import Ranks
+from ray_gossip.training.ranks import RankGroup
 from ray_gossip.training.state import LoopState
-from ray_gossip.training.update import Update
+from ray_gossip.training.update import OptimizerStepper
 
 _TRIED = 8  # samples with NaN or infinities on which the model is tried
 _AUTOCAST = {"bf16": torch.bfloat16, "fp16": torch.float16}
@@ -79,32 +79,32 @@ class Trainer(LoopState):
         shard: Tensor,
         device: torch.device,
         optimizer: tuple[Optimizer, list[str]] | None = None,
-        ranks: Ranks | None = None,
+        ranks: RankGroup | None = None,
     ) -> None:
         check_precision(config, device)
         self.device = device
         own_optimizer, self.notices = optimizer or build_optimizer(config.optimizer, model)
-        averaged = averaged_state(config, model, own_optimizer)  # before the move, which may untie tensors
-        super().__init__(unwrapped(model).to(device), averaged, own_optimizer, ranks)
+        averaged = build_model_state(config, model, own_optimizer)  # before the move, which may untie tensors
+        super().__init__(unwrap_model(model).to(device), averaged, own_optimizer, ranks)
         if not model.training:
             self.notices.append(
                 "the model is in evaluation mode and stays there: dropout is off, statistics stand still; "
                 "call .train() in model.factory if that is not meant"
             )
-        self._layout = layout_of(config, dataset, device)
+        self._layout = choose_memory_format(config, dataset, device)
         if self._layout == torch.channels_last:
             self.model = self.model.to(memory_format=self._layout)
-        move_state_to_parameters(self.optimizer)  # some, such as Adagrad, have state before the first step
+        move_state_to_parameter_device(self.optimizer)  # some, such as Adagrad, have state before the first step
         match_parameter_strides(self.optimizer)
-        set_training(self.optimizer)
+        set_optimizer_train_mode(self.optimizer)
         torch.backends.cudnn.benchmark = True  # batches have one size: the fastest algorithm is worth a search
         self._config, self._dataset, self._criterion = config, dataset, Criterion(config.train, dataset)
-        self.batches = self._batches_of(shard, seed=config.seed)
+        self.batches = self._make_batches(shard, seed=config.seed)
         self._samples_before, self._epochs_before = 0, 0.0  # on earlier shards
-        self._network: Callable[[Tensor], Tensor] = torch.compile(self.model) if config.train.compile else model
+        self._forward_model: Callable[[Tensor], Tensor] = torch.compile(self.model) if config.train.compile else model
         self._no_sync: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self._autocast = _AUTOCAST.get(config.train.precision)
-        self._update = Update(config.train, device_type=device.type)
+        self._stepper = OptimizerStepper(config.train, device_type=device.type)
         self.local_step = 0
         self._lr_schedule = LambdaLR(self.optimizer, lr_schedule(config))
         self._test_split = EvaluationSplit(
@@ -112,8 +112,8 @@ class Trainer(LoopState):
         )
         if config.model.factory is not None or config.train.loss != "cross_entropy" or config.train.metrics:
             self._check_output()
-        self._check_finite("train")
-        self._check_finite("test")
+        self._check_inputs_finite("train")
+        self._check_inputs_finite("test")
         self._calibration = self._calibration_inputs(config, dataset)
         self._loss_sum = torch.zeros((), device=device)  # since the last `take_progress`
         self._taken_step, self._taken_samples, self._taken_time = 0, 0, time.monotonic()
@@ -138,23 +138,23 @@ class Trainer(LoopState):
         """Learning rate of the next local step."""
         return float(self._lr_schedule.get_last_lr()[0])
 
-    def distribute(self) -> None:
+    def wrap_in_ddp(self) -> None:
         """Makes the ranks average their gradients from now on, if there are several. A collective call."""
         if self.ranks.size > 1:
             may_skip_parameters = self._config.model.factory is not None
             parallel = DistributedDataParallel(
                 self.model, process_group=self.ranks.group, find_unused_parameters=may_skip_parameters
             )
-            self._network = torch.compile(parallel) if self._config.train.compile else parallel
+            self._forward_model = torch.compile(parallel) if self._config.train.compile else parallel
             self._no_sync = parallel.no_sync
 
-    def take_shard(self, shard: Tensor) -> None:
+    def set_shard(self, shard: Tensor) -> None:
         """Goes on with other samples, because the swarm has grown or shrunk."""
         self._samples_before, self._epochs_before = self.samples, self.data_epoch
         # With the old seed, a shard that it had before would repeat its first batches.
-        self.batches = self._batches_of(shard, seed=self._config.seed + self.samples)
+        self.batches = self._make_batches(shard, seed=self._config.seed + self.samples)
 
-    def skip_to(self, local_step: int) -> None:
+    def skip_to_step(self, local_step: int) -> None:
         """Sets the local step, and with it the learning rate, as a peer does that joins a running swarm."""
         self.local_step = self._taken_step = local_step
         self._lr_schedule = LambdaLR(self.optimizer, lr_schedule(self._config, first_step=local_step))
@@ -171,20 +171,20 @@ class Trainer(LoopState):
         while not is_applied:
             self.optimizer.zero_grad(set_to_none=True)
             with self._no_sync():
-                losses = [self._backward() for _ in range(self._update.num_batches - 1)]
-            losses.append(self._backward())
-            is_applied = self._update.apply(self.optimizer)
+                losses = [self._forward_backward() for _ in range(self._stepper.num_batches - 1)]
+            losses.append(self._forward_backward())
+            is_applied = self._stepper.step(self.optimizer)
         self._lr_schedule.step()
-        self._loss_sum += self.ranks.mean(sum(losses[1:], losses[0]))
+        self._loss_sum += self.ranks.all_reduce_mean(sum(losses[1:], losses[0]))
         self.local_step += 1
 
-    def _backward(self) -> Tensor:
+    def _forward_backward(self) -> Tensor:
         """Accumulates the gradients of the next batch, and returns its loss."""
         inputs, labels = next(self.batches)
-        with self._precision():
-            outputs = self._network(inputs)
+        with self._autocast_context():
+            outputs = self._forward_model(inputs)
         loss = self._criterion.loss(outputs, labels)
-        self._update.backward(loss)
+        self._stepper.backward(loss)
         return loss.detach()
 
     @property
@@ -195,7 +195,7 @@ class Trainer(LoopState):
     def take_progress(self) -> LocalProgress:
         """Returns the progress, and resets its mean loss and its rate. Waits for the queued steps."""
         num_steps = self.local_step - self._taken_step
-        loss = self._loss_sum.item() / (num_steps * self._update.num_batches) if num_steps else math.nan
+        loss = self._loss_sum.item() / (num_steps * self._stepper.num_batches) if num_steps else math.nan
         now = time.monotonic()
         progress = LocalProgress(
             local_step=self.local_step,
@@ -209,37 +209,37 @@ class Trainer(LoopState):
         self._taken_step, self._taken_samples, self._taken_time = self.local_step, self.samples, now
         return progress
 
-    def evaluate(self) -> Measured:
+    def evaluate(self) -> EvaluationResult:
         """Evaluates the model on the test split, without any effect on training."""
-        evaluation = self.evaluation()
+        evaluation = self.evaluate_in_batches()
         while True:
             try:
                 next(evaluation)
             except StopIteration as end:
-                measured: Measured = end.value
+                measured: EvaluationResult = end.value
                 return measured
 
-    def evaluation(self) -> Generator[float, None, Measured]:
+    def evaluate_in_batches(self) -> Generator[float, None, EvaluationResult]:
         """Does the same batch by batch, and yields the share of the test split that is done."""
-        with self.evaluated():
+        with self.optimizer_eval_mode():
             return (
                 yield from self._test_split.evaluate(
-                    self.model, self._criterion, precision=self._precision, notices=self.notices
+                    self.model, self._criterion, precision=self._autocast_context, notices=self.notices
                 )
             )
 
-    def finish_statistics(self) -> Statistics:
+    def finalize_batch_norm(self) -> Statistics:
         """Recalibrates the BatchNorm layers of the averaged model if the config asks for it, and returns what it did.
 
         The seed draws the samples from all shards, so that all peers get the same statistics.
         """
-        layers = tracking_batch_norms(self.model)
+        layers = training_batch_norm_layers(self.model)
         if not layers:
             return "none"
         if self._calibration is None:
             return "averaged"
-        with self.evaluated(), self._precision():
-            recalibrate_batch_norm(layers, self.model, self._test_split.in_pieces(self._calibration))
+        with self.optimizer_eval_mode(), self._autocast_context():
+            recalibrate_batch_norm(layers, self.model, self._test_split.normalised_batches(self._calibration))
         return "recalibrated"
 
     def write_state(self, flat: Tensor) -> None:
@@ -248,18 +248,18 @@ class Trainer(LoopState):
         self._loss_sum.zero_()
         self._taken_step = self.local_step
 
-    def state(self) -> dict[str, Any]:
-        """Returns the model, the optimizer and the local step, not copied. Copy them at once, within `evaluated`."""
+    def state_dict(self) -> dict[str, Any]:
+        """Returns the model, the optimizer and the local step, not copied. Copy them at once, within `optimizer_eval_mode`."""
         return {
             "local_step": self.local_step,
             "samples": self.samples,
             "model": self.model.state_dict(),
             "optimizer": self.optimizer.state_dict()["state"],
-            "groups": group_counters_of(self.optimizer),
-            "scaler": self._update.state(),
+            "groups": param_group_counters(self.optimizer),
+            "scaler": self._stepper.state_dict(),
         }
 
-    def load_state(self, found: Mapping[str, Any]) -> None:
+    def load_state_dict(self, found: Mapping[str, Any]) -> None:
         """Loads a result of `state`, but keeps this config's hyperparameters. Call it before the first local step.
 
         The batches go on where they were, so that the same config takes the same steps bit for bit.
@@ -267,44 +267,44 @@ class Trainer(LoopState):
         Args:
             found: may also hold `position`, the samples taken from the current shard, and `seed`, for their order.
         """
-        self.model.load_state_dict(without_prefix(found["model"], self.model))
+        self.model.load_state_dict(strip_wrapper_prefix(found["model"], self.model))
         counts = found.get("groups", [{}] * len(self.optimizer.param_groups))  # older states have none
-        groups = param_groups_with(self.optimizer, counts)
+        groups = param_groups_with_counters(self.optimizer, counts)
         self.optimizer.load_state_dict({"state": found["optimizer"], "param_groups": groups})
-        set_training(self.optimizer)
-        self._update.load(found["scaler"])
-        self.skip_to(found["local_step"])
+        set_optimizer_train_mode(self.optimizer)
+        self._stepper.load_state_dict(found["scaler"])
+        self.skip_to_step(found["local_step"])
         position = found.get("position", found["samples"])
         self._samples_before = found["samples"] - position
         seed = found.get("seed", self._config.seed) if position else self._config.seed + found["samples"]
         if seed != self.batches.seed:
-            self.batches = self._batches_of(self._shard, seed=seed)
+            self.batches = self._make_batches(self._shard, seed=seed)
         self.batches.skip(position)
         self._taken_samples = self.samples
 
-    def model_state(self) -> dict[str, Any]:
+    def model_state_dict(self) -> dict[str, Any]:
         """Returns a copy of the model's state_dict on the CPU, which loads with weights_only=True."""
-        with self.evaluated():
-            return dict(copied(self.model.state_dict()))
+        with self.optimizer_eval_mode():
+            return dict(copy_state_to_cpu(self.model.state_dict()))
 
-    def _batches_of(self, shard: Tensor, *, seed: int) -> Batches:
+    def _make_batches(self, shard: Tensor, *, seed: int) -> Batches:
         self._shard = shard
         options: dict[str, Any] = {"layout": self._layout, "rank": self.ranks.rank, "num_ranks": self.ranks.size}
         return batches_of(self._dataset, shard, self._config.data, seed=seed, device=self.device, **options)
 
-    def _precision(self) -> contextlib.AbstractContextManager[None]:
+    def _autocast_context(self) -> contextlib.AbstractContextManager[None]:
         """Returns the context for a forward pass. The loss and the parameters stay float32."""
         return torch.autocast(self.device.type, dtype=self._autocast) if self._autocast else contextlib.nullcontext()
 
     def _check_output(self) -> None:
         """Raises ConfigError unless the loss, its gradients and the metrics can be computed from the model's output."""
-        inputs, labels = self._test_split.first(2)
-        key, name = self._model_key
-        outputs = self._outputs(inputs)
-        self._criterion.check(outputs, labels, in_shape=list(inputs.shape), model=f"{key}={name}")
+        inputs, labels = self._test_split.first_samples(2)
+        key, name = self._model_config_entry
+        outputs = self._eval_forward(inputs)
+        self._criterion.check_outputs(outputs, labels, in_shape=list(inputs.shape), model=f"{key}={name}")
         self.notices += self._test_split.check_metrics(self._criterion, outputs, size=len(inputs))
 
-    def _check_finite(self, split: Literal["train", "test"]) -> None:
+    def _check_inputs_finite(self, split: Literal["train", "test"]) -> None:
         """Raises DataError for inputs that are NaN or infinite, unless the model has a finite loss for them.
 
         It looks at all shards, so that every peer refuses the same data.
@@ -316,26 +316,30 @@ class Trainer(LoopState):
         if not len(found):
             return
         with torch.no_grad():
-            loss = self._criterion.loss(self._outputs(inputs[found].to(self.device)), labels[found].to(self.device))
+            loss = self._criterion.loss(
+                self._eval_forward(inputs[found].to(self.device)), labels[found].to(self.device)
+            )
         if not loss.isfinite():
             raise DataError(f"data.factory={self._config.data.factory}: {describe_not_finite(name, counts)}")
 
     @property
-    def _model_key(self) -> tuple[str, str]:
+    def _model_config_entry(self) -> tuple[str, str]:
         """The key of the config that names the model, and its value."""
         model = self._config.model
         return ("model.factory", model.factory) if model.factory is not None else ("model.name", str(model.name))
 
-    def _outputs(self, inputs: Tensor) -> Any:
+    def _eval_forward(self, inputs: Tensor) -> Any:
         """Returns the model's output for a few inputs, in evaluation mode. Raises ConfigError if the model raises."""
-        with evaluating(self.model), self._precision():
-            return run(*self._model_key, self.model, next(self._test_split.in_pieces(inputs)))
+        with eval_mode(self.model), self._autocast_context():
+            return call_user_function(
+                *self._model_config_entry, self.model, next(self._test_split.normalised_batches(inputs))
+            )
 
     def _calibration_inputs(self, config: Config, dataset: Dataset) -> Tensor | None:
         """Returns [num_samples, *in_shape] on the device, or None if BatchNorm is not recalibrated."""
         num_samples = config.train.recalibrate_samples
         is_default = num_samples == TrainConfig.model_fields["recalibrate_samples"].default
-        has_measured = bool(tracking_batch_norms(self.model))
+        has_measured = bool(training_batch_norm_layers(self.model))
         if num_samples and not is_default and not has_measured:
             self.notices.append(
                 f"train.recalibrate_samples={num_samples} is skipped: the model has no BatchNorm in training mode"
@@ -347,7 +351,7 @@ class Trainer(LoopState):
         return dataset.train_inputs[order[:num_samples]].to(self.device)
 
 
-def averaged_state(config: Config, model: nn.Module, optimizer: Optimizer) -> ModelState:
+def build_model_state(config: Config, model: nn.Module, optimizer: Optimizer) -> ModelState:
     """Returns the tensors of a model and its optimizer that this config averages."""
     momentum_of = optimizer if config.gossip.average_momentum else None
     return ModelState(model, extra_tensors=config.gossip.extra_tensors, momentum_of=momentum_of)

@@ -21,10 +21,10 @@ from ray_gossip.tuning.hparams import FILE
 _FILES = (EXPR_RESULT_FILE, FILE)
 
 
-def results(place: str, trial: str) -> Iterator[dict[str, Any]]:
+def read_trial_results(place: str, trial: str) -> Iterator[dict[str, Any]]:
     """Yields the results of all attempts of a trial, or nothing if it has not started."""
     try:
-        lines = storage.read(storage.inside(place, trial), EXPR_RESULT_FILE).splitlines()
+        lines = storage.read(storage.join_path(place, trial), EXPR_RESULT_FILE).splitlines()
     except OSError:
         return
     for line in lines:
@@ -51,4 +51,4 @@ class EarlierResults(Callback):
         for path in (Path(trial.local_path, name) for name in _FILES):
             if not path.exists():
                 with contextlib.suppress(FileNotFoundError):
-                    storage.write_atomically(path, storage.read(storage.inside(self._place, str(trial)), path.name))
+                    storage.write_atomically(path, storage.read(storage.join_path(self._place, str(trial)), path.name))

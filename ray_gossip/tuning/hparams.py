@@ -22,7 +22,7 @@ from tensorboard.plugins.hparams import summary_v2 as hparams
 from tensorboard.summary.writer.event_file_writer import EventFileWriter
 from tensorboard.summary.writer.record_writer import RecordWriter
 
-from ray_gossip.tuning.metrics import shown
+from ray_gossip.tuning.metrics import displayed_metric_names
 from ray_gossip.tuning.space import Distribution, Range
 from ray_gossip.tuning.sweep import BASELINE, NO_BASELINE, Point, Sweep
 
@@ -38,10 +38,15 @@ def write_columns(folder: Path, sweep: Sweep, points: Sequence[Point]) -> None:
     for point in points:
         for key, value in point.items():
             values.setdefault(key, []).append(value)
-    columns = [hparams.HParam(_name(key), _domain(sweep.space.get(key), seen)) for key, seen in values.items()]
-    metrics = [hparams.Metric(f"{_RESULT}{name}", display_name=name) for name in shown(sweep.settings.tune.objectives)]
+    columns = [
+        hparams.HParam(_column_name(key), _hparam_domain(sweep.space.get(key), seen)) for key, seen in values.items()
+    ]
+    metrics = [
+        hparams.Metric(f"{_RESULT}{name}", display_name=name)
+        for name in displayed_metric_names(sweep.settings.tune.objectives)
+    ]
     writer = EventFileWriter(str(folder))
-    writer.add_event(_event(hparams.hparams_config_pb(columns, metrics)))
+    writer.add_event(_summary_event(hparams.hparams_config_pb(columns, metrics)))
     writer.close()
 
 
@@ -54,15 +59,15 @@ class HParamsLogger(LoggerCallback):
 
     def __init__(self, sweep: Sweep) -> None:
         self._files: dict[str, _EventFile] = {}
-        self._metrics = shown(sweep.settings.tune.objectives)
+        self._metrics = displayed_metric_names(sweep.settings.tune.objectives)
 
     def log_trial_start(self, trial: Trial) -> None:
-        values = {_name(key): _value(value) for key, value in trial.config.items()}
+        values = {_column_name(key): _to_hparam_value(value) for key, value in trial.config.items()}
         file = self._files.get(trial.trial_id)
         if file is None:
             trial.init_local_path()
             file = self._files[trial.trial_id] = _EventFile(Path(trial.local_path, FILE))
-        file.begin(_event(hparams.hparams_pb(values, trial_id=str(trial))))
+        file.replace_first_event(_summary_event(hparams.hparams_pb(values, trial_id=str(trial))))
 
     def log_trial_result(self, iteration: int, trial: Trial, result: dict[str, Any]) -> None:
         if trial.trial_id not in self._files:
@@ -72,17 +77,17 @@ class HParamsLogger(LoggerCallback):
             for name in self._metrics
             if math.isfinite(result.get(name, math.nan))
         ]
-        self._files[trial.trial_id].add(_event(Summary(value=values), step=int(result["local_step"])))
+        self._files[trial.trial_id].add(_summary_event(Summary(value=values), step=int(result["local_step"])))
 
     def log_trial_end(self, trial: Trial, failed: bool = False) -> None:
         file = self._files.pop(trial.trial_id, None)
         if file:
             status = api_pb2.STATUS_FAILURE if failed else api_pb2.STATUS_SUCCESS
-            file.add(_event(_session_end(status)))
+            file.add(_summary_event(_session_end_summary(status)))
 
 
 class _EventFile:
-    """An event file whose first event can be replaced. Events are on disk when `begin` or `add` returns.
+    """An event file whose first event can be replaced. Events are on disk when `replace_first_event` or `add` returns.
 
     A resumed sweep appends to the existing results. It keeps no events in memory, because a long sweep has a million,
     and no open file, because Tune pickles it.
@@ -91,9 +96,9 @@ class _EventFile:
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    def begin(self, first: Event) -> None:
+    def replace_first_event(self, first: Event) -> None:
         """Rewrites the file with this first event, followed by the existing results."""
-        others = [*_results(self._path)] if self._path.exists() else []
+        others = [*_read_result_events(self._path)] if self._path.exists() else []
         self._write("wb", Event(wall_time=first.wall_time, file_version="brain.Event:2"), first, *others)
 
     def add(self, event: Event) -> None:
@@ -106,19 +111,19 @@ class _EventFile:
                 writer.write(event.SerializeToString())
 
 
-def _results(path: Path) -> Iterator[Event]:
+def _read_result_events(path: Path) -> Iterator[Event]:
     """Yields only the results. The hyperparameters and the end are dropped, because TensorBoard uses the first ones."""
     for event in LegacyEventFileLoader(str(path)).Load():
         if any(value.tag.startswith(_RESULT) for value in event.summary.value):
             yield event
 
 
-def _name(key: str) -> str:
+def _column_name(key: str) -> str:
     """Returns a column's name. TensorBoard shows the first five in sorted order, which should include gossip keys."""
     return "trial.baseline" if key == BASELINE else key
 
 
-def _session_end(status: Any) -> Summary:
+def _session_end_summary(status: Any) -> Summary:
     """Returns the end of a session, which TensorBoard's own API writes only if TensorFlow is installed."""
     end = plugin_data_pb2.SessionEndInfo(status=status, end_time_secs=time.time())
     data = metadata.create_summary_metadata(plugin_data_pb2.HParamsPluginData(session_end_info=end))
@@ -126,7 +131,7 @@ def _session_end(status: Any) -> Summary:
     return Summary(value=[value])
 
 
-def _domain(distribution: Distribution | None, values: Sequence[Any]) -> Any:
+def _hparam_domain(distribution: Distribution | None, values: Sequence[Any]) -> Any:
     if isinstance(distribution, Range):
         if not all(isinstance(value, numbers.Real) for value in values):  # a baseline leaves the key unset, or auto
             return None
@@ -134,18 +139,18 @@ def _domain(distribution: Distribution | None, values: Sequence[Any]) -> Any:
         return hparams.RealInterval(min(numbers_seen), max(numbers_seen))  # a baseline may lie outside the range
     if distribution is not None:
         values = [*distribution.values, *values]
-    seen = sorted({_value(value) for value in values}, key=lambda value: (str(type(value)), value))
+    seen = sorted({_to_hparam_value(value) for value in values}, key=lambda value: (str(type(value)), value))
     if len({type(value) for value in seen}) > 1:  # a column must have a single type
         return None
     return hparams.Discrete(seen)
 
 
-def _value(value: Any) -> bool | float | str:
+def _to_hparam_value(value: Any) -> bool | float | str:
     """Converts a value to a type that TensorBoard can show."""
     if isinstance(value, (bool, str)):
         return value
     return float(value) if isinstance(value, numbers.Real) else str(value)
 
 
-def _event(summary: Summary, *, step: int = 0) -> Event:
+def _summary_event(summary: Summary, *, step: int = 0) -> Event:
     return Event(wall_time=time.time(), step=step, summary=summary)

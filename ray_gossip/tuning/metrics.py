@@ -27,17 +27,17 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
-from ray_gossip.config.error_text import hint
+from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import ConfigError
-from ray_gossip.telemetry import PeerState, Summary, SwarmState, means
+from ray_gossip.telemetry import PeerState, Summary, SwarmState, mean_metrics
 from ray_gossip.tuning.settings import (
     ACCURACY_OBJECTIVES,
     COST_OBJECTIVES,
     RESERVED_BY_TUNE,
     Objective,
-    is_reported,
-    larger_is_better,
-    metric_of,
+    is_maximized,
+    is_user_metric,
+    objective_metric_name,
 )
 
 Metrics = dict[str, float]
@@ -71,9 +71,11 @@ def reported_names(result: Iterable[str]) -> list[str]:
     return sorted(name for name in result if name.partition("/")[0] not in others)
 
 
-def shown(objectives: Iterable[Objective]) -> tuple[str, ...]:
+def displayed_metric_names(objectives: Iterable[Objective]) -> tuple[str, ...]:
     """Returns the metrics that HParams and the report show for a sweep with these objectives."""
-    return tuple(dict.fromkeys([*METRICS, *(metric_of(each) for each in objectives if is_reported(each))]))
+    return tuple(
+        dict.fromkeys([*METRICS, *(objective_metric_name(each) for each in objectives if is_user_metric(each))])
+    )
 
 
 class Scores:
@@ -94,7 +96,7 @@ class Scores:
     ) -> None:
         self._state, self._target, self._before = state, target_accuracy, before or {}
         self._accuracy_objectives = [objective for objective in objectives if objective in ACCURACY_OBJECTIVES]
-        self._reported = [objective for objective in objectives if is_reported(objective)]
+        self._reported = [objective for objective in objectives if is_user_metric(objective)]
         # train_s and bytes_sent at the target
         self._reached = tuple(self._before.get(key, math.nan) for key in ("seconds_to_target", "bytes_to_target"))
 
@@ -124,22 +126,22 @@ class Scores:
         loss = _mean(each.loss for each in evaluated) if evaluated else before.get("peer_loss", math.nan)
         merged = summary["merged_accuracy"] if summary else None
         distance = state.last_round.consensus_distance if state.last_round else math.nan
-        train_s = before.get("train_s", 0.0) + _train_s(state, peers)
+        train_s = before.get("train_s", 0.0) + _elapsed_training_s(state, peers)
         bytes_sent = before.get("bytes_sent", 0) + state.bytes_sent
         best = max((each for each in (accuracy, merged) if each is not None and math.isfinite(each)), default=0.0)
         if self._target is not None and best >= self._target and math.isnan(self._reached[0]):
             self._reached = (train_s, float(bytes_sent))
-        reported = means(peer.reported for peer in peers) | means(each.metrics for each in evaluated)
+        reported = mean_metrics(peer.reported for peer in peers) | mean_metrics(each.metrics for each in evaluated)
         if summary is not None:
-            self._check_reported(reported)
+            self._check_objectives_reported(reported)
         rounds = {f"rounds_{outcome}": count for outcome, count in state.rounds.items()}
         built_in = {
             "local_step": local_step,
             "peer_accuracy": accuracy,
             "peer_loss": loss,
             "train_loss": _mean(peer.loss for peer in peers),
-            "merged_accuracy": _number(merged),
-            "merged_loss": _number(summary["merged_loss"] if summary else None),
+            "merged_accuracy": _none_to_nan(merged),
+            "merged_loss": _none_to_nan(summary["merged_loss"] if summary else None),
             "bytes_sent": bytes_sent,
             "train_s": train_s,
             "seconds_to_target": self._reached[0],
@@ -158,14 +160,18 @@ class Scores:
         }
         return built_in | {name: value for name, value in known.items() if math.isnan(built_in.get(name, math.nan))}
 
-    def _check_reported(self, reported: Metrics) -> None:
+    def _check_objectives_reported(self, reported: Metrics) -> None:
         for objective in self._reported:
-            if metric_of(objective) not in reported:
-                known = hint(metric_of(objective), reported) if reported else "the loop reported nothing"
+            if objective_metric_name(objective) not in reported:
+                known = (
+                    suggest_names(objective_metric_name(objective), reported)
+                    if reported
+                    else "the loop reported nothing"
+                )
                 raise ConfigError(f"tune.objectives={objective} was never reported; {known}")
 
 
-def comparable(objective: Objective, metrics: Metrics) -> float:
+def comparable_objective_value(objective: Objective, metrics: Metrics) -> float:
     """Returns an objective's value in a form that compares fairly across finished and unfinished trials.
 
     An unfinished trial has no averaged model, so the mean of its peers stands in, and its cost is extrapolated to all
@@ -174,16 +180,16 @@ def comparable(objective: Objective, metrics: Metrics) -> float:
     """
     is_over = metrics.get("finished") == 1
     stand_ins = {} if is_over else {"merged_accuracy": "peer_accuracy", "merged_loss": "peer_loss"}
-    worst = -math.inf if larger_is_better(objective) else math.inf
+    worst = -math.inf if is_maximized(objective) else math.inf
     share = 1.0 if is_over or objective not in COST_OBJECTIVES else metrics.get("share_done") or 0.0  # nan if unknown
-    for key in (metric_of(objective), stand_ins.get(objective, objective)):
+    for key in (objective_metric_name(objective), stand_ins.get(objective, objective)):
         value = metrics.get(key)
         if value is not None and math.isfinite(value) and share > 0:
             return value / share
     return worst
 
 
-def _train_s(state: SwarmState, peers: Iterable[PeerState]) -> float:
+def _elapsed_training_s(state: SwarmState, peers: Iterable[PeerState]) -> float:
     times = [record.wall_time for peer in peers for record in (peer.progress, peer.evaluation) if record]
     return max(times) - state.first_step_time if times and state.first_step_time is not None else 0.0
 
@@ -193,5 +199,5 @@ def _mean(values: Iterable[float | None]) -> float:
     return sum(known) / len(known) if known else math.nan
 
 
-def _number(value: float | None) -> float:
+def _none_to_nan(value: float | None) -> float:
     return math.nan if value is None else value

@@ -10,10 +10,10 @@ from typing import Any, Literal
 from ray.tune import ExperimentAnalysis
 from ray.tune.experiment import Trial
 
-from ray_gossip.tuning.metrics import Metrics, comparable, shown
-from ray_gossip.tuning.progress import cause_of
-from ray_gossip.tuning.settings import Objective, larger_is_better, metric_of
-from ray_gossip.tuning.space import frozen
+from ray_gossip.tuning.metrics import Metrics, comparable_objective_value, displayed_metric_names
+from ray_gossip.tuning.progress import trial_failure_cause
+from ray_gossip.tuning.settings import Objective, is_maximized, objective_metric_name
+from ray_gossip.tuning.space import list_to_tuple
 from ray_gossip.tuning.sweep import BASELINE, NO_BASELINE, Point
 
 End = Literal["finished", "stopped_early", "failed", "unfinished"]
@@ -49,13 +49,13 @@ def read_outcomes(place: str, objectives: Sequence[Objective]) -> list[Outcome]:
         analysis = ExperimentAnalysis(place)
     except ValueError:
         return []
-    histories, names = analysis.trial_dataframes, shown(objectives)
+    histories, names = analysis.trial_dataframes, displayed_metric_names(objectives)
     return sorted(
-        (_outcome(trial, histories.get(trial.trial_id), names) for trial in analysis.trials), key=lambda o: o.name
+        (_build_outcome(trial, histories.get(trial.trial_id), names) for trial in analysis.trials), key=lambda o: o.name
     )
 
 
-def rank(outcomes: Sequence[Outcome], objective: Objective) -> list[Outcome]:
+def rank_trials(outcomes: Sequence[Outcome], objective: Objective) -> list[Outcome]:
     """Returns the trials, best first.
 
     Finished trials come before those that were stopped early, whose metrics are from an earlier step. A finished trial
@@ -64,16 +64,16 @@ def rank(outcomes: Sequence[Outcome], objective: Objective) -> list[Outcome]:
     order: dict[End, int] = {"finished": 0, "stopped_early": 1, "unfinished": 1, "failed": 2}
 
     def key(each: Outcome) -> tuple[int, bool, float]:
-        value = each.metrics.get(metric_of(objective))
+        value = each.metrics.get(objective_metric_name(objective))
         is_missing = each.end == "finished" and (value is None or not math.isfinite(value))
-        return order[each.end], is_missing, _loss(each, objective)
+        return order[each.end], is_missing, _objective_as_loss(each, objective)
 
     return sorted(outcomes, key=key)
 
 
-def pareto(outcomes: Sequence[Outcome], objectives: Sequence[Objective]) -> list[Outcome]:
+def pareto_front(outcomes: Sequence[Outcome], objectives: Sequence[Objective]) -> list[Outcome]:
     """Returns the finished trials on the Pareto front. Trials that lack an objective are left out."""
-    losses = [(outcome, [_loss(outcome, each) for each in objectives]) for outcome in outcomes]
+    losses = [(outcome, [_objective_as_loss(outcome, each) for each in objectives]) for outcome in outcomes]
     complete = [(outcome, at) for outcome, at in losses if outcome.end == "finished" and all(map(math.isfinite, at))]
 
     def is_dominated(mine: list[float]) -> bool:
@@ -82,12 +82,12 @@ def pareto(outcomes: Sequence[Outcome], objectives: Sequence[Objective]) -> list
     return [outcome for outcome, mine in complete if not is_dominated(mine)]
 
 
-def _loss(outcome: Outcome, objective: Objective) -> float:
-    value = comparable(objective, outcome.metrics)
-    return -value if larger_is_better(objective) else value
+def _objective_as_loss(outcome: Outcome, objective: Objective) -> float:
+    value = comparable_objective_value(objective, outcome.metrics)
+    return -value if is_maximized(objective) else value
 
 
-def _outcome(trial: Trial, results: Any, names: Sequence[str]) -> Outcome:
+def _build_outcome(trial: Trial, results: Any, names: Sequence[str]) -> Outcome:
     history: list[Metrics] = []
     for row in results.to_dict("records") if results is not None else []:
         if row.get("iterations_since_restore") == 1:  # it restarted, from a checkpoint or from the beginning
@@ -97,16 +97,16 @@ def _outcome(trial: Trial, results: Any, names: Sequence[str]) -> Outcome:
         history.append({name: row[name] for name in names if name in row})
     return Outcome(
         name=str(trial),
-        point={key: frozen(value) for key, value in trial.config.items()},
-        end=_end(trial),
+        point={key: list_to_tuple(value) for key, value in trial.config.items()},
+        end=_trial_end_state(trial),
         metrics=history[-1] if history else {},
         history=history,
-        cause=cause_of(trial) if trial.status == Trial.ERROR else "",
+        cause=trial_failure_cause(trial) if trial.status == Trial.ERROR else "",
         num_failures=trial.num_failures,
     )
 
 
-def _end(trial: Trial) -> End:
+def _trial_end_state(trial: Trial) -> End:
     if trial.status == Trial.ERROR:
         return "failed"
     # Tune also marks a pending trial as terminated when the time budget runs out

@@ -9,11 +9,11 @@ from importlib.util import find_spec
 from itertools import count
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ray_gossip.errors import one_line
-from ray_gossip.telemetry.log import as_png
-from ray_gossip.tuning.metrics import comparable
+from ray_gossip.errors import to_safe_line
+from ray_gossip.telemetry.log import figure_to_png
+from ray_gossip.tuning.metrics import comparable_objective_value
 from ray_gossip.tuning.outcome import Outcome
-from ray_gossip.tuning.settings import COST_OBJECTIVES, is_reported, larger_is_better, metric_of
+from ray_gossip.tuning.settings import COST_OBJECTIVES, is_maximized, is_user_metric, objective_metric_name
 from ray_gossip.tuning.space import Choice, Distribution, Range
 from ray_gossip.tuning.sweep import PLOT_FILES, Sweep
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _MIN_TRIALS = 6  # with fewer trials, importances are noise
 
 
-def importance(sweep: Sweep, outcomes: Sequence[Outcome]) -> dict[str, float]:
+def hyperparameter_importance(sweep: Sweep, outcomes: Sequence[Outcome]) -> dict[str, float]:
     """Returns each key's share of the variance between trials (fANOVA), largest first.
 
     Returns nothing if there are too few trials, if they do not differ, or if Optuna is not installed.
@@ -32,17 +32,17 @@ def importance(sweep: Sweep, outcomes: Sequence[Outcome]) -> dict[str, float]:
     objective = sweep.settings.tune.objectives[0]
     ends = ("finished",) if objective in COST_OBJECTIVES else ("finished", "stopped_early")
     varied = [outcome for outcome in outcomes if outcome.end in ends and not outcome.baseline]
-    scored = [(outcome.point, comparable(objective, outcome.metrics)) for outcome in varied]
+    scored = [(outcome.point, comparable_objective_value(objective, outcome.metrics)) for outcome in varied]
     scored = [(point, value) for point, value in scored if math.isfinite(value)]
     if len(scored) < _MIN_TRIALS or len({value for _, value in scored}) < 2 or find_spec("optuna") is None:
         return {}
     import optuna
 
     optuna.logging.set_verbosity(optuna.logging.ERROR)
-    distributions = {key: _optuna(distribution) for key, distribution in sweep.space.items()}
-    study = optuna.create_study(direction="maximize" if larger_is_better(objective) else "minimize")
+    distributions = {key: _to_optuna_distribution(distribution) for key, distribution in sweep.space.items()}
+    study = optuna.create_study(direction="maximize" if is_maximized(objective) else "minimize")
     for point, value in scored:
-        params = {key: _plain(point[key]) for key in distributions}
+        params = {key: _to_primitive(point[key]) for key in distributions}
         study.add_trial(optuna.trial.create_trial(params=params, distributions=distributions, value=value))
     evaluator = optuna.importance.FanovaImportanceEvaluator(seed=0)
     with warnings.catch_warnings():
@@ -51,24 +51,24 @@ def importance(sweep: Sweep, outcomes: Sequence[Outcome]) -> dict[str, float]:
     return shares
 
 
-def _optuna(distribution: Distribution) -> Any:
+def _to_optuna_distribution(distribution: Distribution) -> Any:
     from optuna import distributions
 
     if isinstance(distribution, Choice):
-        return distributions.CategoricalDistribution([_plain(value) for value in distribution.values])
+        return distributions.CategoricalDistribution([_to_primitive(value) for value in distribution.values])
     if distribution.kind == "randint":
         return distributions.IntDistribution(int(distribution.low), int(distribution.high))
     return distributions.FloatDistribution(distribution.low, distribution.high, log=distribution.kind == "loguniform")
 
 
-def _plain(value: Any) -> Any:
+def _to_primitive(value: Any) -> Any:
     return value if value is None or isinstance(value, (bool, int, float, str)) else str(value)
 
 
 _AXES = {"bytes_sent": ("megabytes sent by all peers", 1e6), "train_s": ("seconds of training", 1.0)}
 
 
-def draw(
+def draw_plots(
     sweep: Sweep, outcomes: Sequence[Outcome], *, best: Outcome | None, front: Sequence[Outcome]
 ) -> dict[str, bytes]:
     """Returns the plots that have data, as PNGs by file name."""
@@ -77,16 +77,16 @@ def draw(
         return {}
     import matplotlib
 
-    measure = _measure_of(sweep)
+    measure = _quality_metric(sweep)
     varied = [outcome for outcome in shown if outcome.baseline is None]
     with matplotlib.rc_context({"text.parse_math": False, "text.usetex": False}):  # users' names may contain $
         pictures = {
-            PLOT_FILES[0]: _quality_over("bytes_sent", measure, shown, best=best, front=front),
-            PLOT_FILES[1]: _quality_over("train_s", measure, shown, best=best, front=front),
+            PLOT_FILES[0]: _plot_quality_vs_cost("bytes_sent", measure, shown, best=best, front=front),
+            PLOT_FILES[1]: _plot_quality_vs_cost("train_s", measure, shown, best=best, front=front),
         }
         if varied and sweep.space:
-            pictures[PLOT_FILES[2]] = _parallel(sweep, varied)
-        return {name: as_png(figure) for name, figure in pictures.items()}
+            pictures[PLOT_FILES[2]] = _plot_parallel_coordinates(sweep, varied)
+        return {name: figure_to_png(figure) for name, figure in pictures.items()}
 
 
 class _Measure(NamedTuple):
@@ -97,16 +97,16 @@ class _Measure(NamedTuple):
     merged: str | None  # metric of the averaged model, if it is evaluated
 
 
-def _measure_of(sweep: Sweep) -> _Measure:
-    compared = sweep.settings.compared
-    if is_reported(compared):
-        return _Measure(metric_of(compared), metric_of(compared), None)
+def _quality_metric(sweep: Sweep) -> _Measure:
+    compared = sweep.settings.scheduler_objective
+    if is_user_metric(compared):
+        return _Measure(objective_metric_name(compared), objective_metric_name(compared), None)
     if compared == "merged_loss":
         return _Measure("test loss", "peer_loss", "merged_loss")
     return _Measure("test accuracy", "peer_accuracy", "merged_accuracy")
 
 
-def _quality_over(
+def _plot_quality_vs_cost(
     metric: str, measure: _Measure, outcomes: Sequence[Outcome], *, best: Outcome | None, front: Sequence[Outcome]
 ) -> Figure:
     """Plots each trial's quality over a cost: a line for the mean of its peers, and a dot for the averaged model."""
@@ -126,7 +126,7 @@ def _quality_over(
         style: dict[str, Any] = {"color": "0.75", "linewidth": 1.0} if stopped else {"color": next(colours)}
         style |= {"linestyle": "--"} if outcome.baseline else {}
         style |= {"color": "black", "linewidth": 2.2} if outcome is best else {}
-        axes.plot(*zip(*points, strict=True), label=_label(outcome, best=best, front=front), **style)
+        axes.plot(*zip(*points, strict=True), label=_legend_label(outcome, best=best, front=front), **style)
         merged = outcome.metrics[measure.merged] if measure.merged is not None else math.nan
         if math.isfinite(merged):
             axes.plot(points[-1][0], merged, marker="*" if outcome in front else "o", color=style["color"])
@@ -146,7 +146,7 @@ def _quality_over(
     return figure
 
 
-def _label(outcome: Outcome, *, best: Outcome | None, front: Sequence[Outcome]) -> str | None:
+def _legend_label(outcome: Outcome, *, best: Outcome | None, front: Sequence[Outcome]) -> str | None:
     if outcome.end != "finished" and outcome is not best:
         return None
     notes = [f"baseline {outcome.baseline}"] * bool(outcome.baseline)
@@ -154,7 +154,7 @@ def _label(outcome: Outcome, *, best: Outcome | None, front: Sequence[Outcome]) 
     return outcome.name + (f" ({', '.join(notes)})" if notes else "")
 
 
-def _parallel(sweep: Sweep, outcomes: Sequence[Outcome]) -> Figure:
+def _plot_parallel_coordinates(sweep: Sweep, outcomes: Sequence[Outcome]) -> Figure:
     """Plots parallel coordinates: a line through each trial's values, coloured by the first objective."""
     from matplotlib import colormaps
     from matplotlib.cm import ScalarMappable
@@ -162,7 +162,7 @@ def _parallel(sweep: Sweep, outcomes: Sequence[Outcome]) -> Figure:
     from matplotlib.figure import Figure
 
     objective = sweep.settings.tune.objectives[0]
-    values = {outcome.name: comparable(objective, outcome.metrics) for outcome in outcomes}
+    values = {outcome.name: comparable_objective_value(objective, outcome.metrics) for outcome in outcomes}
     finite = [value for value in values.values() if math.isfinite(value)] or [0.0, 1.0]
     low, high = min(finite), max(finite)
     scale = Normalize(low, high)
@@ -170,14 +170,14 @@ def _parallel(sweep: Sweep, outcomes: Sequence[Outcome]) -> Figure:
     axes = figure.subplots()
     for outcome in sorted(outcomes, key=lambda each: values[each.name]):
         value = values[outcome.name]
-        heights = [_height(sweep, key, outcome.point[key]) for key in sweep.space]
+        heights = [_axis_position(sweep, key, outcome.point[key]) for key in sweep.space]
         heights.append(float(scale(value)) if math.isfinite(value) and high > low else 0.5)
         finished = outcome.end == "finished"
         colour = colormaps["viridis"](scale(value)) if math.isfinite(value) else "0.8"
         axes.plot(heights, color=colour, linewidth=2.0 if finished else 1.0, linestyle="-" if finished else ":")
     for position, key in enumerate(sweep.space):
         axes.axvline(position, color="0.3", linewidth=1.0)
-        for height, text in _ticks(sweep, key):
+        for height, text in _axis_ticks(sweep, key):
             _annotate(axes, position, height, text)
     axes.axvline(len(sweep.space), color="0.3", linewidth=1.0)
     axes.set_xticks(range(len(sweep.space) + 1), [*sweep.space, objective], fontsize=9)
@@ -186,30 +186,30 @@ def _parallel(sweep: Sweep, outcomes: Sequence[Outcome]) -> Figure:
     axes.set_xlim(-0.15, len(sweep.space) + 0.15)
     axes.spines[["left", "right", "top", "bottom"]].set_visible(False)
     axes.set_title("Every trial's values; dotted: stopped early", fontsize=10)
-    label = objective if is_reported(objective) else objective.replace("_", " ")
+    label = objective if is_user_metric(objective) else objective.replace("_", " ")
     figure.colorbar(ScalarMappable(norm=scale, cmap="viridis"), ax=axes, label=label)
     return figure
 
 
-def _height(sweep: Sweep, key: str, value: Any) -> float:
+def _axis_position(sweep: Sweep, key: str, value: Any) -> float:
     distribution = sweep.space[key]
     if isinstance(distribution, Range):
         low, high = distribution.low, distribution.high
         if distribution.kind == "loguniform":
             low, high, value = math.log(low), math.log(high), math.log(value)
         return float((value - low) / (high - low))
-    distinct = _distinct(distribution)
+    distinct = _sorted_choices(distribution)
     return distinct.index(value) / (len(distinct) - 1) if len(distinct) > 1 else 0.5
 
 
-def _ticks(sweep: Sweep, key: str) -> list[tuple[float, str]]:
+def _axis_ticks(sweep: Sweep, key: str) -> list[tuple[float, str]]:
     distribution = sweep.space[key]
     if isinstance(distribution, Range):
         return [(0.0, f"{distribution.low:g}"), (1.0, f"{distribution.high:g}")]
-    return [(_height(sweep, key, value), one_line(str(value))) for value in _distinct(distribution)]
+    return [(_axis_position(sweep, key, value), to_safe_line(str(value))) for value in _sorted_choices(distribution)]
 
 
-def _distinct(choice: Choice) -> list[Any]:
+def _sorted_choices(choice: Choice) -> list[Any]:
     try:
         return sorted(choice.values)
     except TypeError:  # the values have no order

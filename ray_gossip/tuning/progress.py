@@ -13,9 +13,9 @@ from typing import Any
 from ray.tune import Callback
 from ray.tune.experiment import Trial
 
-from ray_gossip.errors import one_line
+from ray_gossip.errors import to_safe_line
 from ray_gossip.tuning.metrics import reported_names
-from ray_gossip.tuning.settings import Objective, is_reported, metric_of
+from ray_gossip.tuning.settings import Objective, is_user_metric, objective_metric_name
 
 LOG = logging.getLogger("ray_gossip.sweep")  # Tune pickles its callbacks, so they cannot hold a stream
 
@@ -27,23 +27,23 @@ class Progress(Callback):
 
     def __init__(self, objectives: Sequence[Objective]) -> None:
         self._told_at = time.monotonic()
-        self._reported = [metric_of(objective) for objective in objectives if is_reported(objective)]
+        self._reported = [objective_metric_name(objective) for objective in objectives if is_user_metric(objective)]
 
     def on_trial_start(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
         checkpoint = trial.latest_checkpoint_result
         if checkpoint is None:
-            LOG.info("%s starts: %s", trial, describe(trial.config))
+            LOG.info("%s starts: %s", trial, format_point(trial.config))
             return
         origin = Path(checkpoint.checkpoint.path).parent.name  # the folder of the trial that was saved
         source = f" from {origin}" if origin != str(trial) else ""
-        step, values = checkpoint.metrics["local_step"], describe(trial.config)
+        step, values = checkpoint.metrics["local_step"], format_point(trial.config)
         LOG.info("%s continues%s at step %d with %s", trial, source, step, values)
 
     def on_trial_recover(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
-        LOG.info("%s failed and restarts: %s", trial, cause_of(trial))
+        LOG.info("%s failed and restarts: %s", trial, trial_failure_cause(trial))
 
     def on_trial_error(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
-        LOG.info("%s failed: %s", trial, cause_of(trial))
+        LOG.info("%s failed: %s", trial, trial_failure_cause(trial))
 
     def on_trial_complete(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
         result = trial.last_result
@@ -83,18 +83,18 @@ class Progress(Callback):
         return f"{next(iter(names))} nan"
 
 
-def describe(point: Mapping[str, Any]) -> str:
+def format_point(point: Mapping[str, Any]) -> str:
     """Returns a point of the space as one line."""
-    return one_line(", ".join(f"{key}={_short(value)}" for key, value in point.items())) or "the base config"
+    return to_safe_line(", ".join(f"{key}={_format_value(value)}" for key, value in point.items())) or "the base config"
 
 
-def cause_of(trial: Trial) -> str:
+def trial_failure_cause(trial: Trial) -> str:
     """Returns why a trial failed: the last exception in the traceback that Tune stored."""
     files = [Path(trial.local_path) / "error.txt"] if trial.local_path else []
     texts = [file.read_text() for file in files if file.is_file()] or [trial.get_error() or ""]
     lines = [line.strip() for line in texts[-1].splitlines() if re.match(r"[\w.]+(Error|Exception|Exit)\b", line)]
-    return one_line(re.sub(r"^[\w.]*\.(?=\w+(: |$))", "", lines[-1])) if lines else "its process died"
+    return to_safe_line(re.sub(r"^[\w.]*\.(?=\w+(: |$))", "", lines[-1])) if lines else "its process died"
 
 
-def _short(value: Any) -> str:
+def _format_value(value: Any) -> str:
     return f"{value:.4g}" if isinstance(value, float) else str(value)

@@ -33,9 +33,9 @@ class ProgressCsv(CSVLoggerCallback):
         is_complete = result.keys() - {"config"} <= columns.keys()
         rows: Iterable[dict[str, Any]] = [result]
         if not is_complete:
-            names = (name for row in earlier.results(str(folder.parent), folder.name) for name in row)
+            names = (name for row in earlier.read_trial_results(str(folder.parent), folder.name) for name in row)
             columns = self._columns[trial.trial_id] = {name: None for name in names if name != "config"}
-            rows = earlier.results(str(folder.parent), folder.name)
+            rows = earlier.read_trial_results(str(folder.parent), folder.name)
         mode = "a" if is_complete else "w"
         with (folder / EXPR_PROGRESS_FILE).open(mode, newline="", encoding="utf-8", errors="backslashreplace") as file:
             writer = csv.DictWriter(file, columns, extrasaction="ignore")

@@ -13,14 +13,14 @@ from rich.text import Text
 
 from ray_gossip import config as configs
 from ray_gossip import storage
-from ray_gossip.errors import mask_text, one_line
+from ray_gossip.errors import mask_text, to_safe_line
 from ray_gossip.storage import write_atomically
 from ray_gossip.telemetry import dump_json
 from ray_gossip.text import shell_command
-from ray_gossip.tuning.outcome import ENDS, Outcome, pareto, rank, read_outcomes
-from ray_gossip.tuning.plots import draw, importance
-from ray_gossip.tuning.progress import describe
-from ray_gossip.tuning.settings import OBJECTIVES, is_reported, metric_of
+from ray_gossip.tuning.outcome import ENDS, Outcome, pareto_front, rank_trials, read_outcomes
+from ray_gossip.tuning.plots import draw_plots, hyperparameter_importance
+from ray_gossip.tuning.progress import format_point
+from ray_gossip.tuning.settings import OBJECTIVES, is_user_metric, objective_metric_name
 from ray_gossip.tuning.sweep import PLOT_FILES, Sweep
 
 Report = dict[str, Any]
@@ -36,26 +36,26 @@ def write_report(sweep: Sweep, *, place: str, folder: Path) -> Report:
     objectives = sweep.settings.tune.objectives
     # Sweeps of earlier versions have stored their points with the secrets.
     outcomes = [replace(each, point=sweep.mask_point(each.point)) for each in read_outcomes(place, objectives)]
-    sweep = sweep.masked()
-    ranked = rank(outcomes, objectives[0])
+    sweep = sweep.with_masked_secrets()
+    ranked = rank_trials(outcomes, objectives[0])
     best = next((each for each in ranked if each.has_trained), None)
-    front = pareto(outcomes, objectives) if len(objectives) > 1 else []
+    front = pareto_front(outcomes, objectives) if len(objectives) > 1 else []
     text = dump_json(
         {
             "run_dir": mask_text(place),
             "objectives": objectives,
             "trials": {end: sum(outcome.end == end for outcome in outcomes) for end in ENDS},
-            "best": _as_json(best) if best else None,
+            "best": _outcome_as_json(best) if best else None,
             "pareto": [outcome.name for outcome in front],
-            "importance": importance(sweep, outcomes),
-            "ranking": [_as_json(outcome) for outcome in ranked],
+            "importance": hyperparameter_importance(sweep, outcomes),
+            "ranking": [_outcome_as_json(outcome) for outcome in ranked],
         },
         indent=2,
     )
     write_atomically(folder / "report.json", f"{text}\n".encode(errors="backslashreplace"))
     if best is not None:
         write_atomically(folder / "best.yaml", _best_yaml(sweep, best).encode())
-    for name, png in draw(sweep, outcomes, best=best, front=front).items():
+    for name, png in draw_plots(sweep, outcomes, best=best, front=front).items():
         write_atomically(folder / name, png)
     report: Report = json.loads(text)
     return report
@@ -63,8 +63,8 @@ def write_report(sweep: Sweep, *, place: str, folder: Path) -> Report:
 
 def _best_yaml(sweep: Sweep, best: Outcome) -> str:
     heading = (
-        f"# ray-gossip train best.yaml (from {one_line(str(Path.cwd()))} if this config names your own modules)\n#\n"
-        f"# {best.name} of the sweep: {describe(best.point)}\n"
+        f"# ray-gossip train best.yaml (from {to_safe_line(str(Path.cwd()))} if this config names your own modules)\n#\n"
+        f"# {best.name} of the sweep: {format_point(best.point)}\n"
     )
     return heading + configs.dump(sweep.config(best.point))
 
@@ -73,17 +73,17 @@ def print_report(report: Report, *, stream: TextIO) -> None:
     """Prints the results of a sweep, and where to find its files."""
     console = Console(file=stream, width=None if stream.isatty() else 160)
     console.print()
-    console.print(_table(report))
+    console.print(_ranking_table(report))
     counts = ", ".join(f"{count} {end.replace('_', ' ')}" for end, count in report["trials"].items() if count)
     legend = "; * best" * (report["best"] is not None) + "; + on the Pareto front" * bool(report["pareto"])
     lines = [("trials", f"{counts or 'none'}{legend}")]
     if report["importance"]:
-        shares = ", ".join(f"{one_line(key)} {share:.0%}" for key, share in report["importance"].items())
+        shares = ", ".join(f"{to_safe_line(key)} {share:.0%}" for key, share in report["importance"].items())
         lines.append(("impact", f"{shares} of the variance of {report['objectives'][0]}"))
     lines += [("failed", f"{each['trial']}: {each['cause']}") for each in report["ranking"] if each["cause"]]
     folder = report["run_dir"]
     if report["best"] is not None:
-        best = storage.inside(folder, "best.yaml")
+        best = storage.join_path(folder, "best.yaml")
         is_local = not storage.is_uri(folder)
         lines.append(
             ("best", shell_command(["ray-gossip", "train", best]) if is_local else f"{best} (download it first)")
@@ -96,52 +96,52 @@ def print_report(report: Report, *, stream: TextIO) -> None:
     stream.flush()
 
 
-def _table(report: Report) -> Table:
+def _ranking_table(report: Report) -> Table:
     keys = list(dict.fromkeys(key for each in report["ranking"] for key in each["values"]))
-    own = [] if any(map(is_reported, report["objectives"])) else ["peer_accuracy"]
-    columns = list(dict.fromkeys([*map(metric_of, report["objectives"]), *own, "bytes_sent", "train_s"]))
+    own = [] if any(map(is_user_metric, report["objectives"])) else ["peer_accuracy"]
+    columns = list(dict.fromkeys([*map(objective_metric_name, report["objectives"]), *own, "bytes_sent", "train_s"]))
     table = Table(box=None, pad_edge=False)
     for name in ("trial", "end", *(key.removeprefix("gossip.") for key in keys)):
-        table.add_column(_text(name), overflow="fold")
+        table.add_column(_plain_text_cell(name), overflow="fold")
     for name in (*columns, "step"):
-        table.add_column(_text(_HEADINGS.get(name, name)), justify="right", overflow="fold")
+        table.add_column(_plain_text_cell(_HEADINGS.get(name, name)), justify="right", overflow="fold")
     for each in report["ranking"]:
         is_best = report["best"] is not None and each["trial"] == report["best"]["trial"]
         table.add_row(
             each["trial"] + "*" * is_best + "+" * (each["trial"] in report["pareto"]),
-            _end(each),
-            *(_text(_cell(each["values"].get(key))) for key in keys),
-            *(_metric(name, each["metrics"].get(name)) for name in columns),
-            _metric("local_step", each["metrics"].get("local_step")),
+            _format_end_state(each),
+            *(_plain_text_cell(_format_cell(each["values"].get(key))) for key in keys),
+            *(_format_metric(name, each["metrics"].get(name)) for name in columns),
+            _format_metric("local_step", each["metrics"].get("local_step")),
             style="bold" if is_best else "red" if each["end"] == "failed" else None,
         )
     return table
 
 
-def _text(text: str) -> Text:
+def _plain_text_cell(text: str) -> Text:
     """Returns a cell in which rich reads no markup."""
-    return Text(one_line(text))
+    return Text(to_safe_line(text))
 
 
-def _end(each: dict[str, Any]) -> str:
+def _format_end_state(each: dict[str, Any]) -> str:
     """Returns how a trial ended. Lost peers are noted, because they lower both the cost and the samples seen."""
     lost = each["metrics"].get("lost_peers")
     return each["end"].replace("_", " ") + (f", lost peers: {lost:.0f}" if lost else "")
 
 
-def _metric(name: str, value: float | None) -> str:
+def _format_metric(name: str, value: float | None) -> str:
     if value is not None and name in ("bytes_sent", "bytes_to_target"):
         return f"{value / 1e6:.1f}"
-    return f"{value:.0f}" if value is not None and name == "local_step" else _cell(value)
+    return f"{value:.0f}" if value is not None and name == "local_step" else _format_cell(value)
 
 
-def _cell(value: Any) -> str:
+def _format_cell(value: Any) -> str:
     if value is None:
         return "-"
     return f"{value:.4g}" if isinstance(value, float) else str(value)
 
 
-def _as_json(outcome: Outcome) -> dict[str, Any]:
+def _outcome_as_json(outcome: Outcome) -> dict[str, Any]:
     return {
         "trial": outcome.name,
         "end": outcome.end,

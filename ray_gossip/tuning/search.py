@@ -21,8 +21,8 @@ from ray.tune.search import Searcher
 
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import earlier
-from ray_gossip.tuning.metrics import HOPELESS, comparable
-from ray_gossip.tuning.settings import Objective, is_reported, larger_is_better, metric_of
+from ray_gossip.tuning.metrics import HOPELESS, comparable_objective_value
+from ray_gossip.tuning.settings import Objective, is_maximized, is_user_metric, objective_metric_name
 from ray_gossip.tuning.space import Choice, Distribution
 from ray_gossip.tuning.sweep import BASELINE, NO_BASELINE, Point, Sweep
 
@@ -50,7 +50,7 @@ class Points(Searcher):
                 self._sweep.config(point)
             except ConfigError:
                 # report the worst value: the searcher ignores failures, and would suggest the same point again
-                self._learning.on_trial_complete(name, self._objectives_of({}))
+                self._learning.on_trial_complete(name, self._objective_values({}))
             else:
                 self._suggested[trial_id] = name
                 return {**point, **({BASELINE: NO_BASELINE} if self._sweep.settings.tune.baselines else {})}
@@ -60,7 +60,7 @@ class Points(Searcher):
         if self._learning is not None and trial_id in self._suggested:
             if error and trial_id in self._hopeless:  # report the worst value, as above
                 result, error = {}, False
-            objectives = None if result is None else self._objectives_of(result)
+            objectives = None if result is None else self._objective_values(result)
             self._learning.on_trial_complete(self._suggested[trial_id], objectives, error)
 
     def on_trial_result(self, trial_id: str, result: dict[str, Any]) -> None:
@@ -68,8 +68,11 @@ class Points(Searcher):
         if result.get(HOPELESS):
             self._hopeless.add(trial_id)
 
-    def _objectives_of(self, result: dict[str, Any]) -> dict[str, float]:
-        return {objective: comparable(objective, result) for objective in self._sweep.settings.tune.objectives}
+    def _objective_values(self, result: dict[str, Any]) -> dict[str, float]:
+        return {
+            objective: comparable_objective_value(objective, result)
+            for objective in self._sweep.settings.tune.objectives
+        }
 
     def set_search_properties(self, metric: str | None, mode: str | None, config: Any, **spec: Any) -> bool:
         return True
@@ -82,7 +85,7 @@ class Points(Searcher):
         self._left, self._suggested, self._learning = pickle.loads(saved)  # noqa: S301
 
 
-def searcher(sweep: Sweep, points: list[Point]) -> Searcher:
+def build_searcher(sweep: Sweep, points: list[Point]) -> Searcher:
     """Returns a searcher that suggests these points, followed by Optuna's with searcher=optuna."""
     settings = sweep.settings.tune
     if settings.searcher != "optuna":
@@ -91,8 +94,8 @@ def searcher(sweep: Sweep, points: list[Point]) -> Searcher:
     from ray.tune.search.optuna import OptunaSearch
 
     optuna.logging.set_verbosity(optuna.logging.ERROR)
-    space = OptunaSearch.convert_search_space({key: _domain(each) for key, each in sweep.space.items()})
-    modes = ["max" if larger_is_better(objective) else "min" for objective in settings.objectives]
+    space = OptunaSearch.convert_search_space({key: _to_tune_domain(each) for key, each in sweep.space.items()})
+    modes = ["max" if is_maximized(objective) else "min" for objective in settings.objectives]
     return Points(
         sweep,
         points,
@@ -100,7 +103,7 @@ def searcher(sweep: Sweep, points: list[Point]) -> Searcher:
     )
 
 
-def scheduler(sweep: Sweep, *, max_steps: int, num_at_once: int, place: str) -> TrialScheduler:
+def build_scheduler(sweep: Sweep, *, max_steps: int, num_at_once: int, place: str) -> TrialScheduler:
     """Returns the scheduler, which compares trials by the evaluations of their peers.
 
     Args:
@@ -109,10 +112,10 @@ def scheduler(sweep: Sweep, *, max_steps: int, num_at_once: int, place: str) -> 
         num_at_once: how many trials fit into the cluster at once.
     """
     settings = sweep.settings.tune
-    metric = sweep.settings.compared
+    metric = sweep.settings.scheduler_objective
     options: dict[str, Any] = {
         "metric": metric,
-        "mode": "max" if larger_is_better(metric) else "min",
+        "mode": "max" if is_maximized(metric) else "min",
         "time_attr": "local_step",
     }
     grace_steps = sweep.settings.grace_steps
@@ -139,7 +142,9 @@ class _Sparing:
 
     def on_trial_result(self, controller: Any, trial: Trial, result: dict[str, Any]) -> str:
         metric: Objective = self._metric  # type: ignore[attr-defined]
-        is_pending = is_reported(metric) and metric_of(metric) not in result  # that is no reason to stop a loop
+        is_pending = (
+            is_user_metric(metric) and objective_metric_name(metric) not in result
+        )  # that is no reason to stop a loop
         if _is_baseline(trial) or not result["local_step"] or is_pending:
             return TrialScheduler.CONTINUE
         return super().on_trial_result(controller, trial, self._comparable_result(result))  # type: ignore[misc]
@@ -152,10 +157,10 @@ class _Sparing:
 
     def _comparable_result(self, result: dict[str, Any]) -> dict[str, Any]:
         metric: Objective = self._metric  # type: ignore[attr-defined]
-        return {**result, metric: _bounded(comparable(metric, result))}
+        return {**result, metric: _softsign(comparable_objective_value(metric, result))}
 
 
-def _bounded(value: float) -> float:
+def _softsign(value: float) -> float:
     """Maps a value monotonically to [-1, 1], because infinity would make percentiles and means useless."""
     return value / (1.0 + abs(value)) if math.isfinite(value) else math.copysign(1.0, value)
 
@@ -172,7 +177,7 @@ class _Remembering(_Sparing):
 
     def on_trial_add(self, controller: Any, trial: Trial) -> None:
         super().on_trial_add(controller, trial)  # type: ignore[misc]
-        for result in earlier.results(self._place, str(trial)):
+        for result in earlier.read_trial_results(self._place, str(trial)):
             self.on_trial_result(controller, trial, result)  # its decisions were already applied
 
 
@@ -207,7 +212,7 @@ class _Population(_Sparing, PopulationBasedTraining):
             **options,
             perturbation_interval=sweep.settings.perturb_steps,
             burn_in_period=sweep.settings.grace_steps,
-            hyperparam_mutations={key: _mutations(distribution) for key, distribution in sweep.space.items()},
+            hyperparam_mutations={key: _pbt_mutations(distribution) for key, distribution in sweep.space.items()},
         )
         self._sweep, self._num_at_once = sweep, num_at_once
 
@@ -230,7 +235,7 @@ class _Population(_Sparing, PopulationBasedTraining):
         """Perturbs values like Tune, but keeps them within their ranges and valid together."""
         for _ in range(_MAX_ATTEMPTS):
             point, operations = super()._get_new_config(trial, trial_to_clone)
-            point |= {key: distribution.nearest(point[key]) for key, distribution in self._sweep.space.items()}
+            point |= {key: distribution.clamp(point[key]) for key, distribution in self._sweep.space.items()}
             try:
                 self._sweep.config(point)
             except ConfigError:
@@ -239,15 +244,15 @@ class _Population(_Sparing, PopulationBasedTraining):
         return dict(trial_to_clone.config), {}
 
 
-def _mutations(distribution: Distribution) -> Any:
-    return list(distribution.values) if isinstance(distribution, Choice) else _domain(distribution)
+def _pbt_mutations(distribution: Distribution) -> Any:
+    return list(distribution.values) if isinstance(distribution, Choice) else _to_tune_domain(distribution)
 
 
 def _is_baseline(trial: Trial) -> bool:
     return bool(trial.config.get(BASELINE, NO_BASELINE) != NO_BASELINE)
 
 
-def _domain(distribution: Distribution) -> Any:
+def _to_tune_domain(distribution: Distribution) -> Any:
     if isinstance(distribution, Choice):
         return tune.choice(distribution.values)
     if distribution.kind == "randint":

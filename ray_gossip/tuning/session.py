@@ -24,18 +24,18 @@ from ray.tune.schedulers import TrialScheduler
 
 from ray_gossip import storage
 from ray_gossip.config.section import UNLIMITED
-from ray_gossip.errors import ConfigError, mask_text, one_line
-from ray_gossip.folders import held
+from ray_gossip.errors import ConfigError, mask_text, to_safe_line
+from ray_gossip.folders import lock_run_dir
 from ray_gossip.preflight import check_capacity, raise_on_error
-from ray_gossip.resources import num_that_fit
-from ray_gossip.swarm.cluster import cluster, nodes
+from ray_gossip.resources import num_swarms_that_fit
+from ray_gossip.swarm.cluster import connect_or_start_ray, live_node_resources
 from ray_gossip.swarm.node_checks import check_storage
 from ray_gossip.tuning.earlier import EarlierResults
 from ray_gossip.tuning.hparams import HParamsLogger, write_columns
 from ray_gossip.tuning.progress import LOG, Progress
 from ray_gossip.tuning.progress_csv import ProgressCsv
 from ray_gossip.tuning.report import Report, print_report, write_report
-from ray_gossip.tuning.search import scheduler, searcher
+from ray_gossip.tuning.search import build_scheduler, build_searcher
 from ray_gossip.tuning.spent import Spent
 from ray_gossip.tuning.sweep import SWEEP_FILE, Point, Sweep
 from ray_gossip.tuning.trial import SwarmTrial, resources
@@ -66,17 +66,19 @@ def run_sweep(
         KeyboardInterrupt: after all trials have stopped gracefully and the report is written. The sweep can be resumed.
     """
     with (
-        _log_to(stream),
+        _redirect_sweep_log(stream),
         _local_folder(place) as folder,
-        cluster(address),
+        connect_or_start_ray(address),
         contextlib.ExitStack() as stack,
     ):
-        raise_on_error(check_capacity(sweep.swarms(points)))
+        raise_on_error(check_capacity(sweep.distinct_swarm_configs(points)))
         if not storage.is_uri(place):
-            stack.enter_context(held(folder))
+            stack.enter_context(lock_run_dir(folder))
         check_storage(place)
-        trainable = _trainable(sweep, place)  # only the trials get the secrets: Tune saves all else that it is given
-        masked, points = sweep.masked(), [sweep.mask_point(point) for point in points]
+        trainable = _build_trainable(
+            sweep, place
+        )  # only the trials get the secrets: Tune saves all else that it is given
+        masked, points = sweep.with_masked_secrets(), [sweep.mask_point(point) for point in points]
         if resume:
             check_saved_state(place)
             tuner = _restore_tuner(trainable, masked, points, place)
@@ -100,13 +102,15 @@ def run_sweep(
 
 def check_saved_state(place: str) -> None:
     """Raises ConfigError if Tune's latest state file is damaged, because Tune would restart the whole sweep."""
-    files = sorted(name for name in storage.names(place) if fnmatch(name, TuneController.CKPT_FILE_TMPL.format("*")))
+    files = sorted(
+        name for name in storage.list_entries(place) if fnmatch(name, TuneController.CKPT_FILE_TMPL.format("*"))
+    )
     try:
         if files:
             json.loads(storage.read(place, files[-1]))
     except ValueError:
         fix = f"remove it to resume from {files[-2]}" if files[1:] else "start a new sweep in another folder"
-        raise ConfigError(f"{storage.inside(place, files[-1])} is truncated or damaged: {fix}") from None
+        raise ConfigError(f"{storage.join_path(place, files[-1])} is truncated or damaged: {fix}") from None
 
 
 @contextlib.contextmanager
@@ -129,8 +133,8 @@ def _build_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str) 
     return tune.Tuner(
         trainable,
         tune_config=tune.TuneConfig(
-            search_alg=searcher(sweep, points),
-            scheduler=_scheduler(sweep, points, place),
+            search_alg=build_searcher(sweep, points),
+            scheduler=_build_sweep_scheduler(sweep, points, place),
             num_samples=len(points) + num_suggested,
             max_concurrent_trials=settings.max_concurrent,
             time_budget_s=settings.time_budget_s,
@@ -138,13 +142,13 @@ def _build_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str) 
             trial_dirname_creator=_name,
         ),
         run_config=tune.RunConfig(
-            name=storage.name_of(place),
-            storage_path=storage.parent_of(place),
+            name=storage.basename(place),
+            storage_path=storage.dirname(place),
             sync_config=tune.SyncConfig(sync_artifacts=storage.is_uri(place), sync_period=60),
             # Only scheduler=pbt saves trials. Several are kept, because another trial may be about to load one.
             checkpoint_config=tune.CheckpointConfig(num_to_keep=_NUM_CHECKPOINTS, checkpoint_at_end=False),
             failure_config=tune.FailureConfig(max_failures=settings.max_failures),
-            callbacks=_callbacks(sweep, place),
+            callbacks=_build_callbacks(sweep, place),
             verbose=0,
         ),
     )
@@ -157,17 +161,17 @@ def _restore_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str
     """
     tuner = tune.Tuner.restore(place, trainable, resume_errored=True)
     restored = tuner._local_tuner
-    restored.get_run_config().callbacks = _callbacks(sweep, place)
-    restored._tune_config.scheduler = _scheduler(sweep, points, place)
+    restored.get_run_config().callbacks = _build_callbacks(sweep, place)
+    restored._tune_config.scheduler = _build_sweep_scheduler(sweep, points, place)
     return tuner
 
 
-def _scheduler(sweep: Sweep, points: list[Point], place: str) -> TrialScheduler:
-    num_at_once = min(_num_at_once(sweep, points))
-    return scheduler(sweep, max_steps=_max_steps(sweep, points), num_at_once=num_at_once, place=place)
+def _build_sweep_scheduler(sweep: Sweep, points: list[Point], place: str) -> TrialScheduler:
+    num_at_once = min(_concurrent_trial_counts(sweep, points))
+    return build_scheduler(sweep, max_steps=_max_steps(sweep, points), num_at_once=num_at_once, place=place)
 
 
-def _callbacks(sweep: Sweep, place: str) -> list[tune.Callback]:
+def _build_callbacks(sweep: Sweep, place: str) -> list[tune.Callback]:
     return [
         Progress(sweep.settings.tune.objectives),
         *([] if storage.is_uri(place) else [Spent(place)]),
@@ -178,7 +182,7 @@ def _callbacks(sweep: Sweep, place: str) -> list[tune.Callback]:
     ]
 
 
-def _trainable(sweep: Sweep, place: str) -> Any:
+def _build_trainable(sweep: Sweep, place: str) -> Any:
     modules = [str(Path(folder).absolute()) for folder in sys.path]  # "" is the current folder
     return tune.with_resources(
         tune.with_parameters(SwarmTrial, sweep=sweep, place=place, modules=modules),
@@ -188,7 +192,7 @@ def _trainable(sweep: Sweep, place: str) -> Any:
 
 def _describe_capacity(sweep: Sweep, points: list[Point]) -> str:
     """Returns a message that says how many trials run at the same time."""
-    fit = _num_at_once(sweep, points)
+    fit = _concurrent_trial_counts(sweep, points)
     limit = sweep.settings.tune.max_concurrent
     span = f"{min(fit)}" if len(fit) == 1 else f"{min(fit)} to {max(fit)}"
     turns = sweep.settings.tune.scheduler == "pbt" and min(fit) < len(points)
@@ -199,9 +203,9 @@ def _describe_capacity(sweep: Sweep, points: list[Point]) -> str:
     )
 
 
-def _num_at_once(sweep: Sweep, points: list[Point]) -> set[int]:
+def _concurrent_trial_counts(sweep: Sweep, points: list[Point]) -> set[int]:
     """Returns how many trials fit at once for each swarm size: at least one, because the cluster may still grow."""
-    return {max(1, num_that_fit(swarm, nodes())) for swarm in sweep.swarms(points)}
+    return {max(1, num_swarms_that_fit(swarm, live_node_resources())) for swarm in sweep.distinct_swarm_configs(points)}
 
 
 def _name(trial: Trial) -> str:
@@ -216,7 +220,7 @@ def _max_steps(sweep: Sweep, points: list[Point]) -> int:
     if sweep.base.train.loop is not None:
         return UNLIMITED  # the length of a user's loop is unknown
     varied = sweep.space.get("train.local_steps")
-    longest = max(varied.checked()) if varied else 0
+    longest = max(varied.values_to_validate()) if varied else 0
     return max(int(longest), sweep.base.train.local_steps)
 
 
@@ -257,13 +261,13 @@ class _GracefulInterrupt:
 
 
 @contextlib.contextmanager
-def _log_to(stream: TextIO) -> Iterator[None]:
+def _redirect_sweep_log(stream: TextIO) -> Iterator[None]:
     """Sends the sweep's log to `stream`, and limits Ray's log to critical messages."""
     started = time.monotonic()
     handler = logging.StreamHandler(stream)
 
     def format_line(record: logging.LogRecord) -> str:
-        return f"{time.monotonic() - started:6.1f} s  {one_line(record.getMessage())}"
+        return f"{time.monotonic() - started:6.1f} s  {to_safe_line(record.getMessage())}"
 
     handler.format = format_line  # type: ignore[method-assign]
     LOG.addHandler(handler)

@@ -36,17 +36,17 @@ RESERVED_BY_TUNE = frozenset(  # the keys of a result that Tune reserves
 UNDECIDED = ("none", "auto")  # the values of tune.scheduler that do not stop trials, or not yet
 
 
-def is_reported(objective: Objective) -> bool:
+def is_user_metric(objective: Objective) -> bool:
     """Returns whether the objective is one of the user's own metrics."""
     return ":" in objective
 
 
-def metric_of(objective: Objective) -> str:
+def objective_metric_name(objective: Objective) -> str:
     """Returns the objective's key in a trial's results."""
-    return objective.partition(":")[2] if is_reported(objective) else objective
+    return objective.partition(":")[2] if is_user_metric(objective) else objective
 
 
-def larger_is_better(objective: Objective) -> bool:
+def is_maximized(objective: Objective) -> bool:
     return objective in ("merged_accuracy", "peer_accuracy") or objective.startswith("max:")
 
 
@@ -168,11 +168,11 @@ class SweepConfig(Config):
     def _check_objectives_available(self) -> SweepConfig:
         if self.train.loop is not None:
             return self._check_loop()
-        for objective in filter(is_reported, self.tune.objectives):
-            if metric_of(objective) not in self.train.metrics:
+        for objective in filter(is_user_metric, self.tune.objectives):
+            if objective_metric_name(objective) not in self.train.metrics:
                 known = [*OBJECTIVES, *(f"{objective[:3]}:{name}" for name in self.train.metrics)]
                 raise ValueError(
-                    f"tune.objectives={objective}: there is no {metric_of(objective)} in train.metrics; add it, or "
+                    f"tune.objectives={objective}: there is no {objective_metric_name(objective)} in train.metrics; add it, or "
                     f"name one of {', '.join(known)}"
                 )
         affected = [objective for objective in self.tune.objectives if objective in ACCURACY_OBJECTIVES]
@@ -194,7 +194,7 @@ class SweepConfig(Config):
             )
         if scheduler == "pbt":
             raise ValueError("tune.scheduler=pbt cannot copy the state of a train.loop; use asha, median or none")
-        if scheduler not in UNDECIDED and not any(map(is_reported, objectives)):
+        if scheduler not in UNDECIDED and not any(map(is_user_metric, objectives)):
             raise ValueError(
                 f"tune.scheduler={scheduler} needs a metric that train.loop reports; add one to tune.objectives, "
                 "such as max:accuracy, or set tune.scheduler=none"
@@ -218,12 +218,12 @@ class SweepConfig(Config):
         return self
 
     @property
-    def compared(self) -> Objective:
+    def scheduler_objective(self) -> Objective:
         """The objective by which schedulers compare trials."""
         if self.train.loop is not None:
-            return next(filter(is_reported, self.tune.objectives), self.tune.objectives[0])
+            return next(filter(is_user_metric, self.tune.objectives), self.tune.objectives[0])
         for objective in self.tune.objectives:
-            if is_reported(objective) or objective in EVALUATION_OBJECTIVES:
+            if is_user_metric(objective) or objective in EVALUATION_OBJECTIVES:
                 return "merged_accuracy" if objective in ACCURACY_OBJECTIVES else objective
         return "merged_accuracy" if self.train.loss == "cross_entropy" else "merged_loss"  # every task has a loss
 

@@ -33,31 +33,31 @@ class Choice:
     values: tuple[Any, ...]
     each: bool = False  # True for `grid`, which tries all values instead of a random one
 
-    def spread(self, num: int, rng: random.Random) -> list[Any]:
+    def sample_stratified(self, num: int, rng: random.Random) -> list[Any]:
         """Returns `num` draws, in which every value appears once before any repeats."""
         drawn: list[Any] = []
         while len(drawn) < num:
             drawn += rng.sample(self.values, len(self.values))
         return drawn[:num]
 
-    def nearest(self, value: Any) -> Any:
+    def clamp(self, value: Any) -> Any:
         return value
 
-    def masked(self, key: str) -> Choice:
+    def with_masked_secrets(self, key: str) -> Choice:
         """Returns the values with their secrets masked. Each mask has its value's number, so that they still differ."""
         values = []
         for number, value in enumerate(self.values, start=1):
-            safe = configs.mask(value, key)
+            safe = configs.mask_secrets(value, key)
             if safe != value or configs.masked_keys({key: value}):
-                safe = frozen(json.loads(json.dumps(safe).replace(MASK, f"{MASK}{number}")))
+                safe = list_to_tuple(json.loads(json.dumps(safe).replace(MASK, f"{MASK}{number}")))
             values.append(safe)
         return Choice(tuple(values), each=self.each)
 
-    def checked(self) -> Sequence[Any]:
+    def values_to_validate(self) -> Sequence[Any]:
         """Returns the values to validate before the sweep starts."""
         return self.values
 
-    def tree(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """Returns the distribution as it is written in YAML."""
         return {"grid" if self.each else "choice": [list(v) if isinstance(v, tuple) else v for v in self.values]}
 
@@ -70,7 +70,7 @@ class Range:
     low: float
     high: float
 
-    def spread(self, num: int, rng: random.Random) -> list[float]:
+    def sample_stratified(self, num: int, rng: random.Random) -> list[float]:
         """Returns one draw from each of `num` equal parts of the range, in random order (Latin hypercube)."""
         return [self._quantile((part + rng.random()) / num) for part in rng.sample(range(num), num)]
 
@@ -85,15 +85,15 @@ class Range:
                 return int(self.low) + int(fraction * (int(self.high) - int(self.low) + 1))
         return min(max(value, self.low), self.high)
 
-    def nearest(self, value: float) -> float:
+    def clamp(self, value: float) -> float:
         """Clamps a value to the range."""
         return min(max(value, self.low), self.high)
 
-    def checked(self) -> Sequence[float]:
+    def values_to_validate(self) -> Sequence[float]:
         """Returns the values to validate before the sweep starts."""
         return (self.low, self.high)
 
-    def tree(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """Returns the distribution as it is written in YAML."""
         return {self.kind: [self.low, self.high]}
 
@@ -116,7 +116,7 @@ def parse(tree: Any, base: Config) -> dict[str, Distribution]:
     if not isinstance(tree, Mapping):
         raise ConfigError(f"space={tree!r} must hold keys such as gossip.group_size: {{choice: [2, 4]}}")
     leaves = _flatten(tree)
-    space = {key: _distribution(key, leaf) for key, leaf in leaves}
+    space = {key: _parse_distribution(key, leaf) for key, leaf in leaves}
     _check_keys([key for key, _ in leaves])
     for key, distribution in space.items():
         _check_values(key, distribution, base)
@@ -135,11 +135,11 @@ def _flatten(tree: Mapping[str, Any], prefix: str = "") -> list[tuple[str, Any]]
     return leaves
 
 
-def _distribution(key: str, leaf: Any) -> Distribution:
+def _parse_distribution(key: str, leaf: Any) -> Distribution:
     if not isinstance(leaf, Mapping):
         choices = leaf if isinstance(leaf, list) else [leaf]
         kind = key.rpartition(".")[2]
-        hint = _closest_kind(kind) if kind not in _KINDS else None
+        hint = _closest_distribution_name(kind) if kind not in _KINDS else None
         fix = f"did you mean {hint}?" if hint else f"write {{choice: {choices}}}, or {', '.join(_KINDS[1:])}"
         raise ConfigError(f"space.{key}={leaf!r} is not a distribution; {fix}")
     if len(leaf) != 1:
@@ -157,11 +157,11 @@ def _distribution(key: str, leaf: Any) -> Distribution:
         twice = next((value for value in values if values.count(value) > 1), None)
         if twice is not None:
             raise ConfigError(f"space.{key}: {kind} lists {twice!r} twice; remove one")
-        return Choice(tuple(frozen(value) for value in values), each=kind == "grid")
-    return _range(key, kind, values)
+        return Choice(tuple(list_to_tuple(value) for value in values), each=kind == "grid")
+    return _parse_range(key, kind, values)
 
 
-def _range(key: str, kind: Literal["uniform", "loguniform", "randint"], values: list[Any]) -> Range:
+def _parse_range(key: str, kind: Literal["uniform", "loguniform", "randint"], values: list[Any]) -> Range:
     number = int if kind == "randint" else (int, float)
     if len(values) != 2 or not all(isinstance(v, number) and not isinstance(v, bool) for v in values):
         what = "whole numbers" if kind == "randint" else "numbers"
@@ -191,7 +191,7 @@ def _check_keys(keys: Sequence[str]) -> None:
 
 def _check_values(key: str, distribution: Distribution, base: Config) -> None:
     try:
-        for value in distribution.checked():
+        for value in distribution.values_to_validate():
             configs.check_value(base, key, value)
     except ConfigError as error:
         raise ConfigError(f"space.{error}") from None
@@ -205,10 +205,10 @@ def _check_values(key: str, distribution: Distribution, base: Config) -> None:
             ) from None
 
 
-def _closest_kind(word: str) -> str | None:
+def _closest_distribution_name(word: str) -> str | None:
     return next(iter(difflib.get_close_matches(word, _KINDS, n=1)), None)
 
 
-def frozen(value: Any) -> Any:
+def list_to_tuple(value: Any) -> Any:
     """Converts a list from YAML or from Tune's files to a tuple, as a space stores it."""
     return tuple(value) if isinstance(value, list) else value

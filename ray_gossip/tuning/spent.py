@@ -32,12 +32,12 @@ class Spent(Callback):
 
     def on_trial_complete(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
         self._done += (str(trial),)
-        self._remove()
+        self._remove_checkpoints()
 
     def on_experiment_end(self, trials: list[Trial], **info: Any) -> None:
-        self._remove()
+        self._remove_checkpoints()
 
-    def _remove(self) -> None:
+    def _remove_checkpoints(self) -> None:
         for trial in self._done:
             with contextlib.suppress(OSError):  # it does not exist, or a peer is still writing to it
-                storage.remove_folder(storage.inside(storage.inside(self._place, trial), CHECKPOINTS))
+                storage.remove_folder(storage.join_path(storage.join_path(self._place, trial), CHECKPOINTS))

@@ -16,15 +16,15 @@ from typing import Any
 
 from ray_gossip import config as configs
 from ray_gossip import storage
-from ray_gossip.config import Config, SwarmConfig, meanings
+from ray_gossip.config import Config, SwarmConfig, flags_by_key
 from ray_gossip.config.loading import EXCLUSIVE_KEYS
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import space as spaces
 from ray_gossip.tuning.settings import UNDECIDED, Baseline, SweepConfig
-from ray_gossip.tuning.space import MAX_POINTS, Choice, Range, Space, frozen
+from ray_gossip.tuning.space import MAX_POINTS, Choice, Range, Space, list_to_tuple
 
 
-def _check(sweep: Sweep) -> None:
+def _check_sweep(sweep: Sweep) -> None:
     """Raises ConfigError if the space and the `tune` settings do not work together."""
     tune = sweep.settings.tune
     if not sweep.space and not tune.baselines:
@@ -40,17 +40,17 @@ def _check(sweep: Sweep) -> None:
         if tune.searcher == "optuna" and isinstance(distribution, Choice) and distribution.each:
             raise ConfigError(f"space.{key}: tune.searcher=optuna does not support grid; write choice instead")
     if tune.scheduler == "pbt":
-        _check_changeable(sweep)
+        _check_pbt_compatible(sweep)
     if tune.scheduler not in UNDECIDED and sweep.base.train.loop is None:
-        _check_rungs(sweep)
-    _check_size(sweep)
+        _check_trials_comparable(sweep)
+    _check_num_points(sweep)
     if tune.searcher == "optuna" and find_spec("optuna") is None:
         raise ConfigError("tune.searcher=optuna needs the package optuna: pip install optuna")
 
 
-def _check_changeable(sweep: Sweep) -> None:
+def _check_pbt_compatible(sweep: Sweep) -> None:
     """Raises ConfigError unless every trial can continue from the state of any other."""
-    known = meanings(Config)
+    known = flags_by_key(Config)
     for key in sweep.space:
         holder = key if key in known else key.rpartition(".")[0]  # a key below `args` counts as `args`
         if not known[holder].changeable:
@@ -65,7 +65,7 @@ def _check_changeable(sweep: Sweep) -> None:
         )
 
 
-def _check_rungs(sweep: Sweep) -> None:
+def _check_trials_comparable(sweep: Sweep) -> None:
     """Raises ConfigError unless all trials evaluate at the same local steps and reach the first comparison."""
     scheduler, settings = f"tune.scheduler={sweep.settings.tune.scheduler}", sweep.settings
     if "train.eval_every" in sweep.space:
@@ -74,7 +74,7 @@ def _check_rungs(sweep: Sweep) -> None:
             "value, or set tune.scheduler=none"
         )
     steps = sweep.space.get("train.local_steps")
-    fewest = min(steps.checked(), default=0) if steps is not None else settings.train.local_steps
+    fewest = min(steps.values_to_validate(), default=0) if steps is not None else settings.train.local_steps
     needed = max(settings.grace_steps, settings.train.eval_every + 1)
     if fewest < needed:
         raise ConfigError(
@@ -83,7 +83,7 @@ def _check_rungs(sweep: Sweep) -> None:
         )
 
 
-def _check_size(sweep: Sweep) -> None:
+def _check_num_points(sweep: Sweep) -> None:
     """Raises ConfigError if the sweep has too many points."""
     grid_sizes = [len(each.values) for each in sweep.space.values() if isinstance(each, Choice) and sweep.is_grid(each)]
     num = math.prod(grid_sizes) * (sweep.settings.tune.num_samples if len(grid_sizes) < len(sweep.space) else 1)
@@ -93,7 +93,7 @@ def _check_size(sweep: Sweep) -> None:
             "choice instead of grid, with tune.searcher=random"
         )
     if sweep.settings.tune.searcher == "optuna":
-        sizes = [len(each.checked()) for key, each in sweep.space.items() if key.startswith("swarm.")]
+        sizes = [len(each.values_to_validate()) for key, each in sweep.space.items() if key.startswith("swarm.")]
         if math.prod(sizes) > MAX_POINTS:
             raise ConfigError(f"space: its swarm keys have {math.prod(sizes):,} combinations; sweep fewer of them")
 
@@ -136,20 +136,22 @@ class Sweep:
         """Returns the config at a point, which may be masked. Raises ConfigError if its values are invalid together."""
         values = {key: value for key, value in point.items() if key != BASELINE}
         for key, real, masked in self._secrets:
-            if key in point and frozen(point[key]) == masked:
+            if key in point and list_to_tuple(point[key]) == masked:
                 values[key] = real
-        return configs.replace(self.base, values)
+        return configs.replace_values(self.base, values)
 
-    def masked(self) -> Sweep:
+    def with_masked_secrets(self) -> Sweep:
         """Returns the sweep without its secrets. `config` of this sweep restores them in the points of that one."""
-        space = {key: each.masked(key) if isinstance(each, Choice) else each for key, each in self.space.items()}
-        return Sweep(configs.masked(self.settings), configs.masked(self.base), space)
+        space = {
+            key: each.with_masked_secrets(key) if isinstance(each, Choice) else each for key, each in self.space.items()
+        }
+        return Sweep(configs.masked_config(self.settings), configs.masked_config(self.base), space)
 
     def mask_point(self, point: Point) -> Point:
         """Returns the same point of the masked sweep."""
         return point | {key: masked for key, real, masked in self._secrets if key in point and point[key] == real}
 
-    def check_unmasked(self) -> None:
+    def check_no_masked_secrets(self) -> None:
         """Raises ConfigError if a trial would get a mask in place of a secret."""
         choices = {key: each.values for key, each in self.space.items() if isinstance(each, Choice)}
         keys = [*configs.masked_keys(self.base), *(f"space.{key}" for key in configs.masked_keys(choices))]
@@ -162,22 +164,22 @@ class Sweep:
     @cached_property
     def _secrets(self) -> list[tuple[str, Any, Any]]:
         """The key, the real value and the masked one, for each value with a secret that a point may have."""
-        found = [(key, value, configs.mask(value, key)) for key, value in self._base_point().items()]
+        found = [(key, value, configs.mask_secrets(value, key)) for key, value in self._base_point().items()]
         for key, each in self.space.items():
             if isinstance(each, Choice):
-                found += [(key, *pair) for pair in zip(each.values, each.masked(key).values, strict=True)]
-        return [(key, real, frozen(masked)) for key, real, masked in found if real != masked]
+                found += [(key, *pair) for pair in zip(each.values, each.with_masked_secrets(key).values, strict=True)]
+        return [(key, real, list_to_tuple(masked)) for key, real, masked in found if real != masked]
 
-    def baselines(self) -> list[Point]:
+    def baseline_points(self) -> list[Point]:
         """Returns a point for each baseline: the base config's values of the swept keys, plus the baseline's own."""
         return [self._base_point() | _BASELINES[name] | {BASELINE: name} for name in self.settings.tune.baselines]
 
     def _base_point(self) -> Point:
         tree = self.base.model_dump(mode="json")
         tree["optimizer"] |= self.base.optimizer.lr_argument  # the effective value, if optimizer.lr is unset
-        return {key: value for key in self.space if (value := _look_up(tree, key)) is not _UNSET}
+        return {key: value for key in self.space if (value := _get_dotted_key(tree, key)) is not _UNSET}
 
-    def points(self) -> tuple[list[Point], list[str]]:
+    def sample_points(self) -> tuple[list[Point], list[str]]:
         """Returns the points to try, baselines first, and notices about skipped points and keys that do not vary.
 
         With searcher=optuna it returns only the baselines, because the other points depend on earlier results.
@@ -187,14 +189,14 @@ class Sweep:
         """
         tune = self.settings.tune
         if tune.searcher == "optuna":
-            return self.baselines(), []
-        found, notices = self._sample(tune.num_samples)
-        points = [*self.baselines(), *map(self._with_baseline_key, found)]
+            return self.baseline_points(), []
+        found, notices = self._sample_valid_points(tune.num_samples)
+        points = [*self.baseline_points(), *map(self._with_baseline_key, found)]
         if tune.scheduler == "pbt":
             self._check_population(len(found), num_trials=len(points))
         return points, notices
 
-    def configs(self, points: Sequence[Point]) -> list[Config]:
+    def configs_to_validate(self, points: Sequence[Point]) -> list[Config]:
         """Returns the configs to check before the sweep starts.
 
         With searcher=optuna they include some that it may suggest: random points, and each value of each key alone.
@@ -204,21 +206,23 @@ class Sweep:
         """
         found = list(points)
         if self.settings.tune.searcher == "optuna":
-            found += self._sample(_NUM_OPTUNA_PROBES)[0]
-            found += [{key: value} for key, distribution in self.space.items() for value in distribution.checked()]
+            found += self._sample_valid_points(_NUM_OPTUNA_PROBES)[0]
+            found += [
+                {key: value} for key, distribution in self.space.items() for value in distribution.values_to_validate()
+            ]
         configs = []
         for point in found:
             with contextlib.suppress(ConfigError):  # a value may be valid only together with others
                 configs.append(self.config(point))
         return configs
 
-    def _sample(self, num: int) -> tuple[list[Point], list[str]]:
+    def _sample_valid_points(self, num: int) -> tuple[list[Point], list[str]]:
         """Returns the valid points of up to `num` distinct draws, and the notices described in `points`."""
         found: list[Point] = []
         errors: list[str] = []
         seen: set[str] = set()
         num_useful = num_failed = 0
-        for draw, combinations in self._draws():
+        for draw, combinations in self._generate_draws():
             num_before, identity = len(found), json.dumps(draw, default=str)
             for combination in combinations if identity not in seen else ():
                 point = {key: (draw | combination)[key] for key in self.space}
@@ -242,14 +246,16 @@ class Sweep:
         same = {
             key: found[0][key]
             for key, each in self.space.items()
-            if len(found) > 1 and len(each.checked()) > 1 and all(point[key] == found[0][key] for point in found)
+            if len(found) > 1
+            and len(each.values_to_validate()) > 1
+            and all(point[key] == found[0][key] for point in found)
         }
         return [
             f"space.{key} is {value} in all {len(found)} trials: raise tune.num_samples"
             for key, value in self.mask_point(same).items()
         ]
 
-    def _draws(self) -> Iterator[tuple[Point, list[Point]]]:
+    def _generate_draws(self) -> Iterator[tuple[Point, list[Point]]]:
         """Yields draws of the random keys forever, each with all combinations of the grid keys.
 
         Without random keys, yields one empty draw.
@@ -259,7 +265,7 @@ class Sweep:
         sampled = {key: distribution for key, distribution in self.space.items() if key not in grid}
         rng, num = random.Random(self.base.seed), self.settings.tune.num_samples
         while sampled:
-            spread = {key: distribution.spread(num, rng) for key, distribution in sampled.items()}
+            spread = {key: distribution.sample_stratified(num, rng) for key, distribution in sampled.items()}
             yield from (({key: values[draw] for key, values in spread.items()}, combinations) for draw in range(num))
         yield {}, combinations
 
@@ -280,20 +286,20 @@ class Sweep:
                 "all of them while they train: omit it; trials take turns if the cluster cannot hold all at once"
             )
 
-    def swarms(self, points: Sequence[Point]) -> list[SwarmConfig]:
+    def distinct_swarm_configs(self, points: Sequence[Point]) -> list[SwarmConfig]:
         """Returns every distinct swarm that a trial may need."""
         possible = [self.config(point).swarm for point in points]
         if self.settings.tune.searcher == "optuna":
-            sizes = {key: d.checked() for key, d in self.space.items() if key.startswith("swarm.")}
+            sizes = {key: d.values_to_validate() for key, d in self.space.items() if key.startswith("swarm.")}
             for values in itertools.product(*sizes.values()):
                 with contextlib.suppress(ConfigError):  # such a suggestion of Optuna is skipped too
-                    possible.append(configs.replace(self.base, dict(zip(sizes, values, strict=True))).swarm)
+                    possible.append(configs.replace_values(self.base, dict(zip(sizes, values, strict=True))).swarm)
         return list({swarm.model_dump_json(): swarm for swarm in possible}.values())
 
     def dump(self) -> str:
         """Returns the sweep as YAML, from which `load` restores it, but with its secrets masked."""
-        masked = self.masked()
-        space = {key: distribution.tree() for key, distribution in masked.space.items()}
+        masked = self.with_masked_secrets()
+        space = {key: distribution.to_dict() for key, distribution in masked.space.items()}
         return configs.write_yaml({**masked.settings.model_dump(mode="json"), "space": space})
 
     def _with_baseline_key(self, point: Point) -> Point:
@@ -309,12 +315,12 @@ def load(path: Path | None, overrides: Sequence[str]) -> Sweep:
     sweep = _parse(configs.load_tree(path, overrides))
     pinned = {override.partition("=")[0] for override in overrides}
     pinned |= {f"{section}.{other}" for section, one, other in EXCLUSIVE_KEYS if f"{section}.{one}" in pinned} - {
-        key for key in sweep.space if any(_adds_to_space(override, key) for override in overrides)
+        key for key in sweep.space if any(_is_space_override(override, key) for override in overrides)
     }
     sweep = replace(sweep, space={key: sweep.space[key] for key in sweep.space if key not in pinned})
-    _check(sweep)
+    _check_sweep(sweep)
     sweep = _resolve_scheduler(sweep)
-    for point in sweep.baselines():
+    for point in sweep.baseline_points():
         try:
             sweep.config(point)
         except ConfigError as error:
@@ -322,7 +328,7 @@ def load(path: Path | None, overrides: Sequence[str]) -> Sweep:
     return sweep
 
 
-def _adds_to_space(override: str, key: str) -> bool:
+def _is_space_override(override: str, key: str) -> bool:
     """Returns whether the override adds `key` to the space, as `space.gossip.steps.choice=[5, 10]` does."""
     name = override.partition("=")[0]
     return (name.startswith("space") and f"space.{key}.".startswith(f"{name}.")) or name.startswith(f"space.{key}.")
@@ -338,27 +344,27 @@ def _resolve_scheduler(sweep: Sweep) -> Sweep:
         tree = sweep.settings.model_dump(mode="json")
         own = {"scheduler": name} | ({} if name == "asha" else dict.fromkeys(("grace_steps", "reduction")))
         tune_tree = {key: value for key, value in (tree["tune"] | own).items() if value is not None}
-        return replace(sweep, settings=configs.parse_as(SweepConfig, tree | {"tune": tune_tree}))
+        return replace(sweep, settings=configs.parse_with_schema(SweepConfig, tree | {"tune": tune_tree}))
 
     if "seed" in sweep.space:  # a comparison across seeds needs all of them, not only those that started well
         return with_scheduler("none")
-    num = tune.num_samples if tune.searcher == "optuna" else len(sweep.points()[0]) - len(tune.baselines)
+    num = tune.num_samples if tune.searcher == "optuna" else len(sweep.sample_points()[0]) - len(tune.baselines)
     with contextlib.suppress(ConfigError):  # the run is too short, or is a user's loop
         if num >= _MIN_TRIALS_FACTOR * tune.reduction:
-            _check(asha := with_scheduler("asha"))
+            _check_sweep(asha := with_scheduler("asha"))
             return asha
     return with_scheduler("none")
 
 
 def _parse(tree: Any) -> Sweep:
     space_tree = tree.pop("space", {})
-    settings = configs.parse_as(SweepConfig, tree)
+    settings = configs.parse_with_schema(SweepConfig, tree)
     base = configs.parse({key: value for key, value in tree.items() if key != "tune"})
     space = spaces.parse({} if space_tree is None else space_tree, base)
     return Sweep(settings, base, space)
 
 
-def load_earlier(place: str | None) -> Sweep:
+def load_saved_sweep(place: str | None) -> Sweep:
     """Loads the sweep that was started in this folder or at this URI. Raises ConfigError if there is none."""
     if place is None:
         raise ConfigError("--resume needs --run-dir: name the folder of the sweep to resume")
@@ -371,7 +377,7 @@ def load_earlier(place: str | None) -> Sweep:
     return _parse(configs.parse_text(content, called=f"{place}/{SWEEP_FILE}"))
 
 
-def is_new(place: str) -> bool:
+def has_no_sweep(place: str) -> bool:
     """Returns whether `place` certainly holds no sweep; an unreachable store may hold one. Raises ConfigError."""
     if storage.is_uri(place):
         storage.check_uri(place)
@@ -384,7 +390,7 @@ def is_new(place: str) -> bool:
     return False
 
 
-def _look_up(tree: Mapping[str, Any], key: str) -> Any:
+def _get_dotted_key(tree: Mapping[str, Any], key: str) -> Any:
     value: Any = tree
     for part in key.split("."):
         value = value.get(part, _UNSET)

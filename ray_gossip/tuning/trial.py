@@ -24,17 +24,17 @@ from ray_gossip import storage
 from ray_gossip.config import Config, SwarmConfig
 from ray_gossip.errors import ConfigError, RayGossipError
 from ray_gossip.records import Record
-from ray_gossip.resources import bundle
-from ray_gossip.resume import Resumption, checkpoint_place, resumption
+from ray_gossip.resources import peer_bundle
+from ray_gossip.resume import ResumePoint, checkpoint_place, find_resume_point
 from ray_gossip.run import Run
-from ray_gossip.telemetry import Summary, SwarmState, set_earlier_attempt_aside
+from ray_gossip.telemetry import Summary, SwarmState, archive_earlier_attempt
 from ray_gossip.tuning import earlier
 from ray_gossip.tuning.metrics import HOPELESS, Metrics, Scores
 from ray_gossip.tuning.sweep import Sweep
 
 _MIN_INTERVAL_S, _MAX_INTERVAL_S = 2.0, 10.0  # the time between two results, for a new trial and for an old one
 _SNAPSHOT, _METRICS = "swarm.pt", "metrics.json"  # the files of a Tune checkpoint
-_FROM_SCRATCH = Resumption()
+_FROM_SCRATCH = ResumePoint()
 _RESTORED_METRICS = ("local_step", "peer_accuracy", "peer_loss", "train_s", "seconds_to_target", "bytes_to_target")
 
 
@@ -61,7 +61,7 @@ class SwarmTrial(tune.Trainable):
         self._began_at: float  # by the monotonic clock
         sys.path += [folder for folder in modules if folder not in sys.path]
         own_folder = Path(self.logdir)
-        self._destination = storage.inside(place, own_folder.name) if storage.is_uri(place) else None
+        self._destination = storage.join_path(place, own_folder.name) if storage.is_uri(place) else None
         self._run_dir = own_folder if self._destination else Path(place) / own_folder.name
         self._config, self._tune = _without_checkpoint_place(sweep.config(config)), sweep.settings.tune
         # With scheduler=pbt, Tune saves the trials. With a URI, peers on other nodes cannot see the local folder.
@@ -82,15 +82,15 @@ class SwarmTrial(tune.Trainable):
         if self._error is not None:
             raise self._error
         try:
-            return self._step()
+            return self._train_until_next_result()
         except RayGossipError as error:
-            if self._run is None or not (self._run.would_recur or "OutOfMemoryError" in str(error)):
+            if self._run is None or not (self._run.has_permanent_error or "OutOfMemoryError" in str(error)):
                 raise
             self._error = error  # Tune does not tell the searcher why a trial failed, so a last result does
             return {**(self._metrics or self._scores.metrics(local_step=0)), HOPELESS: 1}
 
-    def _step(self) -> dict[str, Any]:
-        run = self._run or self._begin()
+    def _train_until_next_result(self) -> dict[str, Any]:
+        run = self._run or self._start_run()
         report_by = time.monotonic() + _result_interval_s(time.monotonic() - self._began_at)
         for _ in self._records:
             step = self._scores.evaluated_step()
@@ -105,7 +105,7 @@ class SwarmTrial(tune.Trainable):
         if self._destination:  # upload now, because Tune gives `cleanup` only a few seconds
             with contextlib.suppress(OSError):  # `cleanup` tries again, and the result is still valid
                 model = self._run_dir / "model.pt"
-                with storage.writing(self._destination, model.name) as target, model.open("rb") as source:
+                with storage.open_atomic(self._destination, model.name) as target, model.open("rb") as source:
                     shutil.copyfileobj(source, target)
                 model.unlink()
                 storage.upload(self._run_dir, self._destination)
@@ -121,7 +121,7 @@ class SwarmTrial(tune.Trainable):
         if self._destination:
             storage.upload(self._run_dir, self._destination)
 
-    def _begin(self) -> Run:
+    def _start_run(self) -> Run:
         """Starts the swarm from Tune's checkpoint, else from an earlier attempt's checkpoint, else from scratch."""
         place, before = (None, _FROM_SCRATCH) if self._start is not None else self._find_checkpoint()
         self._run = run = self._open.enter_context(
@@ -147,19 +147,19 @@ class SwarmTrial(tune.Trainable):
             before=self._metrics,
             objectives=self._tune.objectives,
         )
-        self._records = run.records()
+        self._records = run.train_and_yield_records()
         return run
 
-    def _find_checkpoint(self) -> tuple[str | None, Resumption]:
+    def _find_checkpoint(self) -> tuple[str | None, ResumePoint]:
         """Returns where the peers save checkpoints, or None if they do not, and what they resume from."""
         place = checkpoint_place(self._config, self._run_dir) if self._peers_save else None
         try:
             if place is not None and (self._run_dir / "events.jsonl").exists():
-                return place, resumption(self._config, self._run_dir)
+                return place, find_resume_point(self._config, self._run_dir)
         except ConfigError as error:  # the trial must run even if it cannot be resumed
-            set_earlier_attempt_aside(self._run_dir)
-            return place, Resumption(notices=[f"restarting from scratch: {error}"])
-        set_earlier_attempt_aside(self._run_dir)
+            archive_earlier_attempt(self._run_dir)
+            return place, ResumePoint(notices=[f"restarting from scratch: {error}"])
+        archive_earlier_attempt(self._run_dir)
         return place, _FROM_SCRATCH
 
 
@@ -173,7 +173,7 @@ def _result_interval_s(age_s: float) -> float:
 
 def _earlier_metrics(place: str, trial: str) -> Metrics:
     """Returns the metrics of an earlier attempt's last evaluation that the run's own records do not contain."""
-    for result in reversed([*earlier.results(place, trial)]):
+    for result in reversed([*earlier.read_trial_results(place, trial)]):
         numbers = {key: result.get(key) for key in _RESTORED_METRICS}
         finite = {key: float(value) for key, value in numbers.items() if value is not None and math.isfinite(value)}
         if finite.get("local_step"):
@@ -192,13 +192,13 @@ def resources(config: Config) -> tune.PlacementGroupFactory:
     Stored sweeps pickle a reference to this function, so do not rename or move it.
     """
     swarm = config.swarm
-    return tune.PlacementGroupFactory([{}, *[bundle(swarm)] * swarm.num_peers], strategy=swarm.placement)
+    return tune.PlacementGroupFactory([{}, *[peer_bundle(swarm)] * swarm.num_peers], strategy=swarm.placement)
 
 
 _runs: Counter[str] = Counter()  # runs started in this process, by trial, because Tune reuses processes
 
 
-def this_trial(*, resume: bool) -> WithinTrial | None:
+def current_trial(*, resume: bool) -> WithinTrial | None:
     """Returns the Tune trial that this process runs in, or None.
 
     Args:
@@ -226,11 +226,11 @@ class WithinTrial:
         self.run_dir = folder if _runs[trial_id] == 1 else folder / f"run-{_runs[trial_id]}"
         self.stored_path = str(Path(storage.trial_fs_path, self.run_dir.relative_to(folder)))
         if not resume:
-            set_earlier_attempt_aside(self.run_dir, with_checkpoints=True)
+            archive_earlier_attempt(self.run_dir, with_checkpoints=True)
         self._num_sent: dict[int, int] = {}  # by live peer: how many measurements Tune has received
         self._scores: Scores | None = None
 
-    def group(self, swarm: SwarmConfig) -> PlacementGroup | None:
+    def placement_group(self, swarm: SwarmConfig) -> PlacementGroup | None:
         """Returns the trial's placement group, or None if the swarm must reserve its own.
 
         Raises:
@@ -238,7 +238,7 @@ class WithinTrial:
                 then hold the resources that their swarms wait for.
         """
         group = get_current_placement_group()
-        wanted = {name: amount for name, amount in bundle(swarm).items() if amount}
+        wanted = {name: amount for name, amount in peer_bundle(swarm).items() if amount}
         specs = [spec for spec in group.bundle_specs if any(spec.values())] if group is not None else []
         if not specs:
             return None
@@ -250,7 +250,7 @@ class WithinTrial:
             )
         return group
 
-    def see(self, state: SwarmState) -> None:
+    def report_if_new_metrics(self, state: SwarmState) -> None:
         """Sends Tune a result if all live peers have a new measurement.
 
         Raises:
@@ -265,7 +265,7 @@ class WithinTrial:
             self._num_sent = {index: num + 1 for index, num in self._num_sent.items()}
             tune.report(self._metrics(state))
 
-    def end(self, state: SwarmState, summary: Summary) -> None:
+    def report_final_result(self, state: SwarmState, summary: Summary) -> None:
         """Sends the last result, which includes the metrics of the averaged model."""
         tune.report(self._metrics(state, summary))
 

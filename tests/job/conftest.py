@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from ray_gossip.resources import this_machine
+from ray_gossip.resources import local_machine_resources
 from tests.fork_server import kept_fork_server
 from tests.job.clusters import start_cluster
 from tests.job.preloaded import preloaded
@@ -43,5 +43,5 @@ def ray_environment() -> Iterator[None]:
 @pytest.fixture(scope="session")
 def ray() -> Iterator[str]:
     """The address of a cluster for runs that need not start one of their own, which takes longer than to find it."""
-    with start_cluster({"num_cpus": this_machine()["CPU"]}) as cluster:
+    with start_cluster({"num_cpus": local_machine_resources()["CPU"]}) as cluster:
         yield cluster.address

@@ -16,7 +16,7 @@ import pytest
 from ray_gossip.config import Config
 from ray_gossip.errors import UserError
 from ray_gossip.telemetry import Observer, RunLog
-from ray_gossip.tensorboard_server import board
+from ray_gossip.tensorboard_server import serve_tensorboard
 from tests.job.processes import family, wait_until_gone
 
 PROGRAM = """
@@ -37,7 +37,7 @@ def test_prints_its_address_serves_the_curves_and_ends_with_the_run(tmp_path: Pa
     with RunLog(tmp_path / "run", Observer(Config()), run_id="a"):
         pass
     before, output = set(psutil.Process().children()), io.StringIO()
-    with board(tmp_path, output):
+    with serve_tensorboard(tmp_path, output):
         link = output.getvalue().removeprefix("curves: ").strip()
         assert "run/swarm" in get(f"{link}data/runs")
         assert "training loss" in json.dumps(get(f"{link}data/plugin/custom_scalars/layout"))
@@ -63,5 +63,8 @@ def test_a_failed_start_gives_a_one_line_error(
     program: str, why: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "executable", program)
-    with pytest.raises(UserError, match=f"^TensorBoard did not start: {why}"), board(tmp_path, io.StringIO()):
+    with (
+        pytest.raises(UserError, match=f"^TensorBoard did not start: {why}"),
+        serve_tensorboard(tmp_path, io.StringIO()),
+    ):
         pass

@@ -12,7 +12,7 @@ from tensorboard.backend.event_processing.plugin_event_multiplexer import EventM
 from tensorboard.plugins.hparams import metadata
 
 from ray_gossip import config
-from ray_gossip.resources import this_machine
+from ray_gossip.resources import local_machine_resources
 from tests.job.processes import wait_until_gone
 from tests.job.runs import Run
 from tests.job.waiting import SLOWNESS
@@ -28,7 +28,7 @@ def words(num_peers: int, *, local_steps: int) -> tuple[str, ...]:
     """Returns the overrides for a good and a hopeless trial, on a machine that fits one at a time."""
     return (
         f"swarm.num_peers={num_peers}",
-        f"swarm.cpus_per_peer={this_machine()['CPU'] / num_peers}",
+        f"swarm.cpus_per_peer={local_machine_resources()['CPU'] / num_peers}",
         "gossip.group_size=2",
         "gossip.steps=10",
         "model.factory=tests.job.networks:Slow",

@@ -9,41 +9,41 @@ from collections.abc import Callable
 from typing import Any
 
 from ray_gossip.gossip import network
-from ray_gossip.gossip.wire import Wire
+from ray_gossip.gossip.wire import MessageSocket
 from ray_gossip.hive import process
 
 
 def patch_network_processes(change: Callable[[], None]) -> None:
     """Makes this process fork its network processes itself, and apply `change` in each before it serves."""
 
-    def connect() -> tuple[Wire, int, str | None]:
+    def connect() -> tuple[MessageSocket, int, str | None]:
         ours, theirs = socket.socketpair()
         pid = os.fork()
         if pid == 0:
             ours.close()
             change()
-            process.serve(Wire(theirs))
+            process.serve(MessageSocket(theirs))
         theirs.close()
-        wire = Wire(ours)
+        wire = MessageSocket(ours)
         wire.send(None, file=2)
         wire.receive()
         return wire, pid, None
 
-    network._connect = connect
+    network._spawn_network_process = connect
 
 
 def fail_in(*commands: str, by: Callable[[], None]) -> None:
     """Makes the next network processes fail, each in the next of these commands. Later ones work."""
     left = iter(commands)
 
-    def connect() -> tuple[Wire, int, str | None]:
+    def connect() -> tuple[MessageSocket, int, str | None]:
         command = next(left, None)
         patch_network_processes(lambda: _change(command, by) if command else None)
-        begun = network._connect()
-        network._connect = connect
+        begun = network._spawn_network_process()
+        network._spawn_network_process = connect
         return begun
 
-    network._connect = connect
+    network._spawn_network_process = connect
 
 
 def _change(command: str, fail: Callable[[], None]) -> None:

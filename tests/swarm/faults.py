@@ -17,7 +17,7 @@ from ray_gossip.config import Config
 from ray_gossip.gossip.messages import AllReduceHeader, from_wire, to_wire
 from ray_gossip.hive import allreduce
 from ray_gossip.hive.allreduce import AllReduce
-from ray_gossip.hive.channel import Channel, Kind
+from ray_gossip.hive.channel import Channel, MessageKind
 from ray_gossip.testing import GossipPeer
 from tests.swarm.changed import patch_network_processes
 
@@ -111,18 +111,21 @@ def _install(plan: FaultPlan, peer_pid: int) -> None:
 
         def __init__(self, channel: Channel, num_parts: int, num_means: int) -> None:
             self._channel = channel
-            self._moments = {Kind.PART: (Moment.SENDING, num_parts), Kind.MEAN: (Moment.ANSWERING, num_means)}
-            self._num_sent = dict.fromkeys(Kind, 0)
+            self._moments = {
+                MessageKind.PART: (Moment.SENDING, num_parts),
+                MessageKind.MEAN: (Moment.ANSWERING, num_means),
+            }
+            self._num_sent = dict.fromkeys(MessageKind, 0)
 
         def __getattr__(self, name: str) -> Any:
             return getattr(self._channel, name)
 
-        def send(self, kind: Kind, payload: Any = b"") -> None:
+        def send(self, kind: MessageKind, payload: Any = b"") -> None:
             if kind in self._moments:
                 moment, num_parts = self._moments[kind]
                 if strike(moment, self._num_sent[kind], num_parts) == Fault.SENDS_ONE_NUMBER:
                     payload = np.zeros(1, np.float32)
-            if kind == Kind.BEGIN and plan.fault == Fault.COUNTS_DOUBLE:
+            if kind == MessageKind.BEGIN and plan.fault == Fault.COUNTS_DOUBLE:
                 payload = to_wire(from_wire(AllReduceHeader, payload)._replace(weight=2.0))
             self._num_sent[kind] += 1
             self._channel.send(kind, payload)

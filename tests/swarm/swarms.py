@@ -18,13 +18,13 @@ from hivemind.p2p import P2P
 
 from ray_gossip import config
 from ray_gossip.config import Config
-from ray_gossip.gossip.identity import Listen
-from ray_gossip.gossip.tokens import Secret, Tokens
-from ray_gossip.hive import guard_forks, quiet_hivemind, start_dht
+from ray_gossip.gossip.identity import ListenOptions
+from ray_gossip.gossip.tokens import Secret, TokenAuthenticator
+from ray_gossip.hive import install_fork_hooks, silence_hivemind_logs, start_dht
 from ray_gossip.hive.auth import TokenClient
-from ray_gossip.hive.dht import renew_locks
+from ray_gossip.hive.dht import reset_inherited_locks
 from ray_gossip.records import RoundReport
-from ray_gossip.testing import GossipPeer, Peers, RemotePeer
+from ray_gossip.testing import GossipPeer, RemotePeer, RemotePeerGroup
 
 
 @dataclass(frozen=True)
@@ -42,8 +42,8 @@ def blocking(num_peers: int, *overrides: str) -> Config:
     return config.load(overrides=[*fixed, *overrides])
 
 
-def without(peers: Sequence[RemotePeer], *indices: int) -> Peers:
-    return Peers([peer for index, peer in enumerate(peers) if index not in indices])
+def without(peers: Sequence[RemotePeer], *indices: int) -> RemotePeerGroup:
+    return RemotePeerGroup([peer for index, peer in enumerate(peers) if index not in indices])
 
 
 def wait_until(condition: Callable[[], bool], within_s: float = 60.0) -> None:
@@ -53,11 +53,11 @@ def wait_until(condition: Callable[[], bool], within_s: float = 60.0) -> None:
         time.sleep(0.05)
 
 
-def start_node(initial_peers: Sequence[str], listen: Listen, *, may_be_taken: bool = True) -> DHT:
+def start_node(initial_peers: Sequence[str], listen: ListenOptions, *, may_be_taken: bool = True) -> DHT:
     """Starts a bare DHT node in this process."""
-    guard_forks()
-    renew_locks()  # a killed peer of another test may hold an inherited lock
-    quiet_hivemind()
+    install_fork_hooks()
+    reset_inherited_locks()  # a killed peer of another test may hold an inherited lock
+    silence_hivemind_logs()
     return start_dht(initial_peers=initial_peers, listen=listen, start_s=30.0, may_be_taken=may_be_taken)
 
 
@@ -68,7 +68,7 @@ async def start_daemon(**options: Any) -> P2P:
 
 def let_in(p2p: P2P, secret: str) -> None:
     """Makes a bare daemon send tokens for this secret. The swarms of the tests use `os.environ[TEXT]`."""
-    p2p._client = TokenClient(p2p._client, Tokens(Secret.parse(secret), own=p2p.peer_id.to_bytes()))
+    p2p._client = TokenClient(p2p._client, TokenAuthenticator(Secret.parse(secret), own=p2p.peer_id.to_bytes()))
 
 
 def notices(peer: GossipPeer) -> list[str]:
@@ -81,28 +81,28 @@ def values_of(seed: int, size: int) -> torch.Tensor:
 
 def fill(peer: GossipPeer, seed: int) -> None:
     """Sets the peer's state to reproducible random values."""
-    peer.set(values_of(seed, peer.state.values.numel()))
+    peer.set_values(values_of(seed, peer.state.values.numel()))
 
 
 def gossip(peer: GossipPeer) -> Ended:
     """Runs one round."""
-    before, started = peer.get(), time.monotonic()
-    report = peer.round()
+    before, started = peer.get_values(), time.monotonic()
+    report = peer.run_round()
     seconds = time.monotonic() - started
     return Ended(report, torch.equal(peer.state.values, before), seconds)
 
 
 def next_round(peer: GossipPeer) -> int:
-    return peer.engine.pace.round
+    return peer.engine.pace.next_round
 
 
 def _go_on_at(peer: GossipPeer, round: int) -> None:
-    peer.engine.pace.end(round - 1, interval_multiplier=1, position=float(peer.step))
+    peer.engine.pace.end_round(round - 1, interval_multiplier=1, position=float(peer.step))
 
 
-def at_one_round(peers: Peers) -> Peers:
+def at_one_round(peers: RemotePeerGroup) -> RemotePeerGroup:
     """Moves the peers to the same round. Without overlap, a peer that is behind would end its next round alone."""
-    peers.all(_go_on_at, max(peers.all(next_round)))
+    peers.call_all(_go_on_at, max(peers.call_all(next_round)))
     return peers
 
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from ray_gossip.gossip import absence
-from ray_gossip.testing import RemotePeer, processes_of
+from ray_gossip.testing import RemotePeer, peer_processes
 from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import stopped, wait_until
 from tests.swarm.test_loop import Loop, multiaddrs
@@ -55,7 +55,7 @@ def test_a_resumed_peer_loads_the_model_of_those_that_kept_training() -> None:
             loop.call(Loop.steps_in_background)
         wait_for_rounds(loops, 3)
         assert sleeper.process.pid is not None
-        with stopped([process.pid for process in processes_of(sleeper.process.pid)]):
+        with stopped([process.pid for process in peer_processes(sleeper.process.pid)]):
             for loop in awake:
                 loop.call(Loop.stop)
             for loop in awake:

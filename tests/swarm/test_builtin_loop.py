@@ -18,9 +18,9 @@ from ray_gossip.causes import Code
 from ray_gossip.checkpoints.writer import ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError
-from ray_gossip.loop.worker import Assignment, Worker
+from ray_gossip.loop.worker import Worker, WorkerSpec
 from ray_gossip.records import Evaluation, Notice, PeerFinished, RoundReport, Saved
-from ray_gossip.training.saved_state import snapshot_of
+from ray_gossip.training.saved_state import serialize_snapshot
 from ray_gossip.training.trainer import Trainer
 from tests.swarm.workers import only, run, start_workers
 
@@ -58,7 +58,7 @@ def alone_up_to(options: Config, local_step: int) -> Snapshot:
     trainer = Trainer(options, model=model, dataset=dataset, shard=shard, device=torch.device("cpu"))
     for _ in range(local_step):
         trainer.step()
-    return opened(snapshot_of(trainer))
+    return opened(serialize_snapshot(trainer))
 
 
 def assert_equal(one: Snapshot, other: Snapshot) -> None:
@@ -88,10 +88,10 @@ def test_peers_that_start_from_a_snapshot_have_exactly_its_parameters_and_go_on_
         source.call(run)
         snapshot = source.call(Worker.snapshot)
     with start_workers(options, snapshot=snapshot) as peers:
-        for found in peers.all(Worker.snapshot):
+        for found in peers.call_all(Worker.snapshot):
             assert_equal(opened(found), opened(snapshot))
-        assert [started.local_step for started in peers.all(Worker.started)] == [60, 60]
-        for records in peers.all(run):
+        assert [started.local_step for started in peers.call_all(Worker.peer_started_record)] == [60, 60]
+        for records in peers.call_all(run):
             reports = [record for record in records if isinstance(record, RoundReport)]
             assert [each.round for each in reports[:2]] == [8, 9]
             assert reports[0].local_step == pytest.approx(63, abs=3)  # a peer that is called begins with the faster one
@@ -104,7 +104,7 @@ def test_peers_that_start_from_a_snapshot_have_exactly_its_parameters_and_go_on_
 
 def test_the_engine_of_hivemind_is_refused_a_snapshot() -> None:
     with pytest.raises(ConfigError, match="engine=hivemind cannot go on from a snapshot"):
-        Assignment(settings(1, "engine=hivemind"), None, snapshot=b"").build_loop()
+        WorkerSpec(settings(1, "engine=hivemind"), None, snapshot=b"").build_loop()
 
 
 @pytest.mark.slow
@@ -115,7 +115,7 @@ def test_round_numbers_go_on_through_two_resumptions(tmp_path):
         with start_workers(options, checkpoint_dir=str(tmp_path), resumed=resumed) as (peer,):
             records = peer.call(run)
         (saved,) = only(Saved, records)
-        file = {"mark": saved.mark, "name": saved.name, "num_bytes": saved.num_bytes}
+        file = {"checkpoint_step": saved.mark, "name": saved.name, "num_bytes": saved.num_bytes}
         resumed = ResumeSource(place=str(tmp_path), **file, samples=saved.samples, is_same_shard=True)
         first_rounds.append(only(RoundReport, records)[0].round)
     assert first_rounds == [0, 6, 12]

@@ -15,12 +15,12 @@ import psutil
 import pytest
 from hivemind.p2p import PeerID
 
-from ray_gossip.addresses import check_free
+from ray_gossip.addresses import check_address_free
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError
 from ray_gossip.hive import connections
-from ray_gossip.hive.connections import Connections
-from ray_gossip.testing import GossipPeer, Peers, start_swarm
+from ray_gossip.hive.connections import ConnectionPool
+from ray_gossip.testing import GossipPeer, RemotePeerGroup, start_swarm
 from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import blocking, distance_from_mean, fill, gossip, network_pid, wait_until
 
@@ -34,28 +34,28 @@ def free_ports(number: int) -> tuple[int, int]:
     for first in range(41_000, 60_000, number):
         with contextlib.suppress(ConfigError):
             for port in range(first, first + number):
-                check_free("", f"/ip4/127.0.0.1/tcp/{port}")
+                check_address_free("", f"/ip4/127.0.0.1/tcp/{port}")
             return first, first + number - 1
     raise AssertionError("no port is free")
 
 
-def average(peers: Peers) -> list[tuple[int, ...]]:
+def average(peers: RemotePeerGroup) -> list[tuple[int, ...]]:
     """Runs a round that must give the mean, and returns the indirect peers that each peer reports."""
     seeds = list(range(len(peers)))
-    peers.each(fill, seeds)
-    reports = [ended.report for ended in peers.all(gossip)]
+    peers.call_with_per_peer_argument(fill, seeds)
+    reports = [ended.report for ended in peers.call_all(gossip)]
     assert [(report.outcome, report.cause) for report in reports] == [("averaged", "")] * len(peers)
-    assert max(peers.all(distance_from_mean, seeds)) < TOLERANCE
+    assert max(peers.call_all(distance_from_mean, seeds)) < TOLERANCE
     return [report.indirect_peers for report in reports]
 
 
-def average_until_direct(peers: Peers) -> None:
+def average_until_direct(peers: RemotePeerGroup) -> None:
     """Runs rounds back to back, none of which may fail, until all connections are direct."""
     deadline = time.monotonic() + 90
     while any(average(peers)):
         assert time.monotonic() < deadline
     assert not any(average(peers))
-    assert peers.all(connections_of) == [len(peers) - 1] * len(peers)
+    assert peers.call_all(connections_of) == [len(peers) - 1] * len(peers)
 
 
 class PatchedPeer(GossipPeer):
@@ -79,9 +79,9 @@ class PatchedPeer(GossipPeer):
 
 def disconnect_daemons(folder: Path, peer_index: int) -> None:
     """Disconnects the libp2p daemons of a pair after it has met, just before it opens its connection."""
-    take = Connections._take
+    take = ConnectionPool._acquire_channel
 
-    async def disconnect_and_take(self: Connections, peer_id: str, group_id: bytes) -> Any:
+    async def disconnect_and_take(self: ConnectionPool, peer_id: str, group_id: bytes) -> Any:
         (folder / self._own).touch()
         if self._own < peer_id:
             while not (folder / peer_id).exists():
@@ -89,7 +89,7 @@ def disconnect_daemons(folder: Path, peer_index: int) -> None:
             await self._p2p._client.disconnect(PeerID.from_base58(peer_id))
         return await take(self, peer_id, group_id)
 
-    Connections._take = disconnect_and_take  # type: ignore[method-assign]
+    ConnectionPool._acquire_channel = disconnect_and_take  # type: ignore[method-assign]
 
 
 def add_firewall(folder: Path, peer_index: int) -> None:
@@ -110,7 +110,7 @@ def add_firewall(folder: Path, peer_index: int) -> None:
 def test_first_connection_is_direct_when_daemons_are_not_connected(tmp_path: Path) -> None:
     with start_swarm(blocking(2, PATIENT), SIZE, build=partial(PatchedPeer, disconnect_daemons, tmp_path)) as peers:
         assert average(peers) == [(), ()]
-        assert peers.all(connections_of) == [1, 1]
+        assert peers.call_all(connections_of) == [1, 1]
 
 
 @pytest.mark.slow
@@ -122,14 +122,14 @@ def test_peers_average_over_libp2p_until_a_port_is_free() -> None:
     ):
         for _ in range(2):
             assert average(peers) == [(1, 2), (0, 2), (0, 1)]
-        assert peers.all(connections_of) == [0, 0, 0]
+        assert peers.call_all(connections_of) == [0, 0, 0]
         last_port.close()
         average_until_direct(peers)
 
 
 def test_connection_becomes_direct_when_only_the_other_peer_can_dial(tmp_path: Path) -> None:
     with start_swarm(blocking(2, PATIENT), SIZE, build=partial(PatchedPeer, add_firewall, tmp_path)) as peers:
-        peer_ids = peers.all(PatchedPeer.peer_id)
+        peer_ids = peers.call_all(PatchedPeer.peer_id)
         (tmp_path / f"blocked-{peer_ids.index(min(peer_ids))}").touch()  # the peer that opens the connection
         assert average(peers) == [(1,), (0,)]
         average_until_direct(peers)
@@ -158,11 +158,11 @@ def listening_ports(peer: GossipPeer) -> set[int]:
 def test_a_peer_keeps_its_connections_and_closes_its_listening_ports() -> None:
     with start_swarm(blocking(3), SIZE) as peers:
         for seeds in ([0, 1, 2], [3, 4, 5], [6, 7, 8]):
-            peers.each(fill, seeds)
-            assert {ended.report.outcome for ended in peers.all(gossip)} == {"averaged"}
-            assert max(peers.all(distance_from_mean, seeds)) < TOLERANCE
-        assert peers.all(listening_ports) == [set()] * 3
-        assert peers.all(connections_of) == [2, 2, 2]
+            peers.call_with_per_peer_argument(fill, seeds)
+            assert {ended.report.outcome for ended in peers.call_all(gossip)} == {"averaged"}
+            assert max(peers.call_all(distance_from_mean, seeds)) < TOLERANCE
+        assert peers.call_all(listening_ports) == [set()] * 3
+        assert peers.call_all(connections_of) == [2, 2, 2]
 
 
 def connections_of(peer: GossipPeer) -> int:

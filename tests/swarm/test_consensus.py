@@ -28,12 +28,12 @@ def train(peer: GossipPeer) -> Trained:
     """Takes local steps in a direction of this peer's own. Returns its rounds, and its state after each step."""
     generator = torch.Generator().manual_seed(peer.engine.peer_index)
     own, reports, states = torch.randn(SIZE, generator=generator), [], [torch.ones(SIZE)]
-    peer.set(states[0])
+    peer.set_values(states[0])
     for step in range(1, NUM_STEPS + 1):
         time.sleep(STEP_S)
         rate = 0.01 if step <= EARLY else 0.0005
         peer.state.add_to_state(rate * (own + torch.randn(SIZE, generator=generator)))
-        states.append(peer.get())
+        states.append(peer.get_values())
         reports += peer.engine.after_step(step)
     return reports, torch.stack(states).numpy()
 
@@ -44,7 +44,7 @@ class Course:
     def __init__(self, *settings: str) -> None:
         fixed = ("gossip.steps=2", "gossip.group_size=2", "gossip.schedule=ring")
         with start_swarm(blocking(NUM_PEERS, *fixed, *settings), SIZE) as peers:
-            self.trained: list[Trained] = peers.all(train)
+            self.trained: list[Trained] = peers.call_all(train)
         self.bytes_sent = sum(report.bytes_sent for reports, _ in self.trained for report in reports)
 
     def distances(self) -> list[float]:

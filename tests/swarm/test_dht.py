@@ -23,9 +23,9 @@ from hivemind.dht.routing import DHTID
 from hivemind.utils import MSGPackSerializer, get_dht_time
 
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.identity import Listen
+from ray_gossip.gossip.identity import ListenOptions
 from ray_gossip.hive import stop_dht
-from ray_gossip.testing import Peers, RemotePeer
+from ray_gossip.testing import RemotePeer, RemotePeerGroup
 from tests.swarm.swarms import start_node
 
 pytestmark = pytest.mark.slow
@@ -46,7 +46,7 @@ class Node:
     """A bare DHT node."""
 
     def __init__(self, initial_peers: Sequence[str], identity_path: Path | None = None) -> None:
-        self.dht = start_node(initial_peers, Listen(identity_path=identity_path))
+        self.dht = start_node(initial_peers, ListenOptions(identity_path=identity_path))
 
     def name(self) -> bytes:
         return bytes(self.dht.peer_id.to_bytes())
@@ -135,7 +135,7 @@ def test_a_command_larger_than_the_pipe_buffer_is_answered() -> None:
     with nodes(None, None) as (first, second):
         assert first.call(Node.store_long, 60_000)
         for _ in range(3):
-            first.call(Node.store_long, 200_000)  # more than `ReadableRecords` accepts
+            first.call(Node.store_long, 200_000)  # more than `FormatValidator` accepts
             assert first.call(Node.store)
         assert second.call(Node.read) == {first.call(Node.name): {"round": 3}}
 
@@ -209,7 +209,7 @@ class SkewedNode:
         hivemind.dht.protocol.get_dht_time = lambda: time.time() + ahead_s
         self._error = ""
         try:
-            stop_dht(start_node(initial_peers, Listen()))
+            stop_dht(start_node(initial_peers, ListenOptions()))
         except SwarmError as error:
             self._error = str(error)
 
@@ -226,7 +226,10 @@ class SkewedNode:
     ],
 )
 def test_a_wrong_clock_is_reported_in_one_line(ahead_s: float, line: str) -> None:
-    with nodes(None) as (first,), Peers([RemotePeer(SkewedNode, first.call(Node.addresses), ahead_s)]) as (late,):
+    with (
+        nodes(None) as (first,),
+        RemotePeerGroup([RemotePeer(SkewedNode, first.call(Node.addresses), ahead_s)]) as (late,),
+    ):
         late.receive()
         error = late.call(SkewedNode.error)
     assert re.fullmatch(f".*the clock of this machine {line}" if line else "", error), error

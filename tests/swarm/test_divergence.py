@@ -7,42 +7,42 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from ray_gossip.testing import GossipPeer, Peers, start_swarm
+from ray_gossip.testing import GossipPeer, RemotePeerGroup, start_swarm
 from tests.swarm.swarms import blocking, gossip, notices, values_of
 
 SIZE = 1000
 
 
 @pytest.fixture
-def swarm() -> Iterator[Peers]:
+def swarm() -> Iterator[RemotePeerGroup]:
     with start_swarm(blocking(2, "train.max_restores=1"), SIZE) as peers:
         yield peers
 
 
 def diverge(peer: GossipPeer) -> None:
-    values = peer.get()
+    values = peer.get_values()
     values[SIZE // 2] = torch.nan
-    peer.set(values)
+    peer.set_values(values)
 
 
 def restored_by_loss(peer: GossipPeer) -> torch.Tensor:
-    peer.engine.restore(peer.step, "its training loss is not finite")
-    return peer.get()
+    peer.engine.restore_from_peer(peer.step, "its training loss is not finite")
+    return peer.get_values()
 
 
-def test_a_diverged_peer_is_restored_until_max_restores(swarm: Peers) -> None:
-    swarm.each(GossipPeer.set, [values_of(0, SIZE), values_of(1, SIZE)])
+def test_a_diverged_peer_is_restored_until_max_restores(swarm: RemotePeerGroup) -> None:
+    swarm.call_with_per_peer_argument(GossipPeer.set_values, [values_of(0, SIZE), values_of(1, SIZE)])
     swarm[1].call(diverge)
-    first, second = swarm.all(gossip)
+    first, second = swarm.call_all(gossip)
     assert (first.report.outcome, second.report.outcome) == ("alone", "failed")
-    assert torch.equal(swarm[1].call(GossipPeer.get), values_of(0, SIZE))
+    assert torch.equal(swarm[1].call(GossipPeer.get_values), values_of(0, SIZE))
     hint, notice = swarm[1].call(notices)
     assert "join(model, optimizer=optimizer)" in hint, "these peers were given no optimizer"
     assert notice == (
         "the training has diverged: at local step 1 its parameters are not finite; it goes on with the model of "
         "peer-00, 1 of train.max_restores=1"
     )
-    assert [ended.report.outcome for ended in swarm.all(gossip)] == ["averaged", "averaged"]
+    assert [ended.report.outcome for ended in swarm.call_all(gossip)] == ["averaged", "averaged"]
     swarm[1].call(diverge)
     swarm[0].send(gossip)
     with pytest.raises(AssertionError, match=r"its parameters are not finite, after train\.max_restores=1"):
@@ -51,8 +51,8 @@ def test_a_diverged_peer_is_restored_until_max_restores(swarm: Peers) -> None:
 
 
 @pytest.mark.slow
-def test_if_all_peers_diverge_each_fails_with_the_cause(swarm: Peers) -> None:
-    swarm.all(diverge)
+def test_if_all_peers_diverge_each_fails_with_the_cause(swarm: RemotePeerGroup) -> None:
+    swarm.call_all(diverge)
     for peer in swarm:
         peer.send(gossip)
     for index, peer in enumerate(swarm):
@@ -62,17 +62,17 @@ def test_if_all_peers_diverge_each_fails_with_the_cause(swarm: Peers) -> None:
 
 
 @pytest.mark.slow
-def test_a_non_finite_loss_triggers_a_restore(swarm: Peers) -> None:
-    swarm.each(GossipPeer.set, [values_of(0, SIZE), values_of(1, SIZE)])
-    assert [ended.report.outcome for ended in swarm.all(gossip)] == ["averaged", "averaged"]
-    swarm[1].call(GossipPeer.set, values_of(2, SIZE))
+def test_a_non_finite_loss_triggers_a_restore(swarm: RemotePeerGroup) -> None:
+    swarm.call_with_per_peer_argument(GossipPeer.set_values, [values_of(0, SIZE), values_of(1, SIZE)])
+    assert [ended.report.outcome for ended in swarm.call_all(gossip)] == ["averaged", "averaged"]
+    swarm[1].call(GossipPeer.set_values, values_of(2, SIZE))
     assert torch.equal(swarm[1].call(restored_by_loss), values_of(0, SIZE)), "the donor's last snapshot"
 
 
 def restored_and_kept(peer: GossipPeer) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     """Restores the peer. Returns its model, and the averaging state before and after."""
-    before = peer.engine.network.kept.clone()
-    return restored_by_loss(peer), before, peer.engine.network.kept.clone()
+    before = peer.engine.network.averaging_state.clone()
+    return restored_by_loss(peer), before, peer.engine.network.averaging_state.clone()
 
 
 @pytest.mark.slow
@@ -80,8 +80,8 @@ def test_a_restore_resets_outer_momentum_and_keeps_the_reference_of_compression(
     """Otherwise momentum would pull the peer back to where it diverged."""
     config = blocking(2, "gossip.outer=nesterov", "gossip.compression=int8")
     with start_swarm(config, SIZE) as swarm:
-        swarm.each(GossipPeer.set, [values_of(0, SIZE), values_of(1, SIZE)])
-        assert [ended.report.outcome for ended in swarm.all(gossip)] == ["averaged", "averaged"]
+        swarm.call_with_per_peer_argument(GossipPeer.set_values, [values_of(0, SIZE), values_of(1, SIZE)])
+        assert [ended.report.outcome for ended in swarm.call_all(gossip)] == ["averaged", "averaged"]
         model, before, after = swarm[1].call(restored_and_kept)
         has_shared_reference, (outer_reference, velocity, shared_reference) = after[0], after[1:].split(SIZE)
         assert torch.equal(outer_reference, model)

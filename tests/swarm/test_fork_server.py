@@ -21,7 +21,7 @@ import pytest
 
 from ray_gossip.gossip import fork_server
 from ray_gossip.gossip import network as client
-from ray_gossip.gossip.wire import Wire
+from ray_gossip.gossip.wire import MessageSocket
 from ray_gossip.hive.process import NetworkServer
 
 pytestmark = pytest.mark.slow
@@ -47,28 +47,28 @@ def test_a_network_process_ends_if_its_training_process_is_already_dead() -> Non
     gone.wait()
     wire: Any = SimpleNamespace(other=(gone.pid, os.getuid()))
     network: Any = SimpleNamespace(dead="")
-    assert forked(lambda: NetworkServer(wire, folder=None)._watch(network)) == 0
+    assert forked(lambda: NetworkServer(wire, folder=None)._exit_if_process_dies(network)) == 0
 
 
 def test_a_network_process_inherits_the_cpu_affinity_of_its_training_process(tmp_path: Path) -> None:
     """Under Slurm, each task of a job may have its own cores."""
     theirs = {min(os.sched_getaffinity(0))}
 
-    def serve(wire: Wire, *, folder: str | None) -> None:
+    def serve(wire: MessageSocket, *, folder: str | None) -> None:
         os._exit(0 if os.sched_getaffinity(0) == theirs else 1)
 
     here, there = socket.socketpair()
     owner = subprocess.Popen(["sleep", "60"])
     os.sched_setaffinity(owner.pid, theirs)
     with owner, there, socket.socket(socket.AF_UNIX) as listener, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(fork_server, "peer_credentials", lambda _: (owner.pid, os.getuid()))
+        patch.setattr(fork_server, "socket_peer_credentials", lambda _: (owner.pid, os.getuid()))
         patch.setattr(tempfile, "mkdtemp", lambda **_: str(tmp_path))
         born = fork_server.NetworkForkServer(listener, serve)._fork(here)
         assert born is not None
         code = code_of(born.pid)
         owner.kill()
     assert code == 0
-    for descriptor in (born.ended, born.owner_ended):
+    for descriptor in (born.pidfd, born.owner_pidfd):
         os.close(descriptor)
 
 
@@ -76,7 +76,7 @@ def test_the_fork_server_forks_even_if_the_disk_is_full(monkeypatch: pytest.Monk
     def full(**_: object) -> str:
         raise OSError(28, "No space left on device")
 
-    def serve(wire: Wire, *, folder: str | None) -> None:
+    def serve(wire: MessageSocket, *, folder: str | None) -> None:
         os._exit(0 if folder is None else 1)
 
     monkeypatch.setattr(tempfile, "mkdtemp", full)
@@ -85,12 +85,12 @@ def test_the_fork_server_forks_even_if_the_disk_is_full(monkeypatch: pytest.Monk
         born = fork_server.NetworkForkServer(listener, serve)._fork(ours)
     assert born is not None
     assert code_of(born.pid) == 0
-    for descriptor in (born.ended, born.owner_ended):
+    for descriptor in (born.pidfd, born.owner_pidfd):
         os.close(descriptor)
 
 
 def test_a_hung_fork_server_is_replaced_and_its_children_survive(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "address", lambda: f"\0ray_gossip.{os.getpid()}")
+    monkeypatch.setattr(client, "fork_server_address", lambda: f"\0ray_gossip.{os.getpid()}")
     gc.collect()  # closes files of earlier tests
     num_open = len(list(Path("/proc/self/fd").iterdir()))
     first = client.NetworkProcess()
@@ -101,7 +101,7 @@ def test_a_hung_fork_server_is_replaced_and_its_children_survive(monkeypatch: py
     assert psutil.Process(second.pid).ppid() != parent
     for each in (first, second):
         assert psutil.pid_exists(each.pid)
-        each.end()
+        each.shutdown()
         each.kill()  # a second call does nothing
     assert len(list(Path("/proc/self/fd").iterdir())) <= num_open
 
@@ -131,8 +131,8 @@ def test_a_folder_is_removed_although_a_process_still_writes_to_it(tmp_path: Pat
 
 
 def test_a_network_process_leaves_no_folder_if_its_fork_server_was_killed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(client, "address", lambda: f"\0ray_gossip.{os.getpid()}")
-    for end in (client.NetworkProcess.end, client.NetworkProcess.kill):
+    monkeypatch.setattr(client, "fork_server_address", lambda: f"\0ray_gossip.{os.getpid()}")
+    for end in (client.NetworkProcess.shutdown, client.NetworkProcess.kill):
         process = client.NetworkProcess()
         assert process._folder is not None
         folder = Path(process._folder)

@@ -25,8 +25,8 @@ from hivemind.proto import averaging_pb2
 from hivemind.utils import MPFuture
 
 from ray_gossip.hive.averager import GossipAverager
-from ray_gossip.hive.dht import AlwaysForked
-from ray_gossip.hive.optimizer_engine import _ObservedAverager
+from ray_gossip.hive.dht import ForkStartMixin
+from ray_gossip.hive.optimizer_engine import _InstrumentedAverager
 from ray_gossip.hive.reconnect import _full_address, listening_addresses
 from tests.swarm.swarms import start_daemon
 
@@ -93,7 +93,7 @@ def test_the_averager_still_waits_for_pending_groups() -> None:
 
 def test_averagers_are_processes_whose_start_method_can_be_overridden() -> None:
     assert issubclass(DecentralizedAverager, BaseProcess)
-    assert _ObservedAverager._Popen is AlwaysForked._Popen
+    assert _InstrumentedAverager._Popen is ForkStartMixin._Popen
     assert issubclass(hivemind.DHT, BaseProcess)
 
 

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 import torch
 
-from ray_gossip.causes import Code, codes_of
+from ray_gossip.causes import Code, cause_codes
 from ray_gossip.config import Config
 from ray_gossip.hive import rounds
 from ray_gossip.hive.allreduce import AllReduce
-from ray_gossip.hive.channel import Channel, Kind
+from ray_gossip.hive.channel import Channel, MessageKind
 from ray_gossip.records import RoundReport
-from ray_gossip.testing import GossipPeer, Peers, start_swarm
+from ray_gossip.testing import GossipPeer, RemotePeerGroup, start_swarm
 from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import at_one_round, blocking, gossip
 
@@ -48,14 +48,14 @@ class LosesMean:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._channel, name)
 
-    def send(self, kind: Kind, payload: Any = b"") -> None:
+    def send(self, kind: MessageKind, payload: Any = b"") -> None:
         self._channel.send(kind, payload)
-        if kind == Kind.MEAN:
+        if kind == MessageKind.MEAN:
             self._barrier.wait()
 
-    def receive(self) -> tuple[Kind, bytes]:
+    def receive(self) -> tuple[MessageKind, bytes]:
         kind, payload = self._channel.receive()
-        if kind == Kind.MEAN:
+        if kind == MessageKind.MEAN:
             self._barrier.wait()
             self._channel.abort()
             raise ConnectionResetError
@@ -77,25 +77,25 @@ def break_connections(plan: torch.Tensor) -> None:
 
 
 @contextlib.contextmanager
-def swarm_of(num_peers: int, *overrides: str) -> Iterator[Peers]:
+def swarm_of(num_peers: int, *overrides: str) -> Iterator[RemotePeerGroup]:
     config = blocking(num_peers, "gossip.schedule=grid", "gossip.group_size=2", "gossip.matchmaking_s=30", *overrides)
     with start_swarm(config, SIZE, build=BreakingPeer) as peers:
         yield peers
 
 
-def set_values(peers: Peers, values: Sequence[float]) -> None:
-    peers.each(GossipPeer.set, [torch.full((SIZE,), value) for value in values])
+def set_values(peers: RemotePeerGroup, values: Sequence[float]) -> None:
+    peers.call_with_per_peer_argument(GossipPeer.set_values, [torch.full((SIZE,), value) for value in values])
 
 
-def get_values(peers: Peers) -> list[float]:
-    states = peers.all(GossipPeer.get)
+def get_values(peers: RemotePeerGroup) -> list[float]:
+    states = peers.call_all(GossipPeer.get_values)
     assert all(len(state.unique()) == 1 for state in states)
     return [float(state[0]) for state in states]
 
 
-def run_round(peers: Peers) -> list[RoundReport]:
+def run_round(peers: RemotePeerGroup) -> list[RoundReport]:
     """Runs one round, and checks that only peers that report `averaged` have changed."""
-    results = at_one_round(peers).all(gossip)
+    results = at_one_round(peers).call_all(gossip)
     assert all(ended.unchanged for ended in results if ended.report.outcome != "averaged")
     return [ended.report for ended in results]
 
@@ -104,16 +104,16 @@ def num_stages(report: RoundReport, *, total: int) -> int:
     """Returns how many stages of an exact round the report says were completed."""
     if report.outcome != "averaged":
         return 0
-    return int(report.causes[0].detail.split()[0]) if Code.NOT_EXACT in codes_of(report.causes) else total
+    return int(report.causes[0].detail.split()[0]) if Code.NOT_EXACT in cause_codes(report.causes) else total
 
 
 @pytest.fixture(scope="module")
-def exact_swarm() -> Iterator[Peers]:
+def exact_swarm() -> Iterator[RemotePeerGroup]:
     with swarm_of(4, "gossip.exact_every=1") as peers:
         yield peers
 
 
-def test_broken_connection_in_second_stage_keeps_the_mean(exact_swarm: Peers) -> None:
+def test_broken_connection_in_second_stage_keeps_the_mean(exact_swarm: RemotePeerGroup) -> None:
     set_values(exact_swarm, VALUES)
     exact_swarm[0].call(BreakingPeer.break_in, 2)
     reports = run_round(exact_swarm)
@@ -129,23 +129,23 @@ def test_broken_connection_in_second_stage_keeps_the_mean(exact_swarm: Peers) ->
     assert get_values(exact_swarm) == [300] * 4
 
 
-def test_second_stage_that_does_not_meet_keeps_the_first(exact_swarm: Peers) -> None:
+def test_second_stage_that_does_not_meet_keeps_the_first(exact_swarm: RemotePeerGroup) -> None:
     set_values(exact_swarm, VALUES)
     exact_swarm[0].call(BreakingPeer.break_in, 1)
     reports = run_round(exact_swarm)
     assert get_values(exact_swarm) == [0, 500, 200, 500]
     assert [num_stages(report, total=2) for report in reports] == [0, 1, 0, 1]
-    assert Code.NO_GROUP in codes_of(reports[1].causes)
+    assert Code.NO_GROUP in cause_codes(reports[1].causes)
 
 
-def test_overflow_in_first_stage_does_not_reach_the_second(exact_swarm: Peers) -> None:
+def test_overflow_in_first_stage_does_not_reach_the_second(exact_swarm: RemotePeerGroup) -> None:
     states = [torch.full((SIZE,), value) for value in VALUES]
     states[0][0] = states[2][0] = 2e38  # their sum exceeds float32
-    exact_swarm.each(GossipPeer.set, states)
+    exact_swarm.call_with_per_peer_argument(GossipPeer.set_values, states)
     reports = run_round(exact_swarm)
     assert [num_stages(report, total=2) for report in reports] == [0, 1, 0, 1]
-    assert codes_of(reports[0].causes) == {Code.MEAN_NOT_FINITE}
-    assert get_values(Peers(exact_swarm[1::2])) == [500, 500]
+    assert cause_codes(reports[0].causes) == {Code.MEAN_NOT_FINITE}
+    assert get_values(RemotePeerGroup(exact_swarm[1::2])) == [500, 500]
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from torch import nn
 
 import ray_gossip
 from ray_gossip.causes import Code
-from ray_gossip.testing import RemotePeer, processes_of
+from ray_gossip.testing import RemotePeer, peer_processes
 
 GOSSIP = {"steps": 1, "overlap": False, "matchmaking_s": 2}
 SWARM = {"start_s": 30}
@@ -135,7 +135,7 @@ def wait_until_alone(loop: RemotePeer) -> None:
     """Until no process is left of its network side."""
     assert loop.process.pid is not None
     deadline = time.monotonic() + GONE_S
-    while left := [process for process in processes_of(loop.process.pid) if process.pid != loop.process.pid]:
+    while left := [process for process in peer_processes(loop.process.pid) if process.pid != loop.process.pid]:
         assert time.monotonic() < deadline, left
         time.sleep(0.02)
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from ray_gossip.hive.membership import MEMBER_TTL_S, REDECLARE_S
-from ray_gossip.testing import Peers, start_swarm
+from ray_gossip.testing import RemotePeerGroup, start_swarm
 from tests.swarm.faults import Fault, FaultyPeer, Moment, Part
 from tests.swarm.swarms import Ended, at_one_round, blocking, distance_from_mean, fill, gossip, wait_until, without
 
@@ -25,15 +25,15 @@ TOLERANCE = 1e-5
 SLACK_S = 2.0
 
 
-def assert_average(peers: Peers, seeds: list[int], causes: Iterable[str] = ("",)) -> None:
+def assert_average(peers: RemotePeerGroup, seeds: list[int], causes: Iterable[str] = ("",)) -> None:
     """Asserts that the next round averages, with one of `causes`. They are evaluated after the round."""
-    peers.each(fill, seeds)
-    rounds = peers.all(gossip)
+    peers.call_with_per_peer_argument(fill, seeds)
+    rounds = peers.call_all(gossip)
     allowed = list(causes)
     for ended in rounds:
         assert ended.report.outcome == "averaged", ended.report
         assert ended.report.cause in allowed
-    assert max(peers.all(distance_from_mean, seeds)) < TOLERANCE
+    assert max(peers.call_all(distance_from_mean, seeds)) < TOLERANCE
 
 
 def still_named(dead: dict[str, float]) -> Iterator[str]:
@@ -57,13 +57,13 @@ def test_a_groupmate_killed_in_the_all_reduce_voids_the_round_at_once_and_the_ne
         dead: dict[str, float] = {}  # cause -> earliest time of death
         for victim, part in zip((4, 2, 1), Part, strict=True):
             seeds = list(range(len(living)))
-            living.each(fill, seeds)
+            living.call_with_per_peer_argument(fill, seeds)
             living[victim].call(FaultyPeer.fail_at, fault, moment, part)
             dead[f"peer-{victim:02d} could not be reached"] = time.monotonic()
             living[victim].send(gossip)
             survivors = without(living, victim)
-            rounds: list[Ended] = survivors.all(gossip)
-            for ended, distance in zip(rounds, survivors.all(distance_from_mean, seeds), strict=True):
+            rounds: list[Ended] = survivors.call_all(gossip)
+            for ended, distance in zip(rounds, survivors.call_all(distance_from_mean, seeds), strict=True):
                 assert ended.seconds < SOON_S
                 if ended.report.outcome == "averaged":  # it had received everything before the failure
                     assert moment == Moment.ANSWERING
@@ -82,7 +82,7 @@ def test_a_groupmate_killed_in_the_all_reduce_voids_the_round_at_once_and_the_ne
 
 
 @pytest.fixture(scope="module")
-def swarm() -> Iterator[Peers]:
+def swarm() -> Iterator[RemotePeerGroup]:
     """Four peers in one group that survive their faults. A suspended one costs at most three seconds."""
     config = blocking(4, "gossip.group_size=4", "gossip.allreduce_s=3", "gossip.matchmaking_s=3")
     with start_swarm(config, SIZE, build=FaultyPeer) as peers:
@@ -90,10 +90,10 @@ def swarm() -> Iterator[Peers]:
 
 
 @pytest.mark.parametrize("part", Part, ids=lambda part: part.name)
-def test_a_decoder_that_raises_fails_the_round_and_the_next_works(swarm: Peers, part: Part) -> None:
-    swarm.each(fill, [0, 1, 2, 3])
+def test_a_decoder_that_raises_fails_the_round_and_the_next_works(swarm: RemotePeerGroup, part: Part) -> None:
+    swarm.call_with_per_peer_argument(fill, [0, 1, 2, 3])
     swarm[VICTIM].call(FaultyPeer.fail_at, Fault.DECODER_RAISES, Moment.SENDING, part)
-    rounds: list[Ended] = swarm.all(gossip)
+    rounds: list[Ended] = swarm.call_all(gossip)
     for index, ended in enumerate(rounds):
         assert ended.report.outcome in ("partial", "failed")
         assert ended.unchanged
@@ -107,11 +107,11 @@ def test_a_decoder_that_raises_fails_the_round_and_the_next_works(swarm: Peers, 
 
 
 @pytest.mark.parametrize("fault", [Fault.SENDS_ONE_NUMBER, Fault.COUNTS_DOUBLE], ids=lambda fault: fault.name)
-def test_an_invalid_part_fails_the_round_and_blames_its_sender(swarm: Peers, fault: Fault) -> None:
-    swarm.each(fill, [0, 1, 2, 3])
+def test_an_invalid_part_fails_the_round_and_blames_its_sender(swarm: RemotePeerGroup, fault: Fault) -> None:
+    swarm.call_with_per_peer_argument(fill, [0, 1, 2, 3])
     swarm[VICTIM].call(FaultyPeer.fail_at, fault, Moment.SENDING, Part.MIDDLE)
     swarm[VICTIM].send(gossip)
-    rounds: list[Ended] = without(swarm, VICTIM).all(gossip)
+    rounds: list[Ended] = without(swarm, VICTIM).call_all(gossip)
     assert any("peer-02 sent invalid data" in ended.report.cause for ended in rounds)
     for ended in rounds:
         assert ended.report.outcome in ("partial", "failed")
@@ -123,14 +123,14 @@ def test_an_invalid_part_fails_the_round_and_blames_its_sender(swarm: Peers, fau
     assert_average(swarm, [4, 5, 6, 7])
 
 
-def test_a_groupmate_stopped_in_the_all_reduce_costs_no_more_than_the_deadline(swarm: Peers) -> None:
-    swarm.each(fill, [0, 1, 2, 3])
+def test_a_groupmate_stopped_in_the_all_reduce_costs_no_more_than_the_deadline(swarm: RemotePeerGroup) -> None:
+    swarm.call_with_per_peer_argument(fill, [0, 1, 2, 3])
     pid = swarm[VICTIM].call(FaultyPeer.averager_pid)
     swarm[VICTIM].call(FaultyPeer.fail_at, Fault.STOP_AVERAGER, Moment.SENDING, Part.MIDDLE)
     swarm[VICTIM].send(gossip)
     survivors = without(swarm, VICTIM)
     try:
-        for ended in survivors.all(gossip):
+        for ended in survivors.call_all(gossip):
             assert ended.report.outcome == "failed"
             assert re.fullmatch(
                 r"the all-reduce took longer than [2-4]\.\d s: peer-02 did not answer in time", ended.report.cause
@@ -144,14 +144,14 @@ def test_a_groupmate_stopped_in_the_all_reduce_costs_no_more_than_the_deadline(s
     assert late.unchanged
     assert late.report.outcome in ("partial", "failed")
     # On busy cores the stop can outlast the victim's declaration, or get its network process restarted as hung.
-    wait_until(lambda: all(len(ended.report.group) == 4 for ended in at_one_round(swarm).all(gossip)))
+    wait_until(lambda: all(len(ended.report.group) == 4 for ended in at_one_round(swarm).call_all(gossip)))
     assert_average(at_one_round(swarm), [4, 5, 6, 7])
 
 
 def test_a_peer_reports_the_bytes_of_all_its_attempts_at_a_final_round() -> None:
     with start_swarm(blocking(2), SIZE, build=FaultyPeer) as peers:
         peers[0].call(FaultyPeer.fail_at, Fault.DECODER_RAISES)
-        for attempts, reported in peers.all(finish_and_count):
+        for attempts, reported in peers.call_all(finish_and_count):
             assert len(attempts) == 3
             assert min(attempts) > 0
             assert reported == sum(attempts)
@@ -168,20 +168,20 @@ def finish_and_count(peer: FaultyPeer) -> tuple[list[int], int]:
         return future
 
     peer.engine.network.gossip_round = count  # type: ignore[method-assign]
-    return attempts, peer.engine.finish(peer.step).bytes_sent
+    return attempts, peer.engine.run_final_rounds(peer.step).bytes_sent
 
 
 def test_the_deadline_of_an_all_reduce_is_learned_from_earlier_rounds() -> None:
     config = blocking(3, "gossip.group_size=4", "gossip.allreduce_s=60", "gossip.matchmaking_s=30")
     with start_swarm(config, SIZE // 8, build=FaultyPeer) as peers:
-        before = [ended.report for _ in range(4) for ended in peers.all(gossip)]
+        before = [ended.report for _ in range(4) for ended in peers.call_all(gossip)]
         assert {report.outcome for report in before} == {"averaged"}
         learned_s = max(5.0, 4 * max(report.allreduce_s for report in before))
         assert learned_s < 30.0, "far below gossip.allreduce_s, on busy cores too"
         pid = peers[VICTIM].call(FaultyPeer.averager_pid)
         peers[VICTIM].call(FaultyPeer.fail_at, Fault.STOP_AVERAGER)
         peers[VICTIM].send(gossip)
-        for ended in without(peers, VICTIM).all(gossip):
+        for ended in without(peers, VICTIM).call_all(gossip):
             assert ended.report.outcome == "failed"
             assert "peer-02 did not answer in time" in ended.report.cause
             assert ended.report.allreduce_s < learned_s + SLACK_S

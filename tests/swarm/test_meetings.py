@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from ray_gossip.config import Config
-from ray_gossip.testing import GossipPeer, Peers, RemotePeer, start_swarm
+from ray_gossip.testing import GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from tests.swarm.swarms import (
     at_one_round,
     blocking,
@@ -33,14 +33,14 @@ TOLERANCE = 1e-5
 
 
 @pytest.fixture(scope="module")
-def started() -> Iterator[Peers]:
+def started() -> Iterator[RemotePeerGroup]:
     config = blocking(4, "gossip.group_size=4", "gossip.min_group_size=3", f"gossip.matchmaking_s={MATCHMAKING_S}")
     with start_swarm(config, SIZE) as peers:
         yield peers
 
 
 @pytest.fixture
-def swarm(started: Peers) -> Peers:
+def swarm(started: RemotePeerGroup) -> RemotePeerGroup:
     """Four peers at the same round, whatever the previous test has left."""
     return at_one_round(started)
 
@@ -52,9 +52,9 @@ class OddPeer(GossipPeer):
         super().__init__(config, peer_index, size + 1 if peer_index == 3 else size, initial_peers)
 
 
-def leader_of_next_round(peers: Peers) -> int:
+def leader_of_next_round(peers: RemotePeerGroup) -> int:
     """Returns the index of the first leader of a group of all peers."""
-    (round,) = set(peers.all(next_round))
+    (round,) = set(peers.call_all(next_round))
     return round % len(peers)
 
 
@@ -65,18 +65,18 @@ def normalized(cause: str) -> str:
     return re.sub(r"within [\d.]+ s", f"within {MATCHMAKING_S} s", cause)
 
 
-def assert_average(peers: Peers, seeds: Sequence[int], cause: str = "") -> float:
+def assert_average(peers: RemotePeerGroup, seeds: Sequence[int], cause: str = "") -> float:
     """Asserts that all peers average with this cause. Returns the longest matchmaking in seconds."""
-    peers.each(fill, seeds)
-    rounds = peers.all(gossip)
+    peers.call_with_per_peer_argument(fill, seeds)
+    rounds = peers.call_all(gossip)
     for ended in rounds:
         assert (ended.report.outcome, normalized(ended.report.cause)) == ("averaged", cause)
-    assert max(peers.all(distance_from_mean, list(seeds))) < TOLERANCE
+    assert max(peers.call_all(distance_from_mean, list(seeds))) < TOLERANCE
     return max(ended.report.matchmaking_s for ended in rounds)
 
 
 @pytest.mark.parametrize("is_leader", [False, True])
-def test_a_missing_groupmate_is_waited_for_once_and_the_others_average(swarm: Peers, is_leader: bool) -> None:
+def test_a_missing_groupmate_is_waited_for_once_and_the_others_average(swarm: RemotePeerGroup, is_leader: bool) -> None:
     absent = leader_of_next_round(swarm) if is_leader else (leader_of_next_round(swarm) + 1) % 4
     waited_s = assert_average(
         without(swarm, absent), [4, 5, 6], cause=f"peer-{absent:02d} did not come within {MATCHMAKING_S} s"
@@ -87,11 +87,11 @@ def test_a_missing_groupmate_is_waited_for_once_and_the_others_average(swarm: Pe
     assert (late.report.outcome, late.report.cause[:13]) == ("alone", "came too late")
     assert late.seconds < SLACK_S
     assert assert_average(swarm, [0, 1, 2, 3]) < MATCHMAKING_S
-    assert len(set(swarm.all(next_round))) == 1
+    assert len(set(swarm.call_all(next_round))) == 1
 
 
-def test_a_group_below_min_group_size_does_not_average(swarm: Peers) -> None:
-    rounds = without(swarm, 1, 3).all(gossip)
+def test_a_group_below_min_group_size_does_not_average(swarm: RemotePeerGroup) -> None:
+    rounds = without(swarm, 1, 3).call_all(gossip)
     # the second to arrive waits a little less
     assert max(ended.report.matchmaking_s for ended in rounds) >= MATCHMAKING_S
     for ended in rounds:
@@ -108,24 +108,26 @@ def test_a_group_below_min_group_size_does_not_average(swarm: Peers) -> None:
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
 @pytest.mark.parametrize("is_leader", [False, True])
-def test_no_non_finite_parameter_is_ever_offered_to_a_group(swarm: Peers, value: float, is_leader: bool) -> None:
+def test_no_non_finite_parameter_is_ever_offered_to_a_group(
+    swarm: RemotePeerGroup, value: float, is_leader: bool
+) -> None:
     broken = leader_of_next_round(swarm) if is_leader else (leader_of_next_round(swarm) + 1) % 4
     parameters = torch.zeros(SIZE)
     parameters[SIZE // 2] = value
-    swarm[broken].call(GossipPeer.set, parameters)
+    swarm[broken].call(GossipPeer.set_values, parameters)
     swarm[broken].send(gossip)
     assert_average(without(swarm, broken), [4, 5, 6], cause=f"peer-{broken:02d} its parameters are not finite")
     ended = swarm[broken].receive()
     assert (ended.report.outcome, ended.report.bytes_sent) == ("failed", 0)
     assert ended.report.cause == "nothing was sent: its parameters are not finite"
-    assert swarm[broken].call(GossipPeer.get).isfinite().all(), "it was restored"
+    assert swarm[broken].call(GossipPeer.get_values).isfinite().all(), "it was restored"
     assert_average(swarm, [0, 1, 2, 3])
 
 
 @pytest.mark.parametrize("is_leader", [False, True])
 @pytest.mark.parametrize("is_whole", [False, True])
 def test_a_stopped_peer_costs_its_groupmates_a_few_seconds_and_no_round(
-    swarm: Peers, is_leader: bool, is_whole: bool
+    swarm: RemotePeerGroup, is_leader: bool, is_whole: bool
 ) -> None:
     """Either only its network process is suspended, or its DHT process and libp2p daemon too."""
     victim = leader_of_next_round(swarm) if is_leader else (leader_of_next_round(swarm) + 1) % 4
@@ -162,7 +164,7 @@ def test_a_peer_with_another_model_is_left_out_and_nobody_waits_for_it() -> None
     config = blocking(4, "gossip.group_size=4")
     with start_swarm(config, SIZE, build=OddPeer) as peers:
         for round in range(4):  # each peer leads once
-            rounds = peers.all(gossip)
+            rounds = peers.call_all(gossip)
             for index, ended in enumerate(rounds):
                 if index == 3:
                     assert ended.report.outcome == "alone"

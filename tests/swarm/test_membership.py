@@ -20,7 +20,7 @@ from ray_gossip.config import Config
 from ray_gossip.hive import membership
 from ray_gossip.hive.process import NetworkServer
 from ray_gossip.records import PeerStarted, RoundReport
-from ray_gossip.testing import START_S, GossipPeer, Peers, RemotePeer, start_swarm
+from ray_gossip.testing import START_S, GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import gossip, network_processes, next_round, notices, stopped, wait_until
 
@@ -43,15 +43,15 @@ def paced_rounds(peer: GossipPeer, until_round: int, step_s: float) -> list[Roun
 def join_running(peer: GossipPeer) -> torch.Tensor:
     """Joins the running swarm, and returns the parameters with which this peer starts."""
     peer.engine.join_running()
-    return peer.get()
+    return peer.get_values()
 
 
 def num_members(peer: GossipPeer) -> int:
     return len(peer.engine.network.read_members().result(timeout=10.0).present)
 
 
-def spread(peers: Peers) -> float:
-    values = torch.stack(peers.all(GossipPeer.get)).double()
+def spread(peers: RemotePeerGroup) -> float:
+    values = torch.stack(peers.call_all(GossipPeer.get_values)).double()
     return float(((values - values.mean(dim=0)) ** 2).sum(dim=1).mean())
 
 
@@ -65,11 +65,11 @@ def test_a_peer_joins_with_the_swarm_state_averages_and_leaves(clock: str) -> No
     options = settings("swarm.num_peers=2", clock)
     with start_swarm(options, SIZE) as starters:
         state = torch.linspace(-1, 1, SIZE)
-        starters.each(GossipPeer.set, [state, state])
-        starters.all(paced_rounds, 3, 0.05)
+        starters.call_with_per_peer_argument(GossipPeer.set_values, [state, state])
+        starters.call_all(paced_rounds, 3, 0.05)
 
         joining_peer = RemotePeer(GossipPeer, options, 2, SIZE, starters[0].call(GossipPeer.multiaddrs))
-        with Peers([joining_peer]):
+        with RemotePeerGroup([joining_peer]):
             joining_peer.receive(START_S)
             for starter in starters:
                 starter.send(paced_rounds, 40, 0.05)
@@ -86,7 +86,7 @@ def test_a_peer_joins_with_the_swarm_state_averages_and_leaves(clock: str) -> No
             assert starters[0].call(num_members) == 3
             joining_peer.call(GossipPeer.shutdown)
         wait_until(lambda: starters[0].call(num_members) == 2)
-        later = starters.all(paced_rounds, 44, 0.05)
+        later = starters.call_all(paced_rounds, 44, 0.05)
         assert all(reports[-1].outcome == "averaged" for reports in later), later
 
 
@@ -95,10 +95,10 @@ def test_a_joining_peer_gets_the_reference_for_int8() -> None:
     """It comes from the donor, since this swarm runs no exact round."""
     options = settings("swarm.num_peers=2", "gossip.steps=10", "gossip.compression=int8")
     with start_swarm(options, SIZE) as starters:
-        starters.each(GossipPeer.set, [torch.linspace(-1, 1, SIZE)] * 2)
-        before = starters.all(paced_rounds, 3, 0.02)
+        starters.call_with_per_peer_argument(GossipPeer.set_values, [torch.linspace(-1, 1, SIZE)] * 2)
+        before = starters.call_all(paced_rounds, 3, 0.02)
         joining_peer = RemotePeer(GossipPeer, options, 2, SIZE, starters[0].call(GossipPeer.multiaddrs))
-        with Peers([joining_peer]):
+        with RemotePeerGroup([joining_peer]):
             joining_peer.receive(START_S)
             for starter in starters:
                 starter.send(paced_rounds, 40, 0.02)
@@ -107,13 +107,13 @@ def test_a_joining_peer_gets_the_reference_for_int8() -> None:
             # The reducer of the only part ends its round before its answer is sent, which the next round then counts.
             of_a_round = min(each.bytes_sent for each in before[0] if each.bytes_sent)
             assert statistics.fmean(each.bytes_sent for each in averaged) < 1.2 * of_a_round
-            starters._receive()
+            starters._receive_all()
 
 
 @pytest.mark.slow
 def test_rounds_begin_every_h_steps_and_overlap_with_training() -> None:
     with start_swarm(settings("swarm.num_peers=2", "gossip.steps=10"), SIZE) as peers:
-        for reports in peers.all(paced_rounds, 8, 0.02):
+        for reports in peers.call_all(paced_rounds, 8, 0.02):
             begun = [0, *(report.local_step for report in reports)]
             intervals = [after - before for before, after in itertools.pairwise(begun)]
             assert statistics.median(intervals) == pytest.approx(10, abs=2), begun  # on busy cores a round may be late
@@ -175,22 +175,22 @@ def test_a_peer_with_a_suspended_dht_process_calls_nobody_and_recovers() -> None
     with start_swarm(options, SIZE, build=ShortTTLPeer) as peers:
         pid = network_processes(peers[2])[1].pid
         with stopped([pid]):
-            peers.all(paced_for, 8.0, 0.05)
-            *others, unseen = peers.all(paced_for, 6.0, 0.05)
+            peers.call_all(paced_for, 8.0, 0.05)
+            *others, unseen = peers.call_all(paced_for, 6.0, 0.05)
         assert {report.cause for report in unseen} == {Code.EXPIRED}
         for reports in others:
             assert {report.outcome for report in reports} == {"averaged"}, reports
             begun = [report.local_step for report in reports]
             intervals = [after - before for before, after in itertools.pairwise(begun)]
             assert statistics.median(intervals) >= 9, begun
-        peers.all(paced_for, 3.0, 0.05)
-        assert any(report.group == (0, 1, 2) for report in peers.all(paced_for, 4.0, 0.05)[2])
+        peers.call_all(paced_for, 3.0, 0.05)
+        assert any(report.group == (0, 1, 2) for report in peers.call_all(paced_for, 4.0, 0.05)[2])
 
 
 @pytest.mark.slow
 def test_with_an_interval_in_seconds_peers_of_any_speed_average() -> None:
     with start_swarm(settings("swarm.num_peers=3", "gossip.group_size=3", "gossip.seconds=0.4"), SIZE) as peers:
-        first_round = max(peers.all(next_round))  # a swarm that started slowly has missed some
+        first_round = max(peers.call_all(next_round))  # a swarm that started slowly has missed some
         for peer, step_s in zip(peers, (0.01, 0.02, 0.06), strict=True):
             peer.send(paced_rounds, first_round + 10, step_s)
         reports = [peer.receive(DEADLINE_S) for peer in peers]
@@ -214,12 +214,12 @@ def test_every_way_of_averaging_converges_and_keeps_the_mean(setting: str) -> No
     with start_swarm(options, SIZE) as peers:
         generator = torch.Generator().manual_seed(0)
         start = [0.1 * torch.randn(SIZE, generator=generator) for _ in peers]
-        peers.each(GossipPeer.set, start)
+        peers.call_with_per_peer_argument(GossipPeer.set_values, start)
         before = spread(peers)
-        reports = [report for _ in range(3) for report in peers.all(GossipPeer.round)]
+        reports = [report for _ in range(3) for report in peers.call_all(GossipPeer.run_round)]
         assert all(report.outcome == "averaged" for report in reports), reports
         assert spread(peers) < 0.01 * before
-        mean = torch.stack(peers.all(GossipPeer.get)).mean(dim=0)
+        mean = torch.stack(peers.call_all(GossipPeer.get_values)).mean(dim=0)
         torch.testing.assert_close(mean, torch.stack(start).mean(dim=0), atol=2e-2, rtol=0)
 
 
@@ -242,11 +242,13 @@ def test_every_way_of_averaging_converges_and_keeps_the_mean(setting: str) -> No
 def test_an_exact_round_reaches_the_mean_of_the_whole_swarm_at_once(num_peers: int, others: tuple[str, ...]) -> None:
     fixed = (f"swarm.num_peers={num_peers}", "gossip.steps=1", "gossip.overlap=false", "gossip.exact_every=2")
     with start_swarm(config.load(None, [*fixed, *others]), SIZE) as peers:
-        peers.each(GossipPeer.set, list(torch.randn(num_peers, SIZE, generator=torch.Generator().manual_seed(0))))
-        peers.all(GossipPeer.round)
+        peers.call_with_per_peer_argument(
+            GossipPeer.set_values, list(torch.randn(num_peers, SIZE, generator=torch.Generator().manual_seed(0)))
+        )
+        peers.call_all(GossipPeer.run_round)
         assert spread(peers) > 1.0
-        peers.each(see_samples, list(range(1, num_peers + 1)))
-        peers.all(GossipPeer.round)
+        peers.call_with_per_peer_argument(see_samples, list(range(1, num_peers + 1)))
+        peers.call_all(GossipPeer.run_round)
         assert spread(peers) < 1e-6
 
 
@@ -255,8 +257,8 @@ def test_an_incomplete_exact_round_changes_nobody() -> None:
     """The mean of two out of three is not the swarm's."""
     options = ("swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=1", "gossip.exact_every=1")
     with start_swarm(config.load(None, [*options, "gossip.overlap=false", "gossip.matchmaking_s=1"]), SIZE) as peers:
-        present = Peers(peers[:2])
-        for ended in present.all(gossip):
+        present = RemotePeerGroup(peers[:2])
+        for ended in present.call_all(gossip):
             assert ended.report.outcome == "alone"
             assert ended.report.cause.startswith("no group of 3: peer-02 ")
             assert ended.unchanged
@@ -271,17 +273,19 @@ def see_samples(peer: GossipPeer, number: int) -> None:
 def test_a_model_of_one_element_averages_too(size: int) -> None:
     options = config.load(None, ["swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=1", "gossip.overlap=false"])
     with start_swarm(options, size) as peers:
-        peers.each(GossipPeer.set, [torch.full((size,), float(value)) for value in (1, 2, 6)])
-        assert [report.outcome for report in peers.all(GossipPeer.round)] == ["averaged"] * 3
-        for values in peers.all(GossipPeer.get):
+        peers.call_with_per_peer_argument(
+            GossipPeer.set_values, [torch.full((size,), float(value)) for value in (1, 2, 6)]
+        )
+        assert [report.outcome for report in peers.call_all(GossipPeer.run_round)] == ["averaged"] * 3
+        for values in peers.call_all(GossipPeer.get_values):
             torch.testing.assert_close(values, torch.full((size,), 3.0))
 
 
 def test_initial_peers_with_different_models_load_that_of_the_first() -> None:
     with start_swarm(settings("swarm.num_peers=3"), SIZE, build=DifferentStartPeer) as peers:
-        for values in peers.all(GossipPeer.get):
+        for values in peers.call_all(GossipPeer.get_values):
             assert torch.equal(values, torch.zeros(SIZE))
-        first, second, third = peers.all(notices)
+        first, second, third = peers.call_all(notices)
         assert first == second == []
         assert "began with another model than peer-00, and has taken over that one's" in third[0]
 
@@ -291,8 +295,8 @@ def test_loading_the_first_model_also_resets_the_outer_step() -> None:
     options = settings("swarm.num_peers=3", "gossip.steps=1", "gossip.overlap=false", "gossip.outer=nesterov")
     with start_swarm(options, SIZE, build=DifferentStartPeer) as peers:
         for _ in range(3):
-            peers.all(GossipPeer.round)
-        for values in peers.all(GossipPeer.get):
+            peers.call_all(GossipPeer.run_round)
+        for values in peers.call_all(GossipPeer.get_values):
             assert torch.equal(values, torch.zeros(SIZE))
 
 
@@ -311,7 +315,7 @@ def test_a_large_record_of_an_external_peer_reaches_the_driver() -> None:
     with start_swarm(options, SIZE) as starters:
         starters[0].call(paced_rounds, 1, 0.02)
         external = RemotePeer(GossipPeer, options, 1, SIZE, starters[0].call(GossipPeer.multiaddrs))
-        with Peers([external]):
+        with RemotePeerGroup([external]):
             external.receive(START_S)
             external.call(join_running)
             external.call(tell_of_many_classes)
@@ -336,13 +340,15 @@ def tell_of_many_classes(peer: GossipPeer) -> None:
 
 
 def heard_of_classes(peer: GossipPeer) -> int:
-    return sum(len(record.class_counts) for record in peer.engine.external_records() if isinstance(record, PeerStarted))
+    return sum(
+        len(record.class_counts) for record in peer.engine.take_external_records() if isinstance(record, PeerStarted)
+    )
 
 
 class DifferentDataPeer(GossipPeer):
     """Each peer has different data."""
 
-    def data_of(self, peer_index: int) -> str:
+    def data_digest(self, peer_index: int) -> str:
         return f"read by {peer_index}"
 
 
@@ -361,7 +367,7 @@ def test_a_final_round_that_meets_nobody_is_no_agreement_while_others_are_member
 
 
 def finish(peer: GossipPeer) -> tuple[str, bool]:
-    final = peer.engine.finish(peer.step)
+    final = peer.engine.run_final_rounds(peer.step)
     return final.outcome, final.agreed
 
 
@@ -370,8 +376,8 @@ def test_dht_nodes_that_forgot_each_other_reconnect() -> None:
     """This happens when a node stalls until all requests to and from it have timed out."""
     with start_swarm(settings("swarm.num_peers=3"), SIZE, build=ShortTTLPeer) as peers:
         for _ in range(3):  # a request in flight would make them known again
-            peers.all(command, "_forget_all")
-        wait_until(lambda: peers.all(num_members) == [3] * 3 and peers.all(command, "_num_known") == [2] * 3)
+            peers.call_all(command, "_forget_all")
+        wait_until(lambda: peers.call_all(num_members) == [3] * 3 and peers.call_all(command, "_num_known") == [2] * 3)
 
 
 class SlowClock(GossipPeer):
@@ -393,10 +399,10 @@ def test_peers_that_disagree_on_a_dead_member_still_agree_in_the_end() -> None:
     """Its declaration has expired for only one of them when the final round begins."""
     with start_swarm(settings("swarm.num_peers=3", "swarm.final_s=20"), SIZE, build=SlowClock) as peers:
         peers[2].process.kill()
-        living = Peers(peers[:2])
-        living.each(GossipPeer.set, [torch.zeros(SIZE), torch.ones(SIZE)])
+        living = RemotePeerGroup(peers[:2])
+        living.call_with_per_peer_argument(GossipPeer.set_values, [torch.zeros(SIZE), torch.ones(SIZE)])
         wait_until(lambda: peers[1].call(num_members) == 2)
         assert peers[0].call(num_members) == 3
-        assert living.all(finish) == [("averaged", True)] * 2
-        for found in living.all(GossipPeer.get):
+        assert living.call_all(finish) == [("averaged", True)] * 2
+        for found in living.call_all(GossipPeer.get_values):
             torch.testing.assert_close(found, torch.full((SIZE,), 0.5))

@@ -10,9 +10,9 @@ import torch
 from numpy.typing import NDArray
 
 from ray_gossip.mixing import average_round, squared_spread
-from ray_gossip.mixing.schedule import groups
+from ray_gossip.mixing.schedule import groups_for_round
 from ray_gossip.records import RoundReport
-from ray_gossip.testing import GossipPeer, Peers, start_swarm
+from ray_gossip.testing import GossipPeer, RemotePeerGroup, start_swarm
 from tests.swarm.swarms import blocking
 
 SIZE = 5003  # odd, so that reducers get slices of different lengths
@@ -39,16 +39,20 @@ def swarm(request: pytest.FixtureRequest) -> Iterator[Swarm]:
 class Swarm:
     """Real peers, and a simulation of the same swarm."""
 
-    def __init__(self, peers: Peers, schedule: str, group_size: int, alpha: float) -> None:
+    def __init__(self, peers: RemotePeerGroup, schedule: str, group_size: int, alpha: float) -> None:
         self.peers, self.schedule, self.group_size, self.alpha = peers, schedule, group_size, alpha
         self.simulated = np.random.default_rng(0).normal(size=(len(peers), SIZE)).astype(np.float32)
-        peers.each(GossipPeer.set, [torch.from_numpy(row.copy()) for row in self.simulated])
+        peers.call_with_per_peer_argument(
+            GossipPeer.set_values, [torch.from_numpy(row.copy()) for row in self.simulated]
+        )
 
     def round(self) -> list[RoundReport]:
         """Runs one round on both."""
-        reports: list[RoundReport] = self.peers.all(GossipPeer.round)
+        reports: list[RoundReport] = self.peers.call_all(GossipPeer.run_round)
         (round,) = {report.round for report in reports}
-        met = groups(self.schedule, round=round, num_members=len(self.peers), group_size=self.group_size, seed=3)
+        met = groups_for_round(
+            self.schedule, round=round, num_members=len(self.peers), group_size=self.group_size, seed=3
+        )
         self.simulated = average_round(self.simulated, met, self.alpha)
         for report in reports:
             (group,) = [group for group in met if report.peer_index in group]
@@ -58,7 +62,7 @@ class Swarm:
         return reports
 
     def values(self) -> NDArray[np.float32]:
-        return torch.stack(self.peers.all(GossipPeer.get)).numpy()
+        return torch.stack(self.peers.call_all(GossipPeer.get_values)).numpy()
 
 
 @pytest.mark.parametrize(
@@ -89,17 +93,17 @@ def test_three_fragments_take_three_times_the_rounds_with_a_third_of_the_bytes_e
     words = ["gossip.schedule=grid", "gossip.group_size=2", "gossip.fragments=3", "gossip.matchmaking_s=30", "seed=3"]
     start = torch.randn(4, SIZE, generator=torch.Generator().manual_seed(0))
     with start_swarm(blocking(4, *words), SIZE) as peers:
-        peers.each(GossipPeer.set, list(start))
+        peers.call_with_per_peer_argument(GossipPeer.set_values, list(start))
         sent = np.zeros(4)
         for turn in range(2):
             for piece in range(3):
-                before = torch.stack(peers.all(GossipPeer.get))
-                reports: list[RoundReport] = peers.all(GossipPeer.round)
-                after = torch.stack(peers.all(GossipPeer.get))
+                before = torch.stack(peers.call_all(GossipPeer.get_values))
+                reports: list[RoundReport] = peers.call_all(GossipPeer.run_round)
+                after = torch.stack(peers.call_all(GossipPeer.get_values))
                 begin, end = piece * SIZE // 3, (piece + 1) * SIZE // 3
                 moved = (after != before).any(dim=0).nonzero().squeeze()
                 assert (begin, end - 1) == (int(moved.min()), int(moved.max())), f"turn {turn}, piece {piece}"
-                met = groups("grid", round=turn, num_members=4, group_size=2, seed=3)
+                met = groups_for_round("grid", round=turn, num_members=4, group_size=2, seed=3)
                 torch.testing.assert_close(
                     after[:, begin:end],
                     torch.from_numpy(average_round(before.numpy(), met, 1.0))[:, begin:end],

@@ -24,7 +24,7 @@ from ray_gossip.gossip.protocols import FinalResult
 from ray_gossip.hive.averager import GossipAverager
 from ray_gossip.records import RoundReport
 from ray_gossip.secret_file import TEXT
-from ray_gossip.testing import START_S, GossipPeer, Peers, RemotePeer, start_swarm
+from ray_gossip.testing import START_S, GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from tests.swarm.changed import die, fail_in, patch_network_processes
 from tests.swarm.swarms import (
     blocking,
@@ -81,7 +81,7 @@ class ImpatientPeer(GossipPeer):
         super().__init__(config, peer_index, size, initial_peers)
 
 
-def until_met(peers: Peers, *, step_s: float, outcome: str, within_s: float) -> None:
+def until_met(peers: RemotePeerGroup, *, step_s: float, outcome: str, within_s: float) -> None:
     """Trains until every peer has a round with this outcome. The first all-reduce may block steps for seconds."""
     have_met, deadline = False, time.monotonic() + within_s
     while not have_met:
@@ -93,7 +93,7 @@ def until_met(peers: Peers, *, step_s: float, outcome: str, within_s: float) -> 
 
 
 def until_recovered(
-    peers: Peers,
+    peers: RemotePeerGroup,
     disturb: Callable[[], None],
     *,
     notified: Mapping[RemotePeer, int],
@@ -126,7 +126,9 @@ def until_recovered(
         has_recovered = has_notified and [(each.outcome, len(each.group)) for each in last] == ends
 
 
-def disturb(peers: Peers, victim: RemotePeer, kind: str, number: signal.Signals, *, step_s: float = 0.05) -> None:
+def disturb(
+    peers: RemotePeerGroup, victim: RemotePeer, kind: str, number: signal.Signals, *, step_s: float = 0.05
+) -> None:
     """Sends a signal to one process of a peer, and waits for recovery."""
     pid = network_processes(victim)[KINDS[kind]].pid
     until_recovered(peers, lambda: os.kill(pid, number), notified={victim: 1}, step_s=step_s)
@@ -137,15 +139,15 @@ def disturb(peers: Peers, victim: RemotePeer, kind: str, number: signal.Signals,
 def test_a_killed_process_is_replaced_and_only_the_round_in_flight_is_lost(kind: str, is_initial_peer: bool) -> None:
     with start_swarm(settings(), SIZE) as peers:
         state = torch.linspace(-1, 1, SIZE)
-        peers.each(GossipPeer.set, [state, state])
+        peers.call_with_per_peer_argument(GossipPeer.set_values, [state, state])
         victim = peers[0 if is_initial_peer else 1]
-        before = peers.all(ports)
+        before = peers.call_all(ports)
         assert all(PORTS[0] <= port <= PORTS[1] for each in before for port in each)
         disturb(peers, victim, kind, signal.SIGKILL)
-        assert peers.all(ports) == before, "the others know these ports"
+        assert peers.call_all(ports) == before, "the others know these ports"
         (notified,) = victim.call(notices)
         assert f"the {kind} of this peer died; another one took its place after" in notified
-        for found in peers.all(GossipPeer.get):
+        for found in peers.call_all(GossipPeer.get_values):
             assert torch.equal(found, state)  # identical peers that average stay so, bit for bit
 
 
@@ -185,14 +187,14 @@ class Impatient:
 def test_an_abandoned_download_does_not_harm_the_donor() -> None:
     with start_swarm(settings(), SIZE) as peers:
         pids = [network_processes(peer)[0].pid for peer in peers]
-        with Peers([RemotePeer(Impatient, peers[0].call(GossipPeer.multiaddrs)[0])]) as (external,):
+        with RemotePeerGroup([RemotePeer(Impatient, peers[0].call(GossipPeer.multiaddrs)[0])]) as (external,):
             external.receive(START_S)
             assert external.call(Impatient.ask, 0.05) == 0, "nobody trains, so the model comes later"
             assert external.call(Impatient.ask, START_S) >= 3, "the first request has been answered by then"
         for peer in peers:
             peer.send(paced, TURN_S, 0.05)
         assert all(reports[-1].outcome == "averaged" for reports, _ in (peer.receive() for peer in peers))
-        assert peers.all(notices) == [[], []]
+        assert peers.call_all(notices) == [[], []]
         assert [network_processes(peer)[0].pid for peer in peers] == pids
 
 
@@ -217,7 +219,7 @@ def until_averaged(peer: GossipPeer, count: int) -> None:
     deadline = time.monotonic() + 60.0
     while count:
         assert time.monotonic() < deadline
-        count -= peer.round().outcome == "averaged"
+        count -= peer.run_round().outcome == "averaged"
 
 
 @pytest.mark.parametrize(("words", "atol"), [("gossip.outer=nesterov", 0.0), ("gossip.compression=int8", 0.03)])
@@ -229,13 +231,13 @@ def test_a_restarted_process_keeps_the_reference_and_outer_momentum(words: str, 
     ends = []
     for is_disturbed in (False, True):
         with start_swarm(blocking(2, "gossip.group_size=2", words), SIZE) as peers:
-            peers.each(fill, [1, 2])
-            peers.all(until_averaged, 2)
+            peers.call_with_per_peer_argument(fill, [1, 2])
+            peers.call_all(until_averaged, 2)
             if is_disturbed:
                 os.kill(peers[1].call(network_pid), signal.SIGKILL)
-            peers.all(until_averaged, 2)
+            peers.call_all(until_averaged, 2)
             assert len(peers[1].call(notices)) == is_disturbed
-            ends.append(peers.all(GossipPeer.get))
+            ends.append(peers.call_all(GossipPeer.get_values))
     for undisturbed, disturbed in zip(*ends, strict=True):
         torch.testing.assert_close(undisturbed, disturbed, atol=atol, rtol=0.0)
 
@@ -257,10 +259,12 @@ def test_the_processes_of_all_peers_die_at_once_and_reconnect(kind: str) -> None
 
 def test_the_network_process_of_the_last_peer_is_replaced() -> None:
     with start_swarm(settings(), SIZE) as peers:
-        peers.all(paced, 2.0, 0.05)
+        peers.call_all(paced, 2.0, 0.05)
         peers[0].call(GossipPeer.shutdown)
         last, pid = peers[1], peers[1].call(network_pid)
-        until_recovered(Peers([last]), lambda: os.kill(pid, signal.SIGKILL), notified={last: 1}, outcome="alone")
+        until_recovered(
+            RemotePeerGroup([last]), lambda: os.kill(pid, signal.SIGKILL), notified={last: 1}, outcome="alone"
+        )
         (notified,) = peers[1].call(notices)
         assert "the network process of this peer died; another one took its place after" in notified
 
@@ -311,9 +315,9 @@ def test_a_process_that_dies_at_any_step_of_joining_is_replaced(tmp_path: Path) 
     options, state = settings(), torch.linspace(-1, 1, SIZE)
     with start_swarm(options, SIZE, build=FrailPeer) as starters:
         assert len(starters[1].call(notices)) == 3  # one more died during a restart
-        starters.each(GossipPeer.set, [state, state])
+        starters.call_with_per_peer_argument(GossipPeer.set_values, [state, state])
         joining_peer = RemotePeer(FrailPeer, options, 2, SIZE, starters[0].call(GossipPeer.multiaddrs))
-        with Peers([joining_peer]):
+        with RemotePeerGroup([joining_peer]):
             joining_peer.receive(START_S)
             for starter in starters:
                 starter.send(paced_until, tmp_path / "enough")
@@ -341,7 +345,7 @@ NUM_PEERS = 3
 
 
 def finish(peer: GossipPeer) -> FinalResult:
-    return peer.engine.finish(peer.step)
+    return peer.engine.run_final_rounds(peer.step)
 
 
 def finish_later(peer: GossipPeer) -> FinalResult:
@@ -349,7 +353,7 @@ def finish_later(peer: GossipPeer) -> FinalResult:
     ends_at = time.monotonic() + 4.0
     while time.monotonic() < ends_at:
         time.sleep(0.05)
-        peer.engine.network.check()
+        peer.engine.network.check_health()
     return finish(peer)
 
 
@@ -357,7 +361,7 @@ def finish_later(peer: GossipPeer) -> FinalResult:
 def test_peers_whose_network_processes_die_in_the_final_round_still_agree(killed: list[int]) -> None:
     """The last peer arrives late, so its network process may die before the round. The first peer leads."""
     with start_swarm(blocking(NUM_PEERS, f"gossip.group_size={NUM_PEERS}", "gossip.steps=1000"), 1000) as peers:
-        peers.each(fill, [1, 2, 3])
+        peers.call_with_per_peer_argument(fill, [1, 2, 3])
         pids = [peers[index].call(network_pid) for index in killed]
         for peer in peers[:-1]:
             peer.send(finish)

@@ -52,7 +52,7 @@ def test_a_killed_peer_leaves_no_process(is_in_a_round: bool) -> None:
 def test_network_processes_share_only_unnamed_memory_and_never_preempt_the_trainer() -> None:
     """Named memory would outlive a killed peer."""
     with start_swarm(blocking(2), 1000) as peers:
-        for ended in peers.all(gossip):
+        for ended in peers.call_all(gossip):
             assert ended.report.outcome == "averaged", ended.report
         for peer in peers:
             processes = network_processes(peer)
@@ -68,11 +68,11 @@ def test_network_processes_share_only_unnamed_memory_and_never_preempt_the_train
 @pytest.mark.parametrize("start_method", ["fork", pytest.param("spawn", marks=pytest.mark.slow)])
 def test_an_orderly_shutdown_is_quick_and_leaves_nothing(start_method: Literal["fork", "spawn"]) -> None:
     with start_swarm(blocking(3, "gossip.group_size=3"), 1000, start_method=start_method) as peers:
-        for ended in peers.all(gossip):
+        for ended in peers.call_all(gossip):
             assert ended.report.outcome == "averaged", ended.report
         processes = [process for peer in peers for process in network_processes(peer)]
         started = time.monotonic()
-        peers.all(GossipPeer.shutdown)
+        peers.call_all(GossipPeer.shutdown)
         assert time.monotonic() - started < DEADLINE_S
         assert_they_end(processes)
 
@@ -81,7 +81,7 @@ def test_an_orderly_shutdown_is_quick_and_leaves_nothing(start_method: Literal["
 def test_a_peer_leaves_while_others_are_in_a_round_with_it() -> None:
     """Neither side waits for the other."""
     with start_swarm(blocking(3, "gossip.group_size=3", "gossip.matchmaking_s=30"), 1000) as peers:
-        peers.all(gossip)
+        peers.call_all(gossip)
         for peer in peers[:2]:
             peer.send(gossip)
         wait_until(lambda: peers[2].call(called_to) >= 1, DEADLINE_S)  # the others wait for it in round 1
@@ -95,7 +95,7 @@ def test_a_peer_leaves_while_others_are_in_a_round_with_it() -> None:
 
 
 def called_to(peer: GossipPeer) -> int:
-    return peer.engine.network.signals.called
+    return peer.engine.network.signals.called_round
 
 
 @pytest.mark.slow

@@ -5,11 +5,11 @@ import torch
 from torch import distributed, nn
 
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
-from ray_gossip.tensor_memory import bytes_of, cpu_copy, split_sparse
+from ray_gossip.tensor_memory import cpu_copy, split_sparse, tensor_to_bytes
 from ray_gossip.training import ranks as ranks_module
 from ray_gossip.training.averaged import ModelState
-from ray_gossip.training.optimizer_state import export_optimizer_state, forget
-from ray_gossip.training.ranks import Ranks
+from ray_gossip.training.optimizer_state import export_optimizer_state, reset_optimizer_state
+from ray_gossip.training.ranks import RankGroup
 from ray_gossip.training.state import LoopState
 from tests import simulated_device
 from tests.torchrun import run_ranks
@@ -40,13 +40,13 @@ def trained(seed):
 
 def bits(model, optimizer):
     tensors = {**model.state_dict(), **export_optimizer_state(optimizer)}
-    return {name: bytes_of(tensor) for name, tensor in tensors.items()}
+    return {name: tensor_to_bytes(tensor) for name, tensor in tensors.items()}
 
 
 def take_over_in_every_rank():
     distributed.init_process_group("simccl")
     ranks_module._PIECE_BYTES = PIECE_BYTES
-    ranks, sizes = Ranks(distributed.group.WORLD), {"pickled": [], "sent": []}
+    ranks, sizes = RankGroup(distributed.group.WORLD), {"pickled": [], "sent": []}
     pickle, send = distributed.distributed_c10d._object_to_tensor, distributed.broadcast
 
     def measured_pickle(*arguments):
@@ -65,10 +65,12 @@ def take_over_in_every_rank():
     transfer = StateTransfer(
         local_step=3,
         state=torch.empty(of_donor.size),
-        rest={name: cpu_copy(tensor) for name, tensor in split_sparse(of_donor.rest()).items()},
-        memory=export_optimizer_state(donors_optimizer),
+        unaveraged_tensors={
+            name: cpu_copy(tensor) for name, tensor in split_sparse(of_donor.unaveraged_tensors_by_name()).items()
+        },
+        optimizer_state=export_optimizer_state(donors_optimizer),
     )
-    of_donor.read(transfer.state)
+    of_donor.read_flat(transfer.state)
     model, optimizer = trained(ranks.rank)
     state, snapshot = LoopState(model, ModelState(model), optimizer, ranks), None
     if ranks.rank == 0:
@@ -76,22 +78,22 @@ def take_over_in_every_rank():
         snapshot.attach(state)
 
     found = {"donor": bits(donor, donors_optimizer)}
-    ranks.call(snapshot, lambda snapshot: snapshot.take_over(transfer))
+    ranks.call_on_rank_zero(snapshot, lambda snapshot: snapshot.load_transfer(transfer))
     found["joined"] = bits(model, optimizer)
     found["devices"] = {name: value.device.type for name, value in optimizer.state[model.full].items()}
     found["sizes"] = {name: [*values] for name, values in sizes.items()}
 
     def restore(snapshot):
-        forget(optimizer)
-        snapshot.take_over(StateTransfer(local_step=3, state=transfer.state, rest=None))
+        reset_optimizer_state(optimizer)
+        snapshot.load_transfer(StateTransfer(local_step=3, state=transfer.state, unaveraged_tensors=None))
 
-    ranks.call(snapshot, restore)
+    ranks.call_on_rank_zero(snapshot, restore)
     found["num_states_after_restore"] = len(optimizer.state)
 
     for moved_rank in range(ranks.size):
         if ranks.rank == moved_rank:
             model.cpu()
-        ranks.call(snapshot, lambda _: state.add_to_state(torch.ones(of_donor.size)))
+        ranks.call_on_rank_zero(snapshot, lambda _: state.add_to_state(torch.ones(of_donor.size)))
     found["on_cpu"] = model.full.detach() - donor.full.detach().cpu()
     distributed.destroy_process_group()
     return found

@@ -62,7 +62,7 @@ def two_by_two(tmp_path_factory):
     """The records of two peers of two processes, and the parameters of each rank."""
     folder = tmp_path_factory.mktemp("parameters")
     with start_workers(settings(folder)) as peers:
-        records = peers.all(run)
+        records = peers.call_all(run)
         return records, [[recorded(folder, peer, rank) for rank in (0, 1)] for peer in peers]
 
 
@@ -71,7 +71,7 @@ def two_by_one(tmp_path_factory):
     """The records of two peers of one process with twice the batch."""
     overrides = ("swarm.processes_per_peer=1", "data.batch_size=32")
     with start_workers(settings(tmp_path_factory.mktemp("parameters"), *overrides)) as peers:
-        return peers.all(run)
+        return peers.call_all(run)
 
 
 def test_the_ranks_of_a_peer_hold_the_same_bits_at_every_step(two_by_two):
@@ -219,7 +219,7 @@ def test_the_ranks_of_all_peers_share_the_samples_of_an_epoch(tmp_path):
     with start_workers(
         loop_settings("sampling_loop", "swarm.num_peers=2", f"train.loop_args.folder={tmp_path}")
     ) as peers:
-        peers.all(run)
+        peers.call_all(run)
     (seen_00, stream_00), (seen_01, stream_01), (seen_10, stream_10), (seen_11, stream_11) = map(
         torch.load, sorted(tmp_path.glob("*.pt"))
     )

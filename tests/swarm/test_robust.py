@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from ray_gossip.causes import Code
-from ray_gossip.testing import GossipPeer, Peers, start_swarm
+from ray_gossip.testing import GossipPeer, RemotePeerGroup, start_swarm
 from tests.swarm.swarms import blocking, fill, values_of
 
 SIZE, BAD = 5003, 2
@@ -18,40 +18,42 @@ PORTS = (FIRST, FIRST + 5)
 
 
 def spoil(peer: GossipPeer) -> None:
-    peer.set(1e6 * peer.get())
+    peer.set_values(1e6 * peer.get_values())
 
 
 @pytest.fixture(scope="module", params=["clip", pytest.param("trimmed", marks=pytest.mark.slow)])
-def peers(request: pytest.FixtureRequest) -> Iterator[Peers]:
+def peers(request: pytest.FixtureRequest) -> Iterator[RemotePeerGroup]:
     words = ("gossip.group_size=4", f"gossip.robust={request.param}", f"swarm.port_range={[*PORTS]}")
     with start_swarm(blocking(4, *words), SIZE) as peers:
         yield peers
 
 
-def test_each_peer_gets_its_own_port_of_a_narrow_range(peers: Peers) -> None:
-    ports = [int(address.split("/")[4]) for each in peers.all(GossipPeer.multiaddrs) for address in each]
+def test_each_peer_gets_its_own_port_of_a_narrow_range(peers: RemotePeerGroup) -> None:
+    ports = [int(address.split("/")[4]) for each in peers.call_all(GossipPeer.multiaddrs) for address in each]
     assert len({*ports}) == len(ports) == 4
     assert all(PORTS[0] <= port <= PORTS[1] for port in ports)
 
 
-def test_an_outlier_is_reported_and_hardly_moves_the_others(peers: Peers) -> None:
+def test_an_outlier_is_reported_and_hardly_moves_the_others(peers: RemotePeerGroup) -> None:
     for index, peer in enumerate(peers):
         peer.call(fill, index)
     peers[BAD].call(spoil)
-    reports = peers.all(GossipPeer.round)
+    reports = peers.call_all(GossipPeer.run_round)
     assert [report.outcome for report in reports] == ["averaged"] * 4
     assert {report.cause for report in reports} == {f"peer-{BAD:02d} {Code.FAR_OUT}"}
     honest = torch.stack([values_of(index, SIZE) for index in range(4) if index != BAD])
     for index in range(4):
         if index != BAD:
-            moved = peers[index].call(GossipPeer.get) - honest.mean(dim=0)
+            moved = peers[index].call(GossipPeer.get_values) - honest.mean(dim=0)
             assert float(torch.linalg.vector_norm(moved)) < float(torch.linalg.vector_norm(honest[0]))
-            assert torch.allclose(peers[index].call(GossipPeer.get), peers[0].call(GossipPeer.get), atol=1e-5)
+            assert torch.allclose(
+                peers[index].call(GossipPeer.get_values), peers[0].call(GossipPeer.get_values), atol=1e-5
+            )
 
 
-def test_a_group_too_small_for_a_robust_mean_does_not_average(peers: Peers) -> None:
+def test_a_group_too_small_for_a_robust_mean_does_not_average(peers: RemotePeerGroup) -> None:
     for index in (1, BAD):
         peers[index].call(GossipPeer.shutdown)
-    reports = Peers([peers[0], peers[3]]).all(GossipPeer.round)
+    reports = RemotePeerGroup([peers[0], peers[3]]).call_all(GossipPeer.run_round)
     assert [report.outcome for report in reports] == ["alone"] * 2
     assert all(Code.TOO_FEW in report.cause for report in reports)

@@ -13,7 +13,7 @@ from ray_gossip.checkpoints.writer import ResumeSource
 from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.loop.worker import Worker
 from ray_gossip.records import Evaluation, PeerFinished, PeerStarted, RoundReport, Saved
-from ray_gossip.testing import START_S, Peers, RemotePeer
+from ray_gossip.testing import START_S, RemotePeer, RemotePeerGroup
 from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.trainer import Trainer
@@ -66,16 +66,16 @@ def train(options, *, has_fault=False, **arguments):
     """Returns the records and the final model of each peer."""
     with start_workers(options, **arguments) as peers:
         if has_fault:
-            peers.all(plant_fault)
-        return peers.all(run), peers.all(saved_model)
+            peers.call_all(plant_fault)
+        return peers.call_all(run), peers.call_all(saved_model)
 
 
 def saved_model(worker):
-    return b"".join(worker.model())
+    return b"".join(worker.serialized_model_chunks())
 
 
 def resume_source(folder, saved):
-    file = {"mark": saved.mark, "name": saved.name, "num_bytes": saved.num_bytes}
+    file = {"checkpoint_step": saved.mark, "name": saved.name, "num_bytes": saved.num_bytes}
     return ResumeSource(place=str(folder), **file, samples=saved.samples, is_same_shard=True)
 
 
@@ -155,7 +155,7 @@ def check_late_peer(_, has_fault):
         peers[1].send(Loop.finish)
         (first_outcome, _, first), (late_outcome, optimizer_steps, late) = [peer.receive(RUN_S) for peer in peers]
     finally:
-        Peers(peers).__exit__(None, None, None)
+        RemotePeerGroup(peers).__exit__(None, None, None)
     assert first_outcome == late_outcome == "averaged"
     assert min(optimizer_steps) >= 10
     assert late.pop("scale") == pytest.approx(first.pop("scale"), rel=2**-7)
@@ -177,13 +177,13 @@ def check_two_ranks(folder, has_fault):
     options = settings(*factory, "swarm.num_peers=2", "swarm.gpus_per_peer=2", "swarm.final_s=120")
     with start_workers(options) as peers:
         if has_fault:
-            peers.all(plant_fault)
-        for records, end_s in peers.all(run_and_time_end):
+            peers.call_all(plant_fault)
+        for records, end_s in peers.call_all(run_and_time_end):
             assert only(PeerFinished, records)[0].final_outcome == "averaged"
             assert only(Evaluation, records)[-1].accuracy > 0.8
             assert end_s < options.swarm.final_s / 2
-        assert min(peers.all(count_collectives)) >= options.train.local_steps
-        peers.all(Worker.shutdown)
+        assert min(peers.call_all(count_collectives)) >= options.train.local_steps
+        peers.call_all(Worker.shutdown)
     assert {path.name for path in folder.glob("device-*")} == {"device-0", "device-1"}
 
 
@@ -222,8 +222,8 @@ def check_round_takes_one_transfer_each_way():
     state = make_trainer().averaged
     vector = torch.empty(state.size)
     torch.sim.counts.clear()
-    state.read(vector)
-    state.add(vector)
+    state.read_flat(vector)
+    state.add_flat(vector)
     counts = torch.sim.counts
     assert (counts["transfers"], counts["waits"]) == (2, 1)
     assert counts["bytes_to_host"] == counts["bytes_to_device"] == 4 * state.size
@@ -233,8 +233,8 @@ def check_mixed_dtypes_are_written():
     model = nn.Sequential(nn.Linear(2, 2, dtype=torch.bfloat16), nn.Linear(2, 2), nn.BatchNorm1d(2)).to("sim")
     state = ModelState(model)
     values, found = torch.arange(float(state.size)), torch.empty(state.size)
-    state.write(values)
-    state.read(found)
+    state.write_flat(values)
+    state.read_flat(found)
     assert found.equal(values)
 
 
@@ -243,7 +243,7 @@ def check_drift_check_leaves_frozen_weights_on_device():
     drift = DriftCheck(ModelState(model))
     model[0].weight[700].add_(1.0)
     torch.sim.counts.clear()
-    assert "0.weight" in drift.check()[0]
+    assert "0.weight" in drift.find_drift()[0]
     assert torch.sim.counts["bytes_to_host"] < model[0].weight.nbytes / 100
 
 

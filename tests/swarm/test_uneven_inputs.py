@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import ray_gossip
 from ray_gossip.errors import UserError
-from ray_gossip.tensor_memory import bytes_of
+from ray_gossip.tensor_memory import tensor_to_bytes
 from tests.torchrun import run_ranks
 
 CONFIG = {"gossip": {"steps": 2}, "swarm": {"start_s": 120, "final_s": 60}}
@@ -31,7 +31,7 @@ def backward(model):
 
 def bits(model, optimizer=None):
     states = [] if optimizer is None else [value for state in optimizer.state.values() for value in state.values()]
-    return b"".join(map(bytes_of, [*model.parameters(), *states]))
+    return b"".join(map(tensor_to_bytes, [*model.parameters(), *states]))
 
 
 def train_uneven_epochs(model, optimizer, peer, *, calls_step):

@@ -26,30 +26,30 @@ from hivemind.utils import get_dht_time
 
 from ray_gossip import config
 from ray_gossip.config import Config
-from ray_gossip.gossip.external_peers import pack
-from ray_gossip.gossip.identity import Listen, SwarmSettings
-from ray_gossip.gossip.network import Network
-from ray_gossip.hive import indices, quiet_hivemind
+from ray_gossip.gossip.external_peers import pack_record
+from ray_gossip.gossip.identity import ListenOptions, SwarmSettings
+from ray_gossip.gossip.network import NetworkClient
+from ray_gossip.hive import indices, silence_hivemind_logs
 from ray_gossip.hive.averager import GossipAverager
-from ray_gossip.hive.dht_records import make_identity
+from ray_gossip.hive.dht_records import write_new_identity
 from ray_gossip.hive.indices import reserved_index
-from ray_gossip.hive.swarm_settings import SWARM_SETTINGS_KEY, look_up
+from ray_gossip.hive.swarm_settings import SWARM_SETTINGS_KEY, get_dht_record
 from ray_gossip.records import Notice
-from ray_gossip.secret_file import TEXT, given
-from ray_gossip.testing import GossipPeer, Peers, RemotePeer, start_swarm
+from ray_gossip.secret_file import TEXT, read_secret
+from ray_gossip.testing import GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import blocking, gossip, let_in, notices, start_daemon, start_node
 from tests.swarm.test_membership import SIZE, ShortTTLPeer, paced_for
 
 ANSWER_S, NOTICE_S = 10.0, 60.0
-RECORD = pack(Notice(peer_index=7, wall_time=0.0, text="a stranger was here"))
+RECORD = pack_record(Notice(peer_index=7, wall_time=0.0, text="a stranger was here"))
 
 
 class Caller:
     """A libp2p node that knows a peer's address, and maybe a secret."""
 
     def __init__(self, addresses: Sequence[str], secret: str | None) -> None:
-        quiet_hivemind()
+        silence_hivemind_logs()
         self._loop = asyncio.new_event_loop()
         self._callee = PeerID.from_base58(addresses[0].rpartition("/")[2])
         self._p2p = self._loop.run_until_complete(start_daemon(initial_peers=list(addresses)))
@@ -95,7 +95,7 @@ ENDPOINTS: dict[str, Endpoint] = {"get": get, "tell": tell, "download": download
 
 
 def call_as_stranger(addresses: Sequence[str], secret: str | None) -> tuple[str, list[str]]:
-    with Peers([RemotePeer(Caller, addresses, secret)]) as (stranger,):
+    with RemotePeerGroup([RemotePeer(Caller, addresses, secret)]) as (stranger,):
         stranger.receive()
         return stranger.call(Caller.name), stranger.call(Caller.try_endpoints)
 
@@ -103,19 +103,19 @@ def call_as_stranger(addresses: Sequence[str], secret: str | None) -> tuple[str,
 def test_a_stranger_gets_no_answer_and_a_member_does() -> None:
     secret = os.environ[TEXT]  # shared by all swarms of the tests
     with start_swarm(blocking(2), SIZE) as peers:
-        assert {ended.report.outcome for ended in peers.all(gossip)} == {"averaged"}
+        assert {ended.report.outcome for ended in peers.call_all(gossip)} == {"averaged"}
         addresses = peers[0].call(GossipPeer.multiaddrs)
         names = []
         for kind in (None, secrets.token_hex(32)):
             name, opened = call_as_stranger(addresses, kind)
             assert opened == []
             names.append(name)
-        assert {ended.report.outcome for ended in peers.all(gossip)} == {"averaged"}
+        assert {ended.report.outcome for ended in peers.call_all(gossip)} == {"averaged"}
         _, opened = call_as_stranger(addresses, secret)
         assert opened == [*ENDPOINTS]
         deadline, refusals = time.monotonic() + NOTICE_S, list[str]()
         while not refusals and time.monotonic() < deadline:
-            peers.all(gossip)
+            peers.call_all(gossip)
             refusals = [notice for notice in peers[0].call(notices) if "was refused" in notice]
         assert len(refusals) == 1
         assert refusals[0].startswith(f"peer {names[0]} was refused: it shows no proof that it belongs to this run; ")
@@ -133,11 +133,11 @@ class Liar:
 
     def __init__(self, initial_peers: Sequence[str], identity_path: Path, config: Config) -> None:
         while not identity_path.exists() or identity_path.read_bytes()[PUBLIC_KEY] >= b"\x00\x10":
-            make_identity(identity_path)  # a low peer id wins ties
-        listen = Listen(identity_path=identity_path, secret=given(None))
+            write_new_identity(identity_path)  # a low peer id wins ties
+        listen = ListenOptions(identity_path=identity_path, secret=read_secret(None))
         self.dht = start_node(initial_peers, listen, may_be_taken=False)
         self.own, self.num_copied = self.dht.peer_id.to_bytes(), 0
-        other = SwarmSettings.of(config, run_id="another-run", has_driver=True)
+        other = SwarmSettings.from_config(config, run_id="another-run", has_driver=True)
         for value in ("no swarm settings at all", other.to_wire()):
             assert self.store(SWARM_SETTINGS_KEY, value, WEEK_S)
         threading.Thread(target=self.copy_claims, daemon=True).start()
@@ -148,7 +148,7 @@ class Liar:
 
     def copy_claims(self) -> None:
         while True:
-            record = look_up(self.dht, "test.indices", within_s=10.0)
+            record = get_dht_record(self.dht, "test.indices", within_s=10.0)
             claims = dict(record.value) if record is not None else {}
             copied = claims.pop(self.own, None)
             latest = max(claims.values(), key=lambda claim: claim.expiration_time, default=copied)
@@ -165,13 +165,15 @@ class JoiningPeer:
 
     def __init__(self, initial_peers: Sequence[str], options: Config) -> None:
         patch_network_processes(lambda: setattr(indices, "_SETTLE_S", 4.0))  # gives the liar time to copy each claim
-        self.network = Network(options, listen=Listen(secret=given(None)), initial_peers=initial_peers, place=None)
+        self.network = NetworkClient(
+            options, listen=ListenOptions(secret=read_secret(None)), initial_peers=initial_peers, place=None
+        )
 
     def place(self) -> tuple[str, int, int]:
         """Returns the run id, the peer index, and this peer's reserved index."""
         identity = self.network.identity
         own_index = reserved_index(PeerID.from_base58(identity.peer_id).to_bytes())
-        return identity.place.swarm_settings.run_id, identity.peer_index, own_index
+        return identity.slot.swarm_settings.run_id, identity.peer_index, own_index
 
 
 @pytest.mark.slow
@@ -179,9 +181,9 @@ def test_a_lying_member_cannot_lock_out_a_joining_peer(tmp_path: Path) -> None:
     options = config.load(None, ["gossip.group_size=2", "swarm.num_peers=2"])
     with start_swarm(options, SIZE) as starters:
         addresses = starters[0].call(GossipPeer.multiaddrs)
-        with Peers([RemotePeer(Liar, addresses, tmp_path / "identity", options)]) as (liar,):
+        with RemotePeerGroup([RemotePeer(Liar, addresses, tmp_path / "identity", options)]) as (liar,):
             liar.receive()
-            with Peers([RemotePeer(JoiningPeer, addresses, options)]) as (joining_peer,):
+            with RemotePeerGroup([RemotePeer(JoiningPeer, addresses, options)]) as (joining_peer,):
                 joining_peer.receive()
                 run_id, peer_index, own_index = joining_peer.call(JoiningPeer.place)
             assert liar.call(Liar.copied) >= 3
@@ -207,7 +209,7 @@ class Refuses:
 
         changed: Any = DHTProtocol
         changed.rpc_store = refuse
-        listen = Listen(identity_path=identity_path, secret=given(None))
+        listen = ListenOptions(identity_path=identity_path, secret=read_secret(None))
         self.dht: hivemind.DHT = start_node(initial_peers, listen)
 
 
@@ -218,9 +220,9 @@ def test_one_node_that_refuses_declarations_keeps_nobody_out_of_rounds(tmp_path:
     options = config.load(None, ["gossip.group_size=2", "swarm.num_peers=2", interval])
     with start_swarm(options, SIZE, build=ShortTTLPeer) as peers:
         node = RemotePeer(Refuses, peers[0].call(GossipPeer.multiaddrs), tmp_path / "identity")
-        with Peers([node]):
+        with RemotePeerGroup([node]):
             node.receive()
-            peers.all(paced_for, 4.0, 0.05)
-            outcomes = Counter(report.outcome for each in peers.all(paced_for, 11.0, 0.05) for report in each)
+            peers.call_all(paced_for, 4.0, 0.05)
+            outcomes = Counter(report.outcome for each in peers.call_all(paced_for, 11.0, 0.05) for report in each)
     assert outcomes["averaged"] >= 2
     assert outcomes.keys() == {"averaged"}

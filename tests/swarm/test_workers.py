@@ -142,7 +142,7 @@ def test_a_hung_server_is_killed_and_forks_no_abandoned_request(monkeypatch: pyt
     assert not launcher.start_server("ray_gossip.forking.workers", name, python=sys.executable, within_s=60.0)
     monkeypatch.setattr(launcher, "server_name", lambda *_: name)
     first = launcher._connect_to_ready_server(sys.executable)
-    server = psutil.Process(launcher.peer_credentials(first)[0])
+    server = psutil.Process(launcher.socket_peer_credentials(first)[0])
     server.suspend()
     first.close()
     given_up = launcher._connect(name)

@@ -2,9 +2,9 @@
 
 import torch
 
-from ray_gossip.gossip.identity import InitialPeer, Listen
-from ray_gossip.loop.worker import Assignment, Worker
-from ray_gossip.testing import Peers, RemotePeer
+from ray_gossip.gossip.identity import InitialPeer, ListenOptions
+from ray_gossip.loop.worker import Worker, WorkerSpec
+from ray_gossip.testing import RemotePeer, RemotePeerGroup
 
 RUN_S = 180.0  # several processes import torch on a busy machine
 
@@ -15,16 +15,16 @@ def start_workers(config, *, checkpoint_dir=None, **assignment):
     for index in range(config.swarm.num_peers):
         role = InitialPeer(run_id="test", peer_index=index, has_driver=False)
         addresses = peers[0].call(Worker.multiaddrs) if peers else []
-        peers.append(RemotePeer(_build, Assignment(config, role, **assignment), addresses, checkpoint_dir))
+        peers.append(RemotePeer(_build, WorkerSpec(config, role, **assignment), addresses, checkpoint_dir))
         peers[-1].receive(RUN_S)
-    return Peers(peers)
+    return RemotePeerGroup(peers)
 
 
 def start_worker(config, initial_peers):
     """Starts a peer that joins a running swarm."""
-    peer = RemotePeer(_build, Assignment(config, None), initial_peers, None)
+    peer = RemotePeer(_build, WorkerSpec(config, None), initial_peers, None)
     peer.receive(RUN_S)
-    return Peers([peer])
+    return RemotePeerGroup([peer])
 
 
 def run(worker):
@@ -37,4 +37,6 @@ def only(kind, records):
 
 def _build(assignment, initial_peers, checkpoint_dir):
     torch.set_num_threads(1)
-    return Worker(assignment, listen=Listen(), initial_peers=lambda: initial_peers, checkpoint_dir=checkpoint_dir)
+    return Worker(
+        assignment, listen=ListenOptions(), initial_peers=lambda: initial_peers, checkpoint_dir=checkpoint_dir
+    )

@@ -19,7 +19,7 @@ from ray_gossip.hive.membership import Membership
 from ray_gossip.hive.swarm_settings import SWARM_SETTINGS_KEY
 
 DEADLINE_S = 5.0
-SWARM_SETTINGS = SwarmSettings.of(Config(), run_id="test", has_driver=False)
+SWARM_SETTINGS = SwarmSettings.from_config(Config(), run_id="test", has_driver=False)
 
 
 def use_loop_clock(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,9 +87,9 @@ def enter(dht: DictionaryDHT, name: str, peer_index: int, control: ConsensusCont
 
 
 def stop_renewing(peer: Membership) -> None:
-    assert peer._renewing is not None
-    peer._renewing.cancel()
-    peer._renewing = None
+    assert peer._renew_task is not None
+    peer._renew_task.cancel()
+    peer._renew_task = None
 
 
 async def until(condition: Callable[[], Awaitable[bool]]) -> None:

@@ -77,7 +77,7 @@ class Actor:
         if self.is_hung:
             return Reference(is_ready=False)
         match method:
-            case "started":
+            case "peer_started_record":
                 return Reference(self._failure or self._started, is_ready=self.index not in self._cluster.slow_starts)
             case "run":
                 if self.incarnation and self._joins:
@@ -85,7 +85,7 @@ class Actor:
                 return self.stream
             case "leave":
                 self.report_left()
-            case "agree":
+            case "begin_final_round":
                 self.report(finished(self.index, outcome=self.final_outcome))
                 self.stream.is_closed = True
             case "stop":
@@ -93,7 +93,7 @@ class Actor:
                 return Reference(10 + self.index)
             case "snapshot":
                 return Reference(f"snapshot of {self.index}.{self.incarnation}")
-            case "model_piece":
+            case "next_model_chunk":
                 self._position = 0 if kwargs["is_first"] else self._position + PIECE_BYTES
                 piece = MODEL[self._position : self._position + PIECE_BYTES]
                 return Reference(piece, is_ready=self._position < self.model_stalls_at)
@@ -171,14 +171,14 @@ class Cluster:
     def release(self):
         self.num_releases += 1
 
-    def move(self, index):
+    def move_bundle(self, index):
         self.nodes[index] = self.spare_node
 
-    def has_room(self, index):
+    def is_placed(self, index):
         return self.nodes[index] is not None
 
-    def indices_with_room(self):
-        return [index for index in self.nodes if self.has_room(index)]
+    def placed_peer_indices(self):
+        return [index for index in self.nodes if self.is_placed(index)]
 
     def is_single_node(self):
         return False

@@ -4,8 +4,8 @@ from concurrent.futures import Future
 from types import SimpleNamespace
 
 from ray_gossip.config import parse
-from ray_gossip.gossip.identity import Listen, PeerIdentity, Place, SwarmSettings
-from ray_gossip.gossip.network import Network
+from ray_gossip.gossip.identity import ListenOptions, PeerIdentity, PeerSlot, SwarmSettings
+from ray_gossip.gossip.network import NetworkClient
 from ray_gossip.gossip.protocols import StateShape
 
 
@@ -19,17 +19,17 @@ def answered(answer):
     return future
 
 
-class FakeNetwork(Network):
+class FakeNetwork(NetworkClient):
     """Opened for a state of `size` elements. Subclasses override `call`."""
 
     def __init__(self, size=4, **gossip):
         self.num_checks = 0
-        super().__init__(parse({"gossip": gossip}), listen=Listen(), initial_peers=[])
+        super().__init__(parse({"gossip": gossip}), listen=ListenOptions(), initial_peers=[])
         self.open(StateShape(size=size, num_parameters=size))
 
-    def check(self):
+    def check_health(self):
         self.num_checks += 1
 
-    def _start_first(self, place, shared):
-        place = Place(SwarmSettings.of(self._config, run_id="r", has_driver=True), 0)
-        return SimpleNamespace(ask=lambda *_, **__: None), PeerIdentity(peer_id="A", place=place, multiaddrs=())
+    def _start_first_process(self, place, shared):
+        place = PeerSlot(SwarmSettings.from_config(self._config, run_id="r", has_driver=True), 0)
+        return SimpleNamespace(ask=lambda *_, **__: None), PeerIdentity(peer_id="A", slot=place, multiaddrs=())

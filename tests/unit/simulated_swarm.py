@@ -1,6 +1,6 @@
 """Simulated peers for tests of the pace.
 
-They use the real `Pace`, `Rendezvous` and `Meeting`, with function calls as the network and a clock that jumps to the
+They use the real `RoundTimer`, `Rendezvous` and `GroupMeeting`, with function calls as the network and a clock that jumps to the
 next event.
 """
 
@@ -20,10 +20,10 @@ from ray_gossip.causes import Cause, Code
 from ray_gossip.config import GossipConfig
 from ray_gossip.gossip.meeting import Arrival, check_quorum
 from ray_gossip.gossip.members import MAX_ROUNDS_AHEAD
-from ray_gossip.gossip.pace import Pace
-from ray_gossip.gossip.round_types import Behind, NoRound, RoundState, Stage
-from ray_gossip.hive.rendezvous import NoMeeting, Rendezvous
-from ray_gossip.mixing.schedule import group_of
+from ray_gossip.gossip.pace import RoundTimer
+from ray_gossip.gossip.round_types import BehindSwarm, RoundAborted, RoundState, Stage
+from ray_gossip.hive.rendezvous import MeetingFailed, Rendezvous
+from ray_gossip.mixing.schedule import group_of_member
 
 LATENCY_S = 0.01
 ALLREDUCE_S = 0.05
@@ -110,11 +110,11 @@ class _Stub:
         return message
 
     async def rpc_meet(self, request: JoinRequest, timeout: float | None = None) -> MessageFromLeader:
-        return await self._call(lambda: self._other.rendezvous.answer_meet(request, self._own.name), timeout)
+        return await self._call(lambda: self._other.rendezvous.handle_meet_request(request, self._own.name), timeout)
 
     async def rpc_coming(self, request: JoinRequest, timeout: float | None = None) -> MessageFromLeader:
         async def answer() -> MessageFromLeader:
-            return self._other.rendezvous.answer_coming(request, self._own.name, has_left=False)
+            return self._other.rendezvous.handle_probe_request(request, self._own.name, has_left=False)
 
         return await self._call(answer, timeout)
 
@@ -136,8 +136,8 @@ class SimulatedPeer:
         self.local_step, self.ended = 0, list[Ended]()
         self.called = -1
         self._now = asyncio.get_running_loop().time
-        self._pace = Pace(network.gossip, position=0.0 if network.gossip.seconds is None else self._now())
-        self._pace.round = from_round
+        self._pace = RoundTimer(network.gossip, position=0.0 if network.gossip.seconds is None else self._now())
+        self._pace.next_round = from_round
         self._stepped_at = self._now()
         self._pending: asyncio.Task[Ended] | None = None
         self.rendezvous = Rendezvous(
@@ -160,7 +160,7 @@ class SimulatedPeer:
             await asyncio.sleep(self.step_s(began))
             await self.is_running.wait()
             self.local_step += 1
-            self._pace.record(self._now() - began)
+            self._pace.record_step_duration(self._now() - began)
             self._stepped_at = self._now()
             self._after_step()
             if self._pending is not None and not self.network.gossip.overlap:
@@ -170,14 +170,14 @@ class SimulatedPeer:
     def _after_step(self) -> None:
         if self._pending is not None and self._pending.done():
             self._end_round()
-        if self._pending is None and (self._pace.is_due(self._position) or self.called >= self._pace.round):
-            round = self._pace.begin(self._position, called=self.called)
-            self._pending = asyncio.create_task(self._round(round, self._pace.wait_s, self._pace.interval_s))
+        if self._pending is None and (self._pace.is_due(self._position) or self.called >= self._pace.next_round):
+            round = self._pace.begin_round(self._position, called=self.called)
+            self._pending = asyncio.create_task(self._round(round, self._pace.groupmate_wait_s, self._pace.interval_s))
 
     def _end_round(self) -> None:
         assert self._pending is not None
         self.ended.append(ended := self._pending.result())
-        self._pace.end(ended.round, interval_multiplier=1, position=self._position, is_early=ended.is_early)
+        self._pace.end_round(ended.round, interval_multiplier=1, position=self._position, is_early=ended.is_early)
         self._pending = None
 
     @property
@@ -191,13 +191,13 @@ class SimulatedPeer:
             while len(group) == 1:
                 try:
                     group = await self._meet(run)
-                except Behind as behind:
-                    run.move_on(behind, interval_s=interval_s, overlap=self.network.gossip.overlap)
+                except BehindSwarm as behind:
+                    run.skip_to_later_round(behind, interval_s=interval_s, overlap=self.network.gossip.overlap)
             await asyncio.sleep(ALLREDUCE_S)
             if any(not self.network.peers[f"peer-{i:02d}"].is_running.is_set() for i in group):
                 await asyncio.sleep(5.0)  # the shortest deadline of an all-reduce
-                raise NoRound("failed", Cause(Code.NO_ANSWER))
-        except NoRound as ended:
+                raise RoundAborted("failed", Cause(Code.NO_ANSWER))
+        except RoundAborted as ended:
             outcome, cause = ended.outcome, str(ended)
         return Ended(
             at_s=self._now(), round=run.round, outcome=outcome, group=group, cause=cause, is_early=run.is_early
@@ -205,7 +205,7 @@ class SimulatedPeer:
 
     async def _meet(self, run: RoundState) -> tuple[int, ...]:
         members, gossip = self.network.members(run.round, seen_by=self), self.network.gossip
-        chosen = group_of(
+        chosen = group_of_member(
             members.index(self),
             gossip.schedule,
             round=run.round,
@@ -215,15 +215,15 @@ class SimulatedPeer:
         first = run.round % len(chosen)
         group = [members[i].name for i in (*chosen[first:], *chosen[:first])]
         stage = Stage(is_final=False, round=run.round)
-        self.rendezvous.go_to(stage, group)
+        self.rendezvous.set_stage(stage, group)
         run.is_scheduled_alone = len(group) == 1
         if run.is_scheduled_alone:
-            raise NoRound("alone", Cause(Code.SCHEDULED_ALONE))
+            raise RoundAborted("alone", Cause(Code.SCHEDULED_ALONE))
         try:
             arrival = Arrival(due_in_s=run.due_in_s, wait_s=run.wait_s)
-            gathering = await self.rendezvous.attend(stage, group, arrival)
-        except NoMeeting as error:
-            raise NoRound("failed", *error.causes.values()) from None
+            gathering = await self.rendezvous.form_group(stage, group, arrival)
+        except MeetingFailed as error:
+            raise RoundAborted("failed", *error.causes.values()) from None
         check_quorum(gathering, stage, own=self.name, smallest=gossip.min_group_size, indices={})
         return tuple(sorted(self.network.peers[name].index for name in gathering.present))
 

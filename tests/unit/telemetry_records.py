@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from ray_gossip.causes import from_text
+from ray_gossip.causes import parse_causes
 from ray_gossip.config import Config, parse
 from ray_gossip.records import (
     AveragedTensor,
@@ -100,7 +100,7 @@ def report(
         round=number,
         outcome=outcome,
         cause="" if outcome == "averaged" else "a groupmate died",
-        causes=() if outcome == "averaged" else from_text("a groupmate died"),
+        causes=() if outcome == "averaged" else parse_causes("a groupmate died"),
         group=(peer, peer ^ 1) if peer < peer ^ 1 else (peer ^ 1, peer),
         local_step=10 * number if local_step is None else local_step,
         staleness_steps=2,
@@ -131,8 +131,8 @@ def finished(peer: int, *, bytes_sent: int = 0, sketch: Sketch = (), outcome: Ou
 def because(record: Any, text: str) -> Any:
     """Returns a round report or a final record with the causes that this text names."""
     if isinstance(record, PeerFinished):
-        return replace(record, final_cause=str(text), final_causes=from_text(text))
-    return replace(record, cause=str(text), causes=from_text(text))
+        return replace(record, final_cause=str(text), final_causes=parse_causes(text))
+    return replace(record, cause=str(text), causes=parse_causes(text))
 
 
 def usage(peer: int, step: int = 1) -> Usage:
@@ -187,7 +187,7 @@ def a_swarm(num_peers: int = NUM_PEERS) -> SwarmState:
 
 
 def fold(state: SwarmState, records: Iterable[Record]) -> list[SwarmRound]:
-    return [complete for record in records for complete in state.fold(record)]
+    return [complete for record in records for complete in state.apply_record(record)]
 
 
 class Clock:

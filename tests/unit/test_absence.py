@@ -3,7 +3,7 @@
 import pytest
 
 from ray_gossip.config import parse
-from ray_gossip.gossip.absence import Absence
+from ray_gossip.gossip.absence import AbsenceDetector
 from ray_gossip.gossip.identity import SwarmSettings
 from ray_gossip.gossip.members import Member
 
@@ -15,8 +15,10 @@ class Peer:
 
     def __init__(self, *, peer_index=0, has_driver=False, round=0, local_step=0):
         self.now, self.round, self.local_step, self._index = 1e9, round, local_step, peer_index
-        swarm_settings = SwarmSettings.of(parse({"swarm": {"num_peers": 4}}), run_id="a", has_driver=has_driver)
-        self.absence = Absence(swarm_settings, clock=lambda: self.now)
+        swarm_settings = SwarmSettings.from_config(
+            parse({"swarm": {"num_peers": 4}}), run_id="a", has_driver=has_driver
+        )
+        self.absence = AbsenceDetector(swarm_settings, clock=lambda: self.now)
         assert not self.comes_to(round)
         self.averages()
 

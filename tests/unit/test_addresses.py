@@ -12,11 +12,11 @@ from hivemind.utils.multiaddr import Multiaddr
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ray_gossip.addresses import Ports, check_free, check_identity, check_multiaddr
+from ray_gossip.addresses import PortReserver, check_address_free, check_identity_file, check_multiaddr
 from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.folders import check_writable
-from ray_gossip.gossip.identity import Listen
+from ray_gossip.gossip.identity import ListenOptions
 
 RSA_ID = "QmYyQSo1c1Ym7orWxLYvCrM2EmxFTANf8wXmmE7DWjhx5N"
 ED25519_ID = "12D3KooWD3eckifWpRn9wQpMG9R9hX3sD158z7EqHWmweQAJU5SA"
@@ -84,31 +84,31 @@ def test_a_port_in_use_or_of_another_machine_is_refused():
     with socket.create_server(("127.0.0.1", 0)) as server:
         taken = f"/ip4/127.0.0.1/tcp/{server.getsockname()[1]}"
         with pytest.raises(ConfigError, match=taken):
-            check_free("--host_maddr", taken)
-    check_free("--host_maddr", taken)
+            check_address_free("--host_maddr", taken)
+    check_address_free("--host_maddr", taken)
     for elsewhere in ("/ip4/192.0.2.1/tcp/0", "/dns4/localhost/tcp/0"):
         with pytest.raises(ConfigError, match=elsewhere):
-            check_free("--host_maddr", elsewhere)
+            check_address_free("--host_maddr", elsewhere)
 
 
 def test_only_an_intact_key_of_hivemind_is_accepted(tmp_path):
     key = tmp_path / "key"
-    check_identity("--identity_path", key)  # a missing file is fine
+    check_identity_file("--identity_path", key)  # a missing file is fine
     P2P.generate_identity(str(key))
-    check_identity("--identity_path", key)
+    check_identity_file("--identity_path", key)
     content = key.read_bytes()
     for broken in (b"", content[:-1], content + b"\0", content[1:], b"-----BEGIN PRIVATE KEY-----\n"):
         key.chmod(0o600)
         key.write_bytes(broken)
         with pytest.raises(ConfigError, match=str(key)):
-            check_identity("--identity_path", key)
+            check_identity_file("--identity_path", key)
 
 
 def test_an_identity_file_that_cannot_be_read_or_created_is_refused(tmp_path):
     (tmp_path / "loop").symlink_to("loop")
     for path in (tmp_path, tmp_path / "no" / "key", tmp_path / "loop", Path("/proc/key"), tmp_path / ("a" * 300)):
         with pytest.raises(ConfigError, match="--identity_path"):
-            check_identity("--identity_path", path)
+            check_identity_file("--identity_path", path)
 
 
 @pytest.mark.parametrize("name", ["loop/run", "file/run", "a" * 256, "a/" * 1500, "a\nb", "/proc/run", "/sys/run"])
@@ -129,15 +129,15 @@ def test_checking_a_writable_folder_leaves_nothing_behind(tmp_path):
 def test_peers_reserve_distinct_free_ports_of_the_range():
     first = 20_000 + os.getpid() % 10_000  # below the ephemeral ports
     with socket.create_server(("127.0.0.1", first)):
-        listen = Listen(("/ip4/127.0.0.1/tcp/0", "/ip4/127.0.0.1/tcp/4011"))
-        one, other = Ports((first, first + 2)), Ports((first, first + 2))
-        found = [listen.within(ports).host_maddrs for ports in (one, other)]
+        listen = ListenOptions(("/ip4/127.0.0.1/tcp/0", "/ip4/127.0.0.1/tcp/4011"))
+        one, other = PortReserver((first, first + 2)), PortReserver((first, first + 2))
+        found = [listen.with_port_in_range(ports).host_maddrs for ports in (one, other)]
         assert found == [(f"/ip4/127.0.0.1/tcp/{first + each}", "/ip4/127.0.0.1/tcp/4011") for each in (1, 2)]
         with pytest.raises(SwarmError, match="port_range"):
-            listen.within(one)
-    assert listen.within(Ports(None)) == listen
+            listen.with_port_in_range(one)
+    assert listen.with_port_in_range(PortReserver(None)) == listen
     one.release()
-    assert other.take("/ip4/127.0.0.1/udp/0/quic") == f"/ip4/127.0.0.1/udp/{first}/quic"
+    assert other.reserve_port("/ip4/127.0.0.1/udp/0/quic") == f"/ip4/127.0.0.1/udp/{first}/quic"
     other.release()
 
 
@@ -148,23 +148,31 @@ def test_an_invalid_port_range_is_refused(ports):
 
 
 def test_a_restart_reuses_the_previous_ports():
-    listen = Listen(("/ip4/0.0.0.0/tcp/0", "/ip6/::/tcp/0", "/ip4/127.0.0.1/tcp/4011"))
-    again = listen.at_port_of(("/ip4/10.0.0.1/tcp/1/p2p/x", "/ip6/fd00::1/tcp/2/p2p/x"))
+    listen = ListenOptions(("/ip4/0.0.0.0/tcp/0", "/ip6/::/tcp/0", "/ip4/127.0.0.1/tcp/4011"))
+    again = listen.with_port_from(("/ip4/10.0.0.1/tcp/1/p2p/x", "/ip6/fd00::1/tcp/2/p2p/x"))
     assert again.host_maddrs == ("/ip4/0.0.0.0/tcp/1", "/ip6/::/tcp/2", "/ip4/127.0.0.1/tcp/4011")
-    assert listen.at_port_of(("/ip4/10.0.0.1/tcp/1/p2p/x", "/ip4/10.0.0.1/tcp/3/p2p/x")) == listen
+    assert listen.with_port_from(("/ip4/10.0.0.1/tcp/1/p2p/x", "/ip4/10.0.0.1/tcp/3/p2p/x")) == listen
 
 
 def test_a_joining_peer_listens_on_the_interface_that_leads_to_the_swarm(monkeypatch):
     local, remote = (f"/ip4/{host}/tcp/4011/p2p/{RSA_ID}" for host in ("127.0.0.1", "192.0.2.1"))
-    assert Listen.towards([]) == Listen.towards([local]) == ("/ip4/127.0.0.1/tcp/0",)
-    monkeypatch.setattr("ray_gossip.gossip.identity.address_towards", {local: "127.0.0.1", remote: "192.0.2.7"}.get)
-    assert Listen.towards([local, remote]) == ("/ip4/192.0.2.7/tcp/0",)
+    assert (
+        ListenOptions.default_host_maddrs([]) == ListenOptions.default_host_maddrs([local]) == ("/ip4/127.0.0.1/tcp/0",)
+    )
+    monkeypatch.setattr(
+        "ray_gossip.gossip.identity.local_ip_for_multiaddr", {local: "127.0.0.1", remote: "192.0.2.7"}.get
+    )
+    assert ListenOptions.default_host_maddrs([local, remote]) == ("/ip4/192.0.2.7/tcp/0",)
 
 
 def test_a_peer_listens_on_the_port_that_it_announces():
     """A router or a container forwards that port."""
     joins = [f"/ip4/127.0.0.1/tcp/4011/p2p/{RSA_ID}"]
     for initial_peers in ([], joins):
-        assert Listen.towards(initial_peers, announced=["/ip4/203.0.113.7/tcp/4012"]) == ("/ip4/0.0.0.0/tcp/4012",)
-    assert Listen.towards(joins, announced=["/dns4/mine.example/tcp/4012"]) == ("/ip4/0.0.0.0/tcp/4012",)
-    assert Listen.towards([], announced=["/ip6/2001:db8::1/tcp/4012"]) == ("/ip6/::/tcp/4012",)
+        assert ListenOptions.default_host_maddrs(initial_peers, announced=["/ip4/203.0.113.7/tcp/4012"]) == (
+            "/ip4/0.0.0.0/tcp/4012",
+        )
+    assert ListenOptions.default_host_maddrs(joins, announced=["/dns4/mine.example/tcp/4012"]) == (
+        "/ip4/0.0.0.0/tcp/4012",
+    )
+    assert ListenOptions.default_host_maddrs([], announced=["/ip6/2001:db8::1/tcp/4012"]) == ("/ip6/::/tcp/4012",)

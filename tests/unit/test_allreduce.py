@@ -12,11 +12,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ray_gossip.causes import Cause, Code
-from ray_gossip.gossip.messages import AllReduceHeader, Verdict, to_wire
+from ray_gossip.gossip.messages import AbortMessage, AllReduceHeader, to_wire
 from ray_gossip.hive.allreduce import AllReduce, Segment
-from ray_gossip.hive.channel import Channel, Kind
+from ray_gossip.hive.channel import Channel, MessageKind
 from ray_gossip.hive.compression import CODECS
-from ray_gossip.hive.rounds import Deadline
+from ray_gossip.hive.rounds import AdaptiveTimeout
 
 CAP_S, SOON_S = 60.0, 5.0
 THREADS = ThreadPoolExecutor(64)
@@ -122,25 +122,25 @@ def test_an_outlier_is_reported_and_has_little_effect(rule):
 
 
 def header(weight=1.0, group_id=b"group"):
-    return Kind.BEGIN, to_wire(AllReduceHeader(group_id, SIZE, weight))
+    return MessageKind.BEGIN, to_wire(AllReduceHeader(group_id, SIZE, weight))
 
 
 def verdict(blamed, code):
-    return Kind.VOID, to_wire(Verdict(blamed, Cause(code)))
+    return MessageKind.VOID, to_wire(AbortMessage(blamed, Cause(code)))
 
 
 BLOCK, ONE_NUMBER, CLOSE = np.zeros(2**16, np.float32), np.zeros(1, np.float32), None
 FAULTS = {
     "dies at once": ([CLOSE], Code.LOST),
-    "dies after a part": ([header(), (Kind.PART, BLOCK), CLOSE], Code.LOST),
-    "short part": ([header(), (Kind.PART, ONE_NUMBER)], Code.BAD_PART),
-    "half a number": ([header(), (Kind.PART, b"abc")], Code.BAD_PART),
+    "dies after a part": ([header(), (MessageKind.PART, BLOCK), CLOSE], Code.LOST),
+    "short part": ([header(), (MessageKind.PART, ONE_NUMBER)], Code.BAD_PART),
+    "half a number": ([header(), (MessageKind.PART, b"abc")], Code.BAD_PART),
     "infinite weight": ([header(weight=float("inf"))], Code.BAD_PART),
     "zero weight": ([header(weight=0.0)], Code.BAD_PART),
     "another group": ([header(group_id=b"another")], Code.BAD_PART),
-    "mean before part": ([header(), (Kind.MEAN, BLOCK)], Code.BAD_PART),
-    "malformed header": ([(Kind.BEGIN, b"\xff" * 100)], Code.BAD_PART),
-    "blames another": ([header(), (Kind.PART, ONE_NUMBER), verdict(FIRST, Code.LOST)], Code.BAD_PART),
+    "mean before part": ([header(), (MessageKind.MEAN, BLOCK)], Code.BAD_PART),
+    "malformed header": ([(MessageKind.BEGIN, b"\xff" * 100)], Code.BAD_PART),
+    "blames another": ([header(), (MessageKind.PART, ONE_NUMBER), verdict(FIRST, Code.LOST)], Code.BAD_PART),
     "stalls": ([header()], Code.NO_ANSWER),
     "gives up": ([header(), verdict(SECOND, Code.GAVE_UP)], Code.GAVE_UP),
 }
@@ -181,22 +181,22 @@ def test_all_blame_a_member_that_one_cannot_reach():
 
 
 def learned(seconds, num_bytes=1000):
-    deadline = Deadline(CAP_S)
+    deadline = AdaptiveTimeout(CAP_S)
     for _ in range(3):
-        assert deadline.seconds_for(num_bytes) == CAP_S
+        assert deadline.timeout_s(num_bytes) == CAP_S
         deadline.record(seconds, num_bytes)
     return deadline
 
 
 def test_the_deadline_is_learned_from_earlier_rounds():
-    assert [learned(seconds).seconds_for(1000) for seconds in (0.01, 3.0, 30.0)] == [5.0, 12.0, CAP_S]
-    assert [learned(2.0).seconds_for(num_bytes) for num_bytes in (10, 4000)] == [8.0, 32.0]
+    assert [learned(seconds).timeout_s(1000) for seconds in (0.01, 3.0, 30.0)] == [5.0, 12.0, CAP_S]
+    assert [learned(2.0).timeout_s(num_bytes) for num_bytes in (10, 4000)] == [8.0, 32.0]
 
 
 def test_after_a_timeout_the_cap_applies_until_the_deadline_is_learned_again():
     deadline = learned(2.0)
-    deadline.missed()
+    deadline.reset()
     for _ in range(3):
-        assert deadline.seconds_for(1000) == CAP_S
+        assert deadline.timeout_s(1000) == CAP_S
         deadline.record(10.0, 1000)
-    assert deadline.seconds_for(1000) == 40.0
+    assert deadline.timeout_s(1000) == 40.0

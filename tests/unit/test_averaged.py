@@ -10,13 +10,13 @@ from torch import nn
 from torch.nn.utils import parametrizations, spectral_norm
 
 from ray_gossip.errors import UserError
-from ray_gossip.tensor_memory import bytes_of
+from ray_gossip.tensor_memory import tensor_to_bytes
 from ray_gossip.training.averaged import ModelState
 
 
 def vector(state):
     flat = torch.full((state.size,), torch.nan)
-    state.read(flat)
+    state.read_flat(flat)
     return flat
 
 
@@ -26,7 +26,7 @@ def test_the_state_follows_a_model_that_moves_to_another_device():
     before = vector(state)
     model._apply(lambda tensor: tensor.detach() + 1)  # as model.cuda() does
     assert vector(state).equal(before + 1)
-    state.add(torch.ones(state.size))
+    state.add_flat(torch.ones(state.size))
     assert vector(state).equal(before + 1 + 1)
     assert all(parameter.requires_grad for parameter in model.parameters())
 
@@ -35,7 +35,7 @@ def test_bfloat16_models_hold_the_same_rounded_mean_after_a_round():
     states = [ModelState(nn.Linear(30, 30).bfloat16()) for _ in range(3)]
     mean = torch.stack([vector(state) for state in states]).mean(dim=0)
     for state in states:
-        state.add(mean - vector(state))
+        state.add_flat(mean - vector(state))
         assert (vector(state) == mean.bfloat16()).float().mean() > 0.99  # the others lie exactly between two values
 
 
@@ -49,10 +49,10 @@ def test_a_slow_round_makes_no_variance_negative():
     for _ in range(50):
         model(0.1 * torch.randn(64, 2))
     settled = norm.running_var.clone()
-    state.add((snapshot + 2 * others) / 3 - snapshot)
+    state.add_flat((snapshot + 2 * others) / 3 - snapshot)
     assert norm.running_var.equal(settled)
     assert model.eval()(torch.randn(4, 2)).isfinite().all()
-    state.add(torch.full((state.size,), 0.5))
+    state.add_flat(torch.full((state.size,), 0.5))
     assert norm.running_var.equal(settled + 0.5)
 
 
@@ -71,7 +71,7 @@ class OwnNorm(nn.Module):
 
 @pytest.mark.parametrize(("momentum", "averaged"), [(0.1, ["scale", "running_var"]), (None, ["scale"])])
 def test_a_custom_norm_layer_is_recognized_by_its_momentum(momentum, averaged):
-    assert [part.name for part in ModelState(OwnNorm(momentum)).tensors()] == averaged
+    assert [part.name for part in ModelState(OwnNorm(momentum)).describe_tensors()] == averaged
 
 
 def test_flattened_weights_of_a_recurrent_layer_are_averaged():
@@ -82,7 +82,7 @@ def test_flattened_weights_of_a_recurrent_layer_are_averaged():
     for parameter, piece in zip(model.parameters(), pieces, strict=True):
         parameter.data = piece.view_as(parameter)
     assert vector(state).equal(whole)
-    assert ModelState(model).layout == state.layout
+    assert ModelState(model).layout_digest == state.layout_digest
 
 
 def linear(weight, bias=None):
@@ -140,7 +140,7 @@ def test_a_model_that_changes_after_joining_is_refused_and_not_modified(message)
     state = ModelState(model)
     CHANGES[message](model)
     before = {key: value.clone() for key, value in model.state_dict().items()}
-    for act in (state.read, state.add, state.write):
+    for act in (state.read_flat, state.add_flat, state.write_flat):
         with pytest.raises(UserError) as error:
             act(torch.ones(state.size))
         assert message in str(error.value)
@@ -153,17 +153,17 @@ def test_tensors_frozen_after_joining_are_still_averaged():
     before = vector(state)
     model[0].requires_grad_(False)
     model.eval()
-    state.add(torch.ones(state.size))
+    state.add_flat(torch.ones(state.size))
     assert vector(state).equal(before + 1)
 
 
 def test_the_layout_depends_on_averaged_names_and_shapes_only():
     models = [nn.Linear(3, 4), nn.Linear(4, 3), nn.Linear(3, 4, bias=False), nn.Sequential(nn.Linear(3, 4))]
-    assert len({ModelState(model).layout for model in models}) == 4
-    assert ModelState(nn.Linear(3, 4)).layout == ModelState(nn.Linear(3, 4)).layout
+    assert len({ModelState(model).layout_digest for model in models}) == 4
+    assert ModelState(nn.Linear(3, 4)).layout_digest == ModelState(nn.Linear(3, 4)).layout_digest
     frozen = nn.Linear(3, 4)
     frozen.bias.requires_grad_(False)
-    assert ModelState(frozen).layout == ModelState(nn.Linear(3, 4, bias=False)).layout
+    assert ModelState(frozen).layout_digest == ModelState(nn.Linear(3, 4, bias=False)).layout_digest
 
 
 class Frozen(nn.Module):
@@ -180,10 +180,14 @@ class Frozen(nn.Module):
 @pytest.mark.parametrize("wrong", [{"body": None}, {"body": torch.zeros(4)}, {"perm": torch.zeros(5).int()}])
 def test_a_mismatching_rest_is_refused_and_not_copied(wrong):
     donor, joining_peer = Frozen(), Frozen()
-    rest = {name: value for name, value in (ModelState(donor).rest() | wrong).items() if value is not None}
+    rest = {
+        name: value
+        for name, value in (ModelState(donor).unaveraged_tensors_by_name() | wrong).items()
+        if value is not None
+    }
     before = {key: value.clone() for key, value in joining_peer.state_dict().items()}
     with pytest.raises(UserError, match=next(iter(wrong))):
-        ModelState(joining_peer).take_rest(rest)
+        ModelState(joining_peer).load_unaveraged_tensors(rest)
     assert all(before[key].equal(value) for key, value in joining_peer.state_dict().items())
 
 
@@ -191,7 +195,7 @@ def test_a_non_persistent_buffer_that_only_one_peer_has_is_ignored():
     donor, joining_peer = Frozen(), Frozen()
     donor.register_buffer("position", torch.arange(4.0), persistent=False)
     joining_peer.register_buffer("cache", torch.arange(3.0), persistent=False)
-    ModelState(joining_peer).take_rest(ModelState(donor).rest())
+    ModelState(joining_peer).load_unaveraged_tensors(ModelState(donor).unaveraged_tensors_by_name())
     assert not hasattr(joining_peer, "position")
     assert joining_peer.get_buffer("cache").tolist() == [0, 1, 2]
 
@@ -222,9 +226,9 @@ def test_a_transfer_in_several_chunks_gives_the_same_state(most, monkeypatch):
     monkeypatch.setattr("ray_gossip.training.device._LOAD", most)
     state, delta = ModelState(model), torch.randn(len(whole))
     assert vector(state).equal(whole)
-    state.add(delta)
+    state.add_flat(delta)
     assert vector(state).equal(whole + delta)
-    state.write(whole)
+    state.write_flat(whole)
     assert vector(state).equal(whole)
 
 
@@ -354,7 +358,7 @@ def build(recipe, seed):
 def values(model):
     """Returns the bytes of all parameters and buffers."""
     named = [*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False)]
-    return {name: bytes_of(tensor) for name, tensor in named}
+    return {name: tensor_to_bytes(tensor) for name, tensor in named}
 
 
 def average(states):
@@ -362,18 +366,18 @@ def average(states):
     snapshots = [vector(state) for state in states]
     mean = torch.stack(snapshots).mean(0)
     for state, snapshot in zip(states, snapshots, strict=True):
-        state.add(mean - snapshot)
+        state.add_flat(mean - snapshot)
     return mean
 
 
 @given(RECIPES)
 def test_averaged_tensors_and_their_size(recipe):
     state, expected = ModelState(build(recipe, 0)), expected_parts(recipe)
-    assert [(part.name, part.kind) for part in state.tensors()] == expected
-    assert sum(part.num_bytes for part in state.tensors()) == 4 * state.size
-    parameters = [part.num_bytes for part in state.tensors() if part.kind == "parameter"]
+    assert [(part.name, part.kind) for part in state.describe_tensors()] == expected
+    assert sum(part.num_bytes for part in state.describe_tensors()) == 4 * state.size
+    parameters = [part.num_bytes for part in state.describe_tensors() if part.kind == "parameter"]
     assert sum(parameters) == 4 * state.num_parameters
-    assert ModelState(build(recipe, 1)).layout == state.layout
+    assert ModelState(build(recipe, 1)).layout_digest == state.layout_digest
 
 
 @given(RECIPES)
@@ -402,11 +406,11 @@ def test_peers_that_average_agree_and_what_is_not_averaged_is_untouched(recipe):
 def test_write_and_add_are_read_back(recipe, seed):
     state = ModelState(build(recipe, 0))
     written, added = torch.randn(2, state.size, generator=torch.Generator().manual_seed(seed))
-    state.write(written)
+    state.write_flat(written)
     assert vector(state).equal(written)
-    state.add(added)
+    state.add_flat(added)
     is_variance = torch.cat(
-        [torch.full((part.num_bytes // 4,), part.name.endswith("running_var")) for part in state.tensors()]
+        [torch.full((part.num_bytes // 4,), part.name.endswith("running_var")) for part in state.describe_tensors()]
     )
     stays = is_variance & (written + added < 0)
     torch.testing.assert_close(vector(state), torch.where(stays, written, written + added))
@@ -424,7 +428,7 @@ def test_momentum_is_averaged_for_every_parameter_that_the_optimizer_steps(recip
     before = vector(state)
     assert (before[plain.size :] == 1).all()
     assert state.size == plain.size + sum(parameter.numel() for parameter in trained)
-    state.add(torch.ones(state.size))
+    state.add_flat(torch.ones(state.size))
     assert vector(state).equal(before + 1)
     assert all((optimizer.state[parameter]["momentum_buffer"] == 2).all() for parameter in trained)
 
@@ -436,8 +440,8 @@ def test_a_joining_peer_ends_up_with_the_donors_tensors(recipe):
         if "cache" in module._buffers:
             module.register_buffer("cache", torch.ones(3), persistent=False)
     theirs, mine = ModelState(donor), ModelState(joining_peer)
-    mine.take_rest(theirs.rest())
-    mine.write(vector(theirs))
+    mine.load_unaveraged_tensors(theirs.unaveraged_tensors_by_name())
+    mine.write_flat(vector(theirs))
     assert mine.digest() == theirs.digest()
     here = values(joining_peer)
     rounded = {name for name, tensor in donor.named_buffers() if "running" in name and tensor.dtype == torch.float64}

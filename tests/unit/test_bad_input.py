@@ -19,8 +19,8 @@ from hypothesis import strategies as st
 
 from ray_gossip import cli
 from ray_gossip.config import dump, load, parse, parse_text
-from ray_gossip.config.error_text import keys
-from ray_gossip.errors import ConfigError, one_line
+from ray_gossip.config.error_text import dotted_keys
+from ray_gossip.errors import ConfigError, to_safe_line
 from ray_gossip.tuning.settings import SweepConfig
 
 EXAMPLES = int(os.environ.get("BAD_INPUT_EXAMPLES", "40"))
@@ -82,7 +82,9 @@ def check(folder, *words, accepted="cluster at 127.0.0.1:"):
 
 
 BOUNDS = ["minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"]
-SWEEP_KEYS = [key for key in keys(SweepConfig) if key not in ("optimizer.args", "optimizer.factory", "data.download")]
+SWEEP_KEYS = [
+    key for key in dotted_keys(SweepConfig) if key not in ("optimizer.args", "optimizer.factory", "data.download")
+]
 RUN_KEYS = [key for key in SWEEP_KEYS if not key.startswith("tune.")]
 
 
@@ -138,7 +140,7 @@ overrides = (assigned | assigned | st.tuples(misspelt, values)).map("=".join)
 def test_any_override_is_accepted_or_one_line_that_names_its_key(folder, override):
     line = check(folder, "train", override)
     section = override.partition("=")[0].partition(".")[0]
-    assert not line or one_line(section)[:9] in line, (override, line)
+    assert not line or to_safe_line(section)[:9] in line, (override, line)
 
 
 shipped = st.sampled_from([path.read_text() for path in sorted(CONFIGS.glob("*.yaml"))])

@@ -6,7 +6,7 @@ import math
 import pytest
 
 from ray_gossip import driver as drivers
-from ray_gossip.checkpoints.best import check_best_by, usual_objective
+from ray_gossip.checkpoints.best import check_best_by, conventional_objective
 from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep as sweeps
@@ -52,7 +52,7 @@ def test_unusual_direction_keeps_both_ends(tmp_path):
     "objective", ["max:neg_loss", "max:glossary", "min:loss", "min:accuracy_error", "max:top1_acc"]
 )
 def test_plausible_direction_is_not_questioned(objective):
-    assert usual_objective(objective) == objective
+    assert conventional_objective(objective) == objective
 
 
 def test_train_rejects_unknown_metric_before_it_starts(tmp_path):

@@ -5,10 +5,18 @@ from dataclasses import replace
 
 import pytest
 
-from ray_gossip.causes import Cause, Code, codes_of, describe, from_text, main_code, of_peers
-from ray_gossip.gossip.external_peers import pack, unpack
+from ray_gossip.causes import (
+    Cause,
+    Code,
+    cause_codes,
+    causes_with_peer_indices,
+    describe_causes,
+    main_code,
+    parse_causes,
+)
+from ray_gossip.gossip.external_peers import pack_record, unpack_record
 from ray_gossip.records import to_json
-from ray_gossip.telemetry import recorded
+from ray_gossip.telemetry import read_records
 from tests.unit.telemetry_records import finished, report
 
 CAUSES = (Cause(Code.NO_GROUP, "3"), Cause(Code.UNREACHABLE, peer_index=1), Cause(Code.TOO_LATE, "2.5", 102))
@@ -17,13 +25,13 @@ TEXT = "no group of 3: peer-01 could not be reached; peer-102 did not come withi
 
 def read_back(folder, *events):
     (folder / "events.jsonl").write_text("".join(f"{json.dumps(event)}\n" for event in events))
-    return recorded(folder)
+    return read_records(folder)
 
 
 def test_causes_make_one_line():
-    assert describe(CAUSES) == TEXT
-    assert describe([Cause(Code.INCOMPLETE, "40%")]) == "40% of the mean arrived"
-    assert describe([Cause(Code.OTHER, "{0} {x}")]) == "{0} {x}"
+    assert describe_causes(CAUSES) == TEXT
+    assert describe_causes([Cause(Code.INCOMPLETE, "40%")]) == "40% of the mean arrived"
+    assert describe_causes([Cause(Code.OTHER, "{0} {x}")]) == "{0} {x}"
 
 
 def test_the_first_code_of_the_table_gives_the_advice():
@@ -32,13 +40,13 @@ def test_the_first_code_of_the_table_gives_the_advice():
 
 def test_a_peer_cannot_choose_whom_its_cause_concerns():
     claimed = {"B": Cause(Code.BUSY, peer_index=0), "A": Cause(Code.LOST), "unknown": Cause(Code.LOST, peer_index=0)}
-    assert [cause.peer_index for cause in of_peers(claimed, {"A": 1, "B": 2})] == [1, 2, None]
+    assert [cause.peer_index for cause in causes_with_peer_indices(claimed, {"A": 1, "B": 2})] == [1, 2, None]
 
 
 def test_causes_survive_the_run_folder_and_the_network(tmp_path):
     sent = replace(report(0, 1, outcome="alone"), cause="in other words", causes=CAUSES)
     assert read_back(tmp_path, to_json(sent)) == [sent]
-    assert unpack(pack(sent)) == sent
+    assert unpack_record(pack_record(sent)) == sent
 
 
 def test_a_run_that_stored_only_sentences_gets_its_codes(tmp_path):
@@ -59,4 +67,4 @@ def test_a_run_that_stored_only_sentences_gets_its_codes(tmp_path):
 
 @pytest.mark.parametrize("code", Code, ids=lambda code: code.name)
 def test_every_code_is_found_by_its_stored_name(code):
-    assert code in codes_of(from_text(f"peer-01 {code}"))
+    assert code in cause_codes(parse_causes(f"peer-01 {code}"))

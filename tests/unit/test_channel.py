@@ -7,7 +7,7 @@ import threading
 import numpy as np
 import pytest
 
-from ray_gossip.hive.channel import MAX_MESSAGE_BYTES, Channel, Kind, accept, dial
+from ray_gossip.hive.channel import MAX_MESSAGE_BYTES, Channel, MessageKind, accept, dial
 
 KEY, WITHIN_S = b"k" * 16, 5.0
 
@@ -26,9 +26,9 @@ def test_messages_arrive_in_both_directions(ends):
     (one, other), _ = ends
     values = np.arange(10, dtype=np.float32)
     for sender, receiver in ((one, other), (other, one), (one, other)):
-        sender.send(Kind.PART, values)
+        sender.send(MessageKind.PART, values)
         kind, payload = receiver.receive()
-        assert kind == Kind.PART
+        assert kind == MessageKind.PART
         assert np.array_equal(np.frombuffer(payload, np.float32), values)
     assert one.bytes_sent == 2 * other.bytes_sent
 
@@ -46,7 +46,7 @@ def test_messages_arrive_in_both_directions(ends):
 def test_a_tampered_message_ends_the_channel(tamper):
     here, wire = socket.socketpair()
     with contextlib.closing(Channel(here, KEY, is_dialer=True)) as sender, wire:
-        sender.send(Kind.PART, b"content")
+        sender.send(MessageKind.PART, b"content")
         pieces = tamper(wire.recv(MAX_MESSAGE_BYTES))
     far, there = socket.socketpair()
     with contextlib.closing(Channel(there, KEY, is_dialer=False)) as receiver, far:
@@ -78,7 +78,7 @@ def test_only_the_peer_that_has_the_key_gets_a_channel():
     with contextlib.closing(dial(address, port, KEY, WITHIN_S)) as channel:
         accepting.join(WITHIN_S)
         with contextlib.closing(found[0]):
-            channel.send(Kind.PART, b"content")
+            channel.send(MessageKind.PART, b"content")
             assert bytes(found[0].receive()[1]) == b"content"
     with pytest.raises(OSError):  # noqa: PT011 - the port is closed by now
         dial(address, port, KEY, WITHIN_S)

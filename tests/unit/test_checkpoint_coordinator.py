@@ -33,7 +33,7 @@ class Driver:
 
     def send(self, *records):
         """Passes on records, and returns the texts of the notices."""
-        return [notice.text for record in records for notice in self.coordinator.see(record)]
+        return [notice.text for record in records for notice in self.coordinator.observe(record)]
 
     def look(self, now):
         self.now = now
@@ -45,7 +45,7 @@ class Driver:
     def saved(self, peer, step, *, cause="", has_diverged=False):
         name = f"peer-{peer:02d}-0123abcd.pt"
         if not cause:
-            storage.write(manifests.folder_of(str(self.place), step), name, b"x")
+            storage.write(manifests.checkpoint_folder(str(self.place), step), name, b"x")
         size, digest = manifests.size_and_digest(iter([b"x"]))
         fields = {"peer_index": peer, "wall_time": 1.0, "mark": step, "local_step": step, "samples": step}
         return Saved(**fields, name=name, num_bytes=size, digest=digest, cause=cause, has_diverged=has_diverged)
@@ -145,7 +145,7 @@ def test_a_rollback_keeps_the_checkpoint_that_it_resumes_from(tmp_path):
     driver.saves(100, 200, 300)
     assert driver.steps() == [300, 200]
     (tmp_path / "000000300" / "peer-00-0123abcd.pt").write_bytes(b"y")
-    driver.coordinator.resume(list_manifests(str(tmp_path))[1])
+    driver.coordinator.reset_to_manifest(list_manifests(str(tmp_path))[1])
     driver.send(*(replace(started(peer), local_step=200) for peer in range(2)))
     driver.saves(250)
     assert driver.steps() == [300, 250, 200], "300 is damaged, and is not pruned"
@@ -154,7 +154,7 @@ def test_a_rollback_keeps_the_checkpoint_that_it_resumes_from(tmp_path):
 def test_a_lagging_peer_triggers_a_new_checkpoint_after_a_resume(tmp_path):
     Driver(tmp_path, every_steps=50).saves(401)
     later = Driver(tmp_path, every_steps=50)
-    later.coordinator.resume(list_manifests(str(tmp_path))[0])
+    later.coordinator.reset_to_manifest(list_manifests(str(tmp_path))[0])
     later.send(replace(started(0), local_step=400), replace(started(1), local_step=120))
     later.saves(150, peers=[1])
     assert later.requested == [402]
@@ -214,7 +214,7 @@ def test_a_peer_that_joins_during_a_timed_checkpoint_is_not_awaited(tmp_path):
 @pytest.mark.parametrize(("reached", "latest"), [(90, 100), (100, 100), (130, 100), (0, -1)])
 def test_the_final_checkpoint_is_later_than_any_periodic_one(driver, reached, latest):
     driver.saves(*[latest] * (latest > 0))
-    step = driver.coordinator.step_for_stop(reached)
+    step = driver.coordinator.checkpoint_step_for_stop(reached)
     assert step == max(reached, latest) + 1
     for peer in (0, 1):
         assert not driver.coordinator.is_up_to_date
@@ -225,7 +225,7 @@ def test_the_final_checkpoint_is_later_than_any_periodic_one(driver, reached, la
 
 def test_the_final_checkpoint_is_not_reported_as_a_step_mismatch(driver):
     driver.saves(50, peers=[0])
-    step = driver.coordinator.step_for_stop(50)
+    step = driver.coordinator.checkpoint_step_for_stop(50)
     assert driver.saves(step, peers=(1, 0)) == []
     assert [*driver.steps(), *driver.coordinator.close()] == [step]
 
@@ -235,7 +235,7 @@ def test_an_interrupted_commit_is_finished_by_close(driver, monkeypatch):
         raise KeyboardInterrupt
 
     with monkeypatch.context() as interrupted:
-        interrupted.setattr("ray_gossip.checkpoints.coordinator.save", press_ctrl_c)
+        interrupted.setattr("ray_gossip.checkpoints.coordinator.save_manifest", press_ctrl_c)
         with pytest.raises(KeyboardInterrupt):
             driver.saves(100)
     assert driver.steps() == []

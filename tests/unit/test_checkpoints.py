@@ -16,27 +16,27 @@ from torch import nn
 
 from ray_gossip import cli
 from ray_gossip.checkpoints import manifest as manifests
-from ray_gossip.checkpoints.best import possibly_best
-from ray_gossip.checkpoints.export import averaged_state_dict, export
+from ray_gossip.checkpoints.best import best_checkpoint_candidates
+from ray_gossip.checkpoints.export import averaged_state_dict, export_averaged_model
 from ray_gossip.checkpoints.manifest import (
     BUSY,
     Manifest,
     PeerFile,
     assign_files,
     describe_damage,
-    latest_intact,
+    latest_intact_manifest,
     list_manifests,
-    prune,
-    save,
+    prune_checkpoints,
+    save_manifest,
 )
-from ray_gossip.checkpoints.writer import CheckpointSaver, Writer, load
+from ray_gossip.checkpoints.writer import CheckpointSaver, CheckpointWriter, load_peer_file
 from ray_gossip.config import Config, parse
 from ray_gossip.config.loading import dump
 from ray_gossip.errors import ConfigError, SwarmError
-from ray_gossip.resume import ended
+from ray_gossip.resume import summary_if_finished
 from ray_gossip.telemetry import Observer, RunLog
 from ray_gossip.training.averaged import ModelState
-from ray_gossip.training.saved_state import in_pieces
+from ray_gossip.training.saved_state import serialize_in_chunks
 
 MODEL = {"name": "mlp"}
 
@@ -45,14 +45,14 @@ def write_checkpoint(place, step, states=({}, {}), *, model=MODEL, run_id="r", *
     """Writes a complete checkpoint, with one peer for each of `states`."""
     files = []
     for index, state in enumerate(states):
-        writer = Writer(str(place), peer_index=index)
+        writer = CheckpointWriter(str(place), peer_index=index)
         writer.write(step, {"local_step": step, "samples": 10 * step + index, **state})
         writer.wait()
-        files.append(PeerFile.of(writer.records.get()))
+        files.append(PeerFile.from_saved_record(writer.records.get()))
     manifest = Manifest(
         mark=step, run_id=run_id, wall_time=time.time(), model=model, num_peers=len(files), peers=tuple(files), **fields
     )
-    save(str(place), manifest)
+    save_manifest(str(place), manifest)
     return manifest
 
 
@@ -64,7 +64,7 @@ class TestManifest:
         assert list_manifests(str(tmp_path)) == [second, first]
         assert list_manifests(str(tmp_path / "nowhere")) == []
         assert describe_damage(str(tmp_path), second) == ""
-        assert load(str(tmp_path), 1000, second.peers[1].name)["samples"] == 10001
+        assert load_peer_file(str(tmp_path), 1000, second.peers[1].name)["samples"] == 10001
 
     @pytest.mark.parametrize(
         "content", [b"", b"{", b"[]", b'{"mark": 5}', b"\xff\xfe", pytest.param(b"[" * 200_000, id="nested")]
@@ -74,7 +74,7 @@ class TestManifest:
         write_checkpoint(tmp_path, 200)
         (tmp_path / "000000200" / "manifest.json").write_bytes(content)
         notices = []
-        assert latest_intact(str(tmp_path), model=MODEL, notices=notices) == before
+        assert latest_intact_manifest(str(tmp_path), model=MODEL, notices=notices) == before
         assert len(notices) == 1
         assert notices[0].startswith("skipping checkpoint 200: its manifest is damaged")
 
@@ -91,7 +91,7 @@ class TestManifest:
         file = next((tmp_path / "000000400").glob("peer-01-*"))
         file.write_bytes(file.read_bytes()[:-100])
         notices = []
-        assert latest_intact(str(tmp_path), model=MODEL, notices=notices) == before
+        assert latest_intact_manifest(str(tmp_path), model=MODEL, notices=notices) == before
         expected = ["500: .*different model", "400: .*bytes instead of", "300: .*checksum differs", "200: .*read"]
         for notice, pattern in zip(notices, expected, strict=True):
             assert re.search(pattern, notice), notice
@@ -101,7 +101,9 @@ class TestManifest:
             write_checkpoint(tmp_path, step, metrics={"accuracy": accuracy})
         (tmp_path / "000000050").mkdir()  # left by a peer that was lost while saving
         (tmp_path / "000000500").mkdir()
-        own = prune(str(tmp_path), [100, 200, 300, 400], keep=2, best=partial(possibly_best, "max:accuracy"))
+        own = prune_checkpoints(
+            str(tmp_path), [100, 200, 300, 400], keep=2, best=partial(best_checkpoint_candidates, "max:accuracy")
+        )
         assert [each.mark for each in own] == [200, 300, 400]
         assert manifests.checkpoint_steps(str(tmp_path)) == [500, 400, 300, 200]
 
@@ -110,7 +112,7 @@ class TestManifest:
         for step in (100, 150, 200, 300):
             write_checkpoint(tmp_path, step)
         (tmp_path / "2023").mkdir()
-        assert [each.mark for each in prune(str(tmp_path), [150], keep=1)] == [150]
+        assert [each.mark for each in prune_checkpoints(str(tmp_path), [150], keep=1)] == [150]
         assert manifests.checkpoint_steps(str(tmp_path)) == [300, 200, 150, 100]
         assert (tmp_path / "2023").is_dir()
 
@@ -135,7 +137,7 @@ class TestManifest:
         values["peers"][0][key] = value
         file.write_text(json.dumps(values))
         notices = []
-        assert latest_intact(str(tmp_path), model=MODEL, notices=notices) == before
+        assert latest_intact_manifest(str(tmp_path), model=MODEL, notices=notices) == before
         assert notices[0].startswith("skipping checkpoint 200: its manifest is damaged: ")
 
 
@@ -181,12 +183,12 @@ class TestWriter:
         entered.get(timeout=10)
         saving.after_step(2, lambda: pytest.fail("it made a copy"))
         release.put(None)
-        saving.finish()
+        saving.wait_for_write()
         assert [(saved.mark, saved.cause) for saved in saving.take_records()] == [(2, BUSY), (1, "")]
 
     def test_reports_a_failed_write(self, tmp_path):
         (tmp_path / "000000001").write_text("in the way")
-        writer = Writer(str(tmp_path), peer_index=0)
+        writer = CheckpointWriter(str(tmp_path), peer_index=0)
         writer.write(1, {"local_step": 1, "samples": 1})
         writer.wait()
         assert writer.records.get(timeout=10).cause.startswith("could not be saved: ")
@@ -194,7 +196,7 @@ class TestWriter:
     @pytest.mark.parametrize("value", [torch.nan, torch.inf])
     def test_refuses_diverged_parameters(self, tmp_path, value):
         """They would spoil the mean. A mask, however, is infinite on purpose."""
-        writer, mask = Writer(str(tmp_path), peer_index=3), torch.tensor([0.0, -torch.inf])
+        writer, mask = CheckpointWriter(str(tmp_path), peer_index=3), torch.tensor([0.0, -torch.inf])
         for step, weight in enumerate((torch.ones(2), torch.tensor([1.0, value]))):
             model = {"weight": weight, "mask": mask}
             writer.write(step, {"local_step": 1, "samples": 1, "model": model, "averaged": ["weight"]})
@@ -207,14 +209,14 @@ class TestWriter:
         (tmp_path / "000000001").mkdir()
         (tmp_path / "000000001" / "peer-00.pt").write_bytes(b"no checkpoint")
         with pytest.raises(SwarmError, match=r"checkpoint 1: peer-00\.pt cannot be read"):
-            load(str(tmp_path), 1, "peer-00.pt")
+            load_peer_file(str(tmp_path), 1, "peer-00.pt")
 
 
 def test_the_settings_are_checked():
     assert parse({}).checkpoint.every_s == 600
     by_steps = parse({"checkpoint": {"every_steps": 50}}).checkpoint
-    assert (by_steps.every_s, by_steps.every_steps, by_steps.is_on) == (None, 50, True)
-    assert not parse({"checkpoint": {"every_s": None}}).checkpoint.is_on
+    assert (by_steps.every_s, by_steps.every_steps, by_steps.is_enabled) == (None, 50, True)
+    assert not parse({"checkpoint": {"every_s": None}}).checkpoint.is_enabled
     assert parse(parse({"checkpoint": {"every_steps": 50}}).model_dump()).checkpoint == by_steps
     for wrong in ({"every_s": 5, "every_steps": 5}, {"best_by": "accuracy"}, {"keep": 0}, {"every_s": 0}):
         with pytest.raises(ConfigError, match="checkpoint"):
@@ -236,17 +238,17 @@ def test_a_finished_run_is_extended_only_with_more_steps_and_a_checkpoint(tmp_pa
         return parse({"train": {"local_steps": 100, **train}})
 
     with RunLog(tmp_path, Observer(config_with()), run_id="a") as log:
-        log.write_summary(model=log.save("model.pt", b"a model"))
-    summary = ended(config_with(), tmp_path)
+        log.write_summary(model=log.save_file("model.pt", b"a model"))
+    summary = summary_if_finished(config_with(), tmp_path)
     assert summary is not None
     assert summary["run_id"] == "a"
     for fewer in ({"local_steps": 90}, {"eval_every": 7}):
         with pytest.raises(ConfigError, match=r"set train\.local_steps above 100"):
-            ended(config_with(**fewer), tmp_path)
+            summary_if_finished(config_with(**fewer), tmp_path)
     with pytest.raises(ConfigError, match=r"without a checkpoint .* set model\.weights=.*/model\.pt"):
-        ended(config_with(local_steps=200), tmp_path)
+        summary_if_finished(config_with(local_steps=200), tmp_path)
     write_checkpoint(tmp_path / "checkpoints", 100)
-    assert ended(config_with(local_steps=200), tmp_path) is None
+    assert summary_if_finished(config_with(local_steps=200), tmp_path) is None
 
 
 @pytest.fixture
@@ -315,9 +317,9 @@ class Frozen(Tied):
 @pytest.mark.parametrize("kind", [Tied, Frozen])
 def test_a_tied_tensor_is_exported_as_the_mean_under_each_name(kind, tmp_path):
     models = [kind(float(index)) for index in range(2)]
-    states = [{"model": model.state_dict(), "averaged": ModelState(model).names()} for model in models]
+    states = [{"model": model.state_dict(), "averaged": ModelState(model).averaged_names()} for model in models]
     manifest = write_checkpoint(tmp_path, 7, states)
-    export(str(tmp_path), manifest, tmp_path / "model.safetensors")
+    export_averaged_model(str(tmp_path), manifest, tmp_path / "model.safetensors")
     found = load_file(tmp_path / "model.safetensors")
     assert found.keys() == models[0].state_dict().keys()
     assert all((tensor == 0.5).all() for tensor in found.values())
@@ -326,7 +328,7 @@ def test_a_tied_tensor_is_exported_as_the_mean_under_each_name(kind, tmp_path):
 def test_a_model_is_serialized_lazily_in_pieces(monkeypatch):
     monkeypatch.setattr("ray_gossip.training.saved_state._PIECE_BYTES", 100_000)
     state = {"first": torch.randn(1_000_000), "last": torch.zeros(10)}
-    pieces = in_pieces(state)
+    pieces = serialize_in_chunks(state)
     begin = next(pieces)
     state["last"].fill_(7)  # not serialized yet
     file = io.BytesIO(b"".join([begin, *pieces]))
@@ -338,11 +340,11 @@ def test_a_model_is_serialized_lazily_in_pieces(monkeypatch):
 
 def test_an_error_during_serialization_is_raised():
     with pytest.raises(TypeError, match="cannot pickle"):
-        list(in_pieces({"weight": torch.ones(3), "lines": (line for line in "ab")}))
+        list(serialize_in_chunks({"weight": torch.ones(3), "lines": (line for line in "ab")}))
 
 
 def test_finished_run_with_a_token_has_nothing_to_resume(tmp_path):
     config = parse({"data": {"factory": "a:b", "args": {"token": "hunter2-finished"}}})
     with RunLog(tmp_path, Observer(config), run_id="a") as log:
-        log.write_summary(model=log.save("model.pt", b"a model"))
-    assert ended(config, tmp_path)["run_id"] == "a"
+        log.write_summary(model=log.save_file("model.pt", b"a model"))
+    assert summary_if_finished(config, tmp_path)["run_id"] == "a"

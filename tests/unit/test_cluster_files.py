@@ -17,7 +17,7 @@ import pytest
 import yaml
 
 from ray_gossip import config, run
-from ray_gossip.cli import parse
+from ray_gossip.cli import parse_arguments
 from ray_gossip.submission import ENVIRONMENT
 from ray_gossip.swarm import metrics
 
@@ -69,7 +69,7 @@ def test_metrics_are_set_again_while_peers_have_nothing_to_tell(
     monkeypatch.setattr("ray.util.metrics.Gauge.set", lambda gauge, *_, **__: was_set.update([gauge.info["name"]]))
     monkeypatch.setattr(run, "Supervisor", QuietSwarm)
     quiet = run.Run(config.load(), run_id="r", run_dir=tmp_path / "run", started_at=0.0)
-    told = (record for record in quiet.records() if record is None)
+    told = (record for record in quiet.train_and_yield_records() if record is None)
     assert [*itertools.islice(told, 5)] == [None] * 5
     assert was_set["gossip_live_peers"] >= 5
 
@@ -77,7 +77,7 @@ def test_metrics_are_set_again_while_peers_have_nothing_to_tell(
 def test_the_job_for_kubernetes_trains_on_its_own_cluster() -> None:
     """No package ships KubeRay's schema, so the file was validated against it outside the tests."""
     job = read("rayjob.yaml")["spec"]
-    options = parse(words_of(job["entrypoint"]))
+    options = parse_arguments(words_of(job["entrypoint"]))
     file, *overrides = options.config
     asked = config.load(Path(file), overrides).swarm
     (gpus,) = job["rayClusterSpec"]["workerGroupSpecs"]

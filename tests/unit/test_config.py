@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 
 from ray_gossip import cli, data
-from ray_gossip.config import DataConfig, dump, load, meanings, parse, skipped
+from ray_gossip.config import DataConfig, dump, flags_by_key, load, parse, unused_setting_notices
 from ray_gossip.config.loading import MAX_BYTES, YamlError, read_yaml, write_yaml
-from ray_gossip.config.reference import catalogue
+from ray_gossip.config.reference import describe_keys
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.preflight import check_configs, raise_on_error
-from ray_gossip.standalone import alone
+from ray_gossip.standalone import single_peer_config
 from ray_gossip.tuning.settings import SweepConfig
 
 # 17 lines that expand to 131,072 values
@@ -133,7 +133,7 @@ CONFIGS = Path(__file__).parents[2] / "configs"
     ],
 )
 def test_a_setting_without_effect_is_reported(overrides, skipped_keys):
-    assert [line.partition("=")[0] for line in skipped(load(None, overrides))] == skipped_keys
+    assert [line.partition("=")[0] for line in unused_setting_notices(load(None, overrides))] == skipped_keys
 
 
 def test_a_batch_larger_than_all_samples_is_refused():
@@ -164,13 +164,13 @@ def test_a_relative_root_is_resolved_and_a_home_is_not():
 def test_shipped_configs_survive_a_dump_and_skip_nothing(path):
     config = load(path)
     assert parse(read_yaml(dump(config))) == config
-    assert skipped(config) == []
+    assert unused_setting_notices(config) == []
 
 
 def test_keys_lists_every_key_with_default_values_and_description():
-    entries = catalogue(SweepConfig).split("\n\n")
+    entries = describe_keys(SweepConfig).split("\n\n")
     heads = [entry.partition("\n")[0] for entry in entries]
-    assert [re.split(r"[= ]", head)[0] for head in heads] == [*meanings(SweepConfig)]
+    assert [re.split(r"[= ]", head)[0] for head in heads] == [*flags_by_key(SweepConfig)]
     assert all("\n    " in entry for entry in entries), entries
     assert not any(word in head for head in heads for word in ("typing", "Annotated", "Field", "class", "NoneType"))
     assert "gossip.compression=none    (none | fp16 | int8)" in heads
@@ -198,7 +198,7 @@ def test_the_docs_hold_the_output_of_keys(monkeypatch):
     """To update docs/keys.md, paste the output of `COLUMNS=100 ray-gossip keys` into its text block."""
     monkeypatch.setenv("COLUMNS", "100")
     text = (Path(__file__).parents[2] / "docs" / "keys.md").read_text()
-    assert text.partition("```text\n")[2].partition("\n```")[0] == catalogue(SweepConfig)
+    assert text.partition("```text\n")[2].partition("\n```")[0] == describe_keys(SweepConfig)
 
 
 def test_init_writes_a_config_and_a_loop_and_says_how_to_run_them(tmp_path, monkeypatch, capsys):
@@ -229,5 +229,5 @@ def test_peer_refuses_a_config_with_a_loop(capsys):
     "words", [["gossip.robust=clip"], ["swarm.min_peers=2"], ["faults.plan=[{kind: kill, peer: 3, at_s: 5}]"]]
 )
 def test_the_config_of_a_standalone_peer_can_be_loaded_again(words, tmp_path):
-    (tmp_path / "config.yaml").write_text(dump(alone(load(None, words))))
+    (tmp_path / "config.yaml").write_text(dump(single_peer_config(load(None, words))))
     assert load(tmp_path / "config.yaml", []).swarm.num_peers == 1

@@ -10,9 +10,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from ray_gossip import cli
-from ray_gossip.config import Config, dump, load, parse, parse_text, read_yaml, replace, write_yaml
+from ray_gossip.config import Config, dump, load, parse, parse_text, read_yaml, replace_values, write_yaml
 from ray_gossip.errors import ConfigError
-from ray_gossip.telemetry.curves import config_text
+from ray_gossip.telemetry.curves import config_text_panel
 
 
 def load_text(folder: Path, text: str, *overrides: str) -> Config:
@@ -86,7 +86,7 @@ def test_override_replaces_the_keys_that_contradict_it(
     section, name = key.split(".")
     values = config.model_dump()[section]
     assert (values[name], values[replaced]) == (value, expected)
-    assert replace(load_text(tmp_path, text), {key: value}) == config
+    assert replace_values(load_text(tmp_path, text), {key: value}) == config
 
 
 def test_section_with_only_comments_is_empty(tmp_path: Path) -> None:
@@ -143,7 +143,7 @@ def test_override_has_no_comments(text: str) -> None:
 
 @pytest.mark.parametrize(("text", "count"), [("1,500", 1500), ("1.5k", 1500), ("1e6", 10**6), (".5M", 500_000)])
 def test_count_option_is_parsed(text: str, count: int) -> None:
-    assert cli.parse(["plan", "--peers", text]).peers == count
+    assert cli.parse_arguments(["plan", "--peers", text]).peers == count
 
 
 @pytest.mark.parametrize(
@@ -156,7 +156,7 @@ def test_count_option_is_parsed(text: str, count: int) -> None:
 )
 def test_mistyped_option_is_refused(arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
-        cli.parse(arguments)
+        cli.parse_arguments(arguments)
     assert message in capsys.readouterr().err
 
 
@@ -175,6 +175,6 @@ def test_tensorboard_shows_config_verbatim() -> None:
 
     texts = {"a": "<b>é 猫 🙂</b> *x* [y](z) &amp; " * 9 + ".", "b": "one\n```\ntwo"}
     config = parse({"train": {"loop_args": texts}})
-    page = markdown_to_safe_html(config_text(config).tensor.string_val[0])
+    page = markdown_to_safe_html(config_text_panel(config).tensor.string_val[0])
     assert dump(config) in html.unescape(page)
     assert texts["a"] in dump(config)

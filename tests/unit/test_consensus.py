@@ -7,11 +7,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from ray_gossip.gossip.consensus import ConsensusControl, Distance, relative_distance, summary
-from ray_gossip.gossip.members import Member, View
+from ray_gossip.gossip.consensus import ConsensusControl, ConsensusDistance, parameter_summary, relative_distance
+from ray_gossip.gossip.members import Member, MembershipView
 from ray_gossip.gossip.pace import MAX_INTERVAL_MULTIPLIER
 from ray_gossip.mixing import Sketch, average_round, consensus_distance, folded
-from ray_gossip.mixing.schedule import groups
+from ray_gossip.mixing.schedule import groups_for_round
 
 NUM_PEERS, GROUP_SIZE, SIZE = 16, 4, 200
 NUM_INTERVALS = 300
@@ -46,13 +46,17 @@ class Peer:
         self.declared = Member(peer_id=f"{index:02d}", peer_index=index)
 
     def begin(self, round, state, sketch):
-        declared = summary(state.astype(np.float32), sketch)
+        declared = parameter_summary(state.astype(np.float32), sketch)
         self.declared = replace(self.declared, round=round, summary=declared, stretch=self.control.proposal)
 
     def look(self, seen):
-        self.control.begin(View(tuple(seen)).distance, present=View(tuple(seen)).interval_multiplier)
+        self.control.on_round(
+            MembershipView(tuple(seen)).consensus_distance, present=MembershipView(tuple(seen)).interval_multiplier
+        )
         others = [member for member in seen if member.peer_id != self.declared.peer_id]
-        self.stretch = View((*others, replace(self.declared, stretch=self.control.proposal))).interval_multiplier
+        self.stretch = MembershipView(
+            (*others, replace(self.declared, stretch=self.control.proposal))
+        ).interval_multiplier
 
 
 @functools.cache
@@ -84,7 +88,7 @@ def train(schedule, drift, rate=falling, *, scale, target, seed=0):
         for i, peer in enumerate(peers):
             late = rng.random(NUM_PEERS) < 0.5
             peer.look([last[j] if late[j] and j != i else peers[j].declared for j in range(NUM_PEERS)])
-        met = groups(schedule, round=round, num_members=NUM_PEERS, group_size=GROUP_SIZE, nodes=NODES)
+        met = groups_for_round(schedule, round=round, num_members=NUM_PEERS, group_size=GROUP_SIZE, nodes=NODES)
         values = average_round(values, met)
         since, round = 0, round + 1
     return distances, multipliers
@@ -118,7 +122,7 @@ def proposals(control, distances):
     """Returns the proposal after each round of a swarm that follows it."""
     found = []
     for round, distance in enumerate(distances):
-        control.begin(Distance(round, distance), present=control.proposal)
+        control.on_round(ConsensusDistance(round, distance), present=control.proposal)
         found.append(control.proposal)
     return found
 
@@ -140,13 +144,13 @@ def test_the_multiplier_doubles_at_a_low_steady_distance_and_halves_above_the_ta
     assert proposals(ConsensusControl(1.0), distances)[-len(last) :] == last
 
 
-@pytest.mark.parametrize("nothing", [None, Distance(39, 0.2), Distance(99, math.nan)])
+@pytest.mark.parametrize("nothing", [None, ConsensusDistance(39, 0.2), ConsensusDistance(99, math.nan)])
 def test_the_multiplier_resets_after_several_rounds_without_a_distance(nothing):
     control = ConsensusControl(1.0)
     proposals(control, CALM)
     seen = []
     for _ in range(6):
-        control.begin(nothing, present=MAX_INTERVAL_MULTIPLIER)
+        control.on_round(nothing, present=MAX_INTERVAL_MULTIPLIER)
         seen.append(control.proposal)
     assert seen == [8, 8, 8, 1, 1, 1]
 
@@ -154,7 +158,7 @@ def test_the_multiplier_resets_after_several_rounds_without_a_distance(nothing):
 def test_a_joining_peer_follows_the_others():
     joining_peer = ConsensusControl(1.0)
     for round in range(10):
-        joining_peer.begin(Distance(round, 0.5), present=4)
+        joining_peer.on_round(ConsensusDistance(round, 0.5), present=4)
     assert joining_peer.proposal == 4
 
 
@@ -167,7 +171,7 @@ def states(num_peers, size=5000):
 
 def summaries(values):
     sketch = Sketch(values.shape[1])
-    return [summary(row, sketch(row)) for row in values]
+    return [parameter_summary(row, sketch(row)) for row in values]
 
 
 def test_summaries_of_half_the_swarm_give_its_distance():
@@ -198,23 +202,25 @@ def member(index, round, declared):
 def test_the_distance_uses_the_latest_round_with_summaries_of_half_the_members():
     declared = summaries(states(5))
     early = [member(index, 7, declared[index]) for index in range(3)]
-    assert View((*early, member(3, 8, declared[3]))).distance == Distance(
+    assert MembershipView((*early, member(3, 8, declared[3]))).consensus_distance == ConsensusDistance(
         7, relative_distance(declared[:3], num_peers=4)
     )
-    both = View((*early[:2], member(2, 8, declared[2]), member(3, 8, declared[3])))
-    assert both.distance == Distance(8, relative_distance(declared[2:4], num_peers=4))
+    both = MembershipView((*early[:2], member(2, 8, declared[2]), member(3, 8, declared[3])))
+    assert both.consensus_distance == ConsensusDistance(8, relative_distance(declared[2:4], num_peers=4))
 
 
 def test_the_distance_is_unknown_with_too_few_summaries():
     declared = summaries(states(5))
-    assert View().distance is View((member(0, 7, declared[0]),)).distance is None
-    assert View((member(0, 7, declared[0]), member(1, 7, b""))).distance is None
-    assert View(tuple(member(index, index, declared[index]) for index in range(5))).distance is None
+    assert (
+        MembershipView().consensus_distance is MembershipView((member(0, 7, declared[0]),)).consensus_distance is None
+    )
+    assert MembershipView((member(0, 7, declared[0]), member(1, 7, b""))).consensus_distance is None
+    assert MembershipView(tuple(member(index, index, declared[index]) for index in range(5))).consensus_distance is None
 
 
 def test_the_distance_ignores_peers_that_have_not_joined_yet_or_have_left():
     declared = summaries(states(2))
     new = Member(peer_id="8", peer_index=8, round=19, from_round=20)
     gone = [replace(member(index, 9, b""), left=True) for index in (5, 6, 7)]
-    view = View((member(0, 9, declared[0]), member(1, 9, declared[1]), new, *gone))
-    assert view.distance == Distance(9, relative_distance(declared, num_peers=2))
+    view = MembershipView((member(0, 9, declared[0]), member(1, 9, declared[1]), new, *gone))
+    assert view.consensus_distance == ConsensusDistance(9, relative_distance(declared, num_peers=2))

@@ -10,10 +10,10 @@ from rich.cells import cell_len
 from rich.console import Console
 
 from ray_gossip.config.section import UNLIMITED
-from ray_gossip.console import LiveView, PlainView, open_view, table
+from ray_gossip.console import LiveView, PlainView, open_view, peer_table
 from ray_gossip.errors import ConfigError
 from ray_gossip.records import Evaluating, Notice, PeerDone
-from ray_gossip.status_text import duration, print_summary, status_line, time_left
+from ray_gossip.status_text import format_duration, format_status_line, format_time_left, print_summary
 from ray_gossip.telemetry import RunWarning, SwarmState
 from tests.unit.telemetry_records import (
     TOTAL_STEPS,
@@ -48,7 +48,7 @@ def training(num_peers=4):
 
 def rows(state, *, width=80):
     stream = io.StringIO()
-    Console(file=stream, width=width, _environ={}).print(table(state))
+    Console(file=stream, width=width, _environ={}).print(peer_table(state))
     return stream.getvalue().splitlines()
 
 
@@ -64,7 +64,7 @@ class TestTable:
         state = training()
         fold(state, (evaluation(peer, 20, None) for peer in range(4)))
         assert "test loss" in rows(state)[0]
-        assert "test loss 0.500" in status_line(state)
+        assert "test loss 0.500" in format_status_line(state)
 
     def test_fits_eighty_columns_with_the_longest_values(self):
         state = a_swarm(64)
@@ -118,7 +118,7 @@ class TestPlainView:
         notice = Notice(peer_index=-1, wall_time=0.0, text="it broke\nTraceback ...\n")
         with PlainView(stream) as view:
             for record in (started(0), progress(0, 1), lost(1), notice, finished(0)):
-                state.fold(record)
+                state.apply_record(record)
                 view.update(state)
         first, second, third, _ = stream.getvalue().splitlines()
         assert "peer 0 is up on node-a" in first
@@ -140,29 +140,29 @@ class TestPlainView:
     def test_a_run_of_fixed_duration_shows_no_final_step(self):
         state = SwarmState(peers=[0], total_steps=UNLIMITED)
         fold(state, [started(0), progress(0, 20)])
-        assert status_line(state).startswith("step 20; loss ")
-        assert "step" in [column.header for column in table(state).columns]
+        assert format_status_line(state).startswith("step 20; loss ")
+        assert "step" in [column.header for column in peer_table(state).columns]
 
     def test_estimates_the_time_left_from_the_slowest_peer(self):
         state = SwarmState(peers=range(2), total_steps=100)
         fold(state, [started(0), started(1)])
         fold(state, [progress(0, 10, wall_time=1000.0), progress(1, 5, wall_time=1000.0)])
-        assert time_left(state) == []
+        assert format_time_left(state) == []
         fold(state, [progress(0, 50, wall_time=1010.0), progress(1, 25, wall_time=1010.0)])
-        assert time_left(state) == ["38 s left"]  # the slower one: half a second a step, 75 steps
+        assert format_time_left(state) == ["38 s left"]  # the slower one: half a second a step, 75 steps
         fold(state, [lost(1)])
-        assert time_left(state) == ["12 s left"]
-        assert [duration(seconds) for seconds in (89, 90, 11_100)] == ["89 s", "2 min", "3 h 5 min"]
+        assert format_time_left(state) == ["12 s left"]
+        assert [format_duration(seconds) for seconds in (89, 90, 11_100)] == ["89 s", "2 min", "3 h 5 min"]
 
     def test_shows_the_final_average_and_its_evaluation(self):
         state = training()
         fold(state, (PeerDone(peer_index=peer, wall_time=1002.0, local_step=100) for peer in range(4)))
-        assert "; final average of all peers; " in status_line(state)
+        assert "; final average of all peers; " in format_status_line(state)
         for peer, share_done in enumerate((0.5, 0.25, 1.0)):
             fold(state, [Evaluating(peer_index=peer, wall_time=1003.0, model="merged", share_done=share_done)])
-        assert "; evaluating the averaged model: 25%; " in status_line(state)
+        assert "; evaluating the averaged model: 25%; " in format_status_line(state)
         fold(state, [*(evaluation(peer, 100, 0.9, merged=True) for peer in range(4)), *map(finished, range(4))])
-        assert "averag" not in status_line(state).removesuffix("of rounds averaged")
+        assert "averag" not in format_status_line(state).removesuffix("of rounds averaged")
 
     def test_is_used_unless_the_terminal_can_move_its_cursor(self, monkeypatch):
         monkeypatch.setenv("TERM", "xterm-256color")
@@ -205,18 +205,18 @@ class TestStatusLine:
         state = SwarmState(peers=[0], total_steps=None)
         steps = [progress(0, 1, wall_time=1000.0), progress(0, 26, wall_time=1010.0)]
         fold(state, [started(0), *(replace(each, samples_per_s=0.0) for each in steps)])
-        assert status_line(state) == "step 26; 2.5 steps/s"
+        assert format_status_line(state) == "step 26; 2.5 steps/s"
 
     def test_names_what_the_run_waits_for_before_the_first_step(self):
         state = SwarmState(peers=range(2), total_steps=None)
         fold(state, [replace(started(0), num_parameters=0)])
-        assert status_line(state) == "waiting for the peers to start: 1 of 2 up"
+        assert format_status_line(state) == "waiting for the peers to start: 1 of 2 up"
         fold(state, [started(1)])
-        assert status_line(state) == "waiting for the training loop to call ray_gossip.join"
+        assert format_status_line(state) == "waiting for the training loop to call ray_gossip.join"
         fold(state, [started(0)])
-        assert status_line(state) == "waiting for the first step"
+        assert format_status_line(state) == "waiting for the first step"
         fold(state, [lost(0)])
-        assert status_line(state) == "waiting for the first step: 1 of 2 peers up, 1 lost"
+        assert format_status_line(state) == "waiting for the first step: 1 of 2 peers up, 1 lost"
 
 
 @pytest.mark.parametrize("is_live", [False, True])

@@ -246,13 +246,13 @@ def test_batch_augmentation_equals_a_loop_over_images(asked, scale):
         images = images.float()
     augmenter = Augmenter(images, asked, Normaliser(scale, device=CPU), device=CPU)
     chosen = torch.tensor([49, 0, 7, 7, 3])
-    draws = torch.stack(augmenter.draw(5, torch.Generator().manual_seed(1)))
+    draws = torch.stack(augmenter.draw_random_parameters(5, torch.Generator().manual_seed(1)))
     torch.testing.assert_close(augmenter(chosen, draws), one_by_one(images[chosen], draws, asked, scale))
 
 
 def test_random_offsets_cover_exactly_the_valid_range():
     augmenter = Augmenter(pictures(2), EVERYTHING, Normaliser(SCALE, device=CPU), device=CPU)
-    draws = augmenter.draw(5000, torch.Generator().manual_seed(0))
+    draws = augmenter.draw_random_parameters(5000, torch.Generator().manual_seed(0))
     assert [(int(column.min()), int(column.max())) for column in draws] == [(0, 8), (0, 8), (0, 1), (0, 24), (0, 24)]
     extreme = torch.tensor([[0, 8], [0, 8], [0, 1], [0, 24], [0, 24]])
     both = torch.arange(2)

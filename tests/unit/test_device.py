@@ -5,7 +5,7 @@ import torch
 
 from ray_gossip.config import parse
 from ray_gossip.errors import ResourceError, SwarmError
-from ray_gossip.training.device import free_device, reserved_device
+from ray_gossip.training.device import reserved_device, standalone_device
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ def test_under_torchrun_each_process_has_its_own(rank, device, monkeypatch):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
     monkeypatch.setenv("LOCAL_RANK", rank)
-    assert free_device() == torch.device(device)
+    assert standalone_device() == torch.device(device)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from hivemind.utils import MSGPackSerializer, get_dht_time
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ray_gossip.hive.dht_records import BoundedRecords, ReadableRecords, SignedRecords, make_identity
+from ray_gossip.hive.dht_records import FormatValidator, QuotaValidator, SignatureValidator, write_new_identity
 
 KB, DAY_S = 1024, 24 * 3600.0
 NOW = 1e9
@@ -37,7 +37,7 @@ def num_taken(records, names, *, expires):
 
 
 def test_records_are_accepted_until_the_quota_is_full_and_again_after_they_expire(clock):
-    records = BoundedRecords(max_short_lived_bytes=1000 * KB, max_long_lived_bytes=100 * KB)
+    records = QuotaValidator(max_short_lived_bytes=1000 * KB, max_long_lived_bytes=100 * KB)
     assert num_taken(records, range(500), expires=NOW + 15.0) == 100
     clock[0] += 14.0
     assert num_taken(records, range(500, 600), expires=NOW + 29.0) == 0
@@ -46,13 +46,13 @@ def test_records_are_accepted_until_the_quota_is_full_and_again_after_they_expir
 
 
 def test_long_lived_records_do_not_use_the_quota_of_declarations(clock):
-    records = BoundedRecords(max_short_lived_bytes=1000 * KB, max_long_lived_bytes=100 * KB)
+    records = QuotaValidator(max_short_lived_bytes=1000 * KB, max_long_lived_bytes=100 * KB)
     assert num_taken(records, range(1000), expires=NOW + 7 * DAY_S) == 12
     assert num_taken(records, range(1000, 2000), expires=NOW + 15.0) == 100
 
 
 def test_a_growing_record_is_counted_at_its_current_size(clock):
-    records = BoundedRecords(max_short_lived_bytes=100 * KB)
+    records = QuotaValidator(max_short_lived_bytes=100 * KB)
     assert all(records.validate(record(0, expires=NOW + 1.0 + step / 100)) for step in range(50))
     assert records.validate(record(0, kilobytes=57, expires=NOW + 2.0))
     assert not records.validate(record(1, kilobytes=57))
@@ -61,7 +61,7 @@ def test_a_growing_record_is_counted_at_its_current_size(clock):
 
 
 def test_an_outdated_record_frees_no_quota(clock):
-    records = BoundedRecords(max_short_lived_bytes=1000 * KB)
+    records = QuotaValidator(max_short_lived_bytes=1000 * KB)
     names = range(100)
     assert num_taken(records, names, expires=NOW + 500.0) == 100
     assert all(records.validate(record(name, kilobytes=0, expires=NOW + 400.0)) for name in names)
@@ -69,7 +69,7 @@ def test_an_outdated_record_frees_no_quota(clock):
 
 
 def test_a_declaration_may_grow_slightly_when_the_quota_is_full(clock):
-    records = BoundedRecords(max_short_lived_bytes=1000 * KB)
+    records = QuotaValidator(max_short_lived_bytes=1000 * KB)
     assert records.validate(record(0))
     assert num_taken(records, range(1, 1000), expires=NOW + 500.0) == 99
     assert not records.validate(record(1000, kilobytes=0, expires=NOW + 16.0))
@@ -78,8 +78,8 @@ def test_a_declaration_may_grow_slightly_when_the_quota_is_full(clock):
 
 
 def test_records_that_other_validators_reject_use_no_quota():
-    bounded = BoundedRecords(max_short_lived_bytes=100 * KB)
-    both = CompositeValidator([bounded, ReadableRecords()])
+    bounded = QuotaValidator(max_short_lived_bytes=100 * KB)
+    both = CompositeValidator([bounded, FormatValidator()])
     for name in range(100):
         assert not both.validate(DHTRecord(b"key", name.to_bytes(4, "big"), b"\xc1" * 10 * KB, 0.0))
     assert bounded.validate(record(0, kilobytes=97, expires=1.0))
@@ -94,8 +94,8 @@ def peer(request, tmp_path_factory):
     if request.param == "rsa":
         P2P.generate_identity(str(path))
     else:
-        make_identity(path)
-    records = SignedRecords(path.read_bytes())
+        write_new_identity(path)
+    records = SignatureValidator(path.read_bytes())
     return records, records._own
 
 
@@ -121,8 +121,8 @@ def test_a_signed_record_passes_and_any_change_fails(peer):
 
 def test_a_record_in_the_name_of_another_peer_fails(peer, tmp_path):
     records, own = peer
-    make_identity(tmp_path / "other")
-    other = SignedRecords((tmp_path / "other").read_bytes())
+    write_new_identity(tmp_path / "other")
+    other = SignatureValidator((tmp_path / "other").read_bytes())
     record = record_of(own)
     assert not records.validate(replace(record, value=other.sign_value(record)))
     signed_as_itself = other.sign_value(record_of(other._own))
@@ -139,7 +139,7 @@ def test_keys_that_are_slow_to_verify_are_rejected(exponent, bits, is_taken):
     der = key.private_bytes(
         serialization.Encoding.DER, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
     )
-    records = SignedRecords(crypto_pb2.PrivateKey(key_type=crypto_pb2.RSA, data=der).SerializeToString())
+    records = SignatureValidator(crypto_pb2.PrivateKey(key_type=crypto_pb2.RSA, data=der).SerializeToString())
     record = record_of(records._own)
     assert records.validate(replace(record, value=records.sign_value(record))) is is_taken
 
@@ -153,7 +153,7 @@ def test_a_record_without_an_owner_fails(peer):
 
 @given(subkey=st.binary(max_size=80), value=st.binary(max_size=400))
 def test_a_malformed_record_fails_without_an_exception(subkey, value):
-    records = SignedRecords(b"\x08\x01\x12\x40" + bytes(64))
+    records = SignatureValidator(b"\x08\x01\x12\x40" + bytes(64))
     record = DHTRecord(b"key", subkey, value, 1.0)
     assert not records.validate(record)
     records.strip_value(record)
@@ -162,4 +162,4 @@ def test_a_malformed_record_fails_without_an_exception(subkey, value):
 def test_an_oversized_record_is_rejected():
     for size, is_taken in ((1000, True), (100_000, False)):
         value = MSGPackSerializer.dumps(bytes(size))
-        assert ReadableRecords().validate(DHTRecord(b"key", b"", value, get_dht_time() + 60)) is is_taken
+        assert FormatValidator().validate(DHTRecord(b"key", b"", value, get_dht_time() + 60)) is is_taken

@@ -18,8 +18,8 @@ from ray_gossip.console import LiveView, PlainView
 from ray_gossip.records import Notice, PeerLeft, RoundReport, RunResumed
 from ray_gossip.status_text import print_summary
 from ray_gossip.telemetry import Observer, RunLog, SwarmRound, SwarmState, diagnostics
-from ray_gossip.telemetry.diagnostics import Diagnostics, advice_on, advice_on_end
-from ray_gossip.telemetry.tally import Tally
+from ray_gossip.telemetry.diagnostics import Diagnostics, advice_for_failed_rounds, advice_for_final_round
+from ray_gossip.telemetry.tally import SymptomTally
 from tests.unit.telemetry_records import (
     because,
     curve,
@@ -62,8 +62,8 @@ class Watched:
         """Folds the records, and returns the new warnings."""
         new = []
         for record in records:
-            for each in (record, *([] if isinstance(record, SwarmRound) else self.state.fold(record))):
-                new += [notice.text for notice in self.diagnostics.see(each)]
+            for each in (record, *([] if isinstance(record, SwarmRound) else self.state.apply_record(record))):
+                new += [notice.text for notice in self.diagnostics.observe(each)]
         self.warnings += new
         return new
 
@@ -166,7 +166,7 @@ class TestFailedRounds:
 
 
 def test_a_peer_that_still_fails_after_the_swarm_recovered_is_counted_anew():
-    tally = Tally()
+    tally = SymptomTally()
 
     def add_round(number, failing):
         for each in rounds_of(range(8), number):
@@ -174,14 +174,14 @@ def test_a_peer_that_still_fails_after_the_swarm_recovered_is_counted_anew():
 
     for number in range(10):
         add_round(number, failing=range(8))
-    assert tally.subject.endswith("of 8 peers")
+    assert tally.warning_prefix.endswith("of 8 peers")
     for number in range(10, 15):
         add_round(number, failing=[3])
-    assert tally.bad == []  # raised KeyError: peer 3 counted as failing, but its rounds had been dropped
+    assert tally.bad_rounds == []  # raised KeyError: peer 3 counted as failing, but its rounds had been dropped
     assert not tally.has_problem
     for number in range(15, 23):
         add_round(number, failing=[3])
-    assert tally.subject == "8 of the last 8 rounds of peer 3"
+    assert tally.warning_prefix == "8 of the last 8 rounds of peer 3"
 
 
 class TestIsolatedPeer:
@@ -328,8 +328,8 @@ class TestEndOfRun:
     def ended(self, *records, num_peers=2):
         swarm = Watched(num_peers)
         swarm.see(records)
-        warnings = [notice.text for notice in swarm.diagnostics.end()]
-        assert [notice.text for notice in swarm.diagnostics.end()] == [], "a warning is given only once"
+        warnings = [notice.text for notice in swarm.diagnostics.check_run_end()]
+        assert [notice.text for notice in swarm.diagnostics.check_run_end()] == [], "a warning is given only once"
         return warnings
 
     def merged(self, accuracy):
@@ -372,7 +372,7 @@ class TestEndOfRun:
         for cause, num_warnings in ((Code.NO_OTHERS, 0), ("no group of 2: peer-01 does not answer", 1)):
             state = SwarmState(peers=[0], total_steps=None)
             fold(state, [started(0), because(finished(0, outcome="alone"), cause)])
-            assert len(diagnostics.Diagnostics(state, Config().gossip).end()) == num_warnings
+            assert len(diagnostics.Diagnostics(state, Config().gossip).check_run_end()) == num_warnings
 
     def test_warns_if_the_averaged_model_is_worse_than_the_peers(self):
         ends = (finished(0), finished(1))
@@ -391,7 +391,7 @@ class TestFailedRoundsAtTheEnd:
     def ended(self, swarm, *, final_cause=""):
         outcome = "failed" if final_cause else "averaged"
         swarm.see(because(finished(peer, outcome=outcome), final_cause) for peer in swarm.state.peers)
-        swarm.diagnostics.end()
+        swarm.diagnostics.check_run_end()
         return swarm.state.warnings["rounds"]
 
     @pytest.mark.parametrize(
@@ -423,7 +423,11 @@ class TestDivergedModel:
     def warnings(self, *records, is_saved=True):
         swarm = Watched(2)
         swarm.see(records)
-        return [notice.text for notice in swarm.diagnostics.end(is_saved=is_saved) if "is not finite:" in notice.text]
+        return [
+            notice.text
+            for notice in swarm.diagnostics.check_run_end(is_saved=is_saved)
+            if "is not finite:" in notice.text
+        ]
 
     @pytest.mark.parametrize("accuracy", [0.1, None])
     @pytest.mark.parametrize("merged", [True, False])
@@ -484,7 +488,7 @@ class TestWhereWarningsAppear:
         with RunLog(tmp_path / "run", Observer(self.CONFIG), run_id="a") as log:
             for record in [*map(started, peers), *(progress(i, 1000) for i in peers), *rounds, *ends]:
                 log.write(record)
-            summary = log.write_summary(model=log.save("model.pt", b"nan"))
+            summary = log.write_summary(model=log.save_file("model.pt", b"nan"))
         print_summary(summary, log.run_dir, stream=end)
         assert {each["kind"] for each in summary["troubles"] if not each["is_over"]} == {
             "rounds",
@@ -506,12 +510,12 @@ class TestWhereWarningsAppear:
 @pytest.mark.parametrize("compression", ["none", "fp16", "int8"])
 def test_compression_is_not_advised_if_it_is_already_on(compression):
     slow = because(report(0, 5, outcome="failed"), f"the all-reduce {Code.TOOK_LONGER} 5.0 s")
-    text = advice_on([slow], parse({"gossip": {"compression": compression}}).gossip)
+    text = advice_for_failed_rounds([slow], parse({"gossip": {"compression": compression}}).gossip)
     assert "gossip.steps" in text
     assert ("gossip.compression=fp16" in text) == (compression == "none")
 
 
 def test_more_time_is_not_advised_for_peers_that_were_absent():
     for code in (Code.CUT_OFF, Code.NO_OTHERS, Code.LEFT_BY_ITSELF):
-        assert "swarm.final_s" not in advice_on_end([(Cause(code),)])
-    assert "swarm.final_s" in advice_on_end([(Cause(Code.SILENT, peer_index=1),)])
+        assert "swarm.final_s" not in advice_for_final_round([(Cause(code),)])
+    assert "swarm.final_s" in advice_for_final_round([(Cause(Code.SILENT, peer_index=1),)])

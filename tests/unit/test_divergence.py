@@ -6,7 +6,7 @@ import pytest
 
 from ray_gossip.errors import DivergedError
 from ray_gossip.gossip.joining import DivergenceGuard
-from ray_gossip.training.loss_spikes import SpikeGuard
+from ray_gossip.training.loss_spikes import LossSpikeDetector
 
 HOUR_S = 3600.0
 USUAL = [2.0] * 20
@@ -15,9 +15,9 @@ USUAL = [2.0] * 20
 @pytest.mark.parametrize("factor", [None, 3.0])
 @pytest.mark.parametrize("loss", [math.nan, math.inf, -math.inf])
 def test_a_loss_that_is_not_finite_is_told_at_any_time(factor, loss):
-    guard = SpikeGuard(factor)
-    assert guard.see(loss)
-    assert not guard.see(2.0)
+    guard = LossSpikeDetector(factor)
+    assert guard.check_loss(loss)
+    assert not guard.check_loss(2.0)
 
 
 @pytest.mark.parametrize(
@@ -33,34 +33,34 @@ def test_a_loss_that_is_not_finite_is_told_at_any_time(factor, loss):
     ],
 )
 def test_the_third_spike_in_a_row_is_told_once(factor, losses, num_told):
-    guard = SpikeGuard(factor)
-    assert sum(guard.see(loss) != "" for loss in losses) == num_told
+    guard = LossSpikeDetector(factor)
+    assert sum(guard.check_loss(loss) != "" for loss in losses) == num_told
 
 
 def test_with_other_samples_another_loss_is_usual():
-    guard = SpikeGuard(3.0)
-    assert not any(guard.see(loss) for loss in USUAL)
+    guard = LossSpikeDetector(3.0)
+    assert not any(guard.check_loss(loss) for loss in USUAL)
     guard.reset()
-    assert not any(guard.see(9.1) for _ in range(200))
+    assert not any(guard.check_loss(9.1) for _ in range(200))
 
 
 def test_restores_before_an_hour_of_sound_training_do_not_count():
     now, notices = [0.0], []
     guard = DivergenceGuard(lambda: "peer-01", most=2, notices=notices, clock=lambda: now[0])
     for _ in range(10):
-        guard.restore("its training loss is not finite")
+        guard.restore_from_peer("its training loss is not finite")
         now[0] += HOUR_S
         guard.record_averaged_round()
-    assert guard.count == len(notices) == 10
+    assert guard.num_restores == len(notices) == 10
     for _ in range(2):
-        guard.restore("its training loss is not finite")
+        guard.restore_from_peer("its training loss is not finite")
         now[0] += HOUR_S - 1.0
         guard.record_averaged_round()
     now[0] += HOUR_S  # in which it has diverged all the time
     with pytest.raises(DivergedError, match=r"train\.max_restores=2"):
-        guard.restore("its training loss is not finite")
+        guard.restore_from_peer("its training loss is not finite")
 
 
 def test_a_peer_that_may_not_be_restored_ends_at_once():
     with pytest.raises(DivergedError, match=r"train\.max_restores=0"):
-        DivergenceGuard(lambda: "peer-01", most=0, notices=[]).restore("its training loss is not finite")
+        DivergenceGuard(lambda: "peer-01", most=0, notices=[]).restore_from_peer("its training loss is not finite")

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from ray_gossip import config
-from ray_gossip.cli import parse
+from ray_gossip.cli import parse_arguments
 from ray_gossip.commands import split_config_arguments
 from ray_gossip.tuning import sweep
 from tests.pages import PAGES, ROOT, Command, blocks, commands, save_files
@@ -58,7 +58,7 @@ def test_a_command_is_valid(command: Command, folder: Path) -> None:
 
 def check(arguments: list[str]) -> None:
     """Parses the arguments of `ray-gossip` and loads their config. Both raise on a mistake."""
-    options = parse(arguments)
+    options = parse_arguments(arguments)
     file, overrides = split_config_arguments(options.config)
     if options.command in TAKE_A_CONFIG:
         config.load(file, overrides)

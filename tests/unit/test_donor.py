@@ -11,10 +11,10 @@ from torch import nn
 from torch.optim import LBFGS, SGD, Adam, SparseAdam
 
 from ray_gossip import usage
-from ray_gossip.gossip.members import View
+from ray_gossip.gossip.members import MembershipView
 from ray_gossip.gossip.snapshot import Snapshot
-from ray_gossip.gossip.wire import opened, packed
-from ray_gossip.hive.state_transfer import receive, send
+from ray_gossip.gossip.wire import load_from_memfd, save_to_memfd
+from ray_gossip.hive.state_transfer import receive_model, stream_model
 from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.state import LoopState
 from tests.unit.dictionary_dht import member
@@ -47,19 +47,19 @@ class Peer:
         with ThreadPoolExecutor(1) as pool:
             asked = pool.submit(self.snapshot.copy_for_transfer)
             while not asked.done():
-                self.snapshot.share(7, within_s=0.01)
+                self.snapshot.serve_model_requests(7, within_s=0.01)
         return asked
 
     def download(self, donor):
         """Returns the donor's model after the whole way through both network processes."""
         model = Future()
-        model.set_result(opened(packed(donor.request().result()), is_read_only=True))
-        options = {"size": len(self.snapshot.values), "layout": "", "rest_id": self.snapshot.rest_id()}
-        return opened(packed(asyncio.run(receive(send(model, layout=""), **options))))
+        model.set_result(load_from_memfd(save_to_memfd(donor.request().result()), is_read_only=True))
+        options = {"size": len(self.snapshot.values), "layout": "", "rest_id": self.snapshot.unaveraged_digest()}
+        return load_from_memfd(save_to_memfd(asyncio.run(receive_model(stream_model(model, layout=""), **options))))
 
     def join(self, donor):
         """Takes over the donor's model, and returns the warnings."""
-        warnings = self.snapshot.take_over(self.download(donor))
+        warnings = self.snapshot.load_transfer(self.download(donor))
         assert torch.equal(self.model.weight, donor.model.weight)
         return warnings
 
@@ -203,7 +203,7 @@ def test_optimizer_that_keeps_its_state_in_attributes_is_named():
 
 def test_donor_without_memory_for_the_optimizer_sends_the_model(monkeypatch):
     donor = Peer(Adam).train()
-    monkeypatch.setattr(usage, "memory", lambda: (4 * donor.model.weight.nbytes + 50, 10**9))
+    monkeypatch.setattr(usage, "free_and_total_memory", lambda: (4 * donor.model.weight.nbytes + 50, 10**9))
     assert Peer(Adam).join(donor) == [NO_STATE + "the donor's machine has no memory left for a copy of it"]
 
 
@@ -235,7 +235,7 @@ def with_description(memory, description):
 def test_malformed_state_does_not_end_the_joining_peer(damage):
     donor, joining = (Peer(momentum, nn.Embedding(6, 4, sparse=True)) for _ in range(2))
     arrived = joining.download(donor.train())
-    (warning,) = joining.snapshot.take_over(replace(arrived, memory=damage(arrived.memory)))
+    (warning,) = joining.snapshot.load_transfer(replace(arrived, optimizer_state=damage(arrived.optimizer_state)))
     assert warning.startswith(NO_STATE)
     assert warning.isprintable()
     assert not joining.optimizer.state
@@ -244,11 +244,11 @@ def test_malformed_state_does_not_end_the_joining_peer(damage):
 
 def test_missing_state_is_reported_once():
     own = Peer(Adam)
-    answers = [View((member("B", 1),)), own.download(Peer(None)), "done"]
+    answers = [MembershipView((member("B", 1),)), own.download(Peer(None)), "done"]
     network = ScriptedNetwork(*answers, *answers)
     joining = entry(network, own.snapshot)
-    joining.restore()
-    joining.restore()
+    joining.restore_from_peer()
+    joining.restore_from_peer()
     assert [notice.text.startswith(NO_STATE) for notice in network.notices] == [True]
 
 

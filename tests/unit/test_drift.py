@@ -48,26 +48,26 @@ CHANGES = {
 def test_changed_tensor_is_named_once_with_its_fix(name, fix, change):
     model = make_model()
     drift = DriftCheck(ModelState(model))
-    assert drift.check() == []
+    assert drift.find_drift() == []
     change(model)
-    (warning,) = drift.check()
+    (warning,) = drift.find_drift()
     assert warning.startswith(f"training changes {name}, which is not averaged")
     assert fix in warning
     assert "extra_tensors" in warning
     change(model)
-    assert drift.check() == []
+    assert drift.find_drift() == []
 
 
 def test_change_is_found_during_training_whenever_it_begins():
     model = make_model()
     drift = DriftCheck(ModelState(model))
-    assert drift.check() == []
+    assert drift.find_drift() == []
     for parameter in model["ema"].parameters():
         parameter.add_(1)
     model.queue.add_(1)
-    assert drift.check_if_due() == [], "a step does not pay for a check each time"
+    assert drift.find_drift_if_due() == [], "a step does not pay for a check each time"
     deadline = time.monotonic() + 120
-    while not (warnings := drift.check_if_due()) and time.monotonic() < deadline:
+    while not (warnings := drift.find_drift_if_due()) and time.monotonic() < deadline:
         time.sleep(0.05)
     assert warnings[0].startswith("training changes queue, ema.0.weight, ema.0.bias, 2 more, which")
 
@@ -76,9 +76,9 @@ def test_parameter_of_optimizer_outside_model_is_reported():
     model = nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     drift = DriftCheck(ModelState(model), optimizer)
-    assert drift.check() == []
+    assert drift.find_drift() == []
     optimizer.add_param_group({"params": [nn.Parameter(torch.ones(()))]})
-    (warning,) = drift.check()
+    (warning,) = drift.find_drift()
     assert "optimizer.param_groups[1]['params'][0]" in warning
 
 
@@ -102,21 +102,21 @@ def test_derived_tensors_caches_and_metrics_are_not_reported():
         model[3].cache = torch.zeros(4 + step)
         with torch.no_grad():
             model(torch.randn(8, 4))
-        assert drift.check() == []
+        assert drift.find_drift() == []
 
 
 def test_changed_pruning_mask_is_reported():
     model = prune.l1_unstructured(nn.Linear(4, 4), "weight", 0.5)
     drift = DriftCheck(ModelState(model))
     prune.l1_unstructured(model, "weight", 0.5)
-    assert drift.check()[0].startswith("training changes weight_mask, ")
+    assert drift.find_drift()[0].startswith("training changes weight_mask, ")
 
 
 def test_model_of_another_peer_is_not_reported_as_change():
     state = ModelState(make_model())
     drift = DriftCheck(state)
-    state.take_rest(ModelState(make_model()).rest())
-    assert drift.check() == []
+    state.load_unaveraged_tensors(ModelState(make_model()).unaveraged_tensors_by_name())
+    assert drift.find_drift() == []
 
 
 @pytest.mark.parametrize(
@@ -131,20 +131,20 @@ def test_model_of_another_peer_is_not_reported_as_change():
 def test_extra_tensors_are_averaged_and_not_reported(patterns, added):
     model = make_model()
     state = ModelState(model, extra_tensors=patterns)
-    assert set(state.names()) - set(ModelState(model).names()) == added
+    assert set(state.averaged_names()) - set(ModelState(model).averaged_names()) == added
     drift = DriftCheck(state)
-    state.write(torch.full((state.size,), 2.0))
+    state.write_flat(torch.full((state.size,), 2.0))
     tensors = dict(model.named_parameters()) | dict(model.named_buffers())
     assert all(tensors[name].eq(2.0).all() for name in added)
-    assert drift.check() == []
+    assert drift.find_drift() == []
 
 
 def test_peer_that_joins_after_unfreezing_has_same_layout():
     model = make_model()
     frozen = ModelState(model, extra_tensors=["ema"])
     model["ema"].requires_grad_(True).train()
-    frozen.read(torch.empty(frozen.size))
-    assert ModelState(model, extra_tensors=["ema"]).layout == frozen.layout
+    frozen.read_flat(torch.empty(frozen.size))
+    assert ModelState(model, extra_tensors=["ema"]).layout_digest == frozen.layout_digest
 
 
 @pytest.mark.parametrize(

@@ -19,10 +19,10 @@ from ray_gossip.config import parse
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip import network
 from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.gossip.final_round import Leaving
-from ray_gossip.gossip.identity import Listen, PeerIdentity, Place, SwarmSettings
-from ray_gossip.gossip.members import Roster, View
-from ray_gossip.gossip.network import Interrupted, interrupted
+from ray_gossip.gossip.final_round import PeerFinisher
+from ray_gossip.gossip.identity import ListenOptions, PeerIdentity, PeerSlot, SwarmSettings
+from ray_gossip.gossip.members import MembershipView, Roster
+from ray_gossip.gossip.network import CallInterruptedError, interrupted_future
 from ray_gossip.gossip.round_types import RoundResult
 from ray_gossip.testing import VectorState
 from tests.unit.dictionary_dht import member
@@ -39,12 +39,12 @@ class Rounds(FakeNetwork):
     def call(self, method: str, **arguments: Any) -> Future[Any]:
         future = Future[Any]()
         if method != "gossip_round":
-            future.set_result(View((member("A", 0, began_as="0.0"), member("B", 1, began_as="0.0"))))
+            future.set_result(MembershipView((member("A", 0, began_as="0.0"), member("B", 1, began_as="0.0"))))
         elif present := next(self._seen):
-            result = RoundResult.interrupted(arguments["round"], "")
+            result = RoundResult.from_interruption(arguments["round"], "")
             future.set_result(replace(result, outcome="alone", roster=Roster(present, present)))
         else:
-            future.set_exception(Interrupted("it died"))
+            future.set_exception(CallInterruptedError("it died"))
         return future
 
 
@@ -55,14 +55,14 @@ class KilledInItsAllReduce(Rounds):
         if method == "gossip_round":
             if arguments["round"] > 0:
                 return Future()
-            self.signals.reduce(begins=True)
+            self.signals.set_reducing(begins=True)
         return super().call(method, **arguments)
 
 
 def engine_on(network: Rounds, *overrides: str) -> GossipEngine:
     settings = config.load(overrides=["gossip.steps=1", *overrides])
-    place = Place(SwarmSettings.of(settings, run_id="r", has_driver=True), 0)
-    engine = GossipEngine(settings, network, PeerIdentity(peer_id="A", place=place, multiaddrs=()))
+    place = PeerSlot(SwarmSettings.from_config(settings, run_id="r", has_driver=True), 0)
+    engine = GossipEngine(settings, network, PeerIdentity(peer_id="A", slot=place, multiaddrs=()))
     engine.attach(VectorState(torch.zeros(4)))
     engine.join(num_initial_peers=2)
     return engine
@@ -84,9 +84,9 @@ class Slow(Rounds):
 def test_local_steps_wait_for_the_mean_only_with_a_round_at_every_step(
     interval: int, num_ended: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ray_gossip.gossip.pace.Pace.usual_step_s", 60.0)  # so that waiting is cheap
+    monkeypatch.setattr("ray_gossip.gossip.pace.RoundTimer.usual_step_s", 60.0)  # so that waiting is cheap
     engine = engine_on(Slow((0, 1)), "gossip.steps=auto")
-    engine.pace.cost.interval = interval
+    engine.pace.auto_interval.interval = interval
     assert len(engine.after_step(interval)) == num_ended
 
 
@@ -103,7 +103,7 @@ def test_members_change_only_after_two_consecutive_views_and_a_lost_round_is_no_
     counted = []
     for local_step in range(1, 6):
         engine.after_step(local_step)
-        counted.append(engine.members)
+        counted.append(engine.data_peer_indices)
     assert counted == [(0, 1)] * 4 + [(0,)]
 
 
@@ -116,11 +116,11 @@ FINAL_S = 0.5
 class DyingNetwork(FakeNetwork):
     """Dies during every command."""
 
-    def wait_until_back(self, within_s):
+    def wait_for_restart(self, within_s):
         time.sleep(0.02)
 
     def call(self, method, **arguments):
-        return interrupted("it died")
+        return interrupted_future("it died")
 
 
 class DiesOnce(FakeNetwork):
@@ -132,16 +132,16 @@ class DiesOnce(FakeNetwork):
 
     def call(self, method, **arguments):
         self.asked.append((method, arguments))
-        return interrupted("it died") if len(self.asked) == 1 else answered("done")
+        return interrupted_future("it died") if len(self.asked) == 1 else answered("done")
 
 
 def place(peer_index, *, has_driver=True):
-    return Place(SwarmSettings(run_id="r", num_peers=2, has_driver=has_driver, shared={}), peer_index)
+    return PeerSlot(SwarmSettings(run_id="r", num_peers=2, has_driver=has_driver, shared={}), peer_index)
 
 
 def resting(network, at, over):
     snapshot = SimpleNamespace(take=lambda local_step: None, share=lambda local_step: None)
-    return Leaving(network, snapshot, at, final_s=FINAL_S).rest(7, over)
+    return PeerFinisher(network, snapshot, at, final_s=FINAL_S).wait_for_driver_peers(7, over)
 
 
 def test_a_peer_that_is_done_rests_until_the_run_is_over():
@@ -161,9 +161,9 @@ def test_external_peers_and_peers_without_a_driver_do_not_rest():
 def test_a_peer_whose_final_rounds_all_fail_has_not_agreed():
     """It cannot know whether other peers were present."""
     snapshot = SimpleNamespace(take=lambda local_step: None, state=None)
-    leaving = Leaving(DyingNetwork(), snapshot, place(0), final_s=FINAL_S)
+    leaving = PeerFinisher(DyingNetwork(), snapshot, place(0), final_s=FINAL_S)
     started = time.monotonic()
-    ended = leaving.agree(7)
+    ended = leaving.run_final_rounds(7)
     assert time.monotonic() - started < FINAL_S + 5.0
     assert (ended.outcome, ended.agreed) == ("failed", False)
     assert "it died" in ended.cause
@@ -175,7 +175,7 @@ class EndlessAllReduce(Rounds):
     def call(self, method, **arguments):
         if method != "gossip_round":
             return super().call(method, **arguments)
-        self.signals.reduce(begins=True)
+        self.signals.set_reducing(begins=True)
         return answered(None)
 
 
@@ -199,10 +199,10 @@ def test_local_steps_wait_for_an_all_reduce_unless_the_peer_is_leaving(is_leavin
 def test_the_kept_state_changes_only_when_a_round_is_applied():
     """A checkpoint between the end of a round and its application must get the earlier state."""
     network = FakeNetwork(2, compression="int8")
-    network._memory.kept[1][:] = 1.0  # as the network process does at the end of a round
-    assert network.kept.tolist() == [0.0, 0.0, 0.0]
-    network.applied(replace(RoundResult.interrupted(0, ""), kept_in=1))
-    assert network.kept.tolist() == [1.0, 1.0, 1.0]
+    network._memory.averaging_states[1][:] = 1.0  # as the network process does at the end of a round
+    assert network.averaging_state.tolist() == [0.0, 0.0, 0.0]
+    network.mark_round_applied(replace(RoundResult.from_interruption(0, ""), averaging_state_index=1))
+    assert network.averaging_state.tolist() == [1.0, 1.0, 1.0]
 
 
 def num_files():
@@ -218,6 +218,6 @@ def test_a_network_that_does_not_start_leaves_no_open_file(monkeypatch):
     before = num_files()
     for _ in range(5):
         with pytest.raises(SwarmError):
-            network.Network(parse({}), listen=Listen(), initial_peers=[])
+            network.NetworkClient(parse({}), listen=ListenOptions(), initial_peers=[])
     gc.collect()
     assert num_files() == before

@@ -33,7 +33,7 @@ def happened(injector, clock, *, seconds, peers=4):
     """What happens while all peers take part; those that fall are away for one look."""
     found, away = [], set()
     for _ in range(round(seconds)):
-        faults = injector.due({index: -1 for index in range(peers) if index not in away})
+        faults = injector.take_due_faults({index: -1 for index in range(peers) if index not in away})
         away = {fault.peer_index for fault in faults if fault.kind in ("kill", "stop")}
         found += [(fault.kind, fault.peer_index) for fault in faults]
         clock.now += 1.0
@@ -45,30 +45,30 @@ class TestThePlan:
         clock = Clock()
         plan = [{"kind": "drop", "peer": 1, "at_s": 5, "for_s": 2}, {"kind": "slow", "peer": 3, "at_round": 7}]
         injector = an_injector(clock, plan=plan)
-        assert injector.due({1: 0, 3: 6}) == []
+        assert injector.take_due_faults({1: 0, 3: 6}) == []
         clock.now += 4.9
-        assert injector.due({1: 0, 3: 6}) == []
+        assert injector.take_due_faults({1: 0, 3: 6}) == []
         clock.now += 0.1
-        (dropped,) = injector.due({1: 0, 3: 6})
+        (dropped,) = injector.take_due_faults({1: 0, 3: 6})
         assert (dropped.kind, dropped.peer_index, dropped.for_s) == ("drop", 1, 2)
-        (slowed,) = injector.due({1: 0, 3: 7})
+        (slowed,) = injector.take_due_faults({1: 0, 3: 7})
         assert (slowed.kind, slowed.peer_index, slowed.for_s) == ("slow", 3, 10), "faults.for_s"
         clock.now += HOUR_S
-        assert injector.due({1: 99, 3: 99}) == []
+        assert injector.take_due_faults({1: 99, 3: 99}) == []
 
     def test_waits_for_a_peer_that_is_away(self):
         clock = Clock()
         injector = an_injector(
             clock, plan=[{"kind": "kill", "peer": 2, "at_s": 1}, {"kind": "p2pd", "peer": 2, "at_s": 1}]
         )
-        injector.due({2: 0})
+        injector.take_due_faults({2: 0})
         clock.now += 1.0
-        (killed,) = injector.due({2: 0})
+        (killed,) = injector.take_due_faults({2: 0})
         assert killed.kind == "kill"
         assert killed.for_s == 0
-        assert injector.due({2: 0}) == [], "it is about to be lost"
-        assert injector.due({0: 0}) == []
-        assert [fault.kind for fault in injector.due({0: 0, 2: 0})] == ["p2pd"]
+        assert injector.take_due_faults({2: 0}) == [], "it is about to be lost"
+        assert injector.take_due_faults({0: 0}) == []
+        assert [fault.kind for fault in injector.take_due_faults({0: 0, 2: 0})] == ["p2pd"]
 
     @pytest.mark.parametrize(
         ("config", "says"),
@@ -116,8 +116,8 @@ def fault(kind, at, *, peer=2, for_s=0.0):
 def recovery(*records):
     observer = Observer(parse({"faults": {"per_peer_hour": 1}}))
     for record in sorted(records, key=lambda record: record.wall_time):
-        observer.see(record)
-    found = observer.recovery()
+        observer.observe(record)
+    found = observer.recovery_report()
     assert found is not None
     return found
 

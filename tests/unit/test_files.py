@@ -17,8 +17,8 @@ from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.gossip_trainer import GossipTrainer
 from ray_gossip.records import Notice
-from ray_gossip.screen import flush_or_drop, screen
-from ray_gossip.storage import Journal
+from ray_gossip.screen import failsafe_stream, flush_or_discard
+from ray_gossip.storage import AppendOnlyFile
 from ray_gossip.telemetry import Observer, RunLog
 from tests.unit.telemetry_records import progress, started
 
@@ -35,7 +35,7 @@ def files_of_at_most(num_bytes):
 
 
 def test_a_journal_keeps_whole_records_on_a_full_disk_and_recovers(tmp_path):
-    journal = Journal(tmp_path / "journal")
+    journal = AppendOnlyFile(tmp_path / "journal")
     with files_of_at_most(1000):
         for _ in range(3):
             journal.write(b"x" * 299 + b"\n")
@@ -66,9 +66,9 @@ def test_a_full_disk_drops_log_records_and_is_reported_once(tmp_path):
             for step in range(1, 100):
                 log.write(progress(0, step))
             with pytest.raises(SwarmError, match=r"cannot write .*model\.pt: File too large"):
-                log.save("model.pt", bytes(size + 2000))
+                log.save_file("model.pt", bytes(size + 2000))
         log.write(progress(0, 100))
-        (notice,) = (news.text for news in observer.state.news if isinstance(news, Notice))
+        (notice,) = (news.text for news in observer.state.events if isinstance(news, Notice))
         assert notice == f"cannot write to {run_dir}: File too large; the run goes on, and what does not fit is lost"
         assert log.write_summary()["run_id"] == "a"
     lines = [json.loads(line) for line in (run_dir / "events.jsonl").read_text().splitlines()]
@@ -91,7 +91,7 @@ def test_a_folder_name_that_is_not_utf8_survives_in_the_summary(tmp_path):
 
 def test_unencodable_characters_are_printed_as_escapes():
     written = io.BytesIO()
-    stream = screen(io.TextIOWrapper(written, encoding="ascii"))
+    stream = failsafe_stream(io.TextIOWrapper(written, encoding="ascii"))
     print("runs/größe", file=stream, flush=True)
     assert written.getvalue() == b"runs/gr\\xf6\\xdfe\n"
 
@@ -99,19 +99,19 @@ def test_unencodable_characters_are_printed_as_escapes():
 def test_writing_to_a_closed_pipe_is_silent():
     read, write = os.pipe()
     pipe = os.fdopen(write, "w")
-    stream = screen(pipe)
+    stream = failsafe_stream(pipe)
     print("seen", file=stream, flush=True)
     os.close(read)
     for _ in range(3):
         print("unseen", file=stream, flush=True)
     assert not stream.isatty()
-    flush_or_drop(pipe)
+    flush_or_discard(pipe)
     pipe.close()
 
 
 def test_a_missing_standard_output_is_tolerated():
-    print("unseen", file=screen(None), flush=True)
-    assert not screen(None).isatty()
+    print("unseen", file=failsafe_stream(None), flush=True)
+    assert not failsafe_stream(None).isatty()
 
 
 @pytest.mark.parametrize("words", [["--help"], ["train", "nonsense.yaml"]])
@@ -126,11 +126,11 @@ def test_a_command_whose_output_nobody_reads_keeps_its_exit_code(words):
 
 def test_the_query_of_a_uri_stays_at_its_end():
     place = "s3://bucket/sweeps/a?endpoint_override=localhost%3A9000&scheme=http"
-    assert storage.name_of(place) == "a"
-    assert storage.parent_of(place) == "s3://bucket/sweeps?endpoint_override=localhost%3A9000&scheme=http"
-    assert storage.inside(place, "b") == "s3://bucket/sweeps/a/b?endpoint_override=localhost%3A9000&scheme=http"
-    assert storage.inside("/what?/a/", "b") == "/what?/a/b"
-    assert (storage.name_of("/what?/a/"), storage.parent_of("/what?/a/")) == ("a", "/what?")
+    assert storage.basename(place) == "a"
+    assert storage.dirname(place) == "s3://bucket/sweeps?endpoint_override=localhost%3A9000&scheme=http"
+    assert storage.join_path(place, "b") == "s3://bucket/sweeps/a/b?endpoint_override=localhost%3A9000&scheme=http"
+    assert storage.join_path("/what?/a/", "b") == "/what?/a/b"
+    assert (storage.basename("/what?/a/"), storage.dirname("/what?/a/")) == ("a", "/what?")
 
 
 def test_files_are_written_and_read_at_a_uri_with_a_query(tmp_path):
@@ -142,7 +142,7 @@ def test_files_are_written_and_read_at_a_uri_with_a_query(tmp_path):
         (tmp_path / "run" / name).write_text(name)
     storage.upload(tmp_path / "run", place)
     assert storage.read(place, "config.yaml") == b"config.yaml"
-    assert storage.read(storage.inside(place, "swarm"), "curves") == b"swarm/curves"
+    assert storage.read(storage.join_path(place, "swarm"), "curves") == b"swarm/curves"
 
 
 @pytest.mark.parametrize("run_dir", ["s3://bucket/run", Path("s3://bucket/run"), "file:///tmp/run"])

@@ -10,7 +10,7 @@ import torch
 
 from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
 from ray_gossip.checkpoints.manifest import describe_damage, list_manifests
-from ray_gossip.checkpoints.writer import Writer
+from ray_gossip.checkpoints.writer import CheckpointWriter
 from ray_gossip.config import Config
 from tests.unit.telemetry_records import progress, started
 
@@ -22,13 +22,13 @@ SMALL_DISK = 'mount -t tmpfs -o size=5m tmpfs "$1" && shift && exec "$@"'
 def save_twice(place):
     """Saves two checkpoints of 4 MB, of which only one fits. Prints the notices and the valid checkpoints."""
     coordinator = CheckpointCoordinator(Config(), place=place, run_id="r", ask=lambda mark: None, measured=dict)
-    notices = [notice.text for notice in coordinator.see(started(0))]
-    writer = Writer(place, peer_index=0)
+    notices = [notice.text for notice in coordinator.observe(started(0))]
+    writer = CheckpointWriter(place, peer_index=0)
     for mark in (100, 200):
-        list(coordinator.see(progress(0, mark)))
+        list(coordinator.observe(progress(0, mark)))
         writer.write(mark, {"local_step": mark, "samples": mark, "values": torch.rand(1_000_000)})
         writer.wait()
-        notices += [notice.text for notice in coordinator.see(writer.records.get())]
+        notices += [notice.text for notice in coordinator.observe(writer.records.get())]
     valid = [manifest.mark for manifest in list_manifests(place) if not describe_damage(place, manifest)]
     files = sorted(path.name for path in Path(place).rglob("000000200*"))
     print(json.dumps({"notices": notices, "valid": valid, "left_of_the_second": files}))

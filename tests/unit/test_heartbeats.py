@@ -16,7 +16,7 @@ import pytest
 from ray_gossip.causes import Cause, Code
 from ray_gossip.config import Config
 from ray_gossip.gossip.round_types import Stage
-from ray_gossip.gossip.shared_memory import Heartbeat, Signals
+from ray_gossip.gossip.shared_memory import SharedSignals, SilenceTimer
 from ray_gossip.hive import health
 from ray_gossip.hive.process import NetworkServer
 
@@ -31,7 +31,7 @@ class Clock:
 
 def test_silence_counts_from_the_last_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
     clock, silences = Clock(monkeypatch), []
-    heartbeat = Heartbeat()
+    heartbeat = SilenceTimer()
     for beat in (1, 1, 1, 2, 2):
         clock.now += 0.5
         silences.append(heartbeat.silence_s(beat))
@@ -41,7 +41,7 @@ def test_silence_counts_from_the_last_heartbeat(monkeypatch: pytest.MonkeyPatch)
 def test_a_suspended_process_does_not_take_the_other_for_dead(monkeypatch: pytest.MonkeyPatch) -> None:
     """The whole machine is suspended for an hour, and this process resumes first."""
     clock = Clock(monkeypatch)
-    heartbeat = Heartbeat()
+    heartbeat = SilenceTimer()
     heartbeat.silence_s(1)
     clock.now += 3600.0
     assert heartbeat.silence_s(1) <= 5.0
@@ -51,7 +51,7 @@ def test_a_suspended_process_does_not_take_the_other_for_dead(monkeypatch: pytes
 
 def test_silence_is_noticed_however_long_a_local_step_takes(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(monkeypatch)
-    heartbeat = Heartbeat()
+    heartbeat = SilenceTimer()
     heartbeat.silence_s(1)
     for _ in range(7):
         clock.now += 60.0
@@ -61,17 +61,17 @@ def test_silence_is_noticed_however_long_a_local_step_takes(monkeypatch: pytest.
 
 def test_a_peer_that_copies_its_model_for_a_round_is_not_busy(monkeypatch: pytest.MonkeyPatch) -> None:
     """The copy may take long, and the network process does not know of the round yet."""
-    signals = Signals(np.zeros(64, np.int64))
-    signals.begin()
-    signals.stepped(0.1)
-    signals.begins(7)
+    signals = SharedSignals(np.zeros(64, np.int64))
+    signals.initialize()
+    signals.record_step(0.1)
+    signals.record_round_start(7)
     later = time.monotonic_ns() + 10**10
     monkeypatch.setattr(time, "monotonic_ns", lambda: later)
     peer: Any = SimpleNamespace(
         _signals=signals,
         _config=Config(),
         _rendezvous=SimpleNamespace(round=6),
-        _on_call=NetworkServer._on_call,
+        _on_call=NetworkServer._on_call_to_round,
     )
     assert peer._on_call(peer, Stage(is_final=False, round=7)) is None
     assert peer._on_call(peer, Stage(is_final=False, round=8)) == Cause(Code.BUSY, "10")
@@ -92,7 +92,9 @@ def test_a_process_is_silent_only_if_all_health_checks_fail(
         dht = SimpleNamespace(run_coroutine=lambda *_, **__: asyncio.sleep(0))
         daemon = SimpleNamespace(list_peers=list_peers)
         with contextlib.suppress(asyncio.TimeoutError):
-            return await asyncio.wait_for(health.first_silent(cast(Any, dht), cast(Any, daemon), silent_s=0.2), 0.6)
+            return await asyncio.wait_for(
+                health.wait_for_hung_process(cast(Any, dht), cast(Any, daemon), silent_s=0.2), 0.6
+            )
         return None
 
     assert asyncio.run(found()) == silent

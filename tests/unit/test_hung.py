@@ -4,9 +4,9 @@ import pytest
 
 from ray_gossip.config import parse
 from ray_gossip.records import Notice, PeerDone
-from ray_gossip.status import HEALTHY, UNHEALTHY, code_of
-from ray_gossip.status_text import status_line, time_left
-from ray_gossip.telemetry import Observer, RunLog, Silence, replay
+from ray_gossip.status import HEALTHY, UNHEALTHY, status_exit_code
+from ray_gossip.status_text import format_status_line, format_time_left
+from ray_gossip.telemetry import Observer, RunLog, SilenceMonitor, replay_run
 from tests.unit.telemetry_records import lost, progress, started
 
 CONFIG = parse({"swarm": {"num_peers": 4}, "train": {"local_steps": 100_000}})
@@ -20,14 +20,14 @@ class Driver:
 
     def __init__(self):
         self.now, self.steps = 0, dict.fromkeys(PEERS, 0)
-        self.observer, self.silence = Observer(CONFIG), Silence(clock=lambda: self.now)
+        self.observer, self.silence = Observer(CONFIG), SilenceMonitor(clock=lambda: self.now)
         self.state = self.observer.state
         self.written = []
         self.see(map(started, PEERS))
 
     def see(self, records):
         for record in records:
-            self.written += self.observer.see(record)
+            self.written += self.observer.observe(record)
 
     def let_train(self, peers, *, seconds, every_s=5):
         """A local step of these, and a report of it, every few seconds."""
@@ -37,7 +37,7 @@ class Driver:
             for peer in peers if self.now % every_s == 0 else ():
                 self.steps[peer] += 1
                 self.see([progress(peer, self.steps[peer], wall_time=1000.0 + self.now)])
-            self.see(self.silence.look(self.state))
+            self.see(self.silence.progress_for_silent_peers(self.state))
 
     def told(self):
         return [record.text for record in self.written if isinstance(record, Notice)]
@@ -46,13 +46,13 @@ class Driver:
 def test_its_speed_counts_no_more_and_the_time_left_grows():
     driver = Driver()
     driver.let_train(PEERS, seconds=5 * MINUTE_S)
-    assert "; 400 samples/s; " in status_line(driver.state)
-    before = time_left(driver.state)
+    assert "; 400 samples/s; " in format_status_line(driver.state)
+    before = format_time_left(driver.state)
     driver.let_train(EVERYBODY_ELSE, seconds=2 * MINUTE_S)
-    assert "; 300 samples/s; " in status_line(driver.state)
-    assert time_left(driver.state) != before
+    assert "; 300 samples/s; " in format_status_line(driver.state)
+    assert format_time_left(driver.state) != before
     driver.let_train(PEERS, seconds=5)
-    assert "; 400 samples/s; " in status_line(driver.state)
+    assert "; 400 samples/s; " in format_status_line(driver.state)
 
 
 @pytest.mark.parametrize("last", [progress(3, 1000, wall_time=9000.0), lost(3)])
@@ -78,8 +78,8 @@ def test_who_reads_the_folder_of_the_run_sees_it_too(tmp_path):
             for record in driver.written:
                 log.write(record)
             driver.written.clear()
-            found = replay(tmp_path)
-            assert code_of(found) == code
+            found = replay_run(tmp_path)
+            assert status_exit_code(found) == code
     assert [trouble.kind for trouble in found.state.active_warnings()] == ["hung"]
     assert found.state.peers[3].samples_per_s == 0
 

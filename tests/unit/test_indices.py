@@ -85,7 +85,7 @@ def test_claiming_times_out(monkeypatch):
             lambda: dict(claimed),
             lambda index: claimed.update({b"2": index, b"1": index}),
             first=4,
-            pause=lambda: indices._pause(deadline, 0.2),
+            pause=lambda: indices._wait_for_claim_to_spread(deadline, 0.2),
         )
 
 

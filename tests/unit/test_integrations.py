@@ -19,8 +19,8 @@ import ray_gossip
 from ray_gossip.config import parse
 from ray_gossip.errors import UserError
 from ray_gossip.integrations import callback as callback_module
-from ray_gossip.integrations.callback import Membership, check_processes, own_folder, size_of
-from ray_gossip.loop.session import Session, curve_points, within
+from ray_gossip.integrations.callback import TrainerPeer, check_processes, infer_batch_size, peer_folder_name
+from ray_gossip.loop.session import Session, metrics_to_scalars, use_session
 from ray_gossip.records import Notice
 
 
@@ -36,7 +36,7 @@ def session_of(peer_index: int, num_peers: int, *, run_id: str = "a-run") -> Ses
 def test_each_sample_is_in_the_shard_of_one_peer(num_peers: int, size: int) -> None:
     shards = []
     for index in range(num_peers):
-        with within(session_of(index, num_peers)):
+        with use_session(session_of(index, num_peers)):
             shard = ray_gossip.shard_of(list(range(size)))
             shards.append([shard[place] for place in range(len(shard))])
     assert sorted(sample for shard in shards for sample in shard) == list(range(size))
@@ -46,7 +46,7 @@ def test_each_sample_is_in_the_shard_of_one_peer(num_peers: int, size: int) -> N
 def test_a_shard_of_hugging_faces_data_set_is_one_too() -> None:
     datasets = pytest.importorskip("datasets")
     whole = datasets.Dataset.from_dict({"text": [f"line {number}" for number in range(10)]})
-    with within(session_of(1, 3)):
+    with use_session(session_of(1, 3)):
         shard = ray_gossip.shard_of(whole)
     assert isinstance(shard, datasets.Dataset)
     assert shard["text"][:] == ["line 1", "line 4", "line 7"]
@@ -61,7 +61,7 @@ class Stream(IterableDataset[int]):
 def test_each_item_of_a_stream_is_in_the_shard_of_one_peer(num_workers: int) -> None:
     items: list[int] = []
     for index in range(3):
-        with within(session_of(index, 3)):
+        with use_session(session_of(index, 3)):
             loader = DataLoader(ray_gossip.shard_of(Stream()), batch_size=None, num_workers=num_workers)
         items += [int(item) for item in loader]
     assert sorted(items) == list(range(10))
@@ -85,7 +85,7 @@ def hugging_faces() -> Any:
 def test_each_item_of_a_stream_that_splits_itself_is_in_the_shard_of_one_peer(stream: Any, num_workers: int) -> None:
     items: list[int] = []
     for index in range(3):
-        with within(session_of(index, 3)):
+        with use_session(session_of(index, 3)):
             loader = DataLoader(ray_gossip.shard_of(stream()), batch_size=None, num_workers=num_workers)
         items += [int(item["number"] if isinstance(item, dict) else item) for item in loader]
     assert sorted(items) == list(range(10))
@@ -94,12 +94,12 @@ def test_each_item_of_a_stream_that_splits_itself_is_in_the_shard_of_one_peer(st
 def test_without_a_driver_or_others_the_data_set_is_whole() -> None:
     samples = [1, 2, 3]
     assert ray_gossip.shard_of(samples) is samples
-    with within(session_of(0, 1)):
+    with use_session(session_of(0, 1)):
         assert ray_gossip.shard_of(samples) is samples
 
 
 def test_a_peer_that_comes_later_has_the_shard_of_one_that_is_there() -> None:
-    with within(session_of(5, 2)):
+    with use_session(session_of(5, 2)):
         assert list(ray_gossip.shard_of([0, 1, 2, 3])) == [1, 3]
 
 
@@ -111,17 +111,17 @@ def test_a_peer_that_comes_later_has_the_shard_of_one_that_is_there() -> None:
     ],
 )
 def test_what_has_no_shards_is_told(dataset: Any, line: str) -> None:
-    with within(session_of(0, 2)), pytest.raises(UserError) as error:
+    with use_session(session_of(0, 2)), pytest.raises(UserError) as error:
         ray_gossip.shard_of(dataset)
     assert str(error.value) == line
 
 
 def test_peers_of_one_run_write_to_folders_of_their_own() -> None:
-    assert own_folder() is None
-    with within(session_of(0, 1)):
-        assert own_folder() is None
-    with within(session_of(3, 4)):
-        assert own_folder() == "a-run-peer-03"
+    assert peer_folder_name() is None
+    with use_session(session_of(0, 1)):
+        assert peer_folder_name() is None
+    with use_session(session_of(3, 4)):
+        assert peer_folder_name() == "a-run-peer-03"
 
 
 def test_a_trainer_with_several_devices_needs_ddp_and_as_many_processes_as_a_peer() -> None:
@@ -129,17 +129,17 @@ def test_a_trainer_with_several_devices_needs_ddp_and_as_many_processes_as_a_pee
     check_processes(2, is_ddp=True, fix="how")
     with pytest.raises(UserError, match="uses 2 devices without DistributedDataParallel: how"):
         check_processes(2, is_ddp=False, fix="how")
-    with within(session_of(0, 2)), pytest.raises(UserError, match=r"has 1: set swarm\.gpus_per_peer=2"):
+    with use_session(session_of(0, 2)), pytest.raises(UserError, match=r"has 1: set swarm\.gpus_per_peer=2"):
         check_processes(2, is_ddp=True, fix="how")
 
 
 def test_the_size_of_a_batch_is_that_of_its_first_tensor_with_samples_and_nothing_is_used_up() -> None:
     tensor, stream = torch.zeros(8, 3), iter([torch.zeros(4)])
     for batch in (tensor, [torch.tensor(3.0), tensor], {"scale": np.array(2.0), "text": "ab", "x": (tensor,)}):
-        assert size_of(batch) == 8
+        assert infer_batch_size(batch) == 8
     unknown: Any
     for unknown in (stream, "text", [], None, torch.tensor(1.0), {"a": np.zeros(3)}):
-        assert size_of(unknown) is None
+        assert infer_batch_size(unknown) is None
     assert len(list(stream)) == 1
 
 
@@ -154,7 +154,7 @@ class Peer:
         self.left: list[bool] = []
 
     def report(self, metrics: dict[str, float]) -> None:
-        self.reported.append(curve_points(metrics)[0])
+        self.reported.append(metrics_to_scalars(metrics)[0])
 
     def saw(self, samples: int) -> None:
         pass
@@ -175,10 +175,10 @@ def joined(monkeypatch: pytest.MonkeyPatch) -> list[Peer]:
     return peers
 
 
-def begun(how_to_shard: str = "dealing it") -> Membership:
+def begun(how_to_shard: str = "dealing it") -> TrainerPeer:
     model = nn.Linear(1, 1)
-    member = Membership({}, how_to_shard=how_to_shard)
-    member.begin(model, torch.optim.SGD(model.parameters(), lr=0.1))
+    member = TrainerPeer({}, how_to_shard=how_to_shard)
+    member.join_swarm(model, torch.optim.SGD(model.parameters(), lr=0.1))
     return member
 
 
@@ -201,12 +201,12 @@ def test_a_metric_whose_name_is_too_long_is_reported_by_the_end_of_it(joined: li
 def test_before_training_nothing_is_reported_and_after_it_what_a_driver_is_to_know_of_the_merged_model(
     joined: list[Peer],
 ) -> None:
-    assert Membership({}, how_to_shard="").report({"loss": 1.0}) == {}
+    assert TrainerPeer({}, how_to_shard="").report({"loss": 1.0}) == {}
     for session, reported in ((None, []), (session_of(0, 1), [{"eval_loss": 1.0}])):
-        with nullcontext() if session is None else within(session):
+        with nullcontext() if session is None else use_session(session):
             member = begun()
-            member.end(agree=True)
-            member.end(agree=True)
+            member.leave_swarm(agree=True)
+            member.leave_swarm(agree=True)
             assert member.report({"eval_loss": 1.0}) == {}
         assert (joined[-1].left, joined[-1].reported) == ([True], reported)
 
@@ -214,13 +214,13 @@ def test_before_training_nothing_is_reported_and_after_it_what_a_driver_is_to_kn
 def test_training_that_begins_again_after_a_failure_leaves_the_first_place(joined: list[Peer]) -> None:
     member = begun()
     model = nn.Linear(1, 1)
-    member.begin(model, torch.optim.SGD(model.parameters(), lr=0.1))
+    member.join_swarm(model, torch.optim.SGD(model.parameters(), lr=0.1))
     assert [peer.left for peer in joined] == [[False], []]
 
 
 def test_a_peer_that_trains_on_all_data_beside_others_says_so(joined: list[Peer]) -> None:
     session = session_of(0, 2)
-    with within(session):
+    with use_session(session):
         begun("shard_of(dataset)")
         notice = session.records.get_nowait()
         assert isinstance(notice, Notice)
@@ -229,7 +229,7 @@ def test_a_peer_that_trains_on_all_data_beside_others_says_so(joined: list[Peer]
         ray_gossip.shard_of([1, 2, 3])
         begun()
         assert session.records.empty()
-    with within(alone := session_of(0, 1)):
+    with use_session(alone := session_of(0, 1)):
         begun()
         assert alone.records.empty()
 
@@ -271,7 +271,7 @@ def test_what_lightning_writes_is_in_folders_of_each_peer_whatever_the_script_ha
     callbacks, loggers = lightning.callbacks, lightning.loggers
     both = [loggers.TensorBoardLogger(tmp_path / "tb"), loggers.CSVLogger(tmp_path / "csv", name="mine", prefix="my")]
     chosen = loggers.CSVLogger(tmp_path / "csv", version="chosen")
-    with within(session_of(1, 2)):
+    with use_session(session_of(1, 2)):
         fit(tmp_path, callbacks.LearningRateMonitor(), logger=both, log_every_n_steps=1, package=package)
         fit(tmp_path, callbacks.ModelCheckpoint(dirpath=tmp_path / "own"), logger=chosen, package=package)
         fit(tmp_path, logger=False, package=package)
@@ -364,7 +364,7 @@ def test_a_hugging_face_training_goes_on_from_the_furthest_checkpoint_of_any_pee
         def count(_: Any, state: Any, *__: Any, **___: Any) -> None:
             steps.append(state.global_step)
 
-        with within(session):
+        with use_session(session):
             trainer = hugging_faces_trainer(tmp_path, max_steps=until, saves="steps", on_step_end=count)
             trainer.train(resume_from_checkpoint=True)
         return steps
@@ -382,7 +382,7 @@ def test_a_hugging_face_training_goes_on_from_the_furthest_checkpoint_of_any_pee
 def test_both_trainers_pass_extra_tensors_to_join_under_a_driver(tmp_path: Path) -> None:
     pytest.importorskip("lightning")
     pytest.importorskip("transformers")
-    with within(session_of(0, 1)), pytest.raises(UserError, match="the model has no tensor or module 'lien'"):
+    with use_session(session_of(0, 1)), pytest.raises(UserError, match="the model has no tensor or module 'lien'"):
         hugging_faces_trainer(tmp_path, extra_tensors=["lien"]).train()
-    with within(session_of(0, 1)), pytest.raises(UserError, match="the model has no tensor or module 'lyer'"):
+    with use_session(session_of(0, 1)), pytest.raises(UserError, match="the model has no tensor or module 'lyer'"):
         fit(tmp_path, extra_tensors=["lyer"])

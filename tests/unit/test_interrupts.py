@@ -11,7 +11,7 @@ import ray
 
 from ray_gossip import interrupts
 from ray_gossip.interrupts import GracefulStop, raise_missed_interrupt
-from ray_gossip.swarm.cluster import local_ray, own_signal_handlers
+from ray_gossip.swarm.cluster import local_ray, preserve_signal_handlers
 
 
 @pytest.fixture(autouse=True)
@@ -27,7 +27,7 @@ def _same_handlers_afterwards():
 def _start(*numbers, error=None):
     """Raises these signals during a start that ends with this error. Returns the signals that it survived."""
     survived = []
-    with contextlib.suppress(KeyboardInterrupt), own_signal_handlers(hold_ctrl_c=True):
+    with contextlib.suppress(KeyboardInterrupt), preserve_signal_handlers(hold_ctrl_c=True):
         for number in numbers:
             signal.raise_signal(number)
             survived.append(number)
@@ -49,10 +49,10 @@ def test_ctrl_c_takes_priority_over_an_error_that_would_retry_the_start():
 def test_a_sigterm_that_ray_handled_reaches_our_handler_and_other_exits_propagate():
     seen = []
     signal.signal(signal.SIGTERM, lambda number, _: seen.append(number))
-    with own_signal_handlers(hold_ctrl_c=True):
+    with preserve_signal_handlers(hold_ctrl_c=True):
         sys.exit(signal.SIGTERM)  # as Ray's handler does
     assert seen == [signal.SIGTERM]
-    with pytest.raises(SystemExit, match="1"), own_signal_handlers(hold_ctrl_c=True):
+    with pytest.raises(SystemExit, match="1"), preserve_signal_handlers(hold_ctrl_c=True):
         sys.exit(1)
 
 

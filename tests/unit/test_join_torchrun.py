@@ -13,12 +13,14 @@ from torch.nn.parallel import DistributedDataParallel
 import ray_gossip
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, UserError
-from ray_gossip.gossip.identity import PeerIdentity, Place, SwarmSettings
+from ray_gossip.gossip.identity import PeerIdentity, PeerSlot, SwarmSettings
 from ray_gossip.gossip.tokens import Secret
 from ray_gossip.loop.invitations import Invitations
 
-SETTINGS = SwarmSettings.of(Config(), run_id="run", has_driver=False)
-FIRST = PeerIdentity(peer_id="Qm", place=Place(SETTINGS, 0), secret=Secret.new(), multiaddrs=("/ip4/127.0.0.1/tcp/1",))
+SETTINGS = SwarmSettings.from_config(Config(), run_id="run", has_driver=False)
+FIRST = PeerIdentity(
+    peer_id="Qm", slot=PeerSlot(SETTINGS, 0), secret=Secret.generate(), multiaddrs=("/ip4/127.0.0.1/tcp/1",)
+)
 
 
 def meet(store: distributed.Store, *, sends_secret: bool = True) -> list[Invitations]:
@@ -30,7 +32,7 @@ def test_each_peer_gets_its_invitation_and_the_secret_leaves_the_store() -> None
     first.send(FIRST)
     first.cancel("a later error")
     for index, other in enumerate(others, 1):
-        assert other.receive() == (Place(SETTINGS, index), FIRST.multiaddrs, FIRST.secret)
+        assert other.receive() == (PeerSlot(SETTINGS, index), FIRST.multiaddrs, FIRST.secret)
     assert store.num_keys() == 0
 
 

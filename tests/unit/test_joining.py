@@ -8,9 +8,9 @@ import torch
 
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import ConfigError, SwarmError
-from ray_gossip.gossip.joining import Joining
-from ray_gossip.gossip.members import REFRESH_S, View
-from ray_gossip.gossip.network import Interrupted
+from ray_gossip.gossip.joining import SwarmJoiner
+from ray_gossip.gossip.members import REFRESH_S, MembershipView
+from ray_gossip.gossip.network import CallInterruptedError
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
 from ray_gossip.loop.join_swarm import start_swarm
 from ray_gossip.training.optimizer_state import export_optimizer_state
@@ -28,40 +28,40 @@ class ScriptedNetwork(FakeNetwork):
         self._answers = iter(answers)
         super().__init__()
 
-    def wait_until_back(self, within_s):
+    def wait_for_restart(self, within_s):
         time.sleep(min(within_s, 0.05))
 
     def call(self, command, **arguments):
-        return answered(next(self._answers, Interrupted("it died")))
+        return answered(next(self._answers, CallInterruptedError("it died")))
 
 
 def entry(network, snapshot=None, *, peer_index=0, data=""):
-    return Joining(network, snapshot, swarm=SwarmConfig(start_s=START_S), peer_index=peer_index, data=data)
+    return SwarmJoiner(network, snapshot, swarm=SwarmConfig(start_s=START_S), peer_index=peer_index, data=data)
 
 
 def test_a_command_is_repeated_after_the_network_process_died():
-    running = View((member("A", 1, round=4),))
-    assert entry(ScriptedNetwork(Interrupted("it died"), running)).load_state_before_start() is None
+    running = MembershipView((member("A", 1, round=4),))
+    assert entry(ScriptedNetwork(CallInterruptedError("it died"), running)).load_state_before_start() is None
 
 
 class Models:
     """A fake snapshot that counts the models that it loads."""
 
     def __init__(self):
-        self.state = SimpleNamespace(digest=lambda: "own")
+        self.live_state = SimpleNamespace(digest=lambda: "own")
         self.values = torch.zeros(0)
         self.num_taken = 0
 
-    def rest_id(self):
+    def unaveraged_digest(self):
         return ""
 
-    def share(self, local_step, *, within_s):
+    def serve_model_requests(self, local_step, *, within_s):
         pass
 
-    def take(self, local_step):
+    def capture(self, local_step):
         pass
 
-    def take_over(self, state_transfer):
+    def load_transfer(self, state_transfer):
         self.num_taken += 1
         return []
 
@@ -70,10 +70,17 @@ class Models:
 def test_if_the_first_peer_dies_an_initial_peer_loads_the_model_of_the_next(others):
     first, own = member("A", 0, began_as="a"), member("C", 2, began_as="own")
     given = StateTransfer(local_step=0, state=torch.zeros(0))
-    answers = ["done", View((first, *others, own)), "it cannot be reached", View((*others, own)), given, "done"]
+    answers = [
+        "done",
+        MembershipView((first, *others, own)),
+        "it cannot be reached",
+        MembershipView((*others, own)),
+        given,
+        "done",
+    ]
     models = Models()
     view = entry(ScriptedNetwork(*answers), models, peer_index=2).start_swarm(num_initial_peers=2, local_step=0)
-    assert view == View((*others, own))
+    assert view == MembershipView((*others, own))
     assert models.num_taken == len(others)
 
 
@@ -91,16 +98,16 @@ def test_a_joining_peer_waits_at_most_start_s_for_its_network_process(answers, e
 
 def test_an_initial_peer_does_not_wait_for_lost_peers():
     own, other = member("A", 0, began_as="own"), member("B", 1, began_as="own")
-    network = ScriptedNetwork("done", View((own, other)))
+    network = ScriptedNetwork("done", MembershipView((own, other)))
     network.lost_initial_peers = frozenset({1, 2})  # peer 1 had declared itself before it was lost
-    assert entry(network, Models()).start_swarm(num_initial_peers=3, local_step=0) == View((own, other))
+    assert entry(network, Models()).start_swarm(num_initial_peers=3, local_step=0) == MembershipView((own, other))
     assert not network.notices
 
 
 def test_a_peer_that_brings_a_model_continues_at_the_latest_step():
     """The others declare step 0 until they begin a round."""
     for declared, goes_on_at in ((0, 70), (90, 90)):
-        others = View((member("B", 1, local_step=declared),))
+        others = MembershipView((member("B", 1, local_step=declared),))
         coming = entry(ScriptedNetwork(others, "shared", others, others), Models())
         assert coming.join_running(own_step=70).local_step == goes_on_at
 
@@ -108,7 +115,7 @@ def test_a_peer_that_brings_a_model_continues_at_the_latest_step():
 def test_a_joining_peer_chooses_its_first_round_from_the_declared_rates_without_waiting(monkeypatch):
     monkeypatch.setattr(time, "sleep", lambda _: pytest.fail("it waits"))
     rates = {"B": 5.0, "C": 5.0, "D": 100.0, "E": 0.0}  # one exaggerates, and one has just joined
-    others = View(tuple(member(name, ord(name), round=30, rounds_per_s=rate) for name, rate in rates.items()))
+    others = MembershipView(tuple(member(name, ord(name), round=30, rounds_per_s=rate) for name, rate in rates.items()))
     joined = entry(ScriptedNetwork(others, "shared", others, others), Models()).join_running(own_step=0)
     assert joined.from_round == 30 + 2 + 2 * REFRESH_S * 5
 
@@ -122,10 +129,13 @@ def test_a_restored_peer_forgets_the_state_of_its_optimizer(gives_memory):
     for remembered in sick.optimizer.state.values():
         remembered["exp_avg"].fill_(1e30)
     memory = export_optimizer_state(donor.optimizer) if gives_memory else {}
-    given = StateTransfer(local_step=1, state=state_of(donor), memory=memory, rest=None)
+    given = StateTransfer(local_step=1, state=state_of(donor), optimizer_state=memory, unaveraged_tensors=None)
     snapshot = Snapshot(torch.empty(sick.averaged.size), kept=lambda: torch.empty(0), usual_step_s=lambda: 0.0)
     snapshot.attach(sick)
-    assert entry(ScriptedNetwork(View((member("B", 1),)), given, "done"), snapshot).restore() == "peer-01"
+    assert (
+        entry(ScriptedNetwork(MembershipView((member("B", 1),)), given, "done"), snapshot).restore_from_peer()
+        == "peer-01"
+    )
     assert torch.equal(state_of(sick), state_of(donor))
     found = export_optimizer_state(sick.optimizer)
     assert bool(sick.optimizer.state) == gives_memory
@@ -139,20 +149,20 @@ def test_a_restored_peer_forgets_the_state_of_its_optimizer(gives_memory):
 )
 def test_a_peer_that_stopped_long_before_the_others_warns(others_step, others_round, warns):
     own = member("A", 0, round=9, local_step=100, is_done=True)
-    ending = entry(ScriptedNetwork(View((own, member("B", 1, round=others_round, local_step=others_step)))))
+    ending = entry(ScriptedNetwork(MembershipView((own, member("B", 1, round=others_round, local_step=others_step)))))
     ending.warn_if_stopped_early(100)
     assert any("1000" in notice.text for notice in ending._network.notices) == warns
 
 
 def test_joining_fails_if_no_other_peer_is_present():
     with pytest.raises(SwarmError, match=r"^no running swarm was found"):
-        entry(ScriptedNetwork(*[View((member("A", 0),))] * 1000)).join_running()
+        entry(ScriptedNetwork(*[MembershipView((member("A", 0),))] * 1000)).join_running()
 
 
 def test_initial_peers_do_not_load_the_model_of_a_joining_peer():
     joining_peer, own = member("A", 0, began_as=""), member("C", 2, began_as="own")
     models = Models()
-    entry(ScriptedNetwork("done", View((joining_peer, own))), models, peer_index=2).start_swarm(
+    entry(ScriptedNetwork("done", MembershipView((joining_peer, own))), models, peer_index=2).start_swarm(
         num_initial_peers=2, local_step=0
     )
     assert models.num_taken == 0
@@ -160,7 +170,7 @@ def test_initial_peers_do_not_load_the_model_of_a_joining_peer():
 
 @pytest.mark.parametrize(("round", "begins_at"), [(-1, 0), (3, 70)], ids=["they wait", "they have begun"])
 def test_a_late_initial_peer_joins_the_running_swarm(round, begins_at):
-    late = entry(ScriptedNetwork(View((member("B", 1, round=round),)))).is_late
+    late = entry(ScriptedNetwork(MembershipView((member("B", 1, round=round),)))).is_late
     engine = SimpleNamespace(
         is_late=late, join=lambda **_: None, join_running=lambda: 70, notices=[], network=ScriptedNetwork()
     )
@@ -170,12 +180,12 @@ def test_a_late_initial_peer_joins_the_running_swarm(round, begins_at):
 
 
 def data_view(*digests):
-    return View(tuple(member(f"P{number}", number + 1, data=digest) for number, digest in enumerate(digests)))
+    return MembershipView(tuple(member(f"P{number}", number + 1, data=digest) for number, digest in enumerate(digests)))
 
 
 def checked(digests, *, unanimous):
     network = ScriptedNetwork()
-    entry(network, data="mine")._check_data(data_view(*digests), unanimous=unanimous)
+    entry(network, data="mine")._check_same_dataset(data_view(*digests), unanimous=unanimous)
     return [notice.text for notice in network.notices]
 
 

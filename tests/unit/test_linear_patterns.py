@@ -11,7 +11,7 @@ import pytest
 from ray_gossip.addresses import check_multiaddr
 from ray_gossip.config import read_yaml
 from ray_gossip.config.loading import YamlError
-from ray_gossip.config.section import check_function
+from ray_gossip.config.section import check_function_path
 from ray_gossip.errors import ConfigError, is_secret_name, mask_text
 
 
@@ -41,7 +41,9 @@ def test_host_name_with_underscore_is_refused_with_the_fix() -> None:
         check_host("raygossip-training-cluster-headnode_1")
 
 
-@pytest.mark.parametrize("function", [check_host, check_peer_id, check_function, read_yaml, mask_text, is_secret_name])
+@pytest.mark.parametrize(
+    "function", [check_host, check_peer_id, check_function_path, read_yaml, mask_text, is_secret_name]
+)
 def test_long_input_takes_linear_time(function: Callable[[str], object]) -> None:
     for unit in ("a", "A", "1", "a.", "://a:", "@", "token=", "token=,", "'"):
         for start in ("", "s3://a:", "token="):

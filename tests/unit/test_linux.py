@@ -11,9 +11,9 @@ import subprocess
 import pytest
 
 from ray_gossip import linux
-from ray_gossip.forking.launcher import is_ready, send_signal
-from ray_gossip.gossip.shared_memory import Memory
-from ray_gossip.linux import create_memfd, open_pidfd, process_end_fd
+from ray_gossip.forking.launcher import send_signal, wait_until_readable
+from ray_gossip.gossip.shared_memory import SharedBuffers
+from ray_gossip.linux import create_memfd, open_pidfd, open_process_exit_fd
 
 
 @pytest.fixture(autouse=True, params=[False, True], ids=["native", "fallback"])
@@ -35,9 +35,9 @@ def sleeping():
 
 
 def test_memory_is_shared_by_descriptor_and_not_inherited():
-    memory = Memory(4, num_kept=0)
+    memory = SharedBuffers(4, num_kept=0)
     memory.snapshot.fill_(3.0)
-    assert Memory(4, num_kept=0, file=os.dup(memory.file)).snapshot.tolist() == [3.0] * 4
+    assert SharedBuffers(4, num_kept=0, file=os.dup(memory.file)).snapshot.tolist() == [3.0] * 4
     assert not os.get_inheritable(create_memfd("a name"))
 
 
@@ -63,13 +63,13 @@ def test_the_end_of_a_process_is_detected_on_kernels_without_pidfd(monkeypatch):
 
     monkeypatch.setattr(linux, "open_pidfd", none)
     with sleeping() as process:
-        file = process_end_fd(process.pid)
-        assert not is_ready(file, within_s=0.5)
+        file = open_process_exit_fd(process.pid)
+        assert not wait_until_readable(file, within_s=0.5)
         send_signal(file, signal.SIGTERM, pid=process.pid)
-        assert is_ready(file, within_s=10.0)
+        assert wait_until_readable(file, within_s=10.0)
         with pytest.raises(ProcessLookupError):
             send_signal(file, signal.SIGTERM, pid=process.pid)
         process.wait()
     with pytest.raises(ProcessLookupError):
-        process_end_fd(process.pid)
+        open_process_exit_fd(process.pid)
     os.close(file)

@@ -12,14 +12,14 @@ from torch import nn
 
 from ray_gossip.config import Config
 from ray_gossip.gossip.members import Roster
-from ray_gossip.loop.output import Screen
-from ray_gossip.loop.session import curve_points
+from ray_gossip.loop.output import StderrReporter
+from ray_gossip.loop.session import metrics_to_scalars
 
 
 def test_who_comes_and_who_goes_is_told_once(capsys: pytest.CaptureFixture[str]) -> None:
-    voice, told = Screen(Config(), peer_index=1), []
+    voice, told = StderrReporter(Config(), peer_index=1), []
     for present in (None, (1,), (0, 1, 2), (0, 1, 2), (1, 2, 5), (1,)):
-        voice.rounds([], Roster(present) if present else None)
+        voice.report_rounds([], Roster(present) if present else None)
         told.append(capsys.readouterr().err.replace("ray_gossip: ", "").splitlines())
     assert told == [[], [], ["peers 0, 2 are here"], [], ["peer 5 is here", "peer 0 is gone"], []]
 
@@ -38,7 +38,7 @@ def test_who_comes_and_who_goes_is_told_once(capsys: pytest.CaptureFixture[str])
     ],
 )
 def test_each_element_of_a_metric_has_a_curve(value: Any, points: dict[str, float]) -> None:
-    assert curve_points({"f1": value}) == (points, {})
+    assert metrics_to_scalars({"f1": value}) == (points, {})
 
 
 @pytest.mark.parametrize(
@@ -47,6 +47,6 @@ def test_each_element_of_a_metric_has_a_curve(value: Any, points: dict[str, floa
 )
 def test_what_cannot_be_drawn_is_skipped_with_one_line_and_ends_nothing(value: Any) -> None:
     for metrics in ({"a metric": value, "loss": 0.5}, {"loss": 0.5, "a metric": value}):
-        points, skipped = curve_points(metrics)
+        points, skipped = metrics_to_scalars(metrics)
         assert (points, list(skipped)) == ({"loss": 0.5}, ["'a metric'"])
         assert skipped["'a metric'"].isprintable()

@@ -21,10 +21,10 @@ from ray_gossip.checkpoints.writer import CheckpointSaver
 from ray_gossip.config import Config
 from ray_gossip.errors import UserError
 from ray_gossip.loop.loop_peer import LoopPeer
-from ray_gossip.loop.saved import Saved
-from ray_gossip.loop.session import Session, Stopped
+from ray_gossip.loop.saved import LoopCheckpointState
+from ray_gossip.loop.session import Session, StopRequested
 from ray_gossip.training.averaged import ModelState
-from ray_gossip.training.named_tensors import unwrapped
+from ray_gossip.training.named_tensors import unwrap_model
 
 ROUND_TRIP: dict[str, Any] = {
     "epoch": 3,
@@ -45,9 +45,9 @@ def stepped(seed: int) -> tuple[nn.Module, torch.optim.Optimizer]:
     return model, optimizer
 
 
-def state_of(saved: Saved, **own: Any) -> dict[str, Any]:
+def state_of(saved: LoopCheckpointState, **own: Any) -> dict[str, Any]:
     """As it comes back from a file."""
-    state = saved.state(own, **OF_STATE)
+    state = saved.state_dict(own, **OF_STATE)
     torch.save(state, buffer := io.BytesIO())
     found: dict[str, Any] = torch.load(io.BytesIO(buffer.getvalue()), weights_only=True)
     return found
@@ -55,21 +55,21 @@ def state_of(saved: Saved, **own: Any) -> dict[str, Any]:
 
 def test_model_optimizer_random_numbers_and_what_the_loop_adds_come_back() -> None:
     model, optimizer = stepped(0)
-    state = state_of(Saved(model, optimizer), **ROUND_TRIP)
+    state = state_of(LoopCheckpointState(model, optimizer), **ROUND_TRIP)
     expected = torch.rand(4), np.random.rand()
     other, other_optimizer = stepped(1)
-    saved = Saved.given(other, other_optimizer, state)
-    saved.begin()
+    saved = LoopCheckpointState.from_state_dict(other, other_optimizer, state)
+    saved.restore_rng_and_hook_optimizer()
     assert torch.equal(torch.rand(4), expected[0])
     assert np.random.rand() == expected[1]
     assert all(torch.equal(own, model.state_dict()[name]) for name, own in other.state_dict().items())
     first, second = (each.state_dict()["state"][0]["exp_avg"] for each in (optimizer, other_optimizer))
     assert torch.equal(first, second)
     assert saved.local_step == 7
-    assert saved.kept is not None
-    assert saved.own is not None
-    assert torch.equal(saved.own.pop("mask"), ROUND_TRIP["mask"])
-    assert saved.own == {"epoch": 3, "best": 0.5, "names": ["a", "b"], "nothing": None}
+    assert saved.averaging_state is not None
+    assert saved.user_state is not None
+    assert torch.equal(saved.user_state.pop("mask"), ROUND_TRIP["mask"])
+    assert saved.user_state == {"epoch": 3, "best": 0.5, "names": ["a", "b"], "nothing": None}
 
 
 @pytest.mark.parametrize(
@@ -102,20 +102,20 @@ def test_a_scheduler_goes_on_as_if_nothing_had_happened(make: Any) -> None:
     model, optimizer = stepped(0)
     scheduler = make(optimizer)
     rates(optimizer, scheduler, 3)
-    state = state_of(Saved(model, optimizer), scheduler=scheduler)
+    state = state_of(LoopCheckpointState(model, optimizer), scheduler=scheduler)
     expected = rates(optimizer, scheduler, 5)
     other, other_optimizer = stepped(1)
     other_scheduler = make(other_optimizer)
-    saved = Saved.given(other, other_optimizer, state)
-    assert saved.own is not None
-    other_scheduler.load_state_dict(saved.own["scheduler"])
+    saved = LoopCheckpointState.from_state_dict(other, other_optimizer, state)
+    assert saved.user_state is not None
+    other_scheduler.load_state_dict(saved.user_state["scheduler"])
     assert rates(other_optimizer, other_scheduler, 5) == expected
 
 
 def test_a_copy_is_saved() -> None:
     model, optimizer = stepped(0)
     weight = torch.ones(2)
-    state = Saved(model, optimizer).state(
+    state = LoopCheckpointState(model, optimizer).state_dict(
         {"weight": weight}, local_step=1, samples=1, counts_samples=False, kept=torch.ones(1), averaged=[]
     )
     before = state["model"]["0.weight"].clone()
@@ -136,28 +136,28 @@ REFUSED = {"date": datetime.date(2026, 1, 1), "object": [{"deep": object()}], "s
 @pytest.mark.parametrize("kind", REFUSED)
 def test_what_could_not_be_read_again_is_refused_by_name(kind: str) -> None:
     with pytest.raises(UserError, match=rf"checkpoint\(mine=\.\.\.\) holds a {kind}, which a checkpoint cannot store"):
-        state_of(Saved(*stepped(0)), mine=REFUSED[kind])
+        state_of(LoopCheckpointState(*stepped(0)), mine=REFUSED[kind])
 
 
 def test_what_holds_itself_is_refused_by_name() -> None:
     circle: list[Any] = []
     circle.append(circle)
     with pytest.raises(UserError, match=r"checkpoint\(circle=\.\.\.\) holds itself"):
-        state_of(Saved(*stepped(0)), circle=circle)
+        state_of(LoopCheckpointState(*stepped(0)), circle=circle)
 
 
 def test_what_an_optimizer_could_not_be_read_from_again_is_refused_by_name() -> None:
     model, optimizer = stepped(0)
     optimizer.param_groups[0]["schedule"] = lambda step: step
     with pytest.raises(UserError, match="the optimizer holds a function, which a checkpoint cannot store"):
-        state_of(Saved(model, optimizer))
+        state_of(LoopCheckpointState(model, optimizer))
 
 
 def test_a_state_of_another_optimizer_is_refused() -> None:
-    state = state_of(Saved(*stepped(0)))
+    state = state_of(LoopCheckpointState(*stepped(0)))
     model, _ = stepped(1)
     with pytest.raises(UserError, match="its optimizer is Adam, and this one SGD"):
-        Saved.given(model, torch.optim.SGD(model.parameters(), lr=0.1), state)
+        LoopCheckpointState.from_state_dict(model, torch.optim.SGD(model.parameters(), lr=0.1), state)
 
 
 @pytest.mark.parametrize(
@@ -171,10 +171,10 @@ def test_a_state_of_another_optimizer_is_refused() -> None:
 )
 def test_other_parameter_groups_are_named(groups: list[list[str]], difference: str) -> None:
     model = torch.nn.Linear(3, 2)
-    state = state_of(Saved(model, torch.optim.Adam(model.parameters())))
+    state = state_of(LoopCheckpointState(model, torch.optim.Adam(model.parameters())))
     optimizer = torch.optim.Adam([{"params": [*map(model.get_parameter, names)]} for names in groups])
     with pytest.raises(UserError, match=f"the parameter groups of its Adam {difference}"):
-        Saved.given(model, optimizer, state)
+        LoopCheckpointState.from_state_dict(model, optimizer, state)
 
 
 @pytest.mark.parametrize("damage", [{"random": {}}, {"kept": 3}, {"local_step": -5}])
@@ -182,7 +182,7 @@ def test_a_state_that_is_damaged_is_one_line(damage: dict[str, Any]) -> None:
     with pytest.raises(
         UserError, match=r"join\(resumed=\.\.\.\) was saved from a different model or optimizer: [^\n]+$"
     ):
-        Saved.given(*stepped(1), state_of(Saved(*stepped(0))) | damage)
+        LoopCheckpointState.from_state_dict(*stepped(1), state_of(LoopCheckpointState(*stepped(0))) | damage)
 
 
 @pytest.mark.parametrize("state", [{}, {"model": {}}, {"samplers": [], "model": {"0.weight": torch.ones(1)}}])
@@ -190,7 +190,7 @@ def test_a_state_that_does_not_fit_is_one_line(state: dict[str, Any]) -> None:
     with pytest.raises(
         UserError, match=r"join\(resumed=\.\.\.\) was saved from a different model or optimizer: [^\n]+$"
     ):
-        Saved.given(*stepped(0), state)
+        LoopCheckpointState.from_state_dict(*stepped(0), state)
 
 
 def test_what_is_saved_for_a_mark_is_not_written_over(tmp_path: Path) -> None:
@@ -198,8 +198,8 @@ def test_what_is_saved_for_a_mark_is_not_written_over(tmp_path: Path) -> None:
     saving = CheckpointSaver(str(tmp_path), every_steps=20, peer_index=0)
     for step in (20, 21):
         saving.after_step(step, lambda step=step: {"local_step": step, "samples": step})  # type: ignore[misc]
-        saving.finish()
-        saving.ask(20)
+        saving.wait_for_write()
+        saving.request_save(20)
     assert [(told.mark, told.local_step) for told in saving.take_records()] == [(20, 20)]
 
 
@@ -207,12 +207,12 @@ def test_a_copy_for_which_there_is_no_memory_is_told_and_the_next_one_is_made(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model = nn.Linear(2048, 2048)  # 2^24 bytes
-    saved, saving = Saved(model, None), CheckpointSaver(str(tmp_path), every_steps=20, peer_index=0)
-    saved.check = usage.check_copy  # as `join` does for a loop that a driver has started
+    saved, saving = LoopCheckpointState(model, None), CheckpointSaver(str(tmp_path), every_steps=20, peer_index=0)
+    saved.check_memory = usage.check_memory_for_copy  # as `join` does for a loop that a driver has started
     for step, free in ((20, 2**24 + 50), (40, 2**24 + 70)):
-        monkeypatch.setattr(usage, "memory", lambda free=free: (free, 1000))
-        saving.after_step(step, lambda: saved.state({}, **OF_STATE))
-        saving.finish()
+        monkeypatch.setattr(usage, "free_and_total_memory", lambda free=free: (free, 1000))
+        saving.after_step(step, lambda: saved.state_dict({}, **OF_STATE))
+        saving.wait_for_write()
     lacking, whole = saving.take_records()
     assert lacking.cause.startswith("could not be saved: its machine has too little memory for a copy of its state: ")
     assert (whole.mark, whole.cause) == (40, "")
@@ -220,33 +220,33 @@ def test_a_copy_for_which_there_is_no_memory_is_told_and_the_next_one_is_made(
 
 def test_a_stop_that_comes_while_the_loop_saves_itself_lets_it_save_itself_once_more(tmp_path: Path) -> None:
     saving = CheckpointSaver(str(tmp_path), every_steps=None, peer_index=0)
-    session = Session(Config(), SimpleNamespace(peer_index=0), torch.device("cpu"), saving=saving)
+    session = Session(Config(), SimpleNamespace(peer_index=0), torch.device("cpu"), checkpoint_saver=saving)
     state = {"local_step": 2, "samples": 2}
 
     def stopped_meanwhile() -> dict[str, Any]:
-        session.stop(saves_within_s=60.0)
+        session.request_stop(saves_within_s=60.0)
         return state
 
-    session.checkpoint(1, dict)  # so that it is known to save itself
-    session.save(40)
-    session.checkpoint(2, stopped_meanwhile)
-    session.check()
-    saving.ask(45)  # by time, on its way when the run was stopped
-    threading.Timer(0.1, saving.request_final, [50]).start()
-    with pytest.raises(Stopped):
-        session.checkpoint(3, lambda: state)
-    saving.finish()
+    session.checkpoint_if_due(1, dict)  # so that it is known to save itself
+    session.request_checkpoint(40)
+    session.checkpoint_if_due(2, stopped_meanwhile)
+    session.raise_if_stopping()
+    saving.request_save(45)  # by time, on its way when the run was stopped
+    threading.Timer(0.1, saving.request_final_save, [50]).start()
+    with pytest.raises(StopRequested):
+        session.checkpoint_if_due(3, lambda: state)
+    saving.wait_for_write()
     assert [(told.mark, told.cause) for told in saving.take_records()] == [(40, ""), (50, "")]
 
 
 def test_its_hook_is_not_in_the_way_of_others() -> None:
     """torch goes through all of them, and none may vanish meanwhile."""
     model, optimizer = stepped(0)
-    Saved(model, optimizer).begin()
+    LoopCheckpointState(model, optimizer).restore_rng_and_hook_optimizer()
     called = list[int]()
     optimizer.register_step_pre_hook(lambda *_: called.append(1))
     optimizer.step()
-    Saved(model, optimizer).begin()
+    LoopCheckpointState(model, optimizer).restore_rng_and_hook_optimizer()
     optimizer.step()
     assert called == [1, 1]
 
@@ -256,7 +256,7 @@ def test_a_step_that_a_fused_optimizer_leaves_out_counts_no_more_than_with_other
         parameter, counted = nn.Parameter(torch.ones(2)), list[int]()
         optimizer = torch.optim.SGD([parameter], lr=0.1, fused=is_fused)
         peer: Any = SimpleNamespace(_count=lambda counted=counted: counted.append(1))
-        optimizer.register_step_post_hook(partial(LoopPeer._stepped, peer))
+        optimizer.register_step_post_hook(partial(LoopPeer._on_optimizer_step, peer))
         scaler = torch.amp.GradScaler("cpu")
         for value in (torch.inf, 1.0):
             optimizer.zero_grad()
@@ -272,7 +272,7 @@ def test_only_the_first_two_peers_keep_a_copy_of_the_merged_model_for_the_driver
     kept = dict[int, Any]()
     for index in (0, 2, 3, 5):  # others were lost
         session = Session(Config(), SimpleNamespace(peer_index=index), torch.device("cpu"))
-        session.keep(model, (5, 3, 2, 0))
+        session.store_final_model(model, (5, 3, 2, 0))
         kept[index] = session.final_model
     weight = model.get_parameter("0.weight").clone()
     model.load_state_dict(stepped(1)[0].state_dict())  # as a script may do later
@@ -302,8 +302,8 @@ class OfAModule(nn.Module):
 def test_names_are_those_of_the_plain_model_and_states_of_wrapped_ones_fit(build: Any, wrap: Any) -> None:
     plain, wrapped = build(), wrap(build())
     names = [*plain.state_dict()]
-    assert ModelState(wrapped).names() == names
-    assert [*unwrapped(wrapped).state_dict()] == names
-    state = state_of(Saved(wrapped, None))  # as versions wrote it that did not look into a wrapper
-    Saved.given(plain, None, state)
+    assert ModelState(wrapped).averaged_names() == names
+    assert [*unwrap_model(wrapped).state_dict()] == names
+    state = state_of(LoopCheckpointState(wrapped, None))  # as versions wrote it that did not look into a wrapper
+    LoopCheckpointState.from_state_dict(plain, None, state)
     assert all(torch.equal(own, other) for own, other in zip(plain.parameters(), wrapped.parameters(), strict=True))

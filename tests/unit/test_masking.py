@@ -12,7 +12,17 @@ from typing import Any
 import pytest
 
 from ray_gossip import cli, driver
-from ray_gossip.config import Config, check_unmasked, dump, load, mask, mask_override, masked, masked_keys, parse
+from ray_gossip.config import (
+    Config,
+    check_no_masked_secrets,
+    dump,
+    load,
+    mask_override,
+    mask_secrets,
+    masked_config,
+    masked_keys,
+    parse,
+)
 from ray_gossip.errors import ConfigError, SwarmError, mask_secrets_in
 from ray_gossip.records import Notice
 from ray_gossip.telemetry import Observer, RunLog
@@ -47,7 +57,7 @@ def config_with(**loop_args: Any) -> Config:
     ],
 )
 def test_value_of_secret_key_is_masked(name: str) -> None:
-    assert mask({"a": [{"b": {name: "abc", "lr": 0.1}}]}) == {"a": [{"b": {name: "***", "lr": 0.1}}]}
+    assert mask_secrets({"a": [{"b": {name: "abc", "lr": 0.1}}]}) == {"a": [{"b": {name: "***", "lr": 0.1}}]}
 
 
 @pytest.mark.parametrize(
@@ -72,17 +82,17 @@ def test_value_of_secret_key_is_masked(name: str) -> None:
     ],
 )
 def test_value_of_other_key_is_kept(name: str) -> None:
-    assert mask({name: "abc"}) == {name: "abc"}
+    assert mask_secrets({name: "abc"}) == {name: "abc"}
 
 
 @pytest.mark.parametrize("value", [True, None, "", 50256, "<|im_start|>", "[MASK]"])
 def test_token_that_is_no_secret_is_kept(value: Any) -> None:
-    assert mask({"token": value}) == {"token": value}
+    assert mask_secrets({"token": value}) == {"token": value}
 
 
 def test_numbers_lists_and_options_are_masked() -> None:
     tree = {"password": 1234, "api_keys": ["a", "b"], "secrets": {"db": "c"}, "argv": ["--token", "d", "--lr", "1"]}
-    assert mask(tree) == {
+    assert mask_secrets(tree) == {
         "password": "***",
         "api_keys": ["***", "***"],
         "secrets": {"db": "***"},
@@ -132,16 +142,16 @@ def test_saved_config_is_masked_and_names_the_keys_to_set(tmp_path: Path) -> Non
     (file := tmp_path / "config.yaml").write_text(dump(config))
     assert config.train.loop_args["hub"] == {"token": "first"}
     assert load(file).train.loop_args == {"hub": {"token": "***"}, "mirrors": ["ftp://me:***@host"], "rule": "***"}
-    assert load(file) == masked(config)
+    assert load(file) == masked_config(config)
     assert masked_keys(load(file)) == ["train.loop_args.hub.token", "train.loop_args.mirrors"]
     restored = load(file, ["train.loop_args.hub.token=first", "train.loop_args.mirrors=['ftp://me:second@host']"])
-    check_unmasked(restored)
+    check_no_masked_secrets(restored)
     assert restored == config
 
 
 def test_metric_and_resource_may_be_called_token() -> None:
     config = parse({"train": {"metrics": {"token": "a:b"}}, "swarm": {"resources_per_peer": {"license_key": 1}}})
-    assert masked(config) == config
+    assert masked_config(config) == config
 
 
 @pytest.mark.parametrize("command", ["train", "train --resume --run-dir run", "chaos", "peer", "doctor"])
@@ -199,7 +209,9 @@ def test_secret_of_config_is_masked_in_any_message() -> None:
 
 
 def test_secret_of_unpickled_config_is_masked_in_any_message() -> None:
-    code = "import pickle, sys, ray_gossip.errors as e; pickle.load(sys.stdin.buffer); print(e.one_line(sys.argv[1]))"
+    code = (
+        "import pickle, sys, ray_gossip.errors as e; pickle.load(sys.stdin.buffer); print(e.to_safe_line(sys.argv[1]))"
+    )
     pickled = pickle.dumps(config_with(url="ftp://me:open-sesame@host"))
     command = [sys.executable, "-c", code, "open-sesame is wrong"]
     assert subprocess.check_output(command, input=pickled, timeout=120) == b"*** is wrong\n"
@@ -208,7 +220,7 @@ def test_secret_of_unpickled_config_is_masked_in_any_message() -> None:
 def test_no_file_of_run_log_holds_secret(tmp_path: Path) -> None:
     config = config_with(token="hf_9876543210")
     with RunLog(tmp_path, Observer(config), run_id="a") as log:
-        log.write(Notice.now("hf_9876543210 cannot read s3://key:XYZ@bucket"))
+        log.write(Notice.create("hf_9876543210 cannot read s3://key:XYZ@bucket"))
         log.write_summary()
     content = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
     assert b"*** cannot read s3://key:***@bucket" in content

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from ray_gossip.causes import Cause, Code
-from ray_gossip.gossip.meeting import CALL_S, PROBE_S, Answer, Arrival, Meeting
+from ray_gossip.gossip.meeting import CALL_S, PROBE_S, Arrival, GroupMeeting, ProbeAnswer
 from tests.unit.simulated_swarm import simulate, simulated
 
 pytestmark = [pytest.mark.timeout(20), pytest.mark.usefixtures("uvloop_policy")]
@@ -20,7 +20,7 @@ PATIENT = Arrival(wait_s=NEVER)
 
 async def coming(peer_id, calls):
     """A probe to which every member answers that it is coming."""
-    return Answer()
+    return ProbeAnswer()
 
 
 class Probe:
@@ -31,7 +31,7 @@ class Probe:
 
     async def __call__(self, peer_id, calls):
         (self.called if calls else self.asked).add(peer_id)
-        return Answer(self.reasons.get(peer_id))
+        return ProbeAnswer(self.reasons.get(peer_id))
 
 
 def attending(meeting, *peer_ids, arrival=PATIENT):
@@ -47,7 +47,7 @@ async def others_of(meeting):
 
 @simulated
 async def test_a_full_meeting_ends_at_once_with_the_same_result_for_all():
-    meeting = Meeting(GROUP, coming, NEVER)
+    meeting = GroupMeeting(GROUP, coming, NEVER)
     results = await asyncio.gather(*attending(meeting, "A", "B", "C"))
     assert meeting.age_s == 0
     assert results[0] == results[1] == results[2]
@@ -58,19 +58,19 @@ async def test_a_full_meeting_ends_at_once_with_the_same_result_for_all():
 
 @simulated
 async def test_each_meeting_has_its_own_id_and_order():
-    found = [(await asyncio.gather(*attending(Meeting(GROUP, coming, NEVER), *"ABC")))[0] for _ in range(50)]
+    found = [(await asyncio.gather(*attending(GroupMeeting(GROUP, coming, NEVER), *"ABC")))[0] for _ in range(50)]
     assert len({result.group_id for result in found}) == 50
     assert len({result.present for result in found}) > 3
 
 
 @simulated
 async def test_a_meeting_that_everybody_left_has_ended():
-    meeting = Meeting(frozenset("AB"), coming, NEVER)
+    meeting = GroupMeeting(frozenset("AB"), coming, NEVER)
     (attending_,) = attending(meeting, "A", arrival=Arrival(due_in_s=1e7, wait_s=NEVER))
     await asyncio.sleep(0)
     attending_.cancel()
     assert not await others_of(meeting)
-    assert (meeting.is_deserted, meeting.has_ended) == (True, True)
+    assert (meeting.is_abandoned, meeting.has_ended) == (True, True)
 
 
 async def hangs(peer_id, calls):
@@ -94,7 +94,7 @@ async def fails(peer_id, calls):
 )
 def test_a_missing_member_is_waited_for_until_the_deadline_unless_it_is_dead(probe, limits, lasts_s, reason):
     async def test():
-        meeting = Meeting(GROUP, probe, **limits)
+        meeting = GroupMeeting(GROUP, probe, **limits)
         result, _ = await asyncio.gather(*attending(meeting, "A", "B"))
         assert lasts_s <= meeting.age_s < lasts_s + 2 * PROBE_S
         assert sorted(result.present) == ["A", "B"]
@@ -109,7 +109,7 @@ def test_a_missing_member_is_waited_for_until_the_deadline_unless_it_is_dead(pro
 @simulated
 async def test_a_final_meeting_waits_for_members_that_restart():
     probe = Probe(C=UNREACHABLE)
-    meeting = Meeting(GROUP, probe, NEVER, back_s=NEVER)
+    meeting = GroupMeeting(GROUP, probe, NEVER, restart_wait_s=NEVER)
     first, second = attending(meeting, "A", "B")
     await asyncio.sleep(2 * PROBE_S)
     second.cancel()  # its network process dies too
@@ -128,9 +128,9 @@ async def test_a_member_that_arrives_during_its_probe_is_present():
         arrival = asyncio.create_task(meeting.attend("C", PATIENT))
         await asyncio.sleep(0.05)
         await arrival
-        return Answer(UNREACHABLE)
+        return ProbeAnswer(UNREACHABLE)
 
-    meeting = Meeting(GROUP, slow, NEVER)
+    meeting = GroupMeeting(GROUP, slow, NEVER)
     result, _ = await asyncio.gather(*attending(meeting, "A", "B"))
     assert sorted(result.present) == ["A", "B", "C"]
     assert result.absent == {}
@@ -138,9 +138,9 @@ async def test_a_member_that_arrives_during_its_probe_is_present():
 
 @simulated
 async def test_an_excused_member_is_not_waited_for():
-    meeting = Meeting(GROUP, coming, NEVER)
+    meeting = GroupMeeting(GROUP, coming, NEVER)
     tasks = [asyncio.create_task(meeting.attend(name, Arrival(reference_id=ord(name), wait_s=NEVER))) for name in "AB"]
-    excused = await meeting.attend("C", Arrival(excuse=DISK_FULL, reference_id=11, wait_s=NEVER))
+    excused = await meeting.attend("C", Arrival(skip_cause=DISK_FULL, reference_id=11, wait_s=NEVER))
     assert meeting.age_s < PROBE_S
     for result in (excused, *await asyncio.gather(*tasks)):
         assert sorted(result.present) == ["A", "B"]
@@ -151,7 +151,7 @@ async def test_an_excused_member_is_not_waited_for():
 @simulated
 async def test_an_unreachable_member_may_still_arrive_before_the_end():
     probe = Probe(C=UNREACHABLE)
-    meeting = Meeting(GROUP, probe, NEVER)
+    meeting = GroupMeeting(GROUP, probe, NEVER)
     (first,) = attending(meeting, "A")
     await asyncio.sleep(1.5 * PROBE_S)
     assert meeting.absent == {"C": UNREACHABLE}
@@ -161,7 +161,7 @@ async def test_an_unreachable_member_may_still_arrive_before_the_end():
 
 @simulated
 async def test_a_member_that_cancels_is_not_present():
-    meeting = Meeting(GROUP, coming, NEVER)
+    meeting = GroupMeeting(GROUP, coming, NEVER)
     first, impatient = attending(meeting, "A", "B")
     await asyncio.sleep(0)
     impatient.cancel()
@@ -172,7 +172,7 @@ async def test_a_member_that_cancels_is_not_present():
 
 @simulated
 async def test_a_peer_outside_the_group_cannot_attend():
-    meeting = Meeting(GROUP, coming, NEVER)
+    meeting = GroupMeeting(GROUP, coming, NEVER)
     with pytest.raises(ValueError, match="Mallory is not in this group"):
         await meeting.attend("Mallory", PATIENT)
     assert not meeting.arrived
@@ -182,7 +182,7 @@ async def test_a_peer_outside_the_group_cannot_attend():
 
 @simulated
 async def test_the_shortest_wait_of_any_member_ends_the_meeting():
-    meeting = Meeting(GROUP, coming, NEVER)
+    meeting = GroupMeeting(GROUP, coming, NEVER)
     patient, impatient = *attending(meeting, "A"), *attending(meeting, "B", arrival=Arrival(wait_s=0.4))
     await asyncio.wait([patient, impatient])
     assert 0.4 <= meeting.age_s < 0.4 + CALL_S + PROBE_S
@@ -192,7 +192,7 @@ async def test_the_shortest_wait_of_any_member_ends_the_meeting():
 @simulated
 async def test_a_peer_that_is_ahead_calls_nobody_until_it_is_due():
     probe = Probe()
-    meeting = Meeting(GROUP, probe, NEVER)
+    meeting = GroupMeeting(GROUP, probe, NEVER)
     ahead = attending(meeting, "A", arrival=Arrival(due_in_s=0.8, wait_s=NEVER))
     await asyncio.sleep(0.5)
     assert (probe.asked, probe.called) == ({"B", "C"}, set())
@@ -206,9 +206,9 @@ async def test_a_final_meeting_waits_for_a_silent_member():
     said = iter(2 * [Cause(Code.SILENT)])
 
     async def probe(peer_id, calls):
-        return Answer(next(said, None))
+        return ProbeAnswer(next(said, None))
 
-    meeting = Meeting(frozenset("AB"), probe, 60.0, back_s=60.0)
+    meeting = GroupMeeting(frozenset("AB"), probe, 60.0, restart_wait_s=60.0)
     first = asyncio.create_task(meeting.attend("A", PATIENT))
     await asyncio.sleep(3 * PROBE_S)
     assert (await meeting.attend("B", PATIENT)).present == (await first).present
@@ -218,13 +218,13 @@ async def test_a_final_meeting_waits_for_a_silent_member():
 @simulated
 async def test_the_result_names_the_latest_round_of_absent_members():
     async def later(peer_id, calls):
-        return Answer(Cause(Code.AHEAD), {"B": 7, "C": 9}[peer_id])
+        return ProbeAnswer(Cause(Code.AHEAD), {"B": 7, "C": 9}[peer_id])
 
-    result = await Meeting(GROUP, later, NEVER).attend("A", PATIENT)
-    assert (result.present, result.ahead) == (("A",), 9)
+    result = await GroupMeeting(GROUP, later, NEVER).attend("A", PATIENT)
+    assert (result.present, result.latest_absent_round) == (("A",), 9)
 
 
 @simulated
 async def test_a_meeting_with_only_an_excused_member_ends():
-    result = await Meeting(GROUP, coming, wait_s=0.3).attend("A", Arrival(excuse=DISK_FULL, wait_s=NEVER))
+    result = await GroupMeeting(GROUP, coming, wait_s=0.3).attend("A", Arrival(skip_cause=DISK_FULL, wait_s=NEVER))
     assert (result.present, result.absent.keys()) == ((), GROUP)

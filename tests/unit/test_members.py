@@ -6,9 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ray_gossip.gossip.consensus import SUMMARY_BYTES
-from ray_gossip.gossip.members import Member, Roster, View, donors
-from ray_gossip.hive.membership import declarations, view_of
-from ray_gossip.mixing.schedule import groups
+from ray_gossip.gossip.members import Member, MembershipView, Roster, rank_model_donors
+from ray_gossip.hive.membership import build_view, parse_declarations
+from ray_gossip.mixing.schedule import groups_for_round
 from tests.unit.dictionary_dht import member, peer_id
 
 pytestmark = pytest.mark.timeout(20)
@@ -17,10 +17,10 @@ pytestmark = pytest.mark.timeout(20)
 def test_a_joining_peer_asks_the_more_advanced_half_first():
     """A stalled peer may have only an old model."""
     steps = {"A": 39, "B": 414, "C": 281, "D": 414}
-    view = View(tuple(member(name, index, local_step=steps[name]) for index, name in enumerate(steps)))
-    orders = {tuple(donors(view, peer_id("D"))) for _ in range(100)}
+    view = MembershipView(tuple(member(name, index, local_step=steps[name]) for index, name in enumerate(steps)))
+    orders = {tuple(rank_model_donors(view, peer_id("D"))) for _ in range(100)}
     assert orders == {tuple(map(peer_id, "BCA")), tuple(map(peer_id, "CBA"))}
-    assert {donors(view, peer_id("A"))[0] for _ in range(100)} == {peer_id("B"), peer_id("D")}
+    assert {rank_model_donors(view, peer_id("A"))[0] for _ in range(100)} == {peer_id("B"), peer_id("D")}
 
 
 FIELDS = st.fixed_dictionaries(
@@ -45,14 +45,14 @@ def test_a_declaration_survives_serialization(fields):
 
 def test_only_peers_without_their_own_data_get_a_shard():
     present = [member("A", peer_index=2), member("B", peer_index=1, has_own_data=True), member("C", peer_index=0)]
-    assert Roster.of(present).takers == (0, 2)
-    assert Roster.of(present).present == tuple(sorted(member.peer_index for member in present))
+    assert Roster.from_members(present).with_shard == (0, 2)
+    assert Roster.from_members(present).present == tuple(sorted(member.peer_index for member in present))
 
 
 def test_a_peer_prefers_its_own_state_to_its_stored_declaration():
     now = member("own", round=9)
     stale = ValueWithExpiration(member("own", round=3).to_wire(), 1.0)
-    view = view_of(declarations(ValueWithExpiration({b"own": stale}, 1.0)), now)
+    view = build_view(parse_declarations(ValueWithExpiration({b"own": stale}, 1.0)), now)
     assert view.members == (now,)
 
 
@@ -62,16 +62,16 @@ def test_a_member_that_claims_an_impossible_round_is_left_out(key):
     for ahead in (101, 2**40, 2**53 - 1):
         # one peer can declare any number of members
         liars = [member(f"liar{i}", 10 + i, **{key: ahead}) for i in range(9)]
-        view = view_of([(each, 9.0) for each in (own, other, *liars)], own, max_round=100)
+        view = build_view([(each, 9.0) for each in (own, other, *liars)], own, max_round=100)
         assert view.members == (own, other)
-    assert len(view_of([(member("C", 2, **{key: 100}), 9.0)], own, max_round=100).members) == 2
-    assert view_of([(member("C", 2, **{key: 2**53 - 1}), 9.0)], own, max_round=2**60).members == (own,)
+    assert len(build_view([(member("C", 2, **{key: 100}), 9.0)], own, max_round=100).members) == 2
+    assert build_view([(member("C", 2, **{key: 2**53 - 1}), 9.0)], own, max_round=2**60).members == (own,)
 
 
 def test_without_a_driver_claims_to_be_a_replacement_are_ignored():
     own, liar = member("A", 0), member("B", 0, incarnation=2**52)
-    assert view_of([(liar, 9.0)], own, has_driver=False).members == (own,)
-    assert len(view_of([(liar, 9.0)], own).members) == 2
+    assert build_view([(liar, 9.0)], own, has_driver=False).members == (own,)
+    assert len(build_view([(liar, 9.0)], own).members) == 2
 
 
 @given(st.permutations(["A", "B", "C", "D", "E"]), st.integers(0, 100), st.integers(1, 5))
@@ -80,16 +80,16 @@ def test_all_peers_with_the_same_view_compute_the_same_groups(names, round, grou
     declared = {name: member(name, peer_index) for peer_index, name in enumerate("ABCDE")}
     declared["E"] = member("E", 1)  # the replacement of B, which has not expired yet
     entries = {name.encode(): ValueWithExpiration(declared[name].to_wire(), 1.0) for name in names}
-    views = [view_of(declarations(ValueWithExpiration(entries, 1.0)), own) for own in declared.values()]
+    views = [build_view(parse_declarations(ValueWithExpiration(entries, 1.0)), own) for own in declared.values()]
     assert len(set(views)) == 1
-    members = views[0].at(round)
-    met = groups("random", round=round, num_members=len(members), group_size=group_size)
+    members = views[0].members_in_round(round)
+    met = groups_for_round("random", round=round, num_members=len(members), group_size=group_size)
     assert sorted(members[i].peer_id for group in met for i in group) == sorted(map(peer_id, "ABCDE"))
 
 
 def test_members_count_from_their_first_round_until_they_leave():
-    view = View((member("A", round=3), member("B", round=4, from_round=5), member("C", round=9, left=True)))
-    assert [m.peer_id for m in view.at(4)] == [peer_id("A")]
-    assert [m.peer_id for m in view.at(5)] == [peer_id("A"), peer_id("B")]
-    assert view.present == view.at(5)
-    assert (view.latest_round, View().latest_round) == (4, -1)
+    view = MembershipView((member("A", round=3), member("B", round=4, from_round=5), member("C", round=9, left=True)))
+    assert [m.peer_id for m in view.members_in_round(4)] == [peer_id("A")]
+    assert [m.peer_id for m in view.members_in_round(5)] == [peer_id("A"), peer_id("B")]
+    assert view.present == view.members_in_round(5)
+    assert (view.latest_round, MembershipView().latest_round) == (4, -1)

@@ -39,7 +39,7 @@ async def joined(names, dht=None):
 
 
 async def names_seen_by(peer):
-    return [member.name for member in (await peer.read()).present]
+    return [member.name for member in (await peer.read_members()).present]
 
 
 @simulated
@@ -54,30 +54,30 @@ async def test_members_see_who_joins_and_who_leaves():
 async def test_members_of_a_resumed_run_see_each_other_in_any_round():
     _, *peers = await joined("AB")
     for peer in peers:
-        await peer.at_round(7, local_step=50_000_000)
-        await peer._declare()
-    assert [each.round for each in (await peers[0].read()).present] == [7] * 2
+        await peer.view_for_round(7, local_step=50_000_000)
+        await peer._store_declaration()
+    assert [each.round for each in (await peers[0].read_members()).present] == [7] * 2
 
 
 @simulated
 async def test_a_call_from_an_unknown_peer_refreshes_the_view():
     _, first, joining_peer = await joined("AB")
-    assert len((await first.at_round(1, local_step=1)).present) == 1, "the view is still fresh"
-    first.called_by(joining_peer.own.peer_id)
-    assert len((await first.at_round(2, local_step=2)).present) == 2
+    assert len((await first.view_for_round(1, local_step=1)).present) == 1, "the view is still fresh"
+    first.invalidate_view_if_unknown(joining_peer.own.peer_id)
+    assert len((await first.view_for_round(2, local_step=2)).present) == 2
 
 
 @pytest.mark.parametrize("holds_s", [1.0, 60.0])
 @simulated
 async def test_the_declaration_that_expires_last_wins(holds_s):
     dht, first, second = await joined("AB")
-    await second.at_round(7, local_step=3)
-    await second._declare()
-    assert {each.round for each in (await first.read()).present} == {-1, 7}
+    await second.view_for_round(7, local_step=3)
+    await second._store_declaration()
+    assert {each.round for each in (await first.read_members()).present} == {-1, 7}
     old = member("B", 1, from_round=0, round=2).to_wire()
     dht.records[members_key("test")][b"B"] = ValueWithExpiration(old, asyncio.get_running_loop().time() + holds_s)
     is_later = holds_s > 30.0
-    assert {each.round for each in (await first.read()).present} == {-1, 2 if is_later else 7}
+    assert {each.round for each in (await first.read_members()).present} == {-1, 2 if is_later else 7}
 
 
 @simulated
@@ -102,31 +102,31 @@ def forget_all(peer):
 @simulated
 async def test_a_peer_that_loses_several_members_at_once_is_isolated_until_they_return():
     dht, first, *others = await joined("ABC")
-    await first.read()
+    await first.read_members()
     forget_all(first)
-    await first.read()
-    assert list(first.silent) == ["peer-01", "peer-02"]
+    await first.read_members()
+    assert list(first.vanished_peers) == ["peer-01", "peer-02"]
     assert first.is_isolated
     await enter(dht, "D", 1).join(0)  # the index of one that vanished
-    await first.read()
-    assert list(first.silent) == ["peer-02"]
+    await first.read_members()
+    assert list(first.vanished_peers) == ["peer-02"]
     for peer in others:
-        await peer._declare()
-    await first.read()
-    assert not first.silent
+        await peer._store_declaration()
+    await first.read_members()
+    assert not first.vanished_peers
     for peer in others:
         await peer.leave()
-    await first.read()
+    await first.read_members()
     assert not first.is_isolated
 
 
 @simulated
 async def test_a_peer_that_loses_one_member_is_not_isolated():
     _, first, _ = await joined("AB")
-    await first.read()
+    await first.read_members()
     forget_all(first)
-    await first.read()
-    assert first.silent
+    await first.read_members()
+    assert first.vanished_peers
     assert not first.is_isolated
 
 
@@ -136,7 +136,7 @@ async def test_a_missing_member_is_pinged_until_it_returns(monkeypatch):
     monkeypatch.setattr(membership, "REDECLARE_S", 0.02)
     dht, first, missed, left = await joined("ABC")
     await left.leave()
-    await first.read()
+    await first.read_members()
     dht.records.clear()
     stop_renewing(missed)
     for is_there in (True, False):  # first while its declaration is valid, then after it has expired
@@ -147,7 +147,7 @@ async def test_a_missing_member_is_pinged_until_it_returns(monkeypatch):
         await until(is_called)
         dht.called.clear()
     await missed.join(0)
-    await first.read()
+    await first.read_members()
     await asyncio.sleep(0.1)  # lets running pings finish
     dht.called.clear()
     await asyncio.sleep(0.2)
@@ -165,15 +165,15 @@ async def test_a_peer_that_cannot_renew_its_declaration_fails(monkeypatch):
     monkeypatch.setattr(dht, "store", store)
     await asyncio.sleep(DEADLINE_S)
     with pytest.raises(ConnectionError, match="the DHT process is gone"):
-        await peer.at_round(0, local_step=0)
+        await peer.view_for_round(0, local_step=0)
 
 
 @simulated
 async def test_the_departure_overrides_an_earlier_long_lived_declaration(monkeypatch):
     monkeypatch.setattr(membership, "REDECLARE_S", 0.01)
     dht, peer = await joined("A")
-    peer._took_s = 10.0
-    await peer._declare()
+    peer._store_duration_s = 10.0
+    await peer._store_declaration()
     await peer.leave()
     num_stores = dht.num_stores
     await asyncio.sleep(0.1)
@@ -204,10 +204,10 @@ async def test_a_round_does_not_wait_for_a_dht_that_hangs(monkeypatch):
     dht.answers.clear()
     await asyncio.sleep(2 * REFRESH_S)
     started = now()
-    assert len((await first.at_round(0, local_step=0)).members) == 1  # the previous view
+    assert len((await first.view_for_round(0, local_step=0)).members) == 1  # the previous view
     assert now() - started == pytest.approx(0.1)
     started = now()
-    await first.at_round(1, local_step=0)  # only the first round waits
+    await first.view_for_round(1, local_step=0)  # only the first round waits
     assert now() == started
     dht.answers.set()
 
@@ -231,7 +231,7 @@ async def test_a_refused_declaration_expires_unless_another_node_stored_it(is_st
     dht.store = refuse
     for _ in range(6):
         await asyncio.sleep(membership.REDECLARE_S)
-        await peer.read()
+        await peer.read_members()
     assert peer.has_expired != is_stored_elsewhere
     del dht.store
     await asyncio.sleep(2 * membership.REDECLARE_S)
@@ -264,11 +264,11 @@ async def test_a_restarted_peer_counts_again_once_all_others_know_it(age_s, decl
     value, expires_at = dht.records[members_key("test")][b"A"]
     dht.records[members_key("test")][b"A"] = ValueWithExpiration(value, expires_at - age_s)
     await other.join(0)
-    await other.at_round(7, local_step=0)
-    await other._declare()
+    await other.view_for_round(7, local_step=0)
+    await other._store_declaration()
     next_one = enter(dht, "A", 0)
-    assert await next_one.join_again(called=called, began_as="") == from_round
-    assert from_round_of_first(await other.read()) == from_round
+    assert await next_one.rejoin_after_restart(called=called, began_as="") == from_round
+    assert from_round_of_first(await other.read_members()) == from_round
 
 
 @simulated
@@ -276,13 +276,13 @@ async def test_a_restarted_peer_overrides_a_long_lived_old_declaration():
     dht = DictionaryDHT()
     slow = enter(dht, "A", 0)
     await slow.join(0)
-    slow._took_s = 30.0
-    await slow._declare()
+    slow._store_duration_s = 30.0
+    await slow._store_declaration()
     stop_renewing(slow)
     next_one = enter(dht, "A", 0)
-    await next_one.join_again(called=4, began_as="")
+    await next_one.rejoin_after_restart(called=4, began_as="")
     assert not next_one.has_expired
-    assert from_round_of_first(await enter(dht, "B", 1).read()) == 5
+    assert from_round_of_first(await enter(dht, "B", 1).read_members()) == 5
 
 
 @simulated
@@ -292,12 +292,12 @@ async def test_a_restarted_peer_remembers_the_previous_members(monkeypatch):
     there, *lost = [member(name, index) for index, name in enumerate("BCD", start=1)]
     await enter(dht, "B", 1).join(5)
     next_one = enter(dht, "A", 0)
-    await next_one.join_again(called=4, began_as="", before=(there, *lost))
+    await next_one.rejoin_after_restart(called=4, began_as="", before=(there, *lost))
     assert [(each.peer_index, each.from_round) for each in next_one.view.present] == [(0, 6), (1, 5), (2, 0), (3, 0)]
     await asyncio.sleep(0.6)
     assert {each.peer_id for each in lost} <= set(dht.called)
-    await next_one.read()
-    assert next_one.silent[-2:] == ("peer-02", "peer-03")
+    await next_one.read_members()
+    assert next_one.vanished_peers[-2:] == ("peer-02", "peer-03")
 
 
 @pytest.fixture
@@ -310,8 +310,8 @@ def clock(monkeypatch):
 async def go_to(peer, round):
     """Declares this round for the peer, and refreshes its view."""
     peer.own = replace(peer.own, round=round)
-    await peer._declare()
-    await peer.read()
+    await peer._store_declaration()
+    await peer.read_members()
 
 
 def test_a_peer_believes_no_round_that_a_swarm_cannot_have_reached(clock):
@@ -326,13 +326,13 @@ def test_a_peer_believes_no_round_that_a_swarm_cannot_have_reached(clock):
         assert own.max_round > 400_000 + began
         for round in range(1, 20):
             clock[0] += 1000.0
-            await own.at_round(round, local_step=0)
-            await own.read()
+            await own.view_for_round(round, local_step=0)
+            await own.read_members()
             assert round == 1 or own.max_round < MAX_ROUNDS_AHEAD + 100 * 2100, "the base moves forward"
         await go_to(far, 2**40)
-        assert {member.peer_index for member in (await own.read()).members} == {0, 1}
+        assert {member.peer_index for member in (await own.read_members()).members} == {0, 1}
         await go_to(far, 10**6)
-        assert (await own.read()).latest_round == 10**6
+        assert (await own.read_members()).latest_round == 10**6
 
     asyncio.run(test())
 
@@ -367,8 +367,8 @@ def test_a_peer_that_was_led_too_far_ahead_is_followed_within_minutes(began, clo
 @simulated
 async def test_members_declare_their_rounds_per_second(interval_s):
     _, first, second = await joined("AB")
-    assert (await second.read()).rounds_per_s == 0
+    assert (await second.read_members()).rounds_per_s == 0
     for round in range(max(2, int(3 * REFRESH_S / interval_s))):
-        await first.at_round(round, local_step=round)
+        await first.view_for_round(round, local_step=round)
         await asyncio.sleep(interval_s)
-    assert (await second.read()).rounds_per_s == pytest.approx(1 / interval_s, rel=0.1)
+    assert (await second.read_members()).rounds_per_s == pytest.approx(1 / interval_s, rel=0.1)

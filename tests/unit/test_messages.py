@@ -15,11 +15,11 @@ from hypothesis import strategies as st
 
 from ray_gossip.causes import Cause, Code
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.external_peers import ExternalRecords, pack, pack_all, unpack_all
+from ray_gossip.gossip.external_peers import ExternalRecordBuffer, pack_record, pack_record_batch, unpack_record_batch
 from ray_gossip.gossip.identity import SwarmSettings
 from ray_gossip.gossip.members import Member
 from ray_gossip.gossip.messages import (
-    Malformed,
+    MalformedMessageError,
     MeetReply,
     MeetRequest,
     ProbeReply,
@@ -27,13 +27,13 @@ from ray_gossip.gossip.messages import (
     TensorInfo,
     TransferHeader,
     from_wire,
-    plain,
     to_wire,
+    unpack_untrusted,
 )
-from ray_gossip.gossip.snapshot import BadTransfer
+from ray_gossip.gossip.snapshot import BadTransferError
 from ray_gossip.hive import indices, swarm_settings
-from ray_gossip.hive.membership import declarations
-from ray_gossip.hive.state_transfer import receive
+from ray_gossip.hive.membership import parse_declarations
+from ray_gossip.hive.state_transfer import receive_model
 from ray_gossip.records import KINDS, Notice, RoundReport
 
 PROTOCOL = SwarmSettings.protocol
@@ -75,7 +75,7 @@ def test_a_message_survives_serialization(message):
 
 @given(FORMS, WIRE | st.one_of([altered(message) for message in MESSAGES]))
 def test_arbitrary_bytes_are_a_valid_message_or_malformed(form, wire):
-    with contextlib.suppress(Malformed):
+    with contextlib.suppress(MalformedMessageError):
         message = from_wire(form, wire)
         assert from_wire(form, to_wire(message)) == message
 
@@ -94,7 +94,7 @@ def test_arbitrary_bytes_are_a_valid_message_or_malformed(form, wire):
     ],
 )
 def test_values_out_of_bounds_are_malformed(message):
-    with pytest.raises(Malformed):
+    with pytest.raises(MalformedMessageError):
         from_wire(type(message), to_wire(message))
 
 
@@ -102,13 +102,13 @@ def test_values_out_of_bounds_are_malformed(message):
     "wire", [b"\x91" * 100_000, b"\xc1", b"\xd4\x05\x00", b"\xdf\xff\xff\xff\xff", b"\xdd\xff\xff\xff\xff"]
 )
 def test_input_that_is_costly_to_unpack_is_malformed(wire):
-    with pytest.raises(Malformed, match="cannot be unpacked"):
-        plain(wire)
+    with pytest.raises(MalformedMessageError, match="cannot be unpacked"):
+        unpack_untrusted(wire)
 
 
 def test_control_characters_become_question_marks():
     sent = Notice(peer_index=5, wall_time=1.0, text="\x1b]0;mine\x07größe\n\tand \x9b2Jmore")
-    (came,) = unpack_all(pack_all([pack(sent)]))
+    (came,) = unpack_record_batch(pack_record_batch([pack_record(sent)]))
     assert came == Notice(peer_index=5, wall_time=1.0, text="?]0;mine?größe\n\tand ?2Jmore")
 
 
@@ -128,9 +128,9 @@ RECORDS = st.builds(
     )
 )
 def test_arbitrary_bytes_of_an_external_peer_are_records_or_malformed(wire):
-    book = ExternalRecords(num_peers=4)
-    with contextlib.suppress(Malformed):
-        book.write("A", unpack_all(wire))
+    book = ExternalRecordBuffer(num_peers=4)
+    with contextlib.suppress(MalformedMessageError):
+        book.add_records("A", unpack_record_batch(wire))
 
 
 def test_a_sketch_of_the_wrong_length_is_malformed():
@@ -139,17 +139,17 @@ def test_a_sketch_of_the_wrong_length_is_malformed():
         staleness_steps=2, matchmaking_s=0.1, allreduce_s=0.2, blocked_s=0.0, bytes_sent=10**6, moved=0.5,
         sketch_before=(0.5,) * 100,
     )  # fmt: skip
-    with pytest.raises(Malformed, match="a sketch has 256 numbers"):
-        unpack_all(pack_all([pack(report)]))
+    with pytest.raises(MalformedMessageError, match="a sketch has 256 numbers"):
+        unpack_record_batch(pack_record_batch([pack_record(report)]))
 
 
 @given(st.dictionaries(st.binary(max_size=40) | st.text(max_size=10), ANYTHING, max_size=4))
 def test_arbitrary_dht_values_are_members_or_ignored(values):
     entries = {key: SimpleNamespace(value=value, expiration_time=1.0) for key, value in values.items()}
     record = ValueWithExpiration(entries, 1.0)
-    for member, _ in declarations(record):
+    for member, _ in parse_declarations(record):
         assert isinstance(member, Member)
-    assert indices._is_index(next(iter(values), None), next(iter(values.values()), None)) in (True, False)
+    assert indices._is_valid_claim(next(iter(values), None), next(iter(values.values()), None)) in (True, False)
 
 
 @pytest.mark.parametrize(
@@ -174,14 +174,14 @@ def test_a_declaration_out_of_bounds_is_left_out(field, value):
 
 @given(ANYTHING | st.text() | ANYTHING.map(lambda value: json.dumps(value, default=str)))
 def test_arbitrary_values_are_not_swarm_settings(wire):
-    assert swarm_settings._read(wire) is None
+    assert swarm_settings._parse_swarm_settings(wire) is None
 
 
 def test_swarm_settings_with_a_bad_run_id_another_protocol_or_deep_nesting_are_ignored():
-    assert swarm_settings._read(json.dumps(["20261128-1", 4, True, {}, PROTOCOL]))
-    assert swarm_settings._read("[" * 100_000) is None
+    assert swarm_settings._parse_swarm_settings(json.dumps(["20261128-1", 4, True, {}, PROTOCOL]))
+    assert swarm_settings._parse_swarm_settings("[" * 100_000) is None
     for run_id, protocol in (("../../etc", [PROTOCOL]), ("a/b", [PROTOCOL]), ("a", []), ("a", [PROTOCOL + 1])):
-        assert swarm_settings._read(json.dumps([run_id, 4, True, {}, *protocol])) is None
+        assert swarm_settings._parse_swarm_settings(json.dumps([run_id, 4, True, {}, *protocol])) is None
 
 
 async def messages_of(*sent):
@@ -191,12 +191,12 @@ async def messages_of(*sent):
 
 @given(WIRE | altered(MESSAGES[4]))
 def test_an_arbitrary_transfer_header_raises_only_expected_errors(wire):
-    with contextlib.suppress(BadTransfer, SwarmError, EOFError):
-        asyncio.run(receive(messages_of(wire), size=100, layout="abc", takes_old=True))
+    with contextlib.suppress(BadTransferError, SwarmError, EOFError):
+        asyncio.run(receive_model(messages_of(wire), size=100, layout="abc", takes_old=True))
 
 
 @pytest.mark.parametrize("described", [TensorInfo("mask", "load", ()), TensorInfo("mask", "float32", (2**40,))])
 def test_a_model_that_cannot_be_held_is_not_downloaded(described):
     offered = MESSAGES[4]._replace(rest=(described,))
-    with pytest.raises(BadTransfer):
-        asyncio.run(receive(messages_of(to_wire(offered)), size=100, layout="abc"))
+    with pytest.raises(BadTransferError):
+        asyncio.run(receive_model(messages_of(to_wire(offered)), size=100, layout="abc"))

@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.gossip.shared_memory import num_kept
+from ray_gossip.gossip.shared_memory import averaging_state_size
 from ray_gossip.hive.compression import CODECS
-from ray_gossip.hive.mixer import NO_REFERENCE, Mixer, reference_id
+from ray_gossip.hive.mixer import NO_REFERENCE, Mixer, compute_reference_id
 
 NUM_PARAMETERS, NUM_OTHERS = 1000, 8
 START = torch.linspace(-5, 5, NUM_PARAMETERS + NUM_OTHERS)
@@ -24,7 +24,7 @@ def mixer(start=START, *, is_initial_peer=True, **gossip):
 
 
 def sent_by(made, state=STATE, *, exact=False):
-    return made.outgoing(state, exact=exact, reference_ids=frozenset({made.reference_id}))
+    return made.segments_to_send(state, exact=exact, reference_ids=frozenset({made.reference_id}))
 
 
 def through(codec, values):
@@ -35,7 +35,7 @@ def through(codec, values):
 def changed(made, state, difference, **options):
     """Returns the update that the mixer makes of a difference."""
     change = difference.clone()
-    made.change(state, change, **{"alpha": 1.0, "plain": False, **options})
+    made.difference_to_update(state, change, **{"alpha": 1.0, "plain": False, **options})
     return change
 
 
@@ -55,11 +55,11 @@ def pair_mean(made, state):
 @pytest.mark.parametrize("value", [1e5, -1e5])
 def test_a_parameter_that_a_codec_would_clip_is_refused_and_a_statistic_is_not(compression, refuses, value):
     made, state = mixer(compression=compression), STATE.clone()
-    assert made.refusal(state) is None
+    assert made.fp16_overflow_cause(state) is None
     state[NUM_PARAMETERS:] = value
-    assert made.refusal(state) is None
+    assert made.fp16_overflow_cause(state) is None
     state[3] = value
-    assert (made.refusal(state) is not None) == refuses
+    assert (made.fp16_overflow_cause(state) is not None) == refuses
 
 
 def test_the_outer_step_restarts_at_a_new_reference():
@@ -101,7 +101,7 @@ def test_identical_peers_hardly_move_with_int8():
 def test_int8_falls_back_on_fp16_without_a_common_reference(reference_ids):
     made = mixer(compression="int8")
     for given in (reference_ids, {*reference_ids, made.reference_id}):
-        (sent, codec), _ = made.outgoing(STATE, exact=False, reference_ids=frozenset(given))
+        (sent, codec), _ = made.segments_to_send(STATE, exact=False, reference_ids=frozenset(given))
         assert np.array_equal(sent, STATE[:NUM_PARAMETERS])
         assert codec is CODECS["fp16"]
 
@@ -112,7 +112,7 @@ def test_fragments_are_encoded_like_the_whole_state(compression, cuts):
     made = mixer(compression=compression)
     whole = sent_by(made)
     pieces = [
-        made.outgoing(STATE[begin:end], exact=False, reference_ids=frozenset({made.reference_id}), begin=begin)
+        made.segments_to_send(STATE[begin:end], exact=False, reference_ids=frozenset({made.reference_id}), begin=begin)
         for begin, end in itertools.pairwise(cuts)
     ]
     assert np.array_equal(
@@ -146,11 +146,11 @@ def test_the_reference_id_ignores_rounding_differences():
         mean = torch.stack(peers).mean(0)
         ends = [peer + (mean - peer) for peer in peers]
         assert not ends[0].equal(ends[1])
-        ids = set(map(reference_id, ends))
+        ids = set(map(compute_reference_id, ends))
         shared += len(ids) == 1
         distinct.add(min(ids))
         away = mean + 1e-3 * torch.randn(2000, generator=generator)
-        assert reference_id(away) not in ids
+        assert compute_reference_id(away) not in ids
     assert shared >= 98
     assert len(distinct) == 100
 
@@ -172,13 +172,13 @@ def test_an_exact_round_is_lossless_and_becomes_the_next_reference():
 def test_a_restarted_mixer_continues_from_the_kept_state(compression, outer, is_initial_peer):
     gossip = GossipConfig.model_validate({"compression": compression, "outer": outer})
     first = mixer(is_initial_peer=is_initial_peer, **gossip.model_dump())
-    kept = torch.full((num_kept(gossip, NUM_PARAMETERS),), math.nan)
+    kept = torch.full((averaging_state_size(gossip, NUM_PARAMETERS),), math.nan)
     for turn in range(3):
         changed(first, STATE + turn, torch.full_like(STATE, 0.1))
-    first.keep(kept)
+    first.save_averaging_state(kept)
     assert torch.isfinite(kept).all() or not is_initial_peer  # only initial peers start with a reference
     second = mixer(torch.zeros_like(START), is_initial_peer=False, **gossip.model_dump())
-    second.restore(kept)
+    second.load_averaging_state(kept)
     assert second.reference_id == first.reference_id
     for (sent, codec), (again, same_codec) in zip(sent_by(first), sent_by(second), strict=True):
         assert np.array_equal(sent, again)

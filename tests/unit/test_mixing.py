@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from ray_gossip import mixing
 from ray_gossip.mixing import FailureMode, Failures, OuterMomentum, Sketch
-from ray_gossip.mixing.schedule import groups
+from ray_gossip.mixing.schedule import groups_for_round
 
 
 def _swarm(num_peers, size=32, seed=0):
@@ -81,7 +81,7 @@ def test_failures_cost_what_the_closed_forms_say(mode, factor):
 )
 def test_a_round_keeps_the_swarm_mean_and_never_widens_the_spread(num_peers, group_size, alpha, seed):
     values = _swarm(num_peers, 5, seed)
-    met = groups("random", round=0, num_members=num_peers, group_size=group_size, seed=seed)
+    met = groups_for_round("random", round=0, num_members=num_peers, group_size=group_size, seed=seed)
     after = mixing.average_round(values, met, alpha)
     assert after.mean(axis=0) == pytest.approx(values.mean(axis=0))
     assert mixing.squared_spread(after) <= mixing.squared_spread(values) * (1 + 1e-12)

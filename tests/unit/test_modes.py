@@ -8,7 +8,7 @@ from torch import nn
 
 from ray_gossip import data, models
 from ray_gossip.config import DataConfig, ModelConfig, parse
-from ray_gossip.training.modes import evaluating
+from ray_gossip.training.modes import eval_mode
 from ray_gossip.training.trainer import Trainer
 from tests import zoo
 from tests.unit.trainers import accuracy_of, build_model, make_trainer, state_of, with_batch_norm
@@ -57,10 +57,10 @@ def modes_of(model):
 def test_evaluating_restores_each_mode_even_after_an_error():
     model = TwoNorms()
     before = modes_of(model)
-    with evaluating(model):
+    with eval_mode(model):
         assert not any(modes_of(model))
     assert modes_of(model) == before
-    with pytest.raises(RuntimeError), evaluating(model):
+    with pytest.raises(RuntimeError), eval_mode(model):
         model(torch.zeros(2, 3))
     assert modes_of(model) == before
 
@@ -68,7 +68,7 @@ def test_evaluating_restores_each_mode_even_after_an_error():
 def test_adapters_that_merge_for_evaluation_are_unmerged():
     merging = Merging(2, 2)
     weight = merging.weight.detach().clone()
-    with evaluating(nn.Sequential(nn.Linear(2, 2), merging)):
+    with eval_mode(nn.Sequential(nn.Linear(2, 2), merging)):
         assert not merging.weight.equal(weight)
     torch.testing.assert_close(merging.weight.detach(), weight)
 
@@ -88,7 +88,7 @@ def test_training_and_evaluation_leave_layers_in_evaluation_mode_alone():
 def test_recalibration_measures_only_layers_in_training_mode():
     model = TwoNorms()
     trainer = trainer_of(model, seed=5)
-    assert trainer.finish_statistics() == "recalibrated"
+    assert trainer.finalize_batch_norm() == "recalibrated"
     chosen = torch.randperm(DIGITS.num_train, generator=torch.Generator().manual_seed(5))[:300]
     seen = (DIGITS.train_inputs[chosen].flatten(1) + 1) / (0.5 + 1e-5) ** 0.5
     torch.testing.assert_close(model.free.running_mean, seen.mean(0))
@@ -106,7 +106,7 @@ def test_a_frozen_body_is_not_recalibrated():
     trainer = trainer_of(model)
     for _ in range(5):
         trainer.step()
-    assert trainer.finish_statistics() == "none"
+    assert trainer.finalize_batch_norm() == "none"
     assert "train.recalibrate_samples=300 is skipped" in trainer.notices[0]
     assert (model.norm.running_mean == -1).all()
 
@@ -121,9 +121,9 @@ def test_a_model_in_evaluation_mode_stays_there_with_a_notice():
 
 def test_without_recalibration_statistics_stay_averaged():
     trainer = make_trainer(model=with_batch_norm(), train={"recalibrate_samples": 0})
-    before = trainer.model_state()
-    assert trainer.finish_statistics() == "averaged"
-    assert all(map(torch.equal, before.values(), trainer.model_state().values()))
+    before = trainer.model_state_dict()
+    assert trainer.finalize_batch_norm() == "averaged"
+    assert all(map(torch.equal, before.values(), trainer.model_state_dict().values()))
 
 
 def test_recalibration_does_not_depend_on_the_shard():
@@ -133,7 +133,7 @@ def test_recalibration_does_not_depend_on_the_shard():
         for shard in (torch.arange(100), torch.arange(500, 700))
     )
     for trainer in (first, second):
-        trainer.finish_statistics()
+        trainer.finalize_batch_norm()
     assert state_of(first).equal(state_of(second))
 
 
@@ -156,5 +156,5 @@ def test_an_averaged_model_with_batch_norm_is_no_worse_than_its_peers(shards):
         for peer in peers:
             peer.write_state(mean)
     averaged = accuracy_of(peers[0])
-    assert peers[0].finish_statistics() == "recalibrated"
+    assert peers[0].finalize_batch_norm() == "recalibrated"
     assert min(averaged, accuracy_of(peers[0])) >= sum(accuracies) / 4

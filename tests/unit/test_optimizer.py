@@ -6,14 +6,14 @@ from torch import nn
 
 from ray_gossip.config import dump, load, parse, read_yaml
 from ray_gossip.errors import ConfigError
-from ray_gossip.training.modes import set_training
+from ray_gossip.training.modes import set_optimizer_train_mode
 from ray_gossip.training.optimizer import avoid_dynamo_import, build_optimizer, check_optimizer, lr_factor
 from ray_gossip.training.optimizer_state import (
     NotTransferable,
     export_optimizer_state,
-    forget,
     import_optimizer_state,
-    move_state_to_parameters,
+    move_state_to_parameter_device,
+    reset_optimizer_state,
 )
 from ray_gossip.user_code_checks import check_in_process, check_source
 from tests.unit.trainers import ScheduleFree, make_trainer, state_of, with_batch_norm
@@ -192,10 +192,10 @@ def test_only_trainable_parameters_are_optimized():
     model.get_submodule("1").requires_grad_(False)
     model.register_parameter("codes", nn.Parameter(torch.zeros(3, dtype=torch.uint8), requires_grad=False))
     trainer = make_trainer(model=model)
-    before = trainer.model_state()
+    before = trainer.model_state_dict()
     trainer.step()
     assert len(trainer.optimizer.param_groups[0]["params"]) == 4
-    unchanged = [name for name, value in trainer.model_state().items() if value.equal(before[name])]
+    unchanged = [name for name, value in trainer.model_state_dict().items() if value.equal(before[name])]
     assert unchanged == ["codes", "1.weight", "1.bias"]
 
 
@@ -213,7 +213,7 @@ def model_and_optimizer(kind, seed):
     model = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 2))
     options = {"momentum": 0.9} if kind in ("SGD", "RMSprop") else {}
     optimizer = KINDS[kind](model.parameters(), lr=0.01, **options)
-    set_training(optimizer)
+    set_optimizer_train_mode(optimizer)
     return model, optimizer
 
 
@@ -265,14 +265,14 @@ def test_state_follows_a_model_to_another_device():
     model, optimizer = model_and_optimizer("Adam", 0)
     trained(model, optimizer, steps=1)
     before = optimizer.state
-    move_state_to_parameters(optimizer)
+    move_state_to_parameter_device(optimizer)
     assert optimizer.state is before, "nothing has moved"
     moved, elsewhere = model_and_optimizer("Adam", 0)
     moved.to("meta")  # a device that every machine has
     elsewhere.param_groups[0]["params"] = list(moved.parameters())
     for parameter, state in zip(moved.parameters(), before.values(), strict=True):
         elsewhere.state[parameter] = state
-    move_state_to_parameters(elsewhere)
+    move_state_to_parameter_device(elsewhere)
     for state in elsewhere.state.values():
         assert (state["exp_avg"].device.type, state["step"].device.type) == ("meta", "cpu")
 
@@ -292,7 +292,7 @@ def test_a_reset_optimizer_equals_a_new_one(kind):
     """Adagrad needs the state that its constructor creates."""
     model, optimizer = model_and_optimizer(kind, 0)
     trained(model, optimizer, steps=3)
-    forget(optimizer)
+    reset_optimizer_state(optimizer)
     other, new = model_and_optimizer(kind, 1)
     other.load_state_dict(model.state_dict())
     assert all(map(torch.equal, trained(model, optimizer, steps=3), trained(other, new, steps=3)))

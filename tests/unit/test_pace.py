@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from ray_gossip.config import GossipConfig, parse
 from ray_gossip.errors import ConfigError
-from ray_gossip.gossip.pace import MIN_WAIT_S, Cost, Pace, Waiting, resumed
+from ray_gossip.gossip.pace import MIN_WAIT_S, AutoInterval, RoundTimer, RoundWaitPolicy, round_timer_at_step
 from tests.unit.simulated_swarm import Event, longest_alone, run_swarm, share_averaged, wanted
 
 SEARCH = settings(
@@ -22,11 +22,11 @@ SEARCH = settings(
 
 
 def beginnings(gossip, num_rounds):
-    pace, position, found = Pace(gossip, position=0.0), 0.0, []
+    pace, position, found = RoundTimer(gossip, position=0.0), 0.0, []
     for _ in range(num_rounds):
-        position += pace.interval(pace.round)
+        position += pace.interval_before(pace.next_round)
         assert pace.is_due(position)
-        pace.end(pace.begin(position, called=-1), interval_multiplier=1, position=position)
+        pace.end_round(pace.begin_round(position, called=-1), interval_multiplier=1, position=position)
         found.append(position)
     return found
 
@@ -53,12 +53,12 @@ def test_when_rounds_are_due(gossip, positions):
     ],
 )
 def test_when_the_next_round_is_due(round, ended, due, next_round):
-    pace = Pace(GossipConfig(steps=10), position=0.0)
-    assert pace.begin(10, called=-1) == 0
-    pace.end(round, **({"interval_multiplier": 1} | ended))
+    pace = RoundTimer(GossipConfig(steps=10), position=0.0)
+    assert pace.begin_round(10, called=-1) == 0
+    pace.end_round(round, **({"interval_multiplier": 1} | ended))
     assert not pace.is_due(due - 1)
     assert pace.is_due(due)
-    assert pace.begin(due, called=-1) == next_round
+    assert pace.begin_round(due, called=-1) == next_round
 
 
 @pytest.mark.parametrize(("steps", "warmup_rounds"), [(20, 0), (20, 3), (1, 0)])
@@ -66,28 +66,28 @@ def test_a_resumed_swarm_counts_earlier_rounds_as_done(steps, warmup_rounds):
     gossip = GossipConfig(steps=steps, warmup_rounds=warmup_rounds)
     begun = beginnings(gossip, 130)
     for local_step in range(130):
-        pace = resumed(gossip, local_step)
-        assert pace.round == sum(position <= local_step for position in begun)
-        assert not pace.is_due(begun[pace.round] - 1)
-        assert pace.is_due(begun[pace.round])
+        pace = round_timer_at_step(gossip, local_step)
+        assert pace.next_round == sum(position <= local_step for position in begun)
+        assert not pace.is_due(begun[pace.next_round] - 1)
+        assert pace.is_due(begun[pace.next_round])
 
 
 def test_a_peer_waits_for_one_interval_but_at_least_min_wait_s():
-    pace = Pace(GossipConfig(steps=10), position=0.0)
+    pace = RoundTimer(GossipConfig(steps=10), position=0.0)
     for step_s in (0.5, 0.5, 9.0, 0.5):  # one evaluation does not count
-        pace.record(step_s)
-    assert pace.wait_s == 5.0
+        pace.record_step_duration(step_s)
+    assert pace.groupmate_wait_s == 5.0
     for _ in range(16):
-        pace.record(0.01)
-    assert pace.wait_s == MIN_WAIT_S
+        pace.record_step_duration(0.01)
+    assert pace.groupmate_wait_s == MIN_WAIT_S
 
 
 def test_a_round_to_which_a_peer_is_called_counts_as_its_own():
-    pace = Pace(GossipConfig(steps=10), position=0.0)
-    assert pace.begin(4, called=7) == 7
+    pace = RoundTimer(GossipConfig(steps=10), position=0.0)
+    assert pace.begin_round(4, called=7) == 7
     assert not pace.is_due(13)
     assert pace.is_due(14)
-    assert pace.begin(14, called=7) == 8
+    assert pace.begin_round(14, called=7) == 8
 
 
 # Simulated swarms. Hypothesis searches for speeds and disturbances that break the pace.
@@ -225,23 +225,23 @@ STEP_S = 0.1
     ids=["cheap rounds", "two percent", "slow rounds", "slow first round", "very fast steps"],
 )
 def test_the_automatic_interval_follows_the_blocked_time(num_rounds, blocked_s, step_s, interval):
-    cost, local_step = Cost(), 0
+    cost, local_step = AutoInterval(), 0
     for _ in range(num_rounds):
         local_step += cost.interval
-        cost.record(blocked_s=blocked_s, processor_s=0.0, local_step=local_step, usual_step_s=step_s)
+        cost.record_round_cost(blocked_s=blocked_s, processor_s=0.0, local_step=local_step, usual_step_s=step_s)
     assert cost.interval == interval
 
 
 def test_cpu_time_counts_if_threads_outnumber_cores(monkeypatch, tmp_path):
     def interval(waited_share):
-        cost, scheduled = Cost(), tmp_path / "schedstat"
+        cost, scheduled = AutoInterval(), tmp_path / "schedstat"
         monkeypatch.setattr("ray_gossip.gossip.pace._SCHEDULED", scheduled)
         for step in range(1, 20):
             until = time.process_time() + 0.002  # CPU time of one local step
             while time.process_time() < until:
                 pass
             scheduled.write_text(f"{step * 1_000_000} {int(step * 1_000_000 * waited_share)} {step}\n")
-            cost.record(blocked_s=0.0, processor_s=0.002, local_step=step, usual_step_s=STEP_S)
+            cost.record_round_cost(blocked_s=0.0, processor_s=0.002, local_step=step, usual_step_s=STEP_S)
         return cost.interval
 
     assert interval(0.0) == 1
@@ -256,49 +256,49 @@ def mean_after(seconds):
 
 
 def test_local_steps_wait_for_a_fast_mean(monkeypatch):
-    monkeypatch.setattr("ray_gossip.gossip.pace._idle_s", time.monotonic)  # an idle machine
-    waiting = Waiting()
+    monkeypatch.setattr("ray_gossip.gossip.pace._cpu_idle_s", time.monotonic)  # an idle machine
+    waiting = RoundWaitPolicy()
     for _ in range(50):
         result = mean_after(0.002)
-        waiting.wait(result, usual_step_s=0.5)
+        waiting.wait_while_cheap(result, usual_step_s=0.5)
         assert result.done()
 
 
 def test_local_steps_stop_waiting_if_it_costs_too_much(monkeypatch):
-    monkeypatch.setattr("ray_gossip.gossip.pace._idle_s", time.monotonic)
-    waiting, never, lost = Waiting(), Future(), []
+    monkeypatch.setattr("ray_gossip.gossip.pace._cpu_idle_s", time.monotonic)
+    waiting, never, lost = RoundWaitPolicy(), Future(), []
     for _ in range(200):
-        lost.append(waiting.wait(never, usual_step_s=0.01) > 0.0)
+        lost.append(waiting.wait_while_cheap(never, usual_step_s=0.01) > 0.0)
     assert lost == [True] * 16 + [False] * 64 + [True] * 16 + [False] * 104
 
 
 def test_waiting_is_free_on_a_saturated_machine(monkeypatch):
-    monkeypatch.setattr("ray_gossip.gossip.pace._idle_s", lambda: 0.0)
-    waiting = Waiting()
+    monkeypatch.setattr("ray_gossip.gossip.pace._cpu_idle_s", lambda: 0.0)
+    waiting = RoundWaitPolicy()
     for _ in range(20):
         result = mean_after(0.005)
-        assert waiting.wait(result, usual_step_s=0.02) == 0.0
+        assert waiting.wait_while_cheap(result, usual_step_s=0.02) == 0.0
         assert result.done()
 
 
 def test_the_measured_cost_sets_only_an_automatic_interval():
-    pace = Pace(GossipConfig(), position=0.0)
+    pace = RoundTimer(GossipConfig(), position=0.0)
     assert pace.is_due(1.0)
-    pace.cost.interval = 7
+    pace.auto_interval.interval = 7
     assert (pace.is_due(6.0), pace.is_due(7.0)) == (False, True)
-    fixed = Pace(GossipConfig(steps=3), position=0.0)
-    fixed.cost.interval = 7
+    fixed = RoundTimer(GossipConfig(steps=3), position=0.0)
+    fixed.auto_interval.interval = 7
     assert fixed.is_due(3.0)
 
 
 def test_a_resumed_automatic_interval_starts_at_the_resumed_step():
-    assert not resumed(GossipConfig(), 100).is_due(100.0)
-    assert resumed(GossipConfig(), 100).is_due(101.0)
+    assert not round_timer_at_step(GossipConfig(), 100).is_due(100.0)
+    assert round_timer_at_step(GossipConfig(), 100).is_due(101.0)
 
 
 def test_outer_momentum_defaults_to_a_fixed_interval():
     """It is designed for many local steps between two rounds."""
-    assert Pace(GossipConfig(outer="nesterov"), position=0.0).interval(0) == 20
+    assert RoundTimer(GossipConfig(outer="nesterov"), position=0.0).interval_before(0) == 20
 
 
 @pytest.mark.parametrize("steps", ["often", 0, 2.5])

@@ -18,7 +18,7 @@ from hivemind.proto.averaging_pb2 import AVERAGED_PART, CANCELLED, AveragingData
 from hivemind.utils import get_dht_time, timed_storage
 
 from ray_gossip.hive import patches
-from ray_gossip.hive.patches import CleanShutdown
+from ray_gossip.hive.patches import CleanShutdownMixin
 from tests.unit.simulated_swarm import asynchronous
 
 
@@ -91,7 +91,7 @@ class Met:
         self._running_groups, self._pending_groups_registered = {}, asyncio.Event()
 
 
-class PatchedMet(CleanShutdown, Met):
+class PatchedMet(CleanShutdownMixin, Met):
     pass
 
 
@@ -229,7 +229,7 @@ async def test_an_incomplete_message_times_out(monkeypatch):
     reader = asyncio.StreamReader()
     reader.feed_data((1000).to_bytes(8, "big") + b"not all of it")
     with pytest.raises(asyncio.TimeoutError):
-        await patches._receive(reader)
+        await patches._patched_receive_raw_data(reader)
 
 
 # The handler of streaming RPCs, on in-memory streams.

@@ -9,7 +9,7 @@ from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply, NodeStatus
 
 from ray_gossip.config import load, parse
 from ray_gossip.errors import ConfigError, ResourceError
-from ray_gossip.resources import check_fits, num_that_fit, this_machine
+from ray_gossip.resources import check_swarm_fits, local_machine_resources, num_swarms_that_fit
 from ray_gossip.swarm import placement
 from ray_gossip.swarm.placement import Placement
 
@@ -30,20 +30,20 @@ def test_a_least_number_that_makes_no_sense_is_refused(swarm, says):
 class NoLaunchers:
     def __init__(self, **_): ...
 
-    def look(self, nodes): ...
+    def prefetch_commands(self, nodes): ...
 
 
 def test_a_place_that_somebody_else_has_given_stays_and_has_no_room_while_its_node_is_gone(monkeypatch):
     places = Placement(parse({}).swarm, object())
-    monkeypatch.setattr(placement, "Launchers", NoLaunchers)
+    monkeypatch.setattr(placement, "WorkerLaunchers", NoLaunchers)
     monkeypatch.setattr(
         "ray_gossip.swarm.placement.placement_group_table",
         lambda group: {"state": "RESCHEDULING", "bundles_to_node_id": {0: "", 1: "there"}},
     )
-    places.move(1)
+    places.move_bundle(1)
     assert places.node_of(1) is None
-    assert places.has_room(1)
-    assert not places.has_room(0)
+    assert places.is_placed(1)
+    assert not places.is_placed(0)
 
 
 def test_a_driver_whose_own_node_goes_stops_as_at_a_ctrl_c(monkeypatch):
@@ -112,11 +112,11 @@ def test_where_others_are_quicker_all_are_reserved_again(monkeypatch):
     monkeypatch.setattr(placement, "placement_group", cluster.placement_group)
     monkeypatch.setattr(placement, "remove_placement_group", cluster.remove)
     monkeypatch.setattr(placement, "placement_group_table", lambda _: {"bundles_to_node_id": dict.fromkeys(range(3))})
-    monkeypatch.setattr(placement, "nodes", lambda: [{"CPU": 3.0, "GPU": 0.0}])
+    monkeypatch.setattr(placement, "live_node_resources", lambda: [{"CPU": 3.0, "GPU": 0.0}])
     monkeypatch.setattr(placement, "_RETAKE_TIMEOUT_S", 0.1)
     swarm = parse({"swarm": {"num_peers": 3, "cpus_per_peer": 1}}).swarm
     places = Placement(swarm, None)
-    monkeypatch.setattr(placement, "Launchers", NoLaunchers)
+    monkeypatch.setattr(placement, "WorkerLaunchers", NoLaunchers)
     list(places.reserve(time.monotonic() + 20.0))
     assert (len(places._groups), cluster.room) == (3, 0)
     assert all(group.is_there for group in places._groups.values())
@@ -132,15 +132,15 @@ def swarm(**values):
 
 def complaint(config, *nodes):
     with pytest.raises(ResourceError) as refused:
-        check_fits(config.swarm, nodes)
+        check_swarm_fits(config.swarm, nodes)
     return str(refused.value)
 
 
 def test_peers_are_placed_on_the_kind_of_gpu_that_was_asked_for_and_only_there():
     config = swarm(gpus_per_peer=1, accelerator_type="H100")
-    check_fits(config.swarm, [A100, H100])
-    assert num_that_fit(config.swarm, [A100, H100]) == 1
-    assert num_that_fit(swarm(gpus_per_peer=1).swarm, [A100, H100]) == 2
+    check_swarm_fits(config.swarm, [A100, H100])
+    assert num_swarms_that_fit(config.swarm, [A100, H100]) == 1
+    assert num_swarms_that_fit(swarm(gpus_per_peer=1).swarm, [A100, H100]) == 2
     assert "there is A100" in complaint(config, A100)
     assert "only 8 peers" in complaint(swarm(gpus_per_peer=1, accelerator_type="H100", num_peers=9), A100, H100)
 
@@ -151,8 +151,8 @@ def test_peers_are_placed_on_the_kind_of_gpu_that_was_asked_for_and_only_there()
 )
 def test_peer_spans_neither_gpus_nor_nodes(share, gpus_by_node, num_fit):
     nodes = [{"CPU": 64.0, "GPU": float(gpus)} for gpus in gpus_by_node]
-    check_fits(swarm(gpus_per_peer=share, num_peers=num_fit).swarm, nodes)
-    assert num_that_fit(swarm(gpus_per_peer=share, num_peers=1).swarm, nodes) == num_fit
+    check_swarm_fits(swarm(gpus_per_peer=share, num_peers=num_fit).swarm, nodes)
+    assert num_swarms_that_fit(swarm(gpus_per_peer=share, num_peers=1).swarm, nodes) == num_fit
     assert "lower swarm.num_peers" in complaint(swarm(gpus_per_peer=share, num_peers=num_fit + 1), *nodes)
 
 
@@ -168,18 +168,20 @@ def test_error_says_what_a_peer_cannot_span():
 
 
 def test_swarm_that_fits_exactly_is_not_refused_by_rounding():
-    check_fits(swarm(cpus_per_peer=0.07, num_peers=100).swarm, [{"CPU": 7.0, "GPU": 0.0}])
+    check_swarm_fits(swarm(cpus_per_peer=0.07, num_peers=100).swarm, [{"CPU": 7.0, "GPU": 0.0}])
 
 
 def test_custom_resources_are_counted_on_the_nodes_that_have_them():
-    check_fits(swarm(num_peers=4, resources_per_peer={"fast_network": 1}).swarm, [A100, H100])
+    check_swarm_fits(swarm(num_peers=4, resources_per_peer={"fast_network": 1}).swarm, [A100, H100])
     line = complaint(swarm(num_peers=5, resources_per_peer={"fast_network": 1}), A100, H100)
     assert line.endswith("lower swarm.num_peers or swarm.resources_per_peer.fast_network")
 
 
 def test_a_local_ray_has_no_custom_resources_and_its_gpus_are_seen_when_it_runs():
-    assert "but the cluster has 0" in complaint(swarm(num_peers=1, resources_per_peer={"link": 1}), this_machine())
-    check_fits(swarm(num_peers=1, gpus_per_peer=1, accelerator_type="H100").swarm, [{"CPU": 2.0}])
+    assert "but the cluster has 0" in complaint(
+        swarm(num_peers=1, resources_per_peer={"link": 1}), local_machine_resources()
+    )
+    check_swarm_fits(swarm(num_peers=1, gpus_per_peer=1, accelerator_type="H100").swarm, [{"CPU": 2.0}])
 
 
 @pytest.mark.parametrize(

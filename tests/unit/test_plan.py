@@ -18,7 +18,7 @@ from ray_gossip.mixing import (
     squared_spread,
     steady_spread,
 )
-from ray_gossip.plan.measured import lost_rounds, measured
+from ray_gossip.plan.measured import count_lost_rounds, measure_run
 from ray_gossip.telemetry import Observer, RunLog
 from tests.unit.telemetry_records import a_config, because, lost, progress, report, started
 
@@ -62,7 +62,7 @@ def test_the_forecast_for_fragments_matches_a_direct_simulation():
     for round in range(num_rounds):
         values += rng.standard_normal(values.shape)
         before += sum(squared_spread(piece) for piece in values)
-        met = schedule.groups("random", round=round, num_members=num_peers, group_size=4)
+        met = schedule.groups_for_round("random", round=round, num_members=num_peers, group_size=4)
         values[round % 4] = average_round(values[round % 4], met)
         after += sum(squared_spread(piece) for piece in values)
     found = forecast(schedule="random", num_peers=num_peers, group_size=4, fragments=4).fresh
@@ -154,7 +154,7 @@ def a_run(run_dir, *, averaged_bytes):
 
 
 def test_a_run_is_measured_with_its_last_model_size_and_without_waiting_time(tmp_path):
-    found = measured(a_run(tmp_path / "run", averaged_bytes=(0, 20_000)), bytes_per_s=1e9, peers_per_node=1)
+    found = measure_run(a_run(tmp_path / "run", averaged_bytes=(0, 20_000)), bytes_per_s=1e9, peers_per_node=1)
     assert found.there.state_bytes == 20_000
     assert found.interval_s == 2.0
     assert found.there.step_s == pytest.approx(0.1)
@@ -174,4 +174,4 @@ def test_only_rounds_that_name_a_peer_while_it_is_lost_count():
         started(1, wall_time=1010.0),
         failed(3, 1011.0, "peer-01 did not come within 2 s"),
     ]
-    assert lost_rounds(records) == {"failed": 1, "alone": 1}
+    assert count_lost_rounds(records) == {"failed": 1, "alone": 1}

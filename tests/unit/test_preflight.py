@@ -21,7 +21,7 @@ from ray_gossip.preflight import (
     raise_on_error,
 )
 from ray_gossip.resume import PYTHON
-from ray_gossip.swarm.node_checks import MISSING, Examined, Facts, package_versions
+from ray_gossip.swarm.node_checks import MISSING, NodeFacts, NodeReport, package_versions
 from tests import simulated_device
 
 ROOT = Path(__file__).parents[2]
@@ -118,7 +118,7 @@ def test_used_folder_is_refused_in_the_terms_of_the_caller(tmp_path):
 
 
 RESOURCES = {"CPU": 4.0, "GPU": 2.0}
-HEALTHY = Facts(
+HEALTHY = NodeFacts(
     versions=package_versions(),
     memory_free=10**10,
     shared_free=10**9,
@@ -130,7 +130,7 @@ HEALTHY = Facts(
 
 
 def node(**facts):
-    return Examined(RESOURCES, facts=replace(HEALTHY, **facts))
+    return NodeReport(RESOURCES, facts=replace(HEALTHY, **facts))
 
 
 @pytest.mark.parametrize(
@@ -145,10 +145,10 @@ def node(**facts):
         (node(most_open_files=900), "a process may open 900 files", True),
         (node(num_gpus=0), "torch sees 0 GPUs but Ray has 2", True),
         (node(mistakes=["no data"]), "no data", True),
-        (Examined(RESOURCES, clock_offset_s=10.0), "its clock is 10.0 s ahead", True),
-        (Examined(RESOURCES, clock_offset_s=-2.0), "its clock is 2.0 s behind", False),
-        (Examined(RESOURCES, listen_error="hivemind is not installed"), "hivemind is not installed", True),
-        (Examined(RESOURCES, ray_error="it died"), "cannot run a Ray worker: it died", True),
+        (NodeReport(RESOURCES, clock_offset_s=10.0), "its clock is 10.0 s ahead", True),
+        (NodeReport(RESOURCES, clock_offset_s=-2.0), "its clock is 2.0 s behind", False),
+        (NodeReport(RESOURCES, listen_error="hivemind is not installed"), "hivemind is not installed", True),
+        (NodeReport(RESOURCES, ray_error="it died"), "cannot run a Ray worker: it died", True),
     ],
 )
 def test_each_problem_of_a_node_is_one_finding_with_a_fix(examined, problem, is_fatal):
@@ -185,7 +185,7 @@ def test_local_run_is_refused_if_no_gpu_has_bfloat16(has_bfloat16, tmp_path, mon
 def test_who_is_not_reached_is_named_once_with_those_that_try():
     addresses = {"a": ("10.0.0.1", 4001), "b": ("10.0.0.2", 4002), "c": ("10.0.0.3", 4003)}
     links = {who: {"a": "", "b": "", "c": "timed out" if who != "c" else ""} for who in "abc"}
-    nodes = {who: Examined(RESOURCES, address=addresses[who], dial_errors=links[who]) for who in "abc"}
+    nodes = {who: NodeReport(RESOURCES, address=addresses[who], dial_errors=links[who]) for who in "abc"}
     (finding,) = check_nodes(Config(), nodes)
     assert finding.where == "c"
     assert "10.0.0.3 port 4003 from a, b" in finding.problem

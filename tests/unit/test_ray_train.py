@@ -17,8 +17,8 @@ from ray.train import CheckpointConfig, FailureConfig, RunConfig, ScalingConfig
 
 from ray_gossip import GossipTrainer
 from ray_gossip.errors import ConfigError, ResourceError
-from ray_gossip.loop.user_loop import is_of_ray_train
-from ray_gossip.ray_train import names_no_folder, run_dir_of, swarm_of
+from ray_gossip.loop.user_loop import is_raised_by_ray_train
+from ray_gossip.ray_train import has_default_run_dir, run_dir_from_run_config, translate_scaling_config
 
 
 def loop(config: dict[str, Any]) -> None:
@@ -36,13 +36,13 @@ def test_a_scaling_config_is_the_swarm() -> None:
     swarm = GossipTrainer(loop, train_loop_config={"lr": 0.1}, scaling_config=scaling).config.swarm
     assert (swarm.num_peers, swarm.gpus_per_peer, swarm.cpus_per_peer, swarm.placement) == (3, 1, 2, "SPREAD")
     assert (swarm.accelerator_type, swarm.resources_per_peer) == ("H100", {"fast": 1})
-    assert swarm_of(ScalingConfig(num_workers=2)) == {
+    assert translate_scaling_config(ScalingConfig(num_workers=2)) == {
         "num_peers": 2,
         "gpus_per_peer": 0.0,
         "cpus_per_peer": 1.0,
         "placement": "PACK",
     }
-    assert swarm_of(None) == {}
+    assert translate_scaling_config(None) == {}
 
 
 def test_a_swarm_that_does_not_fit_is_told_in_the_words_in_which_it_was_given(tmp_path: Path) -> None:
@@ -52,9 +52,9 @@ def test_a_swarm_that_does_not_fit_is_told_in_the_words_in_which_it_was_given(tm
 
 
 def test_a_run_config_is_the_folder() -> None:
-    assert run_dir_of(None) is None
-    assert run_dir_of(RunConfig(name="a")) == Path.home() / "ray_results" / "a"
-    assert run_dir_of(RunConfig(name="a", storage_path="/data")) == Path("/data/a")
+    assert run_dir_from_run_config(None) is None
+    assert run_dir_from_run_config(RunConfig(name="a")) == Path.home() / "ray_results" / "a"
+    assert run_dir_from_run_config(RunConfig(name="a", storage_path="/data")) == Path("/data/a")
 
 
 @pytest.mark.parametrize(("most", "replacements"), [(0, 0), (2, 2), (-1, 1_000_000_000)])
@@ -117,7 +117,7 @@ def test_what_a_loop_calls_of_ray_train_is_known() -> None:
     for call, is_of_theirs in ((lambda: ray.train.report({"loss": 1.0}), True), (lambda: 1 / 0, False)):
         with pytest.raises((RuntimeError, ZeroDivisionError)) as error:
             call()
-        assert is_of_ray_train(error.value) == is_of_theirs
+        assert is_raised_by_ray_train(error.value) == is_of_theirs
 
 
 async def coroutine(config: dict[str, Any]) -> None:
@@ -158,9 +158,9 @@ def test_a_loop_that_is_none_is_refused() -> None:
 
 ENDS = """
 import os, signal, time
-from ray_gossip.interrupts import exits_on_sigterm
+from ray_gossip.interrupts import exit_on_sigterm
 try:
-    with exits_on_sigterm(within_s=30.0):
+    with exit_on_sigterm(within_s=30.0):
         os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(60)
 finally:
@@ -180,19 +180,22 @@ def test_a_notebook_that_is_connected_by_ray_client_is_told_so(monkeypatch: pyte
 
 
 def test_a_run_config_without_a_name_leaves_the_folder_to_the_trial() -> None:
-    assert names_no_folder(None)
-    assert names_no_folder(RunConfig(failure_config=FailureConfig(max_failures=3)))
-    assert not names_no_folder(RunConfig(name="a"))
-    assert not names_no_folder(RunConfig(storage_path="/data"))
+    assert has_default_run_dir(None)
+    assert has_default_run_dir(RunConfig(failure_config=FailureConfig(max_failures=3)))
+    assert not has_default_run_dir(RunConfig(name="a"))
+    assert not has_default_run_dir(RunConfig(storage_path="/data"))
 
 
 def test_a_name_that_ray_train_has_made_up_is_a_new_folder_for_each_run_and_nothing_to_go_on_with(
     tmp_path: Path,
 ) -> None:
     run = RunConfig(storage_path=str(tmp_path))
-    assert [GossipTrainer(loop, run_config=run)._folder(run_id) for run_id in "ab"] == [tmp_path / "a", tmp_path / "b"]
+    assert [GossipTrainer(loop, run_config=run)._resolve_run_dir(run_id) for run_id in "ab"] == [
+        tmp_path / "a",
+        tmp_path / "b",
+    ]
     with pytest.raises(ConfigError, match=r"give RunConfig\(name=\.\.\.\)"):
         GossipTrainer(loop, run_config=run, resume=True).fit()
-    assert GossipTrainer(loop, run_config=RunConfig(), run_dir="~/a")._folder("b") == Path.home() / "a"
+    assert GossipTrainer(loop, run_config=RunConfig(), run_dir="~/a")._resolve_run_dir("b") == Path.home() / "a"
     named = RunConfig(name="mine", storage_path="~/results")
-    assert GossipTrainer(loop, run_config=named, resume=True)._folder("a") == Path.home() / "results" / "mine"
+    assert GossipTrainer(loop, run_config=named, resume=True)._resolve_run_dir("a") == Path.home() / "results" / "mine"

@@ -43,8 +43,8 @@ class Network:
     async def attend(self, name, stage):
         """Attends as one group of all peers, which lead in the order of their names."""
         group = sorted(self.peers)
-        self.peers[name].go_to(stage, group)
-        return await self.peers[name].attend(stage, group, PATIENT)
+        self.peers[name].set_stage(stage, group)
+        return await self.peers[name].form_group(stage, group, PATIENT)
 
     def _peer(self, name):
         return Rendezvous(
@@ -71,10 +71,10 @@ class Stub:
 
     async def rpc_meet(self, request, timeout=None):
         other = await self._other()
-        return await asyncio.wait_for(other.answer_meet(request, self._caller), timeout)
+        return await asyncio.wait_for(other.handle_meet_request(request, self._caller), timeout)
 
     async def rpc_coming(self, request, timeout=None):
-        return (await self._other()).answer_coming(request, self._caller, has_left=False)
+        return (await self._other()).handle_probe_request(request, self._caller, has_left=False)
 
 
 async def gather(tasks, names):
@@ -122,7 +122,7 @@ async def test_a_member_that_cannot_reach_the_leader_for_a_while_meets_it_later(
 async def test_nobody_waits_for_a_peer_that_has_ended_the_round(met_at, next_stage, is_last):
     network = Network("AB")
     await asyncio.gather(*(network.attend(name, met_at) for name in "AB"))
-    network.peers["B"].has_ended(is_last=is_last)
+    network.peers["B"].mark_round_ended(is_last=is_last)
     result = await asyncio.wait_for(network.attend("A", next_stage), 20 * PROBE_S)
     assert (result.present, [*result.absent]) == (("A",), ["B"])
 
@@ -155,7 +155,7 @@ async def test_nobody_averages_with_a_peer_of_another_model(odd):
         assert result.absent == dict.fromkeys(usual if name == odd else odd, Cause(Code.OTHER_MODEL))
     request = JoinRequest(schema_hash=b"another", gather=msgpack.packb([Stage(False, 3), "ABC", None, 0, 0.0, 1.0]))
     with pytest.raises(ValueError, match=Code.OTHER_MODEL.value):
-        await network.peers[odd].answer_meet(request, "B")
+        await network.peers[odd].handle_meet_request(request, "B")
 
 
 # Limits on the meetings that callers open.
@@ -164,7 +164,7 @@ async def test_nobody_averages_with_a_peer_of_another_model(odd):
 def come(leader, caller, round, group):
     """Opens a meeting that stays open, because an expected member never comes."""
     said = MeetRequest((False, round, 0), tuple(group), Cause(Code.NOT_FINITE), -1, 0.0, 600.0)
-    return asyncio.create_task(leader.answer_meet(JoinRequest(gather=to_wire(said)), caller))
+    return asyncio.create_task(leader.handle_meet_request(JoinRequest(gather=to_wire(said)), caller))
 
 
 async def refusals(tasks):
@@ -224,12 +224,12 @@ class Peers:
         at = max(loop.time() + self.random.uniform(0.001, 0.02), self._arrives.get((name, other), 0.0))
         self._arrives[name, other] = at + 1e-6
         if not {name, other} & self.lost:
-            loop.call_at(at, self.checks[other].hear, name, said)
+            loop.call_at(at, self.checks[other].on_ready_message, name, said)
 
     async def come(self, name, stage, group, *, after_s=0.0, within_s=1.0):
         await asyncio.sleep(after_s)
         self.at[name] = stage
-        return await self.checks[name].all_ready(stage, group, reference_id=7, within_s=within_s)
+        return await self.checks[name].wait_until_all_ready(stage, group, reference_id=7, within_s=within_s)
 
 
 @simulated
@@ -279,7 +279,7 @@ async def test_a_peer_that_cannot_come_is_not_waited_for():
 async def test_a_lost_peer_is_not_waited_for():
     peers, now = Peers("AB"), asyncio.get_running_loop().time
     started = now()
-    asyncio.get_running_loop().call_later(0.1, peers.checks["A"].hear, "B", None)
+    asyncio.get_running_loop().call_later(0.1, peers.checks["A"].on_ready_message, "B", None)
     assert await peers.come("A", FIRST, "AB") is None
     assert now() - started == pytest.approx(0.1)
 
@@ -312,9 +312,9 @@ def test_the_ready_check_waits_longer_on_a_far_link():
             retransmit_s=lambda _: 10.0,
             tell=lambda _, message: sent.append(message),
         )
-        peer.go_to(FIRST, ["B", "A"])
-        asyncio.get_running_loop().call_later(1.5, lambda: peer.hear("B", sent[0]))
-        return await peer.attend(FIRST, ["B", "A"], PATIENT), sent
+        peer.set_stage(FIRST, ["B", "A"])
+        asyncio.get_running_loop().call_later(1.5, lambda: peer.on_ready_message("B", sent[0]))
+        return await peer.form_group(FIRST, ["B", "A"], PATIENT), sent
 
     result, sent = asyncio.run(attend())
     assert sorted(result.present) == ["A", "B"]

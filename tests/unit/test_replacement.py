@@ -10,9 +10,9 @@ from ray_gossip.causes import Code
 from ray_gossip.config import parse
 from ray_gossip.errors import DataError
 from ray_gossip.gossip.members import Member
-from ray_gossip.hive.membership import view_of
+from ray_gossip.hive.membership import build_view
 from ray_gossip.records import Notice, PeerLost, PeerStarted
-from ray_gossip.swarm.actor import Failure
+from ray_gossip.swarm.actor import PeerFailure
 from ray_gossip.swarm.supervisor import STABLE_S
 from tests.unit.fake_cluster import training_cluster
 from tests.unit.telemetry_records import progress, started
@@ -108,11 +108,11 @@ def test_a_replacement_that_has_no_model_yet_ends_with_the_last_training_peer():
 
 def test_a_user_error_at_the_start_of_a_replacement_is_retried_while_others_train():
     with training_cluster(num_peers=2, max_replacements=10) as cluster:
-        cluster.start_failures[1] = Failure.of(DataError("the disk is full"))
+        cluster.start_failures[1] = PeerFailure.from_exception(DataError("the disk is full"))
         cluster.actors[1].die()
         cluster.run_for(60.0)
     assert [lost.is_replaced for lost in cluster.reported(PeerLost)] == [True, True, True, False]
-    assert not cluster.supervisor.would_recur
+    assert not cluster.supervisor.has_permanent_error
 
 
 def test_loops_and_shipped_hivemind_have_no_replacements_unless_asked_for():
@@ -128,10 +128,12 @@ def member(name, index, incarnation=0):
 
 def test_a_replacement_takes_the_place_of_its_predecessor_as_soon_as_it_is_declared():
     dead, replacement, other = member("A", 0), member("B", 0, 1), member("C", 1)
-    assert view_of([(dead, 9.0), (other, 9.0)], other).members == (dead, other)
+    assert build_view([(dead, 9.0), (other, 9.0)], other).members == (dead, other)
     for own in (other, replacement):
-        assert view_of([(dead, 9.0), (replacement, 9.0), (other, 9.0)], own).members == (replacement, other)
-    assert set(view_of([(replacement, 9.0)], dead).members) == {dead, replacement}, "who was taken for dead sees itself"
+        assert build_view([(dead, 9.0), (replacement, 9.0), (other, 9.0)], own).members == (replacement, other)
+    assert set(build_view([(replacement, 9.0)], dead).members) == {dead, replacement}, (
+        "who was taken for dead sees itself"
+    )
 
 
 def test_that_nobody_is_met_while_the_only_other_peer_comes_in_again_is_no_trouble():

@@ -12,8 +12,8 @@ from ray_gossip.config import GossipConfig, parse
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.errors import ConfigError
 from ray_gossip.gossip.robust import CLIP_RADIUS, robust_mean
-from ray_gossip.hive.rounds import Rounds
-from ray_gossip.mixing.schedule import groups
+from ray_gossip.hive.rounds import RoundRunner
+from ray_gossip.mixing.schedule import groups_for_round
 
 RULES = ("clip", "trimmed")
 VALUES = st.floats(-1e6, 1e6, width=32)
@@ -115,8 +115,8 @@ def test_settings_that_cannot_outvote_a_liar_are_refused(config, key):
 def test_no_group_of_an_exact_round_is_too_small_for_a_robust_mean(group_size):
     """Otherwise a pair would skip its stage, and the swarm's mean would move."""
     gossip = GossipConfig(robust="clip", group_size=group_size, exact_every=1)
-    rounds = SimpleNamespace(_gossip=gossip, _is_exact=lambda _: True)
+    rounds = SimpleNamespace(_gossip=gossip, _is_exact_round=lambda _: True)
     for num_peers in range(3, 40):
-        for schedule, turn in Rounds._schedules(rounds, SimpleNamespace(is_final=False, round=5), num_peers):
-            found = groups(schedule, round=turn, num_members=num_peers, group_size=group_size)
+        for schedule, turn in RoundRunner._stage_schedules(rounds, SimpleNamespace(is_final=False, round=5), num_peers):
+            found = groups_for_round(schedule, round=turn, num_members=num_peers, group_size=group_size)
             assert min(map(len, found)) >= MIN_ROBUST_GROUP

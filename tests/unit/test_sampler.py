@@ -17,9 +17,15 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from ray_gossip.data import blocks
-from ray_gossip.data.blocks import BlockTracker, EpochLayout, decode_progress, encode_progress, encode_within
+from ray_gossip.data.blocks import (
+    BlockTracker,
+    EpochLayout,
+    decode_progress,
+    encode_progress,
+    encode_progress_with_limit,
+)
 from ray_gossip.errors import SwarmError, UserError
-from ray_gossip.gossip.members import Member, View
+from ray_gossip.gossip.members import Member, MembershipView
 from ray_gossip.loop import sampler_coordinator
 from ray_gossip.loop.sampler import PeerSampler, PeerStream
 from ray_gossip.loop.sampler_coordinator import SamplerCoordinator
@@ -50,12 +56,12 @@ class Peer:
             self.leave()
             return False
         self.seen.append((self.world.now, sample))
-        self.shares.exchange()
+        self.shares.exchange_progress_if_due()
         return True
 
     def leave(self):
         self.has_left = True
-        self.shares.publish_final()
+        self.shares.publish_final_progress()
         self._declare(replace(self.declared[-1][1], left=True))
 
     def _declare(self, member):
@@ -79,7 +85,7 @@ class Peer:
             is_renewed = not any(peer.is_killed or peer.has_left for peer in self.world.peers if peer.index == other)
             if known and (is_renewed or self.world.now - declared[known - 1][0] < EXPIRES_S):
                 found.append(declared[known - 1][1])
-        return View(tuple(sorted(found, key=lambda member: member.peer_index)))
+        return MembershipView(tuple(sorted(found, key=lambda member: member.peer_index)))
 
 
 class World:
@@ -139,13 +145,13 @@ class World:
 
 
 def done(view):
-    future = Future[View]()
+    future = Future[MembershipView]()
     future.set_result(view)
     return future
 
 
 def failed():
-    future = Future[View]()
+    future = Future[MembershipView]()
     future.set_exception(SwarmError("gone"))
     return future
 
@@ -223,7 +229,7 @@ def alone(num_samples, *, seed=0, shuffle=True):
     own = Member(peer_id="0", peer_index=0)
     layout = EpochLayout(num_samples, num_initial_peers=1, seed=seed, shuffle=shuffle)
     return PeerSampler(
-        layout, SamplerCoordinator(lambda note: done(View((replace(own, note=note),))), own=0, present=[0])
+        layout, SamplerCoordinator(lambda note: done(MembershipView((replace(own, note=note),))), own=0, present=[0])
     )
 
 
@@ -241,9 +247,9 @@ def test_a_single_peer_sees_everything_once_per_epoch_in_a_new_order(num_samples
 def test_blocks_are_balanced_and_move_only_to_or_from_a_changed_peer():
     layout = EpochLayout(4096, num_initial_peers=4, seed=0)
     for epoch in range(3):
-        four = layout.owners(epoch, [0, 1, 2, 3])
+        four = layout.block_owners(epoch, [0, 1, 2, 3])
         assert np.bincount(four).tolist() == [1024] * 4
-        three, five = layout.owners(epoch, [0, 1, 3]), layout.owners(epoch, [0, 1, 2, 3, 4])
+        three, five = layout.block_owners(epoch, [0, 1, 3]), layout.block_owners(epoch, [0, 1, 2, 3, 4])
         assert ((three == four) | (four == 2)).all()
         assert ((five == four) | (five == 4)).all()
         assert all(abs((three == index).sum() - 4096 / 3) < 100 for index in (0, 1, 3))
@@ -309,7 +315,7 @@ def test_a_damaged_or_foreign_state_is_refused(damage):
 def test_peers_with_data_sets_of_different_sizes_are_refused():
     swarm = Swarm(2)
     other = BlockTracker(EpochLayout(60, num_initial_peers=2, seed=0), own=1)
-    swarm.change(1, note=encode_progress([other.progress()]))
+    swarm.change(1, note=encode_progress([other.progress_to_publish()]))
     with pytest.raises(UserError, match=r"peer-01 .*num_samples=60.*num_samples=100"):
         list(swarm.samplers[0])
 
@@ -319,23 +325,23 @@ def test_after_a_resume_each_peer_waits_for_the_progress_of_the_others():
     own = Member(peer_id="0", peer_index=0)
     before = BlockTracker(EpochLayout(100, num_initial_peers=2, seed=0), own=1, members=[0, 1])
     for number in range(0, 100, 3):
-        before.begin((0, number))
-    notes = (b"", encode_progress([before.progress()]))
+        before.mark_begun((0, number))
+    notes = (b"", encode_progress([before.progress_to_publish()]))
     views = [Member(peer_id="1", peer_index=1, note=note) for note in notes]
 
     def publish(note):
-        return done(View((replace(own, note=note), views.pop(0) if len(views) > 1 else views[0])))
+        return done(MembershipView((replace(own, note=note), views.pop(0) if len(views) > 1 else views[0])))
 
     sampler = PeerSampler(before.layout, SamplerCoordinator(publish, own=0, present=[0, 1], goes_on=True))
     sampler.set_epoch(0)
-    begun = {sample for number in range(0, 100, 3) for sample in before.samples((0, number)).tolist()}
+    begun = {sample for number in range(0, 100, 3) for sample in before.sample_indices((0, number)).tolist()}
     assert not begun & set(sampler)
     assert len(views) == 1
 
 
 def test_a_peer_that_has_left_gets_no_samples():
     swarm = Swarm(1)
-    swarm.shares[0].publish_final()
+    swarm.shares[0].publish_final_progress()
     with pytest.raises(UserError, match="this peer has left"):
         list(swarm.samplers[0])
 
@@ -401,7 +407,7 @@ class Swarm:
 
     def _publish(self, index, note):
         self.change(index, note=note)
-        return done(View(tuple(self._members.values())))
+        return done(MembershipView(tuple(self._members.values())))
 
 
 @pytest.mark.parametrize("has_finished", [False, True])
@@ -410,12 +416,12 @@ def test_samples_that_a_faster_peer_saw_after_its_save_are_seen_again_after_a_cr
     swarm = Swarm(3)
     fast, slow, gone = swarm.samplers
     seen = list(islice(gone, 10))
-    swarm.shares[2].exchange_now()
+    swarm.shares[2].exchange_progress_now()
     swarm.change(2, left=True)
     seen += islice(fast, 10)
     saved = [fast.state_dict()]
     assert len(list(islice(fast, None if has_finished else 20))) >= 20
-    swarm.shares[0].exchange_now()
+    swarm.shares[0].exchange_progress_now()
     swarm.change(0, is_done=has_finished)
     seen += islice(slow, 20)
     saved.append(slow.state_dict())
@@ -423,7 +429,7 @@ def test_samples_that_a_faster_peer_saw_after_its_save_are_seen_again_after_a_cr
     again = Swarm(2)
     for sampler, state, shared in zip(again.samplers, saved, again.shares, strict=True):
         sampler.load_state_dict(state)
-        shared.exchange_now()
+        shared.exchange_progress_now()
     for sampler in again.samplers:
         sampler.set_epoch(0)
         seen += sampler
@@ -445,18 +451,18 @@ def test_the_remainder_of_a_finished_epoch_survives_a_second_resume():
 
 def test_the_order_does_not_depend_on_the_default_device():
     layouts = [EpochLayout(10, num_initial_peers=2, seed=0, shuffle=shuffle) for shuffle in (True, False)]
-    orders = [layout.order(1).tolist() for layout in layouts]
+    orders = [layout.sample_order(1).tolist() for layout in layouts]
     with torch.device("meta"):  # stands in for "cuda"
-        assert [layout.order(1).tolist() for layout in layouts] == orders
+        assert [layout.sample_order(1).tolist() for layout in layouts] == orders
 
 
 def test_progress_of_another_layout_and_malformed_progress_are_ignored():
     ours, theirs = (BlockTracker(EpochLayout(num, num_initial_peers=2, seed=0), own=0) for num in (10, 11))
-    theirs.begin((0, 3))
-    ours.merge(theirs.progress())
-    assert ours.next(last=0) == (0, 0)
-    (progress,) = decode_progress(encode_progress([ours.progress()]))
-    assert progress == ours.progress()
+    theirs.mark_begun((0, 3))
+    ours.merge_progress(theirs.progress_to_publish())
+    assert ours.next_block(last=0) == (0, 0)
+    (progress,) = decode_progress(encode_progress([ours.progress_to_publish()]))
+    assert progress == ours.progress_to_publish()
     for wire in (b"", b"x", zlib.compress(b"{}"), zlib.compress(b"[1]"), zlib.compress(b'[{"deck": {}}]')):
         assert decode_progress(wire) == []
     text = json.dumps([{**progress.to_dict(), "first": -1}])
@@ -469,16 +475,16 @@ def test_a_peer_that_is_far_ahead_publishes_as_many_epochs_as_fit():
     layout = EpochLayout(10_000, num_initial_peers=3, seed=0)
     ahead = BlockTracker(layout, own=0, members=[1])
     for epoch in range(300):
-        for number in np.flatnonzero(layout.owners(epoch, [0, 1]) == 0):
-            ahead.begin((epoch, int(number)))
-    few = encode_within([ahead, BlockTracker(layout, own=0)], max_bytes=4_000)
+        for number in np.flatnonzero(layout.block_owners(epoch, [0, 1]) == 0):
+            ahead.mark_begun((epoch, int(number)))
+    few = encode_progress_with_limit([ahead, BlockTracker(layout, own=0)], max_bytes=4_000)
     assert 2_000 < len(few) <= 4_000
     published, other = decode_progress(few)
     assert 4 <= len(published.begun) == max(published.begun) + 1, "the earliest epochs, in which the others are"
-    assert other == BlockTracker(layout, own=0).progress()
-    assert all(ahead.progress().begun[epoch] == bits for epoch, bits in published.begun.items())
+    assert other == BlockTracker(layout, own=0).progress_to_publish()
+    assert all(ahead.progress_to_publish().begun[epoch] == bits for epoch, bits in published.begun.items())
     with pytest.raises(UserError, match="too many to coordinate"):
-        encode_within([ahead], max_bytes=50)
+        encode_progress_with_limit([ahead], max_bytes=50)
 
 
 class CountingTracker(BlockTracker):
@@ -486,12 +492,12 @@ class CountingTracker(BlockTracker):
 
     num_looked_at = num_published = 0
 
-    def _unbegun(self, epoch):
+    def _pending_block_mask(self, epoch):
         self.num_looked_at += 1
-        return super()._unbegun(epoch)
+        return super()._pending_block_mask(epoch)
 
-    def progress(self, *, max_epochs=None):
-        progress = super().progress(max_epochs=max_epochs)
+    def progress_to_publish(self, *, max_epochs=None):
+        progress = super().progress_to_publish(max_epochs=max_epochs)
         self.num_published += len(progress.begun)
         return progress
 
@@ -502,16 +508,16 @@ def test_the_cost_per_block_does_not_grow_with_a_peers_lead():
     looked_at, published = [], []
     for epoch in range(200):
         before, num_begun = ahead.num_looked_at, 0
-        while (block := ahead.next(last=epoch)) is not None:
-            ahead.begin(block)
+        while (block := ahead.next_block(last=epoch)) is not None:
+            ahead.mark_begun(block)
             num_begun += 1
         looked_at.append((ahead.num_looked_at - before) // num_begun)
         ahead.num_published = 0
-        encode_within([ahead], max_bytes=2_000)
+        encode_progress_with_limit([ahead], max_bytes=2_000)
         published.append(ahead.num_published)
     assert ahead.first_open_epoch == 0
     assert max(looked_at) == looked_at[0]
     assert max(published) == max(published[:50])
     ahead.set_members([])
-    inherited = int(np.flatnonzero(ahead.layout.owners(0, [0, 1]) == 1)[0])
-    assert ahead.next(last=200) == (0, inherited)
+    inherited = int(np.flatnonzero(ahead.layout.block_owners(0, [0, 1]) == 1)[0])
+    assert ahead.next_block(last=200) == (0, inherited)

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from ray_gossip.checkpoints.writer import ResumeSource
-from ray_gossip.training.saved_state import load_checkpoint, seed_random_numbers, whole_state
+from ray_gossip.training.saved_state import checkpoint_state, load_checkpoint, seed_random_numbers
 from tests.unit.trainers import EVERYTHING, make_trainer
 
 KEPT = torch.arange(3.0)
@@ -32,7 +32,9 @@ def trainer(**sections):
 
 
 def resume(trainer, state, *, samples, is_same_shard):
-    resumed = ResumeSource(place="", mark=1, name="", num_bytes=0, samples=samples, is_same_shard=is_same_shard)
+    resumed = ResumeSource(
+        place="", checkpoint_step=1, name="", num_bytes=0, samples=samples, is_same_shard=is_same_shard
+    )
     load_checkpoint(trainer, state | {"dealt_to": [0]}, resumed, sharded_among=[0])
 
 
@@ -42,10 +44,10 @@ def saved_at(local_step, *, then):
     origin = trainer()
     for _ in range(local_step):
         origin.step()
-    state = whole_state(origin, kept=KEPT)
+    state = checkpoint_state(origin, kept=KEPT)
     for _ in range(then):
         origin.step()
-    return state, list(origin.model_state().values())
+    return state, list(origin.model_state_dict().values())
 
 
 def test_what_is_drawn_in_training_follows_from_the_seed():
@@ -55,7 +57,7 @@ def test_what_is_drawn_in_training_follows_from_the_seed():
         seed_random_numbers(*numbers)
         for _ in range(3):
             stepping.step()
-        trained.append(torch.cat([each.flatten() for each in stepping.model_state().values()]))
+        trained.append(torch.cat([each.flatten() for each in stepping.model_state_dict().values()]))
     first, again, *others = trained
     assert torch.equal(first, again)
     assert not any(torch.equal(first, each) for each in others)
@@ -70,7 +72,7 @@ def test_it_goes_on_bit_for_bit(local_step):
     assert (replacement.local_step, replacement.samples) == (local_step, 32 * local_step)
     for _ in range(30):
         replacement.step()
-    for own, theirs in zip(replacement.model_state().values(), expected, strict=True):
+    for own, theirs in zip(replacement.model_state_dict().values(), expected, strict=True):
         assert torch.equal(own, theirs)
     assert replacement.samples == 32 * (local_step + 30)
 
@@ -81,20 +83,20 @@ def test_it_goes_on_bit_for_bit_in_a_shard_that_it_was_dealt_on_the_way():
     origin, replacement = trainer(), trainer()
     for local_step in range(12):
         if local_step == 5:
-            origin.take_shard(shard)
+            origin.set_shard(shard)
         origin.step()
-    state = whole_state(origin, kept=KEPT)
+    state = checkpoint_state(origin, kept=KEPT)
     origin.step()
-    replacement.take_shard(shard)
+    replacement.set_shard(shard)
     resume(replacement, state, samples=state["samples"] + 1000, is_same_shard=True)  # with what others had seen
     replacement.step()
-    assert all(map(torch.equal, replacement.model_state().values(), origin.model_state().values()))
+    assert all(map(torch.equal, replacement.model_state_dict().values(), origin.model_state_dict().values()))
 
 
 def test_with_other_samples_it_begins_them_and_counts_what_it_is_told():
     state, _ = saved_at(7, then=0)
     replacement = trainer()
-    replacement.take_shard(EVERYTHING[::3])
+    replacement.set_shard(EVERYTHING[::3])
     resume(replacement, state, samples=1000, is_same_shard=False)
     assert (replacement.samples, replacement.batches.samples, replacement.local_step) == (1000, 0, 7)
     replacement.step()

@@ -14,7 +14,7 @@ import pytest
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import UserError
 from ray_gossip.gossip.tokens import PEER_FOLDERS, Secret
-from ray_gossip.secret_file import TEXT, forget, keep, secret_for_swarm, share_with_local_peers
+from ray_gossip.secret_file import TEXT, delete_secret_file, secret_for_swarm, share_with_local_peers, store_secret
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
 
 
 def test_a_full_home_falls_back_on_the_temporary_folder(folders: list[Path], monkeypatch: pytest.MonkeyPatch) -> None:
-    secret, full, once = Secret.new(), [folders[0]], os.open
+    secret, full, once = Secret.generate(), [folders[0]], os.open
 
     def opened(path: Any, *words: Any) -> int:
         if Path(path).parent in full:
@@ -35,14 +35,14 @@ def test_a_full_home_falls_back_on_the_temporary_folder(folders: list[Path], mon
         return once(path, *words)
 
     monkeypatch.setattr(os, "open", opened)
-    path = keep(secret, run_id="a")
+    path = store_secret(secret, run_id="a")
     assert path == folders[1] / "a.secret"
-    assert path.read_text() == f"{secret.text()}\n"
+    assert path.read_text() == f"{secret.to_hex()}\n"
     assert path.stat().st_mode & 0o777 == 0o600
-    forget(path)
+    delete_secret_file(path)
     full.append(folders[1])
     with pytest.raises(UserError, match="quota exceeded; set XDG_STATE_HOME"):
-        keep(secret, run_id="a")
+        store_secret(secret, run_id="a")
 
 
 @pytest.mark.parametrize("umask", [0o000, 0o022, 0o027, 0o077])
@@ -50,7 +50,7 @@ def test_secret_is_not_in_the_run_folder(folders: list[Path], tmp_path: Path, um
     run, before = tmp_path / "run", os.umask(umask)
     try:
         run.mkdir()
-        path = keep(Secret.new(), run_id="a", run_dir=run)
+        path = store_secret(Secret.generate(), run_id="a", run_dir=run)
     finally:
         os.umask(before)
     assert path == folders[0] / "a.secret"
@@ -59,33 +59,33 @@ def test_secret_is_not_in_the_run_folder(folders: list[Path], tmp_path: Path, um
 
 
 def test_state_folder_inside_the_run_folder_is_not_used(folders: list[Path], tmp_path: Path) -> None:
-    assert keep(Secret.new(), run_id="a", run_dir=tmp_path / "home") == folders[1] / "a.secret"
+    assert store_secret(Secret.generate(), run_id="a", run_dir=tmp_path / "home") == folders[1] / "a.secret"
 
 
 def test_relative_state_folder_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", "state")
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
-    assert keep(Secret.new(), run_id="a") == tmp_path / "home/.local/state/ray_gossip/a.secret"
+    assert store_secret(Secret.generate(), run_id="a") == tmp_path / "home/.local/state/ray_gossip/a.secret"
 
 
 def test_secret_file_of_an_earlier_version_still_works(folders: list[Path], tmp_path: Path) -> None:
-    secret, run = Secret.new(), tmp_path / "run"
+    secret, run = Secret.generate(), tmp_path / "run"
     run.mkdir(mode=0o700)
-    (run / "secret").write_text(f"{secret.text()}\n")
-    forget(keep(Secret.new(), run_id="a", run_dir=run))
+    (run / "secret").write_text(f"{secret.to_hex()}\n")
+    delete_secret_file(store_secret(Secret.generate(), run_id="a", run_dir=run))
     assert secret_for_swarm(SwarmConfig(), run / "secret") == secret
 
 
 def test_a_local_peer_of_the_same_user_finds_the_secret_by_address(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(TEXT)
-    secret, stranger, neighbour = Secret.new(), "/ip4/192.0.2.1/tcp/1/p2p/a", "/ip4/127.0.0.1/tcp/1/p2p/b"
+    secret, stranger, neighbour = Secret.generate(), "/ip4/192.0.2.1/tcp/1/p2p/a", "/ip4/127.0.0.1/tcp/1/p2p/b"
     with ExitStack() as stack:
         before, folder = (
             Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=PEER_FOLDERS, dir="/tmp"))) for _ in range(2)
         )
         share_with_local_peers(secret, folder=folder, peer_id="b")
-        share_with_local_peers(Secret.new(), folder=before, peer_id="b")  # the same peer in an earlier swarm
+        share_with_local_peers(Secret.generate(), folder=before, peer_id="b")  # the same peer in an earlier swarm
         os.utime(before / "b.secret", (0, 0))
         assert secret_for_swarm(SwarmConfig(), None, initial_peers=[stranger, neighbour]) == secret
         assert secret_for_swarm(SwarmConfig(), None, initial_peers=[stranger]) is None

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from ray_gossip import GossipTrainer, cli, storage
-from ray_gossip.checkpoints.manifest import checkpoint_steps, list_manifests, prune
+from ray_gossip.checkpoints.manifest import checkpoint_steps, list_manifests, prune_checkpoints
 from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError
-from ray_gossip.resume import COMMAND_LINE, PYTHON, checkpoint_place, starting_point
+from ray_gossip.resume import COMMAND_LINE, PYTHON, checkpoint_place, prepare_starting_point
 from ray_gossip.telemetry import Observer, RunLog
 from tests.unit.test_checkpoints import write_checkpoint
 
@@ -30,16 +30,16 @@ class Runs:
         """Saves these checkpoints and keeps only the last. Returns the step that it resumed from, or None."""
         run_id = next(self._ids)
         run_dir.mkdir(parents=True, exist_ok=True)
-        folder, start = starting_point(self.config, run_dir, run_id=run_id, resume=resume, **options)
+        folder, start = prepare_starting_point(self.config, run_dir, run_id=run_id, resume=resume, **options)
         with RunLog(run_dir, Observer(self.config), run_id=run_id):
             for step in steps:
                 write_checkpoint(folder, step, model=self._model, run_id=run_id)
-        prune(folder, sorted(checkpoint_steps(folder)), keep=1)
+        prune_checkpoints(folder, sorted(checkpoint_steps(folder)), keep=1)
         return start.manifest and start.manifest.mark
 
     def run_old_version(self, run_dir, step):
         """Leaves what version 0.1 left, and returns the folder of the checkpoints."""
-        folder = storage.inside(self.place, run_dir.name)
+        folder = storage.join_path(self.place, run_dir.name)
         manifest = write_checkpoint(folder, step, model=self._model, run_id=next(self._ids))
         with RunLog(run_dir, Observer(self.config), run_id=manifest.run_id):
             saved = [{"event": "Saved", "wall_time": 1.0, "mark": step, **asdict(peer)} for peer in manifest.peers]
@@ -137,8 +137,8 @@ def test_gossip_trainer_is_told_to_resume_in_its_own_terms(runs, first):
 
 
 def test_instructions_to_resume_are_in_the_callers_terms():
-    assert COMMAND_LINE.how_to_resume(Path("my run")).endswith("--run-dir 'my run' --resume")
-    assert PYTHON.how_to_resume(Path("it's")) == """give GossipTrainer run_dir="it's" and resume=True"""
+    assert COMMAND_LINE.resume_instructions(Path("my run")).endswith("--run-dir 'my run' --resume")
+    assert PYTHON.resume_instructions(Path("it's")) == """give GossipTrainer run_dir="it's" and resume=True"""
 
 
 def test_trial_is_known_by_its_path_in_tunes_storage(runs, first, second, tmp_path):
@@ -196,7 +196,7 @@ def test_password_in_the_place_is_neither_saved_nor_needed_from_the_run_folder(f
     runs = Runs(f"file://{tmp_path}/place?password=hunter2-place")
     runs.run(first, 100)
     first.rename(second)
-    _, start = starting_point(runs.config, second, run_id="b", resume=True)
+    _, start = prepare_starting_point(runs.config, second, run_id="b", resume=True)
     assert start.manifest.mark == 100
     assert "hunter2" not in " ".join(notice.text for notice in start.notice_records())
     assert not any(b"hunter2" in path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())

@@ -24,7 +24,7 @@ def sweep(*words):
 
 
 def points(*words):
-    return sweep(*words).points()[0]
+    return sweep(*words).sample_points()[0]
 
 
 @pytest.mark.parametrize(
@@ -96,7 +96,7 @@ def test_trials_that_are_evaluated_at_different_steps_are_not_compared(tmp_path)
     file.write_text("space: {train.eval_every: {choice: [50, 100]}}")
     with pytest.raises(ConfigError, match=r"space\.train\.eval_every"):
         sweeps.load(file, ["tune.scheduler=asha"])
-    assert len(sweeps.load(file, ()).points()[0]) == 2
+    assert len(sweeps.load(file, ()).sample_points()[0]) == 2
 
 
 def test_pbt_may_change_keys_that_keep_the_model_the_swarm_and_the_data():
@@ -154,9 +154,9 @@ def test_searcher_grid_tries_all_combinations_of_choices():
 @pytest.mark.parametrize("seed", range(5))
 def test_draws_are_spread_evenly(seed):
     rng = random.Random(seed)
-    assert set(Counter(Choice((1, 2, 3)).spread(9, rng)).values()) == {3}
-    assert sorted(Range("randint", 1, 4).spread(4, rng)) == [1, 2, 3, 4]
-    uniform, log = (sorted(Range(kind, 0.01, 1.0).spread(10, rng)) for kind in ("uniform", "loguniform"))
+    assert set(Counter(Choice((1, 2, 3)).sample_stratified(9, rng)).values()) == {3}
+    assert sorted(Range("randint", 1, 4).sample_stratified(4, rng)) == [1, 2, 3, 4]
+    uniform, log = (sorted(Range(kind, 0.01, 1.0).sample_stratified(10, rng)) for kind in ("uniform", "loguniform"))
     assert [int((value - 0.01) / 0.99 * 10) for value in uniform] == list(range(10))
     assert [int(math.log10(value / 0.01) / 2 * 10) for value in log] == list(range(10))
 
@@ -188,7 +188,7 @@ def test_the_scheduler_is_chosen_by_the_number_and_the_length_of_trials(words, c
     ],
 )
 def test_schedulers_compare_by_an_available_metric(words, compared):
-    assert sweep(STEPS, *words).settings.compared == compared
+    assert sweep(STEPS, *words).settings.scheduler_objective == compared
 
 
 def test_overriding_gossip_seconds_removes_gossip_steps_from_the_space(tmp_path):
@@ -199,7 +199,9 @@ def test_overriding_gossip_seconds_removes_gossip_steps_from_the_space(tmp_path)
 
 
 def test_invalid_combinations_are_skipped_with_a_notice():
-    tried, (notice,) = sweep("space.gossip.group_size.grid=[2, 4]", "space.gossip.min_group_size.grid=[2, 3]").points()
+    tried, (notice,) = sweep(
+        "space.gossip.group_size.grid=[2, 4]", "space.gossip.min_group_size.grid=[2, 3]"
+    ).sample_points()
     assert [(point["gossip.group_size"], point["gossip.min_group_size"]) for point in tried] == [(2, 2), (4, 2), (4, 3)]
     assert "min_group_size=3" in notice
 
@@ -208,12 +210,12 @@ def test_a_point_is_the_base_config_with_its_values():
     varied = sweep("space.gossip.seconds.uniform=[1, 2]", "gossip.group_size=4", "gossip.steps=10")
     config = varied.config({"gossip.seconds": 1.5})
     assert (config.gossip.seconds, config.gossip.steps, config.gossip.group_size) == (1.5, None, 4)
-    assert configs.replace(config, {"gossip.seconds": None, "gossip.steps": 10}) == varied.base
+    assert configs.replace_values(config, {"gossip.seconds": None, "gossip.steps": 10}) == varied.base
 
 
 def test_arguments_of_a_custom_model_can_be_swept():
     varied = sweep("model.factory=mine:net", "space.model.args.width.choice=[8, 16]", "tune.baselines=all")
-    baseline, *others = varied.points()[0]
+    baseline, *others = varied.sample_points()[0]
     assert varied.config(baseline).model.args == {}
     assert {varied.config(point).model.args["width"] for point in others} == {8, 16}
 
@@ -231,16 +233,16 @@ def test_baselines_come_first_and_use_the_base_values():
 def test_the_example_sweeps_are_valid_and_can_be_saved_and_loaded(name, tmp_path):
     shipped = sweeps.load(CONFIGS / name, ())
     (tmp_path / "sweep.yaml").write_text(shipped.dump())
-    again = sweeps.load_earlier(str(tmp_path))
+    again = sweeps.load_saved_sweep(str(tmp_path))
     assert again == shipped
-    assert again.points() == shipped.points()
-    assert len(shipped.points()[0]) >= 8
+    assert again.sample_points() == shipped.sample_points()
+    assert len(shipped.sample_points()[0]) >= 8
 
 
 def test_the_valid_swarms_of_a_sweep_are_known_in_advance():
     varied = sweep("space.swarm.num_peers.choice=[2, 8, 1434]", "tune.baselines=one_peer", "tune.num_samples=9")
-    tried, (notice,) = varied.points()
-    assert {swarm.num_peers for swarm in varied.swarms(tried)} == {1, 2, 8}
+    tried, (notice,) = varied.sample_points()
+    assert {swarm.num_peers for swarm in varied.distinct_swarm_configs(tried)} == {1, 2, 8}
     assert "swarm.num_peers=1434" in notice
     learning = sweep("space.swarm.num_peers.choice=[2, 1434]", "tune.searcher=optuna")
-    assert {swarm.num_peers for swarm in learning.swarms([])} == {2}
+    assert {swarm.num_peers for swarm in learning.distinct_swarm_configs([])} == {2}

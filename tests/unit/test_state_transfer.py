@@ -18,9 +18,15 @@ from torch import nn
 from ray_gossip import usage
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.messages import TensorInfo, TransferHeader, to_wire
-from ray_gossip.gossip.snapshot import BadTransfer, Sharing, Snapshot, StateTransfer, digest_of
+from ray_gossip.gossip.snapshot import (
+    BadTransferError,
+    ModelRequestQueue,
+    Snapshot,
+    StateTransfer,
+    unaveraged_tensors_digest,
+)
 from ray_gossip.hive import state_transfer as transfer
-from ray_gossip.hive.state_transfer import fetch, receive, send
+from ray_gossip.hive.state_transfer import download_model, receive_model, stream_model
 from ray_gossip.tensor_memory import is_finite
 from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.state import LoopState
@@ -29,7 +35,7 @@ from ray_gossip.training.state import LoopState
 def sent(state_transfer: StateTransfer) -> AsyncIterator[averaging_pb2.DownloadData]:
     model = Future[StateTransfer]()
     model.set_result(state_transfer)
-    return send(model, layout=state_transfer.layout)
+    return stream_model(model, layout=state_transfer.layout)
 
 
 REST = {
@@ -49,29 +55,42 @@ MEMORY = {"Adam/0/exp_avg": torch.randn(3, 4), "Adam/0/step": torch.tensor(300.0
 
 
 def a_model(size: int) -> StateTransfer:
-    return StateTransfer(local_step=300, state=torch.randn(size), rest=REST, memory=MEMORY, kept=KEPT, layout="abc")
+    return StateTransfer(
+        local_step=300,
+        state=torch.randn(size),
+        unaveraged_tensors=REST,
+        optimizer_state=MEMORY,
+        averaging_state=KEPT,
+        layout="abc",
+    )
 
 
 def test_the_received_model_equals_the_sent_one_bit_for_bit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "_CHUNK_BYTES", 1000)
     given = a_model(12_345)
-    arrived = asyncio.run(receive(sent(given), size=12_345, layout="abc"))
+    arrived = asyncio.run(receive_model(sent(given), size=12_345, layout="abc"))
     assert arrived is not None
-    assert arrived.rest is not None
-    assert (arrived.local_step, arrived.layout, list(arrived.rest)) == (300, "abc", list(REST))
+    assert arrived.unaveraged_tensors is not None
+    assert (arrived.local_step, arrived.layout, list(arrived.unaveraged_tensors)) == (300, "abc", list(REST))
     assert torch.equal(arrived.state, given.state)
-    assert torch.equal(arrived.kept, KEPT)
+    assert torch.equal(arrived.averaging_state, KEPT)
     for name, tensor in REST.items():
-        assert (arrived.rest[name].dtype, arrived.rest[name].shape) == (tensor.dtype, tensor.shape)
-        assert torch.equal(arrived.rest[name], tensor)
-    assert list(arrived.memory) == list(MEMORY)
-    assert all(torch.equal(arrived.memory[name], tensor) for name, tensor in MEMORY.items())
+        assert (arrived.unaveraged_tensors[name].dtype, arrived.unaveraged_tensors[name].shape) == (
+            tensor.dtype,
+            tensor.shape,
+        )
+        assert torch.equal(arrived.unaveraged_tensors[name], tensor)
+    assert list(arrived.optimizer_state) == list(MEMORY)
+    assert all(torch.equal(arrived.optimizer_state[name], tensor) for name, tensor in MEMORY.items())
 
 
 def test_the_non_averaged_tensors_are_downloaded_only_if_they_differ() -> None:
-    given = replace(a_model(100), rest_id=digest_of(REST))
+    given = replace(a_model(100), unaveraged_digest=unaveraged_tensors_digest(REST))
     counted_on = {**REST, "norm.num_batches_tracked": torch.tensor(70)}
-    for rest_id, num_messages in ((digest_of(counted_on), 6), (digest_of({**REST, "count": torch.tensor(8)}), 14)):
+    for rest_id, num_messages in (
+        (unaveraged_tensors_digest(counted_on), 6),
+        (unaveraged_tensors_digest({**REST, "count": torch.tensor(8)}), 14),
+    ):
         taken = 0
 
         async def counted() -> AsyncIterator[averaging_pb2.DownloadData]:
@@ -80,11 +99,11 @@ def test_the_non_averaged_tensors_are_downloaded_only_if_they_differ() -> None:
                 taken += 1
                 yield message
 
-        arrived = asyncio.run(receive(counted(), size=100, layout="abc", rest_id=rest_id))
+        arrived = asyncio.run(receive_model(counted(), size=100, layout="abc", rest_id=rest_id))
         assert arrived is not None
         assert torch.equal(arrived.state, given.state)
-        assert all(torch.equal(arrived.memory[name], tensor) for name, tensor in MEMORY.items())
-        assert (taken, arrived.rest is None) == (num_messages, num_messages == 6)
+        assert all(torch.equal(arrived.optimizer_state[name], tensor) for name, tensor in MEMORY.items())
+        assert (taken, arrived.unaveraged_tensors is None) == (num_messages, num_messages == 6)
 
 
 def test_a_corrupted_model_is_rejected() -> None:
@@ -96,8 +115,8 @@ def test_a_corrupted_model_is_rejected() -> None:
         for message in messages:
             yield message
 
-    with pytest.raises(BadTransfer, match="checksum"):
-        asyncio.run(receive(changed(), size=100, layout="abc"))
+    with pytest.raises(BadTransferError, match="checksum"):
+        asyncio.run(receive_model(changed(), size=100, layout="abc"))
 
 
 def test_the_first_message_goes_out_before_anything_is_serialised() -> None:
@@ -115,9 +134,9 @@ def test_the_first_message_goes_out_before_anything_is_serialised() -> None:
 
 def test_another_model_is_refused_before_it_is_sent() -> None:
     with pytest.raises(SwarmError, match="averages other tensors"):
-        asyncio.run(receive(sent(a_model(10)), size=10, layout="another"))
+        asyncio.run(receive_model(sent(a_model(10)), size=10, layout="another"))
     with pytest.raises(SwarmError, match="averages 10 elements, this peer has 11"):
-        asyncio.run(receive(sent(a_model(10)), size=11, layout="abc"))
+        asyncio.run(receive_model(sent(a_model(10)), size=11, layout="abc"))
 
 
 async def nothing() -> AsyncIterator[averaging_pb2.DownloadData]:
@@ -127,7 +146,7 @@ async def nothing() -> AsyncIterator[averaging_pb2.DownloadData]:
 
 
 def test_a_peer_that_shares_nothing_gives_none() -> None:
-    assert asyncio.run(receive(nothing(), size=1, layout="abc")) is None
+    assert asyncio.run(receive_model(nothing(), size=1, layout="abc")) is None
 
 
 def test_a_truncated_transfer_raises(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -139,7 +158,7 @@ def test_a_truncated_transfer_raises(monkeypatch: pytest.MonkeyPatch) -> None:
             yield await anext(messages)
 
     with pytest.raises(EOFError):
-        asyncio.run(receive(cut(), size=12_345, layout="abc"))
+        asyncio.run(receive_model(cut(), size=12_345, layout="abc"))
 
 
 def test_a_slow_transfer_succeeds_and_a_silent_one_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -152,9 +171,9 @@ def test_a_slow_transfer_succeeds_and_a_silent_one_times_out(monkeypatch: pytest
             await asyncio.sleep(pause_s)
             yield message
 
-    assert asyncio.run(receive(paused(0.1), size=2_000, layout="abc")) is not None  # 16 chunks, 1.6 s
+    assert asyncio.run(receive_model(paused(0.1), size=2_000, layout="abc")) is not None  # 16 chunks, 1.6 s
     with pytest.raises(asyncio.TimeoutError):
-        asyncio.run(receive(paused(0.6), size=2_000, layout="abc"))
+        asyncio.run(receive_model(paused(0.6), size=2_000, layout="abc"))
 
 
 def asked_for() -> Future[StateTransfer]:
@@ -168,7 +187,7 @@ def test_a_donor_may_take_its_time_to_copy_its_model(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(transfer, "_PROGRESS_S", 0.3)
     model = asked_for()
     threading.Timer(1.0, model.set_result, [a_model(100)]).start()
-    assert asyncio.run(receive(send(model, layout="abc"), size=100, layout="abc")) is not None
+    assert asyncio.run(receive_model(stream_model(model, layout="abc"), size=100, layout="abc")) is not None
 
 
 def test_a_donor_that_copies_forever_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -183,13 +202,13 @@ def test_a_donor_that_copies_forever_times_out(monkeypatch: pytest.MonkeyPatch) 
 
     for _ in range(10):
         with pytest.raises(asyncio.TimeoutError, match="has not copied its model in time"):
-            asyncio.run(receive(copying(), size=100, layout="abc"))
+            asyncio.run(receive_model(copying(), size=100, layout="abc"))
 
 
 def test_a_donor_whose_training_process_is_stopped_times_out_soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its network process is alive and has requested the model."""
     monkeypatch.setattr(transfer, "_PROGRESS_S", 0.3)
-    coming = receive(send(Future(), layout="abc"), size=100, layout="abc")
+    coming = receive_model(stream_model(Future(), layout="abc"), size=100, layout="abc")
     started = time.monotonic()
     with pytest.raises(asyncio.TimeoutError):
         asyncio.run(asyncio.wait_for(coming, 10.0))
@@ -197,17 +216,17 @@ def test_a_donor_whose_training_process_is_stopped_times_out_soon(monkeypatch: p
 
 
 def test_all_requests_are_answered_between_two_local_steps_or_time_out() -> None:
-    sharing, model = Sharing(), a_model(10)
+    sharing, model = ModelRequestQueue(), a_model(10)
     with ThreadPoolExecutor(3) as pool:
-        asking = [pool.submit(sharing.ask, within_s=10.0) for _ in range(3)]
-        assert sharing.is_asked_for(within_s=10.0)
+        asking = [pool.submit(sharing.request_model, within_s=10.0) for _ in range(3)]
+        assert sharing.has_request(within_s=10.0)
         while not all(each.done() for each in asking):  # a later request is answered after the next step
-            sharing.answer(lambda: model)
+            sharing.answer_requests(lambda: model)
             time.sleep(0.01)
     assert [each.result() for each in asking] == [model] * 3
-    assert sharing.ask(within_s=0.05) is None
-    sharing.answer(lambda: pytest.fail("the model was copied although nobody waits for it"))
-    assert not sharing.is_asked_for()
+    assert sharing.request_model(within_s=0.05) is None
+    sharing.answer_requests(lambda: pytest.fail("the model was copied although nobody waits for it"))
+    assert not sharing.has_request()
 
 
 def test_a_donor_that_trickles_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -217,14 +236,17 @@ def test_a_donor_that_trickles_times_out(monkeypatch: pytest.MonkeyPatch) -> Non
     async def trickles() -> AsyncIterator[averaging_pb2.DownloadData]:
         nonlocal now
         many = StateTransfer(
-            local_step=1, state=torch.zeros(1), rest={f"{n}": torch.zeros(1) for n in range(99)}, layout=""
+            local_step=1,
+            state=torch.zeros(1),
+            unaveraged_tensors={f"{n}": torch.zeros(1) for n in range(99)},
+            layout="",
         )
         async for message in sent(many):
             yield message
             now += 10.0
 
     with pytest.raises(asyncio.TimeoutError, match="too slowly"):
-        asyncio.run(receive(trickles(), size=1, layout=""))
+        asyncio.run(receive_model(trickles(), size=1, layout=""))
     assert now < 60.0
 
 
@@ -237,12 +259,12 @@ class Donor:
     async def rpc_download_state(self, _: Any) -> AsyncIterator[averaging_pb2.DownloadData]:
         if self._layout is None:
             raise ConnectionError("nobody is there")
-        return sent(StateTransfer(local_step=1, state=torch.zeros(1), rest={}, layout=self._layout))
+        return sent(StateTransfer(local_step=1, state=torch.zeros(1), unaveraged_tensors={}, layout=self._layout))
 
 
 def fetched(**layouts: str | None) -> StateTransfer | str:
     donors = {name: Donor(layout) for name, layout in layouts.items()}
-    return asyncio.run(fetch([*donors], stub=donors.__getitem__, size=1, layout="mine"))
+    return asyncio.run(download_model([*donors], stub=donors.__getitem__, size=1, layout="mine"))
 
 
 def test_a_donor_with_another_model_is_skipped_unless_all_have_one() -> None:
@@ -260,8 +282,8 @@ def test_unsupported_tensor_types_are_refused() -> None:
         async def offered(head: TransferHeader = head) -> AsyncIterator[averaging_pb2.DownloadData]:
             yield averaging_pb2.DownloadData(metadata=to_wire(head))
 
-        with pytest.raises(BadTransfer, match="unsupported type"):
-            asyncio.run(receive(offered(), size=1, layout=""))
+        with pytest.raises(BadTransferError, match="unsupported type"):
+            asyncio.run(receive_model(offered(), size=1, layout=""))
 
 
 # A donor with a large frozen base and little free memory.
@@ -287,37 +309,39 @@ def given_by(snapshot):
     with ThreadPoolExecutor(1) as pool:
         asked = pool.submit(snapshot.copy_for_transfer)
         while not asked.done():
-            snapshot.share(7, within_s=0.1)
+            snapshot.serve_model_requests(7, within_s=0.1)
         return asked.result()
 
 
 def received(given, joining_peer):
     size = given.state.numel()
-    return asyncio.run(receive(sent(given), size=size, layout="", rest_id=joining_peer.rest_id()))
+    return asyncio.run(receive_model(sent(given), size=size, layout="", rest_id=joining_peer.unaveraged_digest()))
 
 
 def test_a_donor_without_memory_for_its_frozen_base_serves_peers_that_have_it(monkeypatch):
     own = model()
     donor, same, another = snapshot_of(own), snapshot_of(nn.Sequential(own[0], nn.Linear(10, 10))), snapshot_of(model())
     free = 2 * BASE + 3 * ADAPTER
-    monkeypatch.setattr(usage, "memory", lambda: (free, free))
+    monkeypatch.setattr(usage, "free_and_total_memory", lambda: (free, free))
     whole = given_by(donor)
-    assert whole.rest["0.weight"].data_ptr() != own.get_parameter("0.weight").data_ptr()
-    monkeypatch.setattr(usage, "memory", lambda: (free - 1, free))
+    assert whole.unaveraged_tensors["0.weight"].data_ptr() != own.get_parameter("0.weight").data_ptr()
+    monkeypatch.setattr(usage, "free_and_total_memory", lambda: (free - 1, free))
     without = given_by(donor)
-    assert (without.rest, without.rest_id) == (None, whole.rest_id)
+    assert (without.unaveraged_tensors, without.unaveraged_digest) == (None, whole.unaveraged_digest)
     monkeypatch.undo()
     for given in (whole, without):
         arrived = received(given, same)
-        assert same.take_over(arrived) == []
+        assert same.load_transfer(arrived) == []
     arrived = received(whole, another)
-    assert another.take_over(arrived) == ["frozen parameters differed from the swarm's and were overwritten: 0.weight"]
-    with pytest.raises(BadTransfer, match="no memory left"):
+    assert another.load_transfer(arrived) == [
+        "frozen parameters differed from the swarm's and were overwritten: 0.weight"
+    ]
+    with pytest.raises(BadTransferError, match="no memory left"):
         received(without, snapshot_of(model()))
 
 
 def test_a_donor_without_memory_for_its_state_sends_nothing(monkeypatch):
-    monkeypatch.setattr(usage, "memory", lambda: (3 * ADAPTER - 1, BASE))
+    monkeypatch.setattr(usage, "free_and_total_memory", lambda: (3 * ADAPTER - 1, BASE))
     with pytest.raises(SwarmError, match="no memory left"):
         given_by(snapshot_of(model()))
 

@@ -16,8 +16,8 @@ from ray_gossip import cli
 from ray_gossip.causes import Code
 from ray_gossip.config import parse
 from ray_gossip.records import Record, RoundReport, RunResumed
-from ray_gossip.status import as_json
-from ray_gossip.telemetry import Observer, Replay, Replayer, RunLog, replay
+from ray_gossip.status import status_as_json
+from ray_gossip.telemetry import Observer, ReplayedRun, Replayer, RunLog, replay_run
 from tests.unit.telemetry_records import because, evaluation, finished, lost, progress, report, sketches, started
 
 Command = Callable[..., str]
@@ -30,7 +30,7 @@ def write(run_dir: Path, records: Iterable[Record], *, ends: bool, is_saved: boo
         for record in records:
             log.write(record)
         if ends:
-            log.write_summary(model=log.save("model.pt", b"model") if is_saved else None)
+            log.write_summary(model=log.save_file("model.pt", b"model") if is_saved else None)
 
 
 def training(num_rounds: int = 3) -> list[Record]:
@@ -105,7 +105,7 @@ def test_status_and_summary_name_the_pairs_without_a_direct_connection(tmp_path:
 def test_a_run_that_does_not_mix(tmp_path: Path, run: Command) -> None:
     rounds = [alone(peer, number, f"peer-0{peer ^ 1} {Code.BUSY}") for number in range(8) for peer in PEERS]
     write(tmp_path, [*training(0), *rounds, *(progress(peer, 30) for peer in PEERS)], ends=False)
-    (warning,) = replay(tmp_path).state.active_warnings()
+    (warning,) = replay_run(tmp_path).state.active_warnings()
     assert f"\nwarning: {warning.text}\n" in run("status", code=3)
     why = run("why", "--peer", "1", code=3)
     assert f"32 times: {Code.BUSY}\n" in why
@@ -159,11 +159,11 @@ def test_an_idle_driver_does_not_count_as_dead(tmp_path: Path, monkeypatch: pyte
     with RunLog(tmp_path, Observer(CONFIG), run_id="a-run") as log:
         log.write(started(0))
         os.utime(tmp_path / "events.jsonl", (0.0, 0.0))
-        assert replay(tmp_path).is_abandoned
+        assert replay_run(tmp_path).is_abandoned
         later = time.monotonic() + 10.0
         monkeypatch.setattr(time, "monotonic", lambda: later)
-        log.beat()
-        assert not replay(tmp_path).is_abandoned
+        log.heartbeat()
+        assert not replay_run(tmp_path).is_abandoned
 
 
 def test_an_interrupted_run(tmp_path: Path, run: Command) -> None:
@@ -188,7 +188,7 @@ def test_replay_restores_the_state_of_the_driver(tmp_path: Path) -> None:
     with RunLog(tmp_path, observer, run_id="a") as log:
         for record in [*training(), progress(0, 30, loss=math.nan), alone(1, 3, "")]:
             log.write(record)
-    state, original = replay(tmp_path).state, observer.state
+    state, original = replay_run(tmp_path).state, observer.state
     assert (state.rounds, state.last_round) == (original.rounds, original.last_round)
     assert state.pair_counts == original.pair_counts
     for index, peer in original.peers.items():
@@ -197,11 +197,11 @@ def test_replay_restores_the_state_of_the_driver(tmp_path: Path) -> None:
 
 
 def test_a_watched_run_is_read_only_once_wherever_a_line_was_cut(tmp_path: Path) -> None:
-    def essentials(found: Replay) -> list[object]:
-        return [as_json(found)[key] for key in ("rounds", "peers", "lost", "num_unread")]
+    def essentials(found: ReplayedRun) -> list[object]:
+        return [status_as_json(found)[key] for key in ("rounds", "peers", "lost", "num_unread")]
 
     write(tmp_path, [*training(), lost(2)], ends=False)
-    events, expected = tmp_path / "events.jsonl", essentials(replay(tmp_path))
+    events, expected = tmp_path / "events.jsonl", essentials(replay_run(tmp_path))
     content = events.read_bytes()
     for cut in range(0, len(content), 499):
         events.write_bytes(content[:cut])

@@ -8,7 +8,7 @@ import pytest
 from ray_gossip import GossipTrainer
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.records import PeerFinished, PeerLost, PeerStarted
-from ray_gossip.swarm.actor import Failure
+from ray_gossip.swarm.actor import PeerFailure
 from tests.unit.fake_cluster import MODEL, fake_cluster, training_cluster
 
 
@@ -20,13 +20,13 @@ def test_without_the_first_peer_nobody_comes_up_and_its_error_is_raised():
             cluster.start()
     assert [lost.is_replaced for lost in cluster.reported(PeerLost)] == [False] * 3
     assert all(actor.is_killed for actor in cluster.actors.values())
-    assert cluster.supervisor.would_recur
+    assert cluster.supervisor.has_permanent_error
 
 
 def test_cause_of_a_loss_hides_the_secrets_of_the_loop_config():
     GossipTrainer(lambda config: None, train_loop_config={"hf_token": "hf_0123456789", "not_plain": object()})
     with fake_cluster(num_peers=2, max_replacements=0) as cluster:
-        cluster.start_failures[1] = Failure("ValueError", "ValueError: hf_0123456789 is expired", None, False)
+        cluster.start_failures[1] = PeerFailure("ValueError", "ValueError: hf_0123456789 is expired", None, False)
         cluster.start()
     assert cluster.reported(PeerLost)[0].cause.endswith("ValueError: *** is expired")
 
@@ -48,7 +48,7 @@ def test_the_final_round_waits_for_a_replacement_that_is_starting():
         cluster.actors[1].die()
         cluster.actors[0].report_done()
         cluster.run_for(25.0)
-        assert "agree" not in cluster.actors[0].calls
+        assert "begin_final_round" not in cluster.actors[0].calls
         cluster.run_for(10.0)
     assert cluster.reported(PeerLost)[-1].cause == "it did not come up within swarm.start_s=30"
     assert [each.peer_index for each in cluster.reported(PeerFinished)] == [0]
@@ -75,7 +75,7 @@ def test_a_stop_saves_at_the_furthest_step_and_kills_peers_that_are_starting():
         reached = []
         assert not any(cluster.supervisor.stop(lambda step: reached.append(step) or step))
     assert reached == [11]
-    assert [cluster.actors[index].calls[-2:] for index in (0, 1)] == [["stop", "save"]] * 2
+    assert [cluster.actors[index].calls[-2:] for index in (0, 1)] == [["stop", "request_checkpoint"]] * 2
     assert [actor.is_killed for actor in cluster.actors.values()] == [False, False, True]
 
 
@@ -99,7 +99,7 @@ def test_the_model_comes_from_a_peer_whose_final_round_averaged():
             actor.report_done()
         cluster.run_for()
         assert cluster.supervisor.write_model(io.BytesIO(), on_wait=lambda: None)
-    assert ["model_piece" in actor.calls for actor in cluster.actors.values()] == [False, True, False]
+    assert ["next_model_chunk" in actor.calls for actor in cluster.actors.values()] == [False, True, False]
 
 
 def test_a_snapshot_comes_from_a_training_peer_and_never_from_a_joining_replacement():
@@ -132,7 +132,7 @@ def caught(error):
     try:
         raise error
     except Exception as raised:
-        return pickle.loads(pickle.dumps(Failure.of(raised)))
+        return pickle.loads(pickle.dumps(PeerFailure.from_exception(raised)))
 
 
 def test_a_users_mistake_arrives_as_the_same_exception():

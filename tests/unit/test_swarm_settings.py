@@ -16,14 +16,14 @@ from tests.unit.simulated_swarm import asynchronous
 
 
 def swarm_settings(*overrides):
-    return SwarmSettings.of(config.load(None, overrides), run_id="a-run", has_driver=True)
+    return SwarmSettings.from_config(config.load(None, overrides), run_id="a-run", has_driver=True)
 
 
 @pytest.mark.parametrize(
     "words", [(), ("gossip.alpha=0.5",), ("swarm.num_peers=9", "data.batch_size=7"), ("optimizer.lr=1", "data.root=/x")]
 )
 def test_peers_may_differ_in_keys_that_are_not_shared(words):
-    swarm_settings().check(config.load(None, words))
+    swarm_settings().check_config_matches(config.load(None, words))
 
 
 @pytest.mark.parametrize(
@@ -36,7 +36,7 @@ def test_peers_may_differ_in_keys_that_are_not_shared(words):
 )
 def test_a_mismatch_names_the_values_to_use(of_swarm, own, advice):
     with pytest.raises(ConfigError, match=advice + "$"):
-        swarm_settings(of_swarm).check(config.load(None, [own]))
+        swarm_settings(of_swarm).check_config_matches(config.load(None, [own]))
 
 
 class OneRecord:

@@ -18,7 +18,7 @@ from ray_gossip.tuning import plots
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.progress import Progress
 from ray_gossip.tuning.progress_csv import ProgressCsv
-from ray_gossip.tuning.report import _as_json, _best_yaml, print_report
+from ray_gossip.tuning.report import _best_yaml, _outcome_as_json, print_report
 from tests.unit.test_tuning import ATrial, an_outcome
 
 KEY = "train.loop_args.text"
@@ -75,7 +75,7 @@ def outcome_with(name, value):
 
 @pytest.mark.parametrize("text", ["loss[val]", "tokens[/s]", ":smile:", "bytes_per_token", "[bold]a_b"])
 def test_table_shows_names_and_values_as_typed(text):
-    best = _as_json(outcome_with(text, text))
+    best = _outcome_as_json(outcome_with(text, text))
     report = {"run_dir": "/my runs/it's", "objectives": [f"min:{text}"], "trials": {"finished": 1}, "best": best}
     print_report({**report, "pareto": [], "importance": {}, "ranking": [best]}, stream=(stream := io.StringIO()))
     heading, row, *others = stream.getvalue().strip().splitlines()
@@ -89,7 +89,7 @@ def test_table_shows_names_and_values_as_typed(text):
 def test_plots_do_not_read_dollar_signs_as_formulas():
     text = r"$\nope_$"
     sweep = loop_sweep(f"space.{KEY}.grid={json.dumps([text, 'b'])}", objective=f"min:{text}")
-    assert set(plots.draw(sweep, [outcome_with(text, text)], best=None, front=[])) == set(sweeps.PLOT_FILES)
+    assert set(plots.draw_plots(sweep, [outcome_with(text, text)], best=None, front=[])) == set(sweeps.PLOT_FILES)
 
 
 @pytest.mark.parametrize(
@@ -99,8 +99,8 @@ def test_best_yaml_and_sweep_yaml_restore_the_value(value, tmp_path):
     sweep = loop_sweep(f"space.{KEY}.grid={json.dumps([value, 'b'])}")
     (tmp_path / "best.yaml").write_text(_best_yaml(sweep, outcome_with("loss", value)))
     (tmp_path / "sweep.yaml").write_text(sweep.dump())
-    assert configs.load(tmp_path / "best.yaml") == configs.replace(sweep.base, {KEY: value})
-    assert sweeps.load_earlier(str(tmp_path)) == sweep
+    assert configs.load(tmp_path / "best.yaml") == configs.replace_values(sweep.base, {KEY: value})
+    assert sweeps.load_saved_sweep(str(tmp_path)) == sweep
 
 
 @pytest.mark.parametrize(
@@ -114,16 +114,16 @@ def test_best_yaml_and_sweep_yaml_restore_the_value(value, tmp_path):
 )
 def test_tune_gets_no_secret_and_trials_get_the_real_ones(space, tmp_path):
     sweep = loop_sweep("train.loop_args.token=hunter2-base", f"space.{space}", "tune.baselines=all")
-    points = sweep.points()[0]
+    points = sweep.sample_points()[0]
     masked_points = [sweep.mask_point(point) for point in points]
-    assert b"hunter2" not in pickle.dumps((sweep.masked(), masked_points, sweep.dump()))
-    assert masked_points == sweep.masked().points()[0]
+    assert b"hunter2" not in pickle.dumps((sweep.with_masked_secrets(), masked_points, sweep.dump()))
+    assert masked_points == sweep.with_masked_secrets().sample_points()[0]
     stored = json.loads(json.dumps(masked_points))
     assert [sweep.config(point) for point in stored] == [sweep.config(point) for point in points]
     assert all("***" not in sweep.config(point).model_dump_json() for point in stored)
 
     (tmp_path / "sweep.yaml").write_text(sweep.dump())
-    earlier = sweeps.load_earlier(str(tmp_path))
+    earlier = sweeps.load_saved_sweep(str(tmp_path))
     assert earlier.dump() == sweep.dump()
     with pytest.raises(ConfigError, match=r"lacks the secrets in train\.loop_args\.token"):
         driver.tune(earlier, address=None, place=str(tmp_path), resume=True, stream=io.StringIO())
@@ -131,4 +131,6 @@ def test_tune_gets_no_secret_and_trials_get_the_real_ones(space, tmp_path):
 
 def test_masked_value_in_the_space_names_its_key():
     with pytest.raises(ConfigError, match=r"secrets in space\.train\.loop_args\.token,"):
-        loop_sweep("space.train.loop_args.token.grid=[hunter2-one, hunter2-two]").masked().check_unmasked()
+        loop_sweep(
+            "space.train.loop_args.token.grid=[hunter2-one, hunter2-two]"
+        ).with_masked_secrets().check_no_masked_secrets()

@@ -17,8 +17,8 @@ from tensorboard.plugins.custom_scalar.layout_pb2 import Layout
 from ray_gossip.config import load, parse
 from ray_gossip.records import PeerLeft, Record, RunResumed
 from ray_gossip.resume import check_no_checkpoints
-from ray_gossip.telemetry import Observer, RunLog, clear_untrained, is_untrained, set_earlier_attempt_aside
-from ray_gossip.telemetry.curves import Curves, custom_scalars
+from ray_gossip.telemetry import Observer, RunLog, archive_earlier_attempt, has_untrained_run, remove_untrained_run
+from ray_gossip.telemetry.curves import CurveBuilder, custom_scalars_layout
 from tests.unit.telemetry_records import (
     NUM_PEERS,
     TOTAL_STEPS,
@@ -170,7 +170,7 @@ def test_curves_continue_from_the_checkpoint_that_all_peers_restart_from(tmp_pat
     with RunLog(tmp_path / "run", Observer(a_config(1)), run_id="a") as log:
         for record in (started(0), progress(0, 10), progress(0, 30), lost(0)):
             log.write(record)
-        log.go_back({"swarm": 20, "peer-00": 20})
+        log.rewind_curves({"swarm": 20, "peer-00": 20})
         for record in (started(0), progress(0, 25), progress(0, 40)):
             log.write(record)
     for run in ("swarm", "peer-00"):
@@ -183,7 +183,7 @@ def test_the_layout_names_only_existing_curves(write):
         ({}, 0.9, {}),
         ({"loss": "mse", "metrics": {"mae": "my:mae"}}, None, {"mae": 0.5}),
     ):
-        layout = Layout.FromString(custom_scalars(parse({"train": train})).tensor.string_val[0])
+        layout = Layout.FromString(custom_scalars_layout(parse({"train": train})).tensor.string_val[0])
         of_peers = [(progress(i, 10), evaluation(i, 10, accuracy, metrics=metrics), usage(i, 10)) for i in range(2)]
         rounds = [report(0, 1, before=x, after=x), report(1, 1, before=y, after=y)]
         log = write([*map(started, range(2)), *itertools.chain(*of_peers), *rounds])
@@ -305,7 +305,7 @@ class TestSummary:
         earlier = [started(0), progress(0, 10, wall_time=1600.0)]  # 600 s
         resumed = RunResumed(peer_index=-1, wall_time=5000.0, local_step=10, num_peers=4)
         for record in [*earlier, resumed, started(0, wall_time=5001.0), progress(0, 20, wall_time=5301.0)]:
-            observer.see(record)
+            observer.observe(record)
         now = time.time()
         with RunLog(tmp_path, observer, run_id="a-run", started_at=now) as log:
             log.write(replace(resumed, wall_time=now))
@@ -334,12 +334,12 @@ class TestSummary:
 class TestLongRun:
     def points(self, records):
         state = a_swarm(2)
-        curves = Curves(state)
+        curves = CurveBuilder(state)
         return [
             point
             for record in [progress(0, 1, wall_time=1000.0), *records]
-            for each in (record, *state.fold(record))
-            for point in curves.points(each)
+            for each in (record, *state.apply_record(record))
+            for point in curves.points_for_record(each)
         ]
 
     def test_thins_out_only_the_rounds_that_averaged(self):
@@ -386,8 +386,8 @@ def test_clearing_an_untrained_run_removes_only_its_own_files(tmp_path: Path) ->
     for name in ("notes.txt", "peer-review/comments.txt", "swarm/honey.txt"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text("mine")
-    assert is_untrained(tmp_path)
-    clear_untrained(tmp_path)
+    assert has_untrained_run(tmp_path)
+    remove_untrained_run(tmp_path)
     left = {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file()}
     assert left == {"notes.txt", "peer-review/comments.txt", "swarm/honey.txt"}
     assert not (tmp_path / "peer-00").exists()
@@ -397,18 +397,18 @@ def test_clearing_an_untrained_run_removes_only_its_own_files(tmp_path: Path) ->
 def test_a_run_that_has_trained_is_not_cleared(tmp_path: Path, record: Record) -> None:
     a_run(tmp_path, [started(0), record, lost(0)])
     before = sorted(tmp_path.rglob("*"))
-    clear_untrained(tmp_path)
+    remove_untrained_run(tmp_path)
     assert sorted(tmp_path.rglob("*")) == before
 
 
 def test_a_running_or_unreadable_run_is_not_cleared(tmp_path: Path) -> None:
     a_run(tmp_path / "begun", [started(0)], has_ended=False)
-    assert not is_untrained(tmp_path / "begun")
-    assert not is_untrained(tmp_path / "none")
+    assert not has_untrained_run(tmp_path / "begun")
+    assert not has_untrained_run(tmp_path / "none")
     a_run(tmp_path / "torn", [started(0)])
     with (tmp_path / "torn" / "events.jsonl").open("a") as events:
         events.write("{not json\n")
-    clear_untrained(tmp_path / "torn")
+    remove_untrained_run(tmp_path / "torn")
     assert (tmp_path / "torn" / "summary.json").exists()
 
 
@@ -420,7 +420,7 @@ def test_files_that_belong_to_no_run_are_never_moved(tmp_path: Path, events: str
     if events is not None:
         (tmp_path / "events.jsonl").write_text(events)
     before = sorted(tmp_path.rglob("*"))
-    set_earlier_attempt_aside(tmp_path, with_checkpoints=True)
+    archive_earlier_attempt(tmp_path, with_checkpoints=True)
     assert sorted(tmp_path.rglob("*")) == before
 
 
@@ -431,7 +431,7 @@ def test_an_attempt_is_moved_aside_with_its_checkpoints_but_without_other_files(
     for name in ("swarm/honey.txt", "result.json"):  # the latter is Tune's
         (tmp_path / name).write_text("mine")
     for _ in range(2):
-        set_earlier_attempt_aside(tmp_path, with_checkpoints=True)
+        archive_earlier_attempt(tmp_path, with_checkpoints=True)
     check_no_checkpoints(str(tmp_path / "checkpoints"))  # otherwise a retried trial would be refused
     left = {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file()}
     assert {path for path in left if not path.startswith("attempt-1/")} == {"swarm/honey.txt", "result.json"}

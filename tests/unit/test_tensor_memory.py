@@ -5,14 +5,14 @@ import io
 import torch
 from torch import nn
 
-from ray_gossip.tensor_memory import copied
+from ray_gossip.tensor_memory import copy_state_to_cpu
 
 
 def test_tied_weights_stay_one_tensor():
     embedding, head = nn.Embedding(1000, 8), nn.Linear(8, 1000, bias=False)
     head.weight = embedding.weight
     model = nn.Sequential(embedding, head)
-    copy = copied({"model": model.state_dict(), "more": [embedding.weight.t(), embedding.weight[:1]]})
+    copy = copy_state_to_cpu({"model": model.state_dict(), "more": [embedding.weight.t(), embedding.weight[:1]]})
     file = io.BytesIO()
     torch.save(copy["model"], file)
     assert len(file.getvalue()) < 1.2 * 1000 * 8 * 4
@@ -28,7 +28,7 @@ def test_different_views_of_one_address_are_copied_separately():
     views = {"whole": numbers, "first": numbers[:1], "conj": numbers.conj(), "real": torch.view_as_real(numbers)}
     views |= {"square": torch.arange(4.0).view(2, 2), "none": torch.empty(0), "also none": torch.empty(0, 3)}
     views["turned"] = views["square"].t()
-    for name, copy in copied(views).items():
+    for name, copy in copy_state_to_cpu(views).items():
         assert torch.equal(copy, views[name]), name
 
 
@@ -37,5 +37,5 @@ def test_temporary_tensors_at_a_reused_address_are_not_confused():
         def items(self):
             return ((key, torch.full((1000,), value)) for key, value in super().items())
 
-    found = copied(Made({str(value): value for value in range(20)}))
+    found = copy_state_to_cpu(Made({str(value): value for value in range(20)}))
     assert [int(found[str(value)][0]) for value in range(20)] == [*range(20)]

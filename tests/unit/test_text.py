@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from ray_gossip.text import plural, shell_command
+from ray_gossip.text import format_count, shell_command
 
 
 @pytest.mark.parametrize(
@@ -21,7 +21,7 @@ from ray_gossip.text import plural, shell_command
     ],
 )
 def test_plural(count, noun, text):
-    assert plural(count, noun) == text
+    assert format_count(count, noun) == text
 
 
 def test_shell_receives_the_arguments_of_a_printed_command():

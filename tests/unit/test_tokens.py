@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ray_gossip.errors import UserError
-from ray_gossip.gossip.tokens import TOKEN_BYTES, WINDOW_S, RateLimiter, Refused, Secret, Tokens
-from ray_gossip.hive.auth import TokenClient, refusals, require_tokens
+from ray_gossip.gossip.tokens import TOKEN_BYTES, WINDOW_S, RateLimiter, Refused, Secret, TokenAuthenticator
+from ray_gossip.hive.auth import TokenClient, require_tokens, take_refusals
 from tests.unit.simulated_swarm import asynchronous
 
 SECRET, OTHER = Secret(bytes(32)), Secret(bytes(31) + b"\x01")
@@ -24,16 +24,16 @@ class Clock:
 
 
 def tokens(name, secret=SECRET, clock=None):
-    return Tokens(secret, own=name, clock=clock or Clock())
+    return TokenAuthenticator(secret, own=name, clock=clock or Clock())
 
 
 def test_a_token_is_let_in_once():
     callee = tokens(b"callee")
-    token = tokens(b"caller").ask(b"callee", ENDPOINT, b"content")
+    token = tokens(b"caller").sign_request(b"callee", ENDPOINT, b"content")
     assert len(token) == TOKEN_BYTES
-    callee.admit(b"caller", ENDPOINT, token, b"content")
+    callee.verify_request(b"caller", ENDPOINT, token, b"content")
     with pytest.raises(Refused, match="replays"):
-        callee.admit(b"caller", ENDPOINT, token, b"content")
+        callee.verify_request(b"caller", ENDPOINT, token, b"content")
 
 
 @pytest.mark.parametrize(
@@ -48,18 +48,18 @@ def test_a_token_is_let_in_once():
     ids=["caller", "endpoint", "content", "callee", "run"],
 )
 def test_a_token_is_bound_to_caller_endpoint_content_callee_and_run(caller, endpoint, content, callee):
-    token = tokens(b"caller").ask(b"callee", ENDPOINT, b"content")
+    token = tokens(b"caller").sign_request(b"callee", ENDPOINT, b"content")
     with pytest.raises(Refused, match="secret"):
-        callee.admit(caller, endpoint, token, content)
+        callee.verify_request(caller, endpoint, token, content)
 
 
 @pytest.mark.parametrize("late_s", [-WINDOW_S - 1, WINDOW_S + 1])
 def test_a_token_expires(late_s):
     clock = Clock()
-    token = tokens(b"caller").ask(b"callee", ENDPOINT)
+    token = tokens(b"caller").sign_request(b"callee", ENDPOINT)
     clock.now += late_s
     with pytest.raises(Refused, match="clock"):
-        tokens(b"callee", clock=clock).admit(b"caller", ENDPOINT, token)
+        tokens(b"callee", clock=clock).verify_request(b"caller", ENDPOINT, token)
 
 
 @given(st.lists(st.tuples(st.integers(0, 400), st.sampled_from([b"one", b"other"])), max_size=200))
@@ -85,28 +85,28 @@ def test_each_caller_is_limited_to_its_own_rate(asked):
 @given(st.binary(max_size=2 * TOKEN_BYTES))
 def test_arbitrary_bytes_are_refused_as_a_token(token):
     with pytest.raises(Refused):
-        tokens(b"callee").admit(b"caller", ENDPOINT, token)
+        tokens(b"callee").verify_request(b"caller", ENDPOINT, token)
 
 
 @given(st.integers(0, TOKEN_BYTES - 1), st.integers(1, 255))
 def test_a_token_that_was_changed_is_refused(place, by):
-    token = bytearray(tokens(b"caller").ask(b"callee", ENDPOINT))
+    token = bytearray(tokens(b"caller").sign_request(b"callee", ENDPOINT))
     token[place] ^= by
     with pytest.raises(Refused):
-        tokens(b"callee").admit(b"caller", ENDPOINT, bytes(token))
+        tokens(b"callee").verify_request(b"caller", ENDPOINT, bytes(token))
 
 
 def test_an_answer_proves_the_secret_too():
     caller, callee = tokens(b"caller"), tokens(b"callee")
-    token = caller.ask(b"callee", ENDPOINT)
-    answer = callee.answer(b"caller", ENDPOINT, token, b"answer") + b"answer"
-    assert caller.check(b"callee", ENDPOINT, token, answer) == b"answer"
-    forged = tokens(b"callee", OTHER).answer(b"caller", ENDPOINT, token, b"answer") + b"answer"
+    token = caller.sign_request(b"callee", ENDPOINT)
+    answer = callee.sign_response(b"caller", ENDPOINT, token, b"answer") + b"answer"
+    assert caller.verify_response(b"callee", ENDPOINT, token, answer) == b"answer"
+    forged = tokens(b"callee", OTHER).sign_response(b"caller", ENDPOINT, token, b"answer") + b"answer"
     for wrong in (b"", b"answer", answer[:-1], answer + b"x", forged):
         with pytest.raises(Refused):
-            caller.check(b"callee", ENDPOINT, token, wrong)
+            caller.verify_response(b"callee", ENDPOINT, token, wrong)
     with pytest.raises(Refused):
-        caller.check(b"callee", ENDPOINT, caller.ask(b"callee", ENDPOINT), answer)
+        caller.verify_response(b"callee", ENDPOINT, caller.sign_request(b"callee", ENDPOINT), answer)
 
 
 @pytest.mark.parametrize("text", ["", "12", "x" * 64, "0" * 63, "0" * 66])
@@ -117,9 +117,9 @@ def test_an_invalid_secret_is_refused_and_not_shown(text):
 
 
 def test_a_secret_survives_its_text_and_is_not_in_its_repr():
-    secret = Secret.new()
-    assert Secret.parse(f" {secret.text()}\n") == secret != Secret.new()
-    assert secret.text() not in f"{secret} {secret!r}"
+    secret = Secret.generate()
+    assert Secret.parse(f" {secret.to_hex()}\n") == secret != Secret.generate()
+    assert secret.to_hex() not in f"{secret} {secret!r}"
 
 
 class PeerName(bytes):
@@ -169,7 +169,7 @@ def test_requests_of_members_are_answered_and_those_of_strangers_are_not(monkeyp
             await client(b"caller", OTHER).call_unary_handler(callee, ENDPOINT, b"hello")
 
     asyncio.run(talk())
-    assert [each.partition(": ")[0] for each in refusals()] == ["peer caller was refused"] * 3
+    assert [each.partition(": ")[0] for each in take_refusals()] == ["peer caller was refused"] * 3
 
 
 def test_long_requests_and_answers_count_as_several():
@@ -179,7 +179,7 @@ def test_long_requests_and_answers_count_as_several():
     with pytest.raises(Refused, match="more than"):
         rates.admit(b"one")
     rates.admit(b"other")
-    rates.count(b"other", 2**22)
+    rates.charge_bytes(b"other", 2**22)
     with pytest.raises(Refused):
         rates.admit(b"other")
     rates.admit(b"a third one")
@@ -199,19 +199,19 @@ async def test_open_streams_are_limited_per_peer():
         async def stream_handler(self, proto, handler, balanced):
             self.handler = handler
 
-    daemon, secret, end = Daemon(), Secret.new(), asyncio.Event()
+    daemon, secret, end = Daemon(), Secret.generate(), asyncio.Event()
     opened = []
 
     async def handler(stream, *_):
         opened.append(stream)
         await end.wait()
 
-    await TokenClient(daemon, Tokens(secret, own=b"callee")).stream_handler("endpoint", handler)
+    await TokenClient(daemon, TokenAuthenticator(secret, own=b"callee")).stream_handler("endpoint", handler)
 
     def open_one(name):
         stream = Stream()
         stream.peer_id = PeerID(name)
-        stream.reader.feed_data(Tokens(secret, own=name).ask(b"callee", "endpoint"))
+        stream.reader.feed_data(TokenAuthenticator(secret, own=name).sign_request(b"callee", "endpoint"))
         return stream, asyncio.create_task(daemon.handler(stream, stream.reader, stream))
 
     streams = [open_one(b"greedy") for _ in range(40)]

@@ -16,9 +16,9 @@ from torch.nn import functional as F
 from ray_gossip import data, models
 from ray_gossip.config import parse
 from ray_gossip.training import evaluation
-from ray_gossip.training.device import layout_of
+from ray_gossip.training.device import choose_memory_format
 from ray_gossip.training.optimizer import lr_factor
-from ray_gossip.training.saved_state import load_snapshot, snapshot_of
+from ray_gossip.training.saved_state import load_snapshot, serialize_snapshot
 from ray_gossip.training.trainer import Trainer
 from tests.unit.trainers import (
     CPU,
@@ -112,9 +112,9 @@ def test_evaluation_does_not_change_training() -> None:
 def test_evaluation_leaves_batch_norm_statistics_alone() -> None:
     trainer = make_trainer(model=with_batch_norm())
     trainer.step()
-    before = trainer.model_state()
+    before = trainer.model_state_dict()
     trainer.evaluate()
-    assert all(map(torch.equal, before.values(), trainer.model_state().values()))
+    assert all(map(torch.equal, before.values(), trainer.model_state_dict().values()))
     assert trainer.model.training
 
 
@@ -140,7 +140,7 @@ def test_a_state_that_is_written_is_read_again() -> None:
     trainer.write_state(written)
     assert state_of(trainer).equal(written)
     named = trainer.model.state_dict()
-    parts = trainer.averaged.tensors()
+    parts = trainer.averaged.describe_tensors()
     for part, piece in zip(parts, torch.split(written, [part.num_bytes // 4 for part in parts]), strict=True):
         assert named[part.name].equal(piece.view(part.shape))
 
@@ -166,13 +166,13 @@ def test_counters_of_batches_stay_each_peers_own() -> None:
     trainer = make_trainer(model=with_batch_norm())
     trainer.step()
     trainer.write_state(torch.zeros(trainer.averaged.size))
-    assert trainer.model_state()["2.num_batches_tracked"].item() == 1
+    assert trainer.model_state_dict()["2.num_batches_tracked"].item() == 1
 
 
 def test_a_saved_model_loads_with_plain_torch() -> None:
     trainer = make_trainer(model=with_batch_norm())
     buffer = io.BytesIO()
-    torch.save(trainer.model_state(), buffer)
+    torch.save(trainer.model_state_dict(), buffer)
     trainer.step()
     buffer.seek(0)
     fresh = with_batch_norm()
@@ -253,7 +253,7 @@ def test_a_trainer_that_goes_on_from_a_snapshot_takes_the_same_steps_as_without_
     first = make_trainer(shard=shard, model=with_batch_norm(), **sections)
     for _ in range(11):
         first.step()
-    snapshot = snapshot_of(first)
+    snapshot = serialize_snapshot(first)
 
     second = make_trainer(shard=shard, model=with_batch_norm(), **sections)
     load_snapshot(second, snapshot)
@@ -274,7 +274,7 @@ def test_a_trainer_that_goes_on_from_a_snapshot_does_so_under_its_own_hyperparam
     for _ in range(5):
         first.step()
     second = make_trainer(optimizer={"lr": 0.02, "schedule": "linear"}, train={"local_steps": 20})
-    load_snapshot(second, snapshot_of(first))
+    load_snapshot(second, serialize_snapshot(first))
     assert second.lr == pytest.approx(0.02 * 15 / 20)
     second.step()
     assert second.optimizer.param_groups[0]["momentum"] == 0.9
@@ -301,7 +301,7 @@ def test_a_compiled_model_takes_the_same_steps(monkeypatch: pytest.MonkeyPatch) 
         plain.step()
     assert state_of(compiled).equal(state_of(plain))
     assert compiled.evaluate() == plain.evaluate()
-    assert compiled.model_state().keys() == plain.model_state().keys()
+    assert compiled.model_state_dict().keys() == plain.model_state_dict().keys()
 
 
 def test_a_state_in_channels_last_is_read_and_written_in_the_order_of_the_model() -> None:
@@ -319,9 +319,9 @@ def test_a_state_in_channels_last_is_read_and_written_in_the_order_of_the_model(
 def test_models_of_ones_own_keep_their_layout_on_a_gpu() -> None:
     """They may flatten by `view`."""
     cuda = torch.device("cuda")
-    assert layout_of(parse({}), DIGITS, cuda) == torch.channels_last
-    assert layout_of(parse({}), DIGITS, CPU) == torch.contiguous_format
-    assert layout_of(parse({"model": {"factory": "a:b"}}), DIGITS, cuda) == torch.contiguous_format
+    assert choose_memory_format(parse({}), DIGITS, cuda) == torch.channels_last
+    assert choose_memory_format(parse({}), DIGITS, CPU) == torch.contiguous_format
+    assert choose_memory_format(parse({"model": {"factory": "a:b"}}), DIGITS, cuda) == torch.contiguous_format
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
@@ -351,16 +351,16 @@ def test_what_is_no_tensor_in_a_model_is_saved_with_it() -> None:
 
     trainer = make_trainer(model=nn.Sequential(nn.Flatten(), Counting(64, 10)))
     buffer = io.BytesIO()
-    torch.save(trainer.model_state(), buffer)
+    torch.save(trainer.model_state_dict(), buffer)
     trainer.model.load_state_dict(torch.load(io.BytesIO(buffer.getvalue()), weights_only=True))
 
 
 def test_a_shard_that_comes_back_does_not_begin_with_the_same_samples() -> None:
     trainer = make_trainer()
     seen = [next(trainer.batches)[0] for _ in range(3)]
-    trainer.take_shard(EVERYTHING[::2])
+    trainer.set_shard(EVERYTHING[::2])
     trainer.step()
-    trainer.take_shard(EVERYTHING)
+    trainer.set_shard(EVERYTHING)
     assert not torch.equal(next(trainer.batches)[0], seen[0])
 
 
@@ -368,12 +368,12 @@ def test_no_piece_of_an_evaluation_is_of_one_sample(monkeypatch: pytest.MonkeyPa
     """Of which BatchNorm has no variance: 1,000 samples are 37 pieces of 27, and one more."""
     monkeypatch.setattr(evaluation, "_BATCH_ELEMENTS", 64 * 27)
     trainer = make_trainer(model=with_batch_norm(), train={"recalibrate_samples": 1000})
-    assert trainer.finish_statistics() == "recalibrated"
+    assert trainer.finalize_batch_norm() == "recalibrated"
     for batch_size in range(3, 40):
         monkeypatch.setattr(evaluation, "_BATCH_ELEMENTS", 64 * batch_size)
         split = evaluation.EvaluationSplit(DIGITS, num_samples=None, device=CPU, layout=torch.contiguous_format)
         for number in range(2, 100):
-            sizes = [len(piece) for piece in split.in_pieces(EVERYTHING[:number])]
+            sizes = [len(piece) for piece in split.normalised_batches(EVERYTHING[:number])]
             assert (sum(sizes), min(sizes) >= 2, max(sizes) <= batch_size) == (number, True, True)
 
 
@@ -419,7 +419,7 @@ def test_a_schedule_free_optimizer_evaluates_averages_and_saves_the_mean_of_its_
         steps.append(torch.cat([state["z"].flatten() for state in trainer.optimizer.state.values()]))
     mean = torch.stack(steps).mean(0)
     torch.testing.assert_close(state_of(trainer), mean)
-    saved = trainer.model_state()
+    saved = trainer.model_state_dict()
     torch.testing.assert_close(torch.cat([each.flatten() for each in saved.values()]), mean)
     model = build_model(parse({}))
     model.load_state_dict(saved)
@@ -431,7 +431,7 @@ def test_a_schedule_free_optimizer_evaluates_averages_and_saves_the_mean_of_its_
     torch.testing.assert_close(state_of(trainer), mean + delta)
 
     resumed = made()
-    load_snapshot(resumed, snapshot_of(trainer))
+    load_snapshot(resumed, serialize_snapshot(trainer))
     for each in (trainer, resumed):
         each.step()
     assert state_of(resumed).equal(state_of(trainer))

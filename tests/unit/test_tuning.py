@@ -19,15 +19,15 @@ from tensorboard.plugins.hparams import metadata
 from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.records import Reported
-from ray_gossip.resources import num_that_fit
+from ray_gossip.resources import num_swarms_that_fit
 from ray_gossip.telemetry import SwarmState
 from ray_gossip.tuning import plots
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.hparams import HParamsLogger, write_columns
-from ray_gossip.tuning.metrics import HOPELESS, Scores, comparable
-from ray_gossip.tuning.outcome import Outcome, _outcome, pareto, rank
-from ray_gossip.tuning.plots import importance
-from ray_gossip.tuning.search import scheduler, searcher
+from ray_gossip.tuning.metrics import HOPELESS, Scores, comparable_objective_value
+from ray_gossip.tuning.outcome import Outcome, _build_outcome, pareto_front, rank_trials
+from ray_gossip.tuning.plots import hyperparameter_importance
+from ray_gossip.tuning.search import build_scheduler, build_searcher
 from ray_gossip.tuning.session import check_saved_state
 from ray_gossip.tuning.spent import Spent
 from ray_gossip.tuning.sweep import PLOT_FILES
@@ -122,22 +122,22 @@ class TestTrialMetrics:
 class TestRanking:
     def test_the_peers_stand_in_for_the_averaged_model_until_a_trial_finishes(self):
         stopped = {"merged_accuracy": math.nan, "peer_accuracy": 0.4, "bytes_to_target": math.nan}
-        assert comparable("merged_accuracy", stopped) == 0.4
-        assert comparable("merged_accuracy", {**stopped, "finished": 1}) == -math.inf
-        assert comparable("bytes_to_target", stopped) == math.inf
+        assert comparable_objective_value("merged_accuracy", stopped) == 0.4
+        assert comparable_objective_value("merged_accuracy", {**stopped, "finished": 1}) == -math.inf
+        assert comparable_objective_value("bytes_to_target", stopped) == math.inf
 
     def test_finished_trials_come_before_stopped_and_failed_ones(self):
         trials = [("stopped_early", 0.99), ("finished", 0.95), ("finished", 0.8), ("finished", 0.9), ("failed", 0.95)]
         outcomes = [an_outcome(number, end, accuracy) for number, (end, accuracy) in enumerate(trials)]
         outcomes[1].metrics["merged_accuracy"] = math.nan
-        assert [each.name for each in rank(outcomes, "merged_accuracy")] == [3, 2, 1, 0, 4]
+        assert [each.name for each in rank_trials(outcomes, "merged_accuracy")] == [3, 2, 1, 0, 4]
 
     def test_the_cost_of_an_unfinished_trial_is_extrapolated(self):
         begun, far = an_outcome("begun", "unfinished", 0.2), an_outcome("far", "unfinished", 0.8)
         begun.metrics.update(share_done=0.1, bytes_sent=5e6, train_s=5.0)
         far.metrics.update(share_done=0.9, bytes_sent=25e6, train_s=30.0)
         for objective in ("bytes_sent", "train_s"):
-            assert [each.name for each in rank([begun, far], objective)] == ["far", "begun"]
+            assert [each.name for each in rank_trials([begun, far], objective)] == ["far", "begun"]
 
     def test_the_pareto_front_holds_the_undominated_finished_trials(self):
         trials = [("accurate", 0.95, 10), ("thrifty", 0.90, 1), ("beaten", 0.90, 5), ("as thrifty", 0.90, 1)]
@@ -146,7 +146,7 @@ class TestRanking:
             an_outcome("stopped", "stopped_early", 0.99, 0.5),
             an_outcome("unmerged", "finished", math.nan, 0.5),
         ]
-        front = pareto(outcomes, ["merged_accuracy", "bytes_sent"])
+        front = pareto_front(outcomes, ["merged_accuracy", "bytes_sent"])
         assert [each.name for each in front] == ["accurate", "thrifty", "as thrifty"]
 
     def test_importance_finds_the_key_that_matters(self):
@@ -154,16 +154,16 @@ class TestRanking:
         outcomes = [an_outcome(f"{i}", "finished", 0.5 + i / 40) for i in range(1, 17)]
         for i, outcome in enumerate(outcomes, 1):
             outcome.point.update({"optimizer.lr": i / 100, "seed": i % 2})
-        assert importance(sweep, outcomes)["optimizer.lr"] > 0.8
-        assert importance(sweep, outcomes[:3]) == {}
+        assert hyperparameter_importance(sweep, outcomes)["optimizer.lr"] > 0.8
+        assert hyperparameter_importance(sweep, outcomes[:3]) == {}
 
     def test_plots_are_drawn_from_partial_results(self):
         sweep = a_sweep("space.optimizer.lr.loguniform=[0.01, 0.2]")
         some = [an_outcome("best", "finished", 0.9), an_outcome("stopped", "stopped_early", 0.4, lr=0.02)]
-        assert set(plots.draw(sweep, some, best=some[0], front=[])) == set(PLOT_FILES)
-        assert plots.draw(sweep, [], best=None, front=[]) == {}
+        assert set(plots.draw_plots(sweep, some, best=some[0], front=[])) == set(PLOT_FILES)
+        assert plots.draw_plots(sweep, [], best=None, front=[]) == {}
         begun = Outcome("begun", {"optimizer.lr": 0.1}, "unfinished", {"local_step": 0}, [], cause="", num_failures=0)
-        plots.draw(sweep, [begun], best=None, front=[])  # without a warning
+        plots.draw_plots(sweep, [begun], best=None, front=[])  # without a warning
 
 
 def a_trial(point):
@@ -177,11 +177,11 @@ class TestStoredTrials:
     @pytest.mark.parametrize("values", ["betas.grid=[[0.9, 0.98], [0.9, 0.999]]", "grid=[{eps: 1e-8}, {eps: 1e-7}]"])
     def test_lists_and_mappings_read_from_json_match_the_space(self, values):
         sweep = a_sweep("optimizer.name=Adam", f"space.optimizer.args.{values}", "space.seed.grid=[1, 2, 3, 4]")
-        outcomes = [_outcome(a_trial(point), None, []) for point in sweep.points()[0]]
+        outcomes = [_build_outcome(a_trial(point), None, []) for point in sweep.sample_points()[0]]
         for number, outcome in enumerate(outcomes):
             outcome.metrics.update(an_outcome("", "finished", 0.5 + number / 20).metrics)
-        assert importance(sweep, outcomes).keys() == sweep.space.keys()
-        assert set(plots.draw(sweep, outcomes, best=None, front=[])) == set(PLOT_FILES)
+        assert hyperparameter_importance(sweep, outcomes).keys() == sweep.space.keys()
+        assert set(plots.draw_plots(sweep, outcomes, best=None, front=[])) == set(PLOT_FILES)
 
     def test_checkpoints_that_a_trial_writes_while_it_is_stopped_are_removed_too(self, tmp_path):
         spent, trial, folder = Spent(str(tmp_path)), "trial-001", tmp_path / "trial-001" / "checkpoints"
@@ -196,14 +196,14 @@ class TestStoredTrials:
 
 def test_a_baseline_may_leave_a_key_unset_that_the_space_has_a_range_for(tmp_path):
     sweep = a_sweep("space.train.clip_norm.loguniform=[0.1, 10]", "tune.baselines=all")
-    write_columns(tmp_path, sweep, sweep.points()[0])
+    write_columns(tmp_path, sweep, sweep.sample_points()[0])
     assert list(tmp_path.iterdir())
 
 
 class TestEarlyStopping:
     def test_asha_stops_bad_trials_but_no_baseline_and_none_before_its_first_evaluation(self):
         sweep = a_sweep("space.seed.choice=[0]", "tune.baselines=all", "tune.scheduler=asha")
-        asha = scheduler(sweep, max_steps=400, num_at_once=4, place="nowhere")
+        asha = build_scheduler(sweep, max_steps=400, num_at_once=4, place="nowhere")
         good, bad, baseline = (ATrial(name) for name in ("good", "bad", "all"))
         for trial in (good, bad, baseline):
             asha.on_trial_add(None, trial)
@@ -217,7 +217,7 @@ class TestEarlyStopping:
     @pytest.mark.parametrize("lost", [math.inf, math.nan])
     def test_a_diverged_trial_does_not_protect_other_bad_trials(self, name, lost):
         words = ("tune.objectives=merged_loss", f"tune.scheduler={name}", "tune.grace_steps=50")
-        rule = scheduler(a_sweep("space.seed.choice=[0]", *words), max_steps=400, num_at_once=9, place="nowhere")
+        rule = build_scheduler(a_sweep("space.seed.choice=[0]", *words), max_steps=400, num_at_once=9, place="nowhere")
         controller = SimpleNamespace(get_live_trials=lambda: [SimpleNamespace(status="PENDING")])
         decisions = []
         for number, loss in enumerate((0.1, lost, 0.2, 0.3, 5.0, 1e30)):
@@ -242,7 +242,7 @@ class TestPopulationBasedTraining:
 
     def test_perturbed_values_stay_in_the_space_and_valid_together(self):
         sweep, ahead = a_sweep(*self.words), ATrial("ahead")
-        population = scheduler(sweep, max_steps=400, num_at_once=3, place="nowhere")
+        population = build_scheduler(sweep, max_steps=400, num_at_once=3, place="nowhere")
         groups = {"gossip.group_size": 4, "gossip.min_group_size": 4}
         ahead.config = {"optimizer.lr": 0.1, "gossip.steps": 3, **groups}
         found = [population._get_new_config(ATrial("behind"), ahead)[0] for _ in range(100)]
@@ -255,7 +255,7 @@ class TestPopulationBasedTraining:
     def begun(self, trial, *, num_at_once):
         """Returns the decision function of a population in which this trial runs and another is paused."""
         sweep = a_sweep(*self.words, "tune.baselines=all")
-        population = scheduler(sweep, max_steps=400, num_at_once=num_at_once, place="nowhere")
+        population = build_scheduler(sweep, max_steps=400, num_at_once=num_at_once, place="nowhere")
         trials = [trial, ATrial("waiting")]
         controller = SimpleNamespace(get_trials=lambda: trials, get_live_trials=lambda: trials)
         for each in trials:
@@ -281,7 +281,7 @@ class TestPopulationBasedTraining:
 class TestSearcher:
     def test_suggests_the_points_in_order_and_then_finishes(self):
         sweep = a_sweep("space.seed.grid=[3, 1, 2]")
-        points = searcher(sweep, sweep.points()[0])
+        points = build_searcher(sweep, sweep.sample_points()[0])
         assert [points.suggest(name) for name in "abc"] == [{"seed": 3}, {"seed": 1}, {"seed": 2}]
         assert points.suggest("d") == "FINISHED"
 
@@ -292,7 +292,7 @@ class TestSearcher:
             "tune.searcher=optuna",
             "tune.baselines=hivemind",
         )
-        points = searcher(sweep, sweep.points()[0])
+        points = build_searcher(sweep, sweep.sample_points()[0])
         assert points.suggest("first")["baseline"] == "hivemind"
         points.on_trial_complete("first", result(400, 0.9, merged=0.9))
         for number in range(12):
@@ -301,7 +301,7 @@ class TestSearcher:
             sweep.config(point)
             points.on_trial_complete(f"trial {number}", result(50, 0.5))
         points.save(str(tmp_path / "state"))
-        again = searcher(sweep, sweep.points()[0])
+        again = build_searcher(sweep, sweep.sample_points()[0])
         again.restore(str(tmp_path / "state"))
         assert again.suggest("another")["baseline"] == "none"
 
@@ -318,7 +318,7 @@ class TestSearcher:
 def test_as_many_trials_run_at_once_as_their_bundles_fit(peers, placement, nodes, fit):
     asked = {"num_peers": peers, "placement": placement, "cpus_per_peer": 1, "gpus_per_peer": 1}
     swarm = a_config().swarm.model_copy(update=asked)
-    assert num_that_fit(swarm, [{"CPU": 64.0, "GPU": float(gpus)} for gpus in nodes]) == fit
+    assert num_swarms_that_fit(swarm, [{"CPU": 64.0, "GPU": float(gpus)} for gpus in nodes]) == fit
 
 
 def test_hparams_keep_no_results_in_memory_and_survive_a_restart(tmp_path):
@@ -346,7 +346,7 @@ def test_the_first_and_the_last_result_after_each_evaluation_are_kept():
         {"local_step": 50 * (number // 100), "bytes_sent": number, "iterations_since_restore": 1 + number}
         for number in range(1000)
     ]
-    found = _outcome(a_trial({}), DataFrame(results), ["local_step", "bytes_sent"])
+    found = _build_outcome(a_trial({}), DataFrame(results), ["local_step", "bytes_sent"])
     assert [each["bytes_sent"] for each in found.history[:5]] == [0, 99, 100, 199, 200]
     assert found.metrics == found.history[-1] == {"local_step": 450, "bytes_sent": 999}
 
@@ -363,18 +363,18 @@ def test_tune_keeps_getting_results_after_a_peer_is_replaced_or_lost(tmp_path, m
     for peer in (0, 1):  # records arrive in batches
         for step in (50, 100, 150):
             fold(state, [evaluation(peer, step, 0.5)])
-            trial.see(state)
-            trial.see(state)
+            trial.report_if_new_metrics(state)
+            trial.report_if_new_metrics(state)
     assert len(results) == 3
     fold(state, [started(1), evaluation(0, 200, 0.5)])  # peer 1 is replaced
-    trial.see(state)
+    trial.report_if_new_metrics(state)
     assert len(results) == 3
     fold(state, [evaluation(1, 200, 0.5)])
-    trial.see(state)
+    trial.report_if_new_metrics(state)
     assert len(results) == 4
     fold(state, [*(evaluation(0, step, 0.5) for step in (250, 300, 350)), lost(1)])  # the slower one
     for _ in range(5):
-        trial.see(state)
+        trial.report_if_new_metrics(state)
     assert len(results) == 5, "one result, not one for each delayed measurement"
 
 
@@ -383,7 +383,7 @@ def test_tune_gets_a_reported_metric_even_if_it_is_nan(tmp_path, monkeypatch):
     state, results = SwarmState(peers=range(2), total_steps=None), []
     monkeypatch.setattr("ray.tune.report", results.append)
     fold(state, [started(0), started(1), reported(0, 10, 0.5), reported(1, 10, math.nan)])
-    within_trial(tmp_path, monkeypatch).see(state)
+    within_trial(tmp_path, monkeypatch).report_if_new_metrics(state)
     (metrics,) = results
     assert math.isnan(metrics["accuracy"])
     assert "peer_loss" not in metrics
@@ -403,7 +403,7 @@ def test_a_resumed_scheduler_keeps_good_trials_and_compares_new_ones_with_them(n
     write_results(tmp_path, "far", *far)
     write_results(tmp_path, "near", *near)
     write_results(tmp_path, "done", result(50, 0.6), result(400, 0.95, merged=0.95))
-    rule = scheduler(sweep, max_steps=400, num_at_once=4, place=str(tmp_path))
+    rule = build_scheduler(sweep, max_steps=400, num_at_once=4, place=str(tmp_path))
     trials = [ATrial(each) for each in ("done", "far", "near", "new")]
     for trial in trials:
         rule.on_trial_add(None, trial)
@@ -417,7 +417,7 @@ def test_a_resumed_scheduler_keeps_good_trials_and_compares_new_ones_with_them(n
 def test_a_loop_is_not_stopped_before_it_reports_its_objective(name):
     words = ("train.loop=tests.swarm.plain_loop.train:main", "tune.objectives=max:accuracy", "tune.grace_steps=500")
     sweep = a_sweep("space.seed.choice=[0]", f"tune.scheduler={name}", *words)
-    rule = scheduler(sweep, max_steps=10**9, num_at_once=4, place="nowhere")
+    rule = build_scheduler(sweep, max_steps=10**9, num_at_once=4, place="nowhere")
     small, *large = (ATrial(each) for each in "abcd")
     for trial in (small, *large):
         rule.on_trial_add(None, trial)
@@ -430,7 +430,7 @@ def test_a_loop_is_not_stopped_before_it_reports_its_objective(name):
 def test_the_median_rule_replays_trials_that_it_would_now_stop(tmp_path):
     """Tune restores the latest trial first, so an early bad trial is compared with all the others."""
     sweep = a_sweep("space.seed.choice=[0]", "tune.scheduler=median", "tune.grace_steps=50")
-    rule = scheduler(sweep, max_steps=400, num_at_once=1, place=str(tmp_path))
+    rule = build_scheduler(sweep, max_steps=400, num_at_once=1, place=str(tmp_path))
     for number, accuracy in enumerate((0.9, 0.8, 0.7, 0.6, 0.1)):
         write_results(tmp_path, str(number), *(result(step, accuracy) for step in (50, 100, 150, 200)))
         rule.on_trial_add(None, trial := ATrial(str(number)))
@@ -441,7 +441,7 @@ def test_the_median_rule_replays_trials_that_it_would_now_stop(tmp_path):
 @pytest.mark.parametrize("is_hopeless", [True, False], ids=["by its values", "by an outage"])
 def test_optuna_avoids_values_that_make_trials_fail(is_hopeless):
     sweep = a_sweep("tune.searcher=optuna", "tune.num_samples=40", "space.optimizer.lr.uniform=[0.01, 1]", "seed=1")
-    search = searcher(sweep, [])
+    search = build_searcher(sweep, [])
     points = []
     for number in range(40):
         point = search.suggest(str(number))
@@ -512,9 +512,9 @@ def test_the_bundles_of_a_trial_are_used_or_rejected(bundles, fits, tmp_path, mo
     swarm = parse({"swarm": {"num_peers": 4, "cpus_per_peer": 0.25}}).swarm
     if fits is None:
         with pytest.raises(ConfigError, match=r"tune\.with_resources\(trial, .*0\.25\}\] \* 4"):
-            trial.group(swarm)
+            trial.placement_group(swarm)
     else:
-        assert trial.group(swarm) is (group if fits else None)
+        assert trial.placement_group(swarm) is (group if fits else None)
 
 
 def test_an_objective_that_was_never_reported_fails_the_trial_at_its_end():
@@ -531,18 +531,18 @@ def test_a_reported_objective_is_ranked_in_its_direction():
     outcomes = [an_outcome(name, "finished", math.nan) for name in ("one", "two", "three")]
     for outcome, value in zip(outcomes, (0.3, 0.1, math.nan), strict=True):
         outcome.metrics["a"] = value
-    assert [outcome.name for outcome in rank(outcomes, "max:a")] == ["one", "two", "three"]
-    assert [outcome.name for outcome in rank(outcomes, "min:a")] == ["two", "one", "three"]
+    assert [outcome.name for outcome in rank_trials(outcomes, "max:a")] == ["one", "two", "three"]
+    assert [outcome.name for outcome in rank_trials(outcomes, "min:a")] == ["two", "one", "three"]
 
 
 def test_asha_stops_a_loop_by_its_reported_metric():
     words = ("train.loop=mine:train_loop", "tune.objectives=min:a", "tune.scheduler=asha", "tune.grace_steps=50")
     sweep = a_sweep("space.seed.choice=[0]", *words)
-    asha = scheduler(sweep, max_steps=1_000_000_000, num_at_once=2, place="nowhere")
+    asha = build_scheduler(sweep, max_steps=1_000_000_000, num_at_once=2, place="nowhere")
     good, bad = ATrial("good"), ATrial("bad")
     for trial, value, decision in ((good, 0.1, "CONTINUE"), (bad, 0.9, "STOP")):
         asha.on_trial_add(None, trial)
         assert asha.on_trial_result(None, trial, {"local_step": 60, "a": value}) == decision
-    seen = SimpleNamespace(_metric=None, _scheduler_alg=asha, _search_alg=searcher(sweep, []))
+    seen = SimpleNamespace(_metric=None, _scheduler_alg=asha, _search_alg=build_searcher(sweep, []))
     before = Scores(a_swarm(2), target_accuracy=None).metrics(local_step=0)
     TuneController._validate_result_metrics(seen, before)  # Tune must accept a result before the first report

@@ -11,10 +11,10 @@ import pytest
 from ray_gossip import usage as usages
 from ray_gossip.config import GossipConfig
 from ray_gossip.errors import ResourceError
-from ray_gossip.gossip.shared_memory import Memory
+from ray_gossip.gossip.shared_memory import SharedBuffers
 from ray_gossip.telemetry import SwarmState
 from ray_gossip.telemetry.diagnostics import Diagnostics
-from ray_gossip.usage import Meter, check_memory, memory
+from ray_gossip.usage import UsageMeter, check_memory, free_and_total_memory
 from tests.unit.telemetry_records import GB, started, usage
 
 NOBODY = 999_999_999  # above any process id
@@ -36,17 +36,17 @@ def test_a_process_and_its_children_are_measured(tmp_path):
         assert helper.stdout is not None
         helper.stdout.readline()
         now = [0.0]
-        meter = Meter(
+        meter = UsageMeter(
             network_pid=lambda: NOBODY, place=str(tmp_path / "later"), device_bytes=lambda: 7, clock=lambda: now[0]
         )
-        (found,) = meter.take(peer_index=3, local_step=5)
-        assert meter.take(peer_index=3, local_step=6) == []
-        (as_network,) = Meter(network_pid=lambda: helper.pid, place="s3://a/b", device_bytes=None).take(
+        (found,) = meter.measure_if_due(peer_index=3, local_step=5)
+        assert meter.measure_if_due(peer_index=3, local_step=6) == []
+        (as_network,) = UsageMeter(network_pid=lambda: helper.pid, place="s3://a/b", device_bytes=None).measure_if_due(
             peer_index=3, local_step=5
         )
         now[0] += 31.0
         helper.communicate("\n")
-        (later,) = meter.take(peer_index=3, local_step=9)
+        (later,) = meter.measure_if_due(peer_index=3, local_step=9)
     took = found.helper_bytes - later.helper_bytes
     assert size < took < 2 * size
     assert found.network_bytes == 0
@@ -64,16 +64,16 @@ def test_a_container_limit_bounds_the_memory(tmp_path, monkeypatch):
     for limit in (None, "max\n"):
         if limit:
             (tmp_path / "memory.max").write_text(limit)
-        assert memory()[1] == psutil.virtual_memory().total
+        assert free_and_total_memory()[1] == psutil.virtual_memory().total
     (tmp_path / "memory.max").write_text("400000000\n")
     (tmp_path / "memory.current").write_text("300000000\n")
     (tmp_path / "memory.stat").write_text("anon 1\ninactive_file 50000000\n")
-    assert memory() == (150_000_000, 400_000_000)
+    assert free_and_total_memory() == (150_000_000, 400_000_000)
     check_memory(149_000_000, what="it")
     with pytest.raises(ResourceError, match=r"0\.2 GB"):
         check_memory(151_000_000, what="it")
     with pytest.raises(ResourceError, match="80 MB"):
-        Memory(20_000_000, num_kept=0)
+        SharedBuffers(20_000_000, num_kept=0)
 
 
 def test_the_limit_of_a_nested_cgroup_bounds_the_memory(tmp_path, monkeypatch):
@@ -95,7 +95,7 @@ def test_the_limit_of_a_nested_cgroup_bounds_the_memory(tmp_path, monkeypatch):
         (root / job / limit).write_text("400000000\n")
         (root / job / taken).write_text("300000000\n")
         (root / job / "memory.stat").write_text(f"{cache} 100000000\n")
-        assert memory() == (200_000_000, 400_000_000)
+        assert free_and_total_memory() == (200_000_000, 400_000_000)
         (root / job / limit).unlink()
 
 
@@ -110,13 +110,13 @@ def test_the_open_file_limit_is_raised_to_the_hard_limit():
 def test_a_shortage_is_reported_once_and_clears_when_it_ends(kind):
     state = SwarmState(peers=range(2), total_steps=10)
     watch = Diagnostics(state, GossipConfig())
-    assert watch.see(HEALTHY) == []
+    assert watch.observe(HEALTHY) == []
     short = replace(HEALTHY, **SHORTAGES[kind])
-    (notice,) = watch.see(short)
+    (notice,) = watch.observe(short)
     assert "peer-00" in notice.text
-    assert watch.see(replace(short, peer_index=1)) == []
-    watch.see(HEALTHY)
+    assert watch.observe(replace(short, peer_index=1)) == []
+    watch.observe(HEALTHY)
     assert [trouble.kind for trouble in state.active_warnings()] == [kind], "the other machine is still short"
-    watch.see(started(1))  # a restarted process is measured anew
-    watch.see(HEALTHY)
+    watch.observe(started(1))  # a restarted process is measured anew
+    watch.observe(HEALTHY)
     assert state.active_warnings() == []

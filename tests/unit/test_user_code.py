@@ -81,10 +81,10 @@ def test_a_batch_with_only_ignored_labels_changes_nothing(charlm):
     plain = {"name": "SGD", "momentum": 0, "weight_decay": 0}
     trainer = trainer_of(own_config(model={"factory": "charlm.transformer:build"}, optimizer=plain))
     trainer.batches._labels.fill_(data.IGNORED)
-    before = trainer.model_state()
+    before = trainer.model_state_dict()
     trainer.step()
     assert trainer.take_progress().loss == 0
-    assert all(map(torch.equal, trainer.model_state().values(), before.values()))
+    assert all(map(torch.equal, trainer.model_state_dict().values(), before.values()))
 
 
 def test_a_function_passed_from_python_takes_precedence_over_the_config(charlm):

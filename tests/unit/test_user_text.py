@@ -12,12 +12,12 @@ from ray_gossip import status
 from ray_gossip.config import parse
 from ray_gossip.console import LiveView, PlainView, open_console
 from ray_gossip.errors import ConfigError
-from ray_gossip.loop.output import say
+from ray_gossip.loop.output import print_notice
 from ray_gossip.records import Notice, Reported
 from ray_gossip.status_text import print_summary
 from ray_gossip.swarm.metrics import label_of
 from ray_gossip.telemetry import Observer, RunLog
-from ray_gossip.telemetry.curves import summary_text
+from ray_gossip.telemetry.curves import summary_text_panel
 from tests.unit.telemetry_records import accumulated, because, curve, lost, progress, report, started
 
 CONFIG = parse({"swarm": {"num_peers": 2}, "train": {"loop": "mine:train"}})
@@ -38,7 +38,7 @@ def write_run(run_dir, records):
     with RunLog(run_dir, observer, run_id="a") as log:
         for record in [started(0), started(1), progress(0, 5), progress(1, 5), *records]:
             log.write(record)
-        return log, observer.state, log.write_summary(model=log.save("model.pt", b""))
+        return log, observer.state, log.write_summary(model=log.save_file("model.pt", b""))
 
 
 def printed(function):
@@ -58,13 +58,13 @@ def test_text_is_shown_as_typed(name, shown, tmp_path, capsys):
     notice = Notice(peer_index=0, wall_time=1003.0, text=f"notice {name}".partition("\n")[0])
     run_dir = tmp_path / name.replace("/", "")
     _, state, summary = write_run(run_dir, [metrics(0, {name: 0.5}), failed, notice, lost(1, notice.text)])
-    say(name)
+    print_notice(name)
     outputs = {
         "live": printed(lambda stream: show(LiveView(open_console(stream)), state)),
         "plain": printed(lambda stream: show(PlainView(stream), state)),
         "summary": printed(lambda stream: print_summary(summary, run_dir, stream=stream)),
-        "status": printed(lambda stream: status.show(run_dir, stream)),
-        "why": printed(lambda stream: status.explain(run_dir, stream, peer=None, round=None)),
+        "status": printed(lambda stream: status.show_status(run_dir, stream)),
+        "why": printed(lambda stream: status.explain_rounds(run_dir, stream, peer=None, round=None)),
         "say": capsys.readouterr().err,
     }
     for place, output in outputs.items():
@@ -81,7 +81,7 @@ def test_text_is_shown_as_typed(name, shown, tmp_path, capsys):
 def test_tensorboard_renders_text_as_typed(name, shown):
     from tensorboard.plugin_util import markdown_to_safe_html
 
-    panel = summary_text({"reported": {name: 0.5}, "recovery": None, "troubles": []})
+    panel = summary_text_panel({"reported": {name: 0.5}, "recovery": None, "troubles": []})
     page = markdown_to_safe_html(panel.tensor.string_val[0])
     assert [html.unescape(cell) for cell in re.findall(r"<td>([^<]*)</td>", page)][:2] == ["reported", f"{shown} 0.5"]
 
@@ -92,12 +92,12 @@ def test_checkpoints_behind_a_masked_password_give_one_line_error(tmp_path):
         log.write_summary()
     with pytest.raises(ConfigError, match=r"s3://KEY:\*\*\*@bucket.* needs a secret"):
         status.show_checkpoints(tmp_path, io.StringIO())
-    assert "has ended without a model" in printed(lambda stream: status.show(tmp_path, stream))
+    assert "has ended without a model" in printed(lambda stream: status.show_status(tmp_path, stream))
 
 
 def test_long_names_leave_room_for_the_other_columns(tmp_path):
     write_run(tmp_path, [metrics(0, {"validation/" * 8 + "loss": 0.5, "検証" * 40 + "acc": 0.25}), report(0, 1)])
-    header, row, *_ = printed(lambda stream: status.show(tmp_path, stream)).splitlines()
+    header, row, *_ = printed(lambda stream: status.show_status(tmp_path, stream)).splitlines()
     assert cell_len(header) <= 80
     assert row.split() == ["0", "stopped", "cpu", "5", "0.500", "0.250", "-", "1", "averaged", "1"]
 

@@ -25,7 +25,7 @@ import torch
 
 from ray_gossip import data
 from ray_gossip.secret_file import TEXT
-from ray_gossip.training.modes import evaluating
+from ray_gossip.training.modes import eval_mode
 from support.links import Link, Links, Place, why_not
 from support.methods.catalogue import Condition, Method
 from support.methods.task import Task
@@ -307,7 +307,7 @@ class Evaluator:
         self._network.load_state_dict(state)
         every = math.ceil(len(self._inputs) / SUBSET_SIZE) if on_subset else 1
         batches = zip(torch.split(self._inputs[::every], 100), torch.split(self._labels[::every], 100), strict=True)
-        with evaluating(self._network), torch.no_grad():
+        with eval_mode(self._network), torch.no_grad():
             right = [(self._network(inputs).argmax(dim=1) == labels).float() for inputs, labels in batches]
         return torch.cat(right).mean().item()
 

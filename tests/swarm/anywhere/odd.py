@@ -18,11 +18,11 @@ import ray_gossip
 from ray_gossip.gossip import network
 
 if __name__ == "__main__":
-    own = mock.patch.object(network, "address", return_value=f"\0ray_gossip.{os.getpid()}")
+    own = mock.patch.object(network, "fork_server_address", return_value=f"\0ray_gossip.{os.getpid()}")
     own.start()  # a fork server of its own
     sys.path.append(Path("/nowhere"))  # type: ignore[arg-type]
     peer = ray_gossip.join(nn.Linear(4, 1), config={"gossip": {"steps": 1}})
-    sidecar = peer.speaker.network.pid
+    sidecar = peer.swarm_client.network.pid
     for number in range(2):
         child = os.fork()
         if child == 0 and number == 0:
