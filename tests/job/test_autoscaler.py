@@ -122,7 +122,7 @@ def is_there(port: int) -> bool:
     return False
 
 
-def test_a_swarm_waits_for_nodes_that_an_autoscaler_brings(autoscaled: str, tmp_path: Path) -> None:
+def test_swarm_waits_for_autoscaler_to_add_nodes(autoscaled: str, tmp_path: Path) -> None:
     words = ("swarm.num_peers=2", "swarm.cpus_per_peer=2", "train.local_steps=60", "swarm.start_s=600")
     with Run(tmp_path / "run", *words, address=autoscaled) as run:
         # As long as swarm.start_s: on busy cores, two new nodes and their peers can take three minutes to start.
@@ -132,7 +132,7 @@ def test_a_swarm_waits_for_nodes_that_an_autoscaler_brings(autoscaled: str, tmp_
     assert notice.endswith("the autoscaler has yet to add nodes")
 
 
-def test_a_swarm_that_no_node_of_an_autoscaler_could_hold_ends_with_the_fix(autoscaled: str, tmp_path: Path) -> None:
+def test_swarm_too_large_for_autoscaler_times_out_and_suggests_fix(autoscaled: str, tmp_path: Path) -> None:
     words = ("swarm.num_peers=1", "swarm.cpus_per_peer=64", "swarm.start_s=6")
     with Run(tmp_path / "run", *words, address=autoscaled) as run:
         assert run.finish(within_s=60.0).code == 1, run

@@ -33,7 +33,7 @@ def get(link: str) -> Any:
         return json.load(answer)
 
 
-def test_prints_its_address_serves_the_curves_and_ends_with_the_run(tmp_path: Path) -> None:
+def test_tensorboard_prints_address_serves_curves_and_stops_with_run(tmp_path: Path) -> None:
     with RunLog(tmp_path / "run", Observer(Config()), run_id="a"):
         pass
     before, output = set(psutil.Process().children()), io.StringIO()
@@ -47,7 +47,7 @@ def test_prints_its_address_serves_the_curves_and_ends_with_the_run(tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_ends_when_the_command_is_killed(tmp_path: Path) -> None:
+def test_tensorboard_exits_when_parent_command_is_killed(tmp_path: Path) -> None:
     with subprocess.Popen([sys.executable, "-c", PROGRAM, str(tmp_path)], stdout=subprocess.PIPE, text=True) as command:
         assert command.stdout is not None
         assert command.stdout.readline().startswith("curves: http://")
@@ -59,7 +59,7 @@ def test_ends_when_the_command_is_killed(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("program", "why"), [("/bin/false", "it exited without output"), ("/bin/echo", "-m tensor")])
-def test_a_failed_start_gives_a_one_line_error(
+def test_failed_tensorboard_start_raises_user_error(
     program: str, why: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "executable", program)

@@ -31,7 +31,7 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-def test_a_swarm_spreads_over_nodes_and_reserves_their_gpus(cluster: Cluster, tmp_path: Path) -> None:
+def test_swarm_trains_on_gpu_nodes_with_strict_spread_placement(cluster: Cluster, tmp_path: Path) -> None:
     words = (*TWO_GPUS, "swarm.placement=STRICT_SPREAD", "train.local_steps=200")
     with Run(tmp_path / "run", *words, address=cluster.address) as run:
         run.wait_until_training()
@@ -50,7 +50,7 @@ def test_a_swarm_spreads_over_nodes_and_reserves_their_gpus(cluster: Cluster, tm
         (["swarm.num_peers=3", "swarm.placement=STRICT_SPREAD"], "swarm.num_peers=3 but the cluster has 2"),
     ],
 )
-def test_a_swarm_that_is_too_large_is_refused_with_both_numbers(
+def test_oversized_swarm_error_reports_needed_and_available_resources(
     words: list[str], line: str, cluster: Cluster, tmp_path: Path
 ) -> None:
     done = finish("train", *words, "--run-dir", str(tmp_path / "run"), RAY_ADDRESS=cluster.address)
@@ -60,7 +60,7 @@ def test_a_swarm_that_is_too_large_is_refused_with_both_numbers(
     assert not (tmp_path / "run").exists()
 
 
-def test_trials_get_whole_bundles_and_wait_for_each_other(cluster: Cluster, tmp_path: Path) -> None:
+def test_trials_that_each_need_all_gpus_run_sequentially(cluster: Cluster, tmp_path: Path) -> None:
     words = (*TWO_GPUS, "swarm.placement=STRICT_SPREAD", "train.local_steps=100", "train.eval_every=50")
     sweep = ("space.gossip.steps.grid=[10, 20]", "tune.scheduler=none")
     with Run(tmp_path / "sweep", *words, *sweep, command="tune", address=cluster.address) as run:
@@ -75,7 +75,7 @@ def test_trials_get_whole_bundles_and_wait_for_each_other(cluster: Cluster, tmp_
     assert ends[first] < starts[second]
 
 
-def test_a_sweep_of_which_a_trial_can_never_fit_is_refused_with_both_numbers(cluster: Cluster, tmp_path: Path) -> None:
+def test_sweep_with_oversized_trial_is_rejected_before_start(cluster: Cluster, tmp_path: Path) -> None:
     words = ("swarm.gpus_per_peer=1", "space.swarm.num_peers.choice=[2, 3]", "train.eval_every=50")
     done = finish("tune", *words, "--run-dir", str(tmp_path / "sweep"), RAY_ADDRESS=cluster.address)
     assert (done.returncode, done.stdout) == (2, ""), done
@@ -83,7 +83,7 @@ def test_a_sweep_of_which_a_trial_can_never_fit_is_refused_with_both_numbers(clu
     assert not (tmp_path / "sweep").exists()
 
 
-def test_custom_resources_and_the_kind_of_gpu_decide_where_peers_are_placed(cluster: Cluster, tmp_path: Path) -> None:
+def test_peer_placement_respects_custom_resources_and_accelerator_type(cluster: Cluster, tmp_path: Path) -> None:
     words = ("swarm.accelerator_type=H100", "swarm.resources_per_peer={link: 1}", "train.local_steps=60")
     refused = finish("train", *words, "--run-dir", str(tmp_path / "three"), RAY_ADDRESS=cluster.address)
     with Run(tmp_path / "run", *words, "swarm.num_peers=2", address=cluster.address) as run:
@@ -93,7 +93,7 @@ def test_custom_resources_and_the_kind_of_gpu_decide_where_peers_are_placed(clus
     assert "swarm.resources_per_peer.link=1 needs 4 link but the cluster has 2" in refused.stderr
 
 
-def test_a_swarm_waits_for_room_says_so_and_ctrl_c_ends_the_wait(cluster: Cluster, tmp_path: Path) -> None:
+def test_swarm_waiting_for_resources_reports_wait_and_stops_on_ctrl_c(cluster: Cluster, tmp_path: Path) -> None:
     cluster.reserve({"GPU": 1})
     with Run(tmp_path / "run", *TWO_GPUS, address=cluster.address) as run:
         (notice,) = run.wait_for("Notice", within_s=30.0)
@@ -102,7 +102,7 @@ def test_a_swarm_waits_for_room_says_so_and_ctrl_c_ends_the_wait(cluster: Cluste
         assert run.finish(within_s=15.0).code == 130, run
 
 
-def test_where_ray_leaves_all_gpus_visible_each_peer_takes_its_own(
+def test_each_peer_gets_own_gpu_when_ray_leaves_all_gpus_visible(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES", "1")

@@ -22,7 +22,7 @@ def prepare(root: Path) -> subprocess.Popen[str]:
 
 
 @pytest.mark.slow
-def test_concurrent_processes_succeed_after_one_was_killed_while_decoding(tmp_path: Path) -> None:
+def test_concurrent_prepare_commands_succeed_after_killed_attempt(tmp_path: Path) -> None:
     write_tiny_imagenet(tmp_path)
     killed = prepare(tmp_path)
     deadline = time.monotonic() + DEADLINE_S
@@ -46,7 +46,7 @@ def test_concurrent_processes_succeed_after_one_was_killed_while_decoding(tmp_pa
     ]
 
 
-def test_missing_data_is_one_line_and_exit_code_2(tmp_path: Path) -> None:
+def test_missing_dataset_prints_one_line_error_and_exits_with_code_2(tmp_path: Path) -> None:
     process = prepare(tmp_path)
     output, errors = process.communicate(timeout=allowed(DEADLINE_S))
     assert (process.returncode, output) == (2, "")

@@ -32,7 +32,7 @@ gossip: {{seconds: 0.01, group_size: 500, min_group_size: 450}}
 """
 
 
-def test_a_healthy_cluster_has_no_findings(ray: str, tmp_path: Path) -> None:
+def test_doctor_finds_no_problems_on_healthy_cluster(ray: str, tmp_path: Path) -> None:
     began = time.monotonic()
     done = finish("doctor", "--run-dir", str(tmp_path / "run"), RAY_ADDRESS=ray)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -144,5 +144,5 @@ def _faults(home: Path) -> Iterator[str]:
         (3, "cannot run a Ray worker"),
     ],
 )
-def test_each_planted_fault_is_found(broken: BrokenCluster, machine: int | None, words: str) -> None:
+def test_doctor_reports_each_injected_fault(broken: BrokenCluster, machine: int | None, words: str) -> None:
     broken.at("" if machine is None else broken.machines[machine], words)

@@ -29,7 +29,7 @@ def chaos(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
     return run
 
 
-def test_what_is_planned_happens_and_the_run_gets_over_it(chaos: Run) -> None:
+def test_run_recovers_from_all_planned_faults(chaos: Run) -> None:
     happened = [(fault["kind"], fault["peer_index"]) for fault in chaos.events("Fault")]
     assert sorted(happened) == [("drop", 0), ("kill", 2), ("p2pd", 0), ("sidecar", 1), ("slow", 1)]
     recovery = chaos.summary["recovery"]
@@ -42,14 +42,14 @@ def test_what_is_planned_happens_and_the_run_gets_over_it(chaos: Run) -> None:
     assert lost["peer_index"] == 2
 
 
-def test_it_ends_in_order_after_its_minutes(chaos: Run) -> None:
+def test_chaos_run_saves_checkpoint_and_stops_at_time_limit(chaos: Run) -> None:
     notices = [notice["text"] for notice in chaos.events("Notice")]
     assert any("0.15 minutes are over" in notice for notice in notices)
     assert any("is saved; to go on" in notice for notice in notices)
     assert "faults    kill: 1 of 1 back" in chaos.stderr
 
 
-def test_no_round_averages_while_the_network_is_dropped(ray: str, tmp_path: Path) -> None:
+def test_no_round_averages_during_network_outage(ray: str, tmp_path: Path) -> None:
     words = ("faults.plan=[{kind: drop, peer: 0, at_round: 3, for_s: 8}]", "--minutes", "0.4", *PACED)
     overrides = ("train.local_steps=1000000", "swarm.num_peers=2", "gossip.steps=2")
     with Run(tmp_path / "run", *words, *overrides, command="chaos", address=ray) as run:

@@ -16,7 +16,7 @@ from tests.job.runs import Run
 pytestmark = pytest.mark.slow
 
 
-def test_a_peer_whose_process_is_stopped_is_lost_and_the_run_ends_without_it(ray: str, tmp_path: Path) -> None:
+def test_suspended_peer_is_reported_lost_and_run_finishes(ray: str, tmp_path: Path) -> None:
     """Long before `swarm.silent_s` is over; where none is to take its place."""
     words = (*PACED, "swarm.num_peers=3", "swarm.final_s=10", "train.local_steps=1200")
     with Run(tmp_path / "run", *words, "swarm.max_replacements=0", address=ray) as run:
@@ -35,7 +35,7 @@ def test_a_peer_whose_process_is_stopped_is_lost_and_the_run_ends_without_it(ray
     assert run.summary["merged_accuracy"] > 0.9
 
 
-def test_neither_a_long_evaluation_nor_a_driver_that_stood_still_makes_a_peer_hang(ray: str, tmp_path: Path) -> None:
+def test_long_evaluation_and_suspended_driver_cause_no_peer_loss(ray: str, tmp_path: Path) -> None:
     words = (
         "model.factory=tests.job.networks:Slow",
         "model.args={batch_s: 4, step_s: 0.01}",  # at full speed one is through before the other has begun

@@ -60,7 +60,7 @@ def check_swarm(run: Path, *, curve: str, num_points: int, local_steps: int, sam
     assert swarm[-1].value < swarm[0].value
 
 
-def test_a_lightning_script_changes_three_lines_and_alone_gives_what_it_gave(ray: str, folder: Path) -> None:
+def test_ported_lightning_script_matches_original_on_one_peer_and_trains_on_two(ray: str, folder: Path) -> None:
     script = folder / "loops" / "lightning_script.py"
     done = finish_forked(folder, [str(script)], environment=_ONE_THREAD)
     assert done.returncode == 0, done
@@ -76,7 +76,7 @@ def test_a_lightning_script_changes_three_lines_and_alone_gives_what_it_gave(ray
     assert merged(run).keys() == alone.keys()
 
 
-def test_a_transformers_script_changes_three_lines_and_alone_gives_what_it_gave(ray: str, folder: Path) -> None:
+def test_ported_transformers_script_matches_original_on_one_peer_and_trains_on_two(ray: str, folder: Path) -> None:
     script = folder / "loops" / "transformers_script.py"
     done = finish_forked(folder, [str(script)], environment=_ONE_THREAD)
     assert done.returncode == 0, done

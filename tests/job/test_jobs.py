@@ -187,9 +187,7 @@ def events(folder: Path, kind: str) -> list[dict[str, object]]:
     return [record for record in records if record["event"] == kind]
 
 
-def test_a_sweep_and_a_training_run_side_by_side_and_ray_job_stop_ends_the_sweep_in_order(
-    head: Head, tmp_path: Path
-) -> None:
+def test_sweep_runs_alongside_training_job_and_stops_gracefully_on_ray_job_stop(head: Head, tmp_path: Path) -> None:
     sweep, run = tmp_path / "sweep", tmp_path / "run"
     endless = (*PACED, "swarm.num_peers=2", "train.local_steps=1000000", "train.eval_every=20", "space.seed.grid=[0]")
     words = ("--submission-id=sweep", "--no-wait", "--", "python", "jobs/tune.py", *endless, f"--run-dir={sweep}")
@@ -231,27 +229,29 @@ def test_a_sweep_and_a_training_run_side_by_side_and_ray_job_stop_ends_the_sweep
     assert curves.Scalars("train/loss")[-1].step > curves.Scalars("train/loss")[0].step
 
 
-def test_a_job_that_fails_gives_its_exit_code_and_says_why(head: Head, tmp_path: Path) -> None:
+def test_submit_forwards_exit_code_and_error_of_failed_job(head: Head, tmp_path: Path) -> None:
     done = head.our_submit("swarm.num_peers=600", f"--run-dir={tmp_path}")
     assert done.returncode == 2, done
     assert "needs 150 CPUs but the cluster has 8" in done.stdout
 
 
-def test_a_wrong_token_gives_a_one_line_error(head: Head) -> None:
+def test_submit_with_wrong_token_prints_one_line_error(head: Head) -> None:
     done = head.our_submit("--run-dir=/x", RAY_AUTH_TOKEN="0" * 64)
     assert (done.returncode, done.stdout) == (2, ""), done
     (line,) = done.stderr.splitlines()
     assert line.startswith(f"ray-gossip: the cluster at {head.dashboard} requires a token: ")
 
 
-def test_a_run_dir_inside_the_working_directory_of_a_job_is_refused(head: Head) -> None:
+def test_run_dir_inside_job_working_directory_is_rejected(head: Head) -> None:
     done = head.submit("--", "python", "jobs/train.py")
     assert done.returncode != 0
     assert "name a folder that stays, as an absolute --run-dir" in done.stdout
 
 
 @pytest.mark.parametrize("token", [{}, {"RAY_AUTH_TOKEN": "0" * 64}], ids=["missing", "wrong"])
-def test_training_without_the_token_gives_a_one_line_error(head: Head, tmp_path: Path, token: dict[str, str]) -> None:
+def test_train_with_missing_or_wrong_token_prints_one_line_error(
+    head: Head, tmp_path: Path, token: dict[str, str]
+) -> None:
     environment = {name: value for name, value in head.environment.items() if name != "RAY_AUTH_TOKEN"}
     environment |= {"RAY_ADDRESS": head.address, "HOME": str(tmp_path), **token}
     done = subprocess.run(

@@ -29,9 +29,7 @@ def loop(folder: Path, *, epochs: int, step_s: float = 0.0, **config: int) -> li
     ]
 
 
-def test_one_peer_ends_bit_for_bit_with_the_same_samples_as_if_it_had_never_been_interrupted(
-    ray: str, tmp_path: Path
-) -> None:
+def test_resumed_custom_loop_matches_uninterrupted_run_bitwise(ray: str, tmp_path: Path) -> None:
     """Killed with its driver, then stopped in order, where a DataLoader takes samples ahead."""
     words = ("swarm.num_peers=1", "checkpoint.every_steps=30")
     whole_loop = loop(tmp_path / "whole", epochs=EPOCHS, workers=2)
@@ -63,9 +61,7 @@ def test_one_peer_ends_bit_for_bit_with_the_same_samples_as_if_it_had_never_been
     assert finished["samples"] == EPOCHS * NUM_SAMPLES
 
 
-def test_a_swarm_of_loops_goes_on_with_other_numbers_of_peers_and_each_sample_is_seen_once_an_epoch(
-    ray: str, tmp_path: Path
-) -> None:
+def test_resume_with_different_peer_count_sees_each_sample_once_per_epoch(ray: str, tmp_path: Path) -> None:
     """Two peers, then three, then one, each time stopped in order. Between them, one with another model is refused."""
     words = [*loop(tmp_path / "cut", epochs=2, step_s=0.1), "gossip.group_size=2"]
     saved = 0

@@ -25,7 +25,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_loop_by_config_has_curves_by_peer_a_merged_model_and_a_summary(ray: str, folder: Path) -> None:
+def test_custom_loop_run_writes_curves_averaged_model_and_summary(ray: str, folder: Path) -> None:
     """Though it reads its arguments, and ends by sys.exit(0)."""
     words = ["train.loop=loops.digits:exits", "train.loop_args={lr: 0.1, epochs: 60, code: 0}", "swarm.num_peers=2"]
     command = ["ray-gossip", "train", *words, "gossip.group_size=2", "gossip.steps=20", "--run-dir", "run"]
@@ -55,14 +55,14 @@ def run_loop(ray: str, folder: Path, loop: str, args: str) -> subprocess.Complet
 
 
 @pytest.mark.slow
-def test_a_loop_that_calls_sys_exit_with_an_error_has_failed(ray: str, folder: Path) -> None:
+def test_nonzero_sys_exit_in_custom_loop_fails_run(ray: str, folder: Path) -> None:
     done = run_loop(ray, folder, "exits", "{lr: 0.1, epochs: 20, code: 3}")
     assert done.returncode == 1, done
     assert "the loop called sys.exit(3)" in done.stderr.splitlines()[-1]
 
 
 @pytest.mark.slow
-def test_a_loop_that_fails_on_one_peer_at_once_holds_up_no_other(ray: str, folder: Path) -> None:
+def test_early_failure_of_one_peer_does_not_block_other_peers(ray: str, folder: Path) -> None:
     began = time.monotonic()
     done = run_loop(ray, folder, "fails_on_rank_0", "{steps: 200}")
     assert done.returncode == 0, done
@@ -72,7 +72,7 @@ def test_a_loop_that_fails_on_one_peer_at_once_holds_up_no_other(ray: str, folde
 
 
 @pytest.mark.slow
-def test_what_a_script_does_after_its_training_costs_no_model(ray: str, folder: Path) -> None:
+def test_model_is_saved_when_script_raises_after_training(ray: str, folder: Path) -> None:
     done = run_loop(ray, folder, "fails_after_training", "{steps: 100}")
     assert done.returncode == 0, done
     assert torch.load(folder / "run" / "model.pt", weights_only=True)["weight"].shape == (10, 64)
@@ -80,7 +80,7 @@ def test_what_a_script_does_after_its_training_costs_no_model(ray: str, folder: 
 
 
 @pytest.mark.slow
-def test_a_loop_that_goes_on_at_the_swarms_local_step_can_be_replaced(ray: str, folder: Path) -> None:
+def test_replacement_peer_resumes_custom_loop_at_swarm_step(ray: str, folder: Path) -> None:
     arguments = f"train.loop_args={{steps: 2000, dies_at: 200, came: {folder}/came}}"
     words = ["train.loop=loops.digits:goes_on", arguments, "swarm.num_peers=3"]
     command = ["ray-gossip", "train", *words, "gossip.steps=20", "swarm.max_replacements=1", "--run-dir", "run"]
@@ -105,7 +105,7 @@ def test_a_loop_that_goes_on_at_the_swarms_local_step_can_be_replaced(ray: str, 
 
 
 @pytest.mark.slow
-def test_a_tuner_over_a_function_that_calls_fit_has_hparams_and_the_curves_of_peers(ray: str, folder: Path) -> None:
+def test_tuner_trials_calling_fit_log_hparams_and_peer_curves(ray: str, folder: Path) -> None:
     command = [sys.executable, "loops/tuner.py", str(folder / "out")]
     done = finish_in(folder, command, environment={"RAY_ADDRESS": ray, "PYTHONPATH": f"{folder}:{ROOT}"})
     assert done.returncode == 0, done
@@ -128,7 +128,7 @@ def test_a_tuner_over_a_function_that_calls_fit_has_hparams_and_the_curves_of_pe
 
 
 @pytest.mark.slow
-def test_a_sweep_over_a_loop_ranks_what_it_reports(ray: str, folder: Path) -> None:
+def test_sweep_ranks_custom_loop_trials_by_reported_metric(ray: str, folder: Path) -> None:
     words = [
         "train.loop=loops.digits:train_loop",
         "train.loop_args.epochs=20",
@@ -158,7 +158,7 @@ def test_a_sweep_over_a_loop_ranks_what_it_reports(ray: str, folder: Path) -> No
 
 
 @pytest.mark.slow
-def test_what_init_writes_runs_by_the_command_that_it_prints(ray: str, tmp_path: Path) -> None:
+def test_project_created_by_init_trains_with_printed_command(ray: str, tmp_path: Path) -> None:
     done = finish_forked(tmp_path, ["ray-gossip", "init", "mine"], environment={})
     assert done.returncode == 0, done
     _, _, command = done.stdout.strip().partition("; next: cd mine && ")
@@ -188,7 +188,7 @@ def run_script(script: Path, ray: str, *, num_workers: int, epochs: int) -> tupl
     return place, [torch.load(model, weights_only=True) for model in saved.iterdir()]
 
 
-def test_a_script_of_ray_train_changes_three_lines_and_its_workers_are_peers(ray: str, folder: Path) -> None:
+def test_ported_ray_train_script_runs_workers_as_peers(ray: str, folder: Path) -> None:
     script = changed(folder / "loops" / "torch_trainer.py", to="our_torch_trainer.py")
     place, models = run_script(script, ray, num_workers=2, epochs=20)  # two peers need a second to meet
     assert len(models) == 2
@@ -199,7 +199,7 @@ def test_a_script_of_ray_train_changes_three_lines_and_its_workers_are_peers(ray
 
 
 @pytest.mark.slow
-def test_a_changed_script_of_ray_train_gives_what_it_gave_where_it_has_one_worker(ray: str, folder: Path) -> None:
+def test_ported_ray_train_script_matches_original_bitwise_on_one_worker(ray: str, folder: Path) -> None:
     script = folder / "loops" / "torch_trainer.py"
     scripts = (script, changed(script, to="our_torch_trainer.py"))
     (theirs,), (ours,) = (run_script(each, ray, num_workers=1, epochs=3)[1] for each in scripts)

@@ -67,7 +67,7 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
             yield Machines(run, links)
 
 
-def test_halves_that_are_cut_off_go_on_and_agree_again(machines: Machines) -> None:
+def test_partitioned_swarm_keeps_averaging_and_converges_after_reconnecting(machines: Machines) -> None:
     """It takes 20 s in which nothing else happens, so that Ray's own deadlines are met as they are."""
     far = machines.far()
     there = machines.peers_at(far)
@@ -94,7 +94,7 @@ def test_halves_that_are_cut_off_go_on_and_agree_again(machines: Machines) -> No
     assert all(each["is_replaced"] for each in lost), "Ray may take one for lost whose connection was reset"
 
 
-def test_peers_of_a_machine_that_is_gone_go_on_at_another(machines: Machines) -> None:
+def test_peers_of_dead_machine_are_replaced_on_another_machine(machines: Machines) -> None:
     far = machines.far()
     gone = machines.peers_at(far)
     began = time.time()

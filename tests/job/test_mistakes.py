@@ -34,19 +34,21 @@ NUM_CPUS = len(os.sched_getaffinity(0))
         (["--run-dri=x"], "unknown option --run-dri=x"),
     ],
 )
-def test_a_mistake_is_one_line_and_starts_nothing(words: list[str], line: str, tmp_path: Path) -> None:
+def test_invalid_arguments_print_one_line_error_and_create_no_run_dir(
+    words: list[str], line: str, tmp_path: Path
+) -> None:
     answer = error_line(*words, "--run-dir", str(tmp_path / "run"))
     assert line in answer
     assert not (tmp_path / "run").exists()
 
 
-def test_the_folder_of_an_earlier_run_is_refused(tmp_path: Path) -> None:
+def test_run_dir_of_earlier_run_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "events.jsonl").touch()
     assert f"--run-dir {tmp_path} already holds a run" in error_line("--run-dir", str(tmp_path))
     assert [path.name for path in tmp_path.iterdir()] == ["events.jsonl"]
 
 
-def test_a_run_dir_below_a_file_is_refused(tmp_path: Path) -> None:
+def test_run_dir_under_regular_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     folder = tmp_path / "file" / "run"
     assert f"cannot write to --run-dir {folder}: {folder.parent} is not a writable folder" in error_line(
@@ -55,18 +57,18 @@ def test_a_run_dir_below_a_file_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", ["/proc/run", "/sys/run"])
-def test_a_run_dir_on_a_pseudo_file_system_is_refused(folder: str) -> None:
+def test_run_dir_on_pseudo_file_system_is_rejected(folder: str) -> None:
     assert f"cannot write to --run-dir {folder}: " in error_line("--run-dir", folder)
 
 
 @pytest.mark.parametrize("name", ["config.yaml", "model.pt", "summary.json"])
-def test_a_users_file_is_not_overwritten(name: str, tmp_path: Path) -> None:
+def test_user_file_in_run_dir_is_not_overwritten(name: str, tmp_path: Path) -> None:
     (tmp_path / name).write_text("mine")
     assert f"would overwrite the {name} that is there" in error_line("--run-dir", str(tmp_path))
     assert (tmp_path / name).read_text() == "mine"
 
 
-def test_the_report_of_an_earlier_sweep_is_not_overwritten(tmp_path: Path) -> None:
+def test_best_config_of_earlier_sweep_is_not_overwritten(tmp_path: Path) -> None:
     (tmp_path / "best.yaml").write_text("mine")
     done = finish("tune", "configs/tune_digits.yaml", "--run-dir", str(tmp_path), within_s=60.0)
     assert (done.returncode, done.stdout) == (2, ""), done
@@ -82,18 +84,18 @@ def test_the_report_of_an_earlier_sweep_is_not_overwritten(tmp_path: Path) -> No
         ("ray://127.0.0.1:10001", "cannot drive a swarm through Ray Client (ray://127.0.0.1:10001)"),
     ],
 )
-def test_an_unusable_ray_address_is_one_line(address: str, line: str) -> None:
+def test_unusable_ray_address_prints_one_line_error(address: str, line: str) -> None:
     assert line in error_line(RAY_ADDRESS=address)
 
 
-def test_a_cluster_that_refuses_connections_is_one_line() -> None:
+def test_refused_cluster_connection_prints_one_line_error() -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{closed.getsockname()[1]}"
         assert f"cannot connect to the Ray cluster at {address}: Connection refused" in error_line(RAY_ADDRESS=address)
 
 
-def test_a_sweep_refuses_the_job_submission_address() -> None:
+def test_tune_rejects_job_submission_url_as_ray_address() -> None:
     words = ("tune", "configs/tune_digits.yaml", "tune.searcher=optuna")
     done = finish(*words, within_s=60.0, RAY_ADDRESS="http://127.0.0.1:8265")
     assert (done.returncode, done.stdout) == (2, ""), done
@@ -115,7 +117,7 @@ def torch_s() -> float:
         ["tune", "configs/tune_digits.yaml", "space.gossip.steps.choice=[0]"],
     ],
 )
-def test_help_and_mistakes_are_answered_before_anything_heavy_is_loaded(words: list[str], torch_s: float) -> None:
+def test_help_and_config_errors_are_faster_than_importing_torch(words: list[str], torch_s: float) -> None:
     assert cpu_s(lambda: finish_in(ROOT, [*COMMAND, *words])) < torch_s / 2
 
 

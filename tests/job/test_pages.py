@@ -113,7 +113,7 @@ def interrupt_once_it_works(line: str, folder: Path, environment: Mapping[str, s
 
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("page", dict.fromkeys(command.page for command in RUN))
-def test_the_commands_of_a_page_work(page: str, ray: str, folder: Path) -> None:
+def test_commands_on_each_docs_page_succeed(page: str, ray: str, folder: Path) -> None:
     environment = {"RAY_ADDRESS": ray}
     save_files(page, folder)
     if page == "docs/sweeps.md":
@@ -154,7 +154,7 @@ def without_gpus(folder: Path) -> str:
     )
 
 
-def test_the_cifar10_example_trains_eight_peers(ray: str, folder: Path) -> None:
+def test_cifar10_example_trains_eight_peers(ray: str, folder: Path) -> None:
     overrides = without_gpus(folder)
     for line in example("docs/training.md"):
         finish(f"{line.replace('data.download=true', '')} {overrides}", folder, {"RAY_ADDRESS": ray})
@@ -163,7 +163,7 @@ def test_the_cifar10_example_trains_eight_peers(ray: str, folder: Path) -> None:
     assert (folder / "runs" / "cifar10" / "model.pt").exists()
 
 
-def test_the_commands_for_a_cluster_work(folder: Path) -> None:
+def test_documented_cluster_commands_succeed(folder: Path) -> None:
     shutil.copytree(ROOT / "jobs", folder / "jobs")
     overrides = without_gpus(folder)
     with contextlib.ExitStack() as stack:
@@ -182,7 +182,7 @@ def test_the_commands_for_a_cluster_work(folder: Path) -> None:
     assert json.loads((folder / "runs" / "cifar10" / "summary.json").read_text())["final_outcome"] == ["averaged"] * 2
 
 
-def test_the_example_of_two_machines_averages(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_machine_example_averages_and_saves_both_models(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each machine is a network namespace."""
     monkeypatch.syspath_prepend(str(ROOT / "benchmarks"))
     from support.links import Link, Links, why_not

@@ -38,7 +38,7 @@ def averaged(run: Run, *, peer_index: int) -> list[dict[str, Any]]:
     return [r for r in run.events("RoundReport") if r["peer_index"] == peer_index and r["outcome"] == "averaged"]
 
 
-def test_two_shells_found_a_swarm_join_it_and_end_with_one_model(
+def test_two_external_peers_form_swarm_and_finish_with_same_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv(TEXT)  # the first makes a secret, and says where
@@ -77,7 +77,7 @@ def test_two_shells_found_a_swarm_join_it_and_end_with_one_model(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["cifar10", "tiny_imagenet"])
-def test_both_data_sets_are_trained_peer_by_peer_from_their_published_files(name: str, tmp_path: Path) -> None:
+def test_external_peers_train_on_cifar10_and_tiny_imagenet_files(name: str, tmp_path: Path) -> None:
     program: Sequence[str] = COMMAND
     if name == "cifar10":
         checksums = write_cifar10(tmp_path)
@@ -130,7 +130,7 @@ def wait_until_mixed(guest: Run, swarm: Run) -> int:
 
 
 @pytest.mark.slow
-def test_guests_join_a_swarm_that_runs_under_ray_leave_it_and_die(ray: str, tmp_path: Path) -> None:
+def test_driver_reports_external_peers_joining_leaving_and_dying(ray: str, tmp_path: Path) -> None:
     """All on one machine, where groups are local: so all of them meet in one."""
     local = ("gossip.schedule=local", "gossip.cross_every=100000")
     words = (*PACED, "swarm.num_peers=2", *local, "train.eval_every=50", ENDLESS)
@@ -193,7 +193,7 @@ def test_guests_join_a_swarm_that_runs_under_ray_leave_it_and_die(ray: str, tmp_
         (["engine=hivemind"], "give engine=gossip"),
     ],
 )
-def test_a_mistake_is_one_line(words: list[str], line: str) -> None:
+def test_invalid_peer_option_prints_one_line_error(words: list[str], line: str) -> None:
     done = finish("peer", "configs/quickstart.yaml", *words)
     assert (done.returncode, done.stdout) == (2, "")
     (answer,) = done.stderr.splitlines()
@@ -201,7 +201,7 @@ def test_a_mistake_is_one_line(words: list[str], line: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_peer_that_does_not_fit_into_a_swarm_is_told_what_to_give_and_does_not_join(
+def test_peer_with_wrong_config_or_secret_is_rejected_with_suggested_fix(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with Run(tmp_path / "first", "train.eval_every=1000000", ENDLESS, command="peer") as first:
@@ -220,7 +220,7 @@ def test_a_peer_that_does_not_fit_into_a_swarm_is_told_what_to_give_and_does_not
 
 
 @pytest.mark.slow
-def test_a_swarm_that_is_not_there_is_one_line(tmp_path: Path) -> None:
+def test_unreachable_initial_peer_prints_one_line_error(tmp_path: Path) -> None:
     nobody = "/ip4/127.0.0.1/tcp/9/p2p/12D3KooWGEmPDEnefa7S7RAB7ypZAHcbpSvdsh4tsexWKz3jhUYE"
     done = finish("peer", "swarm.start_s=10", "--initial_peer", nobody, "--run-dir", str(tmp_path / "run"))
     assert done.returncode == 1, done

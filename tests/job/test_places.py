@@ -32,7 +32,7 @@ for module, name in ((os, "memfd_create"), (os, "pidfd_open"), (signal, "pidfd_s
 """
 
 
-def test_a_run_needs_neither_home_nor_short_nor_plain_names_nor_a_reader(tmp_path: Path) -> None:
+def test_train_succeeds_without_home_with_unusual_paths_and_closed_stdout(tmp_path: Path) -> None:
     """Below a TMPDIR of 150 characters, without HOME, on an ASCII terminal that is closed after one line, by a Python
     that lacks what conda's lacks."""
     folder = tmp_path / "größe 1"
@@ -55,7 +55,7 @@ def test_a_run_needs_neither_home_nor_short_nor_plain_names_nor_a_reader(tmp_pat
     assert summary["final_outcome"] == ["averaged", "averaged"]
 
 
-def test_a_run_on_the_kernel_of_rhel_8(tmp_path: Path) -> None:
+def test_train_succeeds_on_rhel_8_kernel(tmp_path: Path) -> None:
     """Which has no descriptors of processes. The system calls that are newer than Linux 4.18 are refused."""
     shutil.copytree(ROOT / "ray_gossip", tmp_path / "ray_gossip")  # whose fork server does not run yet
     command = [sys.executable, str(ROOT / "tests" / "job" / "old_kernel.py"), sys.executable, "-m", "ray_gossip.cli"]
@@ -85,9 +85,7 @@ with tempfile.TemporaryDirectory(prefix="rg-", dir="/tmp", ignore_cleanup_errors
 
 
 @pytest.mark.parametrize(("too_many", "answer"), [(0, "it runs"), (1, "is too long for Ray's sockets: name a folder")])
-def test_the_longest_folder_that_sockets_allow_will_do_and_one_letter_more_is_refused(
-    too_many: int, answer: str
-) -> None:
+def test_ray_tmpdir_is_accepted_only_up_to_socket_path_limit(too_many: int, answer: str) -> None:
     done = finish_in(ROOT, [sys.executable, "-c", IN_A_FOLDER_OF, str(too_many)])
     assert (done.returncode == 0) == (too_many == 0), done
     assert answer in done.stdout + done.stderr
@@ -102,7 +100,7 @@ def full_disk(pid: int, *, num_bytes: int) -> Iterator[None]:
     resource.prlimit(pid, resource.RLIMIT_FSIZE, (soft, hard))
 
 
-def test_a_run_outlives_a_full_disk_and_writes_again_when_there_is_room(ray: str, tmp_path: Path) -> None:
+def test_run_survives_full_disk_and_resumes_writing(ray: str, tmp_path: Path) -> None:
     with Run(tmp_path / "run", "swarm.num_peers=2", "train.local_steps=1000", address=ray) as run:
         run.wait_until_training()
         log = run.run_dir / "events.jsonl"
@@ -125,7 +123,7 @@ SMALL_DISK = 'mount -t tmpfs -o size=20m tmpfs "$1" && shift && exec "$@"'
     subprocess.run(["unshare", "--map-root-user", "--mount", "true"], check=False, capture_output=True).returncode != 0,
     reason="needs a kernel that lets this user make a mount namespace",
 )
-def test_a_disk_without_room_for_decoded_images_is_one_line_and_kills_nobody(tmp_path: Path) -> None:
+def test_data_prepare_on_full_disk_prints_one_line_error(tmp_path: Path) -> None:
     write_tiny_imagenet(tmp_path)
     (tmp_path / "cache").mkdir()
     words = ["data", "prepare", "configs/tiny_imagenet.yaml", f"data.root={tmp_path}", f"data.cache={tmp_path}/cache"]
@@ -145,7 +143,7 @@ NAMESPACE = ["unshare", "--map-root-user", "--net"]
     or subprocess.run([*NAMESPACE, "true"], check=False, capture_output=True).returncode != 0,
     reason="needs the command ip (iproute2), and a kernel that lets this user make a network namespace",
 )
-def test_a_swarm_trains_on_a_cluster_on_ipv6(tmp_path: Path) -> None:
+def test_swarm_trains_on_ipv6_cluster(tmp_path: Path) -> None:
     run_dir = tmp_path / "run"
     # whoever forks for other tests is not in that namespace
     alone = ["env", f"--unset={WORKERS}", f"--unset={COMMANDS}"]

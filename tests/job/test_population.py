@@ -68,7 +68,7 @@ def board(run: Run) -> EventMultiplexer:
     return read
 
 
-def test_a_hopeless_trial_continues_from_a_good_one_and_ends_well(population: Run) -> None:
+def test_bad_trial_copies_good_trial_and_reaches_high_accuracy(population: Run) -> None:
     assert f"{HOPELESS} continues from {GOOD} at step" in population.stderr
     hopeless = ranking(population)[HOPELESS]
     assert (hopeless["end"], hopeless["num_failures"]) == ("finished", 0)
@@ -77,7 +77,7 @@ def test_a_hopeless_trial_continues_from_a_good_one_and_ends_well(population: Ru
     assert any((taker[0], giver[0]) == ("2", "1") for taker, giver, *_ in map(json.loads, lines))
 
 
-def test_a_trial_continues_at_its_local_step_and_keeps_few_checkpoints(population: Run) -> None:
+def test_paused_trial_resumes_at_saved_step_and_keeps_few_checkpoints(population: Run) -> None:
     for trial in (GOOD, HOPELESS):
         started = [peer["local_step"] for peer in population.events("PeerStarted", trial=trial)]
         assert started[::2] == started[1::2], "peers of a swarm start alike"
@@ -89,7 +89,7 @@ def test_a_trial_continues_at_its_local_step_and_keeps_few_checkpoints(populatio
         assert 1 <= len(list((population.run_dir / trial).glob("checkpoint_*"))) <= 4
 
 
-def test_the_results_of_a_trial_form_one_history(population: Run) -> None:
+def test_trial_results_stay_in_step_order_after_copying_another_trial(population: Run) -> None:
     rows = list(csv.DictReader((population.run_dir / HOPELESS / "progress.csv").read_text().splitlines()))
     steps = [int(row["local_step"]) for row in rows]
     assert steps == sorted(steps)
@@ -98,7 +98,7 @@ def test_the_results_of_a_trial_form_one_history(population: Run) -> None:
     assert int(rows[taken_over]["bytes_sent"]) > 0
 
 
-def test_the_best_config_and_tensorboard_show_the_values_that_a_trial_ended_with(population: Run) -> None:
+def test_best_config_and_tensorboard_show_final_hyperparameters(population: Run) -> None:
     ended_with = json.loads((population.run_dir / "pbt_global.txt").read_text().splitlines()[-1])[5]["optimizer.lr"]
     assert ended_with != pytest.approx(0.0348, rel=0.01), "the copied value is perturbed"
     results = ranking(population)
@@ -113,7 +113,7 @@ def test_the_best_config_and_tensorboard_show_the_values_that_a_trial_ended_with
     assert {50, 300} <= set(steps)
 
 
-def test_an_interrupted_population_resumes_from_its_checkpoints(ray: str, tmp_path: Path) -> None:
+def test_interrupted_pbt_sweep_resumes_from_checkpoints(ray: str, tmp_path: Path) -> None:
     with Run(tmp_path / "sweep", *words(1, local_steps=200), command="tune", address=ray) as first:
         first.wait_for("PeerStarted", count=2, trial=GOOD)  # each has had one turn
         first.look()

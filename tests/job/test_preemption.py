@@ -59,7 +59,7 @@ def elastic(tmp_path_factory: pytest.TempPathFactory) -> Run:
     return run
 
 
-def test_a_run_begins_with_the_peers_that_have_room_and_others_come_when_it_is_there(elastic: Run) -> None:
+def test_run_starts_with_min_peers_and_grows_when_node_is_added(elastic: Run) -> None:
     first, second, third, *_ = elastic.events("PeerStarted")
     assert first["local_step"] == second["local_step"] == 0
     assert third["local_step"] > 0
@@ -68,7 +68,7 @@ def test_a_run_begins_with_the_peers_that_have_room_and_others_come_when_it_is_t
     assert notice["text"] == "there is room for 2 of 3 peers: the others will join later"
 
 
-def test_peers_of_a_node_that_is_drained_leave_soon_and_go_on_when_there_is_room(elastic: Run) -> None:
+def test_peer_on_drained_node_leaves_promptly_and_is_replaced(elastic: Run) -> None:
     (left,) = elastic.events("PeerLeft")
     assert left["is_replaced"]
     (notice,) = [each for each in elastic.events("Notice") if "is being drained" in each["text"]]
@@ -78,7 +78,7 @@ def test_peers_of_a_node_that_is_drained_leave_soon_and_go_on_when_there_is_room
     assert all(each["wall_time"] > left["wall_time"] for each in elastic.events("PeerLost")), "its node could go"
 
 
-def test_no_sample_of_theirs_is_lost_and_nobody_waits(elastic: Run) -> None:
+def test_draining_node_loses_no_samples_and_blocks_no_other_peer(elastic: Run) -> None:
     (left,) = elastic.events("PeerLeft")
     index, back = left["peer_index"], elastic.events("PeerStarted")[3]
     last = [each for each in progress(elastic, index) if each["wall_time"] <= left["wall_time"]][-1]
@@ -94,7 +94,7 @@ def test_no_sample_of_theirs_is_lost_and_nobody_waits(elastic: Run) -> None:
     assert max(each["blocked_s"] for each in others) < 0.5
 
 
-def test_peers_of_a_node_that_goes_without_notice_come_back_from_the_swarm(elastic: Run) -> None:
+def test_peer_on_killed_node_is_replaced_and_resumes_from_swarm(elastic: Run) -> None:
     lost = elastic.events("PeerLost")
     assert {each["cause"].splitlines()[0] for each in lost} <= {"its node died", "its process died"}
     assert all(each["is_replaced"] for each in lost)
@@ -103,9 +103,7 @@ def test_peers_of_a_node_that_goes_without_notice_come_back_from_the_swarm(elast
     assert back["local_step"] > 0
 
 
-def test_peers_whose_processes_are_told_to_end_leave_in_order_and_all_at_once_begin_again(
-    ray: str, tmp_path: Path
-) -> None:
+def test_peers_leave_gracefully_on_sigterm_and_restart_without_losing_progress(ray: str, tmp_path: Path) -> None:
     with Run(tmp_path / "run", "swarm.num_peers=2", *WIDE, address=ray) as run:
         run.wait_until_training()
         told = run.events("PeerStarted")[-1]
@@ -132,7 +130,7 @@ def test_peers_whose_processes_are_told_to_end_leave_in_order_and_all_at_once_be
         assert sorted(seen) == seen, "what it has seen is counted once"
 
 
-def test_a_run_ends_though_a_peer_that_left_has_found_no_other_place(tmp_path: Path) -> None:
+def test_run_finishes_when_drained_peer_cannot_be_replaced(tmp_path: Path) -> None:
     words = ["swarm.num_peers=2", "swarm.cpus_per_peer=1", *WIDE[:2], "train.local_steps=1000"]
     with start_cluster(NODE, NODE) as cluster, Run(tmp_path / "run", *words, address=cluster.address) as run:
         run.wait_until_training()

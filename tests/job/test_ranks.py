@@ -57,7 +57,7 @@ def finished(run_dir):
     return [event for event in events if event["event"] == "PeerFinished"]
 
 
-def test_a_peer_is_replaced_as_a_whole_whichever_rank_dies_and_resumes_from_a_checkpoint(ray, tmp_path):
+def test_whole_peer_is_replaced_when_any_rank_dies_and_run_can_resume(ray, tmp_path):
     words = (*PACED, *TWO_BY_TWO, "gossip.steps=10")
     with Run(tmp_path / "run", *words, "train.local_steps=1000000", address=ray) as run:
         run.wait_until_training()
@@ -89,7 +89,7 @@ def test_a_peer_is_replaced_as_a_whole_whichever_rank_dies_and_resumes_from_a_ch
     assert run.summary["merged_accuracy"] > 0.85
 
 
-def test_more_gpus_than_a_node_has_are_refused_in_one_line(tmp_path):
+def test_gpus_per_peer_above_largest_node_prints_one_line_error(tmp_path):
     with start_cluster({"num_cpus": 1, "num_gpus": 1}, {"num_cpus": 1, "num_gpus": 1}) as cluster:
         words = ("swarm.num_peers=1", "swarm.gpus_per_peer=2", "--run-dir", str(tmp_path / "run"))
         done = finish("train", *words, RAY_ADDRESS=cluster.address)
@@ -98,7 +98,7 @@ def test_more_gpus_than_a_node_has_are_refused_in_one_line(tmp_path):
     assert "swarm.gpus_per_peer=2 but the largest node has 1" in line
 
 
-def test_a_worker_with_two_gpus_is_a_peer_of_two_processes(folder):
+def test_worker_with_two_gpus_runs_as_one_peer_with_two_ranks(folder):
     (folder / "with_gpus.py").write_text(WITH_GPUS)
     with start_cluster({"num_cpus": 2, "num_gpus": 2}) as cluster:
         done = finish_in(folder, [sys.executable, "with_gpus.py"], environment={"RAY_ADDRESS": cluster.address})
@@ -107,7 +107,7 @@ def test_a_worker_with_two_gpus_is_a_peer_of_two_processes(folder):
     assert (end["local_step"], end["samples"]) == (10 * 57, 10 * 1798)  # 1,797 samples in batches of 2 times 16
 
 
-def test_the_ddp_script_is_one_peer_for_each_torchrun(folder):
+def test_each_torchrun_launch_of_ddp_script_forms_one_peer(folder):
     command, environment = [*TORCHRUN, "loops/ddp_script.py"], os.environ | LOOPBACK
     with (
         (folder / "stderr").open("w") as errors,
@@ -144,7 +144,7 @@ def with_two_processes(folder, name):
 
 
 @pytest.mark.parametrize(("name", "local_steps", "samples"), [("lightning", 120, 3750), ("transformers", 47, 752)])
-def test_a_trainer_with_two_processes_is_one_peer_of_a_driver(ray, folder, name, local_steps, samples):
+def test_two_process_trainer_forms_one_peer_under_driver(ray, folder, name, local_steps, samples):
     script = with_two_processes(folder, name)
     words = ["train", f"train.loop=loops.{script.stem}:main", *TWO_BY_TWO, "gossip.steps=10", "--run-dir", "run"]
     done = finish_forked(folder, ["ray-gossip", *words], within_s=300.0, environment={"RAY_ADDRESS": ray})
@@ -154,7 +154,7 @@ def test_a_trainer_with_two_processes_is_one_peer_of_a_driver(ray, folder, name,
 
 
 @pytest.mark.parametrize(("name", "launcher"), [("lightning", [sys.executable]), ("transformers", TORCHRUN)])
-def test_a_trainer_with_two_processes_is_one_peer_without_a_driver(folder, name, launcher):
+def test_two_process_trainer_forms_one_peer_without_driver(folder, name, launcher):
     done = finish_in(folder, [*launcher, str(with_two_processes(folder, name))], environment=LOOPBACK)
     assert done.returncode == 0, done
     assert done.stderr.count("ray_gossip: this is peer 0") == 1

@@ -51,14 +51,14 @@ def with_losses(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
     return run
 
 
-def test_each_loss_is_told_with_what_becomes_of_it(with_losses: Run) -> None:
+def test_lost_peers_are_reported_with_cause_and_replacement_status(with_losses: Run) -> None:
     lost = with_losses.events("PeerLost")
     assert [(each["peer_index"], each["is_replaced"]) for each in lost] == [(2, True), (2, True), (0, True)]
     assert [each["cause"].splitlines()[0] for each in lost[:2]] == 2 * ["its process died"]
     assert "swarm.silent_s=3" in lost[2]["cause"]
 
 
-def test_replacements_go_on_where_the_swarm_is(with_losses: Run) -> None:
+def test_replacements_resume_at_swarm_step_and_keep_sample_count(with_losses: Run) -> None:
     back = [each for each in with_losses.events("PeerStarted") if each["incarnation"]]
     assert [(each["peer_index"], each["incarnation"]) for each in back] == [(2, 1), (2, 2), (0, 1)]
     for started in back:
@@ -79,7 +79,7 @@ def test_replacements_go_on_where_the_swarm_is(with_losses: Run) -> None:
         assert started["samples"] == lost, "what was seen is counted once"
 
 
-def test_replacements_average_again(with_losses: Run) -> None:
+def test_replacement_averages_in_most_rounds(with_losses: Run) -> None:
     for started in (
         each for each in with_losses.events("PeerStarted") if each["incarnation"] and each["peer_index"] == 0
     ):
@@ -90,7 +90,7 @@ def test_replacements_average_again(with_losses: Run) -> None:
         assert len(missed) < 0.1 * len(together), missed
 
 
-def test_all_peers_finish_and_agree(with_losses: Run) -> None:
+def test_all_peers_finish_with_same_model_after_replacements(with_losses: Run) -> None:
     assert {end["peer_index"] for end in with_losses.events("PeerFinished")} == {0, 1, 2, 3}
     summary = with_losses.summary
     assert summary["final_outcome"] == ["averaged"] * 4
@@ -98,7 +98,7 @@ def test_all_peers_finish_and_agree(with_losses: Run) -> None:
     assert summary["merged_accuracy"] > 0.9
 
 
-def test_peers_that_are_lost_together_with_all_others_get_no_replacement(ray: str, tmp_path: Path) -> None:
+def test_losing_all_peers_at_once_fails_run_without_replacements(ray: str, tmp_path: Path) -> None:
     words = (*PACED, "swarm.num_peers=2", "train.local_steps=100000")
     with Run(tmp_path / "run", *words, address=ray) as run:
         run.wait_until_training()

@@ -47,7 +47,7 @@ def uninterrupted(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
     return train(folder, *ONE_PEER, "model.args.step_s=0", "--resume", address=ray)
 
 
-def test_one_peer_trains_alone(uninterrupted: Run) -> None:
+def test_single_peer_trains_from_scratch_when_resuming_in_empty_folder(uninterrupted: Run) -> None:
     assert uninterrupted.summary["merged_accuracy"] > 0.9
     assert {kind for kind, count in uninterrupted.summary["rounds"].items() if count} == {"alone"}
     assert uninterrupted.summary["troubles"] == []
@@ -55,7 +55,7 @@ def test_one_peer_trains_alone(uninterrupted: Run) -> None:
     assert not (uninterrupted.run_dir / "attempt-1").exists()
 
 
-def test_resume_without_a_complete_checkpoint_starts_from_scratch(uninterrupted: Run, ray: str, tmp_path: Path) -> None:
+def test_resume_without_complete_checkpoint_starts_from_scratch(uninterrupted: Run, ray: str, tmp_path: Path) -> None:
     shutil.copytree(uninterrupted.run_dir, tmp_path / "run")
     (tmp_path / "run" / "model.pt").unlink()  # as if it had been interrupted
     shutil.rmtree(tmp_path / "run" / "checkpoints")
@@ -65,9 +65,7 @@ def test_resume_without_a_complete_checkpoint_starts_from_scratch(uninterrupted:
     assert (tmp_path / "run" / "attempt-1" / "events.jsonl").exists()
 
 
-def test_one_peer_that_is_interrupted_ends_bit_for_bit_as_if_it_never_was(
-    uninterrupted: Run, ray: str, tmp_path: Path
-) -> None:
+def test_resumed_single_peer_matches_uninterrupted_run_bitwise(uninterrupted: Run, ray: str, tmp_path: Path) -> None:
     """First killed with its driver, which loses steps; then stopped gracefully, which loses none."""
     paced = (*ONE_PEER, "model.args.step_s=0.02")
     with Run(tmp_path / "run", *paced, address=ray) as run:
@@ -107,7 +105,7 @@ def test_one_peer_that_is_interrupted_ends_bit_for_bit_as_if_it_never_was(
     assert checkpoints(ray, tmp_path / "run").returncode == 0
 
 
-def test_a_swarm_goes_on_with_another_number_of_peers_and_counts_each_sample_once(ray: str, tmp_path: Path) -> None:
+def test_resume_with_different_peer_count_counts_each_sample_once(ray: str, tmp_path: Path) -> None:
     """Two peers are killed with their driver, and the latest checkpoint is damaged. Three resume and stop; then one."""
     words = ("model.factory=tests.job.networks:Slow", "checkpoint.every_steps=40", "gossip.steps=10")
     paced = (*words, "model.args.step_s=0.02", "train.local_steps=100000")
@@ -149,7 +147,7 @@ def test_a_swarm_goes_on_with_another_number_of_peers_and_counts_each_sample_onc
     assert run.summary["num_peers"] == 1
 
 
-def test_a_peer_that_is_done_waits_for_a_slower_one_and_both_are_saved_meanwhile(ray: str, tmp_path: Path) -> None:
+def test_checkpoints_include_finished_peer_waiting_for_slower_peer(ray: str, tmp_path: Path) -> None:
     """Both are saved by time and at the stop. Each resumes at its own step, and they end with one model."""
     words = (
         *("model.factory=tests.job.networks:Unlike", f"model.args.order={tmp_path / 'order'}", "swarm.num_peers=2"),
@@ -176,7 +174,7 @@ def test_a_peer_that_is_done_waits_for_a_slower_one_and_both_are_saved_meanwhile
     assert run.summary["final_outcome"] == ["averaged", "averaged"]
 
 
-def test_a_swarm_that_loses_all_peers_at_once_restarts_from_its_checkpoint(ray: str, tmp_path: Path) -> None:
+def test_swarm_restarts_from_checkpoint_after_losing_all_peers(ray: str, tmp_path: Path) -> None:
     words = (*PACED, "swarm.num_peers=2", "train.local_steps=600", "checkpoint.every_steps=50")
     with Run(tmp_path / "run", *words, address=ray) as run:
         saved = tmp_path / "run" / "checkpoints"

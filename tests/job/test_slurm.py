@@ -32,7 +32,7 @@ STEPS = "train.local_steps=3000"
 
 
 @pytest.mark.skipif(shutil.which("bash") is None, reason="needs bash")
-def test_a_job_that_times_out_saves_a_checkpoint_and_resumes_when_requeued(tmp_path: Path) -> None:
+def test_timed_out_job_saves_checkpoint_and_resumes_when_requeued(tmp_path: Path) -> None:
     for name, text in COMMANDS.items():
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(0o755)

@@ -20,7 +20,7 @@ STOP_S = 15.0  # promised
 END_OF_PROCESSES_S = 5.0
 
 
-def test_ctrl_c_on_a_terminal_ends_the_run_and_leaves_no_process(ray: str, tmp_path: Path) -> None:
+def test_ctrl_c_on_terminal_stops_run_and_leaves_no_process(ray: str, tmp_path: Path) -> None:
     with Run(tmp_path / "run", *ENDLESS, terminal=True, address=ray) as run:
         run.wait_until_training()
         assert sum("p2pd" in process.command for process in run.processes) == 2
@@ -33,7 +33,7 @@ def test_ctrl_c_on_a_terminal_ends_the_run_and_leaves_no_process(ray: str, tmp_p
 
 
 @pytest.mark.slow
-def test_sigterm_stops_the_run_as_ctrl_c_does_and_what_was_written_is_readable(ray: str, tmp_path: Path) -> None:
+def test_sigterm_stops_run_gracefully_and_leaves_readable_files(ray: str, tmp_path: Path) -> None:
     with Run(tmp_path / "run", *ENDLESS, address=ray) as run:
         run.wait_until_training()
         run.send(signal.SIGTERM)
@@ -74,7 +74,7 @@ def test_ctrl_c_while_peers_start_leaves_no_process(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_driver_that_is_killed_leaves_no_peer(tmp_path: Path) -> None:
+def test_peers_exit_when_driver_is_killed(tmp_path: Path) -> None:
     with Run(tmp_path / "run", *ENDLESS) as run:
         run.wait_until_training()
         run.send(signal.SIGKILL)
@@ -118,7 +118,7 @@ def casualties(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
 
 
 @pytest.mark.slow
-def test_a_peer_whose_network_process_dies_gets_a_new_one_and_continues(casualties: Run) -> None:
+def test_peer_restarts_killed_network_process_and_averages_again(casualties: Run) -> None:
     (notice,) = (each for each in casualties.events("Notice") if each.get("code") == "restarted")
     assert notice["peer_index"] == 2
     later = [
@@ -128,14 +128,14 @@ def test_a_peer_whose_network_process_dies_gets_a_new_one_and_continues(casualti
 
 
 @pytest.mark.slow
-def test_a_killed_peer_is_reported_in_2_s_and_leaves_nothing(casualties: Run) -> None:
+def test_killed_peer_is_promptly_reported_lost(casualties: Run) -> None:
     killed, _ = casualties.events("PeerLost")
     assert killed["peer_index"] == 0
     assert killed["cause"].startswith("its process died")
 
 
 @pytest.mark.slow
-def test_a_peer_that_raises_is_reported_with_its_cause(casualties: Run) -> None:
+def test_peer_exception_is_reported_with_message_and_location(casualties: Run) -> None:
     _, raised = casualties.events("PeerLost")
     assert raised["peer_index"] == 1
     cause, _, place = raised["cause"].splitlines()[0].partition(" (")
@@ -144,7 +144,7 @@ def test_a_peer_that_raises_is_reported_with_its_cause(casualties: Run) -> None:
 
 
 @pytest.mark.slow
-def test_the_other_peers_keep_averaging_and_finish(casualties: Run) -> None:
+def test_surviving_peers_keep_averaging_and_finish(casualties: Run) -> None:
     _, raised = casualties.events("PeerLost")
     later = [r for r in casualties.events("RoundReport") if r["wall_time"] > raised["wall_time"] + 1.0]
     assert any(report["outcome"] == "averaged" for report in later)
@@ -153,7 +153,7 @@ def test_the_other_peers_keep_averaging_and_finish(casualties: Run) -> None:
 
 
 @pytest.mark.slow
-def test_the_summary_names_the_lost_peers(casualties: Run) -> None:
+def test_summary_lists_lost_peers(casualties: Run) -> None:
     summary = casualties.summary
     assert [lost["peer_index"] for lost in summary["peers_lost"]] == [0, 1]
     assert summary["peer_accuracy"][:2] == [None, None]
@@ -162,7 +162,7 @@ def test_the_summary_names_the_lost_peers(casualties: Run) -> None:
 
 
 @pytest.mark.slow
-def test_a_swarm_in_which_no_peer_starts_fails_with_the_cause(ray: str, tmp_path: Path) -> None:
+def test_run_fails_with_cause_when_no_peer_starts(ray: str, tmp_path: Path) -> None:
     words = ("swarm.num_peers=2", "swarm.start_s=1.5", "model.factory=tests.job.networks:Late")
     with Run(tmp_path / "run", *words, address=ray) as run:
         assert run.finish(within_s=60.0).code == 1, run

@@ -20,7 +20,7 @@ def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_an_interrupted_run_is_read_and_continues(stored: Path, ray: str) -> None:
+def test_run_stored_by_earlier_version_can_be_inspected_and_resumed(stored: Path, ray: str) -> None:
     folder = stored / "run"
     assert "accuracy" in finish("status", str(folder)).stdout
     assert "averaged" in finish("why", str(folder)).stdout
@@ -32,7 +32,7 @@ def test_an_interrupted_run_is_read_and_continues(stored: Path, ray: str) -> Non
     assert run.summary["merged_accuracy"] > 0.95
 
 
-def test_an_interrupted_sweep_continues(stored: Path, ray: str) -> None:
+def test_sweep_stored_by_earlier_version_resumes_and_finishes(stored: Path, ray: str) -> None:
     with Run(stored / "sweep", "--resume", command="tune", address=ray) as sweep:
         assert sweep.finish().code == 0, sweep
     report = json.loads((stored / "sweep" / "report.json").read_text())

@@ -30,7 +30,7 @@ def quickstart(tmp_path_factory: pytest.TempPathFactory) -> Run:
     return run
 
 
-def test_the_quick_start_learns_digits_in_every_peer(quickstart: Run) -> None:
+def test_quickstart_reaches_high_accuracy_on_every_peer(quickstart: Run) -> None:
     summary = quickstart.summary
     assert summary["merged_accuracy"] >= 0.95
     assert len(summary["peer_accuracy"]) == 4
@@ -38,7 +38,7 @@ def test_the_quick_start_learns_digits_in_every_peer(quickstart: Run) -> None:
     assert summary["peers_lost"] == []
 
 
-def test_its_rounds_do_not_fail_and_bring_the_swarm_to_agreement(quickstart: Run) -> None:
+def test_quickstart_reaches_consensus_without_failed_rounds(quickstart: Run) -> None:
     summary = quickstart.summary
     assert summary["rounds"]["failed"] == 0
     assert summary["rounds"]["averaged"] > 100
@@ -47,13 +47,13 @@ def test_its_rounds_do_not_fail_and_bring_the_swarm_to_agreement(quickstart: Run
     assert summary["troubles"] == []
 
 
-def test_the_last_line_of_output_is_the_summary_file(quickstart: Run) -> None:
+def test_last_stdout_line_equals_summary_file(quickstart: Run) -> None:
     assert json.loads(quickstart.stdout.splitlines()[-1]) == quickstart.summary
     assert set(PROMISED_KEYS.split()) <= set(quickstart.summary)
     assert set(quickstart.summary["rounds"]) == {"averaged", "partial", "alone", "failed"}
 
 
-def test_the_terminal_shows_no_logs_of_ray_or_hivemind(quickstart: Run) -> None:
+def test_terminal_shows_no_ray_or_hivemind_logs(quickstart: Run) -> None:
     assert len(quickstart.stdout.splitlines()) == 1
     timed, summary = (
         re.compile(r" *\d+\.\d s  "),
@@ -65,7 +65,7 @@ def test_the_terminal_shows_no_logs_of_ray_or_hivemind(quickstart: Run) -> None:
     assert strange == []
 
 
-def test_the_plan_matches_the_run(quickstart: Run) -> None:
+def test_planned_traffic_and_contraction_match_measured_run(quickstart: Run) -> None:
     result = json.loads(finish("plan", "--run", str(quickstart.run_dir), "--json").stdout.splitlines()[-1])
     planned, measured = result["planned"], result["measured"]
     assert measured["sent_bytes"] == pytest.approx(planned["sent_bytes"], rel=0.05)
@@ -75,13 +75,13 @@ def test_the_plan_matches_the_run(quickstart: Run) -> None:
     assert measured["rounds_lost"] == measured["rounds_alone"] == 0
 
 
-def test_it_leaves_no_process(quickstart: Run) -> None:
+def test_finished_run_leaves_no_process(quickstart: Run) -> None:
     commands = [process.command for process in quickstart.processes]
     assert sum("p2pd" in command for command in commands) == 4
     wait_until_gone(quickstart.processes, within_s=5.0)
 
 
-def test_the_merged_model_loads_with_plain_torch_and_is_as_good_as_reported(quickstart: Run) -> None:
+def test_averaged_model_loads_with_plain_torch_and_matches_reported_accuracy(quickstart: Run) -> None:
     resolved = config.load(quickstart.run_dir / "config.yaml")
     dataset = data.load(resolved.data)
     model = models.build(resolved.model, in_shape=dataset.in_shape, num_classes=dataset.num_classes, seed=1)
@@ -92,7 +92,7 @@ def test_the_merged_model_loads_with_plain_torch_and_is_as_good_as_reported(quic
 
 
 @pytest.mark.parametrize("run", ["peer-00", "peer-01", "peer-02", "peer-03", "swarm"])
-def test_tensorboard_has_the_curves_of_every_peer_and_of_the_swarm(run: str, quickstart: Run) -> None:
+def test_tensorboard_has_curves_for_every_peer_and_swarm(run: str, quickstart: Run) -> None:
     curves = EventAccumulator(str(quickstart.run_dir / run))
     curves.Reload()
     assert len(curves.Scalars("train/loss")) > 3
@@ -105,20 +105,20 @@ def test_tensorboard_has_the_curves_of_every_peer_and_of_the_swarm(run: str, qui
         assert "swarm/who_met_whom" in curves.Tags()["images"]
 
 
-def test_it_ends_with_a_checkpoint_from_which_a_longer_run_continues(quickstart: Run) -> None:
+def test_finished_run_saves_checkpoint_at_final_step(quickstart: Run) -> None:
     (manifest,) = quickstart.run_dir.glob("checkpoints/*/manifest.json")
     steps = config.load(quickstart.run_dir / "config.yaml").train.local_steps
     assert [peer["local_step"] for peer in json.loads(manifest.read_text())["peers"]] == [steps] * 4
 
 
-def test_the_summary_lists_what_was_averaged(quickstart: Run) -> None:
+def test_summary_lists_averaged_tensors(quickstart: Run) -> None:
     summary = quickstart.summary
     assert len(summary["averaged"]) == summary["averaged_tensors"] == 8
     assert {part["kind"] for part in summary["averaged"]} == {"parameter"}
     assert sum(part["num_bytes"] for part in summary["averaged"]) == summary["averaged_bytes"]
 
 
-def test_the_saved_config_equals_the_original(quickstart: Run) -> None:
+def test_saved_config_equals_original_config(quickstart: Run) -> None:
     assert config.load(quickstart.run_dir / "config.yaml") == config.load(ROOT / "configs" / "quickstart.yaml")
 
 
@@ -132,7 +132,7 @@ def test_six_peers_train_in_groups_of_up_to_four(ray: str, tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_skewed_shards_are_plotted_and_the_averaged_model_beats_the_peers(ray: str, tmp_path: Path) -> None:
+def test_skewed_shards_are_plotted_and_averaged_model_beats_mean_peer_accuracy(ray: str, tmp_path: Path) -> None:
     """After 90 steps without a round, each peer knows little beyond its own classes, but their mean knows all.
 
     There is only one round, because a later one shortly before a slow peer's end would make the peers alike.
@@ -157,7 +157,7 @@ def test_skewed_shards_are_plotted_and_the_averaged_model_beats_the_peers(ray: s
 
 
 @pytest.mark.slow
-def test_a_warning_appears_on_the_screen_in_the_files_and_in_tensorboard(ray: str, tmp_path: Path) -> None:
+def test_round_timeout_warning_appears_in_terminal_files_and_tensorboard(ray: str, tmp_path: Path) -> None:
     """Every round times out, because encoding to int8 takes longer than 1 ms."""
     words = ("swarm.num_peers=2", "train.local_steps=200", "gossip.steps=5", "gossip.allreduce_s=0.001")
     run = train(tmp_path / "run", *words, "model.name=resnet20", "gossip.compression=int8", address=ray)
@@ -173,7 +173,7 @@ def test_a_warning_appears_on_the_screen_in_the_files_and_in_tensorboard(ray: st
 
 
 @pytest.mark.slow
-def test_a_run_that_diverges_ends_with_the_cause(ray: str, tmp_path: Path) -> None:
+def test_diverged_run_fails_with_cause_and_saves_no_model(ray: str, tmp_path: Path) -> None:
     """train.report_s is long, so that a round detects the divergence before a progress report does."""
     words = ("swarm.num_peers=2", "train.local_steps=5000", "gossip.steps=10", "optimizer.lr=1000", "train.report_s=60")
     with Run(tmp_path / "run", *words, address=ray) as run:
@@ -196,21 +196,21 @@ def hivemind_run(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
 
 
 @pytest.mark.slow
-def test_engine_hivemind_trains_an_odd_swarm(hivemind_run: Run) -> None:
+def test_hivemind_engine_trains_odd_number_of_peers(hivemind_run: Run) -> None:
     assert hivemind_run.summary["engine"] == "hivemind"
     assert hivemind_run.summary["merged_accuracy"] > 0.9
     assert any("gossip.exact_every" in notice["text"] for notice in hivemind_run.events("Notice"))
 
 
 @pytest.mark.slow
-def test_engine_hivemind_averages_no_more_often_than_gossip_steps(hivemind_run: Run) -> None:
+def test_hivemind_engine_averages_at_most_once_per_gossip_interval(hivemind_run: Run) -> None:
     for peer_index in range(3):
         steps = [r["local_step"] for r in hivemind_run.events("RoundReport") if r["peer_index"] == peer_index]
         assert 2 <= len(steps) <= 12
 
 
 @pytest.mark.slow
-def test_engine_hivemind_sends_the_bytes_of_an_all_reduce(hivemind_run: Run) -> None:
+def test_hivemind_engine_traffic_matches_all_reduce_cost(hivemind_run: Run) -> None:
     """Each peer of a group of M sends (M - 1) / M of the model to others, and as much of the mean back to them."""
     rounds = [report for report in hivemind_run.events("RoundReport") if report["outcome"] == "averaged"]
     model_bytes = hivemind_run.summary["averaged_bytes"]
@@ -220,7 +220,7 @@ def test_engine_hivemind_sends_the_bytes_of_an_all_reduce(hivemind_run: Run) -> 
 
 
 @pytest.mark.slow
-def test_engine_hivemind_ends_soon_after_its_first_peer_is_done(hivemind_run: Run) -> None:
+def test_hivemind_engine_finishes_soon_after_first_peer_finishes(hivemind_run: Run) -> None:
     """A round that lacks a peer waits up to twice gossip.matchmaking_s, not hivemind's default of 30 s."""
     began = min(event["wall_time"] for event in hivemind_run.events("PeerStarted"))
     done = [

@@ -75,7 +75,7 @@ def disturbed(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
     return run
 
 
-def test_the_report_names_the_best_trial_with_its_config_and_plots(sweep: Run) -> None:
+def test_sweep_reports_best_trial_and_writes_config_and_plots(sweep: Run) -> None:
     result = report(sweep)
     assert result == json.loads((sweep.run_dir / "report.json").read_text())
     assert result["best"]["trial"] == "trial-001"
@@ -88,21 +88,21 @@ def test_the_report_names_the_best_trial_with_its_config_and_plots(sweep: Run) -
 
 
 @pytest.mark.slow
-def test_a_trial_whose_peer_dies_finishes(disturbed: Run) -> None:
+def test_trial_finishes_after_losing_one_peer(disturbed: Run) -> None:
     (baseline,) = (each for each in report(disturbed)["ranking"] if each["baseline"] == "all")
     assert (baseline["trial"], baseline["end"], baseline["metrics"]["local_step"]) == ("trial-001", "finished", 600)
     assert [lost["peer_index"] for lost in disturbed.events("PeerLost", trial="trial-001")] == [0]
 
 
 @pytest.mark.slow
-def test_a_trial_whose_driver_is_killed_is_started_again(disturbed: Run) -> None:
+def test_trial_is_retried_after_driver_is_killed(disturbed: Run) -> None:
     (retried,) = (each for each in report(disturbed)["ranking"] if each["trial"] == "trial-002")
     assert (retried["end"], retried["num_failures"]) == ("finished", 1)
     assert len(disturbed.events("PeerStarted", trial="trial-002")) == 2
     assert len(disturbed.events("PeerStarted", trial="trial-002/attempt-1")) == 2
 
 
-def test_a_hopeless_trial_is_stopped_early_and_stays_readable(sweep: Run) -> None:
+def test_bad_trial_is_stopped_early_and_still_writes_summary(sweep: Run) -> None:
     (hopeless,) = (each for each in report(sweep)["ranking"] if each["end"] == "stopped_early")
     assert hopeless["values"]["optimizer.lr"] == 1e-7
     assert 50 <= hopeless["metrics"]["local_step"] < 600
@@ -110,7 +110,7 @@ def test_a_hopeless_trial_is_stopped_early_and_stays_readable(sweep: Run) -> Non
     assert summary["merged_accuracy"] is None
 
 
-def test_trial_folders_have_the_layout_of_tune(sweep: Run) -> None:
+def test_trial_folders_follow_ray_tune_layout(sweep: Run) -> None:
     for trial in ("trial-001", "trial-002"):
         folder = sweep.run_dir / trial
         assert json.loads((folder / "params.json").read_text())["gossip.alpha"] == 0.9
@@ -119,7 +119,7 @@ def test_trial_folders_have_the_layout_of_tune(sweep: Run) -> None:
         assert {"peer_accuracy", "merged_accuracy", "bytes_sent", "consensus_distance", "local_step"} <= set(rows[0])
 
 
-def test_tensorboard_has_the_hparams_of_every_trial_and_the_curves_of_its_peers(sweep: Run) -> None:
+def test_tensorboard_has_hparams_and_peer_curves_for_every_trial(sweep: Run) -> None:
     board = EventMultiplexer().AddRunsFromDirectory(str(sweep.run_dir))
     board.Reload()
     sessions = board.PluginRunToTagToContent(metadata.PLUGIN_NAME)
@@ -134,7 +134,7 @@ def test_tensorboard_has_the_hparams_of_every_trial_and_the_curves_of_its_peers(
 
 
 @pytest.mark.slow
-def test_an_interrupted_sweep_resumes_its_unfinished_trial_from_a_checkpoint(ray: str, tmp_path: Path) -> None:
+def test_interrupted_sweep_resumes_unfinished_trial_from_checkpoint(ray: str, tmp_path: Path) -> None:
     words = (
         "swarm.num_peers=1",
         *PACED,
@@ -171,7 +171,7 @@ def test_an_interrupted_sweep_resumes_its_unfinished_trial_from_a_checkpoint(ray
 
 
 @pytest.mark.slow
-def test_a_sweep_fails_if_all_its_trials_fail(ray: str, tmp_path: Path) -> None:
+def test_sweep_fails_when_all_trials_fail(ray: str, tmp_path: Path) -> None:
     words = ("swarm.num_peers=1", "gossip.steps=10", "space.optimizer.lr.grid=[1000]", "tune.max_failures=0")
     with Run(tmp_path / "sweep", *words, command="tune", address=ray) as run:
         assert run.finish().code == 1, run
@@ -183,7 +183,7 @@ def test_a_sweep_fails_if_all_its_trials_fail(ray: str, tmp_path: Path) -> None:
     assert (run.run_dir / "trial-001" / "attempt-1").is_dir()
 
 
-def test_a_folder_that_holds_a_sweep_is_not_overwritten(tmp_path: Path) -> None:
+def test_run_dir_of_earlier_sweep_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "sweep.yaml").touch()
     done = finish("tune", "configs/tune_digits.yaml", "--run-dir", str(tmp_path), within_s=60.0)
     assert (done.returncode, done.stdout) == (2, "")

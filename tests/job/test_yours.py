@@ -27,7 +27,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_custom_transformer_and_data_set_train_from_a_config(ray: str, folder: Path) -> None:
+def test_custom_transformer_and_dataset_train_from_config(ray: str, folder: Path) -> None:
     cluster = {"RAY_ADDRESS": ray}
     waits = ("gossip.overlap=false", "gossip.matchmaking_s=20")  # otherwise a busy machine has fewer rounds
     words = [SCRIPT, "train", "charlm/config.yaml", *waits, "--run-dir", "run", "--json"]
@@ -40,7 +40,7 @@ def test_a_custom_transformer_and_data_set_train_from_a_config(ray: str, folder:
 
 
 @pytest.mark.slow
-def test_a_custom_regression_with_metrics_trains_from_a_config(ray: str, tmp_path: Path) -> None:
+def test_custom_regression_with_metrics_trains_from_config(ray: str, tmp_path: Path) -> None:
     shutil.copytree(ROOT / "tests" / "yours" / "diabetes", tmp_path / "diabetes")
     command = [SCRIPT, "train", "diabetes/config.yaml", "--run-dir", "run", "--tensorboard"]
     done = finish_in(tmp_path, command, environment={"RAY_ADDRESS": ray})
@@ -56,7 +56,7 @@ def test_a_custom_regression_with_metrics_trains_from_a_config(ray: str, tmp_pat
 
 
 @pytest.mark.slow
-def test_a_mistake_that_only_peers_can_detect_is_one_line(ray: str, folder: Path) -> None:
+def test_dataset_error_detected_by_peers_prints_one_line_error(ray: str, folder: Path) -> None:
     config, run_dir = str(folder / "charlm" / "config.yaml"), str(folder / "run")
     words = [config, "swarm.num_peers=1", "data.args.num_characters=10", "--run-dir", run_dir]
     done = finish_in(ROOT, [SCRIPT, "train", *words], environment={"PYTHONPATH": str(folder), "RAY_ADDRESS": ray})
@@ -67,7 +67,7 @@ def test_a_mistake_that_only_peers_can_detect_is_one_line(ray: str, folder: Path
 
 
 @pytest.mark.slow
-def test_a_script_trains_on_its_own_ray_and_runs_loops_in_actors(
+def test_script_trains_on_existing_ray_and_runs_loops_in_actors(
     folder: Path,
 ) -> None:
     shutil.copy(ROOT / "tests" / "yours" / "script.py", folder)
@@ -98,7 +98,7 @@ TWO_PEERS = (
     ("kind", "at_least", "averaged_bytes"),
     [("Frozen", 0.85, 4 * 650), ("Several", 0.9, 4 * 5002)],
 )
-def test_the_averaged_model_is_as_accurate_as_its_peers(
+def test_averaged_model_is_as_accurate_as_best_peer(
     kind: str, at_least: float, averaged_bytes: int, ray: str, tmp_path: Path
 ) -> None:
     run = train(tmp_path / "run", *TWO_PEERS, f"model.factory=tests.zoo:{kind}", address=ray)

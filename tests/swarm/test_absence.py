@@ -42,7 +42,7 @@ def wait_for_rounds(loops: Sequence[RemotePeer], number: int) -> None:
     wait_until(lambda: all(loop.call(num_averaged) >= rounds for loop, rounds in zip(loops, wanted, strict=True)))
 
 
-def test_a_resumed_peer_loads_the_model_of_those_that_kept_training() -> None:
+def test_suspended_peer_loads_current_swarm_model_after_waking() -> None:
     loops = [RemotePeer(LightSleeper)]
     try:
         loops[0].receive()

@@ -70,7 +70,7 @@ def assert_equal(one: Snapshot, other: Snapshot) -> None:
 
 
 @pytest.mark.slow
-def test_a_snapshot_is_the_state_between_two_local_steps_at_whatever_moment_it_is_taken() -> None:
+def test_snapshots_taken_during_training_match_state_at_step_boundary() -> None:
     options = settings(1, *SLOW, "train.local_steps=100")  # slow: that a busy machine lets a thread wait, too
     with start_workers(options) as (peer,):
         assert_equal(opened(peer.call(Worker.snapshot)), alone_up_to(options, 0))
@@ -82,7 +82,7 @@ def test_a_snapshot_is_the_state_between_two_local_steps_at_whatever_moment_it_i
         assert_equal(taken[local_step], alone_up_to(options, local_step))
 
 
-def test_peers_that_start_from_a_snapshot_have_exactly_its_parameters_and_go_on_at_its_local_step() -> None:
+def test_peers_resume_from_snapshot_with_same_parameters_and_step() -> None:
     options = settings(2, *SLOW, "train.local_steps=100", "gossip.steps=7")
     with start_workers(settings(1, *SLOW, "train.local_steps=60")) as (source,):
         source.call(run)
@@ -102,13 +102,13 @@ def test_peers_that_start_from_a_snapshot_have_exactly_its_parameters_and_go_on_
             assert all((record.accuracy or 0) > 0.5 for record in records if isinstance(record, Evaluation))
 
 
-def test_the_engine_of_hivemind_is_refused_a_snapshot() -> None:
+def test_hivemind_engine_rejects_starting_from_snapshot() -> None:
     with pytest.raises(ConfigError, match="engine=hivemind cannot go on from a snapshot"):
         WorkerSpec(settings(1, "engine=hivemind"), None, snapshot=b"").build_loop()
 
 
 @pytest.mark.slow
-def test_round_numbers_go_on_through_two_resumptions(tmp_path):
+def test_round_numbers_continue_across_two_resumes(tmp_path):
     resumed, first_rounds = None, []
     for local_steps in (30, 60, 90):
         options = settings(1, *SLOW, f"train.local_steps={local_steps}", "checkpoint.every_steps=30", "gossip.steps=5")
@@ -140,7 +140,7 @@ class Overflowing(nn.Sequential):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("recovers", [True, False])
-def test_a_peer_whose_updates_all_overflow_takes_over_the_model_of_another(tmp_path, recovers):
+def test_peer_with_persistent_fp16_overflow_is_restored_from_donor_or_raises(tmp_path, recovers):
     arguments = f"model.args={{order: {tmp_path / 'order'}, until: {60 if recovers else 10**6}}}"
     options = settings(
         2, f"model.factory={__name__}:Overflowing", arguments, "train.precision=fp16", "train.local_steps=200"

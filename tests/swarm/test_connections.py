@@ -155,7 +155,7 @@ def listening_ports(peer: GossipPeer) -> set[int]:
     return {each.laddr.port for each in process.net_connections("tcp") if each.status == psutil.CONN_LISTEN}
 
 
-def test_a_peer_keeps_its_connections_and_closes_its_listening_ports() -> None:
+def test_peers_keep_direct_connections_and_close_listening_ports() -> None:
     with start_swarm(blocking(3), SIZE) as peers:
         for seeds in ([0, 1, 2], [3, 4, 5], [6, 7, 8]):
             peers.call_with_per_peer_argument(fill, seeds)

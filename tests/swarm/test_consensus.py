@@ -57,7 +57,7 @@ class Course:
         return [consensus_distance(states) / float(np.linalg.norm(states.mean(axis=0))) for states in whole]
 
 
-def test_real_peers_send_fewer_bytes_and_their_true_distance_stays_below_the_target() -> None:
+def test_consensus_control_reduces_traffic_and_keeps_distance_below_target() -> None:
     usual = Course()
     target = 2 * max(usual.distances())
     controlled = Course(f"gossip.consensus_target={target}")

@@ -122,7 +122,7 @@ def nodes(*identities: Path | None) -> Iterator[list[RemotePeer]]:
             node.close()
 
 
-def test_unreadable_and_endless_records_are_not_stored_and_do_not_hide_others() -> None:
+def test_dht_rejects_malformed_and_long_lived_records_and_keeps_valid_ones() -> None:
     with nodes(None, None) as (first, second):
         for name, (value, holds_s) in BAD_ONES.items():
             assert second.call(Node.spoil, value, BAD, holds_s) is False, name
@@ -130,7 +130,7 @@ def test_unreadable_and_endless_records_are_not_stored_and_do_not_hide_others() 
         assert first.call(Node.read) == second.call(Node.read) == {first.call(Node.name): {"round": 3}, BAD: 1}
 
 
-def test_a_command_larger_than_the_pipe_buffer_is_answered() -> None:
+def test_dht_answers_command_larger_than_pipe_buffer() -> None:
     """Unpatched, hivemind reads the first 64 KB, takes the rest for another command, and never answers."""
     with nodes(None, None) as (first, second):
         assert first.call(Node.store_long, 60_000)
@@ -140,7 +140,7 @@ def test_a_command_larger_than_the_pipe_buffer_is_answered() -> None:
         assert second.call(Node.read) == {first.call(Node.name): {"round": 3}}
 
 
-def test_a_flood_of_records_takes_bounded_memory_and_members_can_still_renew() -> None:
+def test_record_flood_uses_bounded_memory_and_does_not_block_renewal() -> None:
     with nodes(None, None) as (first, second):
         before = first.call(Node.megabytes)
         stored = second.call(Node.flood, 3000)
@@ -149,7 +149,7 @@ def test_a_flood_of_records_takes_bounded_memory_and_members_can_still_renew() -
         assert first.call(Node.store)
 
 
-def test_nobody_stores_in_the_name_of_another_or_for_all(tmp_path: Path) -> None:
+def test_dht_rejects_forged_and_unsigned_records(tmp_path: Path) -> None:
     with nodes(tmp_path / "one", tmp_path / "other") as (first, second):
         for name in (first.call(Node.name), None, second.call(Node.name)):  # the last one is unsigned
             assert second.call(Node.spoil, READABLE, name) is False
@@ -192,7 +192,7 @@ def store_from_a_child(node: Node) -> bool:
     return bool(here.recv())
 
 
-def test_commands_are_answered_without_passing_descriptors_and_also_for_a_forked_child() -> None:
+def test_dht_commands_pass_no_file_descriptors_and_work_in_forked_child() -> None:
     with nodes(None) as (node,):
         node.call(check_commands)
         assert node.call(store_from_a_child)
@@ -225,7 +225,7 @@ class SkewedNode:
         (2.0, ""),
     ],
 )
-def test_a_wrong_clock_is_reported_in_one_line(ahead_s: float, line: str) -> None:
+def test_excessive_clock_skew_is_reported_in_one_line(ahead_s: float, line: str) -> None:
     with (
         nodes(None) as (first,),
         RemotePeerGroup([RemotePeer(SkewedNode, first.call(Node.addresses), ahead_s)]) as (late,),

@@ -30,7 +30,7 @@ def restored_by_loss(peer: GossipPeer) -> torch.Tensor:
     return peer.get_values()
 
 
-def test_a_diverged_peer_is_restored_until_max_restores(swarm: RemotePeerGroup) -> None:
+def test_diverged_peer_is_restored_up_to_max_restores_times(swarm: RemotePeerGroup) -> None:
     swarm.call_with_per_peer_argument(GossipPeer.set_values, [values_of(0, SIZE), values_of(1, SIZE)])
     swarm[1].call(diverge)
     first, second = swarm.call_all(gossip)
@@ -51,7 +51,7 @@ def test_a_diverged_peer_is_restored_until_max_restores(swarm: RemotePeerGroup) 
 
 
 @pytest.mark.slow
-def test_if_all_peers_diverge_each_fails_with_the_cause(swarm: RemotePeerGroup) -> None:
+def test_every_peer_raises_with_cause_when_all_peers_diverge(swarm: RemotePeerGroup) -> None:
     swarm.call_all(diverge)
     for peer in swarm:
         peer.send(gossip)
@@ -62,7 +62,7 @@ def test_if_all_peers_diverge_each_fails_with_the_cause(swarm: RemotePeerGroup) 
 
 
 @pytest.mark.slow
-def test_a_non_finite_loss_triggers_a_restore(swarm: RemotePeerGroup) -> None:
+def test_restore_after_non_finite_loss_loads_donor_snapshot(swarm: RemotePeerGroup) -> None:
     swarm.call_with_per_peer_argument(GossipPeer.set_values, [values_of(0, SIZE), values_of(1, SIZE)])
     assert [ended.report.outcome for ended in swarm.call_all(gossip)] == ["averaged", "averaged"]
     swarm[1].call(GossipPeer.set_values, values_of(2, SIZE))
@@ -76,7 +76,7 @@ def restored_and_kept(peer: GossipPeer) -> tuple[torch.Tensor, torch.Tensor, tor
 
 
 @pytest.mark.slow
-def test_a_restore_resets_outer_momentum_and_keeps_the_reference_of_compression() -> None:
+def test_restore_resets_outer_momentum_and_keeps_compression_reference() -> None:
     """Otherwise momentum would pull the peer back to where it diverged."""
     config = blocking(2, "gossip.outer=nesterov", "gossip.compression=int8")
     with start_swarm(config, SIZE) as swarm:

@@ -42,7 +42,7 @@ def forked(function: Callable[[], object]) -> int:
     return code_of(pid)
 
 
-def test_a_network_process_ends_if_its_training_process_is_already_dead() -> None:
+def test_network_process_exits_if_training_process_is_already_dead() -> None:
     gone = subprocess.Popen(["true"])
     gone.wait()
     wire: Any = SimpleNamespace(other=(gone.pid, os.getuid()))
@@ -50,7 +50,7 @@ def test_a_network_process_ends_if_its_training_process_is_already_dead() -> Non
     assert forked(lambda: NetworkServer(wire, folder=None)._exit_if_process_dies(network)) == 0
 
 
-def test_a_network_process_inherits_the_cpu_affinity_of_its_training_process(tmp_path: Path) -> None:
+def test_network_process_inherits_cpu_affinity_of_training_process(tmp_path: Path) -> None:
     """Under Slurm, each task of a job may have its own cores."""
     theirs = {min(os.sched_getaffinity(0))}
 
@@ -72,7 +72,7 @@ def test_a_network_process_inherits_the_cpu_affinity_of_its_training_process(tmp
         os.close(descriptor)
 
 
-def test_the_fork_server_forks_even_if_the_disk_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fork_server_forks_when_disk_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     def full(**_: object) -> str:
         raise OSError(28, "No space left on device")
 
@@ -89,7 +89,7 @@ def test_the_fork_server_forks_even_if_the_disk_is_full(monkeypatch: pytest.Monk
         os.close(descriptor)
 
 
-def test_a_hung_fork_server_is_replaced_and_its_children_survive(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_fork_server_is_replaced_without_killing_children(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "fork_server_address", lambda: f"\0ray_gossip.{os.getpid()}")
     gc.collect()  # closes files of earlier tests
     num_open = len(list(Path("/proc/self/fd").iterdir()))
@@ -106,7 +106,7 @@ def test_a_hung_fork_server_is_replaced_and_its_children_survive(monkeypatch: py
     assert len(list(Path("/proc/self/fd").iterdir())) <= num_open
 
 
-def test_a_folder_is_removed_although_a_process_still_writes_to_it(tmp_path: Path) -> None:
+def test_folder_cleanup_succeeds_despite_concurrent_writes(tmp_path: Path) -> None:
     """The children of a killed network process end a moment after it."""
     folder, ends_at = tmp_path / "folder", time.monotonic() + 0.5
 
@@ -130,7 +130,7 @@ def test_a_folder_is_removed_although_a_process_still_writes_to_it(tmp_path: Pat
         ends_at = time.monotonic() + 0.1
 
 
-def test_a_network_process_leaves_no_folder_if_its_fork_server_was_killed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_network_process_folder_is_removed_after_fork_server_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "fork_server_address", lambda: f"\0ray_gossip.{os.getpid()}")
     for end in (client.NetworkProcess.shutdown, client.NetworkProcess.kill):
         process = client.NetworkProcess()

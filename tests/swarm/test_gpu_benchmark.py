@@ -16,7 +16,7 @@ PROGRAM = Path(__file__).parents[2] / "benchmarks" / "gpu.py"
 ENV = {**os.environ, "CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1"}
 
 
-def test_it_measures_everything_once_on_a_cpu() -> None:
+def test_tiny_benchmark_reports_all_measurements_on_cpu() -> None:
     ended = subprocess.run([sys.executable, PROGRAM, "--tiny"], capture_output=True, text=True, timeout=300, env=ENV)
     assert ended.returncode == 0, f"{ended.stdout[-2000:]}{ended.stderr[-2000:]}"
     found = json.loads(ended.stdout.splitlines()[-1])
@@ -26,7 +26,7 @@ def test_it_measures_everything_once_on_a_cpu() -> None:
     assert found["peers"]["2"]["averaged"] > 0
 
 
-def test_without_a_gpu_it_says_what_to_do() -> None:
+def test_benchmark_without_gpu_fails_and_suggests_tiny_option() -> None:
     ended = subprocess.run([sys.executable, PROGRAM], capture_output=True, text=True, timeout=60, env=ENV)
     assert ended.returncode == 2
     assert "no GPU found: use --tiny to check the program on a CPU" in ended.stderr

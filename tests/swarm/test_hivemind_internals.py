@@ -42,7 +42,7 @@ def source(function: Callable[..., Any]) -> str:
     return " ".join(inspect.getsource(function).split())
 
 
-def test_the_version_is_the_reviewed_one() -> None:
+def test_installed_hivemind_version_matches_reviewed_version() -> None:
     major, minor, *_ = importlib.metadata.version("hivemind").split(".")
     assert (major, minor) == ("1", "1")
 
@@ -63,16 +63,16 @@ def test_the_version_is_the_reviewed_one() -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else None,
 )
-def test_signatures_are_unchanged(owner: type, name: str, expected: list[str]) -> None:
+def test_hivemind_method_signatures_are_unchanged(owner: type, name: str, expected: list[str]) -> None:
     assert parameters(getattr(owner, name)) == expected
 
 
-def test_a_group_is_known_by_its_id_members_and_gathered_data() -> None:
+def test_group_info_holds_id_peer_ids_and_gathered_data() -> None:
     info = GroupInfo(b"group", (PeerID(b"A"), PeerID(b"B")), (b"", b""))
     assert (info.group_id, info.peer_ids, info.gathered) == (b"group", (PeerID(b"A"), PeerID(b"B")), (b"", b""))
 
 
-def test_messages_have_the_fields_that_we_fill() -> None:
+def test_protobuf_messages_have_required_fields_and_codes() -> None:
     assert {"code", "group_id", "tensor_part", "weight"} <= set(averaging_pb2.AveragingData.DESCRIPTOR.fields_by_name)
     assert {"schema_hash", "group_key", "gather"} <= set(averaging_pb2.JoinRequest.DESCRIPTOR.fields_by_name)
     assert {"code", "group_id", "gathered"} <= set(averaging_pb2.MessageFromLeader.DESCRIPTOR.fields_by_name)
@@ -80,7 +80,7 @@ def test_messages_have_the_fields_that_we_fill() -> None:
     assert {"AVERAGED_PART", "INTERNAL_ERROR", "BEGIN_ALLREDUCE", "NO_CODE"} <= set(codes)
 
 
-def test_the_averager_still_waits_for_pending_groups() -> None:
+def test_hivemind_averager_still_waits_for_pending_groups() -> None:
     text = source(DecentralizedAverager.rpc_aggregate_part)
     assert "self._running_groups" in text
     assert "await self._pending_groups_registered.wait()" in text
@@ -91,7 +91,7 @@ def test_the_averager_still_waits_for_pending_groups() -> None:
     )
 
 
-def test_averagers_are_processes_whose_start_method_can_be_overridden() -> None:
+def test_averager_is_process_with_overridable_start_method() -> None:
     assert issubclass(DecentralizedAverager, BaseProcess)
     assert _InstrumentedAverager._Popen is ForkStartMixin._Popen
     assert issubclass(hivemind.DHT, BaseProcess)
@@ -105,7 +105,7 @@ def test_rpc_handlers_are_collected_per_class() -> None:
     assert "rpc_meet" not in {handler.method_name for handler in DecentralizedAverager._rpc_handlers or []}
 
 
-def test_the_dht_accepts_the_arguments_of_start_dht() -> None:
+def test_hivemind_dht_accepts_arguments_passed_by_start_dht() -> None:
     names = parameters(hivemind.DHT.__init__)
     assert {"initial_peers", "start", "kwargs"} <= set(names)
     asked = {"host_maddrs", "startup_timeout", "use_auto_relay", "use_relay", "nat_port_map", "auto_nat"}
@@ -118,7 +118,7 @@ def test_the_dht_accepts_the_arguments_of_start_dht() -> None:
 @pytest.mark.filterwarnings("ignore:path is deprecated:DeprecationWarning")
 @pytest.mark.filterwarnings("ignore:unclosed <StreamWriter:ResourceWarning")
 @pytest.mark.parametrize("is_relay", [True, False])
-def test_a_daemon_relays_only_if_asked_to(is_relay: bool) -> None:
+def test_libp2p_daemon_relays_only_when_relay_is_enabled(is_relay: bool) -> None:
     async def test() -> None:
         daemons = [await start_daemon(use_relay=each) for each in (is_relay, False)]
         try:
@@ -150,7 +150,7 @@ def test_a_daemon_relays_only_if_asked_to(is_relay: bool) -> None:
         b"",
     ],
 )
-def test_an_announced_address_that_cannot_be_dialed_is_dropped(address: bytes) -> None:
+def test_undialable_announced_address_is_dropped(address: bytes) -> None:
     """A member may announce anything."""
     assert _full_address(address, PEER) == ""
     assert _full_address(bytes([4, 8, 8, 8, 8, 6, 0, 9]), PEER) == f"/ip4/8.8.8.8/tcp/9/p2p/{PEER}"
@@ -158,7 +158,7 @@ def test_an_announced_address_that_cannot_be_dialed_is_dropped(address: bytes) -
 
 @pytest.mark.filterwarnings("ignore:path is deprecated:DeprecationWarning")
 @pytest.mark.filterwarnings("ignore:unclosed <StreamWriter:ResourceWarning")
-def test_a_daemon_does_not_dial_from_the_port_at_which_it_listens() -> None:
+def test_libp2p_daemon_does_not_dial_from_listening_port() -> None:
     """Otherwise the handshake fails if two peers dial each other at once over a slow link."""
 
     async def test() -> None:

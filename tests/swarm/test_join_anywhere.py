@@ -92,7 +92,7 @@ def programs(tmp_path: Path) -> Iterator[list[Program]]:
     ],
     ids=["threads beside DataLoader workers", "spawn", "forkserver", "no fork, as after CUDA", "torchrun"],
 )
-def test_peers_average_in_any_thread_with_every_start_method_and_under_torchrun(
+def test_peers_average_in_threads_with_any_start_method_and_under_torchrun(
     words: list[str], tmp_path: Path, programs: list[Program]
 ) -> None:
     program = Program(tmp_path, words)
@@ -103,7 +103,7 @@ def test_peers_average_in_any_thread_with_every_start_method_and_under_torchrun(
     program.wait_until_gone()
 
 
-def test_peers_average_in_a_notebook(tmp_path: Path) -> None:
+def test_peers_average_in_jupyter_notebook(tmp_path: Path) -> None:
     cells = [
         f"import sys; sys.path.insert(0, {str(ROOT)!r})",
         "from tests.swarm.anywhere.two_peers import enter, train",
@@ -119,7 +119,7 @@ def test_peers_average_in_a_notebook(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("after_s", [0.2, 0.6, 1.0, 1.4, 2.5])
-def test_a_training_process_that_is_killed_at_any_moment_leaves_nothing(
+def test_killed_training_process_leaves_no_processes_or_folders(
     after_s: float, tmp_path: Path, programs: list[Program]
 ) -> None:
     """Counted from when its first sidecar is there."""
@@ -137,7 +137,7 @@ def test_a_training_process_that_is_killed_at_any_moment_leaves_nothing(
     assert not re.search("Traceback", program.errors), program.errors
 
 
-def test_a_program_that_forks_shadows_modules_and_dies_after_its_fork_server_leaves_nothing_but_its_own_child(
+def test_network_process_exits_with_parent_despite_forked_child_and_dead_fork_server(
     tmp_path: Path, programs: list[Program]
 ) -> None:
     """The child has all sockets of its parent open, so that only the parent's end tells the sidecar of it."""

@@ -30,7 +30,7 @@ def first(trained: tuple[nn.Module, torch.optim.Optimizer]) -> Iterator[LoopPeer
         yield peer
 
 
-def test_a_model_that_joins_again_has_one_peer(
+def test_second_join_with_same_model_replaces_first_peer(
     first: LoopPeer, trained: tuple[nn.Module, torch.optim.Optimizer], capsys: pytest.CaptureFixture[str]
 ) -> None:
     model, optimizer = trained
@@ -40,7 +40,7 @@ def test_a_model_that_joins_again_has_one_peer(
         assert (first.has_left, first.local_step, again.local_step) == (True, 0, 1)
 
 
-def test_a_peer_with_another_model_stays_and_can_be_ended(first: LoopPeer, capsys: pytest.CaptureFixture[str]) -> None:
+def test_second_join_with_different_model_keeps_first_peer(first: LoopPeer, capsys: pytest.CaptureFixture[str]) -> None:
     with ray_gossip.join(nn.Linear(2, 1), config=CONFIG) as peer:
         assert "peer 0 of this process is still a member, with another model" in capsys.readouterr().err
         assert not first.has_left
@@ -55,7 +55,7 @@ def _joins(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         assert peer.local_step == 1
 
 
-def test_a_child_that_is_forked_joins_with_the_optimizer_of_its_parent(
+def test_forked_child_can_join_with_parent_optimizer(
     first: LoopPeer, trained: tuple[nn.Module, torch.optim.Optimizer]
 ) -> None:
     child = multiprocessing.get_context("fork").Process(target=_joins, args=trained)

@@ -140,7 +140,7 @@ def wait_until_alone(loop: RemotePeer) -> None:
         time.sleep(0.02)
 
 
-def test_a_joining_peer_starts_from_the_swarms_parameters_and_leaves_without_holding_up_anybody(start: Start) -> None:
+def test_joining_peer_loads_swarm_parameters_and_leaves_without_blocking_others(start: Start) -> None:
     first = start(1.0)
     first.receive()
     assert first.call(Loop.steps, 2) == [("alone", 1)] * 2
@@ -160,7 +160,7 @@ def test_a_joining_peer_starts_from_the_swarms_parameters_and_leaves_without_hol
 
 
 @pytest.mark.slow
-def test_a_peer_that_joins_before_the_first_round_starts_from_the_founders_parameters_and_all_agree(
+def test_peer_joining_before_first_round_loads_first_peer_parameters(
     start: Start,
 ) -> None:
     first = start(1.0)
@@ -178,7 +178,7 @@ def test_a_peer_that_joins_before_the_first_round_starts_from_the_founders_param
 
 
 @pytest.mark.slow
-def test_a_peer_that_agrees_with_some_of_the_swarm_only_names_those_missing(start: Start) -> None:
+def test_incomplete_final_round_reports_missing_peers(start: Start) -> None:
     first = start(1.0, final_s=2)
     first.receive()
     others = [start(1.0, first.call(multiaddrs), final_s=2) for _ in range(2)]
@@ -196,7 +196,7 @@ def test_a_peer_that_agrees_with_some_of_the_swarm_only_names_those_missing(star
 
 
 @pytest.mark.slow
-def test_a_peer_that_joins_between_two_rounds_starts_from_the_parameters_and_the_step_of_now(start: Start) -> None:
+def test_peer_joining_between_rounds_loads_current_parameters_and_step(start: Start) -> None:
     first = start(1.0, steps=100_000)
     first.receive()
     first.call(Loop.steps_in_background)
@@ -210,7 +210,7 @@ def test_a_peer_that_joins_between_two_rounds_starts_from_the_parameters_and_the
 
 
 @pytest.mark.slow
-def test_a_peer_that_joins_takes_the_model_of_one_that_trains_not_of_one_that_stands_still(start: Start) -> None:
+def test_joining_peer_prefers_training_donor_over_idle_donor(start: Start) -> None:
     first = start(1.0, steps=100_000)  # no round tells how far anybody is
     first.receive()
     first.call(Loop.steps_in_background)
@@ -235,9 +235,7 @@ def local_step(loop: Loop) -> int:
 
 
 @pytest.mark.slow
-def test_a_peer_that_was_killed_comes_back_with_its_identity_as_the_same_peer_and_averages(
-    start: Start, tmp_path: Path
-) -> None:
+def test_killed_peer_rejoins_with_same_identity_and_keeps_index(start: Start, tmp_path: Path) -> None:
     """Its old declaration still holds when the new one is made: that must not be taken for the later one."""
     first = start(1.0)
     first.receive()
@@ -258,7 +256,7 @@ def test_a_peer_that_was_killed_comes_back_with_its_identity_as_the_same_peer_an
 
 
 @pytest.mark.slow
-def test_a_peer_that_is_alone_says_so_and_leaves_at_once_and_only_once(start: Start) -> None:
+def test_single_peer_warns_about_missing_peers_and_leave_is_idempotent(start: Start) -> None:
     loop = start(1.0)
     loop.receive()
     assert loop.call(Loop.steps_and_tell, 20).count("5 rounds, and no other peer is here") == 1
@@ -274,7 +272,7 @@ def test_a_peer_that_is_alone_says_so_and_leaves_at_once_and_only_once(start: St
 
 
 @pytest.mark.slow
-def test_of_two_peers_that_lose_each_other_both_say_so_in_the_end(start: Start) -> None:
+def test_surviving_peer_reports_lost_peer_after_final_round(start: Start) -> None:
     first = start(1.0, final_s=2)
     first.receive()
     second = start(1.0, first.call(multiaddrs), final_s=2)
@@ -293,7 +291,7 @@ def test_of_two_peers_that_lose_each_other_both_say_so_in_the_end(start: Start) 
 
 
 @pytest.mark.slow
-def test_a_joining_peer_is_told_which_of_its_frozen_parameters_were_others(start: Start) -> None:
+def test_joining_peer_warns_about_overwritten_frozen_parameters(start: Start) -> None:
     first = start(1.0, freezes=True)
     first.receive()
     first.call(Loop.steps, 1)
@@ -308,7 +306,7 @@ def test_a_joining_peer_is_told_which_of_its_frozen_parameters_were_others(start
 
 
 @pytest.mark.slow
-def test_a_joining_peer_to_a_swarm_that_has_trained_and_not_averaged_did_not_begin_with_another_model(
+def test_joining_trained_swarm_before_first_round_gives_no_mismatch_warning(
     start: Start,
 ) -> None:
     first = start(1.0, steps=100_000)
@@ -342,7 +340,7 @@ def mistakes_at_start(loop: Loop) -> list[str]:
     return [line for line in loop.told if not line.endswith(("is here", "are here"))]
 
 
-def test_another_model_is_refused(start: Start) -> None:
+def test_join_rejects_model_of_different_size(start: Start) -> None:
     first = start(1.0)
     first.receive()
     with pytest.raises(AssertionError, match=r"SwarmError: the swarm averages 4 elements, this peer has 6") as refused:
@@ -351,7 +349,7 @@ def test_another_model_is_refused(start: Start) -> None:
 
 
 @pytest.mark.slow
-def test_another_schedule_is_refused(start: Start) -> None:
+def test_join_rejects_different_gossip_interval(start: Start) -> None:
     first = start(1.0)
     first.receive()
     with pytest.raises(
@@ -361,7 +359,7 @@ def test_another_schedule_is_refused(start: Start) -> None:
 
 
 @pytest.mark.slow
-def test_ctrl_c_still_ends_the_loop(start: Start) -> None:
+def test_join_leaves_sigint_handler_unchanged(start: Start) -> None:
     loop = start(1.0)
     loop.receive()
     assert loop.call(keeps_its_handler)

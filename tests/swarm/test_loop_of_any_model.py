@@ -70,7 +70,7 @@ KINDS = [zoo.Masked, zoo.Growing, zoo.Expanded, zoo.Quantised, zoo.TiedByData, z
 
 
 @pytest.mark.parametrize("pair", KINDS, ids=lambda kind: kind.__name__, indirect=True)
-def test_two_loops_average_what_trains_and_end_with_one_model(pair: tuple[RemotePeer, RemotePeer]) -> None:
+def test_two_peers_average_trainable_tensors_and_finish_with_same_model(pair: tuple[RemotePeer, RemotePeer]) -> None:
     before = pair[1].call(Loop.values)
     for loop in pair:
         loop.send(Loop.steps, 3)
@@ -87,7 +87,7 @@ def test_two_loops_average_what_trains_and_end_with_one_model(pair: tuple[Remote
 
 
 @pytest.mark.parametrize("pair", [zoo.Frozen], ids=["Frozen"], indirect=True)
-def test_what_is_unfrozen_after_the_loop_has_joined_is_one_line(pair: tuple[RemotePeer, RemotePeer]) -> None:
+def test_unfreezing_parameter_after_join_raises_user_error(pair: tuple[RemotePeer, RemotePeer]) -> None:
     pair[0].call(Loop.unfreeze)
     with pytest.raises(
         AssertionError, match=r"UserError: norm\.weight is not averaged, .*extra_tensors.* after join\(\)\n"

@@ -45,7 +45,7 @@ def train(*, until: int, resumed: Mapping[str, Any] | None = None) -> tuple[nn.M
     raise AssertionError
 
 
-def test_it_goes_on_bit_for_bit_with_the_next_sample() -> None:
+def test_resumed_loop_matches_uninterrupted_run_bitwise() -> None:
     whole, seen, _ = train(until=35)
     _, first, state = train(until=13)
     model, second, _ = train(until=35, resumed=state)
@@ -55,7 +55,7 @@ def test_it_goes_on_bit_for_bit_with_the_next_sample() -> None:
 
 
 @pytest.mark.slow
-def test_what_drop_last_drops_is_not_seen_after_an_interruption_either() -> None:
+def test_resumed_loop_with_drop_last_yields_same_batches_as_uninterrupted_run() -> None:
     """Neither does it count as still to be seen."""
     dataset = TensorDataset(torch.arange(NUM_SAMPLES))
 
@@ -82,7 +82,7 @@ def test_what_drop_last_drops_is_not_seen_after_an_interruption_either() -> None
 
 
 @pytest.mark.slow
-def test_rounds_on_a_clock_in_seconds_are_counted_on() -> None:
+def test_round_numbers_continue_after_resume_with_interval_in_seconds() -> None:
     """Else each warm-up would begin again, and an exact round might never come."""
     state, begun = None, list[int]()
     for num_steps in (20, 0, 1):  # the second time it is interrupted before its first round
@@ -99,7 +99,7 @@ def test_rounds_on_a_clock_in_seconds_are_counted_on() -> None:
 
 
 @pytest.mark.slow
-def test_a_state_of_another_model_is_refused_before_anything_starts() -> None:
+def test_join_rejects_resumed_state_from_different_model() -> None:
     _, _, state = train(until=1)
     with pytest.raises(UserError, match=r"join\(resumed=\.\.\.\) was saved from a different model or optimizer: Error"):
         ray_gossip.join(nn.Linear(2, 2), resumed=state)

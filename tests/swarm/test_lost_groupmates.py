@@ -46,9 +46,7 @@ def still_named(dead: dict[str, float]) -> Iterator[str]:
 
 @pytest.mark.parametrize("moment", Moment, ids=lambda moment: moment.name)
 @pytest.mark.parametrize("fault", [Fault.KILL_PEER, Fault.KILL_AVERAGER], ids=lambda fault: fault.name)
-def test_a_groupmate_killed_in_the_all_reduce_voids_the_round_at_once_and_the_next_works(
-    fault: Fault, moment: Moment
-) -> None:
+def test_peer_killed_in_all_reduce_aborts_round_promptly_and_next_round_succeeds(fault: Fault, moment: Moment) -> None:
     """A round counts as averaged only if every part was received, and otherwise leaves the parameters as they were.
 
     Five peers in one group; one dies at the first part, one of the others at a middle one, another at the last.
@@ -90,7 +88,7 @@ def swarm() -> Iterator[RemotePeerGroup]:
 
 
 @pytest.mark.parametrize("part", Part, ids=lambda part: part.name)
-def test_a_decoder_that_raises_fails_the_round_and_the_next_works(swarm: RemotePeerGroup, part: Part) -> None:
+def test_decoder_error_fails_round_and_next_round_succeeds(swarm: RemotePeerGroup, part: Part) -> None:
     swarm.call_with_per_peer_argument(fill, [0, 1, 2, 3])
     swarm[VICTIM].call(FaultyPeer.fail_at, Fault.DECODER_RAISES, Moment.SENDING, part)
     rounds: list[Ended] = swarm.call_all(gossip)
@@ -107,7 +105,7 @@ def test_a_decoder_that_raises_fails_the_round_and_the_next_works(swarm: RemoteP
 
 
 @pytest.mark.parametrize("fault", [Fault.SENDS_ONE_NUMBER, Fault.COUNTS_DOUBLE], ids=lambda fault: fault.name)
-def test_an_invalid_part_fails_the_round_and_blames_its_sender(swarm: RemotePeerGroup, fault: Fault) -> None:
+def test_invalid_tensor_part_fails_round_and_sender_is_reported(swarm: RemotePeerGroup, fault: Fault) -> None:
     swarm.call_with_per_peer_argument(fill, [0, 1, 2, 3])
     swarm[VICTIM].call(FaultyPeer.fail_at, fault, Moment.SENDING, Part.MIDDLE)
     swarm[VICTIM].send(gossip)
@@ -123,7 +121,7 @@ def test_an_invalid_part_fails_the_round_and_blames_its_sender(swarm: RemotePeer
     assert_average(swarm, [4, 5, 6, 7])
 
 
-def test_a_groupmate_stopped_in_the_all_reduce_costs_no_more_than_the_deadline(swarm: RemotePeerGroup) -> None:
+def test_peer_suspended_in_all_reduce_fails_round_at_timeout(swarm: RemotePeerGroup) -> None:
     swarm.call_with_per_peer_argument(fill, [0, 1, 2, 3])
     pid = swarm[VICTIM].call(FaultyPeer.averager_pid)
     swarm[VICTIM].call(FaultyPeer.fail_at, Fault.STOP_AVERAGER, Moment.SENDING, Part.MIDDLE)
@@ -148,7 +146,7 @@ def test_a_groupmate_stopped_in_the_all_reduce_costs_no_more_than_the_deadline(s
     assert_average(at_one_round(swarm), [4, 5, 6, 7])
 
 
-def test_a_peer_reports_the_bytes_of_all_its_attempts_at_a_final_round() -> None:
+def test_final_round_reports_bytes_sent_in_all_attempts() -> None:
     with start_swarm(blocking(2), SIZE, build=FaultyPeer) as peers:
         peers[0].call(FaultyPeer.fail_at, Fault.DECODER_RAISES)
         for attempts, reported in peers.call_all(finish_and_count):
@@ -171,7 +169,7 @@ def finish_and_count(peer: FaultyPeer) -> tuple[list[int], int]:
     return attempts, peer.engine.run_final_rounds(peer.step).bytes_sent
 
 
-def test_the_deadline_of_an_all_reduce_is_learned_from_earlier_rounds() -> None:
+def test_all_reduce_timeout_adapts_to_earlier_round_durations() -> None:
     config = blocking(3, "gossip.group_size=4", "gossip.allreduce_s=60", "gossip.matchmaking_s=30")
     with start_swarm(config, SIZE // 8, build=FaultyPeer) as peers:
         before = [ended.report for _ in range(4) for ended in peers.call_all(gossip)]

@@ -76,7 +76,7 @@ def assert_average(peers: RemotePeerGroup, seeds: Sequence[int], cause: str = ""
 
 
 @pytest.mark.parametrize("is_leader", [False, True])
-def test_a_missing_groupmate_is_waited_for_once_and_the_others_average(swarm: RemotePeerGroup, is_leader: bool) -> None:
+def test_group_averages_without_missing_peer_after_one_timeout(swarm: RemotePeerGroup, is_leader: bool) -> None:
     absent = leader_of_next_round(swarm) if is_leader else (leader_of_next_round(swarm) + 1) % 4
     waited_s = assert_average(
         without(swarm, absent), [4, 5, 6], cause=f"peer-{absent:02d} did not come within {MATCHMAKING_S} s"
@@ -90,7 +90,7 @@ def test_a_missing_groupmate_is_waited_for_once_and_the_others_average(swarm: Re
     assert len(set(swarm.call_all(next_round))) == 1
 
 
-def test_a_group_below_min_group_size_does_not_average(swarm: RemotePeerGroup) -> None:
+def test_group_below_min_group_size_does_not_average(swarm: RemotePeerGroup) -> None:
     rounds = without(swarm, 1, 3).call_all(gossip)
     # the second to arrive waits a little less
     assert max(ended.report.matchmaking_s for ended in rounds) >= MATCHMAKING_S
@@ -108,7 +108,7 @@ def test_a_group_below_min_group_size_does_not_average(swarm: RemotePeerGroup) -
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
 @pytest.mark.parametrize("is_leader", [False, True])
-def test_no_non_finite_parameter_is_ever_offered_to_a_group(
+def test_peer_with_non_finite_parameters_sends_nothing_to_group(
     swarm: RemotePeerGroup, value: float, is_leader: bool
 ) -> None:
     broken = leader_of_next_round(swarm) if is_leader else (leader_of_next_round(swarm) + 1) % 4
@@ -126,7 +126,7 @@ def test_no_non_finite_parameter_is_ever_offered_to_a_group(
 
 @pytest.mark.parametrize("is_leader", [False, True])
 @pytest.mark.parametrize("is_whole", [False, True])
-def test_a_stopped_peer_costs_its_groupmates_a_few_seconds_and_no_round(
+def test_group_averages_without_suspended_peer_after_short_delay(
     swarm: RemotePeerGroup, is_leader: bool, is_whole: bool
 ) -> None:
     """Either only its network process is suspended, or its DHT process and libp2p daemon too."""
@@ -142,7 +142,7 @@ def test_a_stopped_peer_costs_its_groupmates_a_few_seconds_and_no_round(
     assert_average(at_one_round(swarm), [0, 1, 2, 3])
 
 
-def test_dead_groupmates_and_leaders_cost_under_a_second() -> None:
+def test_dead_member_or_leader_delays_matchmaking_under_one_second() -> None:
     with start_swarm(blocking(4, "gossip.group_size=4"), SIZE) as peers:
         assert_average(peers, [0, 1, 2, 3])
         partner = (leader_of_next_round(peers) + 1) % 4
@@ -160,7 +160,7 @@ def kill(peer: RemotePeer) -> None:
     peer.process.join(10.0)
 
 
-def test_a_peer_with_another_model_is_left_out_and_nobody_waits_for_it() -> None:
+def test_peer_with_different_model_is_excluded_without_delay() -> None:
     config = blocking(4, "gossip.group_size=4")
     with start_swarm(config, SIZE, build=OddPeer) as peers:
         for round in range(4):  # each peer leads once

@@ -61,7 +61,7 @@ def settings(*overrides: str) -> Config:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("clock", ["gossip.steps=10", "gossip.seconds=0.5"])
-def test_a_peer_joins_with_the_swarm_state_averages_and_leaves(clock: str) -> None:
+def test_new_peer_loads_swarm_state_then_averages_and_leaves(clock: str) -> None:
     options = settings("swarm.num_peers=2", clock)
     with start_swarm(options, SIZE) as starters:
         state = torch.linspace(-1, 1, SIZE)
@@ -91,7 +91,7 @@ def test_a_peer_joins_with_the_swarm_state_averages_and_leaves(clock: str) -> No
 
 
 @pytest.mark.slow
-def test_a_joining_peer_gets_the_reference_for_int8() -> None:
+def test_joining_peer_receives_int8_compression_reference() -> None:
     """It comes from the donor, since this swarm runs no exact round."""
     options = settings("swarm.num_peers=2", "gossip.steps=10", "gossip.compression=int8")
     with start_swarm(options, SIZE) as starters:
@@ -111,7 +111,7 @@ def test_a_joining_peer_gets_the_reference_for_int8() -> None:
 
 
 @pytest.mark.slow
-def test_rounds_begin_every_h_steps_and_overlap_with_training() -> None:
+def test_rounds_start_at_configured_step_interval_and_overlap_with_training() -> None:
     with start_swarm(settings("swarm.num_peers=2", "gossip.steps=10"), SIZE) as peers:
         for reports in peers.call_all(paced_rounds, 8, 0.02):
             begun = [0, *(report.local_step for report in reports)]
@@ -169,7 +169,7 @@ def paced_for(peer: GossipPeer, seconds: float, step_s: float) -> list[RoundRepo
 
 
 @pytest.mark.slow
-def test_a_peer_with_a_suspended_dht_process_calls_nobody_and_recovers() -> None:
+def test_peer_with_suspended_dht_process_triggers_no_rounds_and_recovers() -> None:
     """Its declaration expires, but it still sees the others, who would follow its calls."""
     options = settings("swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=10")
     with start_swarm(options, SIZE, build=ShortTTLPeer) as peers:
@@ -188,7 +188,7 @@ def test_a_peer_with_a_suspended_dht_process_calls_nobody_and_recovers() -> None
 
 
 @pytest.mark.slow
-def test_with_an_interval_in_seconds_peers_of_any_speed_average() -> None:
+def test_peers_of_different_speeds_average_with_interval_in_seconds() -> None:
     with start_swarm(settings("swarm.num_peers=3", "gossip.group_size=3", "gossip.seconds=0.4"), SIZE) as peers:
         first_round = max(peers.call_all(next_round))  # a swarm that started slowly has missed some
         for peer, step_s in zip(peers, (0.01, 0.02, 0.06), strict=True):
@@ -209,7 +209,7 @@ def test_with_an_interval_in_seconds_peers_of_any_speed_average() -> None:
         ),
     ],
 )
-def test_every_way_of_averaging_converges_and_keeps_the_mean(setting: str) -> None:
+def test_averaging_converges_and_preserves_mean_across_schedules_and_compression(setting: str) -> None:
     options = settings("swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=1", "gossip.overlap=false", setting)
     with start_swarm(options, SIZE) as peers:
         generator = torch.Generator().manual_seed(0)
@@ -239,7 +239,7 @@ def test_every_way_of_averaging_converges_and_keeps_the_mean(setting: str) -> No
         ),
     ],
 )
-def test_an_exact_round_reaches_the_mean_of_the_whole_swarm_at_once(num_peers: int, others: tuple[str, ...]) -> None:
+def test_single_exact_round_brings_whole_swarm_to_consensus(num_peers: int, others: tuple[str, ...]) -> None:
     fixed = (f"swarm.num_peers={num_peers}", "gossip.steps=1", "gossip.overlap=false", "gossip.exact_every=2")
     with start_swarm(config.load(None, [*fixed, *others]), SIZE) as peers:
         peers.call_with_per_peer_argument(
@@ -253,7 +253,7 @@ def test_an_exact_round_reaches_the_mean_of_the_whole_swarm_at_once(num_peers: i
 
 
 @pytest.mark.slow
-def test_an_incomplete_exact_round_changes_nobody() -> None:
+def test_incomplete_exact_round_leaves_parameters_unchanged() -> None:
     """The mean of two out of three is not the swarm's."""
     options = ("swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=1", "gossip.exact_every=1")
     with start_swarm(config.load(None, [*options, "gossip.overlap=false", "gossip.matchmaking_s=1"]), SIZE) as peers:
@@ -270,7 +270,7 @@ def see_samples(peer: GossipPeer, number: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2])
-def test_a_model_of_one_element_averages_too(size: int) -> None:
+def test_model_with_fewer_elements_than_peers_is_averaged(size: int) -> None:
     options = config.load(None, ["swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=1", "gossip.overlap=false"])
     with start_swarm(options, size) as peers:
         peers.call_with_per_peer_argument(
@@ -281,7 +281,7 @@ def test_a_model_of_one_element_averages_too(size: int) -> None:
             torch.testing.assert_close(values, torch.full((size,), 3.0))
 
 
-def test_initial_peers_with_different_models_load_that_of_the_first() -> None:
+def test_initial_peer_with_different_parameters_loads_model_of_first_peer() -> None:
     with start_swarm(settings("swarm.num_peers=3"), SIZE, build=DifferentStartPeer) as peers:
         for values in peers.call_all(GossipPeer.get_values):
             assert torch.equal(values, torch.zeros(SIZE))
@@ -291,7 +291,7 @@ def test_initial_peers_with_different_models_load_that_of_the_first() -> None:
 
 
 @pytest.mark.slow
-def test_loading_the_first_model_also_resets_the_outer_step() -> None:
+def test_loading_model_of_first_peer_resets_outer_optimizer() -> None:
     options = settings("swarm.num_peers=3", "gossip.steps=1", "gossip.overlap=false", "gossip.outer=nesterov")
     with start_swarm(options, SIZE, build=DifferentStartPeer) as peers:
         for _ in range(3):
@@ -310,7 +310,7 @@ class DifferentStartPeer(GossipPeer):
 
 
 @pytest.mark.slow
-def test_a_large_record_of_an_external_peer_reaches_the_driver() -> None:
+def test_large_record_from_external_peer_reaches_driver() -> None:
     options = settings("swarm.num_peers=1", "gossip.steps=5")
     with start_swarm(options, SIZE) as starters:
         starters[0].call(paced_rounds, 1, 0.02)
@@ -353,13 +353,13 @@ class DifferentDataPeer(GossipPeer):
 
 
 @pytest.mark.slow
-def test_peers_with_different_data_are_refused() -> None:
+def test_peers_with_different_datasets_are_rejected() -> None:
     with pytest.raises(AssertionError, match=r"ConfigError: data: peer-0[01] has other samples, or in another order"):
         start_swarm(settings("swarm.num_peers=2"), SIZE, build=DifferentDataPeer)
 
 
 @pytest.mark.slow
-def test_a_final_round_that_meets_nobody_is_no_agreement_while_others_are_members() -> None:
+def test_final_round_alone_counts_as_agreement_only_without_other_members() -> None:
     with start_swarm(settings("swarm.num_peers=2", "swarm.final_s=1"), SIZE) as peers:
         assert peers[0].call(finish) == ("alone", False)
         peers[1].call(GossipPeer.shutdown)
@@ -372,7 +372,7 @@ def finish(peer: GossipPeer) -> tuple[str, bool]:
 
 
 @pytest.mark.slow
-def test_dht_nodes_that_forgot_each_other_reconnect() -> None:
+def test_dht_nodes_reconnect_after_routing_tables_are_cleared() -> None:
     """This happens when a node stalls until all requests to and from it have timed out."""
     with start_swarm(settings("swarm.num_peers=3"), SIZE, build=ShortTTLPeer) as peers:
         for _ in range(3):  # a request in flight would make them known again
@@ -395,7 +395,7 @@ class SlowClock(GossipPeer):
 
 
 @pytest.mark.slow
-def test_peers_that_disagree_on_a_dead_member_still_agree_in_the_end() -> None:
+def test_final_round_succeeds_when_peers_disagree_about_dead_member() -> None:
     """Its declaration has expired for only one of them when the final round begins."""
     with start_swarm(settings("swarm.num_peers=3", "swarm.final_s=20"), SIZE, build=SlowClock) as peers:
         peers[2].process.kill()

@@ -74,7 +74,7 @@ class Swarm:
     indirect=True,
     scope="module",
 )
-def test_real_rounds_match_the_simulation_keep_the_mean_and_never_widen_the_spread(swarm: Swarm) -> None:
+def test_real_rounds_match_simulation_preserve_mean_and_never_increase_spread(swarm: Swarm) -> None:
     mean = swarm.values().mean(axis=0, dtype=np.float64)
     spread = squared_spread(swarm.values())
     for _ in range(NUM_ROUNDS):
@@ -89,7 +89,7 @@ def test_real_rounds_match_the_simulation_keep_the_mean_and_never_widen_the_spre
 
 
 @pytest.mark.slow
-def test_three_fragments_take_three_times_the_rounds_with_a_third_of_the_bytes_each() -> None:
+def test_three_fragments_are_averaged_in_turn_with_same_total_traffic() -> None:
     words = ["gossip.schedule=grid", "gossip.group_size=2", "gossip.fragments=3", "gossip.matchmaking_s=30", "seed=3"]
     start = torch.randn(4, SIZE, generator=torch.Generator().manual_seed(0))
     with start_swarm(blocking(4, *words), SIZE) as peers:

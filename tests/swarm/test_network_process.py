@@ -136,7 +136,7 @@ def disturb(
 
 @pytest.mark.parametrize("is_initial_peer", [True, False])
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_killed_process_is_replaced_and_only_the_round_in_flight_is_lost(kind: str, is_initial_peer: bool) -> None:
+def test_killed_network_dht_or_libp2p_process_is_replaced_on_same_ports(kind: str, is_initial_peer: bool) -> None:
     with start_swarm(settings(), SIZE) as peers:
         state = torch.linspace(-1, 1, SIZE)
         peers.call_with_per_peer_argument(GossipPeer.set_values, [state, state])
@@ -151,7 +151,7 @@ def test_a_killed_process_is_replaced_and_only_the_round_in_flight_is_lost(kind:
             assert torch.equal(found, state)  # identical peers that average stay so, bit for bit
 
 
-def test_a_process_killed_while_local_steps_wait_costs_only_that_round() -> None:
+def test_network_process_killed_while_training_waits_is_replaced() -> None:
     with start_swarm(settings("gossip.steps=1"), SIZE) as peers:
         disturb(peers, peers[1], "network process", signal.SIGKILL, step_s=0.001)
         (notified,) = peers[1].call(notices)
@@ -184,7 +184,7 @@ class Impatient:
         return count
 
 
-def test_an_abandoned_download_does_not_harm_the_donor() -> None:
+def test_abandoned_download_does_not_disrupt_donor() -> None:
     with start_swarm(settings(), SIZE) as peers:
         pids = [network_processes(peer)[0].pid for peer in peers]
         with RemotePeerGroup([RemotePeer(Impatient, peers[0].call(GossipPeer.multiaddrs)[0])]) as (external,):
@@ -207,7 +207,7 @@ class RefreshingPeer(GossipPeer):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_process_that_is_killed_during_an_address_refresh_is_replaced(kind: str) -> None:
+def test_process_killed_during_address_refresh_is_replaced(kind: str) -> None:
     with start_swarm(settings(), SIZE, build=RefreshingPeer) as peers:
         disturb(peers, peers[1], kind, signal.SIGKILL, step_s=0.01)
         (notified,) = peers[1].call(notices)
@@ -223,7 +223,7 @@ def until_averaged(peer: GossipPeer, count: int) -> None:
 
 
 @pytest.mark.parametrize(("words", "atol"), [("gossip.outer=nesterov", 0.0), ("gossip.compression=int8", 0.03)])
-def test_a_restarted_process_keeps_the_reference_and_outer_momentum(words: str, atol: float) -> None:
+def test_restarted_network_process_keeps_compression_reference_and_outer_momentum(words: str, atol: float) -> None:
     """Two swarms start alike and average four times, so they must end alike.
 
     int8 adds rounding noise, and would not be used with a peer that has another reference.
@@ -243,7 +243,7 @@ def test_a_restarted_process_keeps_the_reference_and_outer_momentum(words: str, 
 
 
 @pytest.mark.parametrize("kind", ["network process", "libp2p daemon"])
-def test_the_processes_of_all_peers_die_at_once_and_reconnect(kind: str) -> None:
+def test_peers_reconnect_after_all_network_processes_die_at_once(kind: str) -> None:
     with start_swarm(settings("swarm.num_peers=3", "gossip.group_size=4"), SIZE) as peers:
         pids = [network_processes(peer)[KINDS[kind]].pid for peer in peers]
 
@@ -257,7 +257,7 @@ def test_the_processes_of_all_peers_die_at_once_and_reconnect(kind: str) -> None
             assert f"{kind} of this peer died; another one took" in notified
 
 
-def test_the_network_process_of_the_last_peer_is_replaced() -> None:
+def test_network_process_of_last_remaining_peer_is_replaced() -> None:
     with start_swarm(settings(), SIZE) as peers:
         peers.call_all(paced, 2.0, 0.05)
         peers[0].call(GossipPeer.shutdown)
@@ -282,7 +282,7 @@ def mistaken() -> None:
     raise ZeroDivisionError("of a test")
 
 
-def test_a_process_that_raises_is_replaced_and_reported() -> None:
+def test_network_process_is_replaced_and_reported_after_exception() -> None:
     with start_swarm(settings(), SIZE, build=BuggyPeer) as peers:
         until_recovered(peers, lambda: None, notified={peers[1]: 3})
         notified = peers[1].call(notices)
@@ -311,7 +311,7 @@ def paced_until(peer: GossipPeer, enough: Path) -> list[RoundReport]:
     return reports
 
 
-def test_a_process_that_dies_at_any_step_of_joining_is_replaced(tmp_path: Path) -> None:
+def test_network_process_dying_at_any_stage_of_join_is_replaced(tmp_path: Path) -> None:
     options, state = settings(), torch.linspace(-1, 1, SIZE)
     with start_swarm(options, SIZE, build=FrailPeer) as starters:
         assert len(starters[1].call(notices)) == 3  # one more died during a restart
@@ -331,7 +331,7 @@ def test_a_process_that_dies_at_any_step_of_joining_is_replaced(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_hung_process_is_replaced(kind: str) -> None:
+def test_hung_network_dht_or_libp2p_process_is_replaced(kind: str) -> None:
     with start_swarm(settings(), SIZE, build=ImpatientPeer) as peers:
         disturb(peers, peers[1], kind, signal.SIGSTOP)
         (notified,) = peers[1].call(notices)
@@ -358,7 +358,7 @@ def finish_later(peer: GossipPeer) -> FinalResult:
 
 
 @pytest.mark.parametrize("killed", [[0], [1], [0, 2], [1, 2]], ids=str)
-def test_peers_whose_network_processes_die_in_the_final_round_still_agree(killed: list[int]) -> None:
+def test_final_round_succeeds_when_network_processes_die(killed: list[int]) -> None:
     """The last peer arrives late, so its network process may die before the round. The first peer leads."""
     with start_swarm(blocking(NUM_PEERS, f"gossip.group_size={NUM_PEERS}", "gossip.steps=1000"), 1000) as peers:
         peers.call_with_per_peer_argument(fill, [1, 2, 3])

@@ -98,9 +98,7 @@ def started() -> Iterator[ExitStack]:
         yield stack
 
 
-def test_the_plain_script_with_the_readmes_lines_is_a_peer_and_two_of_them_agree(
-    script: Path, tmp_path: Path, started: ExitStack
-) -> None:
+def test_two_copies_of_readme_script_finish_with_same_model(script: Path, tmp_path: Path, started: ExitStack) -> None:
     def start(name: str, line: str) -> Script:
         process = Script(script, tmp_path / name, line)
         started.callback(process.kill)

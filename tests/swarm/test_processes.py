@@ -39,7 +39,7 @@ def shared_memory_of(process: psutil.Process) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_in_a_round", [False, True])
-def test_a_killed_peer_leaves_no_process(is_in_a_round: bool) -> None:
+def test_killed_peer_leaves_no_process(is_in_a_round: bool) -> None:
     with start_swarm(blocking(2, "gossip.matchmaking_s=60"), 1000) as peers:
         processes = network_processes(peers[1])
         if is_in_a_round:
@@ -49,7 +49,7 @@ def test_a_killed_peer_leaves_no_process(is_in_a_round: bool) -> None:
 
 
 @pytest.mark.slow
-def test_network_processes_share_only_unnamed_memory_and_never_preempt_the_trainer() -> None:
+def test_network_processes_use_anonymous_shared_memory_and_batch_scheduling() -> None:
     """Named memory would outlive a killed peer."""
     with start_swarm(blocking(2), 1000) as peers:
         for ended in peers.call_all(gossip):
@@ -66,7 +66,7 @@ def test_network_processes_share_only_unnamed_memory_and_never_preempt_the_train
 
 
 @pytest.mark.parametrize("start_method", ["fork", pytest.param("spawn", marks=pytest.mark.slow)])
-def test_an_orderly_shutdown_is_quick_and_leaves_nothing(start_method: Literal["fork", "spawn"]) -> None:
+def test_graceful_shutdown_is_fast_and_leaves_no_process(start_method: Literal["fork", "spawn"]) -> None:
     with start_swarm(blocking(3, "gossip.group_size=3"), 1000, start_method=start_method) as peers:
         for ended in peers.call_all(gossip):
             assert ended.report.outcome == "averaged", ended.report
@@ -78,7 +78,7 @@ def test_an_orderly_shutdown_is_quick_and_leaves_nothing(start_method: Literal["
 
 
 @pytest.mark.slow
-def test_a_peer_leaves_while_others_are_in_a_round_with_it() -> None:
+def test_peer_leaving_during_round_does_not_block_group() -> None:
     """Neither side waits for the other."""
     with start_swarm(blocking(3, "gossip.group_size=3", "gossip.matchmaking_s=30"), 1000) as peers:
         peers.call_all(gossip)
@@ -100,7 +100,7 @@ def called_to(peer: GossipPeer) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("build", [GossipPeer, FaultyPeer], ids=["of the fork server", "of a test"])
-def test_a_suspended_network_process_ends_with_its_peer(build: type[GossipPeer]) -> None:
+def test_suspended_network_process_exits_with_peer(build: type[GossipPeer]) -> None:
     with start_swarm(blocking(1), 1_000, build=build) as peers:
         processes = network_processes(peers[0])
         processes[0].suspend()

@@ -74,14 +74,14 @@ def two_by_one(tmp_path_factory):
         return peers.call_all(run)
 
 
-def test_the_ranks_of_a_peer_hold_the_same_bits_at_every_step(two_by_two):
+def test_ranks_of_one_peer_have_identical_parameters_at_every_step(two_by_two):
     _, parameters = two_by_two
     for first, second in parameters:
         assert len(first) == STEPS
         assert torch.equal(first, second)
 
 
-def test_all_four_processes_agree_after_each_round(two_by_two):
+def test_ranks_of_different_peers_have_same_parameters_after_each_round(two_by_two):
     records, parameters = two_by_two
     steps = [
         [report.local_step for report in only(RoundReport, own) if report.outcome == "averaged"] for own in records
@@ -93,14 +93,14 @@ def test_all_four_processes_agree_after_each_round(two_by_two):
         assert not torch.allclose(parameters[0][1][step - 1], parameters[1][1][other_step - 1], atol=1e-4)
 
 
-def test_the_loss_is_that_of_one_process_with_twice_the_batch(two_by_two, two_by_one):
+def test_two_rank_loss_matches_single_process_with_double_batch(two_by_two, two_by_one):
     for ours, theirs in zip(two_by_two[0], two_by_one, strict=True):
         first_round = min(only(RoundReport, records)[0].local_step for records in (ours, theirs))
         losses = [[each.loss for each in only(Progress, records)][:first_round] for records in (ours, theirs)]
         assert losses[0] == pytest.approx(losses[1], abs=1e-5)
 
 
-def test_a_peer_counts_as_one_and_sends_as_many_bytes(two_by_two, two_by_one):
+def test_two_rank_peer_sends_same_bytes_as_single_process_peer(two_by_two, two_by_one):
     for ours, theirs in zip(two_by_two[0], two_by_one, strict=True):
         assert only(RoundReport, ours)[0].bytes_sent == only(RoundReport, theirs)[0].bytes_sent > 0
         (finished,) = only(PeerFinished, ours)
@@ -126,7 +126,7 @@ def run_in_background(worker):
 
 
 @pytest.mark.slow
-def test_all_ranks_of_a_joining_peer_take_over_the_model_and_the_optimizer(tmp_path):
+def test_all_ranks_of_joining_peer_load_model_and_optimizer_state(tmp_path):
     overrides = ("optimizer.name=Adam", "optimizer.lr=0.01", "train.local_steps=100000", "train.accumulate=2")
     alone = settings(tmp_path, *overrides, "swarm.num_peers=1", "swarm.processes_per_peer=1")
     with start_workers(alone) as (first,):
@@ -143,7 +143,7 @@ def test_all_ranks_of_a_joining_peer_take_over_the_model_and_the_optimizer(tmp_p
 @pytest.mark.parametrize(
     ("number", "cause"), [(signal.SIGKILL, "was killed by signal 9"), (signal.SIGSTOP, "is stopped")]
 )
-def test_a_peer_fails_as_a_whole_when_one_rank_does(tmp_path, number, cause):
+def test_whole_peer_fails_when_one_rank_is_killed_or_suspended(tmp_path, number, cause):
     with start_workers(settings(tmp_path, "swarm.num_peers=1", "train.local_steps=100000")) as (peer,):
         (follower,) = followers_of(peer)
         peer.send(run)
@@ -198,7 +198,7 @@ def loop_settings(loop, *overrides):
 
 
 @pytest.mark.slow
-def test_the_error_of_another_rank_is_the_error_of_the_peer():
+def test_exception_on_nonzero_rank_propagates_to_peer():
     with (
         start_workers(loop_settings("failing_loop", "swarm.num_peers=1")) as (peer,),
         pytest.raises(AssertionError, match="rank 1 of this peer raised ArithmeticError: only here"),
@@ -207,7 +207,7 @@ def test_the_error_of_another_rank_is_the_error_of_the_peer():
 
 
 @pytest.mark.slow
-def test_a_loop_that_joins_with_a_plain_model_trains_in_one_process_and_says_so():
+def test_loop_without_ddp_trains_in_one_process_and_warns():
     with start_workers(loop_settings("plain_loop", "swarm.num_peers=1")) as (peer,):
         records = peer.call(run)
     assert any("it trains in one of its 2 processes" in notice.text for notice in only(Notice, records))
@@ -215,7 +215,7 @@ def test_a_loop_that_joins_with_a_plain_model_trains_in_one_process_and_says_so(
 
 
 @pytest.mark.slow
-def test_the_ranks_of_all_peers_share_the_samples_of_an_epoch(tmp_path):
+def test_epoch_samples_are_split_across_all_ranks_of_all_peers(tmp_path):
     with start_workers(
         loop_settings("sampling_loop", "swarm.num_peers=2", f"train.loop_args.folder={tmp_path}")
     ) as peers:
@@ -241,7 +241,7 @@ def loop_that_fails_late():
 
 
 @pytest.mark.slow
-def test_a_peer_finishes_although_another_rank_fails_after_the_final_round():
+def test_peer_finishes_when_rank_fails_after_final_round():
     with start_workers(loop_settings("loop_that_fails_late", "swarm.num_peers=1", "swarm.final_s=2")) as (peer,):
         records = peer.call(run)
     assert any("rank 1 of this peer raised ArithmeticError" in notice.text for notice in only(Notice, records))
@@ -260,6 +260,6 @@ def interrupted_loop():
 
 
 @pytest.mark.slow
-def test_indices_that_were_sent_ahead_do_not_count_as_seen():
+def test_prefetched_indices_do_not_count_as_seen():
     with start_workers(loop_settings("interrupted_loop", "swarm.num_peers=1")) as (peer,):
         assert only(PeerFinished, peer.call(run))[0].samples == 20

@@ -28,13 +28,13 @@ def peers(request: pytest.FixtureRequest) -> Iterator[RemotePeerGroup]:
         yield peers
 
 
-def test_each_peer_gets_its_own_port_of_a_narrow_range(peers: RemotePeerGroup) -> None:
+def test_each_peer_gets_distinct_port_in_narrow_range(peers: RemotePeerGroup) -> None:
     ports = [int(address.split("/")[4]) for each in peers.call_all(GossipPeer.multiaddrs) for address in each]
     assert len({*ports}) == len(ports) == 4
     assert all(PORTS[0] <= port <= PORTS[1] for port in ports)
 
 
-def test_an_outlier_is_reported_and_hardly_moves_the_others(peers: RemotePeerGroup) -> None:
+def test_outlier_peer_is_reported_and_barely_affects_others(peers: RemotePeerGroup) -> None:
     for index, peer in enumerate(peers):
         peer.call(fill, index)
     peers[BAD].call(spoil)
@@ -51,7 +51,7 @@ def test_an_outlier_is_reported_and_hardly_moves_the_others(peers: RemotePeerGro
             )
 
 
-def test_a_group_too_small_for_a_robust_mean_does_not_average(peers: RemotePeerGroup) -> None:
+def test_group_too_small_for_robust_mean_does_not_average(peers: RemotePeerGroup) -> None:
     for index in (1, BAD):
         peers[index].call(GossipPeer.shutdown)
     reports = RemotePeerGroup([peers[0], peers[3]]).call_all(GossipPeer.run_round)

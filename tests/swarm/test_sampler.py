@@ -125,7 +125,7 @@ def test_every_sample_is_seen_once_per_epoch_while_peers_join_and_leave(start: S
 
 
 @pytest.mark.slow
-def test_only_the_last_seconds_of_a_killed_peer_are_repeated(start: Start, tmp_path: Path) -> None:
+def test_only_last_samples_of_killed_peer_are_repeated(start: Start, tmp_path: Path) -> None:
     loops = start_swarm(start, 3)
     for loop in loops:
         loop.call(wait_for_samples, 20)

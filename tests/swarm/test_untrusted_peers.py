@@ -100,7 +100,7 @@ def call_as_stranger(addresses: Sequence[str], secret: str | None) -> tuple[str,
         return stranger.call(Caller.name), stranger.call(Caller.try_endpoints)
 
 
-def test_a_stranger_gets_no_answer_and_a_member_does() -> None:
+def test_endpoints_answer_only_peers_with_correct_secret() -> None:
     secret = os.environ[TEXT]  # shared by all swarms of the tests
     with start_swarm(blocking(2), SIZE) as peers:
         assert {ended.report.outcome for ended in peers.call_all(gossip)} == {"averaged"}
@@ -177,7 +177,7 @@ class JoiningPeer:
 
 
 @pytest.mark.slow
-def test_a_lying_member_cannot_lock_out_a_joining_peer(tmp_path: Path) -> None:
+def test_malicious_member_cannot_lock_out_joining_peer(tmp_path: Path) -> None:
     options = config.load(None, ["gossip.group_size=2", "swarm.num_peers=2"])
     with start_swarm(options, SIZE) as starters:
         addresses = starters[0].call(GossipPeer.multiaddrs)
@@ -215,7 +215,7 @@ class Refuses:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("interval", ["gossip.steps=10", "gossip.seconds=5"])
-def test_one_node_that_refuses_declarations_keeps_nobody_out_of_rounds(tmp_path: Path, interval: str) -> None:
+def test_rounds_average_despite_dht_node_rejecting_declarations(tmp_path: Path, interval: str) -> None:
     """hivemind reports only the answer of the last node. Earlier declarations expire after three seconds here."""
     options = config.load(None, ["gossip.group_size=2", "swarm.num_peers=2", interval])
     with start_swarm(options, SIZE, build=ShortTTLPeer) as peers:

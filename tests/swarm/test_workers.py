@@ -71,7 +71,7 @@ def first(folder: Path) -> Iterator[Worker]:
     worker.end()
 
 
-def test_a_worker_begins_as_python_would_start_it(folder: Path, first: Worker) -> None:
+def test_forked_worker_starts_like_fresh_python_process(folder: Path, first: Worker) -> None:
     worker = Worker(folder, "3", {"RAY_OWN": "its own", "OMP_NUM_THREADS": "2"})
     report = worker.report
     assert worker.process.wait(10.0) == 3
@@ -89,7 +89,7 @@ def test_a_worker_begins_as_python_would_start_it(folder: Path, first: Worker) -
     worker.end()
 
 
-def test_workers_share_a_session_but_no_process_group(folder: Path, first: Worker) -> None:
+def test_workers_share_session_but_not_process_group(folder: Path, first: Worker) -> None:
     """With a session each, they would take the cores from the network processes."""
     worker = Worker(folder, "wait", {})
     pids = first.report["pid"], worker.report["pid"]
@@ -98,7 +98,7 @@ def test_workers_share_a_session_but_no_process_group(folder: Path, first: Worke
     assert (len(sessions), len(groups)) == (1, 2)
 
 
-def test_a_signal_reaches_the_worker_and_a_launcher_that_dies_takes_it_along(folder: Path, first: Worker) -> None:
+def test_worker_exits_when_launcher_is_terminated_or_killed(folder: Path, first: Worker) -> None:
     for number, expected in ((signal.SIGTERM, None), (signal.SIGKILL, -signal.SIGKILL)):
         worker = Worker(folder, "wait", {})
         pid = psutil.Process(worker.report["pid"])
@@ -109,14 +109,14 @@ def test_a_signal_reaches_the_worker_and_a_launcher_that_dies_takes_it_along(fol
         worker.end()
 
 
-def test_a_killed_worker_ends_its_launcher(folder: Path, first: Worker) -> None:
+def test_launcher_exits_with_error_when_worker_is_killed(folder: Path, first: Worker) -> None:
     worker = Worker(folder, "wait", {})
     os.kill(worker.report["pid"], signal.SIGKILL)
     assert worker.process.wait(10.0) != 0
     worker.end()
 
 
-def test_another_environment_gets_another_server(folder: Path, first: Worker) -> None:
+def test_different_pythonpath_gets_separate_fork_server(folder: Path, first: Worker) -> None:
     worker = Worker(folder, "0", {"PYTHONPATH": f"{folder}{os.pathsep}{os.environ.get('PYTHONPATH', '')}"})
     assert worker.report["parent"] != first.report["parent"]
     assert worker.process.wait(10.0) == 0
@@ -126,7 +126,7 @@ def test_another_environment_gets_another_server(folder: Path, first: Worker) ->
     server.wait(10.0)
 
 
-def test_where_the_server_cannot_start_a_worker_imports_by_itself(folder: Path) -> None:
+def test_worker_starts_directly_when_fork_server_cannot_start(folder: Path) -> None:
     broken = folder / "broken"
     broken.mkdir()
     (broken / "yaml.py").write_text("raise ImportError('it is broken')")
@@ -137,7 +137,7 @@ def test_where_the_server_cannot_start_a_worker_imports_by_itself(folder: Path) 
     assert "ray_gossip: starting this worker without the fork server: ImportError: it is broken" in errors
 
 
-def test_a_hung_server_is_killed_and_forks_no_abandoned_request(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fork_server_skips_abandoned_requests_and_is_killed_when_hung(monkeypatch: pytest.MonkeyPatch) -> None:
     name = "\0ray_gossip.workers.test that hangs"
     assert not launcher.start_server("ray_gossip.forking.workers", name, python=sys.executable, within_s=60.0)
     monkeypatch.setattr(launcher, "server_name", lambda *_: name)
@@ -158,7 +158,7 @@ def test_a_hung_server_is_killed_and_forks_no_abandoned_request(monkeypatch: pyt
     server.wait(10.0)
 
 
-def test_an_idle_server_exits(folder: Path) -> None:
+def test_fork_server_exits_after_idle_timeout(folder: Path) -> None:
     name, (report, write_end) = "@ray_gossip.workers.test", os.pipe()
     code = f"from ray_gossip.forking.workers import main; main({name!r}.replace('@', chr(0)), {write_end}, idle_s=0.5)"
     with (

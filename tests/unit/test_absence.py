@@ -46,7 +46,7 @@ class Peer:
     [(8 * HOUR, 14_400, True), (8 * HOUR, 9, False), (100, 50, False), (2, 1, False)],
     ids=["a laptop", "the others have hardly gone on", "an evaluation", "a usual round"],
 )
-def test_a_peer_that_missed_many_rounds_is_stale(away_s, rounds, is_stale):
+def test_peer_that_missed_many_rounds_is_stale(away_s, rounds, is_stale):
     peer = Peer(round=7)
     peer.now += away_s
     assert peer.comes_to(7 + rounds) == is_stale
@@ -54,7 +54,7 @@ def test_a_peer_that_missed_many_rounds_is_stale(away_s, rounds, is_stale):
     assert not peer.comes_to(8 + rounds)
 
 
-def test_a_peer_that_completes_an_old_round_when_it_wakes_is_stale():
+def test_peer_is_stale_even_after_completing_old_round_on_waking():
     peer = Peer()
     assert not peer.comes_to(1)
     peer.now += HOUR
@@ -62,14 +62,14 @@ def test_a_peer_that_completes_an_old_round_when_it_wakes_is_stale():
     assert peer.comes_to(1800)
 
 
-def test_a_peer_that_reconnects_a_minute_after_waking_is_stale():
+def test_peer_reconnecting_one_minute_after_long_suspend_is_stale():
     peer = Peer()
     peer.now += 8 * HOUR
     peer.trains_alone(60.0)
     assert peer.comes_to(14_430)
 
 
-def test_a_peer_that_catches_up_in_several_jumps_is_stale():
+def test_peer_catching_up_in_several_jumps_is_stale():
     """It receives old calls and old declarations first."""
     peer = Peer()
     peer.now += HOUR
@@ -77,13 +77,13 @@ def test_a_peer_that_catches_up_in_several_jumps_is_stale():
     assert peer.comes_to(17)
 
 
-def test_a_peer_that_was_cut_off_but_kept_training_is_not_stale():
+def test_disconnected_peer_that_kept_training_is_not_stale():
     peer = Peer()
     peer.trains_alone(HOUR, slowness=5.0)
     assert not peer.comes_to(1800)
 
 
-def test_a_pause_in_which_the_swarm_ran_no_rounds_is_harmless():
+def test_peer_is_not_stale_after_whole_swarm_paused():
     peer = Peer(local_step=50_000)
     peer.trains_alone(HOUR)
     peer.now += 15 * HOUR
@@ -92,13 +92,13 @@ def test_a_pause_in_which_the_swarm_ran_no_rounds_is_harmless():
 
 
 @pytest.mark.parametrize(("peer_index", "is_stale"), [(3, False), (4, True)])
-def test_only_external_peers_become_stale_under_a_driver(peer_index, is_stale):
+def test_only_external_peers_become_stale_under_driver(peer_index, is_stale):
     peer = Peer(peer_index=peer_index, has_driver=True)
     peer.now += HOUR
     assert peer.comes_to(1000) == is_stale
 
 
-def test_a_peer_that_gets_no_model_continues_with_its_own_after_a_minute():
+def test_stale_peer_without_donor_keeps_own_model_after_one_minute():
     peer, found = Peer(), []
     peer.now += HOUR
     for round in range(1000, 1010):

@@ -31,7 +31,7 @@ ED25519_ID = "12D3KooWD3eckifWpRn9wQpMG9R9hX3sD158z7EqHWmweQAJU5SA"
         f"/dns/localhost/tcp/80/ws/p2p/{RSA_ID}",
     ],
 )
-def test_valid_addresses_pass(address):
+def test_valid_multiaddr_is_accepted(address):
     check_multiaddr("--initial_peer", address, names_peer=True)
     assert str(Multiaddr(address)) == address
 
@@ -51,7 +51,7 @@ def test_valid_addresses_pass(address):
         ("/ip4/192.0.2.1/tcp/1\n", "not a multiaddr"),
     ],
 )
-def test_invalid_addresses_are_refused(address, wrong):
+def test_invalid_multiaddr_is_rejected_with_reason(address, wrong):
     with pytest.raises(ConfigError, match=r"^--initial_peer ") as error:
         check_multiaddr("--initial_peer", address, names_peer=True)
     assert wrong in str(error.value)
@@ -74,13 +74,13 @@ addresses = st.tuples(
 @settings(max_examples=300)
 @given(addresses)
 @pytest.mark.slow
-def test_hivemind_parses_every_address_that_passes(address):
+def test_hivemind_parses_every_accepted_multiaddr(address):
     with contextlib.suppress(ConfigError):
         check_multiaddr("--initial_peer", address, names_peer=True)
         assert PeerID.from_base58(Multiaddr(address)["p2p"]).to_base58() in address
 
 
-def test_a_port_in_use_or_of_another_machine_is_refused():
+def test_busy_port_or_non_local_listen_address_is_rejected():
     with socket.create_server(("127.0.0.1", 0)) as server:
         taken = f"/ip4/127.0.0.1/tcp/{server.getsockname()[1]}"
         with pytest.raises(ConfigError, match=taken):
@@ -91,7 +91,7 @@ def test_a_port_in_use_or_of_another_machine_is_refused():
             check_address_free("--host_maddr", elsewhere)
 
 
-def test_only_an_intact_key_of_hivemind_is_accepted(tmp_path):
+def test_corrupt_identity_file_is_rejected(tmp_path):
     key = tmp_path / "key"
     check_identity_file("--identity_path", key)  # a missing file is fine
     P2P.generate_identity(str(key))
@@ -104,7 +104,7 @@ def test_only_an_intact_key_of_hivemind_is_accepted(tmp_path):
             check_identity_file("--identity_path", key)
 
 
-def test_an_identity_file_that_cannot_be_read_or_created_is_refused(tmp_path):
+def test_unusable_identity_path_is_rejected(tmp_path):
     (tmp_path / "loop").symlink_to("loop")
     for path in (tmp_path, tmp_path / "no" / "key", tmp_path / "loop", Path("/proc/key"), tmp_path / ("a" * 300)):
         with pytest.raises(ConfigError, match="--identity_path"):
@@ -112,7 +112,7 @@ def test_an_identity_file_that_cannot_be_read_or_created_is_refused(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["loop/run", "file/run", "a" * 256, "a/" * 1500, "a\nb", "/proc/run", "/sys/run"])
-def test_an_unwritable_folder_is_refused_and_nothing_is_left_behind(name, tmp_path):
+def test_unwritable_run_dir_is_rejected_without_leaving_files(name, tmp_path):
     (tmp_path / "loop").symlink_to("loop")
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="--run-dir"):
@@ -120,13 +120,13 @@ def test_an_unwritable_folder_is_refused_and_nothing_is_left_behind(name, tmp_pa
     assert {path.name for path in tmp_path.iterdir()} == {"file", "loop"}
 
 
-def test_checking_a_writable_folder_leaves_nothing_behind(tmp_path):
+def test_writability_check_leaves_no_files(tmp_path):
     check_writable(tmp_path)
     check_writable(tmp_path / "new" / "er")
     assert list(tmp_path.iterdir()) == []
 
 
-def test_peers_reserve_distinct_free_ports_of_the_range():
+def test_peers_reserve_distinct_free_ports_in_port_range():
     first = 20_000 + os.getpid() % 10_000  # below the ephemeral ports
     with socket.create_server(("127.0.0.1", first)):
         listen = ListenOptions(("/ip4/127.0.0.1/tcp/0", "/ip4/127.0.0.1/tcp/4011"))
@@ -142,19 +142,19 @@ def test_peers_reserve_distinct_free_ports_of_the_range():
 
 
 @pytest.mark.parametrize("ports", [[20099, 20000], [20000], [0, 10], [70000, 70001], "20000-20099"])
-def test_an_invalid_port_range_is_refused(ports):
+def test_invalid_port_range_is_rejected(ports):
     with pytest.raises(ConfigError, match="port_range"):
         parse({"swarm": {"port_range": ports}})
 
 
-def test_a_restart_reuses_the_previous_ports():
+def test_restarted_peer_reuses_previous_ports():
     listen = ListenOptions(("/ip4/0.0.0.0/tcp/0", "/ip6/::/tcp/0", "/ip4/127.0.0.1/tcp/4011"))
     again = listen.with_port_from(("/ip4/10.0.0.1/tcp/1/p2p/x", "/ip6/fd00::1/tcp/2/p2p/x"))
     assert again.host_maddrs == ("/ip4/0.0.0.0/tcp/1", "/ip6/::/tcp/2", "/ip4/127.0.0.1/tcp/4011")
     assert listen.with_port_from(("/ip4/10.0.0.1/tcp/1/p2p/x", "/ip4/10.0.0.1/tcp/3/p2p/x")) == listen
 
 
-def test_a_joining_peer_listens_on_the_interface_that_leads_to_the_swarm(monkeypatch):
+def test_joining_peer_listens_on_interface_facing_initial_peers(monkeypatch):
     local, remote = (f"/ip4/{host}/tcp/4011/p2p/{RSA_ID}" for host in ("127.0.0.1", "192.0.2.1"))
     assert (
         ListenOptions.default_host_maddrs([]) == ListenOptions.default_host_maddrs([local]) == ("/ip4/127.0.0.1/tcp/0",)
@@ -165,7 +165,7 @@ def test_a_joining_peer_listens_on_the_interface_that_leads_to_the_swarm(monkeyp
     assert ListenOptions.default_host_maddrs([local, remote]) == ("/ip4/192.0.2.7/tcp/0",)
 
 
-def test_a_peer_listens_on_the_port_that_it_announces():
+def test_peer_listens_on_announced_port():
     """A router or a container forwards that port."""
     joins = [f"/ip4/127.0.0.1/tcp/4011/p2p/{RSA_ID}"]
     for initial_peers in ([], joins):

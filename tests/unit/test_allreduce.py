@@ -80,7 +80,7 @@ def random_states(num_members, size, seed=0):
     codecs=st.tuples(st.sampled_from(["none", "fp16", "int8"]), st.just("none")),
     weights=st.lists(st.floats(0.01, 100), min_size=5, max_size=5),
 )
-def test_every_member_gets_the_weighted_mean(num_members, size, cut, codecs, weights):
+def test_every_member_gets_weighted_mean(num_members, size, cut, codecs, weights):
     states = random_states(num_members, size)
     weights = dict(zip(states, weights, strict=False))
     expected = sum(weights[name] * states[name].astype(float) for name in states) / sum(weights.values())
@@ -99,7 +99,7 @@ def in_order(allreduce):
     return [block for blocks in allreduce._blocks.values() for block in blocks]
 
 
-def test_the_bytes_sent_match_the_formula():
+def test_bytes_sent_match_closed_form():
     with group(random_states(4, SIZE)) as members:
         run(members.values())
         for allreduce in members.values():
@@ -107,7 +107,7 @@ def test_the_bytes_sent_match_the_formula():
 
 
 @pytest.mark.parametrize("rule", ["clip", "trimmed"])
-def test_an_outlier_is_reported_and_has_little_effect(rule):
+def test_robust_averaging_reports_outlier_and_limits_its_effect(rule):
     states = random_states(5, SIZE)
     states["peer-3"] += 1e6
     with group(states, robust=rule) as members:
@@ -159,7 +159,7 @@ def play(messages, channel):
 
 
 @pytest.mark.parametrize(("messages", "code"), FAULTS.values(), ids=FAULTS)
-def test_all_others_blame_the_faulty_member(messages, code):
+def test_healthy_members_all_blame_faulty_member(messages, code):
     with three_members() as members:
         for name in (FIRST, THIRD):
             THREADS.submit(play, messages, members[SECOND]._channels[name])
@@ -170,7 +170,7 @@ def test_all_others_blame_the_faulty_member(messages, code):
             assert allreduce.failures == {SECOND: Cause(code)}
 
 
-def test_all_blame_a_member_that_one_cannot_reach():
+def test_member_unreachable_from_one_peer_is_blamed_by_all():
     with three_members() as members:
         members[FIRST]._channels = {SECOND: members[FIRST]._channels[SECOND]}
         run([members[FIRST], members[SECOND]], silent_s=1.0)
@@ -188,12 +188,12 @@ def learned(seconds, num_bytes=1000):
     return deadline
 
 
-def test_the_deadline_is_learned_from_earlier_rounds():
+def test_deadline_adapts_to_duration_of_earlier_rounds():
     assert [learned(seconds).timeout_s(1000) for seconds in (0.01, 3.0, 30.0)] == [5.0, 12.0, CAP_S]
     assert [learned(2.0).timeout_s(num_bytes) for num_bytes in (10, 4000)] == [8.0, 32.0]
 
 
-def test_after_a_timeout_the_cap_applies_until_the_deadline_is_learned_again():
+def test_deadline_resets_to_maximum_after_timeout():
     deadline = learned(2.0)
     deadline.reset()
     for _ in range(3):

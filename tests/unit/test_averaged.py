@@ -20,7 +20,7 @@ def vector(state):
     return flat
 
 
-def test_the_state_follows_a_model_that_moves_to_another_device():
+def test_state_tracks_tensors_replaced_by_device_move():
     model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4))
     state = ModelState(model)
     before = vector(state)
@@ -31,7 +31,7 @@ def test_the_state_follows_a_model_that_moves_to_another_device():
     assert all(parameter.requires_grad for parameter in model.parameters())
 
 
-def test_bfloat16_models_hold_the_same_rounded_mean_after_a_round():
+def test_bfloat16_models_hold_same_rounded_mean_after_round():
     states = [ModelState(nn.Linear(30, 30).bfloat16()) for _ in range(3)]
     mean = torch.stack([vector(state) for state in states]).mean(dim=0)
     for state in states:
@@ -39,7 +39,7 @@ def test_bfloat16_models_hold_the_same_rounded_mean_after_a_round():
         assert (vector(state) == mean.bfloat16()).float().mean() > 0.99  # the others lie exactly between two values
 
 
-def test_a_slow_round_makes_no_variance_negative():
+def test_stale_update_never_makes_running_variance_negative():
     """In the first round, a new layer's variance drops while the round runs."""
     norm = nn.BatchNorm1d(3)
     model = nn.Sequential(nn.Linear(2, 3), norm)
@@ -70,11 +70,11 @@ class OwnNorm(nn.Module):
 
 
 @pytest.mark.parametrize(("momentum", "averaged"), [(0.1, ["scale", "running_var"]), (None, ["scale"])])
-def test_a_custom_norm_layer_is_recognized_by_its_momentum(momentum, averaged):
+def test_custom_norm_layer_is_recognized_by_momentum_attribute(momentum, averaged):
     assert [part.name for part in ModelState(OwnNorm(momentum)).describe_tensors()] == averaged
 
 
-def test_flattened_weights_of_a_recurrent_layer_are_averaged():
+def test_flattened_lstm_weights_are_averaged():
     model = nn.LSTM(3, 5)
     whole = torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
     pieces = torch.split(whole, [parameter.numel() for parameter in model.parameters()])
@@ -108,7 +108,7 @@ MEMORY = torch.zeros(20)
         (nn.Linear(4, 4).requires_grad_(False), "no parameters to train", ""),
     ],
 )
-def test_a_tensor_that_cannot_be_averaged_is_named(model, found, fix):
+def test_unsupported_tensor_is_rejected_with_name_and_fix(model, found, fix):
     with pytest.raises(UserError) as error:
         ModelState(model)
     assert found in str(error.value)
@@ -129,7 +129,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("message", CHANGES)
-def test_a_model_that_changes_after_joining_is_refused_and_not_modified(message):
+def test_model_changed_after_joining_is_rejected_and_left_unmodified(message):
     model = nn.Sequential(
         *(nn.Linear(3, 4), nn.ReLU(), nn.Linear(4, 4), nn.BatchNorm1d(4, affine=False), nn.Linear(3, 4)),
         nn.Linear(3, 4),
@@ -157,7 +157,7 @@ def test_tensors_frozen_after_joining_are_still_averaged():
     assert vector(state).equal(before + 1)
 
 
-def test_the_layout_depends_on_averaged_names_and_shapes_only():
+def test_layout_depends_only_on_averaged_names_and_shapes():
     models = [nn.Linear(3, 4), nn.Linear(4, 3), nn.Linear(3, 4, bias=False), nn.Sequential(nn.Linear(3, 4))]
     assert len({ModelState(model).layout_digest for model in models}) == 4
     assert ModelState(nn.Linear(3, 4)).layout_digest == ModelState(nn.Linear(3, 4)).layout_digest
@@ -178,7 +178,7 @@ class Frozen(nn.Module):
 
 
 @pytest.mark.parametrize("wrong", [{"body": None}, {"body": torch.zeros(4)}, {"perm": torch.zeros(5).int()}])
-def test_a_mismatching_rest_is_refused_and_not_copied(wrong):
+def test_mismatched_unaveraged_tensors_are_rejected_and_not_copied(wrong):
     donor, joining_peer = Frozen(), Frozen()
     rest = {
         name: value
@@ -191,7 +191,7 @@ def test_a_mismatching_rest_is_refused_and_not_copied(wrong):
     assert all(before[key].equal(value) for key, value in joining_peer.state_dict().items())
 
 
-def test_a_non_persistent_buffer_that_only_one_peer_has_is_ignored():
+def test_non_persistent_buffer_on_only_one_peer_is_ignored():
     donor, joining_peer = Frozen(), Frozen()
     donor.register_buffer("position", torch.arange(4.0), persistent=False)
     joining_peer.register_buffer("cache", torch.arange(3.0), persistent=False)
@@ -200,7 +200,7 @@ def test_a_non_persistent_buffer_that_only_one_peer_has_is_ignored():
     assert joining_peer.get_buffer("cache").tolist() == [0, 1, 2]
 
 
-def test_digests_are_equal_if_models_compute_alike():
+def test_digest_ignores_running_statistics_and_non_persistent_buffers():
     def made():
         torch.manual_seed(0)
         return nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), Frozen())
@@ -220,7 +220,7 @@ def test_digests_are_equal_if_models_compute_alike():
 
 
 @pytest.mark.parametrize("most", [1, 30, 100])
-def test_a_transfer_in_several_chunks_gives_the_same_state(most, monkeypatch):
+def test_chunked_device_transfer_gives_same_state(most, monkeypatch):
     model = nn.Sequential(nn.Linear(5, 7), nn.Conv1d(1, 3, 3), nn.Linear(3, 1))
     whole = vector(ModelState(model))
     monkeypatch.setattr("ray_gossip.training.device._LOAD", most)
@@ -371,7 +371,7 @@ def average(states):
 
 
 @given(RECIPES)
-def test_averaged_tensors_and_their_size(recipe):
+def test_state_lists_averaged_tensors_with_correct_sizes(recipe):
     state, expected = ModelState(build(recipe, 0)), expected_parts(recipe)
     assert [(part.name, part.kind) for part in state.describe_tensors()] == expected
     assert sum(part.num_bytes for part in state.describe_tensors()) == 4 * state.size
@@ -381,7 +381,7 @@ def test_averaged_tensors_and_their_size(recipe):
 
 
 @given(RECIPES)
-def test_identical_peers_that_average_stay_bit_for_bit_as_they_are(recipe):
+def test_averaging_identical_models_leaves_them_bitwise_unchanged(recipe):
     models = [build(recipe, 0), build(recipe, 0)]
     before = values(models[0])
     average([ModelState(model) for model in models])
@@ -389,7 +389,7 @@ def test_identical_peers_that_average_stay_bit_for_bit_as_they_are(recipe):
 
 
 @given(RECIPES)
-def test_peers_that_average_agree_and_what_is_not_averaged_is_untouched(recipe):
+def test_averaging_gives_mean_and_leaves_unaveraged_tensors_unchanged(recipe):
     models = [build(recipe, seed) for seed in range(3)]
     states, before = [ModelState(model) for model in models], [values(model) for model in models]
     mean = average(states)
@@ -403,7 +403,7 @@ def test_peers_that_average_agree_and_what_is_not_averaged_is_untouched(recipe):
 
 
 @given(RECIPES, st.integers(0, 100))
-def test_write_and_add_are_read_back(recipe, seed):
+def test_state_reads_back_written_and_added_values(recipe, seed):
     state = ModelState(build(recipe, 0))
     written, added = torch.randn(2, state.size, generator=torch.Generator().manual_seed(seed))
     state.write_flat(written)
@@ -417,7 +417,7 @@ def test_write_and_add_are_read_back(recipe, seed):
 
 
 @given(RECIPES)
-def test_momentum_is_averaged_for_every_parameter_that_the_optimizer_steps(recipe):
+def test_momentum_is_averaged_for_every_trainable_parameter(recipe):
     model = build(recipe, 0)
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     optimizer = torch.optim.SGD(trained, lr=0.1, momentum=0.9)
@@ -434,7 +434,7 @@ def test_momentum_is_averaged_for_every_parameter_that_the_optimizer_steps(recip
 
 
 @given(RECIPES)
-def test_a_joining_peer_ends_up_with_the_donors_tensors(recipe):
+def test_joining_peer_receives_all_donor_tensors(recipe):
     donor, joining_peer = build(recipe, 0), build(recipe, 1)
     for module in donor.modules():
         if "cache" in module._buffers:

@@ -137,7 +137,7 @@ overrides = (assigned | assigned | st.tuples(misspelt, values)).map("=".join)
 
 @fuzz
 @given(override=overrides)
-def test_any_override_is_accepted_or_one_line_that_names_its_key(folder, override):
+def test_any_override_is_accepted_or_rejected_in_one_line_naming_its_key(folder, override):
     line = check(folder, "train", override)
     section = override.partition("=")[0].partition(".")[0]
     assert not line or to_safe_line(section)[:9] in line, (override, line)
@@ -168,7 +168,7 @@ def corrupted_configs(draw):
 @fuzz
 @given(content=corrupted_configs() | st.binary(max_size=40))
 @pytest.mark.parametrize("command", ["train", "tune"])
-def test_any_file_is_accepted_or_one_line(folder, command, content):
+def test_any_config_file_is_accepted_or_rejected_in_one_line(folder, command, content):
     file = folder.parent / "config.yaml"
     file.write_bytes(content)
     check(folder, command, str(file))
@@ -201,7 +201,7 @@ tunings = tuned.flatmap(lambda key: st.tuples(st.just(key), st.sampled_from(PLAU
 
 @fuzz
 @given(space=spaces, tune=st.lists(tunings.map("=".join), max_size=2))
-def test_any_sweep_is_accepted_or_one_line(folder, space, tune):
+def test_any_sweep_is_accepted_or_rejected_in_one_line(folder, space, tune):
     file = folder.parent / "sweep.yaml"
     file.write_text(yaml.safe_dump({"train": {"eval_every": 50}, "space": space}))
     check(folder, "tune", str(file), *tune)
@@ -233,7 +233,7 @@ def commands(draw):
 
 @fuzz
 @given(words=commands())
-def test_any_option_is_accepted_or_one_line(folder, words):
+def test_any_option_is_accepted_or_rejected_in_one_line(folder, words):
     match words[0]:
         case "peer":  # it would start, so its last check is made to fail
             check(folder, *words, "--run-dir", "earlier", accepted="already holds a run")
@@ -249,7 +249,7 @@ arguments = st.recursive(plain, lambda each: st.lists(each, max_size=3) | st.dic
 
 @fuzz
 @given(words=st.lists(overrides, max_size=3), argument=arguments)
-def test_a_config_survives_dump_and_parse(words, argument):
+def test_config_round_trips_through_dump_and_parse(words, argument):
     try:
         values = load(None, words).model_dump()
     except ConfigError:
@@ -258,7 +258,7 @@ def test_a_config_survives_dump_and_parse(words, argument):
     assert parse(parse_text(dump(config).encode(), called="it")) == config
 
 
-def test_every_number_has_bounds_on_both_sides():
+def test_every_numeric_key_has_lower_and_upper_bound():
     def is_unbounded(schema_entry):
         schema_entry = schema_entry.get("items", schema_entry)
         lowest, highest = schema_entry.keys() & {BOUNDS[0], BOUNDS[2]}, schema_entry.keys() & {BOUNDS[1], BOUNDS[3]}

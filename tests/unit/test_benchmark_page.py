@@ -22,7 +22,7 @@ def importable_benchmarks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(ROOT / "benchmarks"))
 
 
-def test_the_page_is_what_the_files_say() -> None:
+def test_benchmark_page_matches_result_files() -> None:
     from page import page
 
     text = page(FOLDER)
@@ -30,7 +30,7 @@ def test_the_page_is_what_the_files_say() -> None:
     assert set(re.findall(r"!\[.*\]\((.*)\)", text)) == {path.name for path in FOLDER.glob("*.svg")}
 
 
-def test_the_page_shows_the_learning_rates_tried_and_the_best_one_of_each_method(tmp_path: Path) -> None:
+def test_page_shows_all_learning_rates_and_best_per_method(tmp_path: Path) -> None:
     from page import page
 
     found = json.loads((FOLDER / "cifar10-jpeg-copy.json").read_text())
@@ -86,7 +86,7 @@ def _relative_speed(method: str, condition: str) -> str:
     return f"{statistics.fmean(rates) / alone['samples_per_s']:.2f}"
 
 
-def test_the_readme_says_what_the_files_say() -> None:
+def test_readme_table_matches_result_files() -> None:
     readme = (ROOT / "README.md").read_text()
     for figures in (
         [_digits_accuracy(method) for method in METHODS],

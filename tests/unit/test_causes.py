@@ -28,28 +28,28 @@ def read_back(folder, *events):
     return read_records(folder)
 
 
-def test_causes_make_one_line():
+def test_causes_are_formatted_as_one_line():
     assert describe_causes(CAUSES) == TEXT
     assert describe_causes([Cause(Code.INCOMPLETE, "40%")]) == "40% of the mean arrived"
     assert describe_causes([Cause(Code.OTHER, "{0} {x}")]) == "{0} {x}"
 
 
-def test_the_first_code_of_the_table_gives_the_advice():
+def test_main_cause_code_does_not_depend_on_order():
     assert main_code(CAUSES) is main_code(reversed(CAUSES)) is Code.UNREACHABLE
 
 
-def test_a_peer_cannot_choose_whom_its_cause_concerns():
+def test_peer_cannot_attribute_its_cause_to_another_peer():
     claimed = {"B": Cause(Code.BUSY, peer_index=0), "A": Cause(Code.LOST), "unknown": Cause(Code.LOST, peer_index=0)}
     assert [cause.peer_index for cause in causes_with_peer_indices(claimed, {"A": 1, "B": 2})] == [1, 2, None]
 
 
-def test_causes_survive_the_run_folder_and_the_network(tmp_path):
+def test_causes_round_trip_through_event_log_and_wire_format(tmp_path):
     sent = replace(report(0, 1, outcome="alone"), cause="in other words", causes=CAUSES)
     assert read_back(tmp_path, to_json(sent)) == [sent]
     assert unpack_record(pack_record(sent)) == sent
 
 
-def test_a_run_that_stored_only_sentences_gets_its_codes(tmp_path):
+def test_cause_codes_are_recovered_from_text_only_event_log(tmp_path):
     notice = {"event": "Notice", "peer_index": 1, "wall_time": 1.0}
     round, end, restarted, restored = read_back(
         tmp_path,
@@ -66,5 +66,5 @@ def test_a_run_that_stored_only_sentences_gets_its_codes(tmp_path):
 
 
 @pytest.mark.parametrize("code", Code, ids=lambda code: code.name)
-def test_every_code_is_found_by_its_stored_name(code):
+def test_every_cause_code_is_parsed_from_its_stored_text(code):
     assert code in cause_codes(parse_causes(f"peer-01 {code}"))

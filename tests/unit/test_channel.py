@@ -43,7 +43,7 @@ def test_messages_arrive_in_both_directions(ends):
     ],
     ids=["kind", "content", "repeated", "endless"],
 )
-def test_a_tampered_message_ends_the_channel(tamper):
+def test_tampered_message_raises_connection_error(tamper):
     here, wire = socket.socketpair()
     with contextlib.closing(Channel(here, KEY, is_dialer=True)) as sender, wire:
         sender.send(MessageKind.PART, b"content")
@@ -58,14 +58,14 @@ def test_a_tampered_message_ends_the_channel(tamper):
             receiver.receive()
 
 
-def test_abort_wakes_a_blocked_receiver(ends):
+def test_abort_wakes_blocked_receiver(ends):
     (one, _), _ = ends
     threading.Timer(0.1, one.abort).start()
     with pytest.raises(OSError):  # noqa: PT011 - whatever the system calls it
         one.receive()
 
 
-def test_only_the_peer_that_has_the_key_gets_a_channel():
+def test_listener_accepts_only_peer_with_correct_key():
     listening = socket.create_server(("127.0.0.1", 0))
     address, port = listening.getsockname()
     found = []
@@ -84,7 +84,7 @@ def test_only_the_peer_that_has_the_key_gets_a_channel():
         dial(address, port, KEY, WITHIN_S)
 
 
-def test_a_tcp_channel_knows_when_a_lost_packet_is_sent_again(ends):
+def test_tcp_channel_reports_retransmission_timeout(ends):
     (local, _), _ = ends
     assert local.retransmit_s == 0.0
     with socket.create_server(("127.0.0.1", 0)) as listening:

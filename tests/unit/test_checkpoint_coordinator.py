@@ -59,7 +59,7 @@ def driver(tmp_path):
     return Driver(tmp_path)
 
 
-def test_a_checkpoint_is_complete_when_every_live_peer_has_saved(driver):
+def test_checkpoint_is_committed_once_every_live_peer_has_saved(driver):
     assert driver.saves(100, peers=[0]) == []
     assert driver.steps() == []
     assert driver.saves(100, peers=[1]) == []
@@ -70,7 +70,7 @@ def test_a_checkpoint_is_complete_when_every_live_peer_has_saved(driver):
     assert driver.steps() == [100], "an earlier checkpoint that completes late does not count"
 
 
-def test_a_file_on_an_unshared_disk_makes_no_checkpoint(driver):
+def test_checkpoint_is_not_committed_if_driver_cannot_see_peer_file(driver):
     driver.saves(100, peers=[0])
     elsewhere = driver.saved(1, 100)
     (driver.place / "000000100" / elsewhere.name).unlink()
@@ -79,7 +79,7 @@ def test_a_file_on_an_unshared_disk_makes_no_checkpoint(driver):
     assert driver.steps() == []
 
 
-def test_dead_external_and_later_peers_are_not_awaited(driver):
+def test_checkpoint_does_not_wait_for_lost_external_or_late_peers(driver):
     driver.send(replace(started(7), peer_index=7))
     driver.saves(100, peers=[0])
     assert driver.steps() == []
@@ -90,7 +90,7 @@ def test_dead_external_and_later_peers_are_not_awaited(driver):
     assert driver.steps() == [150, 100]
 
 
-def test_a_failed_checkpoint_does_not_displace_a_complete_one(tmp_path):
+def test_failed_checkpoint_does_not_replace_complete_checkpoint(tmp_path):
     driver = Driver(tmp_path, keep=1)
     driver.saves(100)
     driver.saves(200, peers=[0])
@@ -99,13 +99,13 @@ def test_a_failed_checkpoint_does_not_displace_a_complete_one(tmp_path):
     assert driver.steps() == [100]
 
 
-def test_a_diverged_peer_is_left_out_like_a_lost_one(driver):
+def test_checkpoint_is_committed_without_diverged_peer(driver):
     driver.saves(100, peers=[0])
     assert driver.saves(100, peers=[1], cause="its parameters are not finite", has_diverged=True) == []
     assert driver.steps() == [100]
 
 
-def test_checkpoints_that_wait_for_a_slow_peer_do_not_fill_the_disk(driver):
+def test_pending_checkpoints_stay_bounded_while_one_peer_lags(driver):
     driver.send(progress(1, 1))
     for peer, limit in ((0, 9), (1, 15)):
         for step in range(10, 1001, 10):
@@ -114,7 +114,7 @@ def test_checkpoints_that_wait_for_a_slow_peer_do_not_fill_the_disk(driver):
     assert driver.steps()[0] == 1000
 
 
-def test_failed_checkpoints_do_not_fill_the_disk(driver):
+def test_failed_checkpoints_are_deleted_and_reported_hourly(driver):
     notices = []
     for hour in range(3):
         for step in range(100 * hour + 1, 100 * hour + 20):
@@ -124,7 +124,7 @@ def test_failed_checkpoints_do_not_fill_the_disk(driver):
     assert len(notices) == 3, "once an hour"
 
 
-def test_late_records_do_not_remove_a_complete_checkpoint(tmp_path):
+def test_late_save_records_do_not_delete_complete_checkpoints(tmp_path):
     """Neither those of an external peer, which may name any step, nor those of peers that save it again."""
     driver, steps = Driver(tmp_path, keep=20), range(100, 1100, 100)
     driver.saves(*steps)
@@ -132,7 +132,7 @@ def test_late_records_do_not_remove_a_complete_checkpoint(tmp_path):
     assert driver.steps() == [*reversed(steps)]
 
 
-def test_the_samples_of_lost_peers_are_counted(driver):
+def test_checkpoint_counts_samples_of_lost_peers(driver):
     driver.send(progress(1, 70), lost(1))
     driver.saves(100, peers=[0])
     (manifest,) = list_manifests(str(driver.place))
@@ -140,7 +140,7 @@ def test_the_samples_of_lost_peers_are_counted(driver):
     assert manifest.samples == 100 + manifest.other_samples > 100
 
 
-def test_a_rollback_keeps_the_checkpoint_that_it_resumes_from(tmp_path):
+def test_pruning_after_rollback_keeps_resumed_checkpoint(tmp_path):
     driver = Driver(tmp_path, keep=2)
     driver.saves(100, 200, 300)
     assert driver.steps() == [300, 200]
@@ -151,7 +151,7 @@ def test_a_rollback_keeps_the_checkpoint_that_it_resumes_from(tmp_path):
     assert driver.steps() == [300, 250, 200], "300 is damaged, and is not pruned"
 
 
-def test_a_lagging_peer_triggers_a_new_checkpoint_after_a_resume(tmp_path):
+def test_lagging_peer_triggers_new_checkpoint_after_resume(tmp_path):
     Driver(tmp_path, every_steps=50).saves(401)
     later = Driver(tmp_path, every_steps=50)
     later.coordinator.reset_to_manifest(list_manifests(str(tmp_path))[0])
@@ -162,7 +162,7 @@ def test_a_lagging_peer_triggers_a_new_checkpoint_after_a_resume(tmp_path):
     assert later.steps()[0] == 402
 
 
-def test_timed_requests_need_progress(tmp_path):
+def test_timed_checkpoint_is_requested_only_after_progress(tmp_path):
     driver = Driver(tmp_path, num_peers=1, every_s=10.0)
     for now, local_step in ((0.0, 0), (9.0, 90), (10.0, 100), (19.0, 190), (21.0, 200), (35.0, 200), (36.0, 300)):
         driver.send(progress(0, local_step))
@@ -170,7 +170,7 @@ def test_timed_requests_need_progress(tmp_path):
     assert driver.requested == [100, 200, 300]
 
 
-def test_timed_requests_continue_while_one_peer_advances(tmp_path):
+def test_timed_checkpoints_continue_while_one_peer_advances(tmp_path):
     driver = Driver(tmp_path, every_s=10.0)
     driver.send(progress(0, TOTAL_STEPS))
     for now, local_step in ((10.0, 5), (20.0, 6), (30.0, 6), (40.0, 7)):
@@ -179,7 +179,7 @@ def test_timed_requests_continue_while_one_peer_advances(tmp_path):
     assert driver.requested == [TOTAL_STEPS, TOTAL_STEPS + 1, TOTAL_STEPS + 2]
 
 
-def test_timed_requests_wait_a_bounded_time_for_a_busy_peer(tmp_path):
+def test_timed_checkpoint_waits_bounded_time_for_busy_peer(tmp_path):
     driver = Driver(tmp_path, every_s=10.0)
     driver.send(progress(0, 5))
     driver.saves(4)
@@ -194,7 +194,7 @@ def test_timed_requests_wait_a_bounded_time_for_a_busy_peer(tmp_path):
     assert driver.steps() == [10, 4]
 
 
-def test_a_peer_that_joins_during_a_timed_checkpoint_is_not_awaited(tmp_path):
+def test_timed_checkpoint_does_not_wait_for_peer_joining_meanwhile(tmp_path):
     driver = Driver(tmp_path, num_peers=3, every_s=60)
     driver.send(progress(0, 500), progress(1, 490), progress(2, 400))
     driver.look(60.0)
@@ -212,7 +212,7 @@ def test_a_peer_that_joins_during_a_timed_checkpoint_is_not_awaited(tmp_path):
 
 
 @pytest.mark.parametrize(("reached", "latest"), [(90, 100), (100, 100), (130, 100), (0, -1)])
-def test_the_final_checkpoint_is_later_than_any_periodic_one(driver, reached, latest):
+def test_final_checkpoint_step_exceeds_all_periodic_checkpoint_steps(driver, reached, latest):
     driver.saves(*[latest] * (latest > 0))
     step = driver.coordinator.checkpoint_step_for_stop(reached)
     assert step == max(reached, latest) + 1
@@ -223,14 +223,14 @@ def test_the_final_checkpoint_is_later_than_any_periodic_one(driver, reached, la
     assert max(driver.steps()) == step
 
 
-def test_the_final_checkpoint_is_not_reported_as_a_step_mismatch(driver):
+def test_final_checkpoint_is_not_reported_as_step_mismatch(driver):
     driver.saves(50, peers=[0])
     step = driver.coordinator.checkpoint_step_for_stop(50)
     assert driver.saves(step, peers=(1, 0)) == []
     assert [*driver.steps(), *driver.coordinator.close()] == [step]
 
 
-def test_an_interrupted_commit_is_finished_by_close(driver, monkeypatch):
+def test_close_finishes_interrupted_commit(driver, monkeypatch):
     def press_ctrl_c(*_):
         raise KeyboardInterrupt
 
@@ -260,7 +260,7 @@ def test_incomplete_checkpoints_are_reported_once(driver, steps_by_peer, message
     assert driver.steps() == []
 
 
-def test_checkpoints_skipped_as_busy_are_reported_once_and_then_counted(tmp_path):
+def test_checkpoints_skipped_by_busy_writer_are_reported_once_then_counted(tmp_path):
     driver = Driver(tmp_path, num_peers=1)
     assert len(driver.saves(1, 2, 4, peers=[0], cause=manifests.BUSY) + driver.saves(5, peers=[0])) == 1
     (count,) = driver.coordinator.close()

@@ -57,7 +57,7 @@ def write_checkpoint(place, step, states=({}, {}), *, model=MODEL, run_id="r", *
 
 
 class TestManifest:
-    def test_only_folders_with_a_manifest_are_checkpoints(self, tmp_path):
+    def test_only_folders_with_manifest_are_listed_as_checkpoints(self, tmp_path):
         first, second = write_checkpoint(tmp_path, 100), write_checkpoint(tmp_path, 1000)
         (tmp_path / "000002000").mkdir()
         (tmp_path / "²").mkdir()  # a digit to str.isdigit, but not to int
@@ -69,7 +69,7 @@ class TestManifest:
     @pytest.mark.parametrize(
         "content", [b"", b"{", b"[]", b'{"mark": 5}', b"\xff\xfe", pytest.param(b"[" * 200_000, id="nested")]
     )
-    def test_that_is_damaged_is_a_notice_and_the_one_before_counts(self, tmp_path, content):
+    def test_corrupt_manifest_is_reported_and_previous_checkpoint_is_used(self, tmp_path, content):
         before = write_checkpoint(tmp_path, 100)
         write_checkpoint(tmp_path, 200)
         (tmp_path / "000000200" / "manifest.json").write_bytes(content)
@@ -78,7 +78,7 @@ class TestManifest:
         assert len(notices) == 1
         assert notices[0].startswith("skipping checkpoint 200: its manifest is damaged")
 
-    def test_of_another_model_or_with_files_that_are_not_as_they_were_is_passed_over(self, tmp_path):
+    def test_checkpoint_with_different_model_or_corrupt_files_is_skipped(self, tmp_path):
         before = write_checkpoint(tmp_path, 100)
         for step in (200, 300, 400):
             write_checkpoint(tmp_path, step)
@@ -96,7 +96,7 @@ class TestManifest:
         for notice, pattern in zip(notices, expected, strict=True):
             assert re.search(pattern, notice), notice
 
-    def test_prune_keeps_the_latest_the_best_and_those_in_progress(self, tmp_path):
+    def test_prune_keeps_latest_best_and_in_progress_checkpoints(self, tmp_path):
         for step, accuracy in ((100, 0.5), (200, 0.9), (300, 0.7), (400, 0.8)):
             write_checkpoint(tmp_path, step, metrics={"accuracy": accuracy})
         (tmp_path / "000000050").mkdir()  # left by a peer that was lost while saving
@@ -107,7 +107,7 @@ class TestManifest:
         assert [each.mark for each in own] == [200, 300, 400]
         assert manifests.checkpoint_steps(str(tmp_path)) == [500, 400, 300, 200]
 
-    def test_prune_leaves_other_checkpoints_alone(self, tmp_path):
+    def test_prune_deletes_only_own_checkpoints(self, tmp_path):
         """Such as those that `--resume` skipped: they may be damaged, and must not displace intact ones."""
         for step in (100, 150, 200, 300):
             write_checkpoint(tmp_path, step)
@@ -129,7 +129,7 @@ class TestManifest:
             ("peer_index", 1),
         ],
     )
-    def test_an_invalid_peer_entry_counts_as_damage(self, tmp_path, key, value):
+    def test_manifest_with_invalid_peer_entry_is_skipped_as_corrupt(self, tmp_path, key, value):
         before = write_checkpoint(tmp_path, 100)
         write_checkpoint(tmp_path, 200)
         file = tmp_path / "000000200" / "manifest.json"
@@ -146,7 +146,7 @@ class TestManifest:
     num_peers=st.integers(1, 12),
     lost=st.integers(0, 2),
 )
-def test_what_was_seen_is_counted_once_whatever_the_number_of_peers(samples, num_peers, lost):
+def test_file_assignment_preserves_sample_count_for_any_number_of_peers(samples, num_peers, lost):
     files = tuple(
         PeerFile(peer_index=index, name=f"{index}", num_bytes=0, digest="", local_step=5, samples=count)
         for index, count in enumerate(samples)
@@ -166,7 +166,7 @@ def test_what_was_seen_is_counted_once_whatever_the_number_of_peers(samples, num
 
 
 class TestWriter:
-    def test_skips_a_checkpoint_without_copying_while_it_is_busy(self, tmp_path):
+    def test_busy_writer_skips_checkpoint_without_copying_state(self, tmp_path):
         saving, entered, release = (
             CheckpointSaver(str(tmp_path), every_steps=1, peer_index=0),
             Queue[None](),
@@ -186,7 +186,7 @@ class TestWriter:
         saving.wait_for_write()
         assert [(saved.mark, saved.cause) for saved in saving.take_records()] == [(2, BUSY), (1, "")]
 
-    def test_reports_a_failed_write(self, tmp_path):
+    def test_writer_reports_failed_write(self, tmp_path):
         (tmp_path / "000000001").write_text("in the way")
         writer = CheckpointWriter(str(tmp_path), peer_index=0)
         writer.write(1, {"local_step": 1, "samples": 1})
@@ -194,7 +194,7 @@ class TestWriter:
         assert writer.records.get(timeout=10).cause.startswith("could not be saved: ")
 
     @pytest.mark.parametrize("value", [torch.nan, torch.inf])
-    def test_refuses_diverged_parameters(self, tmp_path, value):
+    def test_writer_rejects_non_finite_parameters(self, tmp_path, value):
         """They would spoil the mean. A mask, however, is infinite on purpose."""
         writer, mask = CheckpointWriter(str(tmp_path), peer_index=3), torch.tensor([0.0, -torch.inf])
         for step, weight in enumerate((torch.ones(2), torch.tensor([1.0, value]))):
@@ -205,14 +205,14 @@ class TestWriter:
         assert causes == ["", "could not be saved: the parameters of peer 3 are not finite"]
         assert not (tmp_path / "000000001").exists()
 
-    def test_an_unreadable_file_is_one_line(self, tmp_path):
+    def test_unreadable_checkpoint_file_raises_error_naming_it(self, tmp_path):
         (tmp_path / "000000001").mkdir()
         (tmp_path / "000000001" / "peer-00.pt").write_bytes(b"no checkpoint")
         with pytest.raises(SwarmError, match=r"checkpoint 1: peer-00\.pt cannot be read"):
             load_peer_file(str(tmp_path), 1, "peer-00.pt")
 
 
-def test_the_settings_are_checked():
+def test_checkpoint_config_has_defaults_and_rejects_invalid_values():
     assert parse({}).checkpoint.every_s == 600
     by_steps = parse({"checkpoint": {"every_steps": 50}}).checkpoint
     assert (by_steps.every_s, by_steps.every_steps, by_steps.is_enabled) == (None, 50, True)
@@ -223,7 +223,7 @@ def test_the_settings_are_checked():
             parse({"checkpoint": wrong})
 
 
-def test_listing_exits_with_3_if_the_latest_checkpoint_is_damaged(tmp_path):
+def test_checkpoints_command_exits_3_if_latest_checkpoint_is_corrupt(tmp_path):
     with RunLog(tmp_path, Observer(parse({})), run_id="a"):
         pass
     for step in (100, 200):
@@ -233,7 +233,7 @@ def test_listing_exits_with_3_if_the_latest_checkpoint_is_damaged(tmp_path):
     assert cli.main(["checkpoints", str(tmp_path)]) == 3
 
 
-def test_a_finished_run_is_extended_only_with_more_steps_and_a_checkpoint(tmp_path):
+def test_extending_finished_run_requires_more_steps_and_checkpoint(tmp_path):
     def config_with(**train):
         return parse({"train": {"local_steps": 100, **train}})
 
@@ -270,14 +270,14 @@ def states_with(weights):
     ]
 
 
-def test_a_bfloat16_mean_is_summed_without_loss(tmp_path):
+def test_bfloat16_weights_are_averaged_without_accumulation_error(tmp_path):
     weights = [torch.tensor([value], dtype=torch.bfloat16) for value in (256.0, 1.0, 1.0, 2.0)]
     model = averaged_state_dict(str(tmp_path), write_checkpoint(tmp_path, 1, states_with(weights)))
     assert torch.equal(model["weight"], torch.tensor([65.0], dtype=torch.bfloat16))
 
 
 @pytest.mark.parametrize("name", ["model.pt", "model.safetensors"])
-def test_export_writes_the_mean_of_the_latest_intact_checkpoint_and_overwrites_nothing(run_dir, name, capsys):
+def test_export_writes_mean_of_latest_intact_checkpoint_and_never_overwrites(run_dir, name, capsys):
     def export(*words):
         return cli.main(["checkpoints", str(run_dir), "--export", *words])
 
@@ -315,7 +315,7 @@ class Frozen(Tied):
 
 
 @pytest.mark.parametrize("kind", [Tied, Frozen])
-def test_a_tied_tensor_is_exported_as_the_mean_under_each_name(kind, tmp_path):
+def test_export_writes_mean_of_tied_tensor_under_each_name(kind, tmp_path):
     models = [kind(float(index)) for index in range(2)]
     states = [{"model": model.state_dict(), "averaged": ModelState(model).averaged_names()} for model in models]
     manifest = write_checkpoint(tmp_path, 7, states)
@@ -325,7 +325,7 @@ def test_a_tied_tensor_is_exported_as_the_mean_under_each_name(kind, tmp_path):
     assert all((tensor == 0.5).all() for tensor in found.values())
 
 
-def test_a_model_is_serialized_lazily_in_pieces(monkeypatch):
+def test_state_dict_is_serialized_lazily_in_chunks(monkeypatch):
     monkeypatch.setattr("ray_gossip.training.saved_state._PIECE_BYTES", 100_000)
     state = {"first": torch.randn(1_000_000), "last": torch.zeros(10)}
     pieces = serialize_in_chunks(state)
@@ -338,7 +338,7 @@ def test_a_model_is_serialized_lazily_in_pieces(monkeypatch):
     assert all(loaded[name].equal(tensor) for name, tensor in state.items())
 
 
-def test_an_error_during_serialization_is_raised():
+def test_serialization_error_propagates_to_caller():
     with pytest.raises(TypeError, match="cannot pickle"):
         list(serialize_in_chunks({"weight": torch.ones(3), "lines": (line for line in "ab")}))
 

@@ -37,13 +37,13 @@ def words_of(command: str) -> list[str]:
     return words
 
 
-def test_jobs_get_the_same_environment_however_they_are_submitted() -> None:
+def test_runtime_env_file_matches_submit_environment() -> None:
     of_ray = yaml.safe_load((ROOT / "jobs" / "runtime_env.yaml").read_text())
     assert of_ray["env_vars"] == ENVIRONMENT["env_vars"]
     assert {*ENVIRONMENT["excludes"]} <= {*of_ray["excludes"]}
 
 
-def test_the_dashboard_for_grafana_draws_each_metric_and_no_other() -> None:
+def test_grafana_dashboard_plots_exactly_the_exported_metrics() -> None:
     panels = json.loads((ROOT / "jobs" / "cluster" / "grafana.json").read_text())["panels"]
     drawn = " ".join(target["expr"] for panel in panels for target in panel["targets"])
     exported = {f"gossip_{name}" for name, _ in metrics._GAUGES}
@@ -61,9 +61,7 @@ class QuietSwarm:
         return itertools.repeat(None)
 
 
-def test_metrics_are_set_again_while_peers_have_nothing_to_tell(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_metrics_are_refreshed_while_peers_send_no_records(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     was_set = Counter[str]()
     monkeypatch.setattr(metrics, "_EVERY_S", 0.0)
     monkeypatch.setattr("ray.util.metrics.Gauge.set", lambda gauge, *_, **__: was_set.update([gauge.info["name"]]))
@@ -74,7 +72,7 @@ def test_metrics_are_set_again_while_peers_have_nothing_to_tell(
     assert was_set["gossip_live_peers"] >= 5
 
 
-def test_the_job_for_kubernetes_trains_on_its_own_cluster() -> None:
+def test_kuberay_job_has_enough_gpus_and_required_mounts() -> None:
     """No package ships KubeRay's schema, so the file was validated against it outside the tests."""
     job = read("rayjob.yaml")["spec"]
     options = parse_arguments(words_of(job["entrypoint"]))
@@ -93,7 +91,7 @@ def test_the_job_for_kubernetes_trains_on_its_own_cluster() -> None:
     assert yaml.safe_load(job["runtimeEnvYAML"])["env_vars"] == ENVIRONMENT["env_vars"]
 
 
-def test_the_cluster_on_aws_is_as_ray_up_wants_it() -> None:
+def test_aws_cluster_file_matches_ray_autoscaler_schema() -> None:
     package = find_spec("ray")
     assert package is not None
     assert package.origin is not None
@@ -101,7 +99,7 @@ def test_the_cluster_on_aws_is_as_ray_up_wants_it() -> None:
     jsonschema.validate(read("ray-up.yaml"), schema)
 
 
-def test_the_image_has_the_ray_that_is_pinned() -> None:
+def test_dockerfile_and_kuberay_job_use_pinned_ray_version() -> None:
     (pinned,) = re.findall(r"^ray==([\d.]+)", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
     assert f"FROM rayproject/ray:{pinned}-py" in (CLUSTER / "Dockerfile").read_text()
     assert read("rayjob.yaml")["spec"]["rayClusterSpec"]["rayVersion"] == pinned

@@ -37,7 +37,7 @@ BOMB = "a: &a [1, 1]\n" + "\n".join(f"{chr(n + 1)}: &{chr(n + 1)} [*{chr(n)}, *{
         ("", None),
     ],
 )
-def test_scalars_are_parsed_without_surprises(text, value):
+def test_yaml_scalars_parse_to_expected_value_and_type(text, value):
     read = read_yaml(text)
     assert (read, type(read)) == (value, type(value))
     assert read_yaml(write_yaml(read)) == value
@@ -60,7 +60,7 @@ def test_scalars_are_parsed_without_surprises(text, value):
         ("a: \x00", 1),
     ],
 )
-def test_invalid_yaml_is_refused_with_its_line(text, line):
+def test_invalid_yaml_is_rejected_with_line_number(text, line):
     with pytest.raises(YamlError) as error:
         read_yaml(text)
     assert error.value.line == line
@@ -78,7 +78,7 @@ def test_invalid_yaml_is_refused_with_its_line(text, line):
         (b"gossip: [1]\n", "gossip=[1]"),
     ],
 )
-def test_a_mistake_in_a_file_is_one_line_that_names_its_location(content, named, tmp_path):
+def test_invalid_config_file_raises_one_line_error_with_location(content, named, tmp_path):
     (tmp_path / "config.yaml").write_bytes(content)
     with pytest.raises(ConfigError) as error:
         load(tmp_path / "config.yaml", ["seed=3"])
@@ -103,7 +103,7 @@ def test_a_mistake_in_a_file_is_one_line_that_names_its_location(content, named,
         ("model.name=resnet34", "resnet18"),
     ],
 )
-def test_a_mistake_in_an_override_is_one_line_that_names_the_key(word, named):
+def test_invalid_override_raises_one_line_error_naming_key(word, named):
     with pytest.raises(ConfigError) as error:
         load(None, word.split("; "))
     assert named in str(error.value)
@@ -112,7 +112,7 @@ def test_a_mistake_in_an_override_is_one_line_that_names_the_key(word, named):
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), b"x", {1: 2}, 2**70, "\udc80", object()])
-def test_an_argument_that_is_not_plain_data_is_refused(value):
+def test_factory_argument_must_be_plain_data(value):
     with pytest.raises(ConfigError, match=r"data\.args: x"):
         parse({"data": {"factory": "a:b", "args": {"x": value}}})
 
@@ -132,18 +132,18 @@ CONFIGS = Path(__file__).parents[2] / "configs"
         (["model.norm=group", "model.name=resnet20"], []),
     ],
 )
-def test_a_setting_without_effect_is_reported(overrides, skipped_keys):
+def test_setting_without_effect_is_reported(overrides, skipped_keys):
     assert [line.partition("=")[0] for line in unused_setting_notices(load(None, overrides))] == skipped_keys
 
 
-def test_a_batch_larger_than_all_samples_is_refused():
+def test_batch_size_larger_than_dataset_is_rejected():
     num_train = data.load(DataConfig()).num_train
     load(None, [f"data.batch_size={num_train}"])
     with pytest.raises(ConfigError, match=f"batch_size={num_train + 1}"):
         load(None, [f"data.batch_size={num_train + 1}"])
 
 
-def test_missing_local_data_is_reported_before_the_run(tmp_path):
+def test_missing_local_data_is_reported_before_run_starts(tmp_path):
     config = load(None, ["data.name=cifar10", f"data.root={tmp_path}"])
     with pytest.raises(DataError, match=f"there is no {tmp_path}/cifar-10-batches-py"):
         raise_on_error(check_configs([config], address=None))
@@ -152,7 +152,7 @@ def test_missing_local_data_is_reported_before_the_run(tmp_path):
     raise_on_error(check_configs([config], address=None))
 
 
-def test_a_relative_root_is_resolved_and_a_home_is_not():
+def test_relative_data_root_is_resolved_but_tilde_is_kept():
     here = load(None, ["data.name=cifar10", "data.root=some/folder"])
     assert here.data.root == Path.cwd() / "some" / "folder"
     assert load(None, ["data.name=cifar10", "data.root=~/data"]).data.root == Path("~/data")
@@ -161,13 +161,13 @@ def test_a_relative_root_is_resolved_and_a_home_is_not():
 @pytest.mark.parametrize(
     "path", sorted(set(CONFIGS.glob("*.yaml")) - set(CONFIGS.glob("tune_*.yaml"))), ids=lambda path: path.stem
 )
-def test_shipped_configs_survive_a_dump_and_skip_nothing(path):
+def test_shipped_configs_round_trip_and_have_no_unused_settings(path):
     config = load(path)
     assert parse(read_yaml(dump(config))) == config
     assert unused_setting_notices(config) == []
 
 
-def test_keys_lists_every_key_with_default_values_and_description():
+def test_keys_command_lists_every_key_with_default_range_and_description():
     entries = describe_keys(SweepConfig).split("\n\n")
     heads = [entry.partition("\n")[0] for entry in entries]
     assert [re.split(r"[= ]", head)[0] for head in heads] == [*flags_by_key(SweepConfig)]
@@ -181,7 +181,7 @@ def test_keys_lists_every_key_with_default_values_and_description():
     assert "train.local_steps=1000    (integer from 1 to 1e9)" in heads
 
 
-def test_keys_filters_by_prefix(capsys, monkeypatch):
+def test_keys_command_filters_by_prefix(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
     assert cli.main(["keys", "gossip.m"]) == 0
     shown = capsys.readouterr().out.splitlines()
@@ -194,14 +194,14 @@ def test_keys_filters_by_prefix(capsys, monkeypatch):
     assert "did you mean gossip?" in capsys.readouterr().err
 
 
-def test_the_docs_hold_the_output_of_keys(monkeypatch):
+def test_keys_page_matches_output_of_keys_command(monkeypatch):
     """To update docs/keys.md, paste the output of `COLUMNS=100 ray-gossip keys` into its text block."""
     monkeypatch.setenv("COLUMNS", "100")
     text = (Path(__file__).parents[2] / "docs" / "keys.md").read_text()
     assert text.partition("```text\n")[2].partition("\n```")[0] == describe_keys(SweepConfig)
 
 
-def test_init_writes_a_config_and_a_loop_and_says_how_to_run_them(tmp_path, monkeypatch, capsys):
+def test_init_writes_config_and_training_loop_and_prints_next_command(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert cli.main(["init"]) == 0
     assert "ray-gossip train config.yaml" in capsys.readouterr().out
@@ -211,7 +211,7 @@ def test_init_writes_a_config_and_a_loop_and_says_how_to_run_them(tmp_path, monk
     assert "cd 'a b/c' && ray-gossip train" in capsys.readouterr().out
 
 
-def test_init_overwrites_nothing_and_reports_an_unwritable_folder(tmp_path, monkeypatch, capsys):
+def test_init_rejects_existing_files_and_unwritable_folder(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text("mine")
     for words, message in (([], "train.py already exists"), (["train.py"], "train.py"), (["x" * 300], "too long")):
@@ -220,7 +220,7 @@ def test_init_overwrites_nothing_and_reports_an_unwritable_folder(tmp_path, monk
     assert not (tmp_path / "config.yaml").exists()
 
 
-def test_peer_refuses_a_config_with_a_loop(capsys):
+def test_peer_command_rejects_config_with_custom_loop(capsys):
     assert cli.main(["peer", "train.loop=tests.job.loops:anything"]) == 2
     assert "train.loop needs a driver" in capsys.readouterr().err
 
@@ -228,6 +228,6 @@ def test_peer_refuses_a_config_with_a_loop(capsys):
 @pytest.mark.parametrize(
     "words", [["gossip.robust=clip"], ["swarm.min_peers=2"], ["faults.plan=[{kind: kill, peer: 3, at_s: 5}]"]]
 )
-def test_the_config_of_a_standalone_peer_can_be_loaded_again(words, tmp_path):
+def test_standalone_peer_config_can_be_reloaded(words, tmp_path):
     (tmp_path / "config.yaml").write_text(dump(single_peer_config(load(None, words))))
     assert load(tmp_path / "config.yaml", []).swarm.num_peers == 1

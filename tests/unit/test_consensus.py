@@ -101,7 +101,7 @@ def scale_for(schedule, drift, *, distance):
 
 @pytest.mark.parametrize("drift", [noise, skewed])
 @pytest.mark.parametrize("schedule", SCHEDULES)
-def test_control_saves_rounds_and_keeps_the_true_distance_below_the_target(schedule, drift):
+def test_consensus_control_saves_rounds_and_keeps_distance_below_target(schedule, drift):
     scale = scale_for(schedule, drift, distance=TARGET / 2)
     distances, multipliers = train(schedule, drift, scale=scale, target=TARGET)
     assert len(distances) <= 0.75 * NUM_INTERVALS
@@ -111,7 +111,7 @@ def test_control_saves_rounds_and_keeps_the_true_distance_below_the_target(sched
 
 @pytest.mark.slow
 @pytest.mark.parametrize("schedule", SCHEDULES)
-def test_a_constant_drift_stays_below_the_target(schedule):
+def test_distance_stays_below_target_under_constant_drift(schedule):
     scale = scale_for(schedule, skewed, distance=TARGET / 5)
     distances, multipliers = train(schedule, skewed, lambda _: 1.0, scale=scale, target=TARGET)
     assert max(distances) < TARGET
@@ -140,12 +140,12 @@ CALM = [0.2] * 40
     ],
     ids=["calm", "rises", "near the target", "above the target"],
 )
-def test_the_multiplier_doubles_at_a_low_steady_distance_and_halves_above_the_target(distances, last):
+def test_interval_multiplier_doubles_at_low_distance_and_halves_above_target(distances, last):
     assert proposals(ConsensusControl(1.0), distances)[-len(last) :] == last
 
 
 @pytest.mark.parametrize("nothing", [None, ConsensusDistance(39, 0.2), ConsensusDistance(99, math.nan)])
-def test_the_multiplier_resets_after_several_rounds_without_a_distance(nothing):
+def test_interval_multiplier_resets_after_several_rounds_without_distance(nothing):
     control = ConsensusControl(1.0)
     proposals(control, CALM)
     seen = []
@@ -155,7 +155,7 @@ def test_the_multiplier_resets_after_several_rounds_without_a_distance(nothing):
     assert seen == [8, 8, 8, 1, 1, 1]
 
 
-def test_a_joining_peer_follows_the_others():
+def test_joining_peer_adopts_interval_multiplier_of_swarm():
     joining_peer = ConsensusControl(1.0)
     for round in range(10):
         joining_peer.on_round(ConsensusDistance(round, 0.5), present=4)
@@ -174,23 +174,23 @@ def summaries(values):
     return [parameter_summary(row, sketch(row)) for row in values]
 
 
-def test_summaries_of_half_the_swarm_give_its_distance():
+def test_distance_can_be_estimated_from_half_of_peers():
     declared = summaries(states(16))
     assert relative_distance(declared, num_peers=16) == pytest.approx(0.01, rel=0.15)
     assert relative_distance(declared[::2], num_peers=16) == pytest.approx(0.01, rel=0.2)
 
 
 @pytest.mark.parametrize("state", [states(1), np.zeros((1, 10), dtype=np.float32)])
-def test_identical_peers_have_distance_zero(state):
+def test_identical_peers_have_zero_distance(state):
     assert relative_distance(summaries(np.tile(state, (4, 1))), num_peers=4) == 0.0
 
 
 @pytest.mark.parametrize("value", [math.nan, 3e38])
-def test_a_non_finite_state_has_no_summary(value):
+def test_non_finite_state_has_empty_summary(value):
     assert summaries(np.full((1, 100), value, dtype=np.float32)) == [b""]
 
 
-def test_a_folded_sketch_is_the_smaller_sketch_of_the_same_values():
+def test_folded_sketch_equals_sketch_of_smaller_dimension():
     values = np.random.default_rng(0).standard_normal(70_000)
     np.testing.assert_allclose(folded(Sketch(70_000)(values), 32), Sketch(70_000, dim=32)(values), atol=1e-9)
 
@@ -199,7 +199,7 @@ def member(index, round, declared):
     return Member(peer_id=f"{index}", peer_index=index, round=round, summary=declared)
 
 
-def test_the_distance_uses_the_latest_round_with_summaries_of_half_the_members():
+def test_distance_uses_latest_round_reported_by_half_of_members():
     declared = summaries(states(5))
     early = [member(index, 7, declared[index]) for index in range(3)]
     assert MembershipView((*early, member(3, 8, declared[3]))).consensus_distance == ConsensusDistance(
@@ -209,7 +209,7 @@ def test_the_distance_uses_the_latest_round_with_summaries_of_half_the_members()
     assert both.consensus_distance == ConsensusDistance(8, relative_distance(declared[2:4], num_peers=4))
 
 
-def test_the_distance_is_unknown_with_too_few_summaries():
+def test_distance_is_unknown_with_too_few_summaries():
     declared = summaries(states(5))
     assert (
         MembershipView().consensus_distance is MembershipView((member(0, 7, declared[0]),)).consensus_distance is None
@@ -218,7 +218,7 @@ def test_the_distance_is_unknown_with_too_few_summaries():
     assert MembershipView(tuple(member(index, index, declared[index]) for index in range(5))).consensus_distance is None
 
 
-def test_the_distance_ignores_peers_that_have_not_joined_yet_or_have_left():
+def test_distance_ignores_joining_and_departed_peers():
     declared = summaries(states(2))
     new = Member(peer_id="8", peer_index=8, round=19, from_round=20)
     gone = [replace(member(index, 9, b""), left=True) for index in (5, 6, 7)]

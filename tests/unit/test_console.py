@@ -53,20 +53,20 @@ def rows(state, *, width=80):
 
 
 class TestTable:
-    def test_shows_every_peer_with_its_last_round_and_groupmates(self):
+    def test_table_shows_each_peer_with_last_round_and_group(self):
         state = training()
         fold(state, [lost(1)])
         _, *peers = rows(state)
         assert peers[2].split() == ["2", "training", "cpu", "20", "0.500", "0.875", "100", "1", "averaged", "3"]
         assert peers[1].split()[:2] == ["1", "lost"]
 
-    def test_shows_the_test_loss_where_there_is_no_accuracy(self):
+    def test_table_shows_test_loss_if_accuracy_is_missing(self):
         state = training()
         fold(state, (evaluation(peer, 20, None) for peer in range(4)))
         assert "test loss" in rows(state)[0]
         assert "test loss 0.500" in format_status_line(state)
 
-    def test_fits_eighty_columns_with_the_longest_values(self):
+    def test_table_fits_80_columns_with_longest_values(self):
         state = a_swarm(64)
         fold(state, (progress(peer, 12_345, loss=12.5) for peer in range(64)))
         fold(state, (report(peer, 12_345, outcome="averaged") for peer in range(64)))
@@ -74,7 +74,7 @@ class TestTable:
         assert max(len(line) for line in lines) <= 80
         assert not any("…" in line for line in lines)
 
-    def test_summarizes_the_peers_that_do_not_fit(self):
+    def test_table_summarizes_peers_beyond_row_limit(self):
         state = training(40)
         fold(state, [lost(39)])
         shown = rows(state)
@@ -88,7 +88,7 @@ class TestLiveView:
         console = Console(file=stream, width=80, height=30, force_terminal=True, legacy_windows=False, _environ={})
         return LiveView(console, clock=Clock()), stream
 
-    def test_prints_each_event_once_without_markup_or_wrapping(self):
+    def test_live_view_prints_each_event_once_without_markup_or_wrapping(self):
         view, stream = self.view()
         state, text = training(), f"[red]to join: ray-gossip peer --initial_peer {'Q' * 150} --secret_file here"
         with view:
@@ -99,7 +99,7 @@ class TestLiveView:
         assert stream.getvalue().count("peer 2 is lost: its process died") == 1
         assert stream.getvalue().count(f"peer 1: {text}") == 1
 
-    def test_restores_the_cursor_after_an_interrupt(self):
+    def test_live_view_restores_cursor_after_interrupt(self):
         view, stream = self.view()
 
         def run():
@@ -113,7 +113,7 @@ class TestLiveView:
 
 
 class TestPlainView:
-    def test_prints_each_event_once_in_one_line(self):
+    def test_plain_view_prints_one_line_per_event(self):
         stream, state = io.StringIO(), SwarmState(peers=range(2), total_steps=TOTAL_STEPS)
         notice = Notice(peer_index=-1, wall_time=0.0, text="it broke\nTraceback ...\n")
         with PlainView(stream) as view:
@@ -125,7 +125,7 @@ class TestPlainView:
         assert "peer 1 is lost: its process died" in second
         assert "it broke" in third
 
-    def test_prints_a_status_line_every_few_seconds(self):
+    def test_plain_view_prints_status_line_every_few_seconds(self):
         clock, stream = Clock(), io.StringIO()
         with PlainView(stream, clock=clock) as view:
             state = training()
@@ -137,13 +137,13 @@ class TestPlainView:
         for part in ("step 20 of 40", "loss 0.500", "accuracy 0.875", "400 samples/s", "100% of rounds averaged"):
             assert part in status
 
-    def test_a_run_of_fixed_duration_shows_no_final_step(self):
+    def test_status_line_omits_total_steps_for_time_limited_run(self):
         state = SwarmState(peers=[0], total_steps=UNLIMITED)
         fold(state, [started(0), progress(0, 20)])
         assert format_status_line(state).startswith("step 20; loss ")
         assert "step" in [column.header for column in peer_table(state).columns]
 
-    def test_estimates_the_time_left_from_the_slowest_peer(self):
+    def test_time_left_is_estimated_from_slowest_peer(self):
         state = SwarmState(peers=range(2), total_steps=100)
         fold(state, [started(0), started(1)])
         fold(state, [progress(0, 10, wall_time=1000.0), progress(1, 5, wall_time=1000.0)])
@@ -154,7 +154,7 @@ class TestPlainView:
         assert format_time_left(state) == ["12 s left"]
         assert [format_duration(seconds) for seconds in (89, 90, 11_100)] == ["89 s", "2 min", "3 h 5 min"]
 
-    def test_shows_the_final_average_and_its_evaluation(self):
+    def test_status_line_shows_final_averaging_and_evaluation_progress(self):
         state = training()
         fold(state, (PeerDone(peer_index=peer, wall_time=1002.0, local_step=100) for peer in range(4)))
         assert "; final average of all peers; " in format_status_line(state)
@@ -164,7 +164,7 @@ class TestPlainView:
         fold(state, [*(evaluation(peer, 100, 0.9, merged=True) for peer in range(4)), *map(finished, range(4))])
         assert "averag" not in format_status_line(state).removesuffix("of rounds averaged")
 
-    def test_is_used_unless_the_terminal_can_move_its_cursor(self, monkeypatch):
+    def test_plain_view_is_used_for_pipes_and_dumb_terminals(self, monkeypatch):
         monkeypatch.setenv("TERM", "xterm-256color")
         assert isinstance(open_view(Terminal()), LiveView)
         assert isinstance(open_view(io.StringIO()), PlainView)
@@ -270,7 +270,7 @@ class TestPrintedSummary:
         print_summary(summary | changes, run_dir, stream=stream)
         return stream.getvalue()
 
-    def test_shows_the_results_and_where_to_find_the_files(self):
+    def test_summary_shows_results_and_file_locations(self):
         text = self.text(Path("runs/a-run"), merged_metrics={"mae": 0.61})
         for part in ("0.9694", "mae 0.61", "0.940 to 0.950", "80 averaged", "2 failed", "peer 1: its process died"):
             assert part in text
@@ -280,7 +280,7 @@ class TestPrintedSummary:
         assert "f1 0.5" in elsewhere
         assert "tensorboard --logdir /data/mine\n" in elsewhere
 
-    def test_works_for_a_run_without_results(self):
+    def test_summary_handles_run_without_results(self):
         unknown = [
             "averaged_tensors",
             "averaged_bytes",

@@ -69,7 +69,7 @@ HERE = "tests.unit.test_criterion"
 
 
 @pytest.mark.parametrize("label_shape", [(), (1,), (3,)])
-def test_regression_learns_with_mse(label_shape):
+def test_regression_model_learns_with_mse_loss(label_shape):
     dataset = regression_data(*label_shape)
     model = nn.Linear(4, label_shape[0]) if label_shape else Scalar(4, 1)
     trainer = trainer_of(dataset, model, loss="mse", metrics={"mae": f"{HERE}:mean_absolute_error"})
@@ -85,7 +85,7 @@ def test_regression_learns_with_mse(label_shape):
     assert after.metrics["mae"] < before.metrics["mae"] / 5
 
 
-def test_a_custom_loss_takes_any_model_output():
+def test_custom_loss_accepts_dict_model_output():
     class Named(nn.Linear):
         def forward(self, inputs):
             return {"mean": super().forward(inputs)}
@@ -134,7 +134,7 @@ def mean_input(outputs, labels):
 
 @pytest.mark.parametrize("most_bytes", [2**31, 1000])
 @pytest.mark.parametrize("is_wrapped", [False, True])
-def test_a_metric_is_computed_on_the_whole_test_split(is_wrapped, most_bytes, monkeypatch):
+def test_metric_is_computed_on_whole_test_split_up_to_memory_limit(is_wrapped, most_bytes, monkeypatch):
     monkeypatch.setattr(evaluation, "_BATCH_SIZE", 7)
     monkeypatch.setattr(evaluation, "_MAX_OUTPUT_BYTES", most_bytes)
     inputs = torch.randn(203, 4, generator=torch.Generator().manual_seed(0))
@@ -159,7 +159,7 @@ def test_a_metric_is_computed_on_the_whole_test_split(is_wrapped, most_bytes, mo
     assert not is_wrapped or found["mean_input"] == pytest.approx(inputs.mean().item(), abs=1e-3)
 
 
-def test_a_metric_that_fails_during_training_is_nan_and_reported_once():
+def test_failing_metric_becomes_nan_and_is_reported_once():
     trainer = make_trainer(train={"metrics": {"error": f"{HERE}:error_rate"}})
     with torch.no_grad():
         next(trainer.model.parameters()).fill_(torch.nan)
@@ -174,7 +174,7 @@ def error_rate(outputs, labels):
     return (outputs.argmax(-1) != labels).float().mean().item()
 
 
-def test_a_tuple_in_training_mode_needs_a_custom_loss():
+def test_tuple_output_in_training_mode_requires_custom_loss():
     class Tuple(nn.Linear):
         def forward(self, inputs):
             outputs = super().forward(inputs)
@@ -200,14 +200,14 @@ def test_a_tuple_in_training_mode_needs_a_custom_loss():
         (nn.Linear(4, 1), {"metrics": {"own": f"{HERE}:unreduced"}}, f"own={HERE}:unreduced returned Tensor, not one"),
     ],
 )
-def test_an_unsuitable_model_loss_or_metric_is_one_line(model, train, line):
+def test_incompatible_model_loss_or_metric_raises_one_line_error(model, train, line):
     with pytest.raises(ConfigError) as error:
         trainer_of(regression_data(1), model, **{"loss": "mse", **train})
     assert line in str(error.value)
     assert "\n" not in str(error.value)
 
 
-def test_custom_functions_get_float32_under_autocast():
+def test_custom_loss_runs_in_float32_under_autocast():
     seen.clear()
     trainer = make_trainer(train={"precision": "bf16", "loss": f"{HERE}:contrast"})
     trainer.step()
@@ -224,7 +224,7 @@ def contrast(outputs, labels):
     return product.mean()
 
 
-def test_a_loss_with_one_element_counts_as_a_scalar():
+def test_one_element_loss_is_accepted_as_scalar():
     trainer = trainer_of(regression_data(1), nn.Linear(4, 1), loss=f"{HERE}:one_element")
     trainer.step()
     assert trainer.take_progress().loss > 0
@@ -249,14 +249,14 @@ def detached(outputs, labels):
         ({"metrics": ["a:b"]}, "train.metrics"),
     ],
 )
-def test_an_invalid_name_is_refused_by_the_config(train, line):
+def test_config_rejects_invalid_loss_or_metric_name(train, line):
     with pytest.raises(ConfigError) as error:
         parse({"train": train})
     assert line in str(error.value)
     assert "\n" not in str(error.value)
 
 
-def test_a_missing_function_is_found_from_source_without_importing(
+def test_missing_loss_or_metric_function_is_detected_without_import(
     monkeypatch,
 ):
     monkeypatch.syspath_prepend(YOURS)
@@ -272,7 +272,7 @@ def test_a_missing_function_is_found_from_source_without_importing(
 
 
 @pytest.mark.parametrize("split", ["train", "test"])
-def test_missing_values_are_refused_unless_the_model_handles_them(split):
+def test_nan_inputs_are_rejected_unless_model_handles_them(split):
     dataset = regression_data(1)
     getattr(dataset, f"{split}_inputs")[7, 2] = torch.nan
     with pytest.raises(DataError, match=rf"{split}_inputs holds 1 value that is NaN or infinite, in row 7: "):
@@ -299,7 +299,7 @@ class Scales(nn.Module):
         return self.layer(inputs)
 
 
-def test_in_place_operations_leave_the_data_unchanged():
+def test_in_place_model_and_metric_leave_dataset_unchanged():
     inputs, labels = torch.rand(50, 3), torch.rand(50)  # targets of shape [num_samples], as from a table
     samples = Dataset(train_inputs=inputs, train_labels=labels, test_inputs=inputs, test_labels=labels)
     own = {"clear": f"{__name__}:clear", "r2": "sklearn.metrics:r2_score"}

@@ -33,7 +33,7 @@ def drawn(batches, num_batches):
     return torch.cat([labels for _, labels in itertools.islice(batches, num_batches)])
 
 
-def test_digits_match_scikit_learn_and_are_normalised_and_stratified(digits):
+def test_digits_match_scikit_learn_and_are_normalized_and_stratified(digits):
     images = torch.cat((digits.train_inputs, digits.test_inputs))
     train, test = digits.train_labels.bincount(), digits.test_labels.bincount()
     pixels = (images - images.min()) / (images.max() - images.min()) * 16
@@ -45,7 +45,7 @@ def test_digits_match_scikit_learn_and_are_normalised_and_stratified(digits):
     assert digits.train_inputs.var().item() == pytest.approx(1, abs=1e-5)
 
 
-def test_the_digest_depends_on_values_and_order(digits):
+def test_dataset_digest_depends_on_values_and_order(digits):
     digest, order = digits.digest(), torch.arange(digits.num_train).roll(1)
     assert dataclasses.replace(digits, train_inputs=digits.train_inputs.clone()).digest() == digest
     labels = digits.test_labels.clone()
@@ -60,7 +60,7 @@ def test_the_digest_depends_on_values_and_order(digits):
 
 
 @pytest.mark.parametrize(("num_samples", "batch_size"), [(12, 4), (10, 4), (3, 8), (1, 5), (50, 20)])
-def test_every_epoch_has_every_sample_once_in_a_new_order(num_samples, batch_size):
+def test_each_epoch_yields_every_sample_once_in_new_order(num_samples, batch_size):
     batches = numbered(num_samples, batch_size=batch_size)
     epochs = drawn(batches, 3 * num_samples).split(num_samples)
     assert batches.data_epoch == len(epochs) == 3 * batch_size
@@ -68,7 +68,7 @@ def test_every_epoch_has_every_sample_once_in_a_new_order(num_samples, batch_siz
     assert num_samples < 10 or not epochs[0].equal(epochs[1])
 
 
-def test_batches_depend_only_on_their_seed():
+def test_batch_order_depends_only_on_seed():
     first = drawn(numbered(50, batch_size=8, seed=1), 20)
     torch.rand(3)
     assert first.equal(drawn(numbered(50, batch_size=8, seed=1), 20))
@@ -76,7 +76,7 @@ def test_batches_depend_only_on_their_seed():
 
 
 @pytest.mark.parametrize("batch_size", [4, 10, 13, 30])
-def test_skip_equals_iterating_and_takes_constant_time(batch_size):
+def test_skipping_batches_matches_iterating_in_constant_time(batch_size):
     all_of_them, skipped = (numbered(10, batch_size=batch_size) for _ in range(2))
     for _ in range(20):
         next(all_of_them)
@@ -113,7 +113,7 @@ def counts(labels, shards):
     seed=st.integers(0, 2**31),
 )
 @settings(max_examples=40, deadline=None)
-def test_shards_are_disjoint_cover_everything_and_none_is_empty(config, labels, num_shards, seed):
+def test_shards_are_disjoint_non_empty_and_cover_dataset(config, labels, num_shards, seed):
     shards = data.deal(torch.tensor(labels), num_shards, config=config, seed=seed)
     assert len(shards) == num_shards
     assert all(len(shard) > 0 for shard in shards)
@@ -121,21 +121,21 @@ def test_shards_are_disjoint_cover_everything_and_none_is_empty(config, labels, 
 
 
 @pytest.mark.parametrize("config", ALL, ids=lambda config: config.shards)
-def test_the_same_seed_gives_the_same_shards_and_another_seed_others(config):
+def test_shard_assignment_is_determined_by_seed(config):
     labels = balanced(10, 100)
     first, again, other = (torch.cat(data.deal(labels, 4, config=config, seed=seed)) for seed in (7, 7, 8))
     assert first.equal(again)
     assert not first.equal(other)
 
 
-def test_iid_shards_differ_by_at_most_one_sample_and_have_all_classes():
+def test_iid_shards_are_balanced_and_contain_all_classes():
     labels = balanced(10, 101)
     shards = data.deal(labels, 4, seed=0)
     assert sorted(len(shard) for shard in shards) == [252, 252, 253, 253]
     assert all(min(each) > 10 for each in counts(labels, shards))
 
 
-def test_label_sorted_shards_are_equal_and_have_few_classes():
+def test_label_sorted_shards_have_equal_size_and_few_classes():
     labels = balanced(10, 100)
     shards = data.deal(labels, 4, config=SORTED, seed=0)
     assert [len(shard) for shard in shards] == [250] * 4
@@ -147,13 +147,13 @@ def test_label_sorted_shards_are_equal_and_have_few_classes():
     assert any(each != found for each in others), "the order of the shards must depend on the seed"
 
 
-def test_shards_by_size_have_the_requested_proportions():
+def test_shards_by_size_have_requested_proportions():
     labels = balanced(10, 100)
     assert [len(shard) for shard in data.deal(labels, 4, config=BY_SIZE, seed=0)] == [100, 400, 100, 400]
     assert [len(shard) for shard in data.deal(labels, 3, config=BY_SIZE, seed=0)] == [167, 666, 167]
 
 
-def test_dirichlet_alpha_controls_the_skew():
+def test_dirichlet_alpha_controls_label_skew():
     labels = balanced(10, 500)
     even = DataConfig(shards="dirichlet", dirichlet_alpha=1000)
 
@@ -173,7 +173,7 @@ def test_dirichlet_alpha_controls_the_skew():
         (torch.zeros(10, 8).long(), DIRICHLET, "data.shards=dirichlet splits by class, but every sample has labels"),
     ],
 )
-def test_impossible_shards_are_refused(labels, config, line):
+def test_impossible_sharding_is_rejected(labels, config, line):
     with pytest.raises(ConfigError, match=line):
         data.deal(labels, 4, config=config, seed=0)
 
@@ -187,7 +187,7 @@ def test_regression_targets_have_iid_shards_and_no_class_counts():
 @pytest.mark.parametrize(
     "values", [{"shards": "by_size"}, {"shard_sizes": (1, 2)}, {"shards": "by_size", "shard_sizes": (1, 0)}]
 )
-def test_invalid_shard_sizes_are_refused(values):
+def test_invalid_shard_sizes_are_rejected(values):
     with pytest.raises(ValueError, match="shard_sizes"):
         DataConfig(**values)
 
@@ -240,7 +240,7 @@ def one_by_one(images, draws, asked, scale):
     ],
 )
 @pytest.mark.parametrize("scale", [SCALE, None])
-def test_batch_augmentation_equals_a_loop_over_images(asked, scale):
+def test_batched_augmentation_matches_per_image_reference(asked, scale):
     images = pictures(50, height=20, width=24)
     if scale is None:
         images = images.float()
@@ -250,7 +250,7 @@ def test_batch_augmentation_equals_a_loop_over_images(asked, scale):
     torch.testing.assert_close(augmenter(chosen, draws), one_by_one(images[chosen], draws, asked, scale))
 
 
-def test_random_offsets_cover_exactly_the_valid_range():
+def test_augmentation_offsets_cover_exactly_the_valid_range():
     augmenter = Augmenter(pictures(2), EVERYTHING, Normaliser(SCALE, device=CPU), device=CPU)
     draws = augmenter.draw_random_parameters(5000, torch.Generator().manual_seed(0))
     assert [(int(column.min()), int(column.max())) for column in draws] == [(0, 8), (0, 8), (0, 1), (0, 24), (0, 24)]
@@ -259,7 +259,7 @@ def test_random_offsets_cover_exactly_the_valid_range():
     torch.testing.assert_close(augmenter(both, extreme), one_by_one(pictures(2), extreme, EVERYTHING, SCALE))
 
 
-def test_augmentation_depends_on_epoch_and_seed_but_does_not_change_the_order():
+def test_augmentation_varies_by_epoch_and_seed_but_keeps_sample_order():
     first, second = itertools.islice(image_batches(32), 2)
     same = (first[0][first[1].argsort()] == second[0][second[1].argsort()]).flatten(1).all(1)
     assert same.sum() < 4
@@ -268,7 +268,7 @@ def test_augmentation_depends_on_epoch_and_seed_but_does_not_change_the_order():
     assert next(image_batches(32, augmentation=data.Augmentation()))[1].equal(first[1])
 
 
-def test_normalising_leaves_the_shard_unchanged():
+def test_normalization_does_not_modify_source_images():
     images = pictures(40)
     drawn(data.Batches(images, torch.arange(40), batch_size=8, seed=0, device=CPU, scale=SCALE), 10)
     assert images.equal(pictures(40))
@@ -284,12 +284,12 @@ def test_normalising_leaves_the_shard_unchanged():
         (DataConfig(name="tiny_imagenet", root="/"), (3, 64, 64), data.Augmentation(padding=4, flip=True, cutout=16)),
     ],
 )
-def test_default_augmentation_of_each_data_set(config, in_shape, expected):
+def test_each_dataset_has_expected_default_augmentation(config, in_shape, expected):
     assert data.augmentation(config, in_shape=in_shape) == expected
 
 
 @pytest.mark.parametrize("key", ["cutout", "crop_padding"])
-def test_augmentation_that_covers_a_whole_image_is_refused(key):
+def test_cutout_or_padding_as_large_as_image_is_rejected(key):
     own = {"factory": "my:images", "augment": "standard", key: 32}
     with pytest.raises(ConfigError, match=f"{key}=32"):
         data.augmentation(parse({"data": own}).data, in_shape=(3, 32, 32))
@@ -299,7 +299,7 @@ def test_augmentation_that_covers_a_whole_image_is_refused(key):
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
 @pytest.mark.parametrize("augmentation", [EVERYTHING, None])
-def test_cpu_and_cuda_give_the_same_batches(augmentation):
+def test_cpu_and_cuda_give_same_batches(augmentation):
     on_cpu = image_batches(augmentation=augmentation)
     on_cuda = image_batches(augmentation=augmentation, device=torch.device("cuda"), layout=torch.channels_last)
     for (here, labels), (there, same_labels) in itertools.islice(zip(on_cpu, on_cuda, strict=True), 10):
@@ -337,18 +337,18 @@ def token_dataset(**changes):
         ({"scale": data.Scale(mean=(0.5,), std=(0.5,))}, "scale is for images [channels, height, width], but"),
     ],
 )
-def test_an_inconsistent_data_set_is_refused(changes, line):
+def test_inconsistent_dataset_is_rejected_with_reason(changes, line):
     with pytest.raises(DataError) as error:
         data.load(DataConfig(factory="my:build"), factory=lambda: token_dataset(**changes))
     assert str(error.value).startswith(f"data.factory=my:build: {line}")
 
 
-def test_a_factory_must_return_a_data_set():
+def test_data_factory_must_return_dataset():
     with pytest.raises(ConfigError, match=r"^data\.factory=my:build returned tuple, not a ray_gossip\.data\."):
         data.load(DataConfig(factory="my:build"), factory=lambda: (1, 2))
 
 
-def test_token_batches_keep_inputs_and_labels_together():
+def test_token_batches_keep_inputs_and_labels_aligned():
     inputs = torch.arange(30).view(10, 3)
     batches = data.Batches(inputs, inputs + 1, batch_size=4, seed=0, device=CPU)
     for batch, labels in itertools.islice(batches, 5):
@@ -357,7 +357,7 @@ def test_token_batches_keep_inputs_and_labels_together():
         assert set(batch[:, 0].tolist()) <= set(inputs[:, 0].tolist())
 
 
-def test_arrays_tables_and_lists_are_accepted(tmp_path):
+def test_dataset_accepts_numpy_arrays_pandas_series_and_lists(tmp_path):
     values = np.arange(12.0).reshape(6, 2)
     np.save(tmp_path / "values.npy", values)
     given = np.load(tmp_path / "values.npy", mmap_mode="r")
@@ -377,7 +377,7 @@ def test_arrays_tables_and_lists_are_accepted(tmp_path):
         assert sorted(inputs[:6, 0].tolist()) == values[:, 0].tolist()
 
 
-def test_non_finite_inputs_are_counted_in_chunks(monkeypatch):
+def test_non_finite_inputs_are_counted_per_row_across_chunks(monkeypatch):
     monkeypatch.setattr("ray_gossip.data.dataset._CHUNK_ELEMENTS", 7)
     inputs = torch.zeros(9, 2, 2)
     inputs[4, 0, 1] = inputs[4, 1, 1] = torch.nan
@@ -407,18 +407,18 @@ def table_dataset(train_inputs, test_inputs=TABLE):
     ],
     ids=["reversed table", "masked array", "reversed array", "big-endian", "nullable", "mixed types"],
 )
-def test_values_survive_any_memory_layout(inputs):
+def test_dataset_preserves_values_for_any_memory_layout(inputs):
     found = table_dataset(inputs)
     assert found.train_inputs.tolist() == TABLE.to_numpy().tolist()
     assert found.train_labels.tolist() == [0, 1, 0]
 
 
-def test_masked_values_and_float32_overflows_are_not_finite():
+def test_masked_values_and_float32_overflows_count_as_non_finite():
     found = table_dataset(np.ma.masked_equal(TABLE.to_numpy(), 4))
     assert data.count_not_finite(found.train_inputs).tolist() == [0, 1, 0]
     assert data.count_not_finite(torch.tensor([[1e300], [1.0]], dtype=torch.float64)).tolist() == [1, 0]
 
 
-def test_tables_with_another_column_order_are_refused():
+def test_dataframes_with_different_column_order_are_rejected():
     with pytest.raises(DataError, match="columns"):
         table_dataset(TABLE, TABLE[["b", "a"]])

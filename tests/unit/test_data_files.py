@@ -61,7 +61,7 @@ def tiny(tree, cache, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PUBLISHED)
-def test_plan_knows_their_shapes(name, request):
+def test_loaded_datasets_match_shapes_assumed_by_plan_command(name, request):
     dataset = data.load(request.getfixturevalue({"cifar10": "cifar10", "tiny_imagenet": "tiny"}[name]))
     assert (dataset.in_shape, dataset.num_classes) == PUBLISHED[name]
 
@@ -99,7 +99,7 @@ def load_error(config):
     return str(error.value)
 
 
-def test_cifar10_has_the_labels_and_the_layout_of_its_files(cifar10):
+def test_cifar10_labels_and_pixel_layout_match_source_files(cifar10):
     dataset = data.load(cifar10)
     assert (dataset.train_inputs.shape, dataset.test_inputs.shape) == ((100, 3, 32, 32), (20, 3, 32, 32))
     assert dataset.train_inputs.dtype == torch.uint8
@@ -113,7 +113,7 @@ def test_cifar10_has_the_labels_and_the_layout_of_its_files(cifar10):
 
 
 @pytest.mark.parametrize("name", ["data_batch_3", "test_batch", "batches.meta"])
-def test_a_damaged_or_missing_file_of_cifar10_is_named(cifar10, name):
+def test_corrupt_or_missing_cifar10_file_is_named_in_error(cifar10, name):
     file = cifar10.root / "cifar-10-batches-py" / name
     content = bytearray(file.read_bytes())
     content[-20] ^= 1
@@ -137,13 +137,13 @@ def test_cifar10_is_downloaded_only_on_request(cifar10, tmp_path, monkeypatch, c
     assert capfd.readouterr() == ("", "")
 
 
-def test_a_failed_download_is_one_line(cifar10, tmp_path, monkeypatch, dead_server):
+def test_failed_download_raises_one_line_error(cifar10, tmp_path, monkeypatch, dead_server):
     elsewhere = cifar10.model_copy(update={"root": tmp_path / "empty", "download": True})
     monkeypatch.setattr(CIFAR10, "url", f"{dead_server}/cifar-10-python.tar.gz")
     assert f"cannot download {dead_server}/" in load_error(elsewhere)
 
 
-def test_tiny_imagenet_has_the_labels_of_its_tree_and_grey_images_become_rgb(tiny):
+def test_tiny_imagenet_loads_correct_labels_and_converts_grayscale_to_rgb(tiny):
     dataset = data.load(tiny)
     assert dataset.train_inputs.shape == (200 * NUM_TRAIN_PER_CLASS, 3, 64, 64)
     assert dataset.test_inputs.shape == (10_000, 3, 64, 64)
@@ -158,7 +158,7 @@ def test_tiny_imagenet_has_the_labels_of_its_tree_and_grey_images_become_rgb(tin
     assert ((grey[:, 0, 0, 0] - torch.arange(200)).abs() <= 2).all()
 
 
-def test_the_cache_works_without_the_tree_and_is_never_modified(tiny, tmp_path):
+def test_cache_loads_without_source_images_and_is_never_modified(tiny, tmp_path):
     gone = tiny.model_copy(update={"root": tmp_path / "gone"})
     data.load(gone).train_inputs.zero_()
     assert data.load(gone).train_inputs.any()
@@ -181,14 +181,14 @@ def flip_a_bit(array):
         lambda array: array.with_suffix(".json").write_text("{"),
     ],
 )
-def test_a_damaged_cache_is_not_used(tiny, damage):
+def test_corrupt_cache_is_not_used(tiny, damage):
     damage(tiny.cache / "tiny-imagenet-200.npy")
     gone = tiny.model_copy(update={"root": tiny.cache / "gone"})
     assert "tiny-imagenet-200.zip" in load_error(gone)
 
 
 @pytest.mark.slow
-def test_concurrent_loaders_rebuild_a_damaged_cache_once(tiny, cache, monkeypatch):
+def test_concurrent_loaders_rebuild_corrupt_cache_once(tiny, cache, monkeypatch):
     flip_a_bit(tiny.cache / "tiny-imagenet-200.npy")
     decoded = []
     decode = tiny_imagenet._decode
@@ -207,7 +207,7 @@ def test_concurrent_loaders_rebuild_a_damaged_cache_once(tiny, cache, monkeypatc
 
 
 @pytest.mark.slow
-def test_a_tree_that_another_process_has_just_downloaded_is_used(tiny, tmp_path, monkeypatch, dead_server):
+def test_download_is_skipped_if_another_process_just_finished_it(tiny, tmp_path, monkeypatch, dead_server):
     source, root = tiny.root / "tiny-imagenet-200", tmp_path / "later"
     root.mkdir()
 
@@ -239,7 +239,7 @@ def edited(tiny, tmp_path, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["val/{wnid}", "val/{wnid}/images", "val/images/{wnid}"])
-def test_validation_images_in_class_folders_give_the_same_data(tiny, tmp_path, place):
+def test_validation_images_in_class_folders_give_same_data(tiny, tmp_path, place):
     source, copy = tiny.root / "tiny-imagenet-200", tmp_path / "sorted" / "tiny-imagenet-200"
     copy.mkdir(parents=True)
     for name in ("wnids.txt", "train"):
@@ -270,7 +270,7 @@ TRAIN_IMAGE = f"train/{WNIDS[4]}/images/{WNIDS[4]}_0.JPEG"
         (f"train/{WNIDS[0]}/{WNIDS[0]}_boxes.txt", None, "is missing"),
     ],
 )
-def test_a_malformed_tree_is_one_line_and_leaves_no_cache(tiny, tmp_path, name, change, message):
+def test_malformed_dataset_folder_raises_one_line_error_and_leaves_no_cache(tiny, tmp_path, name, change, message):
     config, file = edited(tiny, tmp_path, name)
     if change is None:
         file.unlink()
@@ -281,14 +281,14 @@ def test_a_malformed_tree_is_one_line_and_leaves_no_cache(tiny, tmp_path, name, 
 
 
 @pytest.mark.parametrize("damaged", [lambda image: b"no image", lambda image: b"", lambda image: image[:-200]])
-def test_a_damaged_jpeg_is_named_and_leaves_no_cache(tiny, tmp_path, damaged):
+def test_corrupt_jpeg_is_named_in_error_and_leaves_no_cache(tiny, tmp_path, damaged):
     config, file = edited(tiny, tmp_path, TRAIN_IMAGE)
     file.write_bytes(damaged(file.read_bytes()))
     assert f"{file} is damaged" in load_error(config)
     assert not list((tmp_path / "new").glob("[!.]*"))
 
 
-def test_waiting_for_the_node_lock_has_a_deadline(tiny, tmp_path):
+def test_waiting_for_node_lock_times_out(tiny, tmp_path):
     config = tiny.model_copy(update={"cache": tmp_path / "new", "prepare_s": 0.2})
     with node_lock(tmp_path / "new", "tiny-imagenet-200", config), pytest.raises(DataError, match="prepare_s"):
         data.load(config)

@@ -36,7 +36,7 @@ def num_taken(records, names, *, expires):
     return sum(records.validate(record(name, expires=expires)) for name in names)
 
 
-def test_records_are_accepted_until_the_quota_is_full_and_again_after_they_expire(clock):
+def test_full_quota_rejects_new_records_until_old_ones_expire(clock):
     records = QuotaValidator(max_short_lived_bytes=1000 * KB, max_long_lived_bytes=100 * KB)
     assert num_taken(records, range(500), expires=NOW + 15.0) == 100
     clock[0] += 14.0
@@ -45,13 +45,13 @@ def test_records_are_accepted_until_the_quota_is_full_and_again_after_they_expir
     assert num_taken(records, range(500, 700), expires=NOW + 31.0) == 100
 
 
-def test_long_lived_records_do_not_use_the_quota_of_declarations(clock):
+def test_long_lived_and_short_lived_records_have_separate_quotas(clock):
     records = QuotaValidator(max_short_lived_bytes=1000 * KB, max_long_lived_bytes=100 * KB)
     assert num_taken(records, range(1000), expires=NOW + 7 * DAY_S) == 12
     assert num_taken(records, range(1000, 2000), expires=NOW + 15.0) == 100
 
 
-def test_a_growing_record_is_counted_at_its_current_size(clock):
+def test_growing_record_counts_against_quota_at_current_size(clock):
     records = QuotaValidator(max_short_lived_bytes=100 * KB)
     assert all(records.validate(record(0, expires=NOW + 1.0 + step / 100)) for step in range(50))
     assert records.validate(record(0, kilobytes=57, expires=NOW + 2.0))
@@ -60,7 +60,7 @@ def test_a_growing_record_is_counted_at_its_current_size(clock):
     assert not records.validate(record(0, kilobytes=60, expires=NOW + 3.0))
 
 
-def test_an_outdated_record_frees_no_quota(clock):
+def test_outdated_record_update_frees_no_quota(clock):
     records = QuotaValidator(max_short_lived_bytes=1000 * KB)
     names = range(100)
     assert num_taken(records, names, expires=NOW + 500.0) == 100
@@ -68,7 +68,7 @@ def test_an_outdated_record_frees_no_quota(clock):
     assert not records.validate(record(1000, kilobytes=0))
 
 
-def test_a_declaration_may_grow_slightly_when_the_quota_is_full(clock):
+def test_existing_record_may_grow_slightly_when_quota_is_full(clock):
     records = QuotaValidator(max_short_lived_bytes=1000 * KB)
     assert records.validate(record(0))
     assert num_taken(records, range(1, 1000), expires=NOW + 500.0) == 99
@@ -77,7 +77,7 @@ def test_a_declaration_may_grow_slightly_when_the_quota_is_full(clock):
     assert records.validate(replace(grown, value=grown.value + bytes(2000)))
 
 
-def test_records_that_other_validators_reject_use_no_quota():
+def test_records_rejected_by_other_validators_use_no_quota():
     bounded = QuotaValidator(max_short_lived_bytes=100 * KB)
     both = CompositeValidator([bounded, FormatValidator()])
     for name in range(100):
@@ -103,7 +103,7 @@ def record_of(owner, value=b"value"):
     return DHTRecord(b"key", MSGPackSerializer.dumps(owner), value, 1234.5)
 
 
-def test_a_signed_record_passes_and_any_change_fails(peer):
+def test_signed_record_is_accepted_only_if_unmodified(peer):
     records, own = peer
     record = record_of(own)
     signed = replace(record, value=records.sign_value(record))
@@ -119,7 +119,7 @@ def test_a_signed_record_passes_and_any_change_fails(peer):
         assert not records.validate(changed)
 
 
-def test_a_record_in_the_name_of_another_peer_fails(peer, tmp_path):
+def test_record_signed_by_wrong_peer_is_rejected(peer, tmp_path):
     records, own = peer
     write_new_identity(tmp_path / "other")
     other = SignatureValidator((tmp_path / "other").read_bytes())
@@ -133,7 +133,7 @@ def test_a_record_in_the_name_of_another_peer_fails(peer, tmp_path):
 @pytest.mark.parametrize(
     ("exponent", "bits", "is_taken"), [(65537, 2048, True), (3, 2048, False), (65537, 5120, False)]
 )
-def test_keys_that_are_slow_to_verify_are_rejected(exponent, bits, is_taken):
+def test_rsa_keys_with_unusual_exponent_or_size_are_rejected(exponent, bits, is_taken):
     """An exponent of thousands of bits blocks the DHT's event loop for 30 ms."""
     key = rsa.generate_private_key(public_exponent=exponent, key_size=bits)
     der = key.private_bytes(
@@ -144,7 +144,7 @@ def test_keys_that_are_slow_to_verify_are_rejected(exponent, bits, is_taken):
     assert records.validate(replace(record, value=records.sign_value(record))) is is_taken
 
 
-def test_a_record_without_an_owner_fails(peer):
+def test_record_without_owner_is_rejected(peer):
     records, own = peer
     signed = records.sign_value(record_of(own))
     for value in (b"value", signed):
@@ -152,14 +152,14 @@ def test_a_record_without_an_owner_fails(peer):
 
 
 @given(subkey=st.binary(max_size=80), value=st.binary(max_size=400))
-def test_a_malformed_record_fails_without_an_exception(subkey, value):
+def test_malformed_record_is_rejected_without_raising(subkey, value):
     records = SignatureValidator(b"\x08\x01\x12\x40" + bytes(64))
     record = DHTRecord(b"key", subkey, value, 1.0)
     assert not records.validate(record)
     records.strip_value(record)
 
 
-def test_an_oversized_record_is_rejected():
+def test_oversized_record_is_rejected():
     for size, is_taken in ((1000, True), (100_000, False)):
         value = MSGPackSerializer.dumps(bytes(size))
         assert FormatValidator().validate(DHTRecord(b"key", b"", value, get_dht_time() + 60)) is is_taken

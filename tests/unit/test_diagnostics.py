@@ -80,7 +80,7 @@ class Watched:
 
 class TestFailedRounds:
     @pytest.mark.parametrize("outcome", ["alone", "partial", "failed"])
-    def test_warns_in_the_fifth_round_with_the_cause_and_the_fix(self, outcome):
+    def test_five_failed_rounds_warn_with_cause_and_fix(self, outcome):
         swarm = Watched()
         swarm.rounds(range(4), outcome=outcome, cause=BUSY)
         assert swarm.warnings == []
@@ -90,14 +90,14 @@ class TestFailedRounds:
         assert swarm.active() == ["rounds"]
 
     @pytest.mark.parametrize(("num_bad", "num_warnings"), [(9, 0), (12, 1)])
-    def test_warns_if_more_than_half_of_twenty_rounds_fail(self, num_bad, num_warnings):
+    def test_warning_appears_if_more_than_half_of_twenty_rounds_fail(self, num_bad, num_warnings):
         swarm = Watched()
         for number in range(20):  # spread out, so that five in a row never all fail
             is_bad = (number * num_bad) // 20 != ((number + 1) * num_bad) // 20
             swarm.round(number, **({"outcome": "alone", "cause": BUSY} if is_bad else {}))
         assert len(swarm.warnings) == num_warnings
 
-    def test_is_resolved_when_the_run_resumes_without_the_affected_peers(self):
+    def test_warnings_clear_when_run_resumes_without_affected_peers(self):
         swarm = Watched(8, group_size=4, robust="clip")
         low = replace(usage(7), memory_free_bytes=1)
         far = rounds_of([7], 9, cause=f"peer-07 {Code.FAR_OUT}")
@@ -109,7 +109,7 @@ class TestFailedRounds:
         swarm.see([*map(started, range(4)), usage(0), *rounds_of(range(4), 500)])
         assert swarm.active() == []
 
-    def test_warns_once_and_is_resolved_when_rounds_average_again(self):
+    def test_failed_rounds_warn_once_and_warning_clears_on_recovery(self):
         swarm = Watched()
         swarm.rounds(range(30), outcome="alone", cause=BUSY)
         swarm.rounds(range(30, 36))
@@ -124,7 +124,7 @@ class TestFailedRounds:
         [(8, "no group of 2: peer-05 is busy: no local step"), (5, "nothing was sent: its parameters are not finite")],
         ids=["temporary", "permanent"],
     )
-    def test_names_a_single_failing_peer(self, num_rounds, cause):
+    def test_warning_names_single_failing_peer(self, num_rounds, cause):
         swarm = Watched(8)
         for number in range(num_rounds):
             assert swarm.warnings == []
@@ -143,12 +143,12 @@ class TestFailedRounds:
             ({"num_peers": 2}, Code.RESTARTS),  # a notice reports this
         ],
     )
-    def test_does_not_warn_of_expected_causes(self, swarm, cause):
+    def test_rounds_skipped_for_expected_causes_do_not_warn(self, swarm, cause):
         watched = Watched(**swarm)
         watched.rounds(range(40), outcome="alone", cause=cause)
         assert watched.warnings == []
 
-    def test_does_not_warn_if_the_groupmate_is_reported_as_lost(self):
+    def test_rounds_failing_after_known_peer_loss_do_not_warn(self):
         swarm, cause = Watched(4), "no group of 2: peer-03 could not be reached"
         swarm.rounds(range(3), interval_s=0.5, outcome="alone", cause=cause)  # Ray reports a death within 2 s
         swarm.see([replace(lost(3), wall_time=1001.5)])
@@ -157,7 +157,7 @@ class TestFailedRounds:
             swarm.see(rounds_of(range(3), number, interval_s=0.5, outcome="failed", cause="no groupmate was reached"))
         assert swarm.warnings == []
 
-    def test_waits_three_seconds_if_rounds_are_fast(self):
+    def test_fast_failing_rounds_warn_only_after_three_seconds(self):
         swarm = Watched()
         swarm.rounds(range(25), interval_s=0.1, outcome="alone", cause=BUSY)
         assert swarm.warnings == []
@@ -165,7 +165,7 @@ class TestFailedRounds:
         assert len(swarm.warnings) == 1
 
 
-def test_a_peer_that_still_fails_after_the_swarm_recovered_is_counted_anew():
+def test_failure_count_restarts_for_peer_still_failing_after_swarm_recovers():
     tally = SymptomTally()
 
     def add_round(number, failing):
@@ -186,7 +186,7 @@ def test_a_peer_that_still_fails_after_the_swarm_recovered_is_counted_anew():
 
 class TestIsolatedPeer:
     @pytest.mark.parametrize("cause", [Code.NO_OTHERS, Code.EXPIRED])
-    def test_warns_after_three_rounds_until_the_peer_averages_again(self, cause):
+    def test_isolation_warning_appears_after_three_rounds_and_clears_on_recovery(self, cause):
         swarm = Watched(8)
         swarm.rounds(range(10))
         for number in range(10, 13):
@@ -199,14 +199,14 @@ class TestIsolatedPeer:
         assert swarm.active() == []
 
     @pytest.mark.parametrize("ends", [[progress(1, 1000)], [progress(1, 1000), finished(1)], [lost(1)]])
-    def test_does_not_warn_if_the_others_are_done_or_lost(self, ends):
+    def test_no_isolation_warning_if_other_peers_are_done_or_lost(self, ends):
         swarm = Watched(2)
         swarm.see(ends)
         for number in range(20):
             swarm.see(rounds_of([0], 10 + number, outcome="alone", cause=Code.NO_OTHERS))
         assert swarm.warnings == []
 
-    def test_warns_a_disconnected_peer_that_has_no_driver(self):
+    def test_disconnected_peer_without_driver_gets_isolation_warning(self):
         swarm = Watched(1)  # a peer without Ray sees only its own rounds
         for number in range(8):
             assert swarm.warnings == []
@@ -226,16 +226,16 @@ class TestIsolatedPeer:
         ({"overlap": False}, {"blocked_s": 0.27 * INTERVAL_S}, 1, "gossip.overlap"),
     ],
 )
-def test_late_or_blocking_rounds_warn_with_the_key_to_change(gossip, rounds, num_warnings, key):
+def test_late_or_blocking_rounds_warn_with_config_key_to_change(gossip, rounds, num_warnings, key):
     swarm = Watched(**gossip)
     swarm.rounds(range(6), **rounds)
     assert len(swarm.warnings) == num_warnings
     assert key in "".join(swarm.warnings)
 
 
-class TestBadLuck:
+class TestWarningSensitivity:
     @given(num_pairs=st.integers(1, 6), first=st.integers(0, 4), every=st.integers(5, 9), cause=A_CAUSE)
-    def test_a_fifth_of_the_rounds_may_fail_without_a_warning(self, num_pairs, first, every, cause):
+    def test_one_failed_round_in_five_does_not_warn(self, num_pairs, first, every, cause):
         swarm = Watched(2 * num_pairs)
         for number in range(60):
             swarm.round(number, **({"outcome": "failed", "cause": cause} if number % every == first else {}))
@@ -254,7 +254,7 @@ class TestBadLuck:
             ]
         ),
     )
-    def test_an_unhealthy_swarm_is_warned_within_five_rounds(self, num_peers, healthy, interval_s, symptom):
+    def test_unhealthy_swarm_triggers_warning_within_six_rounds(self, num_peers, healthy, interval_s, symptom):
         swarm = Watched(num_peers)
         swarm.rounds(range(healthy), interval_s=interval_s)
         assert swarm.warnings == []
@@ -275,7 +275,7 @@ def swarm_with_distances(distances, **gossip):
     return swarm
 
 
-def test_a_growing_distance_warns_once_and_is_resolved_when_it_falls():
+def test_growing_consensus_distance_warns_once_and_warning_clears_when_it_falls():
     swarm = swarm_with_distances([1.05**number for number in range(60)], outer="heavy_ball")
     (text,) = swarm.warnings
     assert "gossip.outer_lr" in text
@@ -294,7 +294,7 @@ def test_a_growing_distance_warns_once_and_is_resolved_when_it_falls():
     ],
     ids=["rise and fall", "small", "walk", "nan"],
 )
-def test_the_distance_of_a_healthy_run_does_not_warn(distances):
+def test_consensus_distance_of_healthy_run_does_not_warn(distances):
     assert swarm_with_distances(distances).warnings == []
 
 
@@ -316,7 +316,7 @@ def group_round(number, *causes):
         (lambda number: number % 10 < 4, 0, []),
     ],
 )
-def test_a_peer_that_is_an_outlier_in_most_rounds_is_named_once(is_far, num_warnings, active):
+def test_persistent_outlier_peer_is_named_in_one_warning(is_far, num_warnings, active):
     swarm = Watched(num_peers=4, group_size=4, robust="clip")
     for number in range(20):
         swarm.see(group_round(number, *([FAR, FAR] if is_far(number) else [])))  # by two of the four
@@ -339,7 +339,7 @@ class TestEndOfRun:
         return [evaluation(peer, 40, accuracy) for peer in range(2)]
 
     @pytest.mark.parametrize(("failed", "num_warnings"), [(2, 0), (3, 1)])
-    def test_warns_if_most_rounds_of_a_short_run_failed(self, failed, num_warnings):
+    def test_short_run_with_mostly_failed_rounds_warns_at_end(self, failed, num_warnings):
         cause = "no group of 2: peer-00 does not answer"
         ended = [("alone" if number < failed else "averaged") for number in range(4)]
         warnings = self.ended(
@@ -347,47 +347,47 @@ class TestEndOfRun:
         )
         assert len(warnings) == num_warnings
 
-    def test_a_failed_final_round_warns_with_its_cause(self):
+    def test_failed_final_round_warns_with_cause(self):
         alone = because(finished(1, outcome="alone"), "no group of 2: peer-00 does not answer")
         (text,) = self.ended(*self.own(0.9), finished(0), alone)
         assert "peer-00" in text
         assert "swarm.final_s" in text
         assert self.ended(*self.own(0.9)) == [], "it was interrupted"
 
-    def test_a_swarm_that_ends_in_two_parts_warns(self):
+    def test_peers_ending_with_different_models_trigger_warning(self):
         near, far = (1.0, 2.0, 3.0), (1.0, 2.0, 3.1)
         merged = [*self.own(0.9), *self.merged(0.9)]
         assert self.ended(*merged, finished(0, sketch=near), finished(1, sketch=near)) == []
         assert len(self.ended(*merged, finished(0, sketch=near), finished(1, sketch=far))) == 1
         assert len(self.ended(*merged, finished(0, outcome="alone"), finished(1, outcome="alone"))) == 1
 
-    def test_the_only_peer_may_end_alone(self):
+    def test_sole_peer_finishing_alone_does_not_warn(self):
         one = [evaluation(0, 40, 0.9, merged=True), finished(0, outcome="alone")]
         assert self.ended(*one, num_peers=1) == []
         assert self.ended(lost(1), *one) == []
         assert self.ended(PeerLeft(peer_index=1, wall_time=1.0, local_step=3), *one) == []
         assert len(self.ended(finished(0, outcome="alone"), num_peers=1)) == 1, "no averaged model: it was cut off"
 
-    def test_the_only_loop_may_end_alone_without_an_evaluation(self):
+    def test_sole_custom_loop_finishing_without_evaluation_does_not_warn(self):
         for cause, num_warnings in ((Code.NO_OTHERS, 0), ("no group of 2: peer-01 does not answer", 1)):
             state = SwarmState(peers=[0], total_steps=None)
             fold(state, [started(0), because(finished(0, outcome="alone"), cause)])
             assert len(diagnostics.Diagnostics(state, Config().gossip).check_run_end()) == num_warnings
 
-    def test_warns_if_the_averaged_model_is_worse_than_the_peers(self):
+    def test_averaged_model_worse_than_peer_models_triggers_warning(self):
         ends = (finished(0), finished(1))
         assert self.ended(*self.own(0.9), *self.merged(0.875), *ends) == []
         (text,) = self.ended(*self.own(0.9), *self.merged(0.865), *ends)
         assert "accuracy 0.865" in text
 
-    def test_different_initial_models_give_a_resolved_warning(self):
+    def test_different_initial_models_warn_without_leaving_active_warning(self):
         swarm = Watched()
         notice = Notice(peer_index=1, wall_time=1.0, text="it began apart: seed it", code="began_apart")
         assert len(swarm.see([notice])) == 1
         assert swarm.active() == []
 
 
-class TestFailedRoundsAtTheEnd:
+class TestFailedRoundsAtEndOfRun:
     def ended(self, swarm, *, final_cause=""):
         outcome = "failed" if final_cause else "averaged"
         swarm.see(because(finished(peer, outcome=outcome), final_cause) for peer in swarm.state.peers)
@@ -403,14 +403,14 @@ class TestFailedRoundsAtTheEnd:
             ((True, True, True, False), "peer-00 does not answer", True),
         ],
     )
-    def test_is_resolved_unless_the_last_or_the_final_round_failed_alike(self, failed, final_cause, is_over):
+    def test_round_warning_clears_at_end_unless_failure_persists(self, failed, final_cause, is_over):
         swarm, failure = Watched(2), {"outcome": "failed", "cause": Code.NOT_FINITE}
         for number, has_failed in enumerate(failed):
             swarm.round(number, interval_s=0.01, **(failure if has_failed else {}))
         assert swarm.warnings == []
         assert self.ended(swarm, final_cause=final_cause).is_over == is_over
 
-    def test_is_resolved_if_the_failing_peers_are_gone(self):
+    def test_round_warning_clears_at_end_if_failing_peers_are_gone(self):
         swarm = Watched(3)
         for number in range(4):
             swarm.see(rounds_of([1, 2], number, interval_s=0.01, outcome="failed", cause=Code.NOT_FINITE))
@@ -431,12 +431,12 @@ class TestDivergedModel:
 
     @pytest.mark.parametrize("accuracy", [0.1, None])
     @pytest.mark.parametrize("merged", [True, False])
-    def test_is_detected_by_its_loss(self, merged, accuracy):
+    def test_divergence_is_detected_from_nan_loss(self, merged, accuracy):
         last = replace(evaluation(0, 40, accuracy, merged=merged), loss=math.nan)
         assert len(self.warnings(evaluation(0, 40, accuracy), last, finished(0), finished(1))) == 1
 
     @pytest.mark.parametrize(("value", "num_warnings"), [(math.nan, 1), (math.inf, 1), (1.0, 0)])
-    def test_is_detected_by_its_parameters(self, value, num_warnings):
+    def test_divergence_is_detected_from_non_finite_parameters(self, value, num_warnings):
         ends = [finished(peer, sketch=(1.0, value)) for peer in range(2)]
         measured_on_nothing = replace(evaluation(0, 40, math.nan), loss=math.nan)
         assert (
@@ -445,17 +445,17 @@ class TestDivergedModel:
             == num_warnings
         )
 
-    def test_only_the_saved_model_counts(self):
+    def test_divergence_warning_applies_only_to_saved_model(self):
         diverged, healthy = finished(0, sketch=(math.nan,), outcome="failed"), finished(1, sketch=(1.0,))
         assert self.warnings(diverged, healthy) == []
         assert self.warnings(replace(diverged, final_outcome="averaged"), healthy) != []
         assert self.warnings(replace(diverged, final_outcome="averaged"), healthy, is_saved=False) == []
 
 
-class TestWhereWarningsAppear:
+class TestWarningOutput:
     CONFIG = parse({"swarm": {"num_peers": 2}, "gossip": {"group_size": 2}, "train": {"local_steps": 1000}})
 
-    def test_a_warning_is_in_the_events_the_summary_the_curves_and_both_views(self, tmp_path):
+    def test_warning_appears_in_event_log_summary_tensorboard_and_console(self, tmp_path):
         peers = range(2)
         rounds = [r for n in range(6) for r in rounds_of(peers, n, outcome="alone", cause=BUSY)]
         records = [*map(started, peers), *(progress(i, 1) for i in peers), *rounds, *(progress(i, 30) for i in peers)]
@@ -478,7 +478,7 @@ class TestWhereWarningsAppear:
         assert plain.getvalue().count("did not average") == 1
         assert warning["text"] in end.getvalue()
 
-    def test_warnings_about_the_end_are_in_the_summary_and_the_curve(self, tmp_path):
+    def test_end_of_run_warnings_appear_in_summary_and_tensorboard(self, tmp_path):
         peers, end = range(2), io.StringIO()
         rounds = [
             r for n in range(4) for r in rounds_of(peers, n, interval_s=0.01, outcome="failed", cause=Code.NOT_FINITE)
@@ -498,7 +498,7 @@ class TestWhereWarningsAppear:
         assert all(each["text"] in end.getvalue() for each in summary["troubles"])
         assert [value for _, value in curve(log, "swarm", "swarm/trouble")] == [0, 0, 3]
 
-    def test_warnings_name_only_existing_keys(self):
+    def test_warnings_mention_only_existing_config_keys(self):
         config = Config().model_dump()
         for module, at_least in ((diagnostics, 14), (causes, 8)):
             keys = re.findall(rf"\b({'|'.join(config)})\.([a-z_]+[a-z])", inspect.getsource(module))
@@ -508,14 +508,14 @@ class TestWhereWarningsAppear:
 
 
 @pytest.mark.parametrize("compression", ["none", "fp16", "int8"])
-def test_compression_is_not_advised_if_it_is_already_on(compression):
+def test_advice_suggests_compression_only_if_disabled(compression):
     slow = because(report(0, 5, outcome="failed"), f"the all-reduce {Code.TOOK_LONGER} 5.0 s")
     text = advice_for_failed_rounds([slow], parse({"gossip": {"compression": compression}}).gossip)
     assert "gossip.steps" in text
     assert ("gossip.compression=fp16" in text) == (compression == "none")
 
 
-def test_more_time_is_not_advised_for_peers_that_were_absent():
+def test_advice_does_not_suggest_longer_timeout_for_absent_peers():
     for code in (Code.CUT_OFF, Code.NO_OTHERS, Code.LEFT_BY_ITSELF):
         assert "swarm.final_s" not in advice_for_final_round([(Cause(code),)])
     assert "swarm.final_s" in advice_for_final_round([(Cause(Code.SILENT, peer_index=1),)])

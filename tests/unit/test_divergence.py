@@ -14,7 +14,7 @@ USUAL = [2.0] * 20
 
 @pytest.mark.parametrize("factor", [None, 3.0])
 @pytest.mark.parametrize("loss", [math.nan, math.inf, -math.inf])
-def test_a_loss_that_is_not_finite_is_told_at_any_time(factor, loss):
+def test_non_finite_loss_is_reported_immediately(factor, loss):
     guard = LossSpikeDetector(factor)
     assert guard.check_loss(loss)
     assert not guard.check_loss(2.0)
@@ -32,19 +32,19 @@ def test_a_loss_that_is_not_finite_is_told_at_any_time(factor, loss):
         (2.0, [*(-float(index) for index in range(40)), 5.0], 0),
     ],
 )
-def test_the_third_spike_in_a_row_is_told_once(factor, losses, num_told):
+def test_three_consecutive_loss_spikes_are_reported_once(factor, losses, num_told):
     guard = LossSpikeDetector(factor)
     assert sum(guard.check_loss(loss) != "" for loss in losses) == num_told
 
 
-def test_with_other_samples_another_loss_is_usual():
+def test_spike_guard_learns_new_baseline_after_reset():
     guard = LossSpikeDetector(3.0)
     assert not any(guard.check_loss(loss) for loss in USUAL)
     guard.reset()
     assert not any(guard.check_loss(9.1) for _ in range(200))
 
 
-def test_restores_before_an_hour_of_sound_training_do_not_count():
+def test_restore_limit_resets_after_one_hour_of_healthy_training():
     now, notices = [0.0], []
     guard = DivergenceGuard(lambda: "peer-01", most=2, notices=notices, clock=lambda: now[0])
     for _ in range(10):
@@ -61,6 +61,6 @@ def test_restores_before_an_hour_of_sound_training_do_not_count():
         guard.restore_from_peer("its training loss is not finite")
 
 
-def test_a_peer_that_may_not_be_restored_ends_at_once():
+def test_divergence_raises_immediately_if_max_restores_is_zero():
     with pytest.raises(DivergedError, match=r"train\.max_restores=0"):
         DivergenceGuard(lambda: "peer-01", most=0, notices=[]).restore_from_peer("its training loss is not finite")

@@ -34,7 +34,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize("command", list(commands()), ids=lambda command: command.line)
-def test_a_command_is_valid(command: Command, folder: Path) -> None:
+def test_documented_command_is_valid(command: Command, folder: Path) -> None:
     save_files(command.page, folder)
     words = shlex.split(command.line.partition(" | ")[0])
     while re.match(r"[A-Z_]+=", words[0]):
@@ -71,12 +71,12 @@ def test_python_blocks_have_valid_syntax() -> None:
     assert trees
 
 
-def test_the_example_loop_is_the_one_that_init_writes() -> None:
+def test_documented_training_loop_matches_init_template() -> None:
     loop = next(block for block in blocks("python") if block.page == "docs/own-loop.md")
     assert loop.code in (TEMPLATES / "train.py").read_text()
 
 
-def test_every_file_that_a_page_names_exists() -> None:
+def test_every_file_mentioned_in_docs_exists() -> None:
     named = {
         name
         for page in PAGES

@@ -43,7 +43,7 @@ def names():
 
 
 @pytest.mark.slow
-def test_every_optimizer_takes_the_same_steps_without_the_compiler(names):
+def test_optimizers_take_identical_steps_without_importing_dynamo(names):
     """A model that is compiled later also trains the same."""
     results = {}
     for kind in ("with", "without"):

@@ -81,7 +81,7 @@ class Slow(Rounds):
 
 
 @pytest.mark.parametrize(("interval", "num_ended"), [(1, 1), (2, 0)])
-def test_local_steps_wait_for_the_mean_only_with_a_round_at_every_step(
+def test_local_step_waits_for_averaging_only_if_interval_is_one(
     interval: int, num_ended: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ray_gossip.gossip.pace.RoundTimer.usual_step_s", 60.0)  # so that waiting is cheap
@@ -90,7 +90,7 @@ def test_local_steps_wait_for_the_mean_only_with_a_round_at_every_step(
     assert len(engine.after_step(interval)) == num_ended
 
 
-def test_local_steps_do_not_wait_for_late_groupmates_after_a_network_process_was_killed() -> None:
+def test_local_steps_do_not_block_after_network_process_dies_in_allreduce() -> None:
     engine = engine_on(KilledInItsAllReduce(()))
     started = time.monotonic()
     ended = [report.outcome for local_step in range(1, 5) for report in engine.after_step(local_step)]
@@ -98,7 +98,7 @@ def test_local_steps_do_not_wait_for_late_groupmates_after_a_network_process_was
     assert time.monotonic() - started < 2.0
 
 
-def test_members_change_only_after_two_consecutive_views_and_a_lost_round_is_no_view() -> None:
+def test_membership_changes_only_after_two_consecutive_matching_views() -> None:
     engine = engine_on(Rounds((0,), (), (0, 1), (0,), (0,)), "gossip.overlap=false")
     counted = []
     for local_step in range(1, 6):
@@ -144,7 +144,7 @@ def resting(network, at, over):
     return PeerFinisher(network, snapshot, at, final_s=FINAL_S).wait_for_driver_peers(7, over)
 
 
-def test_a_peer_that_is_done_rests_until_the_run_is_over():
+def test_finished_peer_idles_until_run_ends():
     network, over = DiesOnce(), threading.Event()
     for turn, _ in enumerate(resting(network, place(1), over)):
         if turn == 2:
@@ -153,12 +153,12 @@ def test_a_peer_that_is_done_rests_until_the_run_is_over():
     assert network.num_checks == 3, "each check would restart a dead process"
 
 
-def test_external_peers_and_peers_without_a_driver_do_not_rest():
+def test_external_and_standalone_peers_do_not_idle_after_finishing():
     for at in (place(2), place(0, has_driver=False)):
         assert [*resting(DiesOnce(), at, threading.Event())] == []
 
 
-def test_a_peer_whose_final_rounds_all_fail_has_not_agreed():
+def test_peer_reports_no_agreement_if_all_final_rounds_fail():
     """It cannot know whether other peers were present."""
     snapshot = SimpleNamespace(take=lambda local_step: None, state=None)
     leaving = PeerFinisher(DyingNetwork(), snapshot, place(0), final_s=FINAL_S)
@@ -180,7 +180,7 @@ class EndlessAllReduce(Rounds):
 
 
 @pytest.mark.parametrize("is_leaving", [True, False])
-def test_local_steps_wait_for_an_all_reduce_unless_the_peer_is_leaving(is_leaving):
+def test_local_steps_wait_for_allreduce_unless_peer_is_leaving(is_leaving):
     network = EndlessAllReduce()
     engine = engine_on(network)
     engine._allreduce_wait.record(60.0 if is_leaving else 0.5)  # the wait is twice as long
@@ -196,7 +196,7 @@ def test_local_steps_wait_for_an_all_reduce_unless_the_peer_is_leaving(is_leavin
 # The client of the network process.
 
 
-def test_the_kept_state_changes_only_when_a_round_is_applied():
+def test_averaging_state_changes_only_when_round_is_applied():
     """A checkpoint between the end of a round and its application must get the earlier state."""
     network = FakeNetwork(2, compression="int8")
     network._memory.averaging_states[1][:] = 1.0  # as the network process does at the end of a round
@@ -209,7 +209,7 @@ def num_files():
     return sum(1 for _ in Path("/proc/self/fd").iterdir())
 
 
-def test_a_network_that_does_not_start_leaves_no_open_file(monkeypatch):
+def test_failed_network_start_leaks_no_file_descriptors(monkeypatch):
     def fail():
         raise SwarmError("it does not start")
 

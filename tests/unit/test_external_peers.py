@@ -27,14 +27,14 @@ def view(*peer_ids):
 
 
 @pytest.mark.parametrize("record", [progress(4), report(), PeerLeft(peer_index=4, wall_time=1.0, local_step=9)])
-def test_a_record_survives_serialization(record):
+def test_record_round_trips_through_serialization(record):
     assert unpack_record(pack_record(record)) == record
 
 
 @pytest.mark.parametrize(
     "wire", [b"", b"nonsense", b"\x93\x01\x02\x03", pack_record(progress(4)).replace(b"local_step", b"local_stop")]
 )
-def test_invalid_records_are_refused(wire):
+def test_invalid_records_are_rejected(wire):
     with pytest.raises(ValueError, match="invalid record"):
         unpack_record(wire)
 
@@ -43,13 +43,13 @@ def notice(length=4):
     return Notice(peer_index=4, wall_time=0.0, text="x" * length)
 
 
-def test_long_texts_are_truncated_or_refused():
+def test_long_notice_text_is_truncated_or_rejected():
     assert unpack_record(pack_record(notice(60_000))) == notice(2000)
     with pytest.raises(ValueError, match="invalid record"):
         unpack_record(pack_record(notice(70_000)))
 
 
-def test_each_record_is_returned_once():
+def test_buffer_returns_each_record_once():
     buffer = ExternalRecordBuffer(num_peers=4)
     buffer.add_records("A", [progress(4), notice()])
     assert buffer.take_records(view("A")) == [progress(4), notice()]
@@ -57,14 +57,14 @@ def test_each_record_is_returned_once():
 
 
 @pytest.mark.parametrize("indices", [(3,), (4, 5), (), (5,)])
-def test_an_external_peer_may_send_only_its_own_records(indices):
+def test_external_peer_may_send_only_its_own_records(indices):
     buffer = ExternalRecordBuffer(num_peers=4)
     buffer.add_records("A", [progress(4)])
     with pytest.raises(ValueError, match="sends records"):
         buffer.add_records("A", [progress(index) for index in indices])
 
 
-def test_an_external_peer_that_vanishes_is_reported_lost():
+def test_vanished_external_peer_is_reported_lost():
     buffer = ExternalRecordBuffer(num_peers=4)
     buffer.add_records("A", [progress(4)])
     assert buffer.take_records(view()) == [progress(4)]  # its declaration may not have spread yet
@@ -75,7 +75,7 @@ def test_an_external_peer_that_vanishes_is_reported_lost():
     assert buffer.take_records(view("B")) == []
 
 
-def test_an_external_peer_that_has_left_is_not_reported_lost():
+def test_external_peer_leaving_cleanly_is_not_reported_lost():
     buffer = ExternalRecordBuffer(num_peers=4)
     left = PeerLeft(peer_index=4, wall_time=0.0, local_step=9)
     for name in "AB":

@@ -40,8 +40,8 @@ def happened(injector, clock, *, seconds, peers=4):
     return found
 
 
-class TestThePlan:
-    def test_hits_each_peer_at_its_moment_and_once(self):
+class TestFaultPlan:
+    def test_planned_fault_fires_once_at_scheduled_time_or_round(self):
         clock = Clock()
         plan = [{"kind": "drop", "peer": 1, "at_s": 5, "for_s": 2}, {"kind": "slow", "peer": 3, "at_round": 7}]
         injector = an_injector(clock, plan=plan)
@@ -56,7 +56,7 @@ class TestThePlan:
         clock.now += HOUR_S
         assert injector.take_due_faults({1: 99, 3: 99}) == []
 
-    def test_waits_for_a_peer_that_is_away(self):
+    def test_planned_fault_is_delayed_until_target_peer_returns(self):
         clock = Clock()
         injector = an_injector(
             clock, plan=[{"kind": "kill", "peer": 2, "at_s": 1}, {"kind": "p2pd", "peer": 2, "at_s": 1}]
@@ -81,14 +81,14 @@ class TestThePlan:
             ({"engine": "hivemind", "faults": {"per_peer_hour": 1}}, "engine=gossip"),
         ],
     )
-    def test_that_makes_no_sense_is_refused(self, config, says):
+    def test_invalid_fault_config_is_rejected(self, config, says):
         with pytest.raises(ConfigError, match=says):
             parse(config)
 
 
-class TestChance:
+class TestRandomFaults:
     @given(seed=st.integers(0, 1000), rate=st.sampled_from([2.0, 10.0, 60.0]), num_peers=st.integers(1, 16))
-    def test_hits_as_often_as_asked_and_the_same_with_the_same_seed(self, seed, rate, num_peers):
+    def test_random_faults_match_configured_rate_and_are_reproducible(self, seed, rate, num_peers):
         def found():
             clock = Clock()
             injector = an_injector(clock, seed=seed, num_peers=num_peers, per_peer_hour=rate)
@@ -101,7 +101,7 @@ class TestChance:
             assert {kind for kind, _ in first} == set(Config().faults.kinds)
             assert len({peer for _, peer in first}) == num_peers
 
-    def test_ends_when_it_is_to(self):
+    def test_stopped_injector_injects_no_faults(self):
         clock = Clock()
         injector = an_injector(clock, per_peer_hour=3600, plan=[{"kind": "kill", "at_s": 5}])
         assert happened(injector, clock, seconds=4)
@@ -132,8 +132,8 @@ def training(peer, *, until, away=(0.0, 0.0)):
     return found
 
 
-class TestTheReport:
-    def test_of_one_that_was_killed(self):
+class TestRecoveryReport:
+    def test_recovery_report_measures_downtime_and_lost_work_of_killed_peer(self):
         found = recovery(
             *(each for peer in range(4) for each in training(peer, until=1040) if peer != 2),
             *training(2, until=1040, away=(1010.0, 1019.0)),
@@ -149,7 +149,7 @@ class TestTheReport:
         expected["participation"] = 1 / 2  # who was scheduled alone could not average
         assert {key: found[key] for key in expected} == pytest.approx(expected)
 
-    def test_of_a_network_side(self):
+    def test_recovery_report_shows_no_lost_samples_after_network_process_restart(self):
         restarted = Notice(peer_index=2, wall_time=1011.0, text="it is back", code="restarted", took_s=0.4)
         found = recovery(*training(2, until=1040), fault("sidecar", 1010.0), restarted)
         assert found["noticed_median_s"] == pytest.approx(0.6)
@@ -157,13 +157,13 @@ class TestTheReport:
         assert found["samples_lost"] == 0
         assert found["throughput"] == pytest.approx(1.0)
 
-    def test_of_what_passes_by_itself(self):
+    def test_recovery_from_temporary_slowdown_ends_at_next_averaged_round(self):
         rounds = [replace(report(2, n), wall_time=at) for n, at in enumerate((1009.0, 1012.0, 1016.0))]
         found = recovery(*training(2, until=1040), fault("slow", 1010.0, for_s=5.0), *rounds)
         assert found["noticed_median_s"] is None
         assert found["back_median_s"] == pytest.approx(6.0), "the first round that averaged after it"
 
-    def test_of_several_at_once_counts_what_is_lost_once(self):
+    def test_recovery_report_counts_lost_samples_once_for_overlapping_faults(self):
         marks = training(2, until=1040, away=(1010.0, 1019.0))
         back = replace(started(2, wall_time=1018.0), incarnation=1)
         found = recovery(*marks, fault("p2pd", 1009.2), fault("kill", 1009.5), replace(lost(2), wall_time=1010.0), back)

@@ -34,7 +34,7 @@ def files_of_at_most(num_bytes):
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
 
 
-def test_a_journal_keeps_whole_records_on_a_full_disk_and_recovers(tmp_path):
+def test_journal_keeps_whole_records_on_full_disk_and_recovers(tmp_path):
     journal = AppendOnlyFile(tmp_path / "journal")
     with files_of_at_most(1000):
         for _ in range(3):
@@ -48,7 +48,7 @@ def test_a_journal_keeps_whole_records_on_a_full_disk_and_recovers(tmp_path):
 
 
 @pytest.mark.parametrize("scheme", ["", "file://"])
-def test_a_failed_write_leaves_only_the_previous_file(tmp_path, scheme):
+def test_failed_write_keeps_previous_file_and_leaves_no_temporary_file(tmp_path, scheme):
     storage.write(f"{scheme}{tmp_path}", "model.pt", b"old")
     with files_of_at_most(100), pytest.raises(OSError, match="File too large"):
         storage.write(f"{scheme}{tmp_path}", "model.pt", b"new" * 100)
@@ -56,7 +56,7 @@ def test_a_failed_write_leaves_only_the_previous_file(tmp_path, scheme):
     assert list(tmp_path.iterdir()) == [tmp_path / "model.pt"]
 
 
-def test_a_full_disk_drops_log_records_and_is_reported_once(tmp_path):
+def test_full_disk_drops_log_records_and_is_reported_once(tmp_path):
     run_dir = tmp_path / "run"
     observer = Observer(Config(), peers=[0])
     with RunLog(run_dir, observer, run_id="a") as log:
@@ -81,7 +81,7 @@ def test_a_full_disk_drops_log_records_and_is_reported_once(tmp_path):
     assert curves.Scalars("train/loss")[-1].step == 100
 
 
-def test_a_folder_name_that_is_not_utf8_survives_in_the_summary(tmp_path):
+def test_summary_preserves_non_utf8_run_dir_name(tmp_path):
     run_dir = tmp_path / os.fsdecode(b"\xff run")
     observer = Observer(Config(), peers=[0])
     with RunLog(run_dir, observer, run_id="a") as log:
@@ -96,7 +96,7 @@ def test_unencodable_characters_are_printed_as_escapes():
     assert written.getvalue() == b"runs/gr\\xf6\\xdfe\n"
 
 
-def test_writing_to_a_closed_pipe_is_silent():
+def test_writing_to_closed_pipe_does_not_raise():
     read, write = os.pipe()
     pipe = os.fdopen(write, "w")
     stream = failsafe_stream(pipe)
@@ -109,13 +109,13 @@ def test_writing_to_a_closed_pipe_is_silent():
     pipe.close()
 
 
-def test_a_missing_standard_output_is_tolerated():
+def test_writing_without_stdout_does_not_raise():
     print("unseen", file=failsafe_stream(None), flush=True)
     assert not failsafe_stream(None).isatty()
 
 
 @pytest.mark.parametrize("words", [["--help"], ["train", "nonsense.yaml"]])
-def test_a_command_whose_output_nobody_reads_keeps_its_exit_code(words):
+def test_command_keeps_exit_code_when_output_pipe_is_closed(words):
     read, write = os.pipe()
     os.close(read)
     command = [sys.executable, "-m", "ray_gossip.cli", *words]
@@ -124,7 +124,7 @@ def test_a_command_whose_output_nobody_reads_keeps_its_exit_code(words):
     assert done.returncode == (0 if words == ["--help"] else 2)
 
 
-def test_the_query_of_a_uri_stays_at_its_end():
+def test_uri_path_operations_preserve_query_string():
     place = "s3://bucket/sweeps/a?endpoint_override=localhost%3A9000&scheme=http"
     assert storage.basename(place) == "a"
     assert storage.dirname(place) == "s3://bucket/sweeps?endpoint_override=localhost%3A9000&scheme=http"
@@ -133,7 +133,7 @@ def test_the_query_of_a_uri_stays_at_its_end():
     assert (storage.basename("/what?/a/"), storage.dirname("/what?/a/")) == ("a", "/what?")
 
 
-def test_files_are_written_and_read_at_a_uri_with_a_query(tmp_path):
+def test_storage_reads_and_writes_at_uri_with_query_string(tmp_path):
     place = f"file://{tmp_path}/sweep?use_mmap"
     storage.write(place, "report.json", b"{}")
     assert storage.read(place, "report.json") == (tmp_path / "sweep" / "report.json").read_bytes() == b"{}"
@@ -146,6 +146,6 @@ def test_files_are_written_and_read_at_a_uri_with_a_query(tmp_path):
 
 
 @pytest.mark.parametrize("run_dir", ["s3://bucket/run", Path("s3://bucket/run"), "file:///tmp/run"])
-def test_a_trainer_refuses_a_uri_as_run_dir(run_dir):
+def test_trainer_rejects_uri_as_run_dir(run_dir):
     with pytest.raises(ConfigError, match=r"run_dir=.* is a URI, which only a sweep writes to; name a folder"):
         GossipTrainer(run_dir=run_dir)

@@ -39,7 +39,7 @@ def save_twice(place):
     subprocess.run([*NAMESPACE, "true"], check=False, capture_output=True).returncode != 0,
     reason="needs a kernel that lets this user make a mount namespace",
 )
-def test_a_checkpoint_that_does_not_fit_gives_a_notice_and_the_previous_one_stays_valid(tmp_path):
+def test_full_disk_is_reported_and_previous_checkpoint_stays_valid(tmp_path):
     words = [sys.executable, "-m", "tests.unit.test_full_disk", str(tmp_path)]
     done = subprocess.run(
         [*NAMESPACE, "sh", "-c", SMALL_DISK, "sh", str(tmp_path), *words],

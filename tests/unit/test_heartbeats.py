@@ -29,7 +29,7 @@ class Clock:
         monkeypatch.setattr(time, "monotonic", lambda: self.now)
 
 
-def test_silence_counts_from_the_last_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silence_is_measured_from_last_heartbeat(monkeypatch: pytest.MonkeyPatch) -> None:
     clock, silences = Clock(monkeypatch), []
     heartbeat = SilenceTimer()
     for beat in (1, 1, 1, 2, 2):
@@ -38,7 +38,7 @@ def test_silence_counts_from_the_last_heartbeat(monkeypatch: pytest.MonkeyPatch)
     assert silences == [0.0, 0.5, 1.0, 0.0, 0.5]
 
 
-def test_a_suspended_process_does_not_take_the_other_for_dead(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_machine_suspend_does_not_count_as_missed_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
     """The whole machine is suspended for an hour, and this process resumes first."""
     clock = Clock(monkeypatch)
     heartbeat = SilenceTimer()
@@ -49,7 +49,7 @@ def test_a_suspended_process_does_not_take_the_other_for_dead(monkeypatch: pytes
     assert heartbeat.silence_s(2) == 0.0
 
 
-def test_silence_is_noticed_however_long_a_local_step_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missed_heartbeats_are_detected_despite_long_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(monkeypatch)
     heartbeat = SilenceTimer()
     heartbeat.silence_s(1)
@@ -59,7 +59,7 @@ def test_silence_is_noticed_however_long_a_local_step_takes(monkeypatch: pytest.
     assert silent_s > 30.0
 
 
-def test_a_peer_that_copies_its_model_for_a_round_is_not_busy(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peer_copying_model_for_round_is_not_reported_busy(monkeypatch: pytest.MonkeyPatch) -> None:
     """The copy may take long, and the network process does not know of the round yet."""
     signals = SharedSignals(np.zeros(64, np.int64))
     signals.initialize()
@@ -78,7 +78,7 @@ def test_a_peer_that_copies_its_model_for_a_round_is_not_busy(monkeypatch: pytes
 
 
 @pytest.mark.parametrize(("failures", "silent"), [({0}, None), (range(1000), "libp2p daemon")])
-def test_a_process_is_silent_only_if_all_health_checks_fail(
+def test_process_is_unresponsive_only_if_all_health_checks_fail(
     failures: Container[int], silent: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(health, "_EVERY_S", 0.01)

@@ -43,7 +43,7 @@ class Driver:
         return [record.text for record in self.written if isinstance(record, Notice)]
 
 
-def test_its_speed_counts_no_more_and_the_time_left_grows():
+def test_hung_peer_is_excluded_from_throughput_and_changes_time_left():
     driver = Driver()
     driver.let_train(PEERS, seconds=5 * MINUTE_S)
     assert "; 400 samples/s; " in format_status_line(driver.state)
@@ -56,7 +56,7 @@ def test_its_speed_counts_no_more_and_the_time_left_grows():
 
 
 @pytest.mark.parametrize("last", [progress(3, 1000, wall_time=9000.0), lost(3)])
-def test_it_is_named_with_its_process_until_it_goes_on_or_is_lost(last):
+def test_hung_peer_warning_names_process_and_clears_on_progress_or_loss(last):
     driver = Driver()
     driver.let_train(PEERS, seconds=MINUTE_S)
     driver.let_train(EVERYBODY_ELSE, seconds=14 * MINUTE_S)
@@ -69,7 +69,7 @@ def test_it_is_named_with_its_process_until_it_goes_on_or_is_lost(last):
     assert driver.state.active_warnings() == []
 
 
-def test_who_reads_the_folder_of_the_run_sees_it_too(tmp_path):
+def test_status_from_run_dir_reports_hung_peer(tmp_path):
     driver = Driver()
     driver.let_train(PEERS, seconds=MINUTE_S)
     with RunLog(tmp_path, Observer(CONFIG), run_id="a") as log:
@@ -84,7 +84,7 @@ def test_who_reads_the_folder_of_the_run_sees_it_too(tmp_path):
     assert found.state.peers[3].samples_per_s == 0
 
 
-def test_peers_that_are_done_slow_or_wait_for_a_driver_that_stood_still_do_not_hang():
+def test_finished_peers_slow_peers_and_driver_pauses_cause_no_hang_warning():
     driver = Driver()
     driver.let_train(PEERS, seconds=MINUTE_S)
     driver.see([PeerDone(peer_index=3, wall_time=1060.0, local_step=driver.steps[3])])

@@ -86,7 +86,7 @@ def imported(path: Path) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(PACKAGE)))
-def test_imports_point_one_way(path: Path) -> None:
+def test_module_imports_only_from_lower_layers(path: Path) -> None:
     for name in imported(path):
         package, _, rest = name.partition(".")
         other = rest.partition(".")[0]
@@ -95,20 +95,20 @@ def test_imports_point_one_way(path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(PACKAGE)))
-def test_a_heavy_library_has_one_home(path: Path) -> None:
+def test_heavy_libraries_are_imported_only_by_designated_modules(path: Path) -> None:
     for name in imported(path):
         library = name.partition(".")[0]
         assert noun(path) in HOMES.get(library, {noun(path)}), f"{library} is imported by {noun(path)}"
 
 
 @pytest.mark.parametrize("module", ["config", "cli", "records", "driver", "status", "tuning.sweep"])
-def test_what_answers_mistakes_loads_nothing_heavy(module: str) -> None:
+def test_lightweight_modules_do_not_import_torch_ray_or_hivemind(module: str) -> None:
     code = f"import ray_gossip.{module}, sys; print(*(set(sys.modules) & {HEAVY!r}))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120.0)
     assert done.stdout.split() == []
 
 
-def test_the_driver_imports_neither_torch_nor_hivemind() -> None:
+def test_driver_imports_neither_torch_nor_hivemind() -> None:
     modules = ", ".join(f"ray_gossip.{name}" for name in ("run", "doctor", "submission", "tuning.session"))
     code = f"import sys, {modules}; print(*(set(sys.modules) & {HEAVY!r}))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120.0)

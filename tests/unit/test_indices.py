@@ -57,7 +57,7 @@ def test_concurrent_claims_get_distinct_indices(peers, first):
 
 
 @given(st.lists(st.integers(0, 999), min_size=2, max_size=20, unique=True), st.integers(0, 5))
-def test_a_member_that_copies_every_claim_locks_nobody_out(peers, first):
+def test_peer_copying_every_index_claim_cannot_block_others(peers, first):
     copier, *honest = map(name, sorted(peers))  # it has the lowest id, so it wins every tie
     claimed = {}
 
@@ -73,7 +73,7 @@ def test_a_member_that_copies_every_claim_locks_nobody_out(peers, first):
     assert max(ended) <= MAX_PEER_INDEX
 
 
-def test_claiming_times_out(monkeypatch):
+def test_index_claim_times_out_if_no_index_is_free(monkeypatch):
     """Another peer has the same reserved index and a lower id."""
     monkeypatch.setattr(indices, "_SETTLE_S", 0.01)
     monkeypatch.setattr(indices, "reserved_index", lambda _: MAX_PEER_INDEX)
@@ -89,12 +89,12 @@ def test_claiming_times_out(monkeypatch):
         )
 
 
-def test_a_claim_to_the_highest_index_leaves_room_for_others():
+def test_claim_of_very_high_index_does_not_exhaust_indices():
     ended = claim_all([1, 2, 3], {8: 4, 9: MAX_PEER_INDEX - 1}, first=4)
     assert sorted(ended.values()) == [5, 6, 7]
     assert next_index([4, 5, 900, 2000], first=4) == 901
 
 
-def test_a_returning_peer_keeps_its_index_and_a_new_peer_gets_the_next():
+def test_returning_peer_keeps_index_and_new_peer_gets_next_index():
     assert claim_all([7], {7: 4, 8: 5}, first=4) == {7: 4}
     assert claim_all([9], {7: 4, 8: 5}, first=4) == {9: 6}

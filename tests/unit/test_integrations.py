@@ -33,7 +33,7 @@ def session_of(peer_index: int, num_peers: int, *, run_id: str = "a-run") -> Ses
 
 @pytest.mark.parametrize("num_peers", [1, 2, 3, 7])
 @pytest.mark.parametrize("size", [7, 8, 100])
-def test_each_sample_is_in_the_shard_of_one_peer(num_peers: int, size: int) -> None:
+def test_each_sample_belongs_to_exactly_one_shard(num_peers: int, size: int) -> None:
     shards = []
     for index in range(num_peers):
         with use_session(session_of(index, num_peers)):
@@ -43,7 +43,7 @@ def test_each_sample_is_in_the_shard_of_one_peer(num_peers: int, size: int) -> N
     assert max(map(len, shards)) - min(map(len, shards)) <= 1
 
 
-def test_a_shard_of_hugging_faces_data_set_is_one_too() -> None:
+def test_shard_of_hugging_face_dataset_keeps_dataset_type() -> None:
     datasets = pytest.importorskip("datasets")
     whole = datasets.Dataset.from_dict({"text": [f"line {number}" for number in range(10)]})
     with use_session(session_of(1, 3)):
@@ -58,7 +58,7 @@ class Stream(IterableDataset[int]):
 
 
 @pytest.mark.parametrize("num_workers", [0, 2])
-def test_each_item_of_a_stream_is_in_the_shard_of_one_peer(num_workers: int) -> None:
+def test_iterable_dataset_items_belong_to_exactly_one_shard(num_workers: int) -> None:
     items: list[int] = []
     for index in range(3):
         with use_session(session_of(index, 3)):
@@ -82,7 +82,7 @@ def hugging_faces() -> Any:
 
 @pytest.mark.parametrize("stream", [Split, hugging_faces])
 @pytest.mark.parametrize("num_workers", [0, 2])
-def test_each_item_of_a_stream_that_splits_itself_is_in_the_shard_of_one_peer(stream: Any, num_workers: int) -> None:
+def test_worker_aware_iterable_dataset_items_belong_to_exactly_one_shard(stream: Any, num_workers: int) -> None:
     items: list[int] = []
     for index in range(3):
         with use_session(session_of(index, 3)):
@@ -91,14 +91,14 @@ def test_each_item_of_a_stream_that_splits_itself_is_in_the_shard_of_one_peer(st
     assert sorted(items) == list(range(10))
 
 
-def test_without_a_driver_or_others_the_data_set_is_whole() -> None:
+def test_shard_of_returns_whole_dataset_without_driver_or_other_peers() -> None:
     samples = [1, 2, 3]
     assert ray_gossip.shard_of(samples) is samples
     with use_session(session_of(0, 1)):
         assert ray_gossip.shard_of(samples) is samples
 
 
-def test_a_peer_that_comes_later_has_the_shard_of_one_that_is_there() -> None:
+def test_extra_peer_reuses_shard_of_initial_peer() -> None:
     with use_session(session_of(5, 2)):
         assert list(ray_gossip.shard_of([0, 1, 2, 3])) == [1, 3]
 
@@ -110,13 +110,13 @@ def test_a_peer_that_comes_later_has_the_shard_of_one_that_is_there() -> None:
         ([1], "shard_of(dataset): it has 1 samples, and there are 2 peers"),
     ],
 )
-def test_what_has_no_shards_is_told(dataset: Any, line: str) -> None:
+def test_shard_of_rejects_non_dataset_or_too_few_samples(dataset: Any, line: str) -> None:
     with use_session(session_of(0, 2)), pytest.raises(UserError) as error:
         ray_gossip.shard_of(dataset)
     assert str(error.value) == line
 
 
-def test_peers_of_one_run_write_to_folders_of_their_own() -> None:
+def test_each_peer_of_multi_peer_run_gets_own_output_folder() -> None:
     assert peer_folder_name() is None
     with use_session(session_of(0, 1)):
         assert peer_folder_name() is None
@@ -124,7 +124,7 @@ def test_peers_of_one_run_write_to_folders_of_their_own() -> None:
         assert peer_folder_name() == "a-run-peer-03"
 
 
-def test_a_trainer_with_several_devices_needs_ddp_and_as_many_processes_as_a_peer() -> None:
+def test_multi_device_trainer_requires_ddp_and_matching_process_count() -> None:
     check_processes(1, is_ddp=False, fix="how")
     check_processes(2, is_ddp=True, fix="how")
     with pytest.raises(UserError, match="uses 2 devices without DistributedDataParallel: how"):
@@ -133,7 +133,7 @@ def test_a_trainer_with_several_devices_needs_ddp_and_as_many_processes_as_a_pee
         check_processes(2, is_ddp=True, fix="how")
 
 
-def test_the_size_of_a_batch_is_that_of_its_first_tensor_with_samples_and_nothing_is_used_up() -> None:
+def test_batch_size_is_inferred_from_first_tensor_without_consuming_iterators() -> None:
     tensor, stream = torch.zeros(8, 3), iter([torch.zeros(4)])
     for batch in (tensor, [torch.tensor(3.0), tensor], {"scale": np.array(2.0), "text": "ab", "x": (tensor,)}):
         assert infer_batch_size(batch) == 8
@@ -182,7 +182,7 @@ def begun(how_to_shard: str = "dealing it") -> TrainerPeer:
     return member
 
 
-def test_what_is_logged_is_reported_without_what_is_no_number_or_ours(joined: list[Peer]) -> None:
+def test_logged_metrics_are_reported_except_non_numeric_and_gossip_keys(joined: list[Peer]) -> None:
     ours = begun().report({"loss": 0.5, "text": "none", "gossip/peers": 3.0, "epoch": 1})
     assert joined[0].reported == [{"loss": 0.5, "epoch": 1}]
     assert ours == {
@@ -193,12 +193,12 @@ def test_what_is_logged_is_reported_without_what_is_no_number_or_ours(joined: li
     }
 
 
-def test_a_metric_whose_name_is_too_long_is_reported_by_the_end_of_it(joined: list[Peer]) -> None:
+def test_overlong_metric_name_is_truncated_to_its_suffix(joined: list[Peer]) -> None:
     begun().report({f"{150 * 'x'}_loss": 1.0})
     assert joined[0].reported == [{f"{95 * 'x'}_loss": 1.0}]
 
 
-def test_before_training_nothing_is_reported_and_after_it_what_a_driver_is_to_know_of_the_merged_model(
+def test_metrics_outside_training_are_reported_only_afterwards_under_driver(
     joined: list[Peer],
 ) -> None:
     assert TrainerPeer({}, how_to_shard="").report({"loss": 1.0}) == {}
@@ -211,14 +211,14 @@ def test_before_training_nothing_is_reported_and_after_it_what_a_driver_is_to_kn
         assert (joined[-1].left, joined[-1].reported) == ([True], reported)
 
 
-def test_training_that_begins_again_after_a_failure_leaves_the_first_place(joined: list[Peer]) -> None:
+def test_restarting_training_leaves_swarm_before_joining_again(joined: list[Peer]) -> None:
     member = begun()
     model = nn.Linear(1, 1)
     member.join_swarm(model, torch.optim.SGD(model.parameters(), lr=0.1))
     assert [peer.left for peer in joined] == [[False], []]
 
 
-def test_a_peer_that_trains_on_all_data_beside_others_says_so(joined: list[Peer]) -> None:
+def test_peer_training_on_unsharded_data_in_swarm_warns(joined: list[Peer]) -> None:
     session = session_of(0, 2)
     with use_session(session):
         begun("shard_of(dataset)")
@@ -264,7 +264,7 @@ def fit(
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("package", ["lightning.pytorch", "pytorch_lightning"])
-def test_what_lightning_writes_is_in_folders_of_each_peer_whatever_the_script_has_named(
+def test_lightning_writes_logs_and_checkpoints_to_per_peer_folders(
     joined: list[Peer], tmp_path: Path, package: str
 ) -> None:
     lightning = pytest.importorskip(package)
@@ -285,7 +285,7 @@ def test_what_lightning_writes_is_in_folders_of_each_peer_whatever_the_script_ha
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_a_training_that_goes_on_from_its_own_end_joins_all_the_same(joined: list[Peer], tmp_path: Path) -> None:
+def test_lightning_fit_resumed_from_final_checkpoint_still_joins_swarm(joined: list[Peer], tmp_path: Path) -> None:
     (checkpoint,) = [fit(tmp_path).checkpoint_callback.best_model_path]
     fit(tmp_path, ckpt_path=checkpoint)
     assert [peer.left for peer in joined] == [[True], [True]]
@@ -329,7 +329,7 @@ def hugging_faces_trainer(
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_hugging_faces_loggers_get_our_figures_and_what_evaluate_returns_has_none(
+def test_hugging_face_gossip_metrics_appear_in_logs_but_not_evaluation_results(
     joined: list[Peer], tmp_path: Path
 ) -> None:
     """A search for hyperparameters sums up all that it returns."""
@@ -345,7 +345,7 @@ def test_hugging_faces_loggers_get_our_figures_and_what_evaluate_returns_has_non
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_a_hugging_face_training_that_is_interrupted_ends_its_peer(joined: list[Peer], tmp_path: Path) -> None:
+def test_interrupted_hugging_face_training_leaves_swarm(joined: list[Peer], tmp_path: Path) -> None:
     def interrupt(*_: Any, **__: Any) -> None:
         raise KeyboardInterrupt
 
@@ -355,9 +355,7 @@ def test_a_hugging_face_training_that_is_interrupted_ends_its_peer(joined: list[
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_a_hugging_face_training_goes_on_from_the_furthest_checkpoint_of_any_peer_and_run(
-    joined: list[Peer], tmp_path: Path
-) -> None:
+def test_hugging_face_trainer_resumes_from_latest_checkpoint_of_any_peer(joined: list[Peer], tmp_path: Path) -> None:
     def steps_of(session: Session, *, until: int) -> list[int]:
         steps: list[int] = []
 

@@ -36,17 +36,17 @@ def _start(*numbers, error=None):
     return survived
 
 
-def test_a_first_ctrl_c_waits_until_ray_has_started_and_a_second_does_not():
+def test_only_first_ctrl_c_is_deferred_during_ray_startup():
     assert _start(signal.SIGINT) == [signal.SIGINT]
     assert _start(signal.SIGINT, signal.SIGINT) == [signal.SIGINT]
 
 
-def test_ctrl_c_takes_priority_over_an_error_that_would_retry_the_start():
+def test_ctrl_c_takes_priority_over_retryable_startup_error():
     error = RuntimeError("The current node timed out during startup")
     assert _start(signal.SIGINT, error=error) == [signal.SIGINT]
 
 
-def test_a_sigterm_that_ray_handled_reaches_our_handler_and_other_exits_propagate():
+def test_sigterm_caught_by_ray_is_forwarded_and_other_exits_propagate():
     seen = []
     signal.signal(signal.SIGTERM, lambda number, _: seen.append(number))
     with preserve_signal_handlers(hold_ctrl_c=True):
@@ -56,7 +56,7 @@ def test_a_sigterm_that_ray_handled_reaches_our_handler_and_other_exits_propagat
         sys.exit(1)
 
 
-def test_a_failed_start_kills_only_the_processes_that_it_started(monkeypatch):
+def test_failed_ray_startup_kills_only_its_own_processes(monkeypatch):
     other = subprocess.Popen(["sleep", "60"])  # which was there before
     started = []
 
@@ -76,7 +76,7 @@ def test_a_failed_start_kills_only_the_processes_that_it_started(monkeypatch):
             process.wait()
 
 
-def test_a_swallowed_interrupt_is_raised_again_once():
+def test_swallowed_keyboard_interrupt_is_reraised_once():
     with GracefulStop():
         raise_missed_interrupt()
         with contextlib.suppress(KeyboardInterrupt):  # as in a finalizer

@@ -9,7 +9,7 @@ TESTS = Path(__file__).parents[1]
 SECTION = re.compile(r"^## Invariants.*?(?=^## )", re.M | re.S)
 
 
-def test_every_invariant_is_held_by_tests_that_are_there() -> None:
+def test_every_documented_invariant_names_existing_tests() -> None:
     (section,) = SECTION.findall((TESTS.parent / "ARCHITECTURE.md").read_text())
     rows = [line for line in section.splitlines() if line.startswith("| ")][2:]  # below the head and its rule
     there = {

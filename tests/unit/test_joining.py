@@ -39,7 +39,7 @@ def entry(network, snapshot=None, *, peer_index=0, data=""):
     return SwarmJoiner(network, snapshot, swarm=SwarmConfig(start_s=START_S), peer_index=peer_index, data=data)
 
 
-def test_a_command_is_repeated_after_the_network_process_died():
+def test_command_is_retried_after_network_process_dies():
     running = MembershipView((member("A", 1, round=4),))
     assert entry(ScriptedNetwork(CallInterruptedError("it died"), running)).load_state_before_start() is None
 
@@ -67,7 +67,7 @@ class Models:
 
 
 @pytest.mark.parametrize("others", [[], [member("B", 1, began_as="b")]], ids=["itself", "another"])
-def test_if_the_first_peer_dies_an_initial_peer_loads_the_model_of_the_next(others):
+def test_initial_peer_uses_model_of_next_peer_if_first_peer_dies(others):
     first, own = member("A", 0, began_as="a"), member("C", 2, began_as="own")
     given = StateTransfer(local_step=0, state=torch.zeros(0))
     answers = [
@@ -89,14 +89,14 @@ def test_if_the_first_peer_dies_an_initial_peer_loads_the_model_of_the_next(othe
     [((None,), "the network process of this peer has not answered for 1 s"), ((), "it died")],
     ids=["it never answers", "it dies again and again"],
 )
-def test_a_joining_peer_waits_at_most_start_s_for_its_network_process(answers, error):
+def test_join_times_out_if_network_process_does_not_answer(answers, error):
     started = time.monotonic()
     with pytest.raises(SwarmError, match=error):
         entry(ScriptedNetwork(*answers)).load_state_before_start()
     assert START_S <= time.monotonic() - started < START_S + 5.0
 
 
-def test_an_initial_peer_does_not_wait_for_lost_peers():
+def test_initial_peer_does_not_wait_for_lost_peers():
     own, other = member("A", 0, began_as="own"), member("B", 1, began_as="own")
     network = ScriptedNetwork("done", MembershipView((own, other)))
     network.lost_initial_peers = frozenset({1, 2})  # peer 1 had declared itself before it was lost
@@ -104,7 +104,7 @@ def test_an_initial_peer_does_not_wait_for_lost_peers():
     assert not network.notices
 
 
-def test_a_peer_that_brings_a_model_continues_at_the_latest_step():
+def test_peer_joining_with_own_model_resumes_at_latest_step():
     """The others declare step 0 until they begin a round."""
     for declared, goes_on_at in ((0, 70), (90, 90)):
         others = MembershipView((member("B", 1, local_step=declared),))
@@ -112,7 +112,7 @@ def test_a_peer_that_brings_a_model_continues_at_the_latest_step():
         assert coming.join_running(own_step=70).local_step == goes_on_at
 
 
-def test_a_joining_peer_chooses_its_first_round_from_the_declared_rates_without_waiting(monkeypatch):
+def test_joining_peer_picks_first_round_from_declared_rates_without_waiting(monkeypatch):
     monkeypatch.setattr(time, "sleep", lambda _: pytest.fail("it waits"))
     rates = {"B": 5.0, "C": 5.0, "D": 100.0, "E": 0.0}  # one exaggerates, and one has just joined
     others = MembershipView(tuple(member(name, ord(name), round=30, rounds_per_s=rate) for name, rate in rates.items()))
@@ -121,7 +121,7 @@ def test_a_joining_peer_chooses_its_first_round_from_the_declared_rates_without_
 
 
 @pytest.mark.parametrize("gives_memory", [True, False])
-def test_a_restored_peer_forgets_the_state_of_its_optimizer(gives_memory):
+def test_restored_peer_discards_its_own_optimizer_state(gives_memory):
     """A stalled donor sends no optimizer state, and finite moments can bring the divergence back."""
     sick, donor = (make_trainer(optimizer={"name": "Adam"}) for _ in range(2))
     for trainer in (sick, donor):
@@ -147,7 +147,7 @@ def test_a_restored_peer_forgets_the_state_of_its_optimizer(gives_memory):
     [(1000, 99, True), (180, 17, False), (1000, 9, False)],
     ids=["stopped long before the others", "stopped a little earlier", "was slower"],
 )
-def test_a_peer_that_stopped_long_before_the_others_warns(others_step, others_round, warns):
+def test_peer_stopping_long_before_others_warns(others_step, others_round, warns):
     own = member("A", 0, round=9, local_step=100, is_done=True)
     ending = entry(ScriptedNetwork(MembershipView((own, member("B", 1, round=others_round, local_step=others_step)))))
     ending.warn_if_stopped_early(100)
@@ -159,7 +159,7 @@ def test_joining_fails_if_no_other_peer_is_present():
         entry(ScriptedNetwork(*[MembershipView((member("A", 0),))] * 1000)).join_running()
 
 
-def test_initial_peers_do_not_load_the_model_of_a_joining_peer():
+def test_initial_peers_do_not_load_model_from_joining_peer():
     joining_peer, own = member("A", 0, began_as=""), member("C", 2, began_as="own")
     models = Models()
     entry(ScriptedNetwork("done", MembershipView((joining_peer, own))), models, peer_index=2).start_swarm(
@@ -169,7 +169,7 @@ def test_initial_peers_do_not_load_the_model_of_a_joining_peer():
 
 
 @pytest.mark.parametrize(("round", "begins_at"), [(-1, 0), (3, 70)], ids=["they wait", "they have begun"])
-def test_a_late_initial_peer_joins_the_running_swarm(round, begins_at):
+def test_late_initial_peer_joins_running_swarm(round, begins_at):
     late = entry(ScriptedNetwork(MembershipView((member("B", 1, round=round),)))).is_late
     engine = SimpleNamespace(
         is_late=late, join=lambda **_: None, join_running=lambda: 70, notices=[], network=ScriptedNetwork()
@@ -189,7 +189,7 @@ def checked(digests, *, unanimous):
     return [notice.text for notice in network.notices]
 
 
-def test_a_joining_peer_follows_the_majority_on_the_data_digest():
+def test_joining_peer_must_match_majority_data_digest():
     assert checked(["mine", "mine", ""], unanimous=True) == checked(["mine", "mine"], unanimous=False) == []
     (notice,) = checked(["mine", "lie", "mine"], unanimous=False)
     assert notice.startswith("peer-02 has other samples")

@@ -34,14 +34,14 @@ def sleeping():
             process.kill()
 
 
-def test_memory_is_shared_by_descriptor_and_not_inherited():
+def test_memory_is_shared_through_non_inheritable_file_descriptor():
     memory = SharedBuffers(4, num_kept=0)
     memory.snapshot.fill_(3.0)
     assert SharedBuffers(4, num_kept=0, file=os.dup(memory.file)).snapshot.tolist() == [3.0] * 4
     assert not os.get_inheritable(create_memfd("a name"))
 
 
-def test_a_process_can_be_waited_for_and_signalled_by_its_descriptor():
+def test_pidfd_supports_waiting_for_and_signaling_process():
     with sleeping() as process:
         file = open_pidfd(process.pid)
         poll = select.poll()
@@ -57,7 +57,7 @@ def test_a_process_can_be_waited_for_and_signalled_by_its_descriptor():
     os.close(file)
 
 
-def test_the_end_of_a_process_is_detected_on_kernels_without_pidfd(monkeypatch):
+def test_process_exit_is_detected_on_kernels_without_pidfd(monkeypatch):
     def none(pid):
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
 

@@ -16,7 +16,7 @@ from ray_gossip.loop.output import StderrReporter
 from ray_gossip.loop.session import metrics_to_scalars
 
 
-def test_who_comes_and_who_goes_is_told_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_peer_joins_and_departures_are_printed_once(capsys: pytest.CaptureFixture[str]) -> None:
     voice, told = StderrReporter(Config(), peer_index=1), []
     for present in (None, (1,), (0, 1, 2), (0, 1, 2), (1, 2, 5), (1,)):
         voice.report_rounds([], Roster(present) if present else None)
@@ -37,7 +37,7 @@ def test_who_comes_and_who_goes_is_told_once(capsys: pytest.CaptureFixture[str])
         ([], {}),
     ],
 )
-def test_each_element_of_a_metric_has_a_curve(value: Any, points: dict[str, float]) -> None:
+def test_each_element_of_nested_metric_gets_own_curve(value: Any, points: dict[str, float]) -> None:
     assert metrics_to_scalars({"f1": value}) == (points, {})
 
 
@@ -45,7 +45,7 @@ def test_each_element_of_a_metric_has_a_curve(value: Any, points: dict[str, floa
     "value",
     [None, "good", nn.Linear(1, 1), [0.5, None], 1 << 1400, 1j, torch.zeros(201), [[0.0] * 101] * 2, {"a\n": 1}],
 )
-def test_what_cannot_be_drawn_is_skipped_with_one_line_and_ends_nothing(value: Any) -> None:
+def test_unplottable_metric_is_skipped_with_one_line_reason(value: Any) -> None:
     for metrics in ({"a metric": value, "loss": 0.5}, {"loss": 0.5, "a metric": value}):
         points, skipped = metrics_to_scalars(metrics)
         assert (points, list(skipped)) == ({"loss": 0.5}, ["'a metric'"])

@@ -53,7 +53,7 @@ def state_of(saved: LoopCheckpointState, **own: Any) -> dict[str, Any]:
     return found
 
 
-def test_model_optimizer_random_numbers_and_what_the_loop_adds_come_back() -> None:
+def test_resume_restores_model_optimizer_rng_and_user_state() -> None:
     model, optimizer = stepped(0)
     state = state_of(LoopCheckpointState(model, optimizer), **ROUND_TRIP)
     expected = torch.rand(4), np.random.rand()
@@ -90,7 +90,7 @@ def test_model_optimizer_random_numbers_and_what_the_loop_adds_come_back() -> No
     ],
     ids=["multi-step", "one-cycle", "cosine", "lambda", "sequential"],
 )
-def test_a_scheduler_goes_on_as_if_nothing_had_happened(make: Any) -> None:
+def test_resumed_lr_scheduler_matches_uninterrupted_schedule(make: Any) -> None:
     def rates(optimizer: torch.optim.Optimizer, scheduler: Any, num_steps: int) -> list[float]:
         found = []
         for _ in range(num_steps):
@@ -112,7 +112,7 @@ def test_a_scheduler_goes_on_as_if_nothing_had_happened(make: Any) -> None:
     assert rates(other_optimizer, other_scheduler, 5) == expected
 
 
-def test_a_copy_is_saved() -> None:
+def test_saved_state_is_unaffected_by_later_in_place_changes() -> None:
     model, optimizer = stepped(0)
     weight = torch.ones(2)
     state = LoopCheckpointState(model, optimizer).state_dict(
@@ -134,26 +134,26 @@ REFUSED = {"date": datetime.date(2026, 1, 1), "object": [{"deep": object()}], "s
 
 
 @pytest.mark.parametrize("kind", REFUSED)
-def test_what_could_not_be_read_again_is_refused_by_name(kind: str) -> None:
+def test_unsupported_user_state_type_is_rejected_by_name(kind: str) -> None:
     with pytest.raises(UserError, match=rf"checkpoint\(mine=\.\.\.\) holds a {kind}, which a checkpoint cannot store"):
         state_of(LoopCheckpointState(*stepped(0)), mine=REFUSED[kind])
 
 
-def test_what_holds_itself_is_refused_by_name() -> None:
+def test_self_referencing_user_state_is_rejected_by_name() -> None:
     circle: list[Any] = []
     circle.append(circle)
     with pytest.raises(UserError, match=r"checkpoint\(circle=\.\.\.\) holds itself"):
         state_of(LoopCheckpointState(*stepped(0)), circle=circle)
 
 
-def test_what_an_optimizer_could_not_be_read_from_again_is_refused_by_name() -> None:
+def test_optimizer_state_containing_function_is_rejected() -> None:
     model, optimizer = stepped(0)
     optimizer.param_groups[0]["schedule"] = lambda step: step
     with pytest.raises(UserError, match="the optimizer holds a function, which a checkpoint cannot store"):
         state_of(LoopCheckpointState(model, optimizer))
 
 
-def test_a_state_of_another_optimizer_is_refused() -> None:
+def test_state_of_different_optimizer_type_is_rejected() -> None:
     state = state_of(LoopCheckpointState(*stepped(0)))
     model, _ = stepped(1)
     with pytest.raises(UserError, match="its optimizer is Adam, and this one SGD"):
@@ -178,7 +178,7 @@ def test_other_parameter_groups_are_named(groups: list[list[str]], difference: s
 
 
 @pytest.mark.parametrize("damage", [{"random": {}}, {"kept": 3}, {"local_step": -5}])
-def test_a_state_that_is_damaged_is_one_line(damage: dict[str, Any]) -> None:
+def test_corrupt_saved_state_raises_one_line_error(damage: dict[str, Any]) -> None:
     with pytest.raises(
         UserError, match=r"join\(resumed=\.\.\.\) was saved from a different model or optimizer: [^\n]+$"
     ):
@@ -186,14 +186,14 @@ def test_a_state_that_is_damaged_is_one_line(damage: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("state", [{}, {"model": {}}, {"samplers": [], "model": {"0.weight": torch.ones(1)}}])
-def test_a_state_that_does_not_fit_is_one_line(state: dict[str, Any]) -> None:
+def test_mismatched_saved_state_raises_one_line_error(state: dict[str, Any]) -> None:
     with pytest.raises(
         UserError, match=r"join\(resumed=\.\.\.\) was saved from a different model or optimizer: [^\n]+$"
     ):
         LoopCheckpointState.from_state_dict(*stepped(0), state)
 
 
-def test_what_is_saved_for_a_mark_is_not_written_over(tmp_path: Path) -> None:
+def test_repeated_request_does_not_overwrite_saved_checkpoint(tmp_path: Path) -> None:
     """The driver may have counted it among the files of a checkpoint meanwhile."""
     saving = CheckpointSaver(str(tmp_path), every_steps=20, peer_index=0)
     for step in (20, 21):
@@ -203,7 +203,7 @@ def test_what_is_saved_for_a_mark_is_not_written_over(tmp_path: Path) -> None:
     assert [(told.mark, told.local_step) for told in saving.take_records()] == [(20, 20)]
 
 
-def test_a_copy_for_which_there_is_no_memory_is_told_and_the_next_one_is_made(
+def test_checkpoint_skipped_for_low_memory_is_reported_and_next_succeeds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     model = nn.Linear(2048, 2048)  # 2^24 bytes
@@ -218,7 +218,7 @@ def test_a_copy_for_which_there_is_no_memory_is_told_and_the_next_one_is_made(
     assert (whole.mark, whole.cause) == (40, "")
 
 
-def test_a_stop_that_comes_while_the_loop_saves_itself_lets_it_save_itself_once_more(tmp_path: Path) -> None:
+def test_stop_during_checkpoint_still_saves_final_checkpoint(tmp_path: Path) -> None:
     saving = CheckpointSaver(str(tmp_path), every_steps=None, peer_index=0)
     session = Session(Config(), SimpleNamespace(peer_index=0), torch.device("cpu"), checkpoint_saver=saving)
     state = {"local_step": 2, "samples": 2}
@@ -239,7 +239,7 @@ def test_a_stop_that_comes_while_the_loop_saves_itself_lets_it_save_itself_once_
     assert [(told.mark, told.cause) for told in saving.take_records()] == [(40, ""), (50, "")]
 
 
-def test_its_hook_is_not_in_the_way_of_others() -> None:
+def test_resume_hook_does_not_disturb_other_optimizer_hooks() -> None:
     """torch goes through all of them, and none may vanish meanwhile."""
     model, optimizer = stepped(0)
     LoopCheckpointState(model, optimizer).restore_rng_and_hook_optimizer()
@@ -251,7 +251,7 @@ def test_its_hook_is_not_in_the_way_of_others() -> None:
     assert called == [1, 1]
 
 
-def test_a_step_that_a_fused_optimizer_leaves_out_counts_no_more_than_with_others() -> None:
+def test_step_skipped_by_grad_scaler_is_not_counted_even_with_fused_optimizer() -> None:
     for is_fused in (False, True):
         parameter, counted = nn.Parameter(torch.ones(2)), list[int]()
         optimizer = torch.optim.SGD([parameter], lr=0.1, fused=is_fused)
@@ -266,7 +266,7 @@ def test_a_step_that_a_fused_optimizer_leaves_out_counts_no_more_than_with_other
         assert counted == [1], f"{is_fused=}"
 
 
-def test_only_the_first_two_peers_keep_a_copy_of_the_merged_model_for_the_driver() -> None:
+def test_only_first_two_peers_keep_copy_of_averaged_model() -> None:
     """All peers of a machine would fill its memory; whom the driver asks may have died."""
     model, _ = stepped(0)
     kept = dict[int, Any]()
@@ -299,7 +299,7 @@ class OfAModule(nn.Module):
         lambda model: nn.DataParallel(torch.compile(model, backend="eager")),
     ],
 )
-def test_names_are_those_of_the_plain_model_and_states_of_wrapped_ones_fit(build: Any, wrap: Any) -> None:
+def test_wrapped_model_uses_plain_parameter_names_and_its_state_loads_unwrapped(build: Any, wrap: Any) -> None:
     plain, wrapped = build(), wrap(build())
     names = [*plain.state_dict()]
     assert ModelState(wrapped).averaged_names() == names

@@ -46,7 +46,7 @@ async def others_of(meeting):
 
 
 @simulated
-async def test_a_full_meeting_ends_at_once_with_the_same_result_for_all():
+async def test_full_meeting_ends_immediately_with_same_result_for_all():
     meeting = GroupMeeting(GROUP, coming, NEVER)
     results = await asyncio.gather(*attending(meeting, "A", "B", "C"))
     assert meeting.age_s == 0
@@ -57,14 +57,14 @@ async def test_a_full_meeting_ends_at_once_with_the_same_result_for_all():
 
 
 @simulated
-async def test_each_meeting_has_its_own_id_and_order():
+async def test_each_meeting_has_unique_id_and_random_member_order():
     found = [(await asyncio.gather(*attending(GroupMeeting(GROUP, coming, NEVER), *"ABC")))[0] for _ in range(50)]
     assert len({result.group_id for result in found}) == 50
     assert len({result.present for result in found}) > 3
 
 
 @simulated
-async def test_a_meeting_that_everybody_left_has_ended():
+async def test_meeting_ends_when_all_members_leave():
     meeting = GroupMeeting(frozenset("AB"), coming, NEVER)
     (attending_,) = attending(meeting, "A", arrival=Arrival(due_in_s=1e7, wait_s=NEVER))
     await asyncio.sleep(0)
@@ -92,7 +92,7 @@ async def fails(peer_id, calls):
     ],
     ids=["busy", "hangs", "fails", "dead", "dead in a final meeting"],
 )
-def test_a_missing_member_is_waited_for_until_the_deadline_unless_it_is_dead(probe, limits, lasts_s, reason):
+def test_meeting_waits_for_missing_member_until_timeout_unless_dead(probe, limits, lasts_s, reason):
     async def test():
         meeting = GroupMeeting(GROUP, probe, **limits)
         result, _ = await asyncio.gather(*attending(meeting, "A", "B"))
@@ -107,7 +107,7 @@ def test_a_missing_member_is_waited_for_until_the_deadline_unless_it_is_dead(pro
 
 
 @simulated
-async def test_a_final_meeting_waits_for_members_that_restart():
+async def test_final_meeting_waits_for_restarting_members():
     probe = Probe(C=UNREACHABLE)
     meeting = GroupMeeting(GROUP, probe, NEVER, restart_wait_s=NEVER)
     first, second = attending(meeting, "A", "B")
@@ -123,7 +123,7 @@ async def test_a_final_meeting_waits_for_members_that_restart():
 
 
 @simulated
-async def test_a_member_that_arrives_during_its_probe_is_present():
+async def test_member_arriving_during_its_probe_counts_as_present():
     async def slow(peer_id, calls):
         arrival = asyncio.create_task(meeting.attend("C", PATIENT))
         await asyncio.sleep(0.05)
@@ -137,7 +137,7 @@ async def test_a_member_that_arrives_during_its_probe_is_present():
 
 
 @simulated
-async def test_an_excused_member_is_not_waited_for():
+async def test_meeting_does_not_wait_for_member_that_opts_out():
     meeting = GroupMeeting(GROUP, coming, NEVER)
     tasks = [asyncio.create_task(meeting.attend(name, Arrival(reference_id=ord(name), wait_s=NEVER))) for name in "AB"]
     excused = await meeting.attend("C", Arrival(skip_cause=DISK_FULL, reference_id=11, wait_s=NEVER))
@@ -149,7 +149,7 @@ async def test_an_excused_member_is_not_waited_for():
 
 
 @simulated
-async def test_an_unreachable_member_may_still_arrive_before_the_end():
+async def test_unreachable_member_may_still_arrive_before_meeting_ends():
     probe = Probe(C=UNREACHABLE)
     meeting = GroupMeeting(GROUP, probe, NEVER)
     (first,) = attending(meeting, "A")
@@ -160,7 +160,7 @@ async def test_an_unreachable_member_may_still_arrive_before_the_end():
 
 
 @simulated
-async def test_a_member_that_cancels_is_not_present():
+async def test_member_that_cancels_counts_as_absent():
     meeting = GroupMeeting(GROUP, coming, NEVER)
     first, impatient = attending(meeting, "A", "B")
     await asyncio.sleep(0)
@@ -171,7 +171,7 @@ async def test_a_member_that_cancels_is_not_present():
 
 
 @simulated
-async def test_a_peer_outside_the_group_cannot_attend():
+async def test_peer_outside_group_is_rejected():
     meeting = GroupMeeting(GROUP, coming, NEVER)
     with pytest.raises(ValueError, match="Mallory is not in this group"):
         await meeting.attend("Mallory", PATIENT)
@@ -181,7 +181,7 @@ async def test_a_peer_outside_the_group_cannot_attend():
 
 
 @simulated
-async def test_the_shortest_wait_of_any_member_ends_the_meeting():
+async def test_meeting_ends_at_shortest_member_timeout():
     meeting = GroupMeeting(GROUP, coming, NEVER)
     patient, impatient = *attending(meeting, "A"), *attending(meeting, "B", arrival=Arrival(wait_s=0.4))
     await asyncio.wait([patient, impatient])
@@ -190,7 +190,7 @@ async def test_the_shortest_wait_of_any_member_ends_the_meeting():
 
 
 @simulated
-async def test_a_peer_that_is_ahead_calls_nobody_until_it_is_due():
+async def test_early_peer_calls_other_members_only_when_round_is_due():
     probe = Probe()
     meeting = GroupMeeting(GROUP, probe, NEVER)
     ahead = attending(meeting, "A", arrival=Arrival(due_in_s=0.8, wait_s=NEVER))
@@ -202,7 +202,7 @@ async def test_a_peer_that_is_ahead_calls_nobody_until_it_is_due():
 
 
 @simulated
-async def test_a_final_meeting_waits_for_a_silent_member():
+async def test_final_meeting_waits_for_unresponsive_member():
     said = iter(2 * [Cause(Code.SILENT)])
 
     async def probe(peer_id, calls):
@@ -216,7 +216,7 @@ async def test_a_final_meeting_waits_for_a_silent_member():
 
 
 @simulated
-async def test_the_result_names_the_latest_round_of_absent_members():
+async def test_meeting_result_reports_latest_round_of_absent_members():
     async def later(peer_id, calls):
         return ProbeAnswer(Cause(Code.AHEAD), {"B": 7, "C": 9}[peer_id])
 
@@ -225,6 +225,6 @@ async def test_the_result_names_the_latest_round_of_absent_members():
 
 
 @simulated
-async def test_a_meeting_with_only_an_excused_member_ends():
+async def test_meeting_ends_empty_if_only_attendee_opts_out():
     result = await GroupMeeting(GROUP, coming, wait_s=0.3).attend("A", Arrival(skip_cause=DISK_FULL, wait_s=NEVER))
     assert (result.present, result.absent.keys()) == ((), GROUP)

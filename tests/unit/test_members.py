@@ -14,7 +14,7 @@ from tests.unit.dictionary_dht import member, peer_id
 pytestmark = pytest.mark.timeout(20)
 
 
-def test_a_joining_peer_asks_the_more_advanced_half_first():
+def test_joining_peer_prefers_donors_with_most_steps():
     """A stalled peer may have only an old model."""
     steps = {"A": 39, "B": 414, "C": 281, "D": 414}
     view = MembershipView(tuple(member(name, index, local_step=steps[name]) for index, name in enumerate(steps)))
@@ -38,18 +38,18 @@ FIELDS = st.fixed_dictionaries(
 
 
 @given(FIELDS)
-def test_a_declaration_survives_serialization(fields):
+def test_declaration_round_trips_through_serialization(fields):
     sent = Member(peer_id=peer_id("A"), **fields)
     assert Member.from_wire(sent.peer_id, sent.to_wire()) == sent
 
 
-def test_only_peers_without_their_own_data_get_a_shard():
+def test_only_peers_without_own_data_get_shard():
     present = [member("A", peer_index=2), member("B", peer_index=1, has_own_data=True), member("C", peer_index=0)]
     assert Roster.from_members(present).with_shard == (0, 2)
     assert Roster.from_members(present).present == tuple(sorted(member.peer_index for member in present))
 
 
-def test_a_peer_prefers_its_own_state_to_its_stored_declaration():
+def test_view_prefers_own_current_state_over_stale_dht_entry():
     now = member("own", round=9)
     stale = ValueWithExpiration(member("own", round=3).to_wire(), 1.0)
     view = build_view(parse_declarations(ValueWithExpiration({b"own": stale}, 1.0)), now)
@@ -57,7 +57,7 @@ def test_a_peer_prefers_its_own_state_to_its_stored_declaration():
 
 
 @pytest.mark.parametrize("key", ["round", "from_round"])
-def test_a_member_that_claims_an_impossible_round_is_left_out(key):
+def test_member_declaring_impossible_round_is_excluded_from_view(key):
     own, other = member("A", 0, round=70), member("B", 1, round=71)
     for ahead in (101, 2**40, 2**53 - 1):
         # one peer can declare any number of members
@@ -68,14 +68,14 @@ def test_a_member_that_claims_an_impossible_round_is_left_out(key):
     assert build_view([(member("C", 2, **{key: 2**53 - 1}), 9.0)], own, max_round=2**60).members == (own,)
 
 
-def test_without_a_driver_claims_to_be_a_replacement_are_ignored():
+def test_replacement_claims_are_ignored_without_driver():
     own, liar = member("A", 0), member("B", 0, incarnation=2**52)
     assert build_view([(liar, 9.0)], own, has_driver=False).members == (own,)
     assert len(build_view([(liar, 9.0)], own).members) == 2
 
 
 @given(st.permutations(["A", "B", "C", "D", "E"]), st.integers(0, 100), st.integers(1, 5))
-def test_all_peers_with_the_same_view_compute_the_same_groups(names, round, group_size):
+def test_peers_with_same_view_compute_same_groups(names, round, group_size):
     """This holds for any order of the DHT's answer, and for every peer."""
     declared = {name: member(name, peer_index) for peer_index, name in enumerate("ABCDE")}
     declared["E"] = member("E", 1)  # the replacement of B, which has not expired yet
@@ -87,7 +87,7 @@ def test_all_peers_with_the_same_view_compute_the_same_groups(names, round, grou
     assert sorted(members[i].peer_id for group in met for i in group) == sorted(map(peer_id, "ABCDE"))
 
 
-def test_members_count_from_their_first_round_until_they_leave():
+def test_view_includes_member_from_first_round_until_it_leaves():
     view = MembershipView((member("A", round=3), member("B", round=4, from_round=5), member("C", round=9, left=True)))
     assert [m.peer_id for m in view.members_in_round(4)] == [peer_id("A")]
     assert [m.peer_id for m in view.members_in_round(5)] == [peer_id("A"), peer_id("B")]

@@ -43,7 +43,7 @@ async def names_seen_by(peer):
 
 
 @simulated
-async def test_members_see_who_joins_and_who_leaves():
+async def test_members_see_peers_join_and_leave():
     _, first, second = await joined("AB")
     assert await names_seen_by(first) == await names_seen_by(second) == ["peer-00", "peer-01"]
     await second.leave()
@@ -51,7 +51,7 @@ async def test_members_see_who_joins_and_who_leaves():
 
 
 @simulated
-async def test_members_of_a_resumed_run_see_each_other_in_any_round():
+async def test_members_see_each_other_after_resume_at_high_step():
     _, *peers = await joined("AB")
     for peer in peers:
         await peer.view_for_round(7, local_step=50_000_000)
@@ -60,7 +60,7 @@ async def test_members_of_a_resumed_run_see_each_other_in_any_round():
 
 
 @simulated
-async def test_a_call_from_an_unknown_peer_refreshes_the_view():
+async def test_call_from_unknown_peer_refreshes_view():
     _, first, joining_peer = await joined("AB")
     assert len((await first.view_for_round(1, local_step=1)).present) == 1, "the view is still fresh"
     first.invalidate_view_if_unknown(joining_peer.own.peer_id)
@@ -69,7 +69,7 @@ async def test_a_call_from_an_unknown_peer_refreshes_the_view():
 
 @pytest.mark.parametrize("holds_s", [1.0, 60.0])
 @simulated
-async def test_the_declaration_that_expires_last_wins(holds_s):
+async def test_declaration_with_latest_expiry_wins(holds_s):
     dht, first, second = await joined("AB")
     await second.view_for_round(7, local_step=3)
     await second._store_declaration()
@@ -81,7 +81,7 @@ async def test_the_declaration_that_expires_last_wins(holds_s):
 
 
 @simulated
-async def test_a_declaration_lasts_only_while_it_is_renewed(monkeypatch):
+async def test_declaration_expires_unless_renewed(monkeypatch):
     monkeypatch.setattr(membership, "REDECLARE_S", 0.02)
     monkeypatch.setattr(membership, "MEMBER_TTL_S", 0.3)
     _, observer, living = await joined("AB")
@@ -100,7 +100,7 @@ def forget_all(peer):
 
 
 @simulated
-async def test_a_peer_that_loses_several_members_at_once_is_isolated_until_they_return():
+async def test_peer_losing_several_members_at_once_is_isolated_until_they_return():
     dht, first, *others = await joined("ABC")
     await first.read_members()
     forget_all(first)
@@ -121,7 +121,7 @@ async def test_a_peer_that_loses_several_members_at_once_is_isolated_until_they_
 
 
 @simulated
-async def test_a_peer_that_loses_one_member_is_not_isolated():
+async def test_peer_losing_one_member_is_not_isolated():
     _, first, _ = await joined("AB")
     await first.read_members()
     forget_all(first)
@@ -131,7 +131,7 @@ async def test_a_peer_that_loses_one_member_is_not_isolated():
 
 
 @simulated
-async def test_a_missing_member_is_pinged_until_it_returns(monkeypatch):
+async def test_missing_member_is_pinged_until_it_returns(monkeypatch):
     monkeypatch.setattr(membership, "MEMBER_TTL_S", 0.3)
     monkeypatch.setattr(membership, "REDECLARE_S", 0.02)
     dht, first, missed, left = await joined("ABC")
@@ -155,7 +155,7 @@ async def test_a_missing_member_is_pinged_until_it_returns(monkeypatch):
 
 
 @simulated
-async def test_a_peer_that_cannot_renew_its_declaration_fails(monkeypatch):
+async def test_failed_declaration_renewal_raises_at_next_round(monkeypatch):
     monkeypatch.setattr(membership, "REDECLARE_S", 0.01)
 
     def store(*_, **__):
@@ -169,7 +169,7 @@ async def test_a_peer_that_cannot_renew_its_declaration_fails(monkeypatch):
 
 
 @simulated
-async def test_the_departure_overrides_an_earlier_long_lived_declaration(monkeypatch):
+async def test_leaving_overrides_earlier_long_lived_declaration(monkeypatch):
     monkeypatch.setattr(membership, "REDECLARE_S", 0.01)
     dht, peer = await joined("A")
     peer._store_duration_s = 10.0
@@ -182,7 +182,7 @@ async def test_the_departure_overrides_an_earlier_long_lived_declaration(monkeyp
 
 
 @simulated
-async def test_a_round_does_not_wait_for_a_dht_that_hangs(monkeypatch):
+async def test_round_uses_previous_view_if_dht_hangs(monkeypatch):
     monkeypatch.setattr(membership, "_READ_S", 0.1)
 
     class HangingDHT(DictionaryDHT):
@@ -219,7 +219,7 @@ async def test_a_round_does_not_wait_for_a_dht_that_hangs(monkeypatch):
 
 @pytest.mark.parametrize("is_stored_elsewhere", [True, False])
 @simulated
-async def test_a_refused_declaration_expires_unless_another_node_stored_it(is_stored_elsewhere):
+async def test_rejected_declaration_expires_unless_another_dht_node_stored_it(is_stored_elsewhere):
     """hivemind reports only the answer of the last node."""
     dht, peer = await joined("A")
 
@@ -256,7 +256,7 @@ def from_round_of_first(view):
     ],
 )
 @simulated
-async def test_a_restarted_peer_counts_again_once_all_others_know_it(age_s, declared_from, called, from_round):
+async def test_restarted_peer_rejoins_only_after_others_can_see_it(age_s, declared_from, called, from_round):
     dht = DictionaryDHT()
     dead, other = enter(dht, "A", 0), enter(dht, "B", 1)
     await dead.join(declared_from)
@@ -272,7 +272,7 @@ async def test_a_restarted_peer_counts_again_once_all_others_know_it(age_s, decl
 
 
 @simulated
-async def test_a_restarted_peer_overrides_a_long_lived_old_declaration():
+async def test_restarted_peer_overrides_its_old_long_lived_declaration():
     dht = DictionaryDHT()
     slow = enter(dht, "A", 0)
     await slow.join(0)
@@ -286,7 +286,7 @@ async def test_a_restarted_peer_overrides_a_long_lived_old_declaration():
 
 
 @simulated
-async def test_a_restarted_peer_remembers_the_previous_members(monkeypatch):
+async def test_restarted_peer_remembers_previous_members(monkeypatch):
     monkeypatch.setattr(membership, "MEMBER_TTL_S", 0.5)
     dht = DictionaryDHT()
     there, *lost = [member(name, index) for index, name in enumerate("BCD", start=1)]
@@ -314,7 +314,7 @@ async def go_to(peer, round):
     await peer.read_members()
 
 
-def test_a_peer_believes_no_round_that_a_swarm_cannot_have_reached(clock):
+def test_peer_ignores_implausibly_high_round_numbers(clock):
     async def test():
         dht = DictionaryDHT()
         own, other, far = enter(dht, "A", 0), enter(dht, "B", 1), enter(dht, "C", 2)
@@ -338,7 +338,7 @@ def test_a_peer_believes_no_round_that_a_swarm_cannot_have_reached(clock):
 
 
 @pytest.mark.parametrize("began", range(0, 1200, 300))
-def test_a_peer_that_was_led_too_far_ahead_is_followed_within_minutes(began, clock):
+def test_swarm_follows_peer_at_highest_plausible_round_within_minutes(began, clock):
     async def test():
         dht = DictionaryDHT()
         misled, other = enter(dht, "A", 0), enter(dht, "B", 1)

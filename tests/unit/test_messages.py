@@ -69,12 +69,12 @@ def altered(message):
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
-def test_a_message_survives_serialization(message):
+def test_message_round_trips_through_serialization(message):
     assert from_wire(type(message), to_wire(message)) == message
 
 
 @given(FORMS, WIRE | st.one_of([altered(message) for message in MESSAGES]))
-def test_arbitrary_bytes_are_a_valid_message_or_malformed(form, wire):
+def test_arbitrary_bytes_parse_as_message_or_raise_malformed(form, wire):
     with contextlib.suppress(MalformedMessageError):
         message = from_wire(form, wire)
         assert from_wire(form, to_wire(message)) == message
@@ -93,7 +93,7 @@ def test_arbitrary_bytes_are_a_valid_message_or_malformed(form, wire):
         MESSAGES[4]._replace(rest=(TensorInfo("mask", "float32", (-3,)),)),
     ],
 )
-def test_values_out_of_bounds_are_malformed(message):
+def test_out_of_range_message_fields_are_rejected(message):
     with pytest.raises(MalformedMessageError):
         from_wire(type(message), to_wire(message))
 
@@ -101,12 +101,12 @@ def test_values_out_of_bounds_are_malformed(message):
 @pytest.mark.parametrize(
     "wire", [b"\x91" * 100_000, b"\xc1", b"\xd4\x05\x00", b"\xdf\xff\xff\xff\xff", b"\xdd\xff\xff\xff\xff"]
 )
-def test_input_that_is_costly_to_unpack_is_malformed(wire):
+def test_invalid_or_oversized_msgpack_is_rejected(wire):
     with pytest.raises(MalformedMessageError, match="cannot be unpacked"):
         unpack_untrusted(wire)
 
 
-def test_control_characters_become_question_marks():
+def test_control_characters_are_replaced_with_question_marks():
     sent = Notice(peer_index=5, wall_time=1.0, text="\x1b]0;mine\x07größe\n\tand \x9b2Jmore")
     (came,) = unpack_record_batch(pack_record_batch([pack_record(sent)]))
     assert came == Notice(peer_index=5, wall_time=1.0, text="?]0;mine?größe\n\tand ?2Jmore")
@@ -127,13 +127,13 @@ RECORDS = st.builds(
         WIRE, st.lists(WIRE, max_size=4).map(msgpack.packb), st.lists(RECORDS.map(msgpack.packb)).map(msgpack.packb)
     )
 )
-def test_arbitrary_bytes_of_an_external_peer_are_records_or_malformed(wire):
+def test_arbitrary_bytes_from_external_peer_parse_or_raise_malformed(wire):
     book = ExternalRecordBuffer(num_peers=4)
     with contextlib.suppress(MalformedMessageError):
         book.add_records("A", unpack_record_batch(wire))
 
 
-def test_a_sketch_of_the_wrong_length_is_malformed():
+def test_sketch_of_wrong_length_is_rejected():
     report = RoundReport(
         peer_index=5, wall_time=1.0, round=7, outcome="averaged", cause="", group=(1, 5), local_step=140,
         staleness_steps=2, matchmaking_s=0.1, allreduce_s=0.2, blocked_s=0.0, bytes_sent=10**6, moved=0.5,
@@ -144,7 +144,7 @@ def test_a_sketch_of_the_wrong_length_is_malformed():
 
 
 @given(st.dictionaries(st.binary(max_size=40) | st.text(max_size=10), ANYTHING, max_size=4))
-def test_arbitrary_dht_values_are_members_or_ignored(values):
+def test_arbitrary_dht_values_parse_as_members_or_are_ignored(values):
     entries = {key: SimpleNamespace(value=value, expiration_time=1.0) for key, value in values.items()}
     record = ValueWithExpiration(entries, 1.0)
     for member, _ in parse_declarations(record):
@@ -166,18 +166,18 @@ def test_arbitrary_dht_values_are_members_or_ignored(values):
         ("other", 1),
     ],
 )
-def test_a_declaration_out_of_bounds_is_left_out(field, value):
+def test_declaration_with_invalid_field_is_ignored(field, value):
     own = Member(peer_id="A", peer_index=3)
     assert Member.from_wire("A", own.to_wire()) == own
     assert Member.from_wire("A", own.to_wire() | {field: value}) is None
 
 
 @given(ANYTHING | st.text() | ANYTHING.map(lambda value: json.dumps(value, default=str)))
-def test_arbitrary_values_are_not_swarm_settings(wire):
+def test_arbitrary_values_do_not_parse_as_swarm_settings(wire):
     assert swarm_settings._parse_swarm_settings(wire) is None
 
 
-def test_swarm_settings_with_a_bad_run_id_another_protocol_or_deep_nesting_are_ignored():
+def test_swarm_settings_with_invalid_run_id_protocol_or_nesting_are_ignored():
     assert swarm_settings._parse_swarm_settings(json.dumps(["20261128-1", 4, True, {}, PROTOCOL]))
     assert swarm_settings._parse_swarm_settings("[" * 100_000) is None
     for run_id, protocol in (("../../etc", [PROTOCOL]), ("a/b", [PROTOCOL]), ("a", []), ("a", [PROTOCOL + 1])):
@@ -190,13 +190,13 @@ async def messages_of(*sent):
 
 
 @given(WIRE | altered(MESSAGES[4]))
-def test_an_arbitrary_transfer_header_raises_only_expected_errors(wire):
+def test_arbitrary_transfer_header_raises_only_expected_errors(wire):
     with contextlib.suppress(BadTransferError, SwarmError, EOFError):
         asyncio.run(receive_model(messages_of(wire), size=100, layout="abc", takes_old=True))
 
 
 @pytest.mark.parametrize("described", [TensorInfo("mask", "load", ()), TensorInfo("mask", "float32", (2**40,))])
-def test_a_model_that_cannot_be_held_is_not_downloaded(described):
+def test_transfer_with_invalid_dtype_or_oversized_tensor_is_rejected(described):
     offered = MESSAGES[4]._replace(rest=(described,))
     with pytest.raises(BadTransferError):
         asyncio.run(receive_model(messages_of(to_wire(offered)), size=100, layout="abc"))

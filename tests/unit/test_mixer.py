@@ -53,7 +53,7 @@ def pair_mean(made, state):
 
 @pytest.mark.parametrize(("compression", "refuses"), [("none", False), ("fp16", True), ("int8", True)])
 @pytest.mark.parametrize("value", [1e5, -1e5])
-def test_a_parameter_that_a_codec_would_clip_is_refused_and_a_statistic_is_not(compression, refuses, value):
+def test_codec_range_check_applies_to_parameters_but_not_statistics(compression, refuses, value):
     made, state = mixer(compression=compression), STATE.clone()
     assert made.fp16_overflow_cause(state) is None
     state[NUM_PARAMETERS:] = value
@@ -62,7 +62,7 @@ def test_a_parameter_that_a_codec_would_clip_is_refused_and_a_statistic_is_not(c
     assert (made.fp16_overflow_cause(state) is not None) == refuses
 
 
-def test_the_outer_step_restarts_at_a_new_reference():
+def test_outer_step_restarts_from_new_reference_parameters():
     """After a download or an exact round, a peer must not move towards its previous parameters."""
     made = mixer(outer="nesterov")
     made.set_reference(STATE)
@@ -80,7 +80,7 @@ def test_int8_keeps_zeros_exact():
 
 
 @pytest.mark.parametrize("compression", ["int8", "fp16"])
-def test_statistics_and_momentum_never_travel_compressed(compression):
+def test_statistics_and_momentum_are_sent_uncompressed(compression):
     state = torch.cat((STATE[:NUM_PARAMETERS], torch.full((NUM_OTHERS,), 1e6)))  # more than 16 bits hold
     _, (sent, codec) = sent_by(mixer(compression=compression), state)
     assert through(codec, sent).equal(state[NUM_PARAMETERS:])
@@ -88,7 +88,7 @@ def test_statistics_and_momentum_never_travel_compressed(compression):
         assert end[NUM_PARAMETERS:].equal(state[NUM_PARAMETERS:])
 
 
-def test_identical_peers_hardly_move_with_int8():
+def test_int8_averaging_barely_changes_identical_peers():
     """With hivemind's own codec, which clips at three sigma, a value of 30 sigma ends at 16 or at 46."""
     state = STATE.clone()
     state[7] = START[7] + 0.3
@@ -98,7 +98,7 @@ def test_identical_peers_hardly_move_with_int8():
 
 
 @pytest.mark.parametrize("reference_ids", [{7}, {NO_REFERENCE}, {7, 0}])
-def test_int8_falls_back_on_fp16_without_a_common_reference(reference_ids):
+def test_int8_falls_back_to_fp16_without_common_reference(reference_ids):
     made = mixer(compression="int8")
     for given in (reference_ids, {*reference_ids, made.reference_id}):
         (sent, codec), _ = made.segments_to_send(STATE, exact=False, reference_ids=frozenset(given))
@@ -108,7 +108,7 @@ def test_int8_falls_back_on_fp16_without_a_common_reference(reference_ids):
 
 @pytest.mark.parametrize("compression", ["none", "fp16", "int8"])
 @pytest.mark.parametrize("cuts", [(0, 300, 700, 1008), (0, 1000, 1004, 1008), (0, 1, 1003, 1008)])
-def test_fragments_are_encoded_like_the_whole_state(compression, cuts):
+def test_fragments_are_encoded_like_whole_state(compression, cuts):
     made = mixer(compression=compression)
     whole = sent_by(made)
     pieces = [
@@ -125,7 +125,7 @@ def test_fragments_are_encoded_like_the_whole_state(compression, cuts):
 
 
 @pytest.mark.parametrize("cuts", [(0, 300, 700, 1008), (0, 1000, 1004, 1008)])
-def test_outer_steps_on_fragments_equal_the_step_on_the_whole_state(cuts):
+def test_outer_step_on_fragments_matches_step_on_whole_state(cuts):
     whole, by_pieces = (mixer(outer="nesterov") for _ in range(2))
     for turn in range(3):
         difference = torch.sin(torch.arange(len(STATE), dtype=torch.float32) + turn)
@@ -137,7 +137,7 @@ def test_outer_steps_on_fragments_equal_the_step_on_the_whole_state(cuts):
         assert np.concatenate(pieces) == pytest.approx(change)
 
 
-def test_the_reference_id_ignores_rounding_differences():
+def test_reference_id_ignores_rounding_differences():
     """After an exact round no two peers hold the same bits: each computes x + (mean - x) with another x."""
     generator, shared, distinct = torch.Generator().manual_seed(0), 0, set()
     for _ in range(100):
@@ -155,7 +155,7 @@ def test_the_reference_id_ignores_rounding_differences():
     assert len(distinct) == 100
 
 
-def test_an_exact_round_is_lossless_and_becomes_the_next_reference():
+def test_exact_round_is_lossless_and_becomes_next_reference():
     mixing = mixer(compression="int8")
     ((sent, codec),) = sent_by(mixing, exact=True)
     assert torch.equal(through(codec, sent), STATE)
@@ -169,7 +169,7 @@ def test_an_exact_round_is_lossless_and_becomes_the_next_reference():
 @pytest.mark.parametrize("is_initial_peer", [True, False])
 @pytest.mark.parametrize("outer", ["none", "nesterov"])
 @pytest.mark.parametrize("compression", ["none", "int8"])
-def test_a_restarted_mixer_continues_from_the_kept_state(compression, outer, is_initial_peer):
+def test_restarted_mixer_resumes_from_saved_state(compression, outer, is_initial_peer):
     gossip = GossipConfig.model_validate({"compression": compression, "outer": outer})
     first = mixer(is_initial_peer=is_initial_peer, **gossip.model_dump())
     kept = torch.full((averaging_state_size(gossip, NUM_PARAMETERS),), math.nan)
@@ -188,7 +188,7 @@ def test_a_restarted_mixer_continues_from_the_kept_state(compression, outer, is_
         assert np.array_equal(one, other)
 
 
-def test_the_outer_step_moves_parameters_and_nothing_else():
+def test_outer_step_applies_only_to_parameters():
     mixing = mixer(outer="nesterov", outer_lr=1.0, outer_momentum=0.5)
     state = START.clone()
     state[NUM_PARAMETERS:] = 1.0  # running variances, which an outer step would make negative
@@ -201,7 +201,7 @@ def test_the_outer_step_moves_parameters_and_nothing_else():
     torch.testing.assert_close(state[NUM_PARAMETERS:], torch.full((NUM_OTHERS,), 0.5))
 
 
-def test_outer_momentum_moves_past_the_mean_and_final_rounds_do_not():
+def test_outer_momentum_overshoots_mean_except_in_final_rounds():
     mixing = mixer(outer="nesterov", outer_lr=1.0, outer_momentum=0.5)
     mean = START + 1.0
     assert changed(mixing, START, mean - START, plain=True).numpy() == pytest.approx(1.0)
@@ -226,7 +226,7 @@ def heavy_tailed(size):
     ],
     ids=["heavy tails", "away from zero", "one is huge", "subnormal", "constant", "zeros", "one"],
 )
-def test_int8_clips_nothing_and_keeps_the_sum(values):
+def test_int8_does_not_clip_and_preserves_sum(values):
     decoded = through(CODECS["int8"], values.numpy())
     assert decoded.shape == values.shape
     error = (decoded - values).double()

@@ -40,7 +40,7 @@ def _agrees(samples, expected):
     ("num_peers", "group_size", "alpha", "factor"),
     [(8, 2, 1, 0.429), (8, 4, 1, 0.143), (8, 4, 0.5, 0.357), (8, 8, 0.5, 0.25), (16, 4, 1, 0.2), (64, 8, 0.7, 0.191)],
 )
-def test_contraction_gives_the_known_factors_of_a_random_round(num_peers, group_size, alpha, factor):
+def test_random_group_contraction_matches_known_factors_and_simulation(num_peers, group_size, alpha, factor):
     closed = mixing.contraction(num_peers, num_peers / group_size, alpha)
     assert closed == pytest.approx(factor, abs=5e-4)
     run = _random(num_peers, group_size, 200, alpha=alpha, noise=1.0)
@@ -48,7 +48,7 @@ def test_contraction_gives_the_known_factors_of_a_random_round(num_peers, group_
 
 
 @pytest.mark.parametrize("sides", [(2, 2, 2), (4, 4), (5, 4, 3)])
-def test_a_full_grid_contracts_to_nothing(sides):
+def test_full_grid_schedule_reaches_exact_consensus(sides):
     values = np.eye(math.prod(sides))  # equally far apart in all directions, so that expectations are exact
     run = mixing.simulate(values, schedule="grid", group_size=max(sides), num_rounds=len(sides))
     expected = [mixing.grid_contraction(sides, k + 1) for k in range(len(sides))]
@@ -56,7 +56,7 @@ def test_a_full_grid_contracts_to_nothing(sides):
     assert expected[-1] == pytest.approx(0)
 
 
-def test_rounds_to_agreement_match_the_published_table():
+def test_rounds_to_consensus_match_published_table():
     def rounds(schedule, num_peers, seed=0):
         run = mixing.simulate(_swarm(num_peers, 8, seed), schedule=schedule, group_size=32, num_rounds=9, seed=seed)
         return int(np.argmax(run.after < 1e-9 * run.before[0])) + 1
@@ -66,7 +66,7 @@ def test_rounds_to_agreement_match_the_published_table():
 
 
 @pytest.mark.parametrize(("mode", "factor"), [("regroup", 0.251), ("rest", 0.307), ("void", 0.475), ("slice", 0.352)])
-def test_failures_cost_what_the_closed_forms_say(mode, factor):
+def test_contraction_with_failures_matches_closed_form(mode, factor):
     closed = mixing.contraction_with_failures(16, 4, 0.1, mode)
     assert closed == pytest.approx(factor, abs=5e-4)
     run = _random(16, 4, 300, noise=1.0, failures=Failures(probability=0.1, mode=mode))
@@ -79,7 +79,7 @@ def test_failures_cost_what_the_closed_forms_say(mode, factor):
 @given(
     num_peers=st.integers(1, 20), group_size=st.integers(1, 8), alpha=st.floats(0.01, 1.0), seed=st.integers(0, 1000)
 )
-def test_a_round_keeps_the_swarm_mean_and_never_widens_the_spread(num_peers, group_size, alpha, seed):
+def test_round_preserves_swarm_mean_and_never_increases_spread(num_peers, group_size, alpha, seed):
     values = _swarm(num_peers, 5, seed)
     met = groups_for_round("random", round=0, num_members=num_peers, group_size=group_size, seed=seed)
     after = mixing.average_round(values, met, alpha)
@@ -87,13 +87,13 @@ def test_a_round_keeps_the_swarm_mean_and_never_widens_the_spread(num_peers, gro
     assert mixing.squared_spread(after) <= mixing.squared_spread(values) * (1 + 1e-12)
 
 
-def test_a_round_moves_by_alpha_to_the_group_mean_and_leaves_the_others_alone():
+def test_round_moves_only_group_members_toward_mean_by_alpha():
     values = np.array([[0.0], [4.0], [7.0], [9.0]])
     assert mixing.average_round(values, ((0, 1), (3,)), alpha=0.25).tolist() == [[0.5], [3.5], [7.0], [9.0]]
     assert values.tolist() == [[0.0], [4.0], [7.0], [9.0]]
 
 
-def test_the_codec_applies_to_sent_values_and_returned_deltas():
+def test_codec_applies_to_sent_values_and_returned_deltas():
     values = np.array([[0.2], [3.2]])  # sent as 0 and 3, whose deltas to 1.5 come back as 2 and -2
     after = mixing.average_round(values, ((0, 1),), codec=np.round)
     assert after == pytest.approx(np.array([[2.2], [1.2]]))
@@ -102,19 +102,19 @@ def test_the_codec_applies_to_sent_values_and_returned_deltas():
 
 
 @pytest.mark.parametrize("mode", get_args(FailureMode))
-def test_a_failed_round_leaves_parameters_untouched(mode):
+def test_failed_round_leaves_parameters_unchanged(mode):
     run = _random(12, 4, 3, failures=Failures(probability=1.0, mode=mode), outer=OuterMomentum)
     assert (run.values == _swarm(12)).all()
 
 
-def test_a_peer_sends_twice_its_model_less_its_own_share():
+def test_bytes_per_round_match_allreduce_formula():
     assert [mixing.bytes_per_round(100, group_size) for group_size in (1, 2, 4)] == [0, 100, 150]
 
 
 # Steady state and overlap
 
 
-def test_the_steady_state_grows_with_local_steps_and_the_square_of_the_step_size():
+def test_steady_state_spread_scales_with_local_steps_and_squared_lr():
     injected = mixing.injected_spread(16, local_steps=10, lr=0.1, noise_variance=3.0)
     assert injected == pytest.approx(10 * 0.01 * 3 * 15 / 16)
     before = [mixing.steady_spread(1.0, mixing.contraction(16, 16 / m)).before for m in (2, 4, 8)]
@@ -122,7 +122,7 @@ def test_the_steady_state_grows_with_local_steps_and_the_square_of_the_step_size
 
 
 @pytest.mark.parametrize("group_size", [2, 4, 8])
-def test_the_simulated_steady_state_is_the_predicted_one_with_and_without_overlap(group_size):
+def test_simulated_steady_state_matches_prediction_with_and_without_overlap(group_size):
     injected = mixing.injected_spread(16, local_steps=1, lr=1.0, noise_variance=64)
     steady = mixing.steady_spread(injected, mixing.contraction(16, 16 / group_size))
     waiting, serial = (_random(16, group_size, 400, size=64, noise=1.0, overlap=each) for each in ("none", "serial"))
@@ -132,7 +132,7 @@ def test_the_simulated_steady_state_is_the_predicted_one_with_and_without_overla
     assert serial.after[20:].mean() == pytest.approx(steady.before, rel=0.04)
 
 
-def test_pipelined_rounds_hardly_contract_at_alpha_one():
+def test_pipelined_rounds_barely_contract_at_alpha_one():
     factors = [mixing.pipelined_contraction(16, 16 / group_size) for group_size in (2, 4, 8, 16)]
     assert factors == pytest.approx([0.855, 0.934, 0.978, 1.0], abs=5e-4)
     # In a large swarm one run shows the expectation. Other modes of the recursion have died out by round 20.
@@ -141,7 +141,7 @@ def test_pipelined_rounds_hardly_contract_at_alpha_one():
     assert factor == pytest.approx(mixing.pipelined_contraction(4096, 2048), rel=0.01)
 
 
-def test_a_pipelined_all_reduce_oscillates_unless_alpha_is_below_one():
+def test_pipelined_allreduce_oscillates_unless_alpha_is_below_one():
     swing = functools.partial(
         mixing.simulate, _swarm(16), schedule="all", group_size=16, num_rounds=60, overlap="pipelined"
     )
@@ -161,13 +161,13 @@ def test_a_pipelined_all_reduce_oscillates_unless_alpha_is_below_one():
         (1.0, 0.0, True, (0.467, 0.200, 0.0)),  # plain averaging
     ],
 )
-def test_outer_momentum_contracts_as_the_table_says(lr, momentum, nesterov, factors):
+def test_outer_momentum_contraction_matches_reference_values(lr, momentum, nesterov, factors):
     outer = {"lr": lr, "momentum": momentum, "nesterov": nesterov}
     assert [mixing.outer_contraction(16, 16 / size, **outer) for size in (2, 4, 16)] == pytest.approx(factors, abs=6e-4)
 
 
 @pytest.mark.parametrize("nesterov", [False, True])
-def test_the_simulated_outer_momentum_contracts_as_its_closed_form(nesterov):
+def test_simulated_outer_momentum_contraction_matches_closed_form(nesterov):
     outer = {"lr": 0.7, "momentum": 0.9, "nesterov": nesterov}
     run = _random(1024, 2, 30, size=8, outer=functools.partial(OuterMomentum, **outer))
     factor = (run.after[29] / run.after[14]) ** (1 / 15)
@@ -175,7 +175,7 @@ def test_the_simulated_outer_momentum_contracts_as_its_closed_form(nesterov):
     assert (factor > 1) == (not nesterov)  # heavy ball diverges in pairs
 
 
-def test_outer_momentum_is_the_sgd_of_torch_on_the_pseudo_gradient():
+def test_outer_momentum_matches_torch_sgd_on_pseudo_gradient():
     for nesterov in (False, True):
         start, *means = _swarm(6, 1000).astype(np.float32)
         outer = OuterMomentum(start, lr=0.7, momentum=0.9, nesterov=nesterov)
@@ -189,7 +189,7 @@ def test_outer_momentum_is_the_sgd_of_torch_on_the_pseudo_gradient():
             np.testing.assert_allclose(target, anchor.numpy(), rtol=1e-5, atol=1e-5)
 
 
-def test_outer_momentum_copies_the_arrays_of_its_caller():
+def test_outer_momentum_does_not_alias_caller_arrays():
     start = np.ones(3, dtype=np.float32)
     outer = OuterMomentum(start, lr=0.5, momentum=0.0)
     start[:] = 9
@@ -199,19 +199,19 @@ def test_outer_momentum_copies_the_arrays_of_its_caller():
     assert outer.step(np.ones(3, dtype=np.float32)).tolist() == [0.75, 0.75, 0.75]
 
 
-def test_a_peer_that_meets_nobody_takes_no_outer_step():
+def test_peer_without_group_takes_no_outer_step():
     assert (_random(4, 1, 3, noise=1.0, outer=OuterMomentum).values == _random(4, 1, 3, noise=1.0).values).all()
 
 
 # Sketch
 
 
-def test_every_machine_computes_the_same_sketch():
+def test_sketch_matches_fixed_reference_values():
     sketch = Sketch(100_000, dim=8, seed=3)(np.arange(100_000.0))
     assert sketch.tolist() == [-7538351, -870772, -594378, -6939220, -3629044, -1962610, 4063203, 8944306]
 
 
-def test_a_sketched_distance_is_unbiased_and_deviates_by_nine_percent():
+def test_sketched_distance_is_unbiased_with_nine_percent_standard_deviation():
     difference = np.random.default_rng(0).standard_normal(3000)
     true = float(difference @ difference)
     estimates = np.array([float(np.square(Sketch(3000, seed=seed)(difference)).sum()) for seed in range(200)])
@@ -219,14 +219,14 @@ def test_a_sketched_distance_is_unbiased_and_deviates_by_nine_percent():
     assert (estimates / true).std() == pytest.approx(np.sqrt(2 / 256), rel=0.15)
 
 
-def test_the_spread_of_sketches_estimates_the_spread_of_a_swarm():
+def test_sketches_estimate_spread_of_swarm():
     sketch = Sketch(100_000)
     for values in (_swarm(16, 100_000), np.repeat(_swarm(16, 10), 10_000, axis=1)):
         estimate = mixing.spread_of_sketches([tuple(sketch(row)) for row in values])
         assert estimate == pytest.approx(mixing.squared_spread(values), rel=0.09)
 
 
-def test_peers_that_almost_agree_are_still_told_apart():
+def test_sketches_resolve_tiny_differences_between_peers():
     size = 2_000_000
     common = np.random.default_rng(1).standard_normal(size)
     values = (1000 * common + 2e-4 * _swarm(4, size)).astype(np.float32)
@@ -235,7 +235,7 @@ def test_peers_that_almost_agree_are_still_told_apart():
     assert estimate == pytest.approx(mixing.squared_spread(values), rel=0.2)
 
 
-def test_consensus_distance_is_the_root_of_the_squared_spread():
+def test_consensus_distance_is_square_root_of_squared_spread():
     values = np.array([[0.0, 0.0], [6.0, 8.0]], dtype=np.float32)
     assert mixing.squared_spread(values) == 25
     assert mixing.consensus_distance(values) == 5

@@ -29,7 +29,7 @@ class Lazy(nn.Module):
         return self.out(self.norm(self.hidden(self.flat(self.embed(tokens)))))
 
 
-def test_lazy_modules_are_initialized_from_the_seed():
+def test_lazy_modules_are_initialized_from_seed():
     def made(seed):
         config = ModelConfig(factory="elsewhere:Lazy")
         return models.build(config, in_shape=(6,), num_classes=3, seed=seed, factory=Lazy, input_type=torch.int64)
@@ -48,11 +48,11 @@ def num_parameters(network):
 
 @pytest.mark.parametrize("name", SMALL)
 @pytest.mark.parametrize("in_shape", [(1, 8, 8), (3, 32, 32)])
-def test_a_model_returns_one_logit_per_class(name, in_shape):
+def test_model_returns_one_logit_per_class(name, in_shape):
     assert build(name, in_shape=in_shape)(torch.zeros(5, *in_shape)).shape == (5, 10)
 
 
-def test_a_model_returns_one_output_per_regression_target():
+def test_model_returns_one_output_per_regression_target():
     model = models.build(ModelConfig(name="mlp"), in_shape=(1, 8, 8), num_classes=None, num_outputs=3, seed=0)
     assert model(torch.zeros(2, 1, 8, 8)).shape == (2, 3)
 
@@ -61,7 +61,7 @@ CUSTOM = ModelConfig(factory="torch.nn:Linear", args={"in_features": 4, "out_fea
 
 
 @pytest.mark.parametrize("config", [*(ModelConfig(name=name) for name in SMALL), CUSTOM], ids=[*SMALL, "custom"])
-def test_the_seed_determines_the_parameters_and_leaves_the_global_generator_alone(config):
+def test_seed_determines_parameters_without_changing_global_rng(config):
     before = torch.get_rng_state()
     first, again, other = (
         models.build(config, in_shape=(1, 8, 8), num_classes=10, seed=seed).state_dict() for seed in (3, 3, 4)
@@ -79,7 +79,7 @@ def test_the_seed_determines_the_parameters_and_leaves_the_global_generator_alon
         ("resnet50", (3, 64, 64), 200, 23_910_152),
     ],
 )
-def test_resnets_have_the_published_numbers_of_parameters(name, in_shape, num_classes, expected):
+def test_resnets_have_published_parameter_counts(name, in_shape, num_classes, expected):
     with torch.device("meta"):
         network = build(name, in_shape=in_shape, num_classes=num_classes).to("meta")
         assert num_parameters(network) == expected
@@ -95,7 +95,7 @@ def test_resnets_have_the_published_numbers_of_parameters(name, in_shape, num_cl
         ("resnet50", (3, 32, 32), 4),
     ],
 )
-def test_small_images_keep_a_feature_map_until_the_last_stage(name, in_shape, resolution):
+def test_resnet_last_stage_has_expected_resolution_on_small_images(name, in_shape, resolution):
     sizes = []
     with torch.device("meta"):
         network = build(name, in_shape=in_shape).to("meta")
@@ -105,7 +105,7 @@ def test_small_images_keep_a_feature_map_until_the_last_stage(name, in_shape, re
 
 
 @pytest.mark.parametrize("name", RESNETS)
-def test_group_norm_replaces_all_batch_norm(name):
+def test_group_norm_replaces_all_batch_norm_layers(name):
     network = build(name, norm="group")
     kinds = {type(module) for module in network.modules()}
     assert nn.GroupNorm in kinds
@@ -125,7 +125,7 @@ def test_resnet20_shortcuts_subsample_and_pad():
 
 
 @pytest.mark.parametrize("suffix", [".pt", ".safetensors"])
-def test_weights_are_loaded_from_a_matching_file(tmp_path, suffix):
+def test_weights_file_is_loaded_only_into_matching_model(tmp_path, suffix):
     trained, new = build("cnn", seed=1), build("cnn", seed=2)
     path = tmp_path / f"model{suffix}"
     wrapped = nn.DataParallel(trained).state_dict()
@@ -139,7 +139,7 @@ def test_weights_are_loaded_from_a_matching_file(tmp_path, suffix):
 
 
 @pytest.mark.parametrize("content", [b"", b"no file of torch's", None])
-def test_unreadable_weights_are_one_line(tmp_path, content):
+def test_unreadable_weights_file_raises_one_line_error(tmp_path, content):
     path = tmp_path / "model.pt"
     torch.save({"epoch": 3}, path) if content is None else path.write_bytes(content)
     with pytest.raises(ConfigError, match=r"^model\.weights=.*model\.pt (cannot be read|holds no state_dict): .+$"):

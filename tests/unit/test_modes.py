@@ -54,7 +54,7 @@ def modes_of(model):
     return [module.training for module in model.modules()]
 
 
-def test_evaluating_restores_each_mode_even_after_an_error():
+def test_evaluation_context_restores_module_modes_even_after_error():
     model = TwoNorms()
     before = modes_of(model)
     with eval_mode(model):
@@ -65,7 +65,7 @@ def test_evaluating_restores_each_mode_even_after_an_error():
     assert modes_of(model) == before
 
 
-def test_adapters_that_merge_for_evaluation_are_unmerged():
+def test_adapters_merged_for_evaluation_are_unmerged_afterwards():
     merging = Merging(2, 2)
     weight = merging.weight.detach().clone()
     with eval_mode(nn.Sequential(nn.Linear(2, 2), merging)):
@@ -73,7 +73,7 @@ def test_adapters_that_merge_for_evaluation_are_unmerged():
     torch.testing.assert_close(merging.weight.detach(), weight)
 
 
-def test_training_and_evaluation_leave_layers_in_evaluation_mode_alone():
+def test_trainer_keeps_user_set_eval_mode_of_layers():
     model = TwoNorms()
     trainer = trainer_of(model)
     for _ in range(3):
@@ -85,7 +85,7 @@ def test_training_and_evaluation_leave_layers_in_evaluation_mode_alone():
     assert model.free.num_batches_tracked.item() == 3
 
 
-def test_recalibration_measures_only_layers_in_training_mode():
+def test_recalibration_updates_only_layers_in_training_mode():
     model = TwoNorms()
     trainer = trainer_of(model, seed=5)
     assert trainer.finalize_batch_norm() == "recalibrated"
@@ -98,7 +98,7 @@ def test_recalibration_measures_only_layers_in_training_mode():
     assert modes_of(model) == modes_of(TwoNorms())
 
 
-def test_a_frozen_body_is_not_recalibrated():
+def test_frozen_backbone_is_not_recalibrated():
     config = ModelConfig(factory="elsewhere:Frozen")
     model = models.build(config, in_shape=(1, 8, 8), num_classes=10, seed=0, factory=zoo.Frozen)
     assert model.head.training
@@ -111,7 +111,7 @@ def test_a_frozen_body_is_not_recalibrated():
     assert (model.norm.running_mean == -1).all()
 
 
-def test_a_model_in_evaluation_mode_stays_there_with_a_notice():
+def test_model_in_eval_mode_stays_in_eval_mode_and_warns():
     model = models.build(ModelConfig(), in_shape=(1, 8, 8), num_classes=10, seed=0).eval()
     trainer = trainer_of(model, train={})
     trainer.step()
@@ -119,14 +119,14 @@ def test_a_model_in_evaluation_mode_stays_there_with_a_notice():
     assert "evaluation mode" in trainer.notices[0]
 
 
-def test_without_recalibration_statistics_stay_averaged():
+def test_statistics_stay_averaged_without_recalibration():
     trainer = make_trainer(model=with_batch_norm(), train={"recalibrate_samples": 0})
     before = trainer.model_state_dict()
     assert trainer.finalize_batch_norm() == "averaged"
     assert all(map(torch.equal, before.values(), trainer.model_state_dict().values()))
 
 
-def test_recalibration_does_not_depend_on_the_shard():
+def test_recalibration_does_not_depend_on_shard():
     model = with_batch_norm()
     first, second = (
         make_trainer(model=copy.deepcopy(model), shard=shard, train={"recalibrate_samples": 100})
@@ -139,7 +139,7 @@ def test_recalibration_does_not_depend_on_the_shard():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shards", ["iid", "dirichlet"])
-def test_an_averaged_model_with_batch_norm_is_no_worse_than_its_peers(shards):
+def test_averaged_batch_norm_model_reaches_mean_peer_accuracy(shards):
     data_config = {"shards": shards, "dirichlet_alpha": 0.3}
     train = {"local_steps": 12, "recalibrate_samples": 500}
     config = parse({"data": data_config, "model": {"name": "resnet20"}, "train": train})

@@ -16,7 +16,7 @@ def snapshot_given_to(actor):
     return reference and reference.value
 
 
-def test_the_peers_of_a_drained_node_are_asked_to_leave_once():
+def test_peers_on_drained_node_are_asked_once_to_leave():
     with training_cluster(num_peers=4) as cluster:
         cluster.nodes |= {1: "b", 2: "b", 3: "c"}
         cluster.actors[2].is_hung = True  # it does not leave
@@ -26,7 +26,7 @@ def test_the_peers_of_a_drained_node_are_asked_to_leave_once():
     assert [actor.calls.count("leave") for actor in cluster.actors.values()] == [0, 1, 1, 0]
 
 
-def test_the_last_peer_follows_when_others_are_back():
+def test_last_peer_leaves_drained_node_only_after_another_peer_returns():
     with training_cluster(num_peers=2) as cluster:
         cluster.draining, cluster.spare_node = {"a"}, None
         assert evicted(cluster.run_for()) == [1]
@@ -36,7 +36,7 @@ def test_the_last_peer_follows_when_others_are_back():
 
 
 @given(st.lists(st.sampled_from("abc"), min_size=1, max_size=8), st.sets(st.sampled_from("abc")))
-def test_one_peer_always_stays_and_all_others_leave_drained_nodes(nodes, draining):
+def test_draining_moves_all_peers_but_never_all_at_once(nodes, draining):
     with training_cluster(num_peers=len(nodes)) as cluster:
         cluster.nodes, cluster.draining, cluster.spare_node = dict(enumerate(nodes)), draining, None
         for _ in range(2 * len(nodes)):
@@ -49,7 +49,7 @@ def test_one_peer_always_stays_and_all_others_leave_drained_nodes(nodes, drainin
     assert cluster.reported(PeerLost) == []
 
 
-def test_an_old_snapshot_is_only_used_where_nobody_trains():
+def test_old_snapshot_is_used_only_if_no_peer_is_training():
     with training_cluster(num_peers=2) as cluster:
         cluster.actors[0].report_left()
         cluster.run_for()

@@ -46,7 +46,7 @@ def own(tmp_path, monkeypatch):
     return name
 
 
-def test_settings_reach_the_optimizer_and_unsupported_ones_are_reported():
+def test_optimizer_receives_settings_and_unsupported_settings_are_reported():
     words = ["optimizer.name=AdamW", "optimizer.args={betas: [0.9, 0.98], eps: 1e-6}", "optimizer.momentum=0.5"]
     config = load(None, words).optimizer
     check_optimizer(config)
@@ -89,14 +89,14 @@ def built(words):
         (["optimizer.factory={own}:Signs"], "optimizer.factory=own_", "optimizer.lr"),
     ],
 )
-def test_an_invalid_optimizer_is_refused_with_its_key(words, key, fix, own):
+def test_invalid_optimizer_config_is_rejected_with_key_and_fix(words, key, fix, own):
     with pytest.raises(ConfigError) as error:
         built([word.replace("{own}", own) for word in words])
     assert key in str(error.value)
     assert fix in str(error.value)
 
 
-def test_a_custom_optimizer_gets_parameters_lr_and_args(own):
+def test_custom_optimizer_receives_parameters_lr_and_args(own):
     config = load(None, [f"optimizer.factory={own}:Signs", "optimizer.lr=0.5", "optimizer.args={scale: 0.1}"])
     check_in_process(config)
     model = nn.Linear(2, 2)
@@ -116,20 +116,20 @@ def test_a_custom_optimizer_gets_parameters_lr_and_args(own):
         (["optimizer.factory={own}:by_dimension", "optimizer.args={decay: 0.1}"], 0.001),
     ],
 )
-def test_the_default_learning_rate_depends_on_the_optimizer(own, words, lr):
+def test_default_learning_rate_depends_on_optimizer(own, words, lr):
     config = load(None, [word.replace("{own}", own) for word in words])
     optimizer, _ = build_optimizer(config.optimizer, nn.Linear(2, 2))
     assert optimizer.param_groups[0]["lr"] == lr
 
 
-def test_weight_decay_is_reported_as_skipped_for_a_factory(own):
+def test_weight_decay_is_reported_as_skipped_for_optimizer_factory(own):
     words = [f"optimizer.factory={own}:by_dimension", "optimizer.args={decay: 0.3}", "optimizer.weight_decay=0.2"]
     optimizer, notices = build_optimizer(load(None, words).optimizer, nn.Linear(2, 2))
     assert [group["weight_decay"] for group in optimizer.param_groups] == [0.3, 0.01]
     assert notices[0].startswith("optimizer.weight_decay=0.2 is skipped")
 
 
-def test_the_schedule_works_through_an_optimizer_wrapper():
+def test_lr_schedule_works_through_optimizer_wrapper():
     class Wrapper(torch.optim.Optimizer):
         def __init__(self, inner):
             self.inner = inner
@@ -151,7 +151,7 @@ def test_the_schedule_works_through_an_optimizer_wrapper():
 
 @pytest.mark.parametrize("name", ["SGD", "AdamW", "Adam", "RMSprop", "Adagrad", "NAdam"])
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=NEEDS_GPU)])
-def test_torch_optimizers_take_local_steps(name, device):
+def test_trainer_updates_parameters_with_common_torch_optimizers(name, device):
     optimizer = {"name": name, "lr": 1e-3}
     trainer = make_trainer(optimizer=optimizer, model=with_batch_norm(), device=torch.device(device))
     before = state_of(trainer)
@@ -170,7 +170,7 @@ def test_torch_optimizers_take_local_steps(name, device):
         ("cosine", 2, 2, [0.5, 1.0, 1.0, 0.0]),
     ],
 )
-def test_the_learning_rate_rises_and_falls_to_zero(schedule, local_steps, warmup_steps, expected):
+def test_lr_factor_follows_warmup_and_decay_schedule(schedule, local_steps, warmup_steps, expected):
     found = [
         lr_factor(step, schedule=schedule, local_steps=local_steps, warmup_steps=warmup_steps)
         for step in range(len(expected))
@@ -178,7 +178,7 @@ def test_the_learning_rate_rises_and_falls_to_zero(schedule, local_steps, warmup
     assert found == pytest.approx(expected)
 
 
-def test_average_momentum_enlarges_the_state_and_changes_no_local_step():
+def test_average_momentum_doubles_averaged_state_without_changing_local_steps():
     plain, averaging = make_trainer(), make_trainer(gossip={"average_momentum": True})
     for trainer in (plain, averaging):
         for _ in range(5):
@@ -227,7 +227,7 @@ def trained(model, optimizer, *, steps):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_imported_state_continues_bit_for_bit(kind):
+def test_training_after_state_import_matches_donor_bitwise(kind):
     donor, joining_peer = model_and_optimizer(kind, 0), model_and_optimizer(kind, 1)
     trained(*donor, steps=5)
     joining_peer[0].load_state_dict(donor[0].state_dict())
@@ -238,7 +238,7 @@ def test_imported_state_continues_bit_for_bit(kind):
     assert all(map(torch.equal, trained(*joining_peer, steps=5), expected))
 
 
-def test_imported_state_has_the_strides_of_the_parameters():
+def test_imported_optimizer_state_matches_parameter_strides():
     """Fused optimizers require that."""
     models = [nn.Conv2d(3, 4, 3).to(memory_format=torch.channels_last) for _ in range(2)]
     donor, joining_peer = (torch.optim.Adam(model.parameters()) for model in models)
@@ -252,7 +252,7 @@ def test_imported_state_has_the_strides_of_the_parameters():
     assert torch.equal(joining_peer.state[weight]["exp_avg"], theirs["exp_avg"])
 
 
-def test_importing_keeps_the_hyperparameters():
+def test_state_import_keeps_local_hyperparameters():
     donor, joining_peer = model_and_optimizer("AdamW", 0), model_and_optimizer("AdamW", 1)
     trained(*donor, steps=2)
     joining_peer[1].param_groups[0]["lr"] = 0.5
@@ -260,7 +260,7 @@ def test_importing_keeps_the_hyperparameters():
     assert joining_peer[1].param_groups[0]["lr"] == 0.5
 
 
-def test_state_follows_a_model_to_another_device():
+def test_optimizer_state_moves_to_device_of_parameters():
     """A loop may join, and so import state, before it moves its model to the GPU."""
     model, optimizer = model_and_optimizer("Adam", 0)
     trained(model, optimizer, steps=1)
@@ -288,7 +288,7 @@ def test_state_that_is_not_finite_is_not_imported(kind):
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_reset_optimizer_equals_a_new_one(kind):
+def test_reset_optimizer_behaves_like_new_optimizer(kind):
     """Adagrad needs the state that its constructor creates."""
     model, optimizer = model_and_optimizer(kind, 0)
     trained(model, optimizer, steps=3)

@@ -40,7 +40,7 @@ def beginnings(gossip, num_rounds):
         ({"steps": 2, "warmup_rounds": 10}, [*range(1, 9)]),  # never two rounds in one step
     ],
 )
-def test_when_rounds_are_due(gossip, positions):
+def test_rounds_are_due_at_configured_interval_with_warmup(gossip, positions):
     assert beginnings(GossipConfig(**gossip), len(positions)) == positions
 
 
@@ -52,7 +52,7 @@ def test_when_rounds_are_due(gossip, positions):
         (1, {"position": 12, "is_early": True}, 32, 2),  # the others have not begun it
     ],
 )
-def test_when_the_next_round_is_due(round, ended, due, next_round):
+def test_next_round_due_time_accounts_for_multiplier_skips_and_early_rounds(round, ended, due, next_round):
     pace = RoundTimer(GossipConfig(steps=10), position=0.0)
     assert pace.begin_round(10, called=-1) == 0
     pace.end_round(round, **({"interval_multiplier": 1} | ended))
@@ -62,7 +62,7 @@ def test_when_the_next_round_is_due(round, ended, due, next_round):
 
 
 @pytest.mark.parametrize(("steps", "warmup_rounds"), [(20, 0), (20, 3), (1, 0)])
-def test_a_resumed_swarm_counts_earlier_rounds_as_done(steps, warmup_rounds):
+def test_resumed_pace_counts_earlier_rounds_as_done(steps, warmup_rounds):
     gossip = GossipConfig(steps=steps, warmup_rounds=warmup_rounds)
     begun = beginnings(gossip, 130)
     for local_step in range(130):
@@ -72,7 +72,7 @@ def test_a_resumed_swarm_counts_earlier_rounds_as_done(steps, warmup_rounds):
         assert pace.is_due(begun[pace.next_round])
 
 
-def test_a_peer_waits_for_one_interval_but_at_least_min_wait_s():
+def test_wait_time_is_one_interval_but_at_least_min_wait_s():
     pace = RoundTimer(GossipConfig(steps=10), position=0.0)
     for step_s in (0.5, 0.5, 9.0, 0.5):  # one evaluation does not count
         pace.record_step_duration(step_s)
@@ -82,7 +82,7 @@ def test_a_peer_waits_for_one_interval_but_at_least_min_wait_s():
     assert pace.groupmate_wait_s == MIN_WAIT_S
 
 
-def test_a_round_to_which_a_peer_is_called_counts_as_its_own():
+def test_round_started_by_another_peer_resets_interval():
     pace = RoundTimer(GossipConfig(steps=10), position=0.0)
     assert pace.begin_round(4, called=7) == 7
     assert not pace.is_due(13)
@@ -114,7 +114,7 @@ def seconds_for(gossip, step_s, num_rounds):
 
 @SEARCH
 @given(swarms())
-def test_peers_of_any_speed_meet_in_the_rounds_of_the_fastest(swarm):
+def test_peers_of_any_speed_average_at_pace_of_fastest_peer(swarm):
     gossip, step_s = swarm
     until_s = seconds_for(gossip, step_s, 40)
     network = run_swarm(gossip, step_s, [], until_s=until_s)
@@ -131,7 +131,7 @@ def test_peers_of_any_speed_meet_in_the_rounds_of_the_fastest(swarm):
 @SEARCH
 @given(swarms(), st.sampled_from(["stall", "stop", "die", "join"]), st.floats(0.3, 0.5), st.floats(0.5, 5.0))
 @pytest.mark.slow
-def test_a_disturbance_puts_nobody_out_of_step(swarm, kind, when, intervals):
+def test_averaging_recovers_after_peer_stalls_dies_or_joins(swarm, kind, when, intervals):
     gossip, step_s = swarm
     interval_s = (gossip.steps or 1) * min(step_s)
     until_s = max(100.0, seconds_for(gossip, step_s, 40))
@@ -162,7 +162,7 @@ def _away(index, event):
 @example((GossipConfig(steps=10, group_size=2), [0.03, 0.03, 0.03]), 0)  # alone by schedule in every third round
 @given(swarms(), st.integers(0, 7))
 @pytest.mark.slow
-def test_a_hidden_peer_does_not_speed_up_the_rounds_of_the_others(swarm, hidden):
+def test_peer_invisible_to_others_does_not_increase_round_rate(swarm, hidden):
     """It sees the others and calls them, but finds every round over, because they meet without it."""
     gossip, step_s = swarm
     interval_s = (gossip.steps or 1) * min(step_s)
@@ -180,7 +180,7 @@ def test_a_hidden_peer_does_not_speed_up_the_rounds_of_the_others(swarm, hidden)
         (GossipConfig(seconds=20.0, group_size=2, matchmaking_s=5.0), 1.0, 99.0, 4.0),
     ],
 )
-def test_a_stall_puts_nobody_out_of_step_with_long_intervals(gossip, step_s, at_s, lasts_s):
+def test_averaging_recovers_after_stall_with_long_intervals(gossip, step_s, at_s, lasts_s):
     """Regression test: a stall used to end all averaging permanently."""
     stall = Event(kind="stall", peer=1, at_s=at_s, lasts_s=lasts_s)
     interval_s = gossip.seconds or gossip.steps * step_s
@@ -191,7 +191,7 @@ def test_a_stall_puts_nobody_out_of_step_with_long_intervals(gossip, step_s, at_
 
 
 @pytest.mark.parametrize("step_s", [1.0, 20.0])
-def test_without_overlap_a_late_peer_trains_until_it_is_called(step_s):
+def test_late_peer_without_overlap_keeps_training_until_next_round(step_s):
     """Regression test: it used to block for the rest of the interval.
 
     A caller must wait for the end of its local step, however long that is, or the two keep missing each other.
@@ -205,7 +205,7 @@ def test_without_overlap_a_late_peer_trains_until_it_is_called(step_s):
         assert longest_alone(peer.ended) <= 1
 
 
-def test_fast_and_slow_groups_stay_one_swarm():
+def test_fast_and_slow_peers_keep_averaging_together():
     """The fastest peer meets two of the three others. The third, ten times slower, learns of rounds by gossip."""
     network = run_swarm(GossipConfig(steps=20, group_size=2), [0.1, 0.05, 0.5, 0.1], [], until_s=100.0)
     partners = {peer.index: {other for ended in peer.ended for other in ended.group} for peer in network.peers.values()}
@@ -224,7 +224,7 @@ STEP_S = 0.1
     [(10, 0.001, 0.1, 1), (10, 0.02, 0.1, 10), (20, 1.0, 0.1, 500), (1, 5.0, 0.1, 2), (10, 0.0, 0.001, 50)],
     ids=["cheap rounds", "two percent", "slow rounds", "slow first round", "very fast steps"],
 )
-def test_the_automatic_interval_follows_the_blocked_time(num_rounds, blocked_s, step_s, interval):
+def test_automatic_interval_grows_with_blocked_time(num_rounds, blocked_s, step_s, interval):
     cost, local_step = AutoInterval(), 0
     for _ in range(num_rounds):
         local_step += cost.interval
@@ -232,7 +232,7 @@ def test_the_automatic_interval_follows_the_blocked_time(num_rounds, blocked_s, 
     assert cost.interval == interval
 
 
-def test_cpu_time_counts_if_threads_outnumber_cores(monkeypatch, tmp_path):
+def test_automatic_interval_counts_cpu_time_when_cores_are_oversubscribed(monkeypatch, tmp_path):
     def interval(waited_share):
         cost, scheduled = AutoInterval(), tmp_path / "schedstat"
         monkeypatch.setattr("ray_gossip.gossip.pace._SCHEDULED", scheduled)
@@ -255,7 +255,7 @@ def mean_after(seconds):
     return result
 
 
-def test_local_steps_wait_for_a_fast_mean(monkeypatch):
+def test_training_waits_for_result_of_fast_round(monkeypatch):
     monkeypatch.setattr("ray_gossip.gossip.pace._cpu_idle_s", time.monotonic)  # an idle machine
     waiting = RoundWaitPolicy()
     for _ in range(50):
@@ -264,7 +264,7 @@ def test_local_steps_wait_for_a_fast_mean(monkeypatch):
         assert result.done()
 
 
-def test_local_steps_stop_waiting_if_it_costs_too_much(monkeypatch):
+def test_training_stops_waiting_for_rounds_when_cost_is_too_high(monkeypatch):
     monkeypatch.setattr("ray_gossip.gossip.pace._cpu_idle_s", time.monotonic)
     waiting, never, lost = RoundWaitPolicy(), Future(), []
     for _ in range(200):
@@ -272,7 +272,7 @@ def test_local_steps_stop_waiting_if_it_costs_too_much(monkeypatch):
     assert lost == [True] * 16 + [False] * 64 + [True] * 16 + [False] * 104
 
 
-def test_waiting_is_free_on_a_saturated_machine(monkeypatch):
+def test_waiting_for_round_counts_no_cost_on_saturated_machine(monkeypatch):
     monkeypatch.setattr("ray_gossip.gossip.pace._cpu_idle_s", lambda: 0.0)
     waiting = RoundWaitPolicy()
     for _ in range(20):
@@ -281,7 +281,7 @@ def test_waiting_is_free_on_a_saturated_machine(monkeypatch):
         assert result.done()
 
 
-def test_the_measured_cost_sets_only_an_automatic_interval():
+def test_measured_cost_changes_automatic_but_not_fixed_interval():
     pace = RoundTimer(GossipConfig(), position=0.0)
     assert pace.is_due(1.0)
     pace.auto_interval.interval = 7
@@ -291,17 +291,17 @@ def test_the_measured_cost_sets_only_an_automatic_interval():
     assert fixed.is_due(3.0)
 
 
-def test_a_resumed_automatic_interval_starts_at_the_resumed_step():
+def test_automatic_interval_counts_from_resumed_step():
     assert not round_timer_at_step(GossipConfig(), 100).is_due(100.0)
     assert round_timer_at_step(GossipConfig(), 100).is_due(101.0)
 
 
-def test_outer_momentum_defaults_to_a_fixed_interval():
+def test_outer_momentum_defaults_to_fixed_interval():
     """It is designed for many local steps between two rounds."""
     assert RoundTimer(GossipConfig(outer="nesterov"), position=0.0).interval_before(0) == 20
 
 
 @pytest.mark.parametrize("steps", ["often", 0, 2.5])
-def test_invalid_values_of_steps_are_refused(steps):
+def test_invalid_gossip_steps_values_are_rejected(steps):
     with pytest.raises(ConfigError, match=r"gossip\.steps"):
         parse({"gossip": {"steps": steps}})

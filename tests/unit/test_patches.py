@@ -49,7 +49,7 @@ def never_started():
 
 
 @asynchronous
-async def test_a_late_answer_does_not_kill_the_reader_task():
+async def test_response_to_cancelled_call_does_not_kill_reader_task():
     client, pipe, given_up, waiting = never_started(), Pipe(), uuid4(), uuid4()
     for call_id in (given_up, waiting):
         client._pending_calls[call_id] = asyncio.get_running_loop().create_future()
@@ -62,7 +62,7 @@ async def test_a_late_answer_does_not_kill_the_reader_task():
 
 
 @asynchronous
-async def test_a_cancelled_request_leaves_no_task():
+async def test_cancelled_request_leaves_no_handler_task():
     client, pipe, call_id, begun = never_started(), Pipe(), uuid4(), asyncio.Event()
 
     async def answers(data, peer_id):
@@ -96,7 +96,7 @@ class PatchedMet(CleanShutdownMixin, Met):
 
 
 @asynchronous
-async def test_a_part_for_a_round_that_has_ended_is_refused_at_once():
+async def test_tensor_part_for_finished_round_is_rejected_immediately():
     averager = PatchedMet()
     with averager._register_allreduce_group(GroupInfo(b"ended", (), ())):
         averager._running_groups[b"ended"].set_result(None)
@@ -123,7 +123,7 @@ class Protocol:
 
 
 @asynchronous
-async def test_a_peer_with_many_node_ids_does_not_crowd_out_others():
+async def test_peer_with_many_node_ids_cannot_fill_routing_table():
     protocol, others = Protocol(), [PeerID(bytes([number]) * 34) for number in range(4)]
     for peer_id in others + [PeerID(b"stranger" * 4)] * 5000:
         await DHTProtocol.update_routing_table(protocol, DHTID.generate(), peer_id)
@@ -133,7 +133,7 @@ async def test_a_peer_with_many_node_ids_does_not_crowd_out_others():
 
 
 @asynchronous
-async def test_a_restarted_peer_is_known_by_its_new_id_which_nobody_can_steal():
+async def test_routing_table_accepts_new_id_of_restarted_peer_and_rejects_stolen_id():
     protocol, peer, thief = Protocol(), PeerID(b"a" * 34), PeerID(b"b" * 34)
     old, new = DHTID.generate(), DHTID.generate()
     for node_id, peer_id in ((old, peer), (new, peer), (new, thief)):
@@ -146,7 +146,7 @@ async def test_a_restarted_peer_is_known_by_its_new_id_which_nobody_can_steal():
     assert protocol.neighbours() == set()
 
 
-def test_a_repeated_record_does_not_grow_the_heap():
+def test_repeatedly_stored_record_does_not_grow_expiration_heap():
     storage = DHTLocalStorage()
     key, other, now = DHTID.generate(), DHTID.generate(), get_dht_time()
     assert storage.store(other, b"", now + 5.0)
@@ -167,7 +167,7 @@ def clock(monkeypatch):
     return now
 
 
-def test_expired_subkeys_are_dropped_without_a_read(clock):
+def test_expired_subkeys_are_dropped_without_being_read(clock):
     storage, key = DHTLocalStorage(), DHTID.generate()
     storage.store(key, b"", 2000.0, subkey=b"holds")
     for number in range(800):
@@ -177,7 +177,7 @@ def test_expired_subkeys_are_dropped_without_a_read(clock):
     assert len(storage.data[key].value.data) == 1
 
 
-def test_a_resent_old_declaration_does_not_expire_the_newer_one(clock):
+def test_resent_old_declaration_does_not_expire_newer_declaration(clock):
     storage, key = DHTLocalStorage(), DHTID.generate()
     assert storage.store(key, b"later", 1015.0, subkey=b"peer")
     assert not storage.store(key, b"earlier", 1001.0, subkey=b"peer")
@@ -187,7 +187,7 @@ def test_a_resent_old_declaration_does_not_expire_the_newer_one(clock):
 
 
 @asynchronous
-async def test_an_answer_that_names_too_many_nodes_is_cut():
+async def test_find_response_with_too_many_nodes_is_truncated():
     key, names = DHTID.generate(), [(DHTID.generate(), PeerID(b"%d" % number)) for number in range(200)]
     nodes, peers = zip(*((node.to_bytes(), peer.to_bytes()) for node, peer in names), strict=True)
     many = dht_pb2.FindResult(type=dht_pb2.NOT_FOUND, nearest_node_ids=nodes, nearest_peer_ids=peers)
@@ -201,7 +201,7 @@ async def test_an_answer_that_names_too_many_nodes_is_cut():
 
 
 @asynchronous
-async def test_an_oversized_message_ends_its_stream():
+async def test_oversized_stream_message_is_rejected():
     whole, endless = asyncio.StreamReader(), asyncio.StreamReader()
     whole.feed_data(P2P.MESSAGE_MARKER + (4).to_bytes(P2P.HEADER_LEN, P2P.BYTEORDER) + b"\x12\x02ab")
     message, _ = await P2P.receive_protobuf(averaging_pb2.JoinRequest, whole)
@@ -212,19 +212,19 @@ async def test_an_oversized_message_ends_its_stream():
 
 
 @pytest.mark.parametrize(("num_keys", "times"), [(65, 1), (2, 2), (1, 20_000)])
-def test_a_find_request_with_many_or_repeated_keys_is_refused(num_keys, times):
+def test_find_request_with_too_many_or_repeated_keys_is_rejected(num_keys, times):
     request = dht_pb2.FindRequest(keys=[b"%d" % number for number in range(num_keys)] * times)
     with pytest.raises(ValueError, match="once"):
         asyncio.run(DHTProtocol.rpc_find(None, request, None))
 
 
-def test_a_store_request_with_too_many_records_is_refused():
+def test_store_request_with_too_many_records_is_rejected():
     with pytest.raises(ValueError, match="1,000"):
         asyncio.run(DHTProtocol.rpc_store(None, dht_pb2.StoreRequest(keys=[b"1"] * 1001), None))
 
 
 @asynchronous
-async def test_an_incomplete_message_times_out(monkeypatch):
+async def test_receiving_incomplete_message_times_out(monkeypatch):
     monkeypatch.setattr(patches, "_MESSAGE_S", 0.1)
     reader = asyncio.StreamReader()
     reader.feed_data((1000).to_bytes(8, "big") + b"not all of it")
@@ -289,12 +289,12 @@ async def reads_one(stream, context):
 
 
 @pytest.mark.usefixtures("uvloop_policy")
-def test_a_stream_ends_with_its_answer_despite_unread_requests():
+def test_stream_closes_after_response_despite_unread_requests():
     assert asyncio.run(answers_to(reads_one)) == [CANCELLED]
 
 
 @pytest.mark.usefixtures("uvloop_policy")
-def test_the_caller_gets_the_error_of_a_handler():
+def test_stream_handler_error_reaches_caller():
     async def fails(stream, context):
         yield AveragingData(code=AVERAGED_PART)
         raise ValueError("no such model")
@@ -303,7 +303,7 @@ def test_the_caller_gets_the_error_of_a_handler():
 
 
 @pytest.mark.usefixtures("uvloop_policy")
-def test_a_handler_ends_when_the_caller_has_gone():
+def test_stream_handler_stops_when_caller_disconnects():
     ended = []
 
     async def waits(stream, context):

@@ -22,7 +22,7 @@ from ray_gossip.swarm.placement import Placement
         ({"min_peers": 2, "max_replacements": 0}, "swarm.max_replacements"),
     ],
 )
-def test_a_least_number_that_makes_no_sense_is_refused(swarm, says):
+def test_invalid_min_peers_setting_is_rejected(swarm, says):
     with pytest.raises(ConfigError, match=says):
         parse({"swarm": swarm})
 
@@ -33,7 +33,7 @@ class NoLaunchers:
     def prefetch_commands(self, nodes): ...
 
 
-def test_a_place_that_somebody_else_has_given_stays_and_has_no_room_while_its_node_is_gone(monkeypatch):
+def test_external_placement_group_is_kept_and_has_no_room_on_dead_node(monkeypatch):
     places = Placement(parse({}).swarm, object())
     monkeypatch.setattr(placement, "WorkerLaunchers", NoLaunchers)
     monkeypatch.setattr(
@@ -46,7 +46,7 @@ def test_a_place_that_somebody_else_has_given_stays_and_has_no_room_while_its_no
     assert not places.is_placed(0)
 
 
-def test_a_driver_whose_own_node_goes_stops_as_at_a_ctrl_c(monkeypatch):
+def test_draining_driver_node_raises_keyboard_interrupt_once(monkeypatch):
     now, status = [0.0], GetClusterStatusReply()
     nodes = status.cluster_resource_state.node_states
     places = Placement(parse({}).swarm, None)
@@ -106,7 +106,7 @@ class Group:
         return True
 
 
-def test_where_others_are_quicker_all_are_reserved_again(monkeypatch):
+def test_reservation_is_retried_in_full_when_competing_job_takes_resources(monkeypatch):
     """Never a part: two runs would wait for each other."""
     cluster = Cluster(3, others=iter([0.5]))
     monkeypatch.setattr(placement, "placement_group", cluster.placement_group)
@@ -136,7 +136,7 @@ def complaint(config, *nodes):
     return str(refused.value)
 
 
-def test_peers_are_placed_on_the_kind_of_gpu_that_was_asked_for_and_only_there():
+def test_fit_check_counts_only_gpus_of_requested_accelerator_type():
     config = swarm(gpus_per_peer=1, accelerator_type="H100")
     check_swarm_fits(config.swarm, [A100, H100])
     assert num_swarms_that_fit(config.swarm, [A100, H100]) == 1
@@ -171,13 +171,13 @@ def test_swarm_that_fits_exactly_is_not_refused_by_rounding():
     check_swarm_fits(swarm(cpus_per_peer=0.07, num_peers=100).swarm, [{"CPU": 7.0, "GPU": 0.0}])
 
 
-def test_custom_resources_are_counted_on_the_nodes_that_have_them():
+def test_fit_check_rejects_swarm_exceeding_custom_resources():
     check_swarm_fits(swarm(num_peers=4, resources_per_peer={"fast_network": 1}).swarm, [A100, H100])
     line = complaint(swarm(num_peers=5, resources_per_peer={"fast_network": 1}), A100, H100)
     assert line.endswith("lower swarm.num_peers or swarm.resources_per_peer.fast_network")
 
 
-def test_a_local_ray_has_no_custom_resources_and_its_gpus_are_seen_when_it_runs():
+def test_local_fit_check_rejects_custom_resources_and_defers_gpu_check():
     assert "but the cluster has 0" in complaint(
         swarm(num_peers=1, resources_per_peer={"link": 1}), local_machine_resources()
     )
@@ -188,6 +188,6 @@ def test_a_local_ray_has_no_custom_resources_and_its_gpus_are_seen_when_it_runs(
     ("override", "fix"),
     [("swarm.resources_per_peer={GPU: 1}", "swarm.gpus_per_peer"), ("swarm.resources_per_peer={link: 0}", "0.001")],
 )
-def test_a_resource_that_cannot_be_asked_for_is_refused(override, fix):
+def test_invalid_resources_per_peer_is_rejected(override, fix):
     with pytest.raises(ConfigError, match=fix):
         load(None, [override])

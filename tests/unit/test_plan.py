@@ -31,7 +31,7 @@ def planned(capsys, *words):
 
 
 @pytest.mark.parametrize(("num_peers", "group_size"), [(8, 2), (8, 4), (16, 4), (64, 8)])
-def test_random_groups_mix_as_the_closed_form_says(num_peers, group_size):
+def test_random_schedule_forecast_matches_closed_form(num_peers, group_size):
     found = forecast(schedule="random", num_peers=num_peers, group_size=group_size)
     factor = contraction(num_peers, num_peers / group_size)
     before = steady_spread(1.0, factor).before
@@ -41,7 +41,7 @@ def test_random_groups_mix_as_the_closed_form_says(num_peers, group_size):
     assert found.part_sent == 2 * (1 - 1 / group_size)
 
 
-def test_the_contraction_on_a_grid_is_a_range_that_covers_measured_values():
+def test_grid_contraction_range_covers_measured_values():
     """Eight peers in groups of four measured 0.096 to 0.124 on the digits. Random groups do not depend on the data."""
     least, most = forecast(schedule="grid", num_peers=8, group_size=4).contraction
     assert 0.04 < least < 0.08
@@ -50,12 +50,12 @@ def test_the_contraction_on_a_grid_is_a_range_that_covers_measured_values():
     assert most - least < 0.02
 
 
-def test_a_full_grid_agrees_after_as_many_rounds_as_it_has_sides():
+def test_full_grid_reaches_consensus_after_one_round_per_axis():
     assert forecast(schedule="grid", num_peers=64, group_size=4).rounds_to_agree == 3
     assert forecast(schedule="grid", num_peers=64, group_size=4, fragments=5).rounds_to_agree == 15
 
 
-def test_the_forecast_for_fragments_matches_a_direct_simulation():
+def test_forecast_with_fragments_matches_direct_simulation():
     """The state has four fragments, and each round averages one of them."""
     num_peers, size, num_rounds, rng = 16, 256, 600, np.random.default_rng(0)
     values, before, after = np.zeros((4, num_peers, size)), 0.0, 0.0
@@ -72,11 +72,11 @@ def test_the_forecast_for_fragments_matches_a_direct_simulation():
 
 
 @pytest.mark.parametrize(("group_size", "num_rounds"), [(2, 14), (4, 7), (8, 5), (16, 4)])
-def test_a_million_peers_agree_no_sooner_than_the_closed_form_allows(group_size, num_rounds):
+def test_rounds_to_consensus_for_million_peers_match_closed_form_bound(group_size, num_rounds):
     assert forecast(schedule="grid", num_peers=10**6, group_size=group_size).rounds_to_agree == num_rounds
 
 
-def test_heavy_ball_in_pairs_diverges():
+def test_forecast_predicts_divergence_for_heavy_ball_momentum_in_pairs():
     outer = partial(OuterMomentum, lr=0.7, momentum=0.9, nesterov=False)
     found = forecast(schedule="random", num_peers=16, group_size=2, outer=outer)
     assert (found.rounds_to_agree, found.fresh.distance) == (None, math.inf)
@@ -84,7 +84,7 @@ def test_heavy_ball_in_pairs_diverges():
 
 
 @pytest.mark.parametrize("schedule", ["grid", "random", "ring", "all", "local"])
-def test_dissimilar_data_increase_the_distance(schedule):
+def test_non_iid_data_increases_forecast_consensus_distance(schedule):
     found = forecast(schedule=schedule, num_peers=12, group_size=5, peers_per_node=4, fragments=3)
     assert found.fresh.distance >= 0.98 * math.sqrt((3 + 1) / 2), "at least the drift since the last round"
     assert found.lasting.distance > found.fresh.distance
@@ -93,12 +93,12 @@ def test_dissimilar_data_increase_the_distance(schedule):
 
 
 @pytest.mark.parametrize(("compression", "sent"), [("none", 2.0), ("fp16", 1.5), ("int8", 1.25)])
-def test_momentum_is_not_compressed(compression, sent, capsys):
+def test_planned_traffic_counts_momentum_as_uncompressed(compression, sent, capsys):
     words = ("gossip.group_size=2", "gossip.average_momentum=true", f"gossip.compression={compression}")
     assert planned(capsys, *words)["yours"]["sent_bytes"] == sent * 4 * 23_946
 
 
-def test_slow_links_give_advice_with_the_keys_to_set(capsys):
+def test_plan_suggests_config_changes_for_slow_links(capsys):
     slow_link = (*OWN_MODEL, "--bandwidth", "10", "gossip.group_size=4", "--peers", "8")
     found = planned(capsys, *slow_link, "gossip.steps=20")
     assert found["yours"]["round_s"] == pytest.approx(0.01 + 6e6 * 8 / 10e6)
@@ -125,14 +125,14 @@ def test_slow_links_give_advice_with_the_keys_to_set(capsys):
         (["--run", "runs", "gossip.steps=3"], "gossip.steps=3"),
     ],
 )
-def test_a_mistake_gives_one_line_with_the_fix(words, fix, capsys):
+def test_invalid_plan_arguments_print_one_line_error_with_fix(words, fix, capsys):
     assert cli.main(["plan", *words]) == 2
     out, err = capsys.readouterr()
     assert (out, err.count("\n")) == ("", 1)
     assert fix in err
 
 
-def test_a_plot_is_drawn(tmp_path, capsys):
+def test_plot_option_writes_svg_file(tmp_path, capsys):
     planned(capsys, *OWN_MODEL, "--peers", "64", "--plot", str(tmp_path / "plan.svg"))
     assert "<svg" in (tmp_path / "plan.svg").read_text()
 
@@ -153,14 +153,14 @@ def a_run(run_dir, *, averaged_bytes):
     return run_dir
 
 
-def test_a_run_is_measured_with_its_last_model_size_and_without_waiting_time(tmp_path):
+def test_run_measurement_uses_latest_model_size_and_excludes_blocked_time(tmp_path):
     found = measure_run(a_run(tmp_path / "run", averaged_bytes=(0, 20_000)), bytes_per_s=1e9, peers_per_node=1)
     assert found.there.state_bytes == 20_000
     assert found.interval_s == 2.0
     assert found.there.step_s == pytest.approx(0.1)
 
 
-def test_only_rounds_that_name_a_peer_while_it_is_lost_count():
+def test_only_rounds_missing_dead_peer_count_as_lost():
     def failed(peer, at, cause, outcome="failed"):
         return because(replace(report(peer, 5, outcome=outcome), wall_time=at), cause)
 

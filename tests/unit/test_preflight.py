@@ -36,7 +36,7 @@ OF_RUNS = [path for path in sorted((ROOT / "configs").glob("*.yaml")) if "space:
     group_size=st.integers(1, 300),
     data=st.data(),
 )
-def test_it_has_an_answer_for_whatever_may_be_set(schedule, engine, num_peers, group_size, data):
+def test_gossip_settings_check_handles_any_valid_config(schedule, engine, num_peers, group_size, data):
     gossip = {"schedule": schedule, "group_size": group_size}
     if group_size > 1:
         gossip["min_group_size"] = data.draw(st.integers(2, group_size))
@@ -48,7 +48,7 @@ def test_it_has_an_answer_for_whatever_may_be_set(schedule, engine, num_peers, g
 
 
 @given(num_peers=st.integers(17, 300), least=st.integers(2, 300), schedule=st.sampled_from(SCHEDULES))
-def test_what_it_advises_instead_of_an_all_reduce_is_allowed(num_peers, least, schedule):
+def test_suggested_fix_for_all_reduce_finding_is_valid_config(num_peers, least, schedule):
     words = [f"swarm.num_peers={num_peers}", f"gossip.schedule={schedule}"]
     words += [f"gossip.group_size={max(num_peers, least)}", f"gossip.min_group_size={least}"]
     for finding in check_gossip_settings(load(None, words)):
@@ -58,7 +58,7 @@ def test_what_it_advises_instead_of_an_all_reduce_is_allowed(num_peers, least, s
 
 
 @pytest.mark.parametrize(("num_peers", "group_size", "parts"), [(6, 3, 2), (8, 3, 8), (4, 3, 4), (9, 3, 1), (8, 4, 1)])
-def test_robust_groups_that_leave_the_swarm_in_parts_are_told(num_peers, group_size, parts):
+def test_robust_groups_that_partition_swarm_are_reported(num_peers, group_size, parts):
     words = [f"swarm.num_peers={num_peers}", f"gossip.group_size={group_size}", "gossip.robust=clip"]
     found = [finding.problem for finding in check_gossip_settings(load(None, words))]
     assert [f"in {parts} parts" in what for what in found] == [True] * (parts > 1)
@@ -73,7 +73,7 @@ def test_robust_groups_that_leave_the_swarm_in_parts_are_told(num_peers, group_s
         (("gossip.exact_every=1",), "", ()),  # as is asked for
     ],
 )
-def test_exact_rounds_that_cost_more_than_they_look_are_told(words, told, advised):
+def test_unexpectedly_expensive_exact_rounds_are_reported(words, told, advised):
     words = ("swarm.num_peers=16", "gossip.group_size=4", "gossip.exact_every=30", *words)
     found = [*check_gossip_settings(load(None, [*words]))]
     assert [told in finding.problem for finding in found] == [True] * bool(told)
@@ -81,11 +81,11 @@ def test_exact_rounds_that_cost_more_than_they_look_are_told(words, told, advise
 
 
 @pytest.mark.parametrize("path", [None, *OF_RUNS], ids=str)
-def test_what_is_shipped_has_no_findings(path):
+def test_bundled_configs_pass_gossip_settings_check(path):
     assert not [*check_gossip_settings(load(path, []))]
 
 
-def test_doctor_sees_every_finding_and_a_run_raises_the_first(tmp_path):
+def test_config_check_lists_all_findings_and_run_raises_first(tmp_path):
     overrides = ["swarm.num_peers=900", "swarm.cpus_per_peer=64", "data.name=cifar10", f"data.root={tmp_path}"]
     config = load(None, [*overrides, "model.weights=nowhere.pt"])
     errors = [type(finding.error) for finding in check_configs([config], address=None)]
@@ -94,13 +94,13 @@ def test_doctor_sees_every_finding_and_a_run_raises_the_first(tmp_path):
         raise_on_error(check_configs([config], address=None))
 
 
-def test_a_run_starts_despite_findings_about_its_gossip_settings():
+def test_gossip_settings_findings_do_not_raise():
     config = load(None, ["swarm.num_peers=2", "gossip.group_size=4", "gossip.min_group_size=3"])
     (finding,) = raise_on_error(check_gossip_settings(config))
     assert finding.as_json() == {"where": "config", "what": finding.problem, "mend": finding.fix, "is_fatal": True}
 
 
-def test_a_folder_that_holds_a_run_stops_a_new_run_but_only_warns_in_doctor(tmp_path):
+def test_used_run_dir_raises_for_new_run_but_only_warns_in_doctor(tmp_path):
     (tmp_path / "events.jsonl").touch()
     with pytest.raises(ConfigError, match="already holds a run"):
         raise_on_error(check_run_dir(tmp_path))
@@ -151,7 +151,7 @@ def node(**facts):
         (NodeReport(RESOURCES, ray_error="it died"), "cannot run a Ray worker: it died", True),
     ],
 )
-def test_each_problem_of_a_node_is_one_finding_with_a_fix(examined, problem, is_fatal):
+def test_each_node_problem_yields_one_finding_with_fix(examined, problem, is_fatal):
     config = load(None, ["train.loop=mine:train", "swarm.num_peers=4", "swarm.placement=PACK"])
     (finding,) = check_nodes(config, {"healthy": node(), "faulty": examined})
     assert (finding.where, finding.is_fatal) == ("faulty", is_fatal)
@@ -182,7 +182,7 @@ def test_local_run_is_refused_if_no_gpu_has_bfloat16(has_bfloat16, tmp_path, mon
     assert all(re.fullmatch(r"train.precision=bf16, but sim:0 .+ has no bfloat16: use fp16", each) for each in errors)
 
 
-def test_who_is_not_reached_is_named_once_with_those_that_try():
+def test_unreachable_node_is_reported_once_with_all_failed_callers():
     addresses = {"a": ("10.0.0.1", 4001), "b": ("10.0.0.2", 4002), "c": ("10.0.0.3", 4003)}
     links = {who: {"a": "", "b": "", "c": "timed out" if who != "c" else ""} for who in "abc"}
     nodes = {who: NodeReport(RESOURCES, address=addresses[who], dial_errors=links[who]) for who in "abc"}

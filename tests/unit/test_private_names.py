@@ -91,7 +91,7 @@ def listed():
 
 
 @pytest.mark.slow
-def test_architecture_lists_the_private_names_of_others_that_are_used_here_and_no_more():
+def test_architecture_doc_matches_private_third_party_names_in_use():
     used = used_of_others() | taken_over()
     assert used - listed() == set(), "used, but not listed"
     assert listed() - used == set(), "listed, but not used"

@@ -13,7 +13,7 @@ from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError, UserError
 
 
-def test_to_import_it_loads_nothing_heavy():
+def test_importing_package_loads_no_heavy_dependencies():
     program = (
         "import sys, ray_gossip, ray_gossip.config; print({'torch', 'ray', 'hivemind', 'numpy'} & set(sys.modules))"
     )
@@ -21,7 +21,7 @@ def test_to_import_it_loads_nothing_heavy():
     assert done.stdout == "set()\n"
 
 
-def test_all_names_are_there_and_the_package_is_a_command():
+def test_exported_names_exist_and_package_runs_as_module():
     assert issubclass(ray_gossip.ConfigError, ray_gossip.UserError)
     assert all(callable(getattr(ray_gossip, name)) for name in ray_gossip.__all__)
     command = [sys.executable, "-m", "ray_gossip", "--version"]
@@ -29,7 +29,7 @@ def test_all_names_are_there_and_the_package_is_a_command():
     assert ray_gossip.__version__ in done.stdout
 
 
-def test_a_trainers_arguments_go_before_its_config(tmp_path):
+def test_trainer_arguments_override_config_file(tmp_path):
     (tmp_path / "config.yaml").write_text("{swarm: {num_peers: 3, final_s: 9}, model: {name: mlp}}")
     arguments = {"data": "my.data:load", "num_peers": 2, "cpus_per_peer": 0.5, "gpus_per_peer": 0}
     trainer = GossipTrainer(model=lambda: nn.Linear(64, 10), config=tmp_path / "config.yaml", **arguments)
@@ -39,7 +39,7 @@ def test_a_trainers_arguments_go_before_its_config(tmp_path):
     assert GossipTrainer().config == Config()
 
 
-def test_a_loops_arguments_are_those_of_the_config_unless_others_are_given():
+def test_train_loop_config_overrides_loop_args_from_config():
     config = {"train": {"loop": "my.script:main", "loop_args": {"lr": 0.1}}}
     named, handed_over = GossipTrainer(config=config), GossipTrainer(lambda config: None, config=config)
     others = GossipTrainer(lambda config: None, train_loop_config={"lr": 0.2}, config=config)
@@ -57,7 +57,7 @@ def test_a_loops_arguments_are_those_of_the_config_unless_others_are_given():
         ({"data": "nowhere:load"}, "data.factory=nowhere:load"),
     ],
 )
-def test_a_trainers_mistakes_are_told_before_anything_starts(arguments, named, tmp_path):
+def test_invalid_trainer_arguments_raise_before_run_starts(arguments, named, tmp_path):
     with pytest.raises(ConfigError, match=named):
         GossipTrainer(**arguments, run_dir=tmp_path / "run").fit()
     assert not (tmp_path / "run").exists()
@@ -76,7 +76,7 @@ def test_a_trainers_mistakes_are_told_before_anything_starts(arguments, named, t
         (nn.LazyLinear(3), {}, "forward pass"),
     ],
 )
-def test_what_cannot_join_says_so_before_anything_starts(model, options, named):
+def test_join_rejects_invalid_model_or_options_with_one_line_error(model, options, named):
     with pytest.raises(UserError) as error:
         ray_gossip.join(model, **options)
     assert named in str(error.value)
@@ -84,7 +84,7 @@ def test_what_cannot_join_says_so_before_anything_starts(model, options, named):
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
-def test_a_peer_joins_after_the_first_use_of_cuda():
+def test_join_works_after_cuda_is_initialized():
     model = nn.Linear(2, 2).cuda()
     with ray_gossip.join(model) as peer:
         peer.step()

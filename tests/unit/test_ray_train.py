@@ -25,7 +25,7 @@ def loop(config: dict[str, Any]) -> None:
     """Trains nothing."""
 
 
-def test_a_scaling_config_is_the_swarm() -> None:
+def test_scaling_config_maps_to_swarm_config() -> None:
     scaling = ScalingConfig(
         num_workers=3,
         use_gpu=True,
@@ -45,31 +45,31 @@ def test_a_scaling_config_is_the_swarm() -> None:
     assert translate_scaling_config(None) == {}
 
 
-def test_a_swarm_that_does_not_fit_is_told_in_the_words_in_which_it_was_given(tmp_path: Path) -> None:
+def test_resource_error_uses_scaling_config_argument_names(tmp_path: Path) -> None:
     trainer = GossipTrainer(loop, scaling_config=ScalingConfig(num_workers=1000), run_dir=tmp_path / "run")
     with pytest.raises(ResourceError, match=r"needs 1,000 CPUs .*resources_per_worker=\{'CPU': 0\.25\}$"):
         trainer.fit()
 
 
-def test_a_run_config_is_the_folder() -> None:
+def test_run_config_maps_to_run_dir() -> None:
     assert run_dir_from_run_config(None) is None
     assert run_dir_from_run_config(RunConfig(name="a")) == Path.home() / "ray_results" / "a"
     assert run_dir_from_run_config(RunConfig(name="a", storage_path="/data")) == Path("/data/a")
 
 
 @pytest.mark.parametrize(("most", "replacements"), [(0, 0), (2, 2), (-1, 1_000_000_000)])
-def test_max_failures_is_how_often_a_peer_is_replaced(most: int, replacements: int) -> None:
+def test_max_failures_maps_to_max_replacements(most: int, replacements: int) -> None:
     run = RunConfig(name="a", failure_config=FailureConfig(max_failures=most))
     assert GossipTrainer(loop, run_config=run).config.max_replacements == replacements
 
 
-def test_an_elastic_number_of_workers_is_the_least_and_the_most_of_peers() -> None:
+def test_elastic_num_workers_maps_to_min_peers_and_num_peers() -> None:
     run = RunConfig(name="a", failure_config=FailureConfig(max_failures=3))
     swarm = GossipTrainer(loop, scaling_config=ScalingConfig(num_workers=(1, 4)), run_config=run).config.swarm
     assert (swarm.min_peers, swarm.num_peers) == (1, 4)
 
 
-def test_a_checkpoint_config_says_which_are_kept() -> None:
+def test_checkpoint_config_maps_to_retention_settings() -> None:
     best = CheckpointConfig(num_to_keep=5, checkpoint_score_attribute="loss", checkpoint_score_order="min")
     checkpoint = GossipTrainer(loop, run_config=RunConfig(name="a", checkpoint_config=best)).config.checkpoint
     assert (checkpoint.keep, checkpoint.best_by) == (5, "min:loss")
@@ -77,7 +77,7 @@ def test_a_checkpoint_config_says_which_are_kept() -> None:
     assert (checkpoint.keep, checkpoint.best_by) == (2, None)
 
 
-def test_the_loop_and_its_argument_stand_in_the_config_where_they_are_plain() -> None:
+def test_config_records_loop_name_and_only_serializable_loop_args() -> None:
     plain = GossipTrainer(loop, train_loop_config={"lr": 0.1}).config.train
     assert (plain.loop, plain.loop_args) == ("tests.unit.test_ray_train:loop", {"lr": 0.1})
     other = GossipTrainer(loop, train_loop_config={"data": object()}).config.train
@@ -107,13 +107,13 @@ def test_the_loop_and_its_argument_stand_in_the_config_where_they_are_plain() ->
         ({"config": {"engine": "hivemind"}}, "engine=hivemind needs the optimizer, which train.loop keeps to itself"),
     ],
 )
-def test_what_has_no_meaning_is_refused_in_a_line(arguments: dict[str, Any], line: str) -> None:
+def test_unsupported_ray_train_options_are_rejected_with_one_line_error(arguments: dict[str, Any], line: str) -> None:
     with pytest.raises(ConfigError, match=line) as error:
         GossipTrainer(loop, **arguments)
     assert "\n" not in str(error.value)
 
 
-def test_what_a_loop_calls_of_ray_train_is_known() -> None:
+def test_errors_raised_by_ray_train_calls_are_recognized() -> None:
     for call, is_of_theirs in ((lambda: ray.train.report({"loss": 1.0}), True), (lambda: 1 / 0, False)):
         with pytest.raises((RuntimeError, ZeroDivisionError)) as error:
             call()
@@ -141,17 +141,19 @@ def generator(config: dict[str, Any]) -> Iterator[int]:
         (loop, {"run_config": RunConfig(name="../x", storage_path="/data")}, "is not the name of a single folder"),
     ],
 )
-def test_what_cannot_run_is_refused_before_anything_starts(function: Any, arguments: dict[str, Any], line: str) -> None:
+def test_invalid_loop_or_config_objects_are_rejected_at_construction(
+    function: Any, arguments: dict[str, Any], line: str
+) -> None:
     with pytest.raises(ConfigError, match=line):
         GossipTrainer(function, **arguments)
 
 
-def test_the_argument_of_a_loop_may_be_anything() -> None:
+def test_train_loop_config_accepts_tensors_and_arrays() -> None:
     for argument in (torch.ones(3), np.ones(3)):
         assert GossipTrainer(loop, train_loop_config=argument).config.train.loop_args == {}
 
 
-def test_a_loop_that_is_none_is_refused() -> None:
+def test_non_callable_train_loop_is_rejected() -> None:
     with pytest.raises(ConfigError, match="train_loop_per_worker is a int, not a function that trains"):
         GossipTrainer(3)  # type: ignore[arg-type]
 
@@ -168,25 +170,25 @@ finally:
 """
 
 
-def test_a_script_that_gets_sigterm_ends_in_order() -> None:
+def test_script_runs_cleanup_and_exits_on_sigterm() -> None:
     done = subprocess.run([sys.executable, "-c", ENDS], capture_output=True, text=True, check=False, timeout=100.0)
     assert (done.returncode, done.stdout) == (128 + signal.SIGTERM, "in order True\n"), done
 
 
-def test_a_notebook_that_is_connected_by_ray_client_is_told_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fit_rejects_ray_client_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ray.util.client.ray.is_connected", lambda: True)
     with pytest.raises(ConfigError, match="cannot drive a swarm through Ray Client"):
         GossipTrainer(verbose=False).fit()
 
 
-def test_a_run_config_without_a_name_leaves_the_folder_to_the_trial() -> None:
+def test_run_config_without_name_or_storage_path_specifies_no_folder() -> None:
     assert has_default_run_dir(None)
     assert has_default_run_dir(RunConfig(failure_config=FailureConfig(max_failures=3)))
     assert not has_default_run_dir(RunConfig(name="a"))
     assert not has_default_run_dir(RunConfig(storage_path="/data"))
 
 
-def test_a_name_that_ray_train_has_made_up_is_a_new_folder_for_each_run_and_nothing_to_go_on_with(
+def test_unnamed_run_config_gets_new_folder_per_run_and_cannot_resume(
     tmp_path: Path,
 ) -> None:
     run = RunConfig(storage_path=str(tmp_path))

@@ -87,7 +87,7 @@ async def gather(tasks, names):
 
 @pytest.mark.parametrize("names", ["AB", "ABC", "ABCD"])
 @pytest.mark.parametrize("stage", [Stage(False, 3), Stage(True, 0)], ids=["usual", "final"])
-def test_a_group_meets_although_its_leader_is_briefly_unreachable(names, stage):
+def test_group_forms_when_leader_is_briefly_unreachable(names, stage):
     """Otherwise two leaders would each wait for members that are waiting at the other."""
 
     async def test():
@@ -102,7 +102,7 @@ def test_a_group_meets_although_its_leader_is_briefly_unreachable(names, stage):
 
 
 @asynchronous
-async def test_a_member_that_cannot_reach_the_leader_for_a_while_meets_it_later():
+async def test_member_with_broken_link_joins_leader_after_link_recovers():
     """It leads its own meeting meanwhile, while later members go to the first leader."""
     network, stage = Network("ABC"), Stage(False, 3)
     network.down = {("B", "A")}
@@ -119,7 +119,7 @@ async def test_a_member_that_cannot_reach_the_leader_for_a_while_meets_it_later(
     ids=["exact", "final"],
 )
 @asynchronous
-async def test_nobody_waits_for_a_peer_that_has_ended_the_round(met_at, next_stage, is_last):
+async def test_group_does_not_wait_for_peer_that_finished_round(met_at, next_stage, is_last):
     network = Network("AB")
     await asyncio.gather(*(network.attend(name, met_at) for name in "AB"))
     network.peers["B"].mark_round_ended(is_last=is_last)
@@ -128,7 +128,7 @@ async def test_nobody_waits_for_a_peer_that_has_ended_the_round(met_at, next_sta
 
 
 @asynchronous
-async def test_a_leader_that_restarts_in_a_final_meeting_is_joined_again():
+async def test_members_rejoin_restarted_leader_in_final_round():
     network, stage = Network("ABC"), Stage(True, 0)
     first, second = (asyncio.create_task(network.attend(name, stage)) for name in "AB")
     await asyncio.sleep(PROBE_S / 2)
@@ -144,7 +144,7 @@ async def test_a_leader_that_restarts_in_a_final_meeting_is_joined_again():
 
 @pytest.mark.parametrize("odd", "ABC")
 @asynchronous
-async def test_nobody_averages_with_a_peer_of_another_model(odd):
+async def test_peer_with_different_model_is_excluded_from_group(odd):
     """It may briefly lead a meeting of the same group, until it learns that the others average something else."""
     network = Network("ABC", odd=odd)
     network.slow = {odd}
@@ -174,7 +174,7 @@ async def refusals(tasks):
 
 
 @asynchronous
-async def test_a_peer_that_opens_endless_meetings_does_not_block_others():
+async def test_flood_of_meeting_requests_does_not_block_other_peers():
     network = Network("AB")
     leader = network.peers["A"]
     greedy = [come(leader, "Z", round, "AZ") for round in range(1000, 1100)]
@@ -189,7 +189,7 @@ async def test_a_peer_that_opens_endless_meetings_does_not_block_others():
 
 
 @asynchronous
-async def test_a_group_larger_than_the_swarm_is_refused():
+async def test_group_larger_than_swarm_is_rejected():
     leader = Network("AB").peers["A"]
     group = ["A", "Z", *(f"nobody {number}" for number in range(9000))]
     assert await refusals([come(leader, "Z", 5, group)]) == ["a group of 9002 is larger than this swarm"]
@@ -233,7 +233,7 @@ class Peers:
 
 
 @simulated
-async def test_all_ready_members_get_the_same_group_in_every_round():
+async def test_ready_check_gives_all_members_same_group_in_every_round():
     peers = Peers("ABCD")
     orders = set()
     for round in range(50):
@@ -248,7 +248,7 @@ async def test_all_ready_members_get_the_same_group_in_every_round():
 
 
 @simulated
-async def test_a_ready_peer_calls_the_others():
+async def test_ready_peer_notifies_other_group_members():
     peers = Peers("AB")
     first = asyncio.create_task(peers.come("A", FIRST, "AB"))
     await asyncio.sleep(0.1)
@@ -257,7 +257,7 @@ async def test_a_ready_peer_calls_the_others():
 
 
 @simulated
-async def test_a_peer_with_another_view_is_not_waited_for():
+async def test_ready_check_fails_fast_when_members_disagree_on_group():
     peers, now = Peers("ABC"), asyncio.get_running_loop().time
     started = now()
     views = {"A": "ABC", "B": "ABC", "C": "BC"}
@@ -267,7 +267,7 @@ async def test_a_peer_with_another_view_is_not_waited_for():
 
 
 @simulated
-async def test_a_peer_that_cannot_come_is_not_waited_for():
+async def test_ready_check_fails_fast_when_member_is_busy():
     peers, now = Peers("AB", excuses={"B": Cause(Code.BUSY, "9")}), asyncio.get_running_loop().time
     started = now()
     assert await peers.come("A", FIRST, "AB") is None
@@ -276,7 +276,7 @@ async def test_a_peer_that_cannot_come_is_not_waited_for():
 
 
 @simulated
-async def test_a_lost_peer_is_not_waited_for():
+async def test_ready_check_fails_fast_when_member_is_lost():
     peers, now = Peers("AB"), asyncio.get_running_loop().time
     started = now()
     asyncio.get_running_loop().call_later(0.1, peers.checks["A"].on_ready_message, "B", None)
@@ -285,7 +285,7 @@ async def test_a_lost_peer_is_not_waited_for():
 
 
 @simulated
-async def test_a_silent_peer_is_waited_for_until_the_timeout():
+async def test_ready_check_waits_for_silent_member_until_timeout():
     peers, now = Peers("ABC"), asyncio.get_running_loop().time
     peers.lost.add("C")
     started = now()
@@ -297,7 +297,7 @@ async def test_a_silent_peer_is_waited_for_until_the_timeout():
     assert found[0] == found[1], "messages of the previous round are ignored"
 
 
-def test_the_ready_check_waits_longer_on_a_far_link():
+def test_ready_check_waits_longer_on_high_latency_link():
     async def attend():
         sent = []
         peer = Rendezvous(

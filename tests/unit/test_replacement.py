@@ -28,7 +28,7 @@ def lose(cluster, index):
     return lost
 
 
-def test_the_first_replacement_comes_at_once_and_each_further_one_later():
+def test_first_replacement_is_immediate_and_later_ones_back_off_exponentially():
     with training_cluster(max_replacements=5) as cluster:
         pauses = []
         for _ in range(5):
@@ -47,7 +47,7 @@ def test_the_first_replacement_comes_at_once_and_each_further_one_later():
     total=st.integers(0, 9),
     losses=st.lists(st.tuples(st.integers(0, 3), st.booleans()), max_size=60),
 )
-def test_no_sequence_of_losses_exceeds_the_budget(per_peer, total, losses):
+def test_replacements_never_exceed_per_peer_or_per_run_limit(per_peer, total, losses):
     with training_cluster(num_peers=5, max_replacements=per_peer, max_replacements_per_run=total) as cluster:
         num_given, consecutive = 0, dict.fromkeys(range(4), 0)
         for index, trains_first in losses:
@@ -63,7 +63,7 @@ def test_no_sequence_of_losses_exceeds_the_budget(per_peer, total, losses):
     assert num_given <= total
 
 
-def test_machines_may_come_and_go_for_weeks():
+def test_replacement_limits_reset_after_stable_training():
     with training_cluster(num_peers=5, max_replacements=1, max_replacements_per_run=2) as cluster:
         for _ in range(100):
             cluster.now += 3601.0
@@ -80,7 +80,7 @@ def test_machines_may_come_and_go_for_weeks():
         assert lost.cause.splitlines()[0] == "its process died; swarm.max_replacements_per_run=2 is used up"
 
 
-def test_a_stop_cancels_replacements():
+def test_stop_cancels_pending_replacements():
     with training_cluster(num_peers=3) as cluster:
         cluster.nodes[2] = None
         cluster.actors[2].die()
@@ -94,7 +94,7 @@ def test_a_stop_cancels_replacements():
     assert [actor.incarnation for actor in cluster.actors.values()] == [0, 0, 0]
 
 
-def test_a_replacement_that_has_no_model_yet_ends_with_the_last_training_peer():
+def test_replacement_without_model_is_killed_when_last_training_peer_dies():
     with training_cluster(num_peers=2) as cluster:
         cluster.replacements_join = False
         for index in (0, 1):
@@ -106,7 +106,7 @@ def test_a_replacement_that_has_no_model_yet_ends_with_the_last_training_peer():
     assert [notice.peer_index for notice in cluster.reported(Notice)] == [0, 1]
 
 
-def test_a_user_error_at_the_start_of_a_replacement_is_retried_while_others_train():
+def test_replacement_startup_error_is_retried_while_other_peers_train():
     with training_cluster(num_peers=2, max_replacements=10) as cluster:
         cluster.start_failures[1] = PeerFailure.from_exception(DataError("the disk is full"))
         cluster.actors[1].die()
@@ -115,7 +115,7 @@ def test_a_user_error_at_the_start_of_a_replacement_is_retried_while_others_trai
     assert not cluster.supervisor.has_permanent_error
 
 
-def test_loops_and_shipped_hivemind_have_no_replacements_unless_asked_for():
+def test_custom_loops_and_hivemind_engine_default_to_no_replacements():
     assert parse({}).max_replacements == 3
     assert parse({"train": {"loop": "mine:main"}}).max_replacements == 0
     assert parse({"train": {"loop": "mine:main"}, "swarm": {"max_replacements": 2}}).max_replacements == 2
@@ -126,7 +126,7 @@ def member(name, index, incarnation=0):
     return Member(peer_id=name, peer_index=index, incarnation=incarnation)
 
 
-def test_a_replacement_takes_the_place_of_its_predecessor_as_soon_as_it_is_declared():
+def test_declared_replacement_supersedes_predecessor_in_member_list():
     dead, replacement, other = member("A", 0), member("B", 0, 1), member("C", 1)
     assert build_view([(dead, 9.0), (other, 9.0)], other).members == (dead, other)
     for own in (other, replacement):
@@ -136,7 +136,7 @@ def test_a_replacement_takes_the_place_of_its_predecessor_as_soon_as_it_is_decla
     )
 
 
-def test_that_nobody_is_met_while_the_only_other_peer_comes_in_again_is_no_trouble():
+def test_rounds_alone_right_after_replacement_cause_no_warning():
     for seconds, told in ((0.2, False), (5.0, True)):
         swarm = Watched(2)
         swarm.see([replace(started(1, wall_time=1010.0), incarnation=1), progress(1, 5, wall_time=1010.1)])

@@ -38,7 +38,7 @@ def one_liar(draw):
 @pytest.mark.parametrize("rule", RULES)
 @given(group=one_liar())
 @settings(max_examples=300, deadline=None)
-def test_one_liar_moves_the_mean_by_no_more_than_honest_peers_are_apart(rule, group):
+def test_one_malicious_peer_has_bounded_effect_on_robust_mean(rule, group):
     parts, liar = group
     honest = torch.cat([parts[:liar], parts[liar + 1 :]])
     found = robust_mean(rule, parts).values
@@ -58,7 +58,7 @@ def test_one_liar_moves_the_mean_by_no_more_than_honest_peers_are_apart(rule, gr
 @pytest.mark.parametrize("rule", RULES)
 @given(group=one_liar(), shift=VALUES, order=st.randoms(use_true_random=False))
 @settings(max_examples=100, deadline=None)
-def test_neither_the_order_nor_a_common_shift_matters(rule, group, shift, order):
+def test_robust_mean_is_permutation_invariant_and_shift_equivariant(rule, group, shift, order):
     parts, _ = group
     parts = parts.clamp(-1e6, 1e6).nan_to_num().double()  # otherwise rounding exceeds the tolerance
     whole = robust_mean(rule, parts)
@@ -71,7 +71,7 @@ def test_neither_the_order_nor_a_common_shift_matters(rule, group, shift, order)
 
 
 @given(st.integers(3, 16), st.integers(0, 2**32))
-def test_without_outliers_clipping_is_the_plain_mean(num_peers, seed):
+def test_clipped_mean_equals_plain_mean_without_outliers(num_peers, seed):
     parts = torch.randn(num_peers, 2000, generator=torch.Generator().manual_seed(seed))
     found = robust_mean("clip", parts)
     assert torch.equal(found.values, parts.mean(dim=0))
@@ -87,7 +87,7 @@ def test_outliers_and_non_finite_rows_are_reported(rule):
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_identical_peers_are_unmoved_by_an_outlier(rule):
+def test_robust_mean_of_identical_peers_ignores_outlier(rule):
     parts = torch.ones(4, 10)
     assert torch.equal(robust_mean(rule, parts).values, torch.ones(10))
     parts[2] = 5.0
@@ -106,13 +106,13 @@ def test_identical_peers_are_unmoved_by_an_outlier(rule):
         ({"gossip": {"robust": "clip"}, "engine": "hivemind"}, "engine=gossip"),
     ],
 )
-def test_settings_that_cannot_outvote_a_liar_are_refused(config, key):
+def test_settings_incompatible_with_robust_mean_are_rejected(config, key):
     with pytest.raises(ConfigError, match=key):
         parse(config)
 
 
 @pytest.mark.parametrize("group_size", [3, 4, 5, 8])
-def test_no_group_of_an_exact_round_is_too_small_for_a_robust_mean(group_size):
+def test_exact_round_groups_are_large_enough_for_robust_mean(group_size):
     """Otherwise a pair would skip its stage, and the swarm's mean would move."""
     gossip = GossipConfig(robust="clip", group_size=group_size, exact_every=1)
     rounds = SimpleNamespace(_gossip=gossip, _is_exact_round=lambda _: True)

@@ -204,7 +204,7 @@ def test_every_sample_is_seen_once_per_epoch_while_peers_join_and_leave(world):
 
 
 @pytest.mark.parametrize("world", SEEDS, indirect=True)
-def test_only_the_last_seconds_of_a_killed_peer_are_repeated(world):
+def test_only_last_samples_of_killed_peer_are_repeated(world):
     num_epochs, again = 5, 0
     num_initial_peers = start(world, num_epochs=num_epochs)
 
@@ -234,7 +234,7 @@ def alone(num_samples, *, seed=0, shuffle=True):
 
 
 @pytest.mark.parametrize("num_samples", [1, 7, 5000, 9001])
-def test_a_single_peer_sees_everything_once_per_epoch_in_a_new_order(num_samples):
+def test_single_peer_sees_every_sample_once_per_epoch_in_new_order(num_samples):
     sampler = alone(num_samples)
     assert len(sampler) == num_samples
     epochs = [list(sampler) for _ in range(3)]
@@ -244,7 +244,7 @@ def test_a_single_peer_sees_everything_once_per_epoch_in_a_new_order(num_samples
     assert list(alone(num_samples, seed=1)) != epochs[0] or num_samples == 1
 
 
-def test_blocks_are_balanced_and_move_only_to_or_from_a_changed_peer():
+def test_block_assignment_is_balanced_and_changes_minimally_with_membership():
     layout = EpochLayout(4096, num_initial_peers=4, seed=0)
     for epoch in range(3):
         four = layout.block_owners(epoch, [0, 1, 2, 3])
@@ -258,7 +258,7 @@ def test_blocks_are_balanced_and_move_only_to_or_from_a_changed_peer():
 
 @pytest.mark.parametrize("num_samples", [50, 10_000])  # blocks of one sample, and of several
 @pytest.mark.parametrize("cut", [0, 1, 31, 49, 50, 75])
-def test_a_saved_position_resumes_at_the_next_sample(num_samples, cut):
+def test_loaded_sampler_resumes_at_next_sample(num_samples, cut):
     def taken(sampler, num):
         endless = (index for _ in iter(int, 1) for index in sampler)
         return list(islice(endless, num))
@@ -277,7 +277,7 @@ def test_a_saved_position_resumes_at_the_next_sample(num_samples, cut):
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-def test_prefetched_samples_are_seen_after_a_resume_although_others_think_them_begun(is_first):
+def test_prefetched_samples_are_yielded_after_resume_from_merged_states(is_first):
     ahead, other, later = (alone(100) for _ in range(3))
     taken = list(islice(ahead, 10))
     other.load_state_dict(ahead.state_dict())
@@ -291,7 +291,7 @@ def test_prefetched_samples_are_seen_after_a_resume_although_others_think_them_b
     assert list(again) == seen
 
 
-def test_the_saved_format_is_stable():
+def test_sampler_state_dict_format_is_stable():
     sampler = alone(10, shuffle=False)
     list(islice(sampler, 3))
     layout = {"num_samples": 10, "founders": 1, "seed": 0, "shuffle": False}
@@ -303,7 +303,7 @@ OFFSETS = [[[1]], [["a", 1, 2]], [[0, 4, 99]], [[0, 11, 0]], [[-1, 0, 0]]]
 
 
 @pytest.mark.parametrize("damage", [*DAMAGES, *({"offsets": each} for each in OFFSETS)])
-def test_a_damaged_or_foreign_state_is_refused(damage):
+def test_corrupt_or_mismatched_sampler_state_is_rejected(damage):
     sampler = alone(10)
     for state in ({**sampler.state_dict(), **damage}, {}, None):
         with pytest.raises(UserError, match="damaged"):
@@ -312,7 +312,7 @@ def test_a_damaged_or_foreign_state_is_refused(damage):
         alone(11).load_state_dict(sampler.state_dict())
 
 
-def test_peers_with_data_sets_of_different_sizes_are_refused():
+def test_peers_with_different_dataset_sizes_are_rejected():
     swarm = Swarm(2)
     other = BlockTracker(EpochLayout(60, num_initial_peers=2, seed=0), own=1)
     swarm.change(1, note=encode_progress([other.progress_to_publish()]))
@@ -320,7 +320,7 @@ def test_peers_with_data_sets_of_different_sizes_are_refused():
         list(swarm.samplers[0])
 
 
-def test_after_a_resume_each_peer_waits_for_the_progress_of_the_others():
+def test_resumed_sampler_waits_for_progress_of_other_peers():
     """Each peer has loaded only its own progress."""
     own = Member(peer_id="0", peer_index=0)
     before = BlockTracker(EpochLayout(100, num_initial_peers=2, seed=0), own=1, members=[0, 1])
@@ -339,14 +339,14 @@ def test_after_a_resume_each_peer_waits_for_the_progress_of_the_others():
     assert len(views) == 1
 
 
-def test_a_peer_that_has_left_gets_no_samples():
+def test_sampler_raises_after_peer_has_left():
     swarm = Swarm(1)
     swarm.shares[0].publish_final_progress()
     with pytest.raises(UserError, match="this peer has left"):
         list(swarm.samplers[0])
 
 
-def test_an_interrupted_epoch_continues_and_epochs_skips_finished_ones():
+def test_sampler_continues_interrupted_epoch_and_skips_finished_epochs():
     sampler = alone(10)
     first = [index for _, index in zip(range(4), sampler, strict=False)]
     assert sampler.epoch == 0
@@ -357,7 +357,7 @@ def test_an_interrupted_epoch_continues_and_epochs_skips_finished_ones():
         list(alone(10).epochs(2))
 
 
-def test_set_epoch_works_as_in_distributed_sampler():
+def test_set_epoch_selects_epoch_without_repeating_seen_samples():
     sampler, other = alone(10), alone(10)
     sampler.set_epoch(0)
     assert list(sampler) == list(other)
@@ -367,7 +367,7 @@ def test_set_epoch_works_as_in_distributed_sampler():
         sampler.set_epoch(-1)
 
 
-def test_it_works_with_a_data_loader():
+def test_sampler_works_with_data_loader():
     data = torch.utils.data.TensorDataset(torch.arange(10.0))
     loader = DataLoader(data, sampler=alone(10), batch_size=4)
     assert len(loader) == 3
@@ -379,7 +379,7 @@ class Numbers(IterableDataset[int]):
         return iter(range(20))
 
 
-def test_a_stream_is_split_among_peers_and_loader_workers():
+def test_iterable_dataset_is_split_among_peers_and_loader_workers():
     streams = [PeerStream(Numbers(), own=index, members=lambda: (0, 1, 4)) for index in (0, 1, 4)]
     assert [list(stream) for stream in streams] == [list(range(start, 20, 3)) for start in range(3)]
     loaded = [DataLoader(stream, batch_size=None, num_workers=2) for stream in streams]
@@ -411,7 +411,7 @@ class Swarm:
 
 
 @pytest.mark.parametrize("has_finished", [False, True])
-def test_samples_that_a_faster_peer_saw_after_its_save_are_seen_again_after_a_crash(has_finished):
+def test_samples_seen_after_checkpoint_are_repeated_after_crash(has_finished):
     """A slower peer, which saves later, knows of those samples, and of those of a third peer that has left."""
     swarm = Swarm(3)
     fast, slow, gone = swarm.samplers
@@ -436,7 +436,7 @@ def test_samples_that_a_faster_peer_saw_after_its_save_are_seen_again_after_a_cr
     assert sorted(seen) == list(range(NUM_SAMPLES))
 
 
-def test_the_remainder_of_a_finished_epoch_survives_a_second_resume():
+def test_unseen_samples_at_epoch_end_survive_second_resume():
     def resumed(state):
         (sampler,) = Swarm(1).samplers
         sampler.load_state_dict(state)
@@ -449,14 +449,14 @@ def test_the_remainder_of_a_finished_epoch_survives_a_second_resume():
     assert list(resumed(again.state_dict(seen=0))) == seen[-10:]
 
 
-def test_the_order_does_not_depend_on_the_default_device():
+def test_sample_order_does_not_depend_on_default_device():
     layouts = [EpochLayout(10, num_initial_peers=2, seed=0, shuffle=shuffle) for shuffle in (True, False)]
     orders = [layout.sample_order(1).tolist() for layout in layouts]
     with torch.device("meta"):  # stands in for "cuda"
         assert [layout.sample_order(1).tolist() for layout in layouts] == orders
 
 
-def test_progress_of_another_layout_and_malformed_progress_are_ignored():
+def test_malformed_or_mismatched_progress_is_ignored():
     ours, theirs = (BlockTracker(EpochLayout(num, num_initial_peers=2, seed=0), own=0) for num in (10, 11))
     theirs.mark_begun((0, 3))
     ours.merge_progress(theirs.progress_to_publish())
@@ -470,7 +470,7 @@ def test_progress_of_another_layout_and_malformed_progress_are_ignored():
     assert decode_progress(zlib.compress(b" " * (blocks._MAX_BYTES + 1))) == []
 
 
-def test_a_peer_that_is_far_ahead_publishes_as_many_epochs_as_fit():
+def test_published_progress_keeps_earliest_epochs_within_size_limit():
     """One initial peer is missing, so its blocks are assigned at random and compress badly."""
     layout = EpochLayout(10_000, num_initial_peers=3, seed=0)
     ahead = BlockTracker(layout, own=0, members=[1])
@@ -502,7 +502,7 @@ class CountingTracker(BlockTracker):
         return progress
 
 
-def test_the_cost_per_block_does_not_grow_with_a_peers_lead():
+def test_cost_per_block_stays_constant_when_peer_is_many_epochs_ahead():
     """The other peer has not begun anything."""
     ahead = CountingTracker(EpochLayout(1_000, num_initial_peers=3, seed=0), own=0, members=[1])
     looked_at, published = [], []

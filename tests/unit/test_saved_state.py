@@ -50,7 +50,7 @@ def saved_at(local_step, *, then):
     return state, list(origin.model_state_dict().values())
 
 
-def test_what_is_drawn_in_training_follows_from_the_seed():
+def test_training_randomness_is_determined_by_seed():
     trained = []
     for numbers in ((0, 1), (0, 1), (0, 2), (1, 1)):
         stepping = trainer()
@@ -64,7 +64,7 @@ def test_what_is_drawn_in_training_follows_from_the_seed():
 
 
 @pytest.mark.parametrize("local_step", [0, 7, 50])  # an epoch has 44.8 batches
-def test_it_goes_on_bit_for_bit(local_step):
+def test_resumed_trainer_matches_uninterrupted_run_bitwise(local_step):
     state, expected = saved_at(local_step, then=30)
     torch.manual_seed(99), random.seed(99), np.random.seed(99)
     replacement = trainer()
@@ -77,7 +77,7 @@ def test_it_goes_on_bit_for_bit(local_step):
     assert replacement.samples == 32 * (local_step + 30)
 
 
-def test_it_goes_on_bit_for_bit_in_a_shard_that_it_was_dealt_on_the_way():
+def test_resume_after_resharding_matches_uninterrupted_run_bitwise():
     shard = EVERYTHING[::3]
     torch.manual_seed(0), random.seed(0), np.random.seed(0)
     origin, replacement = trainer(), trainer()
@@ -93,7 +93,7 @@ def test_it_goes_on_bit_for_bit_in_a_shard_that_it_was_dealt_on_the_way():
     assert all(map(torch.equal, replacement.model_state_dict().values(), origin.model_state_dict().values()))
 
 
-def test_with_other_samples_it_begins_them_and_counts_what_it_is_told():
+def test_resume_on_different_shard_restarts_batches_and_uses_given_sample_count():
     state, _ = saved_at(7, then=0)
     replacement = trainer()
     replacement.set_shard(EVERYTHING[::3])

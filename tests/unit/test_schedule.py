@@ -27,7 +27,7 @@ def _spread_left(schedule: str, num_members: int, group_size: int, rounds: range
 
 
 @given(schedule=st.sampled_from(SCHEDULES), num_nodes=st.integers(1, 7), **SWARMS, **MOMENTS)
-def test_every_member_meets_in_exactly_one_group_of_the_allowed_size(
+def test_every_member_is_in_exactly_one_group_of_allowed_size(
     schedule: str, num_nodes: int, num_members: int, group_size: int, round: int, seed: int
 ) -> None:
     nodes = [f"node{position % num_nodes}" for position in range(num_members)]
@@ -40,7 +40,7 @@ def test_every_member_meets_in_exactly_one_group_of_the_allowed_size(
 
 
 @given(schedule=st.sampled_from(("random", "ring")), **SWARMS, **MOMENTS)
-def test_groups_are_as_few_and_as_equal_as_possible(
+def test_groups_are_minimal_in_number_and_balanced_in_size(
     schedule: str, num_members: int, group_size: int, round: int, seed: int
 ) -> None:
     met = groups_for_round(schedule, round=round, num_members=num_members, group_size=group_size, seed=seed)
@@ -49,7 +49,7 @@ def test_groups_are_as_few_and_as_equal_as_possible(
     assert max(sizes) - min(sizes) <= 1
 
 
-def test_every_machine_and_version_computes_the_same_groups() -> None:
+def test_groups_match_pinned_reference_values() -> None:
     random = groups_for_round("random", round=3, num_members=10, group_size=4, seed=7)
     assert random == ((0, 6, 9), (1, 5, 8), (2, 3, 4, 7))
     grid = groups_for_round("grid", round=5, num_members=11, group_size=4)
@@ -60,7 +60,9 @@ def test_every_machine_and_version_computes_the_same_groups() -> None:
 
 
 @given(schedule=st.sampled_from(("random", "grid", "ring", "all")), **SWARMS, **MOMENTS)
-def test_a_member_finds_its_own_group(schedule: str, num_members: int, group_size: int, round: int, seed: int) -> None:
+def test_group_of_returns_scheduled_group_containing_member(
+    schedule: str, num_members: int, group_size: int, round: int, seed: int
+) -> None:
     met = groups_for_round(schedule, round=round, num_members=num_members, group_size=group_size, seed=seed)
     last = num_members - 1
     own = group_of_member(last, schedule, round=round, num_members=num_members, group_size=group_size, seed=seed)
@@ -78,7 +80,7 @@ def test_random_groups_change_with_round_and_seed() -> None:
 
 
 @given(half=st.integers(1, 20), **MOMENTS)
-def test_nobody_stays_alone_twice_in_a_row(half: int, round: int, seed: int) -> None:
+def test_left_over_member_rotates_through_odd_sized_swarm(half: int, round: int, seed: int) -> None:
     alone = []
     for next_round in range(round, round + 2 * half + 1):
         met = groups_for_round("random", round=next_round, num_members=2 * half + 1, group_size=2, seed=seed)
@@ -86,7 +88,7 @@ def test_nobody_stays_alone_twice_in_a_row(half: int, round: int, seed: int) -> 
     assert sorted(alone) == list(range(2 * half + 1))
 
 
-def test_radices_are_few_then_equal_and_largest_first() -> None:
+def test_radices_returns_fewest_balanced_factors_in_descending_order() -> None:
     assert grid_shape(8, 2) == (2, 2, 2)
     assert grid_shape(6, 4) == (3, 2)
     assert grid_shape(16, 4) == (4, 4)
@@ -98,7 +100,7 @@ def test_radices_are_few_then_equal_and_largest_first() -> None:
 
 
 @given(num_members=st.integers(1, 300), group_size=st.integers(2, 20))
-def test_a_full_grid_exists_unless_a_prime_factor_exceeds_the_group(num_members: int, group_size: int) -> None:
+def test_full_grid_exists_unless_prime_factor_exceeds_group_size(num_members: int, group_size: int) -> None:
     sides = grid_shape(num_members, group_size)
     largest_prime = max((p for p in range(2, num_members + 1) if _is_prime_factor(p, num_members)), default=1)
     if largest_prime > group_size:
@@ -113,7 +115,7 @@ def _is_prime_factor(number: int, of: int) -> bool:
     return of % number == 0 and all(number % divisor for divisor in range(2, math.isqrt(number) + 1))
 
 
-def test_a_full_grid_is_exact_after_one_round_per_axis_from_any_round() -> None:
+def test_full_grid_reaches_exact_mean_after_one_round_per_axis() -> None:
     for num_members, group_size in itertools.product(range(2, 49), (2, 3, 4, 5, 8, 16)):
         sides = grid_shape(num_members, group_size)
         for start in range(len(sides or ())):
@@ -121,7 +123,7 @@ def test_a_full_grid_is_exact_after_one_round_per_axis_from_any_round() -> None:
             assert _spread_left("grid", num_members, group_size, rounds) < 1e-25
 
 
-def test_an_axis_shorter_than_half_a_group_joins_its_lines() -> None:
+def test_grid_merges_groups_along_axis_shorter_than_half_group_size() -> None:
     assert grid_shape(14, 13) == (7, 2)
     sizes = [
         [len(group) for group in groups_for_round("grid", round=round, num_members=14, group_size=13)]
@@ -130,7 +132,7 @@ def test_an_axis_shorter_than_half_a_group_joins_its_lines() -> None:
     assert sizes == [[7, 7], [8, 6]]
 
 
-def test_without_a_full_grid_the_grid_mixes_better_than_random() -> None:
+def test_incomplete_grid_mixes_faster_than_random_groups() -> None:
     for num_members, group_size, num_rounds in ((5, 2, 3), (17, 4, 3), (31, 8, 2), (37, 4, 3), (101, 16, 2)):
         assert grid_shape(num_members, group_size) is None
         left = {
@@ -146,29 +148,29 @@ def test_without_a_full_grid_the_grid_mixes_better_than_random() -> None:
 
 
 @given(num_members=st.integers(2, 60), group_size=st.integers(2, 12), round=st.integers(0, 500))
-def test_a_ring_group_is_contiguous(num_members: int, group_size: int, round: int) -> None:
+def test_ring_groups_contain_adjacent_members(num_members: int, group_size: int, round: int) -> None:
     for group in groups_for_round("ring", round=round, num_members=num_members, group_size=group_size):
         gaps = sum((b - a) % num_members > 1 for a, b in itertools.pairwise((*group, group[0])))
         assert gaps <= 1
 
 
 @given(num_members=st.integers(2, 40), group_size=st.integers(2, 40))
-def test_a_ring_agrees_in_rounds_quadratic_in_its_number_of_groups(num_members: int, group_size: int) -> None:
+def test_ring_converges_in_rounds_quadratic_in_group_count(num_members: int, group_size: int) -> None:
     num_groups = math.ceil(num_members / group_size)
     assert _spread_left("ring", num_members, group_size, range(2 * num_groups**2)) < 1e-4
 
 
-def test_only_the_ring_mixes_slowly() -> None:
+def test_only_ring_schedule_is_flagged_as_slow_mixing() -> None:
     assert is_slow_mixing("ring")
     assert not any(map(is_slow_mixing, ("grid", "random", "all", "local", "hivemind")))
 
 
-def test_all_is_one_group_whatever_the_group_size() -> None:
+def test_schedule_all_forms_one_group_regardless_of_group_size() -> None:
     assert groups_for_round("all", round=9, num_members=5, group_size=2) == ((0, 1, 2, 3, 4),)
 
 
 @given(sizes=st.lists(st.integers(1, 9), min_size=1, max_size=6), group_size=st.integers(1, 6), **MOMENTS)
-def test_local_groups_stay_on_a_node_except_in_cross_rounds(
+def test_local_groups_stay_within_node_except_in_cross_node_rounds(
     sizes: list[int], group_size: int, round: int, seed: int
 ) -> None:
     nodes = [node for node, size in enumerate(sizes) for _ in range(size)]
@@ -189,7 +191,7 @@ def test_local_groups_stay_on_a_node_except_in_cross_rounds(
             assert max(together) <= math.ceil(size / len(met))
 
 
-def test_invalid_arguments_are_named() -> None:
+def test_invalid_schedule_arguments_raise_descriptive_errors() -> None:
     with pytest.raises(ValueError, match="known: random, grid"):
         groups_for_round("hypercube", round=0, num_members=4, group_size=2)
     with pytest.raises(ValueError, match="needs the node of each of the 4 members"):
@@ -200,5 +202,5 @@ def test_invalid_arguments_are_named() -> None:
         group_of_member(4, "random", round=0, num_members=4, group_size=2)
 
 
-def test_an_empty_swarm_has_no_groups() -> None:
+def test_empty_swarm_has_no_groups() -> None:
     assert groups_for_round("grid", round=0, num_members=0, group_size=2) == ()

@@ -26,7 +26,9 @@ def folders(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
     return [tmp_path / "home" / "ray_gossip", tmp_path / "tmp" / f"ray_gossip-{os.geteuid()}"]
 
 
-def test_a_full_home_falls_back_on_the_temporary_folder(folders: list[Path], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_secret_falls_back_to_temp_folder_when_home_is_full(
+    folders: list[Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
     secret, full, once = Secret.generate(), [folders[0]], os.open
 
     def opened(path: Any, *words: Any) -> int:
@@ -77,7 +79,7 @@ def test_secret_file_of_an_earlier_version_still_works(folders: list[Path], tmp_
     assert secret_for_swarm(SwarmConfig(), run / "secret") == secret
 
 
-def test_a_local_peer_of_the_same_user_finds_the_secret_by_address(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_peer_of_same_user_finds_secret_by_address(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(TEXT)
     secret, stranger, neighbour = Secret.generate(), "/ip4/192.0.2.1/tcp/1/p2p/a", "/ip4/127.0.0.1/tcp/1/p2p/b"
     with ExitStack() as stack:

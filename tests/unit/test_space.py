@@ -63,7 +63,7 @@ def points(*words):
         (f"{STEPS}; tune.objectives='max:'", "max:"),
     ],
 )
-def test_a_mistake_in_a_sweep_is_one_line_that_names_the_key(word, named):
+def test_invalid_sweep_raises_one_line_error_naming_key(word, named):
     with pytest.raises(ConfigError) as mistake:
         sweep(*word.split("; "))
     assert named in str(mistake.value)
@@ -86,12 +86,12 @@ def test_a_mistake_in_a_sweep_is_one_line_that_names_the_key(word, named):
         ("tune.max_concurrent=2", "tune.max_concurrent=2"),
     ],
 )
-def test_settings_that_pbt_cannot_use_are_named(word, key):
+def test_pbt_rejects_unsupported_settings_and_names_key(word, key):
     with pytest.raises(ConfigError, match=key):
         points("tune.scheduler=pbt", "tune.num_samples=4", "space.optimizer.lr.uniform=[0.01, 0.1]", word)
 
 
-def test_trials_that_are_evaluated_at_different_steps_are_not_compared(tmp_path):
+def test_asha_rejects_sweep_over_evaluation_interval(tmp_path):
     file = tmp_path / "sweep.yaml"
     file.write_text("space: {train.eval_every: {choice: [50, 100]}}")
     with pytest.raises(ConfigError, match=r"space\.train\.eval_every"):
@@ -99,7 +99,7 @@ def test_trials_that_are_evaluated_at_different_steps_are_not_compared(tmp_path)
     assert len(sweeps.load(file, ()).sample_points()[0]) == 2
 
 
-def test_pbt_may_change_keys_that_keep_the_model_the_swarm_and_the_data():
+def test_pbt_accepts_gossip_lr_and_batch_size_keys():
     words = ["space.gossip.steps.randint=[5, 50]", "space.gossip.schedule.grid=[grid, random]"]
     words += ["space.optimizer.lr.loguniform=[0.001, 0.1]", "space.data.batch_size.choice=[16, 32]"]
     assert len(points("tune.scheduler=pbt", "tune.baselines=[hivemind]", "tune.num_samples=3", *words)) == 7
@@ -113,14 +113,14 @@ def test_pbt_may_change_keys_that_keep_the_model_the_swarm_and_the_data():
     ],
     ids=["too many", "none is a config"],
 )
-def test_an_impossible_grid_is_rejected_quickly(words):
+def test_oversized_or_invalid_grid_is_rejected_quickly(words):
     started = time.process_time()  # CPU time, because the machine may be busy
     with pytest.raises(ConfigError, match=r"^space: "):
         points(*words)
     assert time.process_time() - started < 5.0
 
 
-def test_draws_lie_in_the_space_and_the_same_seed_draws_the_same():
+def test_sampled_points_are_within_space_and_reproducible_by_seed():
     words = ["space.gossip.group_size.choice=[2, 4]", "space.gossip.steps.randint=[5, 7]", "tune.num_samples=50"]
     words += ["space.gossip.alpha.uniform=[0.5, 0.6]", "space.optimizer.lr.loguniform=[0.001, 0.1]"]
     drawn = points(*words)
@@ -133,13 +133,13 @@ def test_draws_lie_in_the_space_and_the_same_seed_draws_the_same():
     assert drawn != points(*words, "seed=1")
 
 
-def test_a_finite_space_is_drawn_without_repetition_until_it_is_exhausted():
+def test_finite_space_is_sampled_without_repetition_until_exhausted():
     drawn = points("space.gossip.group_size.choice=[2, 4]", "space.gossip.steps.choice=[5, 10]", "tune.num_samples=99")
     found = sorted((point["gossip.group_size"], point["gossip.steps"]) for point in drawn)
     assert found == [(2, 5), (2, 10), (4, 5), (4, 10)]
 
 
-def test_a_grid_is_tried_in_full_with_each_draw():
+def test_each_random_sample_is_combined_with_full_grid():
     drawn = points(
         "space.gossip.schedule.grid=[grid, ring]", "space.gossip.alpha.uniform=[0.5, 1]", "tune.num_samples=3"
     )
@@ -147,12 +147,12 @@ def test_a_grid_is_tried_in_full_with_each_draw():
     assert len({point["gossip.alpha"] for point in drawn}) == 3
 
 
-def test_searcher_grid_tries_all_combinations_of_choices():
+def test_grid_searcher_tries_all_combinations_of_choices():
     assert len(points(STEPS, "space.seed.choice=[0, 1, 2]", "tune.searcher=grid", "tune.num_samples=1")) == 6
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_draws_are_spread_evenly(seed):
+def test_sampled_values_cover_search_space_evenly(seed):
     rng = random.Random(seed)
     assert set(Counter(Choice((1, 2, 3)).sample_stratified(9, rng)).values()) == {3}
     assert sorted(Range("randint", 1, 4).sample_stratified(4, rng)) == [1, 2, 3, 4]
@@ -174,7 +174,7 @@ def test_draws_are_spread_evenly(seed):
         (["tune.scheduler=median"], "median"),
     ],
 )
-def test_the_scheduler_is_chosen_by_the_number_and_the_length_of_trials(words, chosen):
+def test_default_scheduler_depends_on_trial_count_and_length(words, chosen):
     assert sweeps.load(None, [STEPS, *words]).settings.tune.scheduler == chosen
 
 
@@ -187,18 +187,18 @@ def test_the_scheduler_is_chosen_by_the_number_and_the_length_of_trials(words, c
         ([*OWN_LOSS, "tune.objectives=bytes_sent"], "merged_loss"),
     ],
 )
-def test_schedulers_compare_by_an_available_metric(words, compared):
+def test_scheduler_metric_is_chosen_from_available_quality_metrics(words, compared):
     assert sweep(STEPS, *words).settings.scheduler_objective == compared
 
 
-def test_overriding_gossip_seconds_removes_gossip_steps_from_the_space(tmp_path):
+def test_overriding_gossip_seconds_removes_gossip_steps_from_space(tmp_path):
     (tmp_path / "sweep.yaml").write_text("space: {gossip.steps: {choice: [5, 10]}, seed: {choice: [1, 2]}}")
     loaded = sweeps.load(tmp_path / "sweep.yaml", ["gossip.seconds=2"])
     assert [*loaded.space] == ["seed"]
     assert loaded.config({"seed": 1}).gossip.seconds == 2
 
 
-def test_invalid_combinations_are_skipped_with_a_notice():
+def test_invalid_combinations_are_skipped_with_notice():
     tried, (notice,) = sweep(
         "space.gossip.group_size.grid=[2, 4]", "space.gossip.min_group_size.grid=[2, 3]"
     ).sample_points()
@@ -206,21 +206,21 @@ def test_invalid_combinations_are_skipped_with_a_notice():
     assert "min_group_size=3" in notice
 
 
-def test_a_point_is_the_base_config_with_its_values():
+def test_trial_config_applies_sampled_values_to_base_config():
     varied = sweep("space.gossip.seconds.uniform=[1, 2]", "gossip.group_size=4", "gossip.steps=10")
     config = varied.config({"gossip.seconds": 1.5})
     assert (config.gossip.seconds, config.gossip.steps, config.gossip.group_size) == (1.5, None, 4)
     assert configs.replace_values(config, {"gossip.seconds": None, "gossip.steps": 10}) == varied.base
 
 
-def test_arguments_of_a_custom_model_can_be_swept():
+def test_custom_model_arguments_can_be_swept():
     varied = sweep("model.factory=mine:net", "space.model.args.width.choice=[8, 16]", "tune.baselines=all")
     baseline, *others = varied.sample_points()[0]
     assert varied.config(baseline).model.args == {}
     assert {varied.config(point).model.args["width"] for point in others} == {8, 16}
 
 
-def test_baselines_come_first_and_use_the_base_values():
+def test_baseline_trials_come_first_and_use_base_values():
     first, second, *others = points(
         "space.gossip.group_size.choice=[2, 4]", "tune.baselines=[no_averaging, hivemind]", "gossip.alpha=0.9"
     )
@@ -230,7 +230,7 @@ def test_baselines_come_first_and_use_the_base_values():
 
 
 @pytest.mark.parametrize("name", ["tune_digits.yaml", "tune_cifar10.yaml"])
-def test_the_example_sweeps_are_valid_and_can_be_saved_and_loaded(name, tmp_path):
+def test_example_sweeps_are_valid_and_survive_save_and_load(name, tmp_path):
     shipped = sweeps.load(CONFIGS / name, ())
     (tmp_path / "sweep.yaml").write_text(shipped.dump())
     again = sweeps.load_saved_sweep(str(tmp_path))
@@ -239,7 +239,7 @@ def test_the_example_sweeps_are_valid_and_can_be_saved_and_loaded(name, tmp_path
     assert len(shipped.sample_points()[0]) >= 8
 
 
-def test_the_valid_swarms_of_a_sweep_are_known_in_advance():
+def test_sweep_lists_valid_swarm_configs_before_running():
     varied = sweep("space.swarm.num_peers.choice=[2, 8, 1434]", "tune.baselines=one_peer", "tune.num_samples=9")
     tried, (notice,) = varied.sample_points()
     assert {swarm.num_peers for swarm in varied.distinct_swarm_configs(tried)} == {1, 2, 8}

@@ -65,7 +65,7 @@ def a_model(size: int) -> StateTransfer:
     )
 
 
-def test_the_received_model_equals_the_sent_one_bit_for_bit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_received_model_matches_sent_model_bitwise(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "_CHUNK_BYTES", 1000)
     given = a_model(12_345)
     arrived = asyncio.run(receive_model(sent(given), size=12_345, layout="abc"))
@@ -84,7 +84,7 @@ def test_the_received_model_equals_the_sent_one_bit_for_bit(monkeypatch: pytest.
     assert all(torch.equal(arrived.optimizer_state[name], tensor) for name, tensor in MEMORY.items())
 
 
-def test_the_non_averaged_tensors_are_downloaded_only_if_they_differ() -> None:
+def test_unaveraged_tensors_are_downloaded_only_when_different() -> None:
     given = replace(a_model(100), unaveraged_digest=unaveraged_tensors_digest(REST))
     counted_on = {**REST, "norm.num_batches_tracked": torch.tensor(70)}
     for rest_id, num_messages in (
@@ -106,7 +106,7 @@ def test_the_non_averaged_tensors_are_downloaded_only_if_they_differ() -> None:
         assert (taken, arrived.unaveraged_tensors is None) == (num_messages, num_messages == 6)
 
 
-def test_a_corrupted_model_is_rejected() -> None:
+def test_corrupted_model_fails_checksum_and_is_rejected() -> None:
     async def changed() -> AsyncIterator[averaging_pb2.DownloadData]:
         messages = [message async for message in sent(a_model(100))]
         spoiled = bytearray(messages[1].tensor_part.buffer)
@@ -119,7 +119,7 @@ def test_a_corrupted_model_is_rejected() -> None:
         asyncio.run(receive_model(changed(), size=100, layout="abc"))
 
 
-def test_the_first_message_goes_out_before_anything_is_serialised() -> None:
+def test_header_is_sent_before_tensors_are_serialized() -> None:
     async def test() -> None:
         messages = sent(a_model(50_000_000))
         started = time.monotonic()
@@ -132,7 +132,7 @@ def test_the_first_message_goes_out_before_anything_is_serialised() -> None:
     asyncio.run(test())
 
 
-def test_another_model_is_refused_before_it_is_sent() -> None:
+def test_model_with_different_layout_or_size_is_rejected() -> None:
     with pytest.raises(SwarmError, match="averages other tensors"):
         asyncio.run(receive_model(sent(a_model(10)), size=10, layout="another"))
     with pytest.raises(SwarmError, match="averages 10 elements, this peer has 11"):
@@ -145,11 +145,11 @@ async def nothing() -> AsyncIterator[averaging_pb2.DownloadData]:
         yield message
 
 
-def test_a_peer_that_shares_nothing_gives_none() -> None:
+def test_receive_returns_none_when_donor_sends_nothing() -> None:
     assert asyncio.run(receive_model(nothing(), size=1, layout="abc")) is None
 
 
-def test_a_truncated_transfer_raises(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_truncated_transfer_raises_eof_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "_CHUNK_BYTES", 1000)
 
     async def cut() -> AsyncIterator[averaging_pb2.DownloadData]:
@@ -161,7 +161,7 @@ def test_a_truncated_transfer_raises(monkeypatch: pytest.MonkeyPatch) -> None:
         asyncio.run(receive_model(cut(), size=12_345, layout="abc"))
 
 
-def test_a_slow_transfer_succeeds_and_a_silent_one_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_transfer_succeeds_and_stalled_transfer_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "_PROGRESS_S", 0.3)
     monkeypatch.setattr(transfer, "_MIN_BYTES_PER_S", 1000.0)
     monkeypatch.setattr(transfer, "_CHUNK_BYTES", 1000)
@@ -183,14 +183,14 @@ def asked_for() -> Future[StateTransfer]:
     return model
 
 
-def test_a_donor_may_take_its_time_to_copy_its_model(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transfer_waits_while_donor_copies_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "_PROGRESS_S", 0.3)
     model = asked_for()
     threading.Timer(1.0, model.set_result, [a_model(100)]).start()
     assert asyncio.run(receive_model(stream_model(model, layout="abc"), size=100, layout="abc")) is not None
 
 
-def test_a_donor_that_copies_forever_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transfer_times_out_when_donor_never_finishes_copying(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression test: a keep-alive just before the deadline made joining peers wait forever."""
     monkeypatch.setattr(transfer, "_MAX_COPY_S", 0.05)
 
@@ -205,7 +205,7 @@ def test_a_donor_that_copies_forever_times_out(monkeypatch: pytest.MonkeyPatch) 
             asyncio.run(receive_model(copying(), size=100, layout="abc"))
 
 
-def test_a_donor_whose_training_process_is_stopped_times_out_soon(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transfer_times_out_quickly_when_donor_training_process_is_suspended(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its network process is alive and has requested the model."""
     monkeypatch.setattr(transfer, "_PROGRESS_S", 0.3)
     coming = receive_model(stream_model(Future(), layout="abc"), size=100, layout="abc")
@@ -215,7 +215,7 @@ def test_a_donor_whose_training_process_is_stopped_times_out_soon(monkeypatch: p
     assert time.monotonic() - started < 5.0
 
 
-def test_all_requests_are_answered_between_two_local_steps_or_time_out() -> None:
+def test_model_requests_are_answered_between_steps_or_time_out() -> None:
     sharing, model = ModelRequestQueue(), a_model(10)
     with ThreadPoolExecutor(3) as pool:
         asking = [pool.submit(sharing.request_model, within_s=10.0) for _ in range(3)]
@@ -229,7 +229,7 @@ def test_all_requests_are_answered_between_two_local_steps_or_time_out() -> None
     assert not sharing.has_request()
 
 
-def test_a_donor_that_trickles_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transfer_below_minimum_throughput_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
     monkeypatch.setattr(transfer, "monotonic", lambda: now)
 
@@ -267,7 +267,7 @@ def fetched(**layouts: str | None) -> StateTransfer | str:
     return asyncio.run(download_model([*donors], stub=donors.__getitem__, size=1, layout="mine"))
 
 
-def test_a_donor_with_another_model_is_skipped_unless_all_have_one() -> None:
+def test_fetch_skips_mismatched_donor_and_raises_if_all_mismatch() -> None:
     assert isinstance(fetched(liar="another", honest="mine"), StateTransfer)
     answer = fetched(liar="another", gone=None)
     assert isinstance(answer, str)
@@ -275,7 +275,7 @@ def test_a_donor_with_another_model_is_skipped_unless_all_have_one() -> None:
         fetched(one="another", other="another")
 
 
-def test_unsupported_tensor_types_are_refused() -> None:
+def test_unsupported_tensor_dtypes_are_rejected() -> None:
     for dtype in ("quint8", "qint32", "Tensor", "nothing"):
         head = TransferHeader(1, True, "", 1, (TensorInfo("x", dtype, (3,)),), (), "", 0)
 
@@ -318,7 +318,7 @@ def received(given, joining_peer):
     return asyncio.run(receive_model(sent(given), size=size, layout="", rest_id=joining_peer.unaveraged_digest()))
 
 
-def test_a_donor_without_memory_for_its_frozen_base_serves_peers_that_have_it(monkeypatch):
+def test_low_memory_donor_serves_only_peers_with_same_frozen_weights(monkeypatch):
     own = model()
     donor, same, another = snapshot_of(own), snapshot_of(nn.Sequential(own[0], nn.Linear(10, 10))), snapshot_of(model())
     free = 2 * BASE + 3 * ADAPTER
@@ -340,13 +340,13 @@ def test_a_donor_without_memory_for_its_frozen_base_serves_peers_that_have_it(mo
         received(without, snapshot_of(model()))
 
 
-def test_a_donor_without_memory_for_its_state_sends_nothing(monkeypatch):
+def test_donor_without_memory_for_state_copy_raises(monkeypatch):
     monkeypatch.setattr(usage, "free_and_total_memory", lambda: (3 * ADAPTER - 1, BASE))
     with pytest.raises(SwarmError, match="no memory left"):
         given_by(snapshot_of(model()))
 
 
-def test_checking_a_large_state_for_finiteness_makes_no_copy():
+def test_finiteness_check_does_not_copy_large_state():
     values = torch.zeros(2**24 + 1)
     with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU], profile_memory=True) as profile:
         assert is_finite(values)

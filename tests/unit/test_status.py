@@ -61,7 +61,7 @@ def run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Command:
     return command
 
 
-def test_a_healthy_running_run(tmp_path: Path, run: Command) -> None:
+def test_status_and_why_summarize_healthy_running_run(tmp_path: Path, run: Command) -> None:
     write(tmp_path, training(), ends=False)
     status, why = run("status"), run("why")
     assert " ".join(status.splitlines()[3].split()) == "2 training cpu 20 1.000 - 100 2 averaged 3"
@@ -72,7 +72,7 @@ def test_a_healthy_running_run(tmp_path: Path, run: Command) -> None:
     assert ["".join(line.split()) for line in why.splitlines()[-5:]] == ["0123", "0.3..", "13...", "2...3", "3..3."]
 
 
-def test_the_latest_of_several_runs_is_shown(tmp_path: Path, run: Command) -> None:
+def test_status_shows_latest_of_several_runs(tmp_path: Path, run: Command) -> None:
     write(tmp_path / "first", training(), ends=False)
     write(tmp_path / "last", [*training(), *the_end()], ends=True)
     os.utime(tmp_path / "first" / "events.jsonl", (0, 0))
@@ -83,7 +83,7 @@ def test_the_latest_of_several_runs_is_shown(tmp_path: Path, run: Command) -> No
     assert "has ended" in run("status", "--watch")
 
 
-def test_a_run_with_a_lost_peer(tmp_path: Path, run: Command) -> None:
+def test_status_and_why_report_lost_peer(tmp_path: Path, run: Command) -> None:
     write(tmp_path, [*training(), lost(2), alone(3, 3, "peer-02 could not be reached")], ends=False)
     status, why = run("status", code=3), run("why", code=3)
     assert status.splitlines()[3].split()[:2] == ["2", "lost"]
@@ -102,7 +102,7 @@ def test_status_and_summary_name_the_pairs_without_a_direct_connection(tmp_path:
     assert json.loads((tmp_path / "summary.json").read_text())["indirect_connections"] == [[0, 2], [2, 3]]
 
 
-def test_a_run_that_does_not_mix(tmp_path: Path, run: Command) -> None:
+def test_status_and_why_warn_when_no_round_averages(tmp_path: Path, run: Command) -> None:
     rounds = [alone(peer, number, f"peer-0{peer ^ 1} {Code.BUSY}") for number in range(8) for peer in PEERS]
     write(tmp_path, [*training(0), *rounds, *(progress(peer, 30) for peer in PEERS)], ends=False)
     (warning,) = replay_run(tmp_path).state.active_warnings()
@@ -113,7 +113,7 @@ def test_a_run_that_does_not_mix(tmp_path: Path, run: Command) -> None:
     assert "peer 2: alone" not in why
 
 
-def test_why_shows_a_chosen_round_and_marks_those_before_a_resume(tmp_path: Path, run: Command) -> None:
+def test_why_shows_selected_round_and_labels_rounds_before_resume(tmp_path: Path, run: Command) -> None:
     resumed = RunResumed(peer_index=-1, wall_time=1500.0, local_step=20, num_peers=4)
     write(tmp_path, [*training(), resumed, *(replace(report(peer, 1), wall_time=1600.0) for peer in PEERS)], ends=False)
     assert run("why", "--round", "1", "--peer", "2").splitlines()[-3:] == [
@@ -124,20 +124,20 @@ def test_why_shows_a_chosen_round_and_marks_those_before_a_resume(tmp_path: Path
     assert run("why", "--round", "1").count("\nround 1, peer ") == 8
 
 
-def test_why_rejects_an_unknown_round_or_peer(tmp_path: Path, run: Command) -> None:
+def test_why_rejects_unknown_round_or_peer(tmp_path: Path, run: Command) -> None:
     write(tmp_path, training(), ends=False)
     assert run("why", "--round", "500", code=2) == "ray-gossip: --round 500: no such round\n"
     assert run("why", "--round", "500", "--peer", "1", code=2).endswith("no such round for peer 1\n")
     assert run("why", "--peer", "9", code=2) == "ray-gossip: --peer 9: no such peer; the run has 0, 1, 2, 3\n"
 
 
-def test_why_of_a_run_without_rounds(tmp_path: Path, run: Command) -> None:
+def test_why_reports_that_run_has_no_rounds_yet(tmp_path: Path, run: Command) -> None:
     write(tmp_path, map(started, PEERS), ends=False)
     assert "there has been no round so far" in run("why")
 
 
 @pytest.mark.parametrize(("value", "code"), [(1.0, 0), (math.nan, 3)])
-def test_why_says_nothing_to_fix_only_without_a_warning(value: float, code: int, tmp_path: Path, run: Command) -> None:
+def test_why_prints_nothing_to_fix_only_without_warnings(value: float, code: int, tmp_path: Path, run: Command) -> None:
     ends = [finished(peer, sketch=(value,)) for peer in PEERS]
     write(tmp_path, [*training(), alone(0, 3, f"no group of 2: peer-01 {Code.IS_DONE}"), *ends], ends=True)
     why = run("why", code=code)
@@ -145,7 +145,7 @@ def test_why_says_nothing_to_fix_only_without_a_warning(value: float, code: int,
     assert ("warning: the saved model is not finite" in why) == (code == 3)
 
 
-def test_a_run_whose_driver_was_killed(tmp_path: Path, run: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_and_why_report_killed_driver(tmp_path: Path, run: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     write(tmp_path, training(), ends=False)
     with (tmp_path / "events.jsonl").open("a") as file:
         file.write('{"event": "Progress", "peer_in')  # a line that was being written
@@ -155,7 +155,7 @@ def test_a_run_whose_driver_was_killed(tmp_path: Path, run: Command, monkeypatch
         assert "no sign of the driver for 100 s: it crashed or was suspended" in run(*command, code=4)
 
 
-def test_an_idle_driver_does_not_count_as_dead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heartbeat_keeps_idle_driver_from_counting_as_dead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with RunLog(tmp_path, Observer(CONFIG), run_id="a-run") as log:
         log.write(started(0))
         os.utime(tmp_path / "events.jsonl", (0.0, 0.0))
@@ -166,7 +166,7 @@ def test_an_idle_driver_does_not_count_as_dead(tmp_path: Path, monkeypatch: pyte
         assert not replay_run(tmp_path).is_abandoned
 
 
-def test_an_interrupted_run(tmp_path: Path, run: Command) -> None:
+def test_status_reports_interrupted_run_as_ended_without_model(tmp_path: Path, run: Command) -> None:
     write(tmp_path, training(), ends=True, is_saved=False)
     status = run("status", code=3)
     assert "has ended without a model" in status
@@ -174,7 +174,7 @@ def test_an_interrupted_run(tmp_path: Path, run: Command) -> None:
 
 
 @pytest.mark.parametrize("command", ["status", "why"])
-def test_a_folder_without_a_run(command: str, tmp_path: Path, run: Command) -> None:
+def test_status_and_why_reject_folder_without_run(command: str, tmp_path: Path, run: Command) -> None:
     expected = f"ray-gossip: {tmp_path} holds no run: no events.jsonl in it or its subfolders; name RUN_DIR\n"
     assert run(command, code=2) == expected
     tmp_path.rmdir()
@@ -183,7 +183,7 @@ def test_a_folder_without_a_run(command: str, tmp_path: Path, run: Command) -> N
         run(command, "gossip.steps=3")
 
 
-def test_replay_restores_the_state_of_the_driver(tmp_path: Path) -> None:
+def test_replay_restores_driver_state_from_event_log(tmp_path: Path) -> None:
     observer = Observer(CONFIG)
     with RunLog(tmp_path, observer, run_id="a") as log:
         for record in [*training(), progress(0, 30, loss=math.nan), alone(1, 3, "")]:
@@ -196,7 +196,7 @@ def test_replay_restores_the_state_of_the_driver(tmp_path: Path) -> None:
     assert math.isnan(state.peers[0].loss or 0.0)  # null in the file
 
 
-def test_a_watched_run_is_read_only_once_wherever_a_line_was_cut(tmp_path: Path) -> None:
+def test_replayer_reads_incrementally_across_partial_lines(tmp_path: Path) -> None:
     def essentials(found: ReplayedRun) -> list[object]:
         return [status_as_json(found)[key] for key in ("rounds", "peers", "lost", "num_unread")]
 
@@ -226,7 +226,7 @@ def test_a_watched_run_is_read_only_once_wherever_a_line_was_cut(tmp_path: Path)
         b'{"event": "Saved", "peer_index": 1, "wall_time": 2, "mark": "damag{d", "local_step": 3, "samples": 4}',
     ],
 )
-def test_unreadable_lines_are_skipped_and_counted(line: bytes, tmp_path: Path, run: Command) -> None:
+def test_unreadable_event_lines_are_skipped_and_counted(line: bytes, tmp_path: Path, run: Command) -> None:
     write(tmp_path, training(), ends=False)
     events = tmp_path / "events.jsonl"
     first, *others = events.read_bytes().splitlines()
@@ -247,7 +247,7 @@ def test_unreadable_lines_are_skipped_and_counted(line: bytes, tmp_path: Path, r
         ("config.yaml", None, "there is no config.yaml in it"),
     ],
 )
-def test_an_unreadable_file_gives_a_one_line_error(
+def test_unreadable_summary_or_config_prints_one_line_error(
     file: str, content: str | None, message: str, tmp_path: Path, run: Command
 ) -> None:
     write(tmp_path, training(), ends=True)

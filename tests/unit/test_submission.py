@@ -46,22 +46,22 @@ def followed(cluster: Any, **timeouts: float) -> tuple[int, str]:
     return submission.follow_job(cluster, "a-job", stream, retry_s=0.001, **timeouts), stream.getvalue()
 
 
-def test_the_log_continues_where_its_connection_broke(capsys: pytest.CaptureFixture[str]) -> None:
+def test_job_log_resumes_without_duplicates_after_connection_loss(capsys: pytest.CaptureFixture[str]) -> None:
     assert followed(Cluster(1, 2, 2, 0, None)) == (0, "".join(LOG))
     (line,) = capsys.readouterr().err.splitlines()  # printed only once
     assert line == "no connection to the cluster, trying again: the network is down"
 
 
-def test_a_silent_connection_is_reopened() -> None:
+def test_idle_log_connection_is_reopened() -> None:
     assert followed(Cluster(1, SLEPT, None), idle_s=0.01) == (0, "".join(LOG))
 
 
-def test_following_gives_up_if_the_cluster_stays_unreachable() -> None:
+def test_follow_job_raises_when_cluster_stays_unreachable() -> None:
     with pytest.raises(SwarmError, match=r"has not answered for .* minutes: the network is down"):
         followed(Cluster(2), give_up_s=0.05)
 
 
-def test_the_given_address_overrides_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_explicit_address_overrides_environment_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     asked = list[str]()
 
     def refuse(address: str) -> None:
@@ -76,9 +76,7 @@ def test_the_given_address_overrides_the_environment(monkeypatch: pytest.MonkeyP
     assert asked == ["http://head:8265"]
 
 
-def test_a_folder_that_is_too_large_is_refused_before_the_upload(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_oversized_working_directory_is_rejected_before_upload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, megabytes in {"data/train.bin": 70, "data/test.bin": 35, "old/train.bin": 90, "runs/a.bin": 90}.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         with (tmp_path / name).open("wb") as file:
@@ -93,7 +91,7 @@ def test_a_folder_that_is_too_large_is_refused_before_the_upload(
 
 
 @pytest.mark.parametrize(("stop_s", "killed_s"), [(10.0, 60), (300.0, 310)])
-def test_a_stopped_job_gets_more_time_than_its_run_needs(
+def test_job_stop_timeout_exceeds_run_stop_timeout(
     stop_s: float, killed_s: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     submitted = dict[str, Any]()

@@ -12,7 +12,7 @@ from ray_gossip.swarm.actor import PeerFailure
 from tests.unit.fake_cluster import MODEL, fake_cluster, training_cluster
 
 
-def test_without_the_first_peer_nobody_comes_up_and_its_error_is_raised():
+def test_first_peer_startup_error_is_raised_and_kills_all_peers():
     with fake_cluster(num_peers=3) as cluster:
         cluster.start_failures[0] = caught(ConfigError("model.name=x: choose another"))
         cluster.slow_starts = {1, 2}
@@ -31,7 +31,7 @@ def test_cause_of_a_loss_hides_the_secrets_of_the_loop_config():
     assert cluster.reported(PeerLost)[0].cause.endswith("ValueError: *** is expired")
 
 
-def test_a_peer_without_room_joins_when_there_is_some():
+def test_pending_peer_joins_when_resources_become_available():
     with fake_cluster(num_peers=3, min_peers=2) as cluster:
         cluster.nodes[2] = None
         cluster.start()
@@ -42,7 +42,7 @@ def test_a_peer_without_room_joins_when_there_is_some():
     assert len(cluster.actors[2].arguments["initial_peers"]) == 2
 
 
-def test_the_final_round_waits_for_a_replacement_that_is_starting():
+def test_final_round_waits_for_starting_replacement():
     with training_cluster(num_peers=2, start_s=30, max_replacements=1) as cluster:
         cluster.slow_starts = {1}
         cluster.actors[1].die()
@@ -56,7 +56,7 @@ def test_the_final_round_waits_for_a_replacement_that_is_starting():
 
 
 @pytest.mark.parametrize(("status", "after_s", "cause"), [("stopped", 5, "is stopped,"), ("running", 60, "silent_s")])
-def test_a_process_that_does_not_answer_is_lost(status, after_s, cause):
+def test_unresponsive_peer_is_reported_lost_after_timeout(status, after_s, cause):
     with training_cluster(num_peers=2) as cluster:
         cluster.actors[1].is_hung, cluster.status_of_hung = True, status
         cluster.run_for(2.0)
@@ -67,7 +67,7 @@ def test_a_process_that_does_not_answer_is_lost(status, after_s, cause):
     assert cause in lost.cause
 
 
-def test_a_stop_saves_at_the_furthest_step_and_kills_peers_that_are_starting():
+def test_stop_saves_at_furthest_step_and_kills_starting_peers():
     with training_cluster(num_peers=3) as cluster:
         cluster.slow_starts = {2}
         cluster.actors[2].die()
@@ -80,7 +80,7 @@ def test_a_stop_saves_at_the_furthest_step_and_kills_peers_that_are_starting():
 
 
 @pytest.mark.parametrize(("stalls_at", "is_written"), [([1000], True), ([0, 50, 1000], True), ([0], False)])
-def test_a_peer_that_stalls_while_it_sends_the_model_blocks_nobody(stalls_at, is_written):
+def test_model_download_falls_back_to_next_peer_when_sender_stalls(stalls_at, is_written):
     file = io.BytesIO()
     with training_cluster(num_peers=len(stalls_at)) as cluster:
         assert not cluster.supervisor.write_model(file, on_wait=lambda: None), "no peer has finished"
@@ -92,7 +92,7 @@ def test_a_peer_that_stalls_while_it_sends_the_model_blocks_nobody(stalls_at, is
     assert file.getvalue() == MODEL or not is_written
 
 
-def test_the_model_comes_from_a_peer_whose_final_round_averaged():
+def test_model_is_downloaded_from_peer_with_successful_final_round():
     with training_cluster(num_peers=3) as cluster:
         cluster.actors[0].final_outcome = "failed"
         for actor in cluster.actors.values():
@@ -102,7 +102,7 @@ def test_the_model_comes_from_a_peer_whose_final_round_averaged():
     assert ["next_model_chunk" in actor.calls for actor in cluster.actors.values()] == [False, True, False]
 
 
-def test_a_snapshot_comes_from_a_training_peer_and_never_from_a_joining_replacement():
+def test_snapshot_comes_from_training_peer_not_joining_replacement():
     with fake_cluster(num_peers=3) as cluster:
         cluster.start()
         assert cluster.supervisor.snapshot() == "snapshot of 0.0", "before training, any peer will do"
@@ -113,7 +113,7 @@ def test_a_snapshot_comes_from_a_training_peer_and_never_from_a_joining_replacem
         assert cluster.supervisor.snapshot() == "snapshot of 1.0"
 
 
-def test_an_interrupted_close_leaves_no_actors():
+def test_interrupted_close_leaves_no_actors():
     """In a notebook, the driver and its handles live on."""
 
     def interrupt(*_, **__):
@@ -135,13 +135,13 @@ def caught(error):
         return pickle.loads(pickle.dumps(PeerFailure.from_exception(raised)))
 
 
-def test_a_users_mistake_arrives_as_the_same_exception():
+def test_failure_preserves_user_error_type_and_message():
     failure = caught(ConfigError("gossip.alpha=2: raise it"))
     assert type(failure.user_error) is ConfigError
     assert str(failure.user_error) == "gossip.alpha=2: raise it"
 
 
-def test_anything_else_arrives_as_a_line_with_its_place_and_the_stack_below():
+def test_failure_formats_other_exceptions_with_location_and_traceback():
     class Unpicklable(Exception):
         pass
 

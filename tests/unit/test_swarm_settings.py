@@ -22,7 +22,7 @@ def swarm_settings(*overrides):
 @pytest.mark.parametrize(
     "words", [(), ("gossip.alpha=0.5",), ("swarm.num_peers=9", "data.batch_size=7"), ("optimizer.lr=1", "data.root=/x")]
 )
-def test_peers_may_differ_in_keys_that_are_not_shared(words):
+def test_peers_may_differ_in_non_shared_settings(words):
     swarm_settings().check_config_matches(config.load(None, words))
 
 
@@ -34,7 +34,7 @@ def test_peers_may_differ_in_keys_that_are_not_shared(words):
         ("data.shards=label_sorted", "seed=0", "give data.shards=label_sorted"),
     ],
 )
-def test_a_mismatch_names_the_values_to_use(of_swarm, own, advice):
+def test_settings_mismatch_error_lists_values_to_use(of_swarm, own, advice):
     with pytest.raises(ConfigError, match=advice + "$"):
         swarm_settings(of_swarm).check_config_matches(config.load(None, [own]))
 
@@ -54,7 +54,7 @@ class OneRecord:
         return future
 
 
-def test_settings_survive_the_dht():
+def test_settings_round_trip_through_dht():
     dht = OneRecord(swarm_settings("gossip.steps=7").to_wire())
     assert read_swarm_settings(dht, within_s=1.0) == swarm_settings("gossip.steps=7")
 
@@ -71,7 +71,7 @@ UNREADABLE = ["no JSON", "{}", json.dumps(["a-run", "four", True, {}])]
         ([], {"hangs": True}, "did not answer"),
     ],
 )
-def test_missing_or_unreadable_settings_raise_an_error_with_the_reason(copies, more, says):
+def test_missing_or_unreadable_settings_raise_error_with_reason(copies, more, says):
     with pytest.raises(SwarmError, match=says):
         read_swarm_settings(OneRecord(*copies, **more), within_s=1.0 if says == "another version" else 0.0)
 
@@ -79,7 +79,7 @@ def test_missing_or_unreadable_settings_raise_an_error_with_the_reason(copies, m
 @pytest.mark.parametrize(
     "lie", [swarm_settings("gossip.steps=8").to_wire(), *UNREADABLE, 7, None, [swarm_settings().to_wire()]]
 )
-def test_the_majority_of_copies_wins(lie):
+def test_conflicting_settings_copies_are_resolved_by_majority(lie):
     wire = swarm_settings("gossip.steps=7").to_wire()
     for copies in ([lie, wire, wire], [wire, wire, lie]):
         dht = OneRecord(*copies)
@@ -88,7 +88,7 @@ def test_the_majority_of_copies_wins(lie):
 
 @pytest.mark.parametrize("num_members", [1, 64, 5000])
 @asynchronous
-async def test_only_some_members_of_a_large_swarm_renew_their_copies(num_members):
+async def test_only_subset_of_large_swarm_renews_settings_copies(num_members):
     stored, agreed = set(), swarm_settings()
     random.seed(0)  # without a seed, fewer than 32 of 64 are drawn once in 250 runs
 

@@ -8,7 +8,7 @@ from torch import nn
 from ray_gossip.tensor_memory import copy_state_to_cpu
 
 
-def test_tied_weights_stay_one_tensor():
+def test_state_copy_preserves_tied_weights():
     embedding, head = nn.Embedding(1000, 8), nn.Linear(8, 1000, bias=False)
     head.weight = embedding.weight
     model = nn.Sequential(embedding, head)
@@ -23,7 +23,7 @@ def test_tied_weights_stay_one_tensor():
     assert copy["more"][1].shape == (1, 8)
 
 
-def test_different_views_of_one_address_are_copied_separately():
+def test_different_views_of_same_memory_are_copied_correctly():
     numbers = torch.tensor([1 + 2j, 3 + 4j])
     views = {"whole": numbers, "first": numbers[:1], "conj": numbers.conj(), "real": torch.view_as_real(numbers)}
     views |= {"square": torch.arange(4.0).view(2, 2), "none": torch.empty(0), "also none": torch.empty(0, 3)}
@@ -32,7 +32,7 @@ def test_different_views_of_one_address_are_copied_separately():
         assert torch.equal(copy, views[name]), name
 
 
-def test_temporary_tensors_at_a_reused_address_are_not_confused():
+def test_temporary_tensors_at_reused_address_are_copied_separately():
     class Made(dict[str, int]):
         def items(self):
             return ((key, torch.full((1000,), value)) for key, value in super().items())

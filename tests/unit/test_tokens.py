@@ -27,7 +27,7 @@ def tokens(name, secret=SECRET, clock=None):
     return TokenAuthenticator(secret, own=name, clock=clock or Clock())
 
 
-def test_a_token_is_let_in_once():
+def test_token_is_accepted_once_and_replay_is_rejected():
     callee = tokens(b"callee")
     token = tokens(b"caller").sign_request(b"callee", ENDPOINT, b"content")
     assert len(token) == TOKEN_BYTES
@@ -47,14 +47,14 @@ def test_a_token_is_let_in_once():
     ],
     ids=["caller", "endpoint", "content", "callee", "run"],
 )
-def test_a_token_is_bound_to_caller_endpoint_content_callee_and_run(caller, endpoint, content, callee):
+def test_token_is_bound_to_caller_endpoint_content_callee_and_run(caller, endpoint, content, callee):
     token = tokens(b"caller").sign_request(b"callee", ENDPOINT, b"content")
     with pytest.raises(Refused, match="secret"):
         callee.verify_request(caller, endpoint, token, content)
 
 
 @pytest.mark.parametrize("late_s", [-WINDOW_S - 1, WINDOW_S + 1])
-def test_a_token_expires(late_s):
+def test_token_outside_time_window_is_rejected(late_s):
     clock = Clock()
     token = tokens(b"caller").sign_request(b"callee", ENDPOINT)
     clock.now += late_s
@@ -63,7 +63,7 @@ def test_a_token_expires(late_s):
 
 
 @given(st.lists(st.tuples(st.integers(0, 400), st.sampled_from([b"one", b"other"])), max_size=200))
-def test_each_caller_is_limited_to_its_own_rate(asked):
+def test_rate_limit_applies_to_each_caller_separately(asked):
     clock = Clock()
     rates = RateLimiter(burst=5, per_s=2.0, clock=clock)
     let_in = {b"one": [], b"other": []}
@@ -83,20 +83,20 @@ def test_each_caller_is_limited_to_its_own_rate(asked):
 
 
 @given(st.binary(max_size=2 * TOKEN_BYTES))
-def test_arbitrary_bytes_are_refused_as_a_token(token):
+def test_arbitrary_bytes_are_rejected_as_token(token):
     with pytest.raises(Refused):
         tokens(b"callee").verify_request(b"caller", ENDPOINT, token)
 
 
 @given(st.integers(0, TOKEN_BYTES - 1), st.integers(1, 255))
-def test_a_token_that_was_changed_is_refused(place, by):
+def test_token_with_modified_byte_is_rejected(place, by):
     token = bytearray(tokens(b"caller").sign_request(b"callee", ENDPOINT))
     token[place] ^= by
     with pytest.raises(Refused):
         tokens(b"callee").verify_request(b"caller", ENDPOINT, bytes(token))
 
 
-def test_an_answer_proves_the_secret_too():
+def test_caller_rejects_forged_or_modified_response():
     caller, callee = tokens(b"caller"), tokens(b"callee")
     token = caller.sign_request(b"callee", ENDPOINT)
     answer = callee.sign_response(b"caller", ENDPOINT, token, b"answer") + b"answer"
@@ -110,13 +110,13 @@ def test_an_answer_proves_the_secret_too():
 
 
 @pytest.mark.parametrize("text", ["", "12", "x" * 64, "0" * 63, "0" * 66])
-def test_an_invalid_secret_is_refused_and_not_shown(text):
+def test_invalid_secret_is_rejected_without_appearing_in_error(text):
     with pytest.raises(UserError, match="64 hexadecimal digits") as error:
         Secret.parse(text)
     assert len(text) < 3 or text not in str(error.value)
 
 
-def test_a_secret_survives_its_text_and_is_not_in_its_repr():
+def test_secret_round_trips_through_text_and_is_hidden_in_repr():
     secret = Secret.generate()
     assert Secret.parse(f" {secret.to_hex()}\n") == secret != Secret.generate()
     assert secret.to_hex() not in f"{secret} {secret!r}"
@@ -147,7 +147,7 @@ class Wires:
         return await self.handlers[proto](content, PeerName(b"caller"))
 
 
-def test_requests_of_members_are_answered_and_those_of_strangers_are_not(monkeypatch):
+def test_token_client_answers_only_requests_with_valid_token(monkeypatch):
     monkeypatch.setattr(P2P, "_ping_daemon", P2P._ping_daemon)
     require_tokens(SECRET)
     wires = Wires()
@@ -172,7 +172,7 @@ def test_requests_of_members_are_answered_and_those_of_strangers_are_not(monkeyp
     assert [each.partition(": ")[0] for each in take_refusals()] == ["peer caller was refused"] * 3
 
 
-def test_long_requests_and_answers_count_as_several():
+def test_large_messages_count_as_several_requests_toward_rate_limit():
     rates = RateLimiter(burst=10, per_s=1.0, clock=lambda: 0.0)
     for _ in range(5):
         rates.admit(b"one", 32 * 1024)

@@ -32,7 +32,7 @@ from tests.unit.trainers import (
 
 
 @pytest.mark.parametrize("schedule", ["constant", "cosine"])
-def test_one_peer_with_no_averaging_equals_plain_pytorch_sgd_bit_for_bit(
+def test_trainer_without_averaging_matches_plain_pytorch_sgd_bitwise(
     schedule: Literal["constant", "cosine"],
 ) -> None:
     num_steps, lr, momentum, weight_decay = 50, 0.03, 0.8, 1e-3
@@ -65,7 +65,7 @@ def test_one_peer_with_no_averaging_equals_plain_pytorch_sgd_bit_for_bit(
 
 
 @pytest.mark.parametrize(("num_shards", "at_least"), [(1, 0.97), (4, 0.93)])
-def test_a_cnn_alone_learns_digits_in_400_steps(num_shards: int, at_least: float) -> None:
+def test_cnn_learns_digits_in_400_steps_without_averaging(num_shards: int, at_least: float) -> None:
     trainer = make_trainer(shard=data.deal(DIGITS.train_labels, num_shards, seed=0)[0])
     for _ in range(400):
         trainer.step()
@@ -76,7 +76,7 @@ def test_a_cnn_alone_learns_digits_in_400_steps(num_shards: int, at_least: float
     assert trainer.take_progress().loss < 0.5
 
 
-def test_progress_counts_and_its_mean_loss_starts_afresh() -> None:
+def test_progress_reports_counters_and_mean_loss_since_last_report() -> None:
     trainer = make_trainer(shard=torch.arange(64), optimizer={"lr": 0.1}, train={"local_steps": 10})
     same_batches = make_trainer(shard=torch.arange(64)).batches
     losses = []
@@ -92,7 +92,7 @@ def test_progress_counts_and_its_mean_loss_starts_afresh() -> None:
     assert progress.samples_per_s > 0
 
 
-def test_progress_without_a_local_step_has_no_loss() -> None:
+def test_progress_before_first_step_has_nan_loss() -> None:
     progress = make_trainer().take_progress()
     assert math.isnan(progress.loss)
     assert not make_trainer().has_progress
@@ -109,7 +109,7 @@ def test_evaluation_does_not_change_training() -> None:
     assert evaluated.model.training
 
 
-def test_evaluation_leaves_batch_norm_statistics_alone() -> None:
+def test_evaluation_does_not_update_batch_norm_statistics() -> None:
     trainer = make_trainer(model=with_batch_norm())
     trainer.step()
     before = trainer.model_state_dict()
@@ -118,7 +118,7 @@ def test_evaluation_leaves_batch_norm_statistics_alone() -> None:
     assert trainer.model.training
 
 
-def test_evaluation_gives_the_accuracy_and_mean_loss_of_the_test_split() -> None:
+def test_evaluation_returns_accuracy_and_mean_loss_on_test_split() -> None:
     trainer = make_trainer()
     logits = trainer.model(DIGITS.test_inputs)
     accuracy, loss, _ = trainer.evaluate()
@@ -126,7 +126,7 @@ def test_evaluation_gives_the_accuracy_and_mean_loss_of_the_test_split() -> None
     assert loss == pytest.approx(F.cross_entropy(logits, DIGITS.test_labels).item(), rel=1e-5)
 
 
-def test_an_evaluation_on_fewer_samples_takes_them_from_the_whole_test_split() -> None:
+def test_eval_samples_are_spread_over_whole_test_split() -> None:
     trainer = make_trainer(train={"eval_samples": 100})
     chosen = [index * len(DIGITS.test_labels) // 100 for index in range(100)]
     logits = trainer.model(DIGITS.test_inputs[chosen])
@@ -134,7 +134,7 @@ def test_an_evaluation_on_fewer_samples_takes_them_from_the_whole_test_split() -
     assert make_trainer(train={"eval_samples": 10**6}).evaluate() == make_trainer().evaluate()
 
 
-def test_a_state_that_is_written_is_read_again() -> None:
+def test_write_state_and_read_state_round_trip() -> None:
     trainer = make_trainer(model=with_batch_norm())
     written = torch.randn(trainer.averaged.size)
     trainer.write_state(written)
@@ -145,7 +145,7 @@ def test_a_state_that_is_written_is_read_again() -> None:
         assert named[part.name].equal(piece.view(part.shape))
 
 
-def test_a_delta_is_added_to_every_element_of_the_state() -> None:
+def test_add_to_state_adds_delta_to_every_element() -> None:
     trainer = make_trainer(model=with_batch_norm())
     before, delta = state_of(trainer), torch.rand(trainer.averaged.size)  # upwards: no variance falls below zero
     trainer.add_to_state(delta)
@@ -153,7 +153,7 @@ def test_a_delta_is_added_to_every_element_of_the_state() -> None:
     assert all(parameter.requires_grad for parameter in trainer.model.parameters())
 
 
-def test_a_state_that_was_read_does_not_follow_training() -> None:
+def test_read_state_returns_copy_unaffected_by_training() -> None:
     trainer = make_trainer()
     before = state_of(trainer)
     copy = before.clone()
@@ -162,14 +162,14 @@ def test_a_state_that_was_read_does_not_follow_training() -> None:
     assert not state_of(trainer).equal(copy)
 
 
-def test_counters_of_batches_stay_each_peers_own() -> None:
+def test_write_state_leaves_num_batches_tracked_unchanged() -> None:
     trainer = make_trainer(model=with_batch_norm())
     trainer.step()
     trainer.write_state(torch.zeros(trainer.averaged.size))
     assert trainer.model_state_dict()["2.num_batches_tracked"].item() == 1
 
 
-def test_a_saved_model_loads_with_plain_torch() -> None:
+def test_saved_model_loads_with_plain_torch() -> None:
     trainer = make_trainer(model=with_batch_norm())
     buffer = io.BytesIO()
     torch.save(trainer.model_state_dict(), buffer)
@@ -183,7 +183,7 @@ def test_a_saved_model_loads_with_plain_torch() -> None:
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
 @pytest.mark.filterwarnings("ignore:Synchronization debug mode is a prototype")
-def test_a_local_step_never_waits_for_the_gpu() -> None:
+def test_local_step_never_synchronizes_with_gpu() -> None:
     augmented = parse({"data": {"augment": "standard"}, "train": {"precision": "bf16"}, "model": {"name": "resnet20"}})
     model = models.build(augmented.model, in_shape=(3, 32, 32), num_classes=10, seed=0)
     cuda = torch.device("cuda")
@@ -221,7 +221,7 @@ def in_colour(num_train: int = 120, num_test: int = 40) -> data.Dataset:
     )
 
 
-def test_inputs_in_bytes_are_normalised_for_training_and_for_evaluation() -> None:
+def test_uint8_inputs_are_normalized_for_training_and_evaluation() -> None:
     dataset = in_colour()
     config = parse(
         {"data": {"augment": "standard", "cutout": 4}, "train": {"local_steps": 60}, "optimizer": {"lr": 0.1}}
@@ -240,7 +240,7 @@ def test_inputs_in_bytes_are_normalised_for_training_and_for_evaluation() -> Non
 
 
 @pytest.mark.parametrize(("optimizer", "average_momentum"), [("SGD", False), ("SGD", True), ("AdamW", False)])
-def test_a_trainer_that_goes_on_from_a_snapshot_takes_the_same_steps_as_without_a_break(
+def test_trainer_resumed_from_snapshot_matches_uninterrupted_run_bitwise(
     optimizer: str, average_momentum: bool
 ) -> None:
     sections: dict[str, Any] = {
@@ -269,7 +269,7 @@ def test_a_trainer_that_goes_on_from_a_snapshot_takes_the_same_steps_as_without_
     assert torch.equal(*flats)
 
 
-def test_a_trainer_that_goes_on_from_a_snapshot_does_so_under_its_own_hyperparameters() -> None:
+def test_loading_snapshot_keeps_local_hyperparameters() -> None:
     first = make_trainer(optimizer={"lr": 0.1, "momentum": 0.0, "schedule": "linear"}, train={"local_steps": 20})
     for _ in range(5):
         first.step()
@@ -280,7 +280,7 @@ def test_a_trainer_that_goes_on_from_a_snapshot_does_so_under_its_own_hyperparam
     assert second.optimizer.param_groups[0]["momentum"] == 0.9
 
 
-def test_bf16_trains_in_half_precision_and_keeps_a_state_of_float32() -> None:
+def test_bf16_training_keeps_float32_parameters_and_matches_fp32_loss() -> None:
     trainer, exact = make_trainer(train={"precision": "bf16"}), make_trainer()
     types: list[torch.dtype] = []
     trainer.model.register_forward_hook(lambda module, inputs, output: types.append(output.dtype))
@@ -293,7 +293,7 @@ def test_bf16_trains_in_half_precision_and_keeps_a_state_of_float32() -> None:
     assert trainer.evaluate()[0] == pytest.approx(exact.evaluate()[0], abs=0.1)
 
 
-def test_a_compiled_model_takes_the_same_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compiled_model_trains_identically_to_eager_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="eager"))  # the others need a C++ compiler
     compiled, plain = make_trainer(train={"compile": True}), make_trainer()
     for _ in range(3):
@@ -304,7 +304,7 @@ def test_a_compiled_model_takes_the_same_steps(monkeypatch: pytest.MonkeyPatch) 
     assert compiled.model_state_dict().keys() == plain.model_state_dict().keys()
 
 
-def test_a_state_in_channels_last_is_read_and_written_in_the_order_of_the_model() -> None:
+def test_flat_state_order_is_independent_of_channels_last_format() -> None:
     plain, last = make_trainer(), make_trainer()
     last.model.to(memory_format=torch.channels_last)
     written = torch.randn(plain.averaged.size)
@@ -316,7 +316,7 @@ def test_a_state_in_channels_last_is_read_and_written_in_the_order_of_the_model(
     assert all(map(torch.equal, last.model.parameters(), plain.model.parameters()))
 
 
-def test_models_of_ones_own_keep_their_layout_on_a_gpu() -> None:
+def test_channels_last_is_used_only_for_builtin_models_on_gpu() -> None:
     """They may flatten by `view`."""
     cuda = torch.device("cuda")
     assert choose_memory_format(parse({}), DIGITS, cuda) == torch.channels_last
@@ -325,7 +325,7 @@ def test_models_of_ones_own_keep_their_layout_on_a_gpu() -> None:
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
-def test_a_network_that_flattens_by_view_trains_on_a_gpu() -> None:
+def test_custom_model_using_view_trains_on_gpu() -> None:
     class ByView(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -341,7 +341,7 @@ def test_a_network_that_flattens_by_view_trains_on_a_gpu() -> None:
     assert math.isfinite(trainer.evaluate().loss)
 
 
-def test_what_is_no_tensor_in_a_model_is_saved_with_it() -> None:
+def test_model_state_includes_non_tensor_extra_state() -> None:
     class Counting(nn.Linear):
         def get_extra_state(self) -> dict[str, int]:
             return {"seen": 3}
@@ -355,7 +355,7 @@ def test_what_is_no_tensor_in_a_model_is_saved_with_it() -> None:
     trainer.model.load_state_dict(torch.load(io.BytesIO(buffer.getvalue()), weights_only=True))
 
 
-def test_a_shard_that_comes_back_does_not_begin_with_the_same_samples() -> None:
+def test_reassigned_shard_starts_with_different_samples() -> None:
     trainer = make_trainer()
     seen = [next(trainer.batches)[0] for _ in range(3)]
     trainer.set_shard(EVERYTHING[::2])
@@ -364,7 +364,7 @@ def test_a_shard_that_comes_back_does_not_begin_with_the_same_samples() -> None:
     assert not torch.equal(next(trainer.batches)[0], seen[0])
 
 
-def test_no_piece_of_an_evaluation_is_of_one_sample(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evaluation_never_uses_batch_of_one_sample(monkeypatch: pytest.MonkeyPatch) -> None:
     """Of which BatchNorm has no variance: 1,000 samples are 37 pieces of 27, and one more."""
     monkeypatch.setattr(evaluation, "_BATCH_ELEMENTS", 64 * 27)
     trainer = make_trainer(model=with_batch_norm(), train={"recalibrate_samples": 1000})
@@ -377,7 +377,7 @@ def test_no_piece_of_an_evaluation_is_of_one_sample(monkeypatch: pytest.MonkeyPa
             assert (sum(sizes), min(sizes) >= 2, max(sizes) <= batch_size) == (number, True, True)
 
 
-def test_losses_of_a_model_that_was_given_up_count_no_more() -> None:
+def test_write_state_discards_accumulated_training_loss() -> None:
     trainer = make_trainer()
     state = torch.empty(trainer.averaged.size)
     trainer.read_state(state)
@@ -390,7 +390,7 @@ def test_losses_of_a_model_that_was_given_up_count_no_more() -> None:
     assert math.isfinite(trainer.take_progress().loss)
 
 
-def test_training_is_the_same_whatever_the_default_device() -> None:
+def test_training_does_not_depend_on_default_device() -> None:
     def trained() -> Tensor:
         config = parse({"data": {"augment": "standard"}, "train": {"eval_samples": 50}})
         shard = data.deal(DIGITS.train_labels, 2, seed=0)[0]
@@ -409,7 +409,7 @@ def test_training_is_the_same_whatever_the_default_device() -> None:
         torch.set_default_device(None)
 
 
-def test_a_schedule_free_optimizer_evaluates_averages_and_saves_the_mean_of_its_steps() -> None:
+def test_schedule_free_optimizer_uses_mean_iterate_for_evaluation_averaging_and_saving() -> None:
     def made() -> Trainer:
         return make_trainer(optimizer={"factory": "tests.unit.trainers:ScheduleFree", "schedule": "constant"})
 

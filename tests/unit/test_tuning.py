@@ -81,7 +81,7 @@ def an_outcome(name, end, accuracy, megabytes=1.0, *, lr=0.1):
 
 
 class TestTrialMetrics:
-    def test_an_evaluation_counts_once_all_live_peers_have_done_it(self):
+    def test_trial_metrics_advance_once_all_live_peers_have_evaluated(self):
         state = a_swarm(3)
         scores = Scores(state, target_accuracy=None)
         fold(state, [started(0), started(1), started(2), evaluation(0, 50, 0.5), evaluation(1, 100, 0.7)])
@@ -91,7 +91,7 @@ class TestTrialMetrics:
         assert scores.metrics(local_step=50)["peer_accuracy"] == pytest.approx(0.6)
         assert scores.metrics(local_step=50)["lost_peers"] == 1
 
-    def test_the_target_is_reached_by_the_mean_accuracy(self):
+    def test_cost_to_target_is_recorded_when_accuracy_first_reaches_target(self):
         state = a_swarm(1)
         scores = Scores(state, target_accuracy=0.8)
         fold(state, [started(0), progress(0, 10, wall_time=1000.0), report(0, 1), evaluation(0, 50, 0.7)])
@@ -102,7 +102,7 @@ class TestTrialMetrics:
         fold(state, [report(0, 3)])
         assert scores.metrics(local_step=150)["bytes_to_target"] == 2_000_000
 
-    def test_continue_from_the_metrics_of_a_checkpoint(self):
+    def test_trial_metrics_resume_from_checkpoint_values(self):
         first, second = a_swarm(1), a_swarm(1)
         fold(first, [started(0), progress(0, 10, wall_time=1000.0), report(0, 1), evaluation(0, 50, 0.7)])
         fold(first, [progress(0, 60, wall_time=1020.0)])
@@ -120,26 +120,26 @@ class TestTrialMetrics:
 
 
 class TestRanking:
-    def test_the_peers_stand_in_for_the_averaged_model_until_a_trial_finishes(self):
+    def test_unfinished_trial_is_ranked_by_peer_accuracy(self):
         stopped = {"merged_accuracy": math.nan, "peer_accuracy": 0.4, "bytes_to_target": math.nan}
         assert comparable_objective_value("merged_accuracy", stopped) == 0.4
         assert comparable_objective_value("merged_accuracy", {**stopped, "finished": 1}) == -math.inf
         assert comparable_objective_value("bytes_to_target", stopped) == math.inf
 
-    def test_finished_trials_come_before_stopped_and_failed_ones(self):
+    def test_finished_trials_rank_above_stopped_and_failed_trials(self):
         trials = [("stopped_early", 0.99), ("finished", 0.95), ("finished", 0.8), ("finished", 0.9), ("failed", 0.95)]
         outcomes = [an_outcome(number, end, accuracy) for number, (end, accuracy) in enumerate(trials)]
         outcomes[1].metrics["merged_accuracy"] = math.nan
         assert [each.name for each in rank_trials(outcomes, "merged_accuracy")] == [3, 2, 1, 0, 4]
 
-    def test_the_cost_of_an_unfinished_trial_is_extrapolated(self):
+    def test_ranking_extrapolates_cost_of_unfinished_trials(self):
         begun, far = an_outcome("begun", "unfinished", 0.2), an_outcome("far", "unfinished", 0.8)
         begun.metrics.update(share_done=0.1, bytes_sent=5e6, train_s=5.0)
         far.metrics.update(share_done=0.9, bytes_sent=25e6, train_s=30.0)
         for objective in ("bytes_sent", "train_s"):
             assert [each.name for each in rank_trials([begun, far], objective)] == ["far", "begun"]
 
-    def test_the_pareto_front_holds_the_undominated_finished_trials(self):
+    def test_pareto_front_contains_only_undominated_finished_trials(self):
         trials = [("accurate", 0.95, 10), ("thrifty", 0.90, 1), ("beaten", 0.90, 5), ("as thrifty", 0.90, 1)]
         outcomes = [an_outcome(name, "finished", accuracy, size) for name, accuracy, size in trials]
         outcomes += [
@@ -149,7 +149,7 @@ class TestRanking:
         front = pareto_front(outcomes, ["merged_accuracy", "bytes_sent"])
         assert [each.name for each in front] == ["accurate", "thrifty", "as thrifty"]
 
-    def test_importance_finds_the_key_that_matters(self):
+    def test_importance_identifies_influential_hyperparameter(self):
         sweep = a_sweep("space.optimizer.lr.uniform=[0.01, 0.2]", "space.seed.choice=[0, 1]")
         outcomes = [an_outcome(f"{i}", "finished", 0.5 + i / 40) for i in range(1, 17)]
         for i, outcome in enumerate(outcomes, 1):
@@ -157,7 +157,7 @@ class TestRanking:
         assert hyperparameter_importance(sweep, outcomes)["optimizer.lr"] > 0.8
         assert hyperparameter_importance(sweep, outcomes[:3]) == {}
 
-    def test_plots_are_drawn_from_partial_results(self):
+    def test_sweep_plots_are_drawn_from_partial_results(self):
         sweep = a_sweep("space.optimizer.lr.loguniform=[0.01, 0.2]")
         some = [an_outcome("best", "finished", 0.9), an_outcome("stopped", "stopped_early", 0.4, lr=0.02)]
         assert set(plots.draw_plots(sweep, some, best=some[0], front=[])) == set(PLOT_FILES)
@@ -175,7 +175,7 @@ def a_trial(point):
 
 class TestStoredTrials:
     @pytest.mark.parametrize("values", ["betas.grid=[[0.9, 0.98], [0.9, 0.999]]", "grid=[{eps: 1e-8}, {eps: 1e-7}]"])
-    def test_lists_and_mappings_read_from_json_match_the_space(self, values):
+    def test_list_and_dict_values_from_stored_trials_match_search_space(self, values):
         sweep = a_sweep("optimizer.name=Adam", f"space.optimizer.args.{values}", "space.seed.grid=[1, 2, 3, 4]")
         outcomes = [_build_outcome(a_trial(point), None, []) for point in sweep.sample_points()[0]]
         for number, outcome in enumerate(outcomes):
@@ -183,7 +183,7 @@ class TestStoredTrials:
         assert hyperparameter_importance(sweep, outcomes).keys() == sweep.space.keys()
         assert set(plots.draw_plots(sweep, outcomes, best=None, front=[])) == set(PLOT_FILES)
 
-    def test_checkpoints_that_a_trial_writes_while_it_is_stopped_are_removed_too(self, tmp_path):
+    def test_checkpoints_written_while_trial_stops_are_removed(self, tmp_path):
         spent, trial, folder = Spent(str(tmp_path)), "trial-001", tmp_path / "trial-001" / "checkpoints"
         for _ in range(2):
             (folder / "000000050").mkdir(parents=True)
@@ -194,14 +194,14 @@ class TestStoredTrials:
         assert not folder.exists()
 
 
-def test_a_baseline_may_leave_a_key_unset_that_the_space_has_a_range_for(tmp_path):
+def test_hparams_columns_allow_baseline_with_unset_swept_key(tmp_path):
     sweep = a_sweep("space.train.clip_norm.loguniform=[0.1, 10]", "tune.baselines=all")
     write_columns(tmp_path, sweep, sweep.sample_points()[0])
     assert list(tmp_path.iterdir())
 
 
 class TestEarlyStopping:
-    def test_asha_stops_bad_trials_but_no_baseline_and_none_before_its_first_evaluation(self):
+    def test_asha_stops_bad_trials_but_not_baselines_or_unevaluated_trials(self):
         sweep = a_sweep("space.seed.choice=[0]", "tune.baselines=all", "tune.scheduler=asha")
         asha = build_scheduler(sweep, max_steps=400, num_at_once=4, place="nowhere")
         good, bad, baseline = (ATrial(name) for name in ("good", "bad", "all"))
@@ -215,7 +215,7 @@ class TestEarlyStopping:
 
     @pytest.mark.parametrize("name", ["asha", "median"])
     @pytest.mark.parametrize("lost", [math.inf, math.nan])
-    def test_a_diverged_trial_does_not_protect_other_bad_trials(self, name, lost):
+    def test_scheduler_still_stops_bad_trials_after_one_trial_diverges(self, name, lost):
         words = ("tune.objectives=merged_loss", f"tune.scheduler={name}", "tune.grace_steps=50")
         rule = build_scheduler(a_sweep("space.seed.choice=[0]", *words), max_steps=400, num_at_once=9, place="nowhere")
         controller = SimpleNamespace(get_live_trials=lambda: [SimpleNamespace(status="PENDING")])
@@ -240,7 +240,7 @@ class TestPopulationBasedTraining:
         "space.gossip.steps.randint=[1, 3]",
     )
 
-    def test_perturbed_values_stay_in_the_space_and_valid_together(self):
+    def test_pbt_perturbations_stay_in_space_and_form_valid_configs(self):
         sweep, ahead = a_sweep(*self.words), ATrial("ahead")
         population = build_scheduler(sweep, max_steps=400, num_at_once=3, place="nowhere")
         groups = {"gossip.group_size": 4, "gossip.min_group_size": 4}
@@ -264,13 +264,13 @@ class TestPopulationBasedTraining:
         return partial(population.on_trial_result, controller, trial)
 
     @pytest.mark.parametrize(("num_at_once", "decision"), [(1, "PAUSE"), (2, "CONTINUE")])
-    def test_trials_take_turns_only_if_they_do_not_all_fit(self, num_at_once, decision):
+    def test_pbt_pauses_trials_only_when_population_does_not_fit(self, num_at_once, decision):
         decide = self.begun(ATrial("running"), num_at_once=num_at_once)
         assert decide(result(0, math.nan)) == "CONTINUE"
         assert decide(result(50, 0.5)) == decision
         assert self.begun(ATrial("all"), num_at_once=num_at_once)(result(100, 0.1)) == "CONTINUE", "a baseline"
 
-    def test_the_turn_of_a_restarted_trial_counts_from_its_checkpoint(self):
+    def test_pbt_perturbation_interval_counts_from_checkpoint_after_restart(self):
         trial = ATrial("again")
         trial.latest_checkpoint_result = SimpleNamespace(metrics=result(100, 0.5))
         decide = self.begun(trial, num_at_once=1)
@@ -279,13 +279,13 @@ class TestPopulationBasedTraining:
 
 
 class TestSearcher:
-    def test_suggests_the_points_in_order_and_then_finishes(self):
+    def test_searcher_suggests_points_in_order_then_finishes(self):
         sweep = a_sweep("space.seed.grid=[3, 1, 2]")
         points = build_searcher(sweep, sweep.sample_points()[0])
         assert [points.suggest(name) for name in "abc"] == [{"seed": 3}, {"seed": 1}, {"seed": 2}]
         assert points.suggest("d") == "FINISHED"
 
-    def test_optuna_follows_the_baselines_and_suggests_only_valid_configs(self, tmp_path):
+    def test_optuna_suggests_baselines_first_then_only_valid_configs(self, tmp_path):
         sweep = a_sweep(
             "space.gossip.group_size.choice=[2, 4]",
             "space.gossip.min_group_size.choice=[2, 3, 4]",
@@ -315,13 +315,13 @@ class TestSearcher:
         (4, "STRICT_SPREAD", [8, 8], 0),
     ],
 )
-def test_as_many_trials_run_at_once_as_their_bundles_fit(peers, placement, nodes, fit):
+def test_concurrent_trial_count_is_limited_by_cluster_resources(peers, placement, nodes, fit):
     asked = {"num_peers": peers, "placement": placement, "cpus_per_peer": 1, "gpus_per_peer": 1}
     swarm = a_config().swarm.model_copy(update=asked)
     assert num_swarms_that_fit(swarm, [{"CPU": 64.0, "GPU": float(gpus)} for gpus in nodes]) == fit
 
 
-def test_hparams_keep_no_results_in_memory_and_survive_a_restart(tmp_path):
+def test_hparams_logger_keeps_no_results_in_memory_and_survives_restart(tmp_path):
     logger = HParamsLogger(a_sweep("space.optimizer.lr.uniform=[0.01, 0.2]"))
     trial = SimpleNamespace(trial_id="a", local_path=str(tmp_path / "trial-001"), config={"optimizer.lr": 0.1})
     trial.init_local_path = Path(trial.local_path).mkdir
@@ -341,7 +341,7 @@ def test_hparams_keep_no_results_in_memory_and_survive_a_restart(tmp_path):
     assert metadata.parse_session_start_info_plugin_data(session).hparams["optimizer.lr"].number_value == 0.2
 
 
-def test_the_first_and_the_last_result_after_each_evaluation_are_kept():
+def test_trial_history_keeps_first_and_last_result_per_evaluation():
     results = [
         {"local_step": 50 * (number // 100), "bytes_sent": number, "iterations_since_restore": 1 + number}
         for number in range(1000)
@@ -357,7 +357,7 @@ def within_trial(folder, monkeypatch):
     return WithinTrial(folder.name)
 
 
-def test_tune_keeps_getting_results_after_a_peer_is_replaced_or_lost(tmp_path, monkeypatch):
+def test_tune_keeps_receiving_results_after_peer_is_replaced_or_lost(tmp_path, monkeypatch):
     state, trial, results = a_swarm(2), within_trial(tmp_path, monkeypatch), []
     monkeypatch.setattr("ray.tune.report", lambda _: results.append(1))
     for peer in (0, 1):  # records arrive in batches
@@ -378,7 +378,7 @@ def test_tune_keeps_getting_results_after_a_peer_is_replaced_or_lost(tmp_path, m
     assert len(results) == 5, "one result, not one for each delayed measurement"
 
 
-def test_tune_gets_a_reported_metric_even_if_it_is_nan(tmp_path, monkeypatch):
+def test_nan_metric_is_still_reported_to_tune(tmp_path, monkeypatch):
     """Tune aborts the whole sweep at a result that lacks its metric."""
     state, results = SwarmState(peers=range(2), total_steps=None), []
     monkeypatch.setattr("ray.tune.report", results.append)
@@ -397,7 +397,7 @@ def write_results(place, name, *results):
 
 
 @pytest.mark.parametrize("name", ["asha", "median"])
-def test_a_resumed_scheduler_keeps_good_trials_and_compares_new_ones_with_them(name, tmp_path):
+def test_resumed_scheduler_compares_new_trials_with_earlier_results(name, tmp_path):
     sweep = a_sweep("space.seed.choice=[0]", f"tune.scheduler={name}", "tune.grace_steps=50")
     far, near = [result(50, 0.5), result(140, 0.9)], [result(50, 0.6)]
     write_results(tmp_path, "far", *far)
@@ -414,7 +414,7 @@ def test_a_resumed_scheduler_keeps_good_trials_and_compares_new_ones_with_them(n
 
 
 @pytest.mark.parametrize("name", ["asha", "median"])
-def test_a_loop_is_not_stopped_before_it_reports_its_objective(name):
+def test_custom_loop_trial_is_not_stopped_before_reporting_objective(name):
     words = ("train.loop=tests.swarm.plain_loop.train:main", "tune.objectives=max:accuracy", "tune.grace_steps=500")
     sweep = a_sweep("space.seed.choice=[0]", f"tune.scheduler={name}", *words)
     rule = build_scheduler(sweep, max_steps=10**9, num_at_once=4, place="nowhere")
@@ -427,7 +427,7 @@ def test_a_loop_is_not_stopped_before_it_reports_its_objective(name):
     assert rule.on_trial_result(None, small, {"local_step": 780, "accuracy": 0.1}) == "STOP"
 
 
-def test_the_median_rule_replays_trials_that_it_would_now_stop(tmp_path):
+def test_resumed_median_scheduler_replays_bad_trials_without_stopping_retry(tmp_path):
     """Tune restores the latest trial first, so an early bad trial is compared with all the others."""
     sweep = a_sweep("space.seed.choice=[0]", "tune.scheduler=median", "tune.grace_steps=50")
     rule = build_scheduler(sweep, max_steps=400, num_at_once=1, place=str(tmp_path))
@@ -439,7 +439,7 @@ def test_the_median_rule_replays_trials_that_it_would_now_stop(tmp_path):
 
 
 @pytest.mark.parametrize("is_hopeless", [True, False], ids=["by its values", "by an outage"])
-def test_optuna_avoids_values_that_make_trials_fail(is_hopeless):
+def test_optuna_avoids_values_that_cause_trial_failures(is_hopeless):
     sweep = a_sweep("tune.searcher=optuna", "tune.num_samples=40", "space.optimizer.lr.uniform=[0.01, 1]", "seed=1")
     search = build_searcher(sweep, [])
     points = []
@@ -454,7 +454,7 @@ def test_optuna_avoids_values_that_make_trials_fail(is_hopeless):
     assert num_tried_again <= 4 if is_hopeless else num_tried_again > 4, points
 
 
-def test_a_truncated_state_file_is_reported_instead_of_restarting_the_sweep(tmp_path):
+def test_truncated_experiment_state_raises_instead_of_restarting_sweep(tmp_path):
     check_saved_state(str(tmp_path))
     for name, text in (("2026-01-01", "{}"), ("2026-01-02", '{"trial_data": [')):
         (tmp_path / f"experiment_state-{name}.json").write_text(text)
@@ -468,7 +468,7 @@ def reported_metrics(peer_index, step, **metrics):
     return Reported(peer_index=peer_index, wall_time=float(step), local_step=step, metrics=metrics)
 
 
-def test_reported_metrics_keep_their_names_unless_these_are_taken():
+def test_reported_metrics_keep_names_unless_names_are_reserved():
     state = a_swarm(2)
     scores = Scores(state, target_accuracy=None)
     fold(state, [reported_metrics(0, 20, accuracy=0.5, train_loss=1.0, bytes_sent=-1.0, done=1.0)])
@@ -495,7 +495,7 @@ def test_reported_metrics_keep_their_names_unless_these_are_taken():
         ([{"CPU": 1.0}, *[{"CPU": 0.25}] * 4], None),
     ],
 )
-def test_the_bundles_of_a_trial_are_used_or_rejected(bundles, fits, tmp_path, monkeypatch):
+def test_trial_placement_group_is_used_only_if_bundles_match_swarm(bundles, fits, tmp_path, monkeypatch):
     asked = tune.PlacementGroupFactory(bundles if bundles and any(bundles) else [{"CPU": 1.0}])
     group = None if bundles is None else SimpleNamespace(bundle_specs=asked.bundles if any(bundles) else bundles)
     filesystem = SimpleNamespace(type_name="local")
@@ -517,7 +517,7 @@ def test_the_bundles_of_a_trial_are_used_or_rejected(bundles, fits, tmp_path, mo
         assert trial.placement_group(swarm) is (group if fits else None)
 
 
-def test_an_objective_that_was_never_reported_fails_the_trial_at_its_end():
+def test_never_reported_objective_raises_at_end_of_trial():
     state = a_swarm(1)
     scores = Scores(state, target_accuracy=None, objectives=["max:acuracy"])
     fold(state, [reported_metrics(0, 10, accuracy=0.5)])
@@ -527,7 +527,7 @@ def test_an_objective_that_was_never_reported_fails_the_trial_at_its_end():
         scores.metrics(local_step=10, summary=summary)
 
 
-def test_a_reported_objective_is_ranked_in_its_direction():
+def test_ranking_respects_min_or_max_direction_of_objective():
     outcomes = [an_outcome(name, "finished", math.nan) for name in ("one", "two", "three")]
     for outcome, value in zip(outcomes, (0.3, 0.1, math.nan), strict=True):
         outcome.metrics["a"] = value
@@ -535,7 +535,7 @@ def test_a_reported_objective_is_ranked_in_its_direction():
     assert [outcome.name for outcome in rank_trials(outcomes, "min:a")] == ["two", "one", "three"]
 
 
-def test_asha_stops_a_loop_by_its_reported_metric():
+def test_asha_stops_custom_loop_trial_by_reported_metric():
     words = ("train.loop=mine:train_loop", "tune.objectives=min:a", "tune.scheduler=asha", "tune.grace_steps=50")
     sweep = a_sweep("space.seed.choice=[0]", *words)
     asha = build_scheduler(sweep, max_steps=1_000_000_000, num_at_once=2, place="nowhere")

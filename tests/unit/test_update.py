@@ -53,7 +53,7 @@ def flat(model):
 @pytest.mark.parametrize("clip_norm", [None, 0.5])
 @pytest.mark.parametrize("accumulate", [1, 4])
 @pytest.mark.parametrize("precision", ["fp32", "fp16"])
-def test_local_steps_are_those_of_plain_pytorch(accumulate, clip_norm, precision):
+def test_accumulation_clipping_and_loss_scaling_match_plain_pytorch_bitwise(accumulate, clip_norm, precision):
     train = {"accumulate": accumulate, "clip_norm": clip_norm, "precision": precision}
     trainer, other = (make_trainer(optimizer=RATE, train=train) for _ in range(2))
     scaler = GradScaler("cpu") if precision == "fp16" else None
@@ -81,7 +81,7 @@ class Overflowing(nn.Module):
         return outputs * (torch.inf if self.training and self._calls in self._when else 1.0)
 
 
-def test_an_update_that_overflows_is_no_local_step():
+def test_overflowed_update_does_not_count_as_local_step():
     trainer = make_trainer(optimizer={"lr": 0.1, "schedule": "linear"}, model=Overflowing(3, 4), train=fp16())
     for _ in range(2):
         trainer.step()
@@ -99,7 +99,7 @@ def fp16():
     return {"precision": "fp16", "local_steps": 1000}
 
 
-def test_updates_that_overflow_for_ever_end_the_run():
+def test_persistent_overflow_raises_and_leaves_parameters_unchanged():
     trainer = make_trainer(model=Overflowing(*range(1000)), train=fp16())
     before = state_of(trainer)
     with pytest.raises(UserError, match=r"train\.precision=fp16"):
@@ -107,7 +107,7 @@ def test_updates_that_overflow_for_ever_end_the_run():
     assert torch.equal(state_of(trainer), before)
 
 
-def test_a_snapshot_keeps_the_scale_and_the_place_in_the_data():
+def test_snapshot_restores_loss_scale_and_data_position():
     train = {"precision": "fp16", "accumulate": 3, "clip_norm": 0.5}
     whole, first, second = (make_trainer(optimizer=RATE, train=train) for _ in range(3))
     for _ in range(10):
@@ -132,6 +132,6 @@ def test_a_snapshot_keeps_the_scale_and_the_place_in_the_data():
         *(({"train": {"clip_norm": value}}, "clip_norm") for value in (0, -1, float("inf"), True)),
     ],
 )
-def test_settings_that_cannot_work_are_refused(config, key):
+def test_invalid_precision_or_clip_norm_is_rejected(config, key):
     with pytest.raises(ConfigError, match=key):
         parse(config)

@@ -27,7 +27,7 @@ SHORTAGES = {
 }
 
 
-def test_a_process_and_its_children_are_measured(tmp_path):
+def test_meter_measures_resource_usage_of_process_and_children(tmp_path):
     size = 100_000_000
     hold = f"kept = bytearray(b'1') * {size}; print(flush=True); input()"
     with subprocess.Popen(
@@ -59,7 +59,7 @@ def test_a_process_and_its_children_are_measured(tmp_path):
     assert found.open_files == pytest.approx(len(list(Path("/proc/self/fd").iterdir())), abs=3)
 
 
-def test_a_container_limit_bounds_the_memory(tmp_path, monkeypatch):
+def test_available_memory_respects_container_limit(tmp_path, monkeypatch):
     monkeypatch.setattr(usages, "_CGROUP_ROOT", tmp_path)
     for limit in (None, "max\n"):
         if limit:
@@ -76,7 +76,7 @@ def test_a_container_limit_bounds_the_memory(tmp_path, monkeypatch):
         SharedBuffers(20_000_000, num_kept=0)
 
 
-def test_the_limit_of_a_nested_cgroup_bounds_the_memory(tmp_path, monkeypatch):
+def test_available_memory_respects_nested_cgroup_limit(tmp_path, monkeypatch):
     """As in a SLURM job, whose limit is not on the root cgroup."""
     monkeypatch.setattr(usages, "_CGROUP_ROOT", tmp_path)
     monkeypatch.setattr(usages, "_OWN_CGROUPS", tmp_path / "own")
@@ -99,7 +99,7 @@ def test_the_limit_of_a_nested_cgroup_bounds_the_memory(tmp_path, monkeypatch):
         (root / job / limit).unlink()
 
 
-def test_the_open_file_limit_is_raised_to_the_hard_limit():
+def test_open_file_limit_is_raised_to_hard_limit():
     words = "import resource; from ray_gossip.usage import raise_open_file_limit; resource.setrlimit(7, (64, 2000)); "
     words += "raise_open_file_limit(); print(*resource.getrlimit(7))"
     done = subprocess.run([sys.executable, "-c", words], capture_output=True, text=True, timeout=60, check=True)
@@ -107,7 +107,7 @@ def test_the_open_file_limit_is_raised_to_the_hard_limit():
 
 
 @pytest.mark.parametrize("kind", SHORTAGES)
-def test_a_shortage_is_reported_once_and_clears_when_it_ends(kind):
+def test_resource_shortage_warns_once_and_clears_after_recovery(kind):
     state = SwarmState(peers=range(2), total_steps=10)
     watch = Diagnostics(state, GossipConfig())
     assert watch.observe(HEALTHY) == []

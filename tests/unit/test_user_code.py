@@ -51,7 +51,7 @@ def trainer_of(config, factories=NAMED):
     return Trainer(config, model=model, dataset=dataset, shard=torch.arange(dataset.num_train), device=CPU)
 
 
-def test_a_custom_transformer_learns_a_custom_data_set(charlm):
+def test_custom_transformer_learns_custom_dataset(charlm):
     config = load(charlm / "config.yaml", ["train.local_steps=40", "data.args.num_characters=20000"])
     check_source(config, NAMED)
     trainer = trainer_of(config)
@@ -62,7 +62,7 @@ def test_a_custom_transformer_learns_a_custom_data_set(charlm):
     assert trainer.evaluate().loss < before - 0.5
 
 
-def test_accuracy_and_loss_leave_out_ignored_labels(charlm):
+def test_accuracy_and_loss_exclude_ignored_labels(charlm):
     config = own_config(model={"factory": "charlm.transformer:build"})
     whole = data.load(config.data)
     labels = whole.test_labels.clone()
@@ -76,7 +76,7 @@ def test_accuracy_and_loss_leave_out_ignored_labels(charlm):
     assert loss == pytest.approx(nn.functional.cross_entropy(logits.flatten(0, 1), wanted.flatten()).item(), rel=1e-5)
 
 
-def test_a_batch_with_only_ignored_labels_changes_nothing(charlm):
+def test_batch_with_only_ignored_labels_leaves_model_unchanged(charlm):
     """Its mean loss would be 0 / 0, which looks like divergence."""
     plain = {"name": "SGD", "momentum": 0, "weight_decay": 0}
     trainer = trainer_of(own_config(model={"factory": "charlm.transformer:build"}, optimizer=plain))
@@ -87,7 +87,7 @@ def test_a_batch_with_only_ignored_labels_changes_nothing(charlm):
     assert all(map(torch.equal, trainer.model_state_dict().values(), before.values()))
 
 
-def test_a_function_passed_from_python_takes_precedence_over_the_config(charlm):
+def test_factory_passed_from_python_overrides_config(charlm):
     config = own_config(model={"factory": "nowhere:nothing", "args": {"width": 8}})
 
     def linear(num_classes, width):
@@ -100,7 +100,7 @@ def test_a_function_passed_from_python_takes_precedence_over_the_config(charlm):
     assert trainer.model[0].weight.shape[1] == 8
 
 
-def test_overriding_name_or_factory_replaces_the_other(tmp_path):
+def test_name_and_factory_overrides_replace_each_other(tmp_path):
     file = tmp_path / "config.yaml"
     file.write_text("model: {factory: 'a:b'}\ndata: {name: digits}\n")
     config = load(file, ["model.name=mlp", "data.factory=c:d"])
@@ -117,7 +117,7 @@ def test_overriding_name_or_factory_replaces_the_other(tmp_path):
         (["model.name=null"], "name nor factory"),
     ],
 )
-def test_conflicting_settings_name_their_keys(words, key):
+def test_conflicting_model_or_data_settings_raise_error_naming_key(words, key):
     with pytest.raises(ConfigError, match=re.escape(key)):
         load(None, words)
 
@@ -139,7 +139,7 @@ def test_conflicting_settings_name_their_keys(words, key):
         (b"from charlm.transformer import *", "charlm.mine:build", {}, ""),
     ],
 )
-def test_a_function_is_checked_without_running_any_code(source, function, args, mistake, charlm):
+def test_factory_signature_is_checked_without_running_user_code(source, function, args, mistake, charlm):
     (charlm / "__init__.py").write_text("raise SystemExit(3)\n")
     (charlm / "mine.py").write_bytes(source + b"\nimport a_package_that_is_not_there\n")
     config = own_config(model={"factory": function, "args": args})
@@ -166,14 +166,14 @@ def test_a_function_is_checked_without_running_any_code(source, function, args, 
         ("import torch\n\ndef build():\n    return torch.nn.Embedding(100, 3)", "not logits"),
     ],
 )
-def test_a_mistake_in_a_custom_model_is_one_line_with_its_location(source, mistake, charlm):
+def test_broken_custom_model_raises_one_line_error_with_location(source, mistake, charlm):
     (charlm / "mine.py").write_text(f"{source}\n")
     with pytest.raises(ConfigError, match=r"^model\.factory=charlm\.mine:build.*$") as error:
         trainer_of(own_config(model={"factory": "charlm.mine:build"}))
     assert mistake.format(file=charlm / "mine.py") in str(error.value)
 
 
-def test_image_settings_refuse_text_data(charlm):
+def test_image_model_and_augmentation_reject_text_data(charlm):
     with pytest.raises(ConfigError, match=r"model\.name=cnn"):
         trainer_of(own_config())
     augmented = {"factory": "charlm.text:next_characters", "augment": "standard"}
@@ -181,7 +181,7 @@ def test_image_settings_refuse_text_data(charlm):
         trainer_of(own_config(data=augmented, model={"factory": "charlm.transformer:build"}))
 
 
-def test_a_loop_without_parameters_takes_no_loop_args(charlm):
+def test_loop_without_parameters_rejects_loop_args(charlm):
     (charlm / "script.py").write_text("def main():\n    pass\n")
     for check in (check_source, check_in_process):
         check(parse({"train": {"loop": "charlm.script:main"}}))
@@ -204,7 +204,7 @@ def config_with_module(folder, code, *words):
         ("def wrapped(f):\n    return lambda dim: f\n\n\n@wrapped\ndef build():\n    ...", "'dim'"),
     ],
 )
-def test_an_import_error_is_reported_without_side_effects(code, message, tmp_path, monkeypatch, capfd):
+def test_import_error_is_reported_without_side_effects(code, message, tmp_path, monkeypatch, capfd):
     monkeypatch.syspath_prepend(tmp_path)
     config = config_with_module(tmp_path, code)
     check_in_subprocess([config], factories=Factories(model=int), import_modules=True)
@@ -216,7 +216,7 @@ def test_an_import_error_is_reported_without_side_effects(code, message, tmp_pat
 
 
 @pytest.mark.slow
-def test_a_slow_import_passes_and_its_subprocesses_are_killed(tmp_path, monkeypatch):
+def test_slow_import_passes_check_and_spawned_processes_are_killed(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     sleeps = f"{10_000 + os.getpid()}"  # unique, in case other tests run on this machine
     code = f"import subprocess, time\nsubprocess.Popen(['sleep', {sleeps!r}], cwd={str(tmp_path)!r})\ntime.sleep(60)"
@@ -227,14 +227,14 @@ def test_a_slow_import_passes_and_its_subprocesses_are_killed(tmp_path, monkeypa
         time.sleep(0.02)
 
 
-def test_a_module_that_parses_arguments_sees_none(tmp_path, monkeypatch):
+def test_module_calling_argparse_at_import_passes_check(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     code = "import argparse\n\nargparse.ArgumentParser().parse_args()\n\n\ndef build(**shapes):\n    ..."
     check_in_subprocess([config_with_module(tmp_path, code)], import_modules=True)
 
 
 @pytest.mark.slow
-def test_several_optimizers_are_checked_in_one_subprocess():
+def test_subprocess_check_validates_several_optimizer_configs():
     valid, broken = (
         load(None, ["optimizer.name=RMSprop", f"optimizer.args={{{key}: 0.9}}"]) for key in ("alpha", "alfa")
     )
