@@ -26,13 +26,13 @@ from functools import partial
 from hivemind.p2p import P2P, PeerID
 from support.endpoints import ENDPOINTS, Endpoint
 from support.peers import WAIT_S, Peer, Phase, Summary, call_all, start_peers, train_all
+from support.real_peers import RemotePeerGroup
 from support.report import conclude, make_parser, print_table
 from support.target_swarm import DESCRIPTION, NUM_PEERS, STEP_S, Member, join_all, start_process, train_during
 
-from ray_gossip.gossip.tokens import TOKEN_BYTES, Secret, TokenAuthenticator
+from ray_gossip.gossip.auth_tokens import TOKEN_BYTES, Secret, TokenAuthenticator
 from ray_gossip.hive import silence_hivemind_logs
 from ray_gossip.hive.auth import TokenClient
-from ray_gossip.testing import RemotePeerGroup
 
 ANSWER_S = 3.0  # a rejected stream sends nothing, so the client has to time out
 CONCURRENCY = 8

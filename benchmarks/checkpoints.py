@@ -27,7 +27,7 @@ from torch import nn
 from ray_gossip import data
 from ray_gossip.checkpoints.writer import CheckpointSaver
 from ray_gossip.config import Config, parse
-from ray_gossip.training.saved_state import checkpoint_state
+from ray_gossip.training.checkpoint_state import checkpoint_state
 from ray_gossip.training.trainer import Trainer
 
 MAX_SHARE = 0.02  # of the time of local steps

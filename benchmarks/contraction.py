@@ -25,13 +25,13 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from support.peers import Peer, ReusablePeer, call_all, new_run_id, start_peers
+from support.real_peers import RemotePeerGroup, VectorState
 from support.report import conclude, make_parser, print_table
 
 from ray_gossip.config import Config, parse
+from ray_gossip.events.records import RoundReport
 from ray_gossip.mixing import average_round, contraction, squared_spread
 from ray_gossip.mixing.schedule import groups_for_round
-from ray_gossip.records import RoundReport
-from ray_gossip.testing import RemotePeerGroup, VectorState
 
 NUM_PEERS, SIZE, CONSECUTIVE_ROUNDS = 8, 10_000, 6
 ZERO = 1e-12  # share of the initial spread that rounding to float32 can leave

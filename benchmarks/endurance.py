@@ -27,11 +27,11 @@ import psutil
 import torch
 from support.peers import WAIT_S, Peer, Phase, ReusablePeer, Summary, call_all, start_peers, train_all
 from support.processes import pss_megabytes
+from support.real_peers import VectorState
 from support.report import conclude, make_parser, print_table
 
 from ray_gossip.config import Config, parse
-from ray_gossip.records import RoundReport
-from ray_gossip.testing import VectorState
+from ray_gossip.events.records import RoundReport
 
 NUM_PEERS, SIZE, STEP_S = 8, 250_000, 0.05
 NUM_SAMPLES = 8

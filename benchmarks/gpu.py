@@ -28,7 +28,7 @@ from support.training import build_model
 
 from ray_gossip import data
 from ray_gossip.config import Config, parse
-from ray_gossip.records import RoundReport
+from ray_gossip.events.records import RoundReport
 from ray_gossip.training.trainer import Trainer
 
 SCALE = data.Scale(mean=(0.4914, 0.4822, 0.4465), std=(0.2470, 0.2435, 0.2616))

@@ -24,11 +24,11 @@ from typing import IO
 from hivemind.p2p import P2P, PeerID
 from support.fuzz import CALLS, STREAMS, Make
 from support.peers import WAIT_S, Peer, Phase, Summary, call_all, start_peers, train_all
+from support.real_peers import RemotePeer, peer_processes
 from support.report import conclude, make_parser, print_table
 from support.target_swarm import DESCRIPTION, NUM_PEERS, STEP_S, Member, join_all, start_process, train_during
 
 from ray_gossip.hive import silence_hivemind_logs
-from ray_gossip.testing import RemotePeer, peer_processes
 
 ANSWER_S = 3.0
 CALLS_AT_ONCE, STREAMS_AT_ONCE = 8, 32  # a stream stays open for a while

@@ -34,11 +34,11 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from support.peers import WAIT_S, FlatPeer, Peer, Phase, averaged_share, call_all, call_each, new_run_id, start_peers
+from support.real_peers import RemotePeer, RemotePeerGroup, peer_processes
 from support.report import conclude, make_parser, print_table
 
 from ray_gossip.config import Config, parse
-from ray_gossip.records import RoundReport
-from ray_gossip.testing import RemotePeer, RemotePeerGroup, peer_processes
+from ray_gossip.events.records import RoundReport
 
 SIZE = {0.3: 250_000, 3.0: 1_000_000, 10.0: 1_000_000}  # 13 rounds a second of a million parameters fill two cores
 STEPS = {0.3: (0.05, 6), 3.0: (0.1, 30), 10.0: (0.1, 100)}  # by interval: seconds and number of local steps

@@ -1,6 +1,6 @@
 """Writes `docs/benchmarks/README.md` from the JSON files that `compare.py` has written to that folder.
 
-`tests/unit/test_benchmark_page.py` fails if the page is out of date.
+`tests/unit/project/test_benchmark_page.py` fails if the page is out of date.
 
     python benchmarks/compare.py --out docs/benchmarks/digits.json && python benchmarks/page.py --pictures
 """

@@ -27,14 +27,14 @@ from typing import Any
 
 import torch
 from support.peers import FlatPeer, Peer, averaged_share, call_all, call_each, measure, new_run_id, start_peers
+from support.real_peers import RemotePeerGroup
 from support.report import conclude, make_parser, print_table
 from support.training import build_model
 
 from ray_gossip import data
-from ray_gossip.causes import Cause, Code
 from ray_gossip.config import Config, parse
-from ray_gossip.records import RoundReport
-from ray_gossip.testing import RemotePeerGroup
+from ray_gossip.events.causes import Cause, Code
+from ray_gossip.events.records import RoundReport
 from ray_gossip.training.trainer import Trainer
 
 NUM_PEERS, GROUP_SIZE, INTERVAL_STEPS, LOCAL_STEPS, STEP_S = 8, 4, 20, 400, 0.02

@@ -25,11 +25,11 @@ from typing import Any
 import psutil
 from support.peers import WAIT_S, FlatPeer, Peer, Summary, call_all, new_run_id, start_peers, train_all
 from support.processes import RAY_GOSSIP, ProcessTag, cpu_seconds
+from support.real_peers import RemotePeer, peer_processes
 from support.report import conclude, make_parser, print_table
 from support.training import paced_overrides
 
 from ray_gossip.config import parse
-from ray_gossip.testing import RemotePeer, peer_processes
 
 STEP_S, INTERVAL_STEPS, SIZE, POLL_S = 0.5, 20, 1_000_000, 0.5
 MIN_SPEED, MAX_DRIVER_GROWTH = 0.97, 2.0

@@ -24,13 +24,13 @@ from typing import Any
 import torch
 from support.links import Link, Links, Place, why_not
 from support.peers import WAIT_S, Peer, Summary, call_all, start_peers
+from support.real_peers import VectorState
 from support.report import conclude, make_parser, print_table
 from support.training import State, build_model, mean_state
 
 from ray_gossip import data
 from ray_gossip.config import Config, parse
 from ray_gossip.gossip.identity import ListenOptions
-from ray_gossip.testing import VectorState
 from ray_gossip.training.trainer import Trainer
 
 NUM_PEERS, STEP_S = 4, 0.05

@@ -27,6 +27,7 @@ import psutil
 import torch
 from support.peers import WAIT_S, call_all
 from support.processes import cpu_seconds
+from support.real_peers import RemotePeer, RemotePeerGroup, peer_processes
 from support.report import conclude, make_parser, print_table
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
@@ -34,7 +35,6 @@ from torch.nn.parallel import DistributedDataParallel
 import ray_gossip
 from ray_gossip import models
 from ray_gossip.config import Config, load
-from ray_gossip.testing import RemotePeer, RemotePeerGroup, peer_processes
 
 METHODS = ("no communication", "DDP", "ours")
 IN_SHAPE, NUM_CLASSES, BATCH_SIZE = (3, 32, 32), 10, 32

@@ -32,10 +32,10 @@ from typing import Any
 import torch
 from support.peers import call_all
 from support.processes import cpu_seconds
+from support.real_peers import GossipPeer, RemotePeer, peer_processes, start_swarm
 from support.report import conclude, make_parser, print_table
 
 from ray_gossip.config import Config, parse
-from ray_gossip.testing import GossipPeer, RemotePeer, peer_processes, start_swarm
 
 WAIT_S, CHUNK = 600.0, 2**20
 MAX_TIMES_GLOO = 3.0

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from ray_gossip.errors import ConfigError, DataError, RayGossipError, ResourceError, SwarmError, UserError
 
 if TYPE_CHECKING:
-    from ray_gossip.gossip_trainer import GossipTrainer
+    from ray_gossip.api.gossip_trainer import GossipTrainer
     from ray_gossip.loop import join, join_torchrun, shard_of
 
 __version__ = "0.1.0"
@@ -33,7 +33,7 @@ __all__ = [
 ]
 
 _HOMES = {
-    "GossipTrainer": "ray_gossip.gossip_trainer",
+    "GossipTrainer": "ray_gossip.api.gossip_trainer",
     "join": "ray_gossip.loop",
     "join_torchrun": "ray_gossip.loop",
     "shard_of": "ray_gossip.loop",

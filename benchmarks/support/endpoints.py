@@ -12,10 +12,10 @@ from hivemind.p2p import P2P, P2PHandlerError, PeerID
 from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils import MSGPackSerializer, get_dht_time
 
-from ray_gossip.causes import Code
-from ray_gossip.gossip.external_peers import pack_record
-from ray_gossip.hive.averager import GossipAverager
-from ray_gossip.records import Notice
+from ray_gossip.events.causes import Code
+from ray_gossip.events.records import Notice
+from ray_gossip.gossip.external_records import pack_record
+from ray_gossip.hive.rpc_endpoints import GossipAverager
 from support.target_swarm import RUN_ID
 
 Endpoint = Callable[[P2P, PeerID], Awaitable[Any]]

@@ -12,8 +12,8 @@ from hivemind.dht.routing import DHTID
 from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils import get_dht_time
 
-from ray_gossip.hive.averager import GossipAverager
 from ray_gossip.hive.membership import members_key
+from ray_gossip.hive.rpc_endpoints import GossipAverager
 from support.target_swarm import RUN_ID
 
 Make = Callable[[random.Random], Any]  # returns a random message

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 
-RAY_GOSSIP = (sys.executable, "-m", "ray_gossip.cli")
+RAY_GOSSIP = (sys.executable, "-m", "ray_gossip.cli.arguments")
 _VARIABLE = "RAY_GOSSIP_BENCHMARK"
 _EXIT_S = 15.0
 

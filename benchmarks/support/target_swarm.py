@@ -9,10 +9,10 @@ from typing import Any
 import torch
 
 from ray_gossip.config import parse
+from ray_gossip.gossip.auth_tokens import Secret
 from ray_gossip.gossip.identity import ListenOptions
-from ray_gossip.gossip.tokens import Secret
-from ray_gossip.testing import RemotePeer, RemotePeerGroup, VectorState
 from support.peers import WAIT_S, Peer, Phase, call_all, train_all
+from support.real_peers import RemotePeer, RemotePeerGroup, VectorState
 
 RUN_ID = "target"
 NUM_PEERS, SIZE, STEP_S, INTERVAL_STEPS = 4, 100_000, 0.05, 20

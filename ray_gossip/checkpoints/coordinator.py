@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
-from ray_gossip import storage
 from ray_gossip.checkpoints.best import best_checkpoint_candidates, describe_ambiguous_best
 from ray_gossip.checkpoints.manifest import (
     BUSY,
@@ -22,7 +21,8 @@ from ray_gossip.checkpoints.manifest import (
 )
 from ray_gossip.config import Config, mask_secrets
 from ray_gossip.errors import mask_text
-from ray_gossip.records import Notice, PeerLeft, PeerLost, PeerStarted, Progress, Record, Saved
+from ray_gossip.events.records import Notice, PeerLeft, PeerLost, PeerStarted, Progress, Record, Saved
+from ray_gossip.system import storage
 
 _MAX_PENDING = 8  # checkpoints that wait for a slower peer; beyond this, every second one is abandoned
 _MAX_WAIT_INTERVALS = 12  # how long a partly saved checkpoint delays the next, in units of checkpoint.every_s

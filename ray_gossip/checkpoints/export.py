@@ -8,10 +8,10 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from ray_gossip import storage
 from ray_gossip.checkpoints.manifest import Manifest
 from ray_gossip.checkpoints.writer import load_peer_file
 from ray_gossip.errors import UserError
+from ray_gossip.system import storage
 
 SUFFIXES = (".pt", ".safetensors")
 

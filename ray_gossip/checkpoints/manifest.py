@@ -12,8 +12,8 @@ from typing import Annotated, Any
 
 from pydantic import Field, TypeAdapter, ValidationError
 
-from ray_gossip import storage
-from ray_gossip.records import Saved
+from ray_gossip.events.records import Saved
+from ray_gossip.system import storage
 
 BUSY = "the previous checkpoint is still being written: save less often"  # why a peer skipped a checkpoint
 

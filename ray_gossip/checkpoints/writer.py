@@ -15,10 +15,10 @@ from typing import IO, Any, cast
 
 import torch
 
-from ray_gossip import storage
 from ray_gossip.checkpoints.manifest import BUSY, checkpoint_folder
 from ray_gossip.errors import ResourceError, SwarmError, to_safe_line
-from ray_gossip.records import Saved
+from ray_gossip.events.records import Saved
+from ray_gossip.system import storage
 
 
 class CheckpointWriter:

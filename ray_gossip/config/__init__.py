@@ -1,5 +1,7 @@
 """The config: its schema, loading and overrides. Imports no heavy library, so that errors are reported at once.
 
+All three processes use it.
+
 A run is described by one YAML file plus dotted overrides (`gossip.group_size=2`). The defaults alone are a complete
 run. Sections are frozen and reject unknown keys. The docstring of a field is its text in `ray-gossip keys`.
 
@@ -9,8 +11,8 @@ run. Sections are frozen and reject unknown keys. The docstring of a field is it
     loading.py      reads and writes YAML, and applies overrides
     masking.py      masks secrets in what is written or printed
     error_text.py   turns a validation error into one line
-    skipped.py      finds settings that have no effect on a run
-    reference.py    the text of `ray-gossip keys`
+    unused_settings.py      finds settings that have no effect on a run
+    key_reference.py    the text of `ray-gossip keys`
 """
 
 from __future__ import annotations
@@ -36,9 +38,9 @@ from ray_gossip.config.model import ModelConfig
 from ray_gossip.config.optimizer import OptimizerConfig
 from ray_gossip.config.schema import Config, parse, parse_with_schema
 from ray_gossip.config.section import Section, flags_by_key
-from ray_gossip.config.skipped import unused_setting_notices
 from ray_gossip.config.swarm import SwarmConfig
 from ray_gossip.config.train import TrainConfig
+from ray_gossip.config.unused_settings import unused_setting_notices
 
 __all__ = [
     "TIMED_FAULTS",

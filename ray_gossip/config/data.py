@@ -17,7 +17,7 @@ from ray_gossip.config.section import (
     check_factory,
     unset_name_if_factory,
 )
-from ray_gossip.folders import is_valid_path
+from ray_gossip.system.folders import is_valid_path
 
 _SHARED, _CHANGEABLE = Meaning(shared=True), Meaning(changeable=True)
 

@@ -124,7 +124,8 @@ def _to_plain_data(value: Any, *, key: str = "", depth: int = 0) -> Any:
         case dict() if depth < _MAX_DEPTH and all(isinstance(_to_plain_data(name), str) for name in value):
             return {name: _to_plain_data(each, key=f"{key}.{name}", depth=depth + 1) for name, each in value.items()}
     raise ValueError(
-        f"{key.lstrip('.') or 'the value'}={masked_repr(value, key)} is not plain data: expected a finite number, a string, "
+        f"{key.lstrip('.') or 'the value'}={masked_repr(value, key)} is not "
+        "plain data: expected a finite number, a string, "
         "true, false, null, or a list or string-keyed mapping of these"
     )
 

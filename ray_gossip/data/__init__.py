@@ -1,5 +1,7 @@
 """Data sets, their shards, and batches that are built on the device.
 
+It runs in the training process.
+
 There is no DataLoader: a peer keeps its shard on its device as one tensor, and a batch is a few operations on it.
 
     dataset.py        `Dataset`: labelled samples in tensors
@@ -8,7 +10,7 @@ There is no DataLoader: a peer keeps its shard on its device as one tensor, and 
     shards.py         splits the training samples among peers
     augment.py        crops, flips, masks and normalises whole batches
     batches.py        endless batches from one shard
-    blocks.py         assigns the blocks of an epoch to peers, for `peer.sampler`
+    sample_blocks.py         assigns the blocks of an epoch to peers, for `peer.sampler`
 
 Nothing here touches a GPU before `Batches` is built.
 """
@@ -18,12 +20,12 @@ from __future__ import annotations
 from importlib import import_module
 
 from ray_gossip.config import DataConfig
+from ray_gossip.config.factory import Factory, call_factory
 from ray_gossip.data.augment import Augmentation, Normaliser, augmentation
 from ray_gossip.data.batches import Batch, Batches, batches_of
 from ray_gossip.data.dataset import IGNORED, Dataset, OnProgress, Scale, count_not_finite, describe_not_finite
 from ray_gossip.data.shards import class_counts, deal
 from ray_gossip.errors import DataError
-from ray_gossip.factory import Factory, call_factory
 
 __all__ = [
     "IGNORED",

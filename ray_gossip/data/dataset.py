@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.errors import DataError
-from ray_gossip.tensor_memory import tensor_to_bytes
+from ray_gossip.system.tensor_memory import tensor_to_bytes
 from ray_gossip.text import format_count
 
 OnProgress = Callable[[int, int], None]  # (images decoded so far, images to decode)

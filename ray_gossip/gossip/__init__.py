@@ -1,1 +1,4 @@
-"""The algorithm: when a round begins, who meets, what a round is. Readable, and tested, without hivemind."""
+"""Averaging as the training process sees it: begins rounds, applies their results, joins and leaves the swarm.
+
+It imports no hivemind. The network process shares its message types and its meeting rules.
+"""

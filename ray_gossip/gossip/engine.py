@@ -13,17 +13,23 @@ from dataclasses import dataclass, field, replace
 
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.external_peers import pack_record
+from ray_gossip.events.records import Record, RoundReport
+from ray_gossip.gossip.external_records import pack_record
 from ray_gossip.gossip.final_round import PeerFinisher
 from ray_gossip.gossip.identity import PeerIdentity
 from ray_gossip.gossip.joining import DivergenceGuard, SwarmJoiner
 from ray_gossip.gossip.members import MembershipView, Roster
-from ray_gossip.gossip.network import TIMEOUTS, CallInterruptedError, NetworkClient
-from ray_gossip.gossip.pace import RoundTimer, RoundWaitPolicy, Stopwatch, round_timer_at_step, time_without_cpu_waits
+from ray_gossip.gossip.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
 from ray_gossip.gossip.protocols import FinalResult, TrainingState
+from ray_gossip.gossip.round_timing import (
+    RoundTimer,
+    RoundWaitPolicy,
+    Stopwatch,
+    round_timer_at_step,
+    time_without_cpu_waits,
+)
 from ray_gossip.gossip.round_types import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
-from ray_gossip.records import Record, RoundReport
 
 _ALLREDUCE_WAIT_FACTOR = 2.0  # times the median duration of recent all-reduces
 _FIRST_ALLREDUCE_WAIT_S = 5.0  # until the first all-reduce has finished

@@ -7,11 +7,11 @@ import threading
 import time
 from collections.abc import Iterator
 
-from ray_gossip.causes import Code, cause_codes
 from ray_gossip.errors import SwarmError
+from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.gossip.identity import PeerSlot
 from ray_gossip.gossip.members import MembershipView
-from ray_gossip.gossip.network import TIMEOUTS, CallInterruptedError, NetworkClient
+from ray_gossip.gossip.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
 from ray_gossip.gossip.protocols import FinalResult
 from ray_gossip.gossip.round_types import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot

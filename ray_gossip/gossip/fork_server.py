@@ -22,16 +22,15 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from ray_gossip.forking.launcher import code_modified_at, socket_peer_credentials
-from ray_gossip.forking.server import Child, ForkServer, bind_and_preload
+from ray_gossip.gossip.auth_tokens import PEER_FOLDERS
 from ray_gossip.gossip.identity import network_process_name
-from ray_gossip.gossip.tokens import PEER_FOLDERS
-from ray_gossip.gossip.wire import MessageSocket
-from ray_gossip.linux import open_process_exit_fd
-from ray_gossip.resources import pid_namespace
-from ray_gossip.usage import raise_open_file_limit
+from ray_gossip.gossip.ipc import MessageSocket
+from ray_gossip.system.forking.launcher import code_modified_at, socket_peer_credentials
+from ray_gossip.system.forking.server import Child, ForkServer, bind_and_preload
+from ray_gossip.system.linux import open_process_exit_fd, pid_namespace
+from ray_gossip.system.usage import raise_open_file_limit
 
-_SERVER = "ray_gossip.hive.process"  # only the fork server imports it, and hivemind with it
+_SERVER = "ray_gossip.hive.network_server"  # only the fork server imports it, and hivemind with it
 _IDLE_S = 0.5  # it exits after this long without a network process
 _REMOVE_S, _AGAIN_S = 5.0, 0.05  # how long and how often to retry removing a folder
 

@@ -9,10 +9,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple
 
-from ray_gossip.addresses import PortReserver, any_port_multiaddr, local_ip_for_multiaddr
 from ray_gossip.config import Config, flags_by_key, mask_secrets
 from ray_gossip.errors import ConfigError
-from ray_gossip.gossip.tokens import Secret
+from ray_gossip.gossip.auth_tokens import Secret
+from ray_gossip.system.addresses import PortReserver, any_port_multiaddr, local_ip_for_multiaddr
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -11,10 +11,10 @@ from typing import Any
 
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError
+from ray_gossip.events.records import Notice, NoticeCode
 from ray_gossip.gossip.members import REFRESH_S, Member, MembershipView
-from ray_gossip.gossip.network import CallInterruptedError, NetworkClient
+from ray_gossip.gossip.network_client import CallInterruptedError, NetworkClient
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
-from ray_gossip.records import Notice, NoticeCode
 from ray_gossip.training.optimizer_state import reset_optimizer_state
 
 _POLL_S = 0.2  # how often to read the members while waiting for others
@@ -195,7 +195,8 @@ class SwarmJoiner:
         # A peer that is only slower has fewer local steps, but just as many rounds.
         if 2 * local_step < view.max_local_step and 2 * (own.round + 1) <= view.latest_round:
             self._add_notice(
-                f"it stopped at local step {local_step}, while others went on to {view.max_local_step}: its model has the "
+                f"it stopped at local step {local_step}, while others went on to "
+                f"{view.max_local_step}: its model has the "
                 "same weight in the final average and may spoil it; let all peers stop together"
             )
 

@@ -11,7 +11,7 @@ from typing import Annotated, Any, NamedTuple
 from pydantic import AfterValidator, ConfigDict, Field, ValidationError
 from pydantic import dataclasses as checked
 
-from ray_gossip.gossip.consensus import SUMMARY_BYTES, ConsensusDistance, relative_distance
+from ray_gossip.gossip.consensus_control import SUMMARY_BYTES, ConsensusDistance, relative_distance
 
 MAX_ROUNDS_AHEAD = 2**20  # rounds (twelve days at one per second); a member that claims a larger lead is ignored
 _MAX_ROUND = 2**52  # larger rounds are invalid, which leaves this peer room to count on

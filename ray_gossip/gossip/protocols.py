@@ -9,9 +9,9 @@ from typing import Any, Protocol
 
 import torch
 
-from ray_gossip.causes import Causes, describe_causes
-from ray_gossip.records import Notice, Outcome, Record, RoundReport
-from ray_gossip.training.averaged import ModelState
+from ray_gossip.events.causes import Causes, describe_causes
+from ray_gossip.events.records import Notice, Outcome, Record, RoundReport
+from ray_gossip.training.model_state import ModelState
 
 
 @dataclass(frozen=True, kw_only=True)

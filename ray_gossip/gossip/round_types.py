@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ray_gossip.causes import MAX_DETAIL_CHARS, Cause, Causes, Code, cause_codes, describe_causes
+from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Causes, Code, cause_codes, describe_causes
+from ray_gossip.events.records import Outcome, RoundReport
 from ray_gossip.gossip.members import Roster
-from ray_gossip.records import Outcome, RoundReport
 
 _MAX_FAILED_ATTEMPTS = 3  # allowed for a final round
 _MAX_SKIPS = 3  # how often a late peer may skip to a later round

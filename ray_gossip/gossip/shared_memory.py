@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.linux import create_memfd
-from ray_gossip.usage import check_memory
+from ray_gossip.system.linux import create_memfd
+from ray_gossip.system.usage import check_memory
 
 _BUSY_S = 2.0  # a trainer is busy if it has taken no step for this long, and for _BUSY_STEPS usual steps
 _BUSY_STEPS = 4

@@ -13,10 +13,10 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Tensor
 
-from ray_gossip import usage
 from ray_gossip.errors import SwarmError, to_safe_line
 from ray_gossip.gossip.protocols import TrainingState
-from ray_gossip.tensor_memory import cpu_copy, is_finite, is_plain, split_sparse, tensor_to_bytes
+from ray_gossip.system import usage
+from ray_gossip.system.tensor_memory import cpu_copy, is_finite, is_plain, split_sparse, tensor_to_bytes
 from ray_gossip.training.optimizer_state import (
     NotTransferable,
     export_no_state,

@@ -1,4 +1,7 @@
-"""The network process and `engine=hivemind`. No other package imports hivemind."""
+"""The network process: the DHT, membership, group formation, the all-reduce and state transfers.
+
+No other folder imports hivemind. Only `hivemind_engine.py` runs in the training process.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,6 @@ with warnings.catch_warnings():
         del torch.jit.script
 
 from ray_gossip.hive.dht import install_fork_hooks, silence_hivemind_logs, start_dht, stop_dht
-from ray_gossip.hive.indices import claim_index
 from ray_gossip.hive.patches import (
     limit_dht_requests,
     limit_message_size,
@@ -28,7 +30,8 @@ from ray_gossip.hive.patches import (
     patch_routing_table,
     patch_storage,
 )
-from ray_gossip.hive.streams import patch_streams
+from ray_gossip.hive.peer_indices import claim_index
+from ray_gossip.hive.stream_patch import patch_streams
 from ray_gossip.hive.swarm_settings import read_swarm_settings
 
 __all__ = ["claim_index", "install_fork_hooks", "read_swarm_settings", "silence_hivemind_logs", "start_dht", "stop_dht"]

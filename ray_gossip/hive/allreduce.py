@@ -25,8 +25,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from ray_gossip.causes import MAX_DETAIL_CHARS, Cause, Code
-from ray_gossip.gossip.messages import (
+from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Code
+from ray_gossip.gossip.peer_messages import (
     AbortMessage,
     AllReduceHeader,
     MalformedMessageError,
@@ -34,7 +34,7 @@ from ray_gossip.gossip.messages import (
     from_wire,
     to_wire,
 )
-from ray_gossip.gossip.robust import robust_mean
+from ray_gossip.gossip.robust_mean import robust_mean
 from ray_gossip.hive.channel import Channel, MessageKind
 from ray_gossip.hive.compression import Codec
 

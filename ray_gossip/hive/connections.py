@@ -25,10 +25,9 @@ from typing import Any
 from hivemind.p2p import P2P, P2PDaemonError, P2PHandlerError, PeerID
 from hivemind.proto.averaging_pb2 import NO_CODE, JoinRequest, MessageFromLeader
 
-from ray_gossip.addresses import PortReserver
-from ray_gossip.causes import Cause, Code
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.messages import (
+from ray_gossip.events.causes import Cause, Code
+from ray_gossip.gossip.peer_messages import (
     AbortMessage,
     AllReduceHeader,
     ConnectReply,
@@ -39,6 +38,7 @@ from ray_gossip.gossip.messages import (
     to_wire,
 )
 from ray_gossip.hive.channel import KEY_BYTES, Channel, MessageKind, accept, dial, handshake
+from ray_gossip.system.addresses import PortReserver
 
 _DIAL_S = 2.0  # a firewall may drop the attempt silently
 _CONNECT_S = 10.0  # for the whole setup

@@ -37,8 +37,8 @@ from hivemind.utils.mpfuture import UpdateType
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import ListenOptions
 from ray_gossip.hive.auth import require_tokens, take_refusals
-from ray_gossip.hive.dht_records import FormatValidator, QuotaValidator, SignatureValidator
-from ray_gossip.linux import open_process_exit_fd, signal_on_parent_death
+from ray_gossip.hive.dht_validators import FormatValidator, QuotaValidator, SignatureValidator
+from ray_gossip.system.linux import open_process_exit_fd, signal_on_parent_death
 
 _Command = tuple[str, list[Any], dict[str, Any]]  # method, arguments, keyword arguments (which may hold a future)
 

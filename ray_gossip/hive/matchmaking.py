@@ -8,9 +8,9 @@ from hivemind.averaging.control import StepControl
 from hivemind.averaging.matchmaking import Matchmaking
 from hivemind.utils import MPFuture, get_dht_time
 
-from ray_gossip.causes import Cause, Code
-from ray_gossip.gossip.meeting import MeetingResult
-from ray_gossip.gossip.messages import MalformedMessageError, to_wire, unpack_untrusted
+from ray_gossip.events.causes import Cause, Code
+from ray_gossip.gossip.group_meeting import MeetingResult
+from ray_gossip.gossip.peer_messages import MalformedMessageError, to_wire, unpack_untrusted
 from ray_gossip.gossip.round_types import RoundAborted, Stage
 from ray_gossip.hive.mixer import NO_REFERENCE, Mixer
 from ray_gossip.hive.rendezvous import Rendezvous

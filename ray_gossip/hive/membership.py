@@ -20,7 +20,7 @@ from hivemind.p2p import PeerID
 from hivemind.utils import MAX_DHT_TIME_DISCREPANCY_SECONDS, ValueWithExpiration, get_dht_time
 
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.consensus import ConsensusControl
+from ray_gossip.gossip.consensus_control import ConsensusControl
 from ray_gossip.gossip.identity import SwarmSettings
 from ray_gossip.gossip.members import (
     MAX_ROUNDS_AHEAD,

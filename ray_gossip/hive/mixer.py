@@ -7,8 +7,8 @@ import hashlib
 import numpy as np
 import torch
 
-from ray_gossip.causes import Cause, Code
 from ray_gossip.config import GossipConfig
+from ray_gossip.events.causes import Cause, Code
 from ray_gossip.hive.allreduce import Segment
 from ray_gossip.hive.compression import CODECS, MAX_FLOAT16
 from ray_gossip.mixing import OuterMomentum, Sketch
@@ -69,7 +69,7 @@ class Mixer:
         return [*([] if self._reference is None else [self._reference]), *outer]
 
     def _split_averaging_state(self, kept: torch.Tensor) -> list[torch.Tensor]:
-        """Returns the views into `kept` that correspond to `_state_tensors`. The reference parameters are stored last."""
+        """Returns the views into `kept` for `_state_tensors`. The reference parameters are stored last."""
         arrays = kept[1:].split(self._num_parameters) if self._num_parameters else []
         num_outer = 0 if self._outer is None else 2
         return [*([] if self._reference is None else [arrays[-1]]), *arrays[:num_outer]]

@@ -25,7 +25,7 @@ from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils.asyncio import achain, as_aiter
 from hivemind.utils.timed_storage import TimedStorage
 
-from ray_gossip.hive.streams import wait_until_caller_closes
+from ray_gossip.hive.stream_patch import wait_until_caller_closes
 
 _MAX_MESSAGE_BYTES = 2**22  # per message; a part has 512 KB
 _MESSAGE_S = 60.0  # timeout from the first byte of a message to its last

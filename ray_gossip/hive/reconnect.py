@@ -20,8 +20,8 @@ from hivemind.p2p.p2p_daemon_bindings.utils import read_pbmsg_safe, write_pbmsg
 from hivemind.proto import p2pd_pb2
 from hivemind.utils.multiaddr import Multiaddr
 
-from ray_gossip.addresses import check_multiaddr
 from ray_gossip.errors import ConfigError
+from ray_gossip.system.addresses import check_multiaddr
 
 _MAX_VANISHED = 64  # the most recently vanished peers that are remembered
 _CALL_S = 15.0  # a node gives up on each ping after 3 s

@@ -12,9 +12,9 @@ from typing import Protocol
 from hivemind.p2p import P2PDaemonError, P2PHandlerError
 from hivemind.proto.averaging_pb2 import BEGIN_ALLREDUCE, NO_CODE, JoinRequest, MessageFromLeader
 
-from ray_gossip.causes import Cause, Code
-from ray_gossip.gossip.meeting import Arrival, GroupMeeting, MeetingResult, ProbeAnswer
-from ray_gossip.gossip.messages import (
+from ray_gossip.events.causes import Cause, Code
+from ray_gossip.gossip.group_meeting import Arrival, GroupMeeting, MeetingResult, ProbeAnswer
+from ray_gossip.gossip.peer_messages import (
     MalformedMessageError,
     MeetReply,
     MeetRequest,

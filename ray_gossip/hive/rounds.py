@@ -11,12 +11,13 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from ray_gossip.causes import Cause, Causes, Code, cause_codes, causes_with_peer_indices
 from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import COMPRESSION_RATIOS, MIN_ROBUST_GROUP
-from ray_gossip.gossip.absence import AbsenceDetector
-from ray_gossip.gossip.consensus import parameter_summary
-from ray_gossip.gossip.meeting import Arrival, MeetingResult, check_quorum
+from ray_gossip.events.causes import Cause, Causes, Code, cause_codes, causes_with_peer_indices
+from ray_gossip.events.records import Outcome
+from ray_gossip.gossip.absence_detection import AbsenceDetector
+from ray_gossip.gossip.consensus_control import parameter_summary
+from ray_gossip.gossip.group_meeting import Arrival, MeetingResult, check_quorum
 from ray_gossip.gossip.members import Member, MembershipView, Roster
 from ray_gossip.gossip.round_types import BehindSwarm, RoundAborted, RoundResult, RoundState, Stage
 from ray_gossip.gossip.shared_memory import SharedSignals
@@ -27,7 +28,6 @@ from ray_gossip.hive.mixer import Mixer
 from ray_gossip.hive.rendezvous import MeetingFailed, Rendezvous
 from ray_gossip.mixing import Sketch
 from ray_gossip.mixing.schedule import grid_shape, group_of_member
-from ray_gossip.records import Outcome
 
 _MIN_DEADLINE_S = 5.0  # a machine may stall for a second or two
 _DEADLINE_FACTOR = 4.0  # times the slowest recent all-reduce
@@ -239,7 +239,7 @@ class RoundRunner:
         is_exact: bool,
         begin: int,
     ) -> None:
-        """Runs the all-reduce of one stage, and writes the group's mean minus `state` into `out`. Raises RoundAborted."""
+        """All-reduces one stage, and writes the group's mean minus `state` into `out`. Raises RoundAborted."""
         indices = {member.peer_id: member.peer_index for member in members}
         absent = causes_with_peer_indices(result.absent, indices)
         if self._gossip.robust != "none" and len(result.present) < MIN_ROBUST_GROUP:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 
 from ray_gossip.errors import UserError
-from ray_gossip.integrations.callback import TrainerPeer, check_processes, infer_batch_size, peer_folder_name
+from ray_gossip.integrations.trainer_peer import TrainerPeer, check_processes, infer_batch_size, peer_folder_name
 from ray_gossip.loop import shard_of
 from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors
 

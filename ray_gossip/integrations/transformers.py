@@ -10,7 +10,7 @@ from typing import Any
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from ray_gossip.errors import UserError
-from ray_gossip.integrations.callback import TrainerPeer, check_processes, peer_folder_name
+from ray_gossip.integrations.trainer_peer import TrainerPeer, check_processes, peer_folder_name
 from ray_gossip.loop import shard_of
 from ray_gossip.loop.session import current_session
 

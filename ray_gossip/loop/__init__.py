@@ -1,4 +1,7 @@
-"""A peer and its training loop, which is the user's or the built-in one."""
+"""The training process: `join`, the peer that it returns, the built-in loop, samplers and a peer's other ranks.
+
+It runs in a Ray actor or in the user's own process, and imports no Ray.
+"""
 
 from ray_gossip.loop.join_swarm import join
 from ray_gossip.loop.loop_peer import LoopPeer

@@ -24,8 +24,8 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from ray_gossip.config import Config
 from ray_gossip.errors import RayGossipError, SwarmError, UserError, to_safe_line
-from ray_gossip.interrupts import terminate_after_grace_period
-from ray_gossip.linux import create_memfd, signal_on_parent_death
+from ray_gossip.system.interrupts import terminate_after_grace_period
+from ray_gossip.system.linux import create_memfd, signal_on_parent_death
 from ray_gossip.training.device import collective_backend
 from ray_gossip.training.ranks import COLLECTIVE_TIMEOUT, RankGroup
 

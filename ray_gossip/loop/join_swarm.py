@@ -17,28 +17,28 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ray_gossip import models
-from ray_gossip.addresses import check_identity_file, check_multiaddr
 from ray_gossip.config import Config, to_config
 from ray_gossip.errors import UserError
+from ray_gossip.events.records import Notice
+from ray_gossip.gossip.auth_tokens import OPEN, Secret
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.identity import ListenOptions, PeerSlot, SwarmSettings
-from ray_gossip.gossip.network import NetworkClient
-from ray_gossip.gossip.tokens import OPEN, Secret
+from ray_gossip.gossip.network_client import NetworkClient
+from ray_gossip.gossip.secret_file import secret_for_swarm, store_secret
+from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.invitations import Invitations
 from ray_gossip.loop.loop_peer import LoopPeer
-from ray_gossip.loop.output import print_notice
-from ray_gossip.loop.saved import LoopCheckpointState
 from ray_gossip.loop.session import Session, StopRequested, current_session
-from ray_gossip.loop.speaker import SwarmClient
+from ray_gossip.loop.stderr_reporter import print_notice
+from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.loop.uncounted_steps import warn_of_uncounted_steps
-from ray_gossip.records import Notice
-from ray_gossip.resources import machine_id
-from ray_gossip.secret_file import secret_for_swarm, store_secret
-from ray_gossip.training.averaged import ModelState
+from ray_gossip.system.addresses import check_identity_file, check_multiaddr
+from ray_gossip.system.linux import machine_id
+from ray_gossip.system.usage import check_memory_for_copy
+from ray_gossip.training.loop_state import LoopState
+from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.named_tensors import unwrap_model
 from ray_gossip.training.ranks import RankGroup
-from ray_gossip.training.state import LoopState
-from ray_gossip.usage import check_memory_for_copy
 
 _SHARED_KEYS = ("engine", "seed", "gossip.")  # the data, the model and the number of steps are each loop's own
 _ONE_PEER_OF_MACHINES = (

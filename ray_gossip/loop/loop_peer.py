@@ -16,19 +16,19 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ray_gossip.errors import UserError
+from ray_gossip.events.records import Outcome, Progress, Record, RoundReport
 from ray_gossip.gossip.protocols import FinalResult
-from ray_gossip.loop.output import NO_STEPS, exit_messages
+from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.rank_shards import RankSampler, RankStream
 from ray_gossip.loop.sampler import Item, PeerSampler, PeerStream, epoch_layout
 from ray_gossip.loop.sampler_coordinator import SamplerCoordinator
-from ray_gossip.loop.saved import LoopCheckpointState
 from ray_gossip.loop.session import Session
-from ray_gossip.loop.speaker import SwarmClient
+from ray_gossip.loop.stderr_reporter import NO_STEPS, exit_messages
+from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.loop.uneven_inputs import UnevenInputs
-from ray_gossip.records import Outcome, Progress, Record, RoundReport
 from ray_gossip.training.device import is_capturing_graph, standalone_device
 from ray_gossip.training.drift import DriftCheck
-from ray_gossip.training.state import LoopState
+from ray_gossip.training.loop_state import LoopState
 
 _Result = TypeVar("_Result")
 

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 from torch.utils.data import IterableDataset, Sampler, get_worker_info
 from torch.utils.data._utils import worker as torch_worker
 
-from ray_gossip.data.blocks import MAX_BLOCKS, Block, BlockProgress, EpochLayout
+from ray_gossip.data.sample_blocks import MAX_BLOCKS, Block, BlockProgress, EpochLayout
 from ray_gossip.errors import UserError
 from ray_gossip.loop.sampler_coordinator import SamplerCoordinator
 

@@ -8,7 +8,13 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
 
-from ray_gossip.data.blocks import BlockProgress, BlockTracker, EpochLayout, decode_progress, encode_progress_with_limit
+from ray_gossip.data.sample_blocks import (
+    BlockProgress,
+    BlockTracker,
+    EpochLayout,
+    decode_progress,
+    encode_progress_with_limit,
+)
 from ray_gossip.errors import SwarmError, UserError
 from ray_gossip.gossip.members import MAX_NOTE_BYTES, Member, MembershipView
 

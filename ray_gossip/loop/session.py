@@ -21,12 +21,12 @@ from torch import nn
 from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.errors import to_safe_line
+from ray_gossip.events.records import Notice, PeerStarted, Record, Reported, RoundReport
 from ray_gossip.gossip.identity import PeerIdentity
 from ray_gossip.gossip.members import Roster
-from ray_gossip.gossip.network import NetworkClient
-from ray_gossip.records import Notice, PeerStarted, Record, Reported, RoundReport
-from ray_gossip.resources import pid_namespace
-from ray_gossip.tensor_memory import copy_state_to_cpu
+from ray_gossip.gossip.network_client import NetworkClient
+from ray_gossip.system.linux import pid_namespace
+from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.device import describe_device
 from ray_gossip.training.ranks import RankGroup
 
@@ -229,7 +229,7 @@ class Session:
             self.checkpoint_saver.after_step(local_step, state)
 
     def checkpoint_while_waiting(self) -> None:
-        """Does the same while the loop waits for the other peers, if it has called `checkpoint_if_due` after its last step."""
+        """Saves a loop that waits for the other peers, if it has called `checkpoint` after its last step."""
         if self.get_checkpoint_state is not None and self.state_step == self.last_step:
             self.checkpoint_if_due(self.state_step, self.get_checkpoint_state)
         self.raise_if_stopping(may_save=self.state_step == self.last_step)

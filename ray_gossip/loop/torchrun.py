@@ -14,13 +14,13 @@ from torch.distributed import PrefixStore, Store, rendezvous  # type: ignore[att
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from ray_gossip.addresses import any_port_multiaddr, local_ip_for_multiaddr
 from ray_gossip.errors import UserError, to_safe_line
+from ray_gossip.gossip.secret_file import FILE, TEXT
 from ray_gossip.loop.invitations import Invitations
 from ray_gossip.loop.join_swarm import join
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import current_session
-from ray_gossip.secret_file import FILE, TEXT
+from ray_gossip.system.addresses import any_port_multiaddr, local_ip_for_multiaddr
 from ray_gossip.training.device import CPU, collective_backend, set_current_device
 
 _VARIABLES = ("RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ray_gossip.loop.loop_peer import LoopPeer
-from ray_gossip.loop.output import NO_STEPS
+from ray_gossip.loop.stderr_reporter import NO_STEPS
 
 _MANY = 200  # steps in a row
 TRAINS_INSTEAD = (

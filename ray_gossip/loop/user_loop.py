@@ -7,10 +7,10 @@ import traceback
 from typing import Any
 
 from ray_gossip.config import Config
+from ray_gossip.config.factory import Factories, bind_loop_arguments, import_callable
 from ray_gossip.errors import UserError, to_safe_line
-from ray_gossip.factory import Factories, bind_loop_arguments, import_callable
 from ray_gossip.loop.session import Session, StopRequested
-from ray_gossip.tensor_memory import copy_state_to_cpu
+from ray_gossip.system.tensor_memory import copy_state_to_cpu
 
 INSTEAD_OF_RAY_TRAIN = (
     "in a loop that has joined, call peer.report for ray.train.report, peer.rank and peer.world_size for get_context, "

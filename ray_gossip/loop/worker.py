@@ -10,22 +10,22 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from ray_gossip.causes import Cause, Code, describe_causes
 from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
 from ray_gossip.config import Config
+from ray_gossip.config.factory import NAMED
 from ray_gossip.errors import to_safe_line
-from ray_gossip.factory import NAMED
+from ray_gossip.events.causes import Cause, Code, describe_causes
+from ray_gossip.events.records import PeerFinished, PeerLeft, PeerStarted, Record
 from ray_gossip.gossip.identity import InitialPeer, ListenOptions
-from ray_gossip.gossip.network import NetworkClient
+from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.loop.builtin_loop import BuiltinLoop
 from ray_gossip.loop.followers import FollowerProcesses, follower_context
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import Session, StopRequested, use_session
 from ray_gossip.loop.user_loop import UserLoop
-from ray_gossip.records import PeerFinished, PeerLeft, PeerStarted, Record
+from ray_gossip.system.usage import UsageMeter
+from ray_gossip.training.checkpoint_state import serialize_in_chunks
 from ray_gossip.training.device import peak_memory_bytes, reserved_device, set_current_device
-from ray_gossip.training.saved_state import serialize_in_chunks
-from ray_gossip.usage import UsageMeter
 
 _POLL_S = 0.2
 _FOLLOWER_EXIT_S = 1.0  # a collective fails a moment before the exit of the process that caused it can be seen

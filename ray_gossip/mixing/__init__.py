@@ -1,4 +1,7 @@
-"""The maths of gossip rounds, without a network: closed forms, spread, outer momentum and simulation."""
+"""The maths of gossip rounds, without a network: closed forms, spread, outer momentum and simulation.
+
+The network process uses it for rounds, and the driver for `ray-gossip plan`.
+"""
 
 from ray_gossip.mixing.closed_form import (
     FailureMode,
@@ -14,7 +17,7 @@ from ray_gossip.mixing.closed_form import (
     steady_spread,
 )
 from ray_gossip.mixing.forecast import MOST_SIMULATED, Forecast, forecast
-from ray_gossip.mixing.outer import OuterMomentum
+from ray_gossip.mixing.outer_momentum import OuterMomentum
 from ray_gossip.mixing.simulation import Failures, Simulation, average_round, lossless, simulate
 from ray_gossip.mixing.spread import (
     SKETCH_SIZE,

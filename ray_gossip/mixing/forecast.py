@@ -11,7 +11,7 @@ from statistics import stdev
 import numpy as np
 from numpy.typing import NDArray
 
-from ray_gossip.mixing.outer import OuterMomentum
+from ray_gossip.mixing.outer_momentum import OuterMomentum
 from ray_gossip.mixing.schedule import groups_for_round
 from ray_gossip.mixing.simulation import Simulation, simulate
 

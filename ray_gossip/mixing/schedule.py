@@ -101,7 +101,7 @@ def group_of_member(
     nodes: Sequence[Hashable] | None = None,
     cross_every: int = 4,
 ) -> tuple[int, ...]:
-    """Returns the group of the member at `position`, including that member. See `groups_for_round` for the arguments."""
+    """Returns the group of the member at `position`, with that member. See `groups_for_round`."""
     if not 0 <= position < num_members:
         raise ValueError(f"position {position} is not in a swarm of {num_members}")
     everyone = groups_for_round(

@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ray_gossip.mixing.closed_form import FailureMode
-from ray_gossip.mixing.outer import OuterMomentum
+from ray_gossip.mixing.outer_momentum import OuterMomentum
 from ray_gossip.mixing.schedule import Groups, groups_for_round
 
 Codec = Callable[[NDArray[Any]], NDArray[Any]]

@@ -1,4 +1,7 @@
-"""Builds the model: a built-in image model, or the result of the user's factory."""
+"""Builds the model: a built-in image model, or the result of the user's factory.
+
+It runs in the training process.
+"""
 
 from __future__ import annotations
 
@@ -12,10 +15,10 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from ray_gossip.config import ModelConfig
+from ray_gossip.config.factory import Factory, call_factory, import_callable
 from ray_gossip.errors import ConfigError, UserError
-from ray_gossip.factory import Factory, call_factory, import_callable
-from ray_gossip.training.averaged import ModelState
-from ray_gossip.training.modes import eval_mode
+from ray_gossip.training.eval_mode import eval_mode
+from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.named_tensors import strip_wrapper_prefix, unwrap_model
 
 

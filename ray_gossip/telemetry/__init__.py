@@ -1,5 +1,7 @@
 """The state of a run and the files that record it. Peers report, and only the driver writes.
 
+It runs in the driver.
+
     <run_dir>/
       config.yaml       the resolved config
       events.jsonl      every record, one JSON object a line, in the order of arrival
@@ -12,12 +14,12 @@
 """
 
 from ray_gossip.telemetry.earlier_runs import archive_earlier_attempt, has_untrained_run, remove_untrained_run
-from ray_gossip.telemetry.log import RUN_FILES, RunLog, dump_json
 from ray_gossip.telemetry.observer import Observer, SilenceMonitor
 from ray_gossip.telemetry.replay import LazyRecords, ReplayedRun, Replayer, read_records, read_run_config, replay_run
+from ray_gossip.telemetry.run_log import RUN_FILES, RunLog, dump_json
 from ray_gossip.telemetry.state import News, PeerState, RunWarning, Status, SwarmRound, SwarmState
 from ray_gossip.telemetry.summary import Summary, mean_metrics
-from ray_gossip.telemetry.tally import format_peers
+from ray_gossip.telemetry.symptom_tally import format_peers
 
 __all__ = [
     "RUN_FILES",

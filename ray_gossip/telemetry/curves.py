@@ -10,10 +10,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from ray_gossip.causes import Code, cause_codes
 from ray_gossip.config import Config, dump
 from ray_gossip.errors import to_safe_line
-from ray_gossip.records import (
+from ray_gossip.events.causes import Code, cause_codes
+from ray_gossip.events.records import (
     OUTCOMES,
     Evaluation,
     Fault,

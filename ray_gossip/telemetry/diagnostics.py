@@ -2,7 +2,7 @@
 
 One `Detector` finds one problem. To add a warning, write a detector and list it in `DETECTORS`: the terminal,
 `events.jsonl`, `summary.json`, TensorBoard and `ray-gossip status` then show it. The advice for a round that did not
-average is in the table of `ray_gossip/causes.py`.
+average is in the table of `ray_gossip/events/causes.py`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ from collections import Counter, deque
 from collections.abc import Sequence
 from itertools import pairwise
 
-from ray_gossip.causes import (
+from ray_gossip.config import GossipConfig
+from ray_gossip.events.causes import (
     CHECK_NETWORK,
     Causes,
     Code,
@@ -21,8 +22,7 @@ from ray_gossip.causes import (
     main_code,
     peer_indices_in_causes,
 )
-from ray_gossip.config import GossipConfig
-from ray_gossip.records import (
+from ray_gossip.events.records import (
     LOW_MEMORY_FRACTION,
     Notice,
     PeerFinished,
@@ -36,7 +36,7 @@ from ray_gossip.records import (
     Usage,
 )
 from ray_gossip.telemetry.state import PeerState, RunWarning, SwarmRound, SwarmState, distance_of_sketches
-from ray_gossip.telemetry.tally import IN_A_ROW, SHORT_WINDOW, RoundTotals, SymptomTally, format_peers
+from ray_gossip.telemetry.symptom_tally import IN_A_ROW, SHORT_WINDOW, RoundTotals, SymptomTally, format_peers
 
 _MIN_ROUNDS = 3  # rounds
 _MAX_QUOTE = 100  # characters of a cause in a warning
@@ -233,7 +233,10 @@ class FailedRoundsDetector(RoundDetector):
         return SHORT_WINDOW if report.causes and main_code(report.causes).info.is_lasting else IN_A_ROW
 
     def warning_text(self) -> str:
-        return f"{self.tally.warning_prefix} did not average: {advice_for_failed_rounds(self.tally.bad_rounds, self.gossip)}"
+        return (
+            f"{self.tally.warning_prefix} did not average: "
+            f"{advice_for_failed_rounds(self.tally.bad_rounds, self.gossip)}"
+        )
 
     def count_round(self, report: RoundReport, *, is_bad: bool) -> None:
         super().count_round(report, is_bad=is_bad)

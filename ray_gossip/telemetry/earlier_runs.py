@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from itertools import count
 from pathlib import Path
 
-from ray_gossip.records import KINDS, Evaluation, PeerFinished, Progress, Reported, RoundReport
+from ray_gossip.events.records import KINDS, Evaluation, PeerFinished, Progress, Reported, RoundReport
 
 _TRAINING_EVENTS = {kind.__name__ for kind in (Progress, Evaluation, Reported, RoundReport, PeerFinished)}
 _FILES = ("config.yaml", "summary.json", "model.pt", "events.jsonl")  # events.jsonl identifies a run, so it goes last

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from ray_gossip.config import Config
-from ray_gossip.records import Notice, PeerFinished, PeerLost, Progress, Record
+from ray_gossip.events.records import Notice, PeerFinished, PeerLost, Progress, Record
 from ray_gossip.telemetry.diagnostics import Diagnostics
 from ray_gossip.telemetry.recovery import RecoveryTracker
 from ray_gossip.telemetry.state import SwarmState

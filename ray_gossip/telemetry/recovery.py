@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from ray_gossip.causes import Code, cause_codes, peer_indices_in_causes
-from ray_gossip.records import (
+from ray_gossip.events.causes import Code, cause_codes, peer_indices_in_causes
+from ray_gossip.events.records import (
     Fault,
     Notice,
     Outcome,

@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
-from ray_gossip import causes
 from ray_gossip.config import Config, load
 from ray_gossip.errors import ConfigError
-from ray_gossip.records import KINDS, Notice, PeerStarted, Record, RoundReport, RunResumed, validate_dataclass
+from ray_gossip.events import causes
+from ray_gossip.events.records import KINDS, Notice, PeerStarted, Record, RoundReport, RunResumed, validate_dataclass
 from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.state import RunWarning, SwarmRound, SwarmState
 

@@ -10,10 +10,9 @@ from typing import Literal
 
 import numpy as np
 
-from ray_gossip.causes import cause_codes
 from ray_gossip.config.section import UNLIMITED
-from ray_gossip.mixing import spread_of_sketches
-from ray_gossip.records import (
+from ray_gossip.events.causes import cause_codes
+from ray_gossip.events.records import (
     OUTCOMES,
     Evaluating,
     Evaluation,
@@ -31,6 +30,7 @@ from ray_gossip.records import (
     RoundReport,
     RunResumed,
 )
+from ray_gossip.mixing import spread_of_sketches
 
 
 @dataclass(frozen=True, kw_only=True)

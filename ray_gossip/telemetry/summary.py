@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from ray_gossip.records import Evaluation, PeerLost, PeerStarted
+from ray_gossip.events.records import Evaluation, PeerLost, PeerStarted
 from ray_gossip.telemetry.state import News, PeerState, SwarmState
 
 Summary = dict[str, Any]

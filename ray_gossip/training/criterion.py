@@ -15,9 +15,9 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from ray_gossip.config import TrainConfig
+from ray_gossip.config.factory import CALLED_WITH, call_user_function, import_checked_function
 from ray_gossip.data import IGNORED, Dataset
 from ray_gossip.errors import ConfigError
-from ray_gossip.factory import CALLED_WITH, call_user_function, import_checked_function
 
 Function = Callable[[Any, Tensor], Any]  # (model outputs, labels) -> a scalar
 

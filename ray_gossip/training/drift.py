@@ -11,8 +11,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ray_gossip.tensor_memory import MemoryRegion, narrow_expanded_dims, tensor_to_bytes
-from ray_gossip.training.averaged import HOW_TO_ADD, ModelState
+from ray_gossip.system.tensor_memory import MemoryRegion, narrow_expanded_dims, tensor_to_bytes
+from ray_gossip.training.model_state import HOW_TO_ADD, ModelState
 from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors
 
 _TIME_SHARE = 0.002  # of training, for checks: each reads all frozen tensors, and waits for the device
@@ -64,7 +64,8 @@ class DriftCheck:
                 self._reported.add(name)
                 changed.setdefault(fix, []).append(name)
         return [
-            f"training changes {_abbreviate_names(names)}, which is not averaged, so each peer has its own; {_FIXES[fix]}"
+            f"training changes {_abbreviate_names(names)}, which is not averaged, "
+            f"so each peer has its own; {_FIXES[fix]}"
             for fix, names in changed.items()
         ]
 

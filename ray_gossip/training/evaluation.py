@@ -15,7 +15,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from ray_gossip.data import Dataset, Normaliser
 from ray_gossip.training.criterion import BatchSum, Criterion, EvaluationResult, map_tensors, mean_over_batches
-from ray_gossip.training.modes import eval_mode
+from ray_gossip.training.eval_mode import eval_mode
 
 
 def training_batch_norm_layers(model: nn.Module) -> list[_BatchNorm]:

@@ -16,8 +16,8 @@ from torch.optim import Optimizer
 
 from ray_gossip.config import Config, OptimizerConfig
 from ray_gossip.config.error_text import masked_repr, suggest_names
+from ray_gossip.config.factory import call_factory
 from ray_gossip.errors import ConfigError
-from ray_gossip.factory import call_factory
 
 _COMPILER = "torch._dynamo"
 _STEP_WRAPPER = "_use_grad"  # torch's wrapper around Optimizer.step, which imports the compiler

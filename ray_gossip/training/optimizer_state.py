@@ -14,7 +14,14 @@ from torch import Tensor
 from torch.nn import Parameter
 from torch.optim import Adagrad, Optimizer
 
-from ray_gossip.tensor_memory import cpu_copy, from_sparse_parts, is_finite, is_plain, sparse_parts, tensor_to_bytes
+from ray_gossip.system.tensor_memory import (
+    cpu_copy,
+    from_sparse_parts,
+    is_finite,
+    is_plain,
+    sparse_parts,
+    tensor_to_bytes,
+)
 
 # An exported state maps the first key to JSON, and the others to the tensors that the JSON refers to by number.
 _DESCRIPTION, _TENSOR = "optimizer/description/json", "optimizer/{}/tensor"

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, distributed
 
 from ray_gossip.errors import RayGossipError, SwarmError, UserError, to_safe_line
-from ray_gossip.tensor_memory import narrow_expanded_dims
+from ray_gossip.system.tensor_memory import narrow_expanded_dims
 
 _Target = TypeVar("_Target")
 _Result = TypeVar("_Result")
@@ -78,7 +78,7 @@ class RankGroup:
 
     @contextlib.contextmanager
     def broadcast_errors(self) -> Iterator[None]:
-        """Makes the other ranks raise an error of this block from their current or next `call_on_rank_zero`. For rank 0."""
+        """Makes the other ranks raise an error of this block from their current or next call. For rank 0."""
         try:
             yield
         except BaseException as error:
@@ -88,7 +88,7 @@ class RankGroup:
             raise
 
     def notify_other_ranks(self, value: Any) -> None:
-        """Runs `on_notification(value)` in the other ranks, during their current or next `call_on_rank_zero`. For rank 0."""
+        """Runs `on_notification(value)` in the other ranks, during their current or next call. For rank 0."""
         self._send("notification", value)
 
     @torch.no_grad()

@@ -15,16 +15,17 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
 from ray_gossip.config import Config, TrainConfig
+from ray_gossip.config.factory import call_user_function
 from ray_gossip.data import Batches, Dataset, batches_of, count_not_finite, describe_not_finite
 from ray_gossip.errors import DataError
-from ray_gossip.factory import call_user_function
-from ray_gossip.records import Statistics
-from ray_gossip.tensor_memory import copy_state_to_cpu
-from ray_gossip.training.averaged import ModelState
+from ray_gossip.events.records import Statistics
+from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.criterion import Criterion, EvaluationResult
 from ray_gossip.training.device import check_precision, choose_memory_format
+from ray_gossip.training.eval_mode import eval_mode, set_optimizer_train_mode
 from ray_gossip.training.evaluation import EvaluationSplit, recalibrate_batch_norm, training_batch_norm_layers
-from ray_gossip.training.modes import eval_mode, set_optimizer_train_mode
+from ray_gossip.training.loop_state import LoopState
+from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.named_tensors import strip_wrapper_prefix, unwrap_model
 from ray_gossip.training.optimizer import build_optimizer, lr_schedule
 from ray_gossip.training.optimizer_state import (
@@ -33,9 +34,8 @@ from ray_gossip.training.optimizer_state import (
     param_group_counters,
     param_groups_with_counters,
 )
+from ray_gossip.training.optimizer_step import OptimizerStepper
 from ray_gossip.training.ranks import RankGroup
-from ray_gossip.training.state import LoopState
-from ray_gossip.training.update import OptimizerStepper
 
 _TRIED = 8  # samples with NaN or infinities on which the model is tried
 _AUTOCAST = {"bf16": torch.bfloat16, "fp16": torch.float16}
@@ -249,7 +249,7 @@ class Trainer(LoopState):
         self._taken_step = self.local_step
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the model, the optimizer and the local step, not copied. Copy them at once, within `optimizer_eval_mode`."""
+        """Returns the model, the optimizer and the local step, not copied. Copy them within `optimizer_eval_mode`."""
         return {
             "local_step": self.local_step,
             "samples": self.samples,

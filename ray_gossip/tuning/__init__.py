@@ -1,5 +1,7 @@
 """Hyperparameter sweeps with Ray Tune, in which each trial trains one swarm. No other package imports Tune.
 
+It runs in the sweep's driver, and in each trial's actor, which is the driver of that swarm.
+
 `settings`, `space` and `sweep` describe a sweep. They import nothing heavy, so mistakes are reported immediately.
 `trial` runs one trial, `search` chooses and stops trials, `session` runs the sweep, and `report` presents the results.
 

@@ -15,7 +15,7 @@ from ray.tune import Callback
 from ray.tune.experiment import Trial
 from ray.tune.result import EXPR_RESULT_FILE
 
-from ray_gossip import storage
+from ray_gossip.system import storage
 from ray_gossip.tuning.hparams import FILE
 
 _FILES = (EXPR_RESULT_FILE, FILE)

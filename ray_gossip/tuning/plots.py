@@ -10,7 +10,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ray_gossip.errors import to_safe_line
-from ray_gossip.telemetry.log import figure_to_png
+from ray_gossip.telemetry.run_log import figure_to_png
 from ray_gossip.tuning.metrics import comparable_objective_value
 from ray_gossip.tuning.outcome import Outcome
 from ray_gossip.tuning.settings import COST_OBJECTIVES, is_maximized, is_user_metric, objective_metric_name

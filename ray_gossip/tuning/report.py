@@ -12,9 +12,9 @@ from rich.table import Table
 from rich.text import Text
 
 from ray_gossip import config as configs
-from ray_gossip import storage
 from ray_gossip.errors import mask_text, to_safe_line
-from ray_gossip.storage import write_atomically
+from ray_gossip.system import storage
+from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry import dump_json
 from ray_gossip.text import shell_command
 from ray_gossip.tuning.outcome import ENDS, Outcome, pareto_front, rank_trials, read_outcomes
@@ -63,7 +63,8 @@ def write_report(sweep: Sweep, *, place: str, folder: Path) -> Report:
 
 def _best_yaml(sweep: Sweep, best: Outcome) -> str:
     heading = (
-        f"# ray-gossip train best.yaml (from {to_safe_line(str(Path.cwd()))} if this config names your own modules)\n#\n"
+        f"# ray-gossip train best.yaml (from {to_safe_line(str(Path.cwd()))} "
+        "if this config names your own modules)\n#\n"
         f"# {best.name} of the sweep: {format_point(best.point)}\n"
     )
     return heading + configs.dump(sweep.config(best.point))

@@ -22,14 +22,14 @@ from ray.tune.experiment import Trial
 from ray.tune.logger import JsonLoggerCallback
 from ray.tune.schedulers import TrialScheduler
 
-from ray_gossip import storage
 from ray_gossip.config.section import UNLIMITED
+from ray_gossip.driver.cluster import connect_or_start_ray, live_node_resources
+from ray_gossip.driver.node_checks import check_storage
+from ray_gossip.driver.preflight import check_capacity, raise_on_error
+from ray_gossip.driver.resources import num_swarms_that_fit
 from ray_gossip.errors import ConfigError, mask_text, to_safe_line
-from ray_gossip.folders import lock_run_dir
-from ray_gossip.preflight import check_capacity, raise_on_error
-from ray_gossip.resources import num_swarms_that_fit
-from ray_gossip.swarm.cluster import connect_or_start_ray, live_node_resources
-from ray_gossip.swarm.node_checks import check_storage
+from ray_gossip.system import storage
+from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.tuning.earlier import EarlierResults
 from ray_gossip.tuning.hparams import HParamsLogger, write_columns
 from ray_gossip.tuning.progress import LOG, Progress

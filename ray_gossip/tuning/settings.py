@@ -172,7 +172,8 @@ class SweepConfig(Config):
             if objective_metric_name(objective) not in self.train.metrics:
                 known = [*OBJECTIVES, *(f"{objective[:3]}:{name}" for name in self.train.metrics)]
                 raise ValueError(
-                    f"tune.objectives={objective}: there is no {objective_metric_name(objective)} in train.metrics; add it, or "
+                    f"tune.objectives={objective}: there is no {objective_metric_name(objective)} "
+                    "in train.metrics; add it, or "
                     f"name one of {', '.join(known)}"
                 )
         affected = [objective for objective in self.tune.objectives if objective in ACCURACY_OBJECTIVES]

@@ -11,8 +11,8 @@ from typing import Any
 from ray.tune import Callback
 from ray.tune.experiment import Trial
 
-from ray_gossip import storage
-from ray_gossip.resume import CHECKPOINTS
+from ray_gossip.driver.resume import CHECKPOINTS
+from ray_gossip.system import storage
 
 
 class Spent(Callback):

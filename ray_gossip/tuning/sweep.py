@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Any
 
 from ray_gossip import config as configs
-from ray_gossip import storage
 from ray_gossip.config import Config, SwarmConfig, flags_by_key
 from ray_gossip.config.loading import EXCLUSIVE_KEYS
 from ray_gossip.errors import ConfigError
+from ray_gossip.system import storage
 from ray_gossip.tuning import space as spaces
 from ray_gossip.tuning.settings import UNDECIDED, Baseline, SweepConfig
 from ray_gossip.tuning.space import MAX_POINTS, Choice, Range, Space, list_to_tuple

@@ -20,13 +20,13 @@ from ray import tune
 from ray.util import get_current_placement_group
 from ray.util.placement_group import PlacementGroup
 
-from ray_gossip import storage
 from ray_gossip.config import Config, SwarmConfig
+from ray_gossip.driver.resources import peer_bundle
+from ray_gossip.driver.resume import ResumePoint, checkpoint_place, find_resume_point
+from ray_gossip.driver.run import Run
 from ray_gossip.errors import ConfigError, RayGossipError
-from ray_gossip.records import Record
-from ray_gossip.resources import peer_bundle
-from ray_gossip.resume import ResumePoint, checkpoint_place, find_resume_point
-from ray_gossip.run import Run
+from ray_gossip.events.records import Record
+from ray_gossip.system import storage
 from ray_gossip.telemetry import Summary, SwarmState, archive_earlier_attempt
 from ray_gossip.tuning import earlier
 from ray_gossip.tuning.metrics import HOPELESS, Metrics, Scores

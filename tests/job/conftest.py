@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from ray_gossip.resources import local_machine_resources
+from ray_gossip.driver.resources import local_machine_resources
 from tests.fork_server import kept_fork_server
 from tests.job.clusters import start_cluster
 from tests.job.preloaded import preloaded

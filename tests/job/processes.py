@@ -13,7 +13,7 @@ from ray_gossip.gossip.identity import network_process_name
 from tests.job.forked import WORKERS
 from tests.job.waiting import wait_for
 
-_LAUNCHER = "forking/launcher.py"
+_LAUNCHER = "system/forking/launcher.py"
 
 
 @dataclass(frozen=True)

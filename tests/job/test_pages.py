@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pytest
 
-from ray_gossip.secret_file import TEXT
+from ray_gossip.gossip.secret_file import TEXT
 from tests.job.runs import RUN_S, finish_in
 from tests.job.scripts import changed
 from tests.job.test_jobs import Head

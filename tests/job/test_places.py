@@ -41,7 +41,7 @@ def test_train_succeeds_without_home_with_unusual_paths_and_closed_stdout(tmp_pa
     temporary.mkdir()
     kept = {name: os.environ[name] for name in os.environ if not name.startswith(("RAY_", "HOME", "TMPDIR"))}
     environment = {**kept, "TMPDIR": str(temporary), "HOME": "/dev/null", "PYTHONIOENCODING": "ascii"}
-    command = [sys.executable, "-m", "ray_gossip.cli", "train", *SHORT, "--run-dir", "my run"]
+    command = [sys.executable, "-m", "ray_gossip.cli.arguments", "train", *SHORT, "--run-dir", "my run"]
     (tmp_path / "sitecustomize.py").write_text(LACKS)  # which each Python of the run begins with
     environment["PYTHONPATH"] = f"{tmp_path}:{ROOT}"
     with subprocess.Popen(
@@ -58,7 +58,13 @@ def test_train_succeeds_without_home_with_unusual_paths_and_closed_stdout(tmp_pa
 def test_train_succeeds_on_rhel_8_kernel(tmp_path: Path) -> None:
     """Which has no descriptors of processes. The system calls that are newer than Linux 4.18 are refused."""
     shutil.copytree(ROOT / "ray_gossip", tmp_path / "ray_gossip")  # whose fork server does not run yet
-    command = [sys.executable, str(ROOT / "tests" / "job" / "old_kernel.py"), sys.executable, "-m", "ray_gossip.cli"]
+    command = [
+        sys.executable,
+        str(ROOT / "tests" / "job" / "old_kernel.py"),
+        sys.executable,
+        "-m",
+        "ray_gossip.cli.arguments",
+    ]
     words = [*command, "train", *SHORT, "--run-dir", str(tmp_path / "run")]
     environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
     done = subprocess.run(
@@ -78,7 +84,7 @@ with tempfile.TemporaryDirectory(prefix="rg-", dir="/tmp", ignore_cleanup_errors
     folder = os.path.join(short, "x" * (room + int(sys.argv[1]) - len(short) - 1))
     os.mkdir(folder)
     os.environ["RAY_TMPDIR"] = folder
-    from ray_gossip.swarm.cluster import local_ray
+    from ray_gossip.driver.cluster import local_ray
     with local_ray():
         print("it runs")
 """

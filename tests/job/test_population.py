@@ -12,7 +12,7 @@ from tensorboard.backend.event_processing.plugin_event_multiplexer import EventM
 from tensorboard.plugins.hparams import metadata
 
 from ray_gossip import config
-from ray_gossip.resources import local_machine_resources
+from ray_gossip.driver.resources import local_machine_resources
 from tests.job.processes import wait_until_gone
 from tests.job.runs import Run
 from tests.job.waiting import SLOWNESS

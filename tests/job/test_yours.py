@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from ray_gossip.causes import Code
+from ray_gossip.events.causes import Code
 from tests.job.runs import ROOT, finish_in, train
 
 SCRIPT = str(Path(sys.executable).with_name("ray-gossip"))

@@ -8,9 +8,9 @@ import socket
 from collections.abc import Callable
 from typing import Any
 
-from ray_gossip.gossip import network
-from ray_gossip.gossip.wire import MessageSocket
-from ray_gossip.hive import process
+from ray_gossip.gossip import network_client
+from ray_gossip.gossip.ipc import MessageSocket
+from ray_gossip.hive import network_server
 
 
 def patch_network_processes(change: Callable[[], None]) -> None:
@@ -22,14 +22,14 @@ def patch_network_processes(change: Callable[[], None]) -> None:
         if pid == 0:
             ours.close()
             change()
-            process.serve(MessageSocket(theirs))
+            network_server.serve(MessageSocket(theirs))
         theirs.close()
         wire = MessageSocket(ours)
         wire.send(None, file=2)
         wire.receive()
         return wire, pid, None
 
-    network._spawn_network_process = connect
+    network_client._spawn_network_process = connect
 
 
 def fail_in(*commands: str, by: Callable[[], None]) -> None:
@@ -39,11 +39,11 @@ def fail_in(*commands: str, by: Callable[[], None]) -> None:
     def connect() -> tuple[MessageSocket, int, str | None]:
         command = next(left, None)
         patch_network_processes(lambda: _change(command, by) if command else None)
-        begun = network._spawn_network_process()
-        network._spawn_network_process = connect
+        begun = network_client._spawn_network_process()
+        network_client._spawn_network_process = connect
         return begun
 
-    network._spawn_network_process = connect
+    network_client._spawn_network_process = connect
 
 
 def _change(command: str, fail: Callable[[], None]) -> None:
@@ -52,13 +52,13 @@ def _change(command: str, fail: Callable[[], None]) -> None:
         def sync(*_: Any, **__: Any) -> None:
             fail()
 
-        setattr(process.NetworkServer, command, sync)
+        setattr(network_server.NetworkServer, command, sync)
     else:
 
         async def failing(*_: Any, **__: Any) -> None:
             fail()
 
-        setattr(process.NetworkServer, command, failing)
+        setattr(network_server.NetworkServer, command, failing)
 
 
 def die() -> None:

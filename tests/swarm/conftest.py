@@ -25,5 +25,7 @@ def server_of_peers() -> None:
     That saves 1.4 s and 2 s per peer.
     """
     modules = sorted(f"{__package__}.{path.stem}" for path in Path(__file__).parent.glob("[st]*.py"))
-    multiprocessing.get_context("forkserver").set_forkserver_preload(["ray_gossip.testing", "torch._dynamo", *modules])
+    multiprocessing.get_context("forkserver").set_forkserver_preload(
+        ["benchmarks.support.real_peers", "torch._dynamo", *modules]
+    )
     forkserver.ensure_running()

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 import pytest
 
-from ray_gossip.gossip import absence
-from ray_gossip.testing import RemotePeer, peer_processes
+from benchmarks.support.real_peers import RemotePeer, peer_processes
+from ray_gossip.gossip import absence_detection
 from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import stopped, wait_until
 from tests.swarm.test_loop import Loop, multiaddrs
@@ -19,7 +19,7 @@ MEANWHILE = [9.0] * 4
 
 
 def shorten_absence() -> None:
-    absence.LONG_S = 2.0
+    absence_detection.LONG_S = 2.0
 
 
 class LightSleeper(Loop):

@@ -15,12 +15,12 @@ import psutil
 import pytest
 from hivemind.p2p import PeerID
 
-from ray_gossip.addresses import check_address_free
+from benchmarks.support.real_peers import GossipPeer, RemotePeerGroup, start_swarm
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError
 from ray_gossip.hive import connections
 from ray_gossip.hive.connections import ConnectionPool
-from ray_gossip.testing import GossipPeer, RemotePeerGroup, start_swarm
+from ray_gossip.system.addresses import check_address_free
 from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import blocking, distance_from_mean, fill, gossip, network_pid, wait_until
 

@@ -10,9 +10,9 @@ import pytest
 import torch
 from numpy.typing import NDArray
 
+from benchmarks.support.real_peers import GossipPeer, start_swarm
+from ray_gossip.events.records import RoundReport
 from ray_gossip.mixing import consensus_distance
-from ray_gossip.records import RoundReport
-from ray_gossip.testing import GossipPeer, start_swarm
 from tests.swarm.swarms import blocking
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ from torch import nn
 
 import ray_gossip
 from ray_gossip.loop import uncounted_steps
-from ray_gossip.loop.output import NO_STEPS
+from ray_gossip.loop.stderr_reporter import NO_STEPS
 
 
 @pytest.mark.parametrize("passes_optimizer", [True, False])

@@ -22,10 +22,10 @@ from hivemind.dht import DHTNode
 from hivemind.dht.routing import DHTID
 from hivemind.utils import MSGPackSerializer, get_dht_time
 
+from benchmarks.support.real_peers import RemotePeer, RemotePeerGroup
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import ListenOptions
 from ray_gossip.hive import stop_dht
-from ray_gossip.testing import RemotePeer, RemotePeerGroup
 from tests.swarm.swarms import start_node
 
 pytestmark = pytest.mark.slow

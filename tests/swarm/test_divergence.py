@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from ray_gossip.testing import GossipPeer, RemotePeerGroup, start_swarm
+from benchmarks.support.real_peers import GossipPeer, RemotePeerGroup, start_swarm
 from tests.swarm.swarms import blocking, gossip, notices, values_of
 
 SIZE = 1000

@@ -20,9 +20,9 @@ import psutil
 import pytest
 
 from ray_gossip.gossip import fork_server
-from ray_gossip.gossip import network as client
-from ray_gossip.gossip.wire import MessageSocket
-from ray_gossip.hive.process import NetworkServer
+from ray_gossip.gossip import network_client as client
+from ray_gossip.gossip.ipc import MessageSocket
+from ray_gossip.hive.network_server import NetworkServer
 
 pytestmark = pytest.mark.slow
 

@@ -24,10 +24,10 @@ from hivemind.p2p.p2p_daemon_bindings.utils import ControlFailure
 from hivemind.proto import averaging_pb2
 from hivemind.utils import MPFuture
 
-from ray_gossip.hive.averager import GossipAverager
 from ray_gossip.hive.dht import ForkStartMixin
-from ray_gossip.hive.optimizer_engine import _InstrumentedAverager
+from ray_gossip.hive.hivemind_engine import _InstrumentedAverager
 from ray_gossip.hive.reconnect import _full_address, listening_addresses
+from ray_gossip.hive.rpc_endpoints import GossipAverager
 from tests.swarm.swarms import start_daemon
 
 PEER = PeerID.from_base58("12D3KooWHjDpymx2Sj3YqEZyjYRofk28uMUHUY5TZAvUr1a26Vhz")

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 import torch
 
-from ray_gossip.causes import Code, cause_codes
+from benchmarks.support.real_peers import GossipPeer, RemotePeerGroup, start_swarm
 from ray_gossip.config import Config
+from ray_gossip.events.causes import Code, cause_codes
+from ray_gossip.events.records import RoundReport
 from ray_gossip.hive import rounds
 from ray_gossip.hive.allreduce import AllReduce
 from ray_gossip.hive.channel import Channel, MessageKind
-from ray_gossip.records import RoundReport
-from ray_gossip.testing import GossipPeer, RemotePeerGroup, start_swarm
 from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import at_one_round, blocking, gossip
 

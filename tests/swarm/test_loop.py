@@ -16,8 +16,8 @@ import pytest
 from torch import nn
 
 import ray_gossip
-from ray_gossip.causes import Code
-from ray_gossip.testing import RemotePeer, peer_processes
+from benchmarks.support.real_peers import RemotePeer, peer_processes
+from ray_gossip.events.causes import Code
 
 GOSSIP = {"steps": 1, "overlap": False, "matchmaking_s": 2}
 SWARM = {"start_s": 30}

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 import ray_gossip
-from ray_gossip.testing import START_S, RemotePeer
+from benchmarks.support.real_peers import START_S, RemotePeer
 from tests import zoo
 
 pytestmark = pytest.mark.slow

@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 import pytest
 import torch
 
+from benchmarks.support.real_peers import GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from ray_gossip.config import Config
-from ray_gossip.testing import GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from tests.swarm.swarms import (
     at_one_round,
     blocking,

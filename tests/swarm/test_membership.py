@@ -14,13 +14,13 @@ from hivemind import DHT
 from hivemind.dht import DHTNode
 from hivemind.utils import get_dht_time
 
+from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from ray_gossip import config
-from ray_gossip.causes import Code
 from ray_gossip.config import Config
+from ray_gossip.events.causes import Code
+from ray_gossip.events.records import PeerStarted, RoundReport
 from ray_gossip.hive import membership
-from ray_gossip.hive.process import NetworkServer
-from ray_gossip.records import PeerStarted, RoundReport
-from ray_gossip.testing import START_S, GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
+from ray_gossip.hive.network_server import NetworkServer
 from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import gossip, network_processes, next_round, notices, stopped, wait_until
 

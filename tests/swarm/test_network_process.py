@@ -16,15 +16,15 @@ import torch
 from hivemind.p2p import PeerID
 from hivemind.proto import averaging_pb2
 
-import ray_gossip.gossip.network
-import ray_gossip.hive.process
+import ray_gossip.gossip.network_client
+import ray_gossip.hive.network_server
+from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from ray_gossip import config
 from ray_gossip.config import Config
+from ray_gossip.events.records import RoundReport
 from ray_gossip.gossip.protocols import FinalResult
-from ray_gossip.hive.averager import GossipAverager
-from ray_gossip.records import RoundReport
-from ray_gossip.secret_file import TEXT
-from ray_gossip.testing import START_S, GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
+from ray_gossip.gossip.secret_file import TEXT
+from ray_gossip.hive.rpc_endpoints import GossipAverager
 from tests.swarm.changed import die, fail_in, patch_network_processes
 from tests.swarm.swarms import (
     blocking,
@@ -72,10 +72,10 @@ class ImpatientPeer(GossipPeer):
     """A peer that considers a process hung after three seconds instead of fifteen."""
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
-        ray_gossip.gossip.network._HUNG_S = 3.0
+        ray_gossip.gossip.network_client._HUNG_S = 3.0
 
         def impatient() -> None:
-            ray_gossip.hive.process.SILENT_S = 3.0
+            ray_gossip.hive.network_server.SILENT_S = 3.0
 
         patch_network_processes(impatient)
         super().__init__(config, peer_index, size, initial_peers)
@@ -202,7 +202,7 @@ class RefreshingPeer(GossipPeer):
     """A peer that refreshes the addresses of the others continuously, instead of every few seconds."""
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
-        ray_gossip.gossip.network._REFRESH_ADDRESSES_S = 0.0
+        ray_gossip.gossip.network_client._REFRESH_ADDRESSES_S = 0.0
         super().__init__(config, peer_index, size, initial_peers)
 
 

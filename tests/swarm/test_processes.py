@@ -12,7 +12,7 @@ from typing import Literal
 import psutil
 import pytest
 
-from ray_gossip.testing import GossipPeer, start_swarm
+from benchmarks.support.real_peers import GossipPeer, start_swarm
 from tests.swarm.faults import FaultyPeer
 from tests.swarm.swarms import blocking, gossip, network_processes, wait_until
 

@@ -5,12 +5,12 @@ import torch
 from torch import distributed, nn
 
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
-from ray_gossip.tensor_memory import cpu_copy, split_sparse, tensor_to_bytes
+from ray_gossip.system.tensor_memory import cpu_copy, split_sparse, tensor_to_bytes
 from ray_gossip.training import ranks as ranks_module
-from ray_gossip.training.averaged import ModelState
+from ray_gossip.training.loop_state import LoopState
+from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.optimizer_state import export_optimizer_state, reset_optimizer_state
 from ray_gossip.training.ranks import RankGroup
-from ray_gossip.training.state import LoopState
 from tests import simulated_device
 from tests.torchrun import run_ranks
 

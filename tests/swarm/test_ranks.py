@@ -16,8 +16,8 @@ from torch.utils.data import DataLoader
 import ray_gossip
 from ray_gossip import config
 from ray_gossip.errors import UserError
+from ray_gossip.events.records import Notice, PeerFinished, PeerStarted, Progress, RoundReport
 from ray_gossip.loop.worker import Worker
-from ray_gossip.records import Notice, PeerFinished, PeerStarted, Progress, RoundReport
 from tests.swarm.workers import RUN_S, only, run, start_worker, start_workers
 
 STEPS, INTERVAL = 30, 10

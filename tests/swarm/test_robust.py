@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from ray_gossip.causes import Code
-from ray_gossip.testing import GossipPeer, RemotePeerGroup, start_swarm
+from benchmarks.support.real_peers import GossipPeer, RemotePeerGroup, start_swarm
+from ray_gossip.events.causes import Code
 from tests.swarm.swarms import blocking, fill, values_of
 
 SIZE, BAD = 5003, 2

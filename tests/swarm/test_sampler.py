@@ -18,7 +18,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import ray_gossip
-from ray_gossip.testing import RemotePeer
+from benchmarks.support.real_peers import RemotePeer
 
 NUM_SAMPLES, NUM_EPOCHS, STEP_S = 200, 4, 0.1  # in all, longer than it takes to detect a dead peer
 DEADLINE_S = 120.0

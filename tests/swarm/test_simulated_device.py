@@ -8,14 +8,14 @@ import torch
 from torch import nn
 
 import ray_gossip
+from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
 from ray_gossip import config, data, models
 from ray_gossip.checkpoints.writer import ResumeSource
 from ray_gossip.errors import ConfigError, UserError
+from ray_gossip.events.records import Evaluation, PeerFinished, PeerStarted, RoundReport, Saved
 from ray_gossip.loop.worker import Worker
-from ray_gossip.records import Evaluation, PeerFinished, PeerStarted, RoundReport, Saved
-from ray_gossip.testing import START_S, RemotePeer, RemotePeerGroup
-from ray_gossip.training.averaged import ModelState
 from ray_gossip.training.drift import DriftCheck
+from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.trainer import Trainer
 from tests import simulated_device
 from tests.fork_server import kept_fork_server

@@ -24,19 +24,19 @@ from hivemind.p2p import P2P, P2PContext, PeerID
 from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils import get_dht_time
 
+from benchmarks.support.real_peers import GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from ray_gossip import config
 from ray_gossip.config import Config
-from ray_gossip.gossip.external_peers import pack_record
+from ray_gossip.events.records import Notice
+from ray_gossip.gossip.external_records import pack_record
 from ray_gossip.gossip.identity import ListenOptions, SwarmSettings
-from ray_gossip.gossip.network import NetworkClient
-from ray_gossip.hive import indices, silence_hivemind_logs
-from ray_gossip.hive.averager import GossipAverager
-from ray_gossip.hive.dht_records import write_new_identity
-from ray_gossip.hive.indices import reserved_index
+from ray_gossip.gossip.network_client import NetworkClient
+from ray_gossip.gossip.secret_file import TEXT, read_secret
+from ray_gossip.hive import peer_indices, silence_hivemind_logs
+from ray_gossip.hive.dht_validators import write_new_identity
+from ray_gossip.hive.peer_indices import reserved_index
+from ray_gossip.hive.rpc_endpoints import GossipAverager
 from ray_gossip.hive.swarm_settings import SWARM_SETTINGS_KEY, get_dht_record
-from ray_gossip.records import Notice
-from ray_gossip.secret_file import TEXT, read_secret
-from ray_gossip.testing import GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import blocking, gossip, let_in, notices, start_daemon, start_node
 from tests.swarm.test_membership import SIZE, ShortTTLPeer, paced_for
@@ -164,7 +164,9 @@ class JoiningPeer:
     """A peer that knows only an address and the secret."""
 
     def __init__(self, initial_peers: Sequence[str], options: Config) -> None:
-        patch_network_processes(lambda: setattr(indices, "_SETTLE_S", 4.0))  # gives the liar time to copy each claim
+        patch_network_processes(
+            lambda: setattr(peer_indices, "_SETTLE_S", 4.0)
+        )  # gives the liar time to copy each claim
         self.network = NetworkClient(
             options, listen=ListenOptions(secret=read_secret(None)), initial_peers=initial_peers, place=None
         )

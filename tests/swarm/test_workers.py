@@ -14,7 +14,7 @@ from typing import Any
 import psutil
 import pytest
 
-from ray_gossip.forking import launcher
+from ray_gossip.system.forking import launcher
 
 pytestmark = pytest.mark.slow
 
@@ -139,7 +139,7 @@ def test_worker_starts_directly_when_fork_server_cannot_start(folder: Path) -> N
 
 def test_fork_server_skips_abandoned_requests_and_is_killed_when_hung(monkeypatch: pytest.MonkeyPatch) -> None:
     name = "\0ray_gossip.workers.test that hangs"
-    assert not launcher.start_server("ray_gossip.forking.workers", name, python=sys.executable, within_s=60.0)
+    assert not launcher.start_server("ray_gossip.system.forking.workers", name, python=sys.executable, within_s=60.0)
     monkeypatch.setattr(launcher, "server_name", lambda *_: name)
     first = launcher._connect_to_ready_server(sys.executable)
     server = psutil.Process(launcher.socket_peer_credentials(first)[0])
@@ -160,7 +160,10 @@ def test_fork_server_skips_abandoned_requests_and_is_killed_when_hung(monkeypatc
 
 def test_fork_server_exits_after_idle_timeout(folder: Path) -> None:
     name, (report, write_end) = "@ray_gossip.workers.test", os.pipe()
-    code = f"from ray_gossip.forking.workers import main; main({name!r}.replace('@', chr(0)), {write_end}, idle_s=0.5)"
+    code = (
+        f"from ray_gossip.system.forking.workers import main; main({name!r}.replace('@', "
+        f"chr(0)), {write_end}, idle_s=0.5)"
+    )
     with (
         subprocess.Popen([sys.executable, "-c", code], pass_fds=[write_end]) as process,
         os.fdopen(report, "rb") as pipe,

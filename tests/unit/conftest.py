@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from ray_gossip.records import Record
+from ray_gossip.events.records import Record
 from ray_gossip.telemetry import Observer, RunLog
 from tests.unit.telemetry_records import Write, a_config
 
@@ -37,3 +37,11 @@ def write(tmp_path: Path) -> Write:
         return log
 
     return of
+
+
+@pytest.fixture(autouse=True)
+def restore_ray_addresses(monkeypatch):
+    """`ray-gossip submit` sets these variables, which would change the later tests of this process."""
+    for name in ("RAY_ADDRESS", "RAY_API_SERVER_ADDRESS"):
+        monkeypatch.setenv(name, "")  # makes monkeypatch remember the earlier state
+        monkeypatch.delenv(name)

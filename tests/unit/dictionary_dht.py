@@ -12,7 +12,7 @@ from hivemind.p2p import PeerID
 from hivemind.utils import ValueWithExpiration, get_dht_time
 
 from ray_gossip.config import Config
-from ray_gossip.gossip.consensus import ConsensusControl
+from ray_gossip.gossip.consensus_control import ConsensusControl
 from ray_gossip.gossip.identity import SwarmSettings
 from ray_gossip.gossip.members import Member
 from ray_gossip.hive.membership import Membership

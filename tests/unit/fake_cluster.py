@@ -14,8 +14,8 @@ from unittest import mock
 import ray
 
 from ray_gossip.config import parse
-from ray_gossip.records import PeerDone, PeerLeft
-from ray_gossip.swarm.supervisor import Supervisor
+from ray_gossip.driver.supervisor import Supervisor
+from ray_gossip.events.records import PeerDone, PeerLeft
 from tests.unit.telemetry_records import finished, started
 
 MODEL = bytes(range(100))
@@ -209,7 +209,7 @@ def fake_cluster(**swarm):
             mock.patch.multiple(ray, wait=cluster.wait, get=cluster.get, put=Reference, kill=cluster.kill)
         )
         for module in ("supervisor", "heartbeat", "actor"):
-            patches.enter_context(mock.patch(f"ray_gossip.swarm.{module}.time", cluster))
+            patches.enter_context(mock.patch(f"ray_gossip.driver.{module}.time", cluster))
         yield cluster
 
 

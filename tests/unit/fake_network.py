@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from ray_gossip.config import parse
 from ray_gossip.gossip.identity import ListenOptions, PeerIdentity, PeerSlot, SwarmSettings
-from ray_gossip.gossip.network import NetworkClient
+from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.gossip.protocols import StateShape
 
 
@@ -32,4 +32,5 @@ class FakeNetwork(NetworkClient):
 
     def _start_first_process(self, place, shared):
         place = PeerSlot(SwarmSettings.from_config(self._config, run_id="r", has_driver=True), 0)
-        return SimpleNamespace(ask=lambda *_, **__: None), PeerIdentity(peer_id="A", slot=place, multiaddrs=())
+        process = SimpleNamespace(call_and_wait=lambda *_, **__: None)
+        return process, PeerIdentity(peer_id="A", slot=place, multiaddrs=())

@@ -1,6 +1,7 @@
 """Simulated peers for tests of the pace.
 
-They use the real `RoundTimer`, `Rendezvous` and `GroupMeeting`, with function calls as the network and a clock that jumps to the
+They use the real `RoundTimer`, `Rendezvous` and `GroupMeeting`,
+with function calls as the network and a clock that jumps to the
 next event.
 """
 
@@ -16,11 +17,11 @@ from typing import Any, Literal
 
 from hivemind.proto.averaging_pb2 import JoinRequest, MessageFromLeader
 
-from ray_gossip.causes import Cause, Code
 from ray_gossip.config import GossipConfig
-from ray_gossip.gossip.meeting import Arrival, check_quorum
+from ray_gossip.events.causes import Cause, Code
+from ray_gossip.gossip.group_meeting import Arrival, check_quorum
 from ray_gossip.gossip.members import MAX_ROUNDS_AHEAD
-from ray_gossip.gossip.pace import RoundTimer
+from ray_gossip.gossip.round_timing import RoundTimer
 from ray_gossip.gossip.round_types import BehindSwarm, RoundAborted, RoundState, Stage
 from ray_gossip.hive.rendezvous import MeetingFailed, Rendezvous
 from ray_gossip.mixing.schedule import group_of_member

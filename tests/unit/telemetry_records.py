@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from ray_gossip.causes import parse_causes
 from ray_gossip.config import Config, parse
-from ray_gossip.records import (
+from ray_gossip.events.causes import parse_causes
+from ray_gossip.events.records import (
     AveragedTensor,
     Evaluation,
     Outcome,

@@ -14,7 +14,7 @@ from torch import nn
 
 import ray_gossip
 from ray_gossip import GossipTrainer
-from ray_gossip.gossip_trainer import Result
+from ray_gossip.api.gossip_trainer import Result
 
 STEPS = {"gossip": {"steps": 20}, "train": {"local_steps": 100, "eval_every": 100}}
 ADAM = {"optimizer": {"name": "AdamW", "lr": 0.01}}

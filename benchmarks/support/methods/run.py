@@ -24,8 +24,8 @@ import psutil
 import torch
 
 from ray_gossip import data
-from ray_gossip.secret_file import TEXT
-from ray_gossip.training.modes import eval_mode
+from ray_gossip.gossip.secret_file import TEXT
+from ray_gossip.training.eval_mode import eval_mode
 from support.links import Link, Links, Place, why_not
 from support.methods.catalogue import Condition, Method
 from support.methods.task import Task

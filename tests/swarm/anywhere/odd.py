@@ -15,10 +15,10 @@ import psutil
 from torch import nn
 
 import ray_gossip
-from ray_gossip.gossip import network
+from ray_gossip.gossip import network_client
 
 if __name__ == "__main__":
-    own = mock.patch.object(network, "fork_server_address", return_value=f"\0ray_gossip.{os.getpid()}")
+    own = mock.patch.object(network_client, "fork_server_address", return_value=f"\0ray_gossip.{os.getpid()}")
     own.start()  # a fork server of its own
     sys.path.append(Path("/nowhere"))  # type: ignore[arg-type]
     peer = ray_gossip.join(nn.Linear(4, 1), config={"gossip": {"steps": 1}})

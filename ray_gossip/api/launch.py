@@ -1,0 +1,210 @@
+"""Drives one run or one sweep, from a config to its summary. Holds no tensor and touches no GPU."""
+
+from __future__ import annotations
+
+import math
+import secrets
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TextIO
+
+from ray_gossip.checkpoints.best import check_best_by, conventional_objective
+from ray_gossip.config import Config, check_no_masked_secrets
+from ray_gossip.config.factory import NAMED, Factories
+from ray_gossip.driver import preflight
+from ray_gossip.driver.preflight import raise_on_error
+from ray_gossip.driver.resume import (
+    COMMAND_LINE,
+    OptionNames,
+    ResumePoint,
+    checkpoint_place,
+    prepare_starting_point,
+    shared_checkpoint_place,
+    summary_if_finished,
+)
+from ray_gossip.errors import ConfigError
+from ray_gossip.system.folders import lock_run_dir
+from ray_gossip.system.interrupts import raise_missed_interrupt
+from ray_gossip.system.storage import is_uri
+from ray_gossip.telemetry import Summary
+from ray_gossip.telemetry.console import ProgressView, open_view
+from ray_gossip.telemetry.status_text import print_summary
+from ray_gossip.tuning.sweep import REPORT_FILES, SWEEP_FILE, Sweep
+
+if TYPE_CHECKING:
+    from ray_gossip.driver.run import Run
+    from ray_gossip.tuning.trial import WithinTrial
+
+
+_RECOVERY_TIMEOUT_S = 60.0  # how long a timed run waits for the swarm to recover from the last injected fault
+
+
+def new_run_id() -> str:
+    """Returns a unique id that sorts by time, such as 20261122-081530-3fa9c1."""
+    return f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(3)}"
+
+
+def train(
+    config: Config,
+    *,
+    address: str | None,
+    run_dir: Path | None,
+    stream: TextIO,
+    factories: Factories = NAMED,
+    monitor: Callable[[Path], AbstractContextManager[None]] | None = None,
+    trial: WithinTrial | None = None,
+    resume: bool = False,
+    duration_s: float | None = None,
+    terms: OptionNames = COMMAND_LINE,
+) -> Summary:
+    """Trains one swarm, writes its results to `run_dir`, and shows its progress on `stream`.
+
+    Args:
+        address: the Ray cluster. If None, starts a local one.
+        run_dir: a new folder for this run. Default: `runs/<run_id>`.
+        factories: the user's functions, if they are passed from Python instead of named in the config.
+        monitor: returns a context for the run's folder, such as a TensorBoard server. It is entered before Ray starts,
+            and exited after the summary is printed.
+        trial: the Ray Tune trial that this run is part of, if any.
+        resume: resume the run in `run_dir`, or start it if there is none. A finished run is left as it is unless this
+            config has more steps.
+        duration_s: stop gracefully after this much training, once the swarm has recovered from injected faults. If
+            None, stop after `train.local_steps`.
+        terms: how messages name `resume` and `run_dir`.
+
+    Returns:
+        The content of `summary.json`.
+
+    Raises:
+        UserError: usually before any peer starts, and always before training.
+        SwarmError: the run could not continue.
+        KeyboardInterrupt: after a graceful stop. Everything written so far is readable.
+    """
+    started_at, run_id = time.time(), new_run_id()
+    run_dir = run_dir or Path("runs") / run_id
+    if resume and (summary := summary_if_finished(config, run_dir, terms)) is not None:
+        stream.write(f"the run in {run_dir} has finished: there is nothing to resume\n")
+        print_summary(summary, run_dir, stream=stream)
+        return summary
+    check_no_masked_secrets(config)
+    check_best_by(config)
+    raise_on_error(preflight.check_run_dir(run_dir, resume=resume, terms=terms))
+    raise_on_error(preflight.check_configs([config], address=address, factories=factories))
+    if resume and (run_dir / "events.jsonl").exists():
+        stream.write(f"resuming the run in {run_dir}: checking its latest checkpoint\n")
+        stream.flush()
+    from ray_gossip.driver.cluster import connect_or_start_ray
+    from ray_gossip.driver.run import Run  # imports Ray, so it comes after the checks that do not need it
+
+    run: Run | None = None
+    with nullcontext() if monitor is None else monitor(run_dir):
+        try:
+            with open_view(stream) as view, connect_or_start_ray(address), ExitStack() as stack:
+                raise_on_error(preflight.check_capacity([config.swarm]))
+                group = trial.placement_group(config.swarm) if trial is not None else None
+                stack.enter_context(lock_run_dir(run_dir))
+                checkpoints, start = _prepare_checkpoints(
+                    config, run_dir, run_id=run_id, resume=resume, terms=terms, trial=trial
+                )
+                run = Run(
+                    config,
+                    run_id=run_id,
+                    run_dir=run_dir,
+                    started_at=started_at,
+                    group=group,
+                    factories=factories,
+                    checkpoints=checkpoints,
+                    resumption=start,
+                    terms=terms,
+                )
+                with run:
+                    summary = _run_to_end(run, view, trial, duration_s)
+                    if trial is not None:
+                        trial.report_final_result(run.state, summary)
+                    return summary
+        finally:
+            if run is not None and run.summary is not None:
+                print_summary(run.summary, run_dir, stream=stream)
+
+
+def _prepare_checkpoints(
+    config: Config, run_dir: Path, *, run_id: str, resume: bool, terms: OptionNames, trial: WithinTrial | None
+) -> tuple[str | None, ResumePoint]:
+    """Returns where the run saves checkpoints, or None if it saves none, and what it starts from."""
+    shared = shared_checkpoint_place(config, run_dir)
+    root = checkpoint_place(config, run_dir) if shared is None else shared.root
+    warnings = [] if root is None else raise_on_error(preflight.check_checkpoint_place(config, root))
+    trial_path = trial.stored_path if trial is not None and trial.run_dir == run_dir else None
+    try:
+        place, start = prepare_starting_point(
+            config, run_dir, run_id=run_id, resume=resume, terms=terms, trial_path=trial_path
+        )
+    except OSError as error:
+        raise ConfigError(f"cannot use the checkpoints in {root}: {error}") from None
+    start.notices.extend(warning.problem for warning in warnings)
+    return None if warnings else place, start
+
+
+def _run_to_end(run: Run, view: ProgressView, trial: WithinTrial | None, duration_s: float | None) -> Summary:
+    """Trains and updates the view until the run ends. Stops the peers gracefully on any exception."""
+
+    def show() -> None:
+        view.update(run.state)
+
+    try:
+        for _ in run.train_and_yield_records():
+            raise_missed_interrupt()
+            show()
+            if trial is not None:
+                trial.report_if_new_metrics(run.state)
+            if duration_s is not None and _is_time_up(run, duration_s):
+                run.stop(f"{duration_s / 60:g} minutes are over: stopping the peers", show=show)
+                assert run.summary is not None
+                return run.summary
+        return run.finish()
+    except BaseException as error:
+        notice = f"{str(error) or 'interrupted'}: stopping the peers; interrupt again to stop immediately"
+        run.stop(notice if isinstance(error, KeyboardInterrupt) else None, show=show)
+        raise
+
+
+def _is_time_up(run: Run, duration_s: float) -> bool:
+    first_step_time = run.state.first_step_time
+    left_s = math.inf if first_step_time is None else first_step_time + duration_s - time.time()
+    return left_s <= 0 and (run.stop_faults() or left_s < -_RECOVERY_TIMEOUT_S)
+
+
+def tune(sweep: Sweep, *, address: str | None, place: str | None, resume: bool, stream: TextIO) -> dict[str, Any]:
+    """Trains a swarm for each point of a sweep, writes the results to `place`, and shows the progress on `stream`.
+
+    Args:
+        address: the Ray cluster. If None, starts a local one.
+        place: a folder, or a URI such as s3://bucket/name. Default: `runs/sweep-<id>`.
+        resume: resume the sweep in `place`.
+
+    Returns:
+        The content of `report.json`.
+
+    Raises:
+        UserError: before any trial starts.
+        KeyboardInterrupt: after a graceful stop. The sweep can be resumed.
+    """
+    place = place or f"runs/sweep-{new_run_id()}"
+    raise_on_error(preflight.check_sweep_dir(place, resume=resume, sweep_file=SWEEP_FILE, report_files=REPORT_FILES))
+    if not is_uri(place):
+        place = str(Path(place).absolute())
+    sweep.check_no_masked_secrets()
+    points, notices = sweep.sample_points()
+    for objective in sweep.settings.tune.objectives:
+        if (usual := conventional_objective(objective)) != objective:
+            notices.append(f"tune.objectives={objective}: did you mean {usual}?")
+    configs = sweep.configs_to_validate(points)
+    if not resume:  # the config of a sweep that has begun cannot be corrected
+        for config in configs:
+            check_best_by(config)
+    raise_on_error(preflight.check_configs(configs, address=address, swarms=sweep.distinct_swarm_configs(points)))
+    from ray_gossip.tuning.session import run_sweep  # imports Ray, so it comes after the checks that do not need it
+
+    return run_sweep(sweep, points, notices, address=address, place=place, resume=resume, stream=stream)

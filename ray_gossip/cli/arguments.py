@@ -1,0 +1,405 @@
+"""The command line: its commands, options and exit codes. `commands.py` implements the commands.
+
+Exit codes: 0 on success; 1 if the run failed; 2 for a user error, before anything started; 128 + n after a graceful
+stop by signal n, so 130 after Ctrl-C.
+"""
+
+from __future__ import annotations
+
+import argparse
+import difflib
+import math
+import os
+import re
+import sys
+from collections.abc import Callable, Sequence
+from fractions import Fraction
+from pathlib import Path
+from typing import Any, NoReturn
+
+from ray_gossip import __version__
+from ray_gossip.cli import commands
+from ray_gossip.errors import SwarmError, UserError, to_safe_line
+from ray_gossip.system.interrupts import GracefulStop
+from ray_gossip.system.screen import failsafe_stream, flush_or_discard
+from ray_gossip.system.storage import is_uri
+
+_Subparsers = Any  # what `add_subparsers` returns; argparse has no public name for it
+
+_MIN_NUMBER, _MAX_NUMBER = 1e-6, 1e12
+_COUNT_SUFFIXES = {"k": 10**3, "M": 10**6, "B": 10**9}
+# A comma separates thousands, so 1,5k is refused. Fraction would take minutes for a long exponent.
+_COUNT = re.compile(r"(?=\.?[0-9])[0-9]{0,20}([,_][0-9]{3}){0,6}(\.[0-9]{0,20})?([eE][-+]?[0-9]{1,2})?")
+_CONFIG_HELP = "one config file, and overrides of its keys"
+_STATUS_EXIT_CODES = "exit codes: 0 healthy, 2 no run found, 3 the run has a problem, 4 its driver stopped writing"
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Runs `ray-gossip` and returns its exit code."""
+    try:
+        return _run_command(parse_arguments(arguments))
+    finally:
+        for stream in (sys.stdout, sys.stderr):
+            flush_or_discard(stream)
+
+
+def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
+    """Parses the command line. The result's `handler` is the function that implements the command."""
+    parser = _Parser(
+        prog="ray-gossip",
+        description="Train one network on many GPUs by gossip averaging: no parameter server, no global barrier.",
+    )
+    parser.add_argument("--version", action="version", version=f"ray-gossip {__version__}")
+    subparsers = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
+    for add in (
+        _add_train_commands,
+        _add_tune_command,
+        _add_doctor_command,
+        _add_plan_command,
+        _add_submit_command,
+        _add_peer_command,
+        _add_setup_commands,
+        _add_inspection_commands,
+    ):
+        add(subparsers)
+    # Config arguments may come before and after options, which argparse does not support.
+    options, extra = parser.parse_known_args(arguments)
+    if unknown := [argument for argument in extra if argument.startswith("-")]:
+        known = re.findall(r"(?<!\w)--[a-z][\w-]*", subparsers.choices[options.command].format_help())
+        close = difflib.get_close_matches(unknown[0].partition("=")[0], known, n=1)
+        parser.error(f"unknown option {unknown[0]}" + (f"; did you mean {close[0]}?" if close else ""))
+    for argument in [*getattr(options, "config", ()), *extra]:
+        if argument.startswith(("–", "—", "−")):
+            parser.error(f"{argument} begins with a typographic dash; type --{argument[1:].lstrip('-')}")
+    if extra and "config" not in options:
+        parser.error(f"{options.command} takes no {extra[0]}")
+    options.config = [*getattr(options, "config", ()), *extra]
+    return options
+
+
+def _run_command(options: argparse.Namespace) -> int:
+    stop = GracefulStop(always_handle=os.environ.get("RAY_JOB_STOP_SIGNAL"))
+    try:
+        with stop:
+            code: int = options.handler(options, stop)
+            return code
+    except UserError as error:
+        message, code = str(error), 2
+    except PermissionError as error:
+        if error.filename is None:
+            raise
+        message, code = f"{error.filename}: {error.strerror}: it belongs to another user", 2
+    except SwarmError as error:
+        message, code = str(error), 1
+    except KeyboardInterrupt:
+        message, code = f"stopped by {stop.signal.name}", 128 + stop.signal
+    print(f"ray-gossip: {message}", file=failsafe_stream(sys.stderr))
+    return code
+
+
+class _Parser(argparse.ArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        """Prints one line instead of the usage."""
+        print(
+            to_safe_line(f"{self.prog}: {message}; see {self.prog} --help"),
+            file=failsafe_stream(sys.stderr),
+            flush=True,
+        )
+        self.exit(2)
+
+    def print_help(self, file: Any = None) -> None:
+        """Tolerates a closed pipe, on which some versions of argparse fail, such as that of Python 3.11.2."""
+        super().print_help(failsafe_stream(sys.stdout) if file is None else file)
+
+
+# Commands
+
+
+def _add_command(
+    subparsers: _Subparsers,
+    name: str,
+    handler: Callable[[argparse.Namespace, GracefulStop], int],
+    *,
+    config_help: str | None = _CONFIG_HELP,
+    **texts: str,
+) -> argparse.ArgumentParser:
+    """Adds a command, which takes a config unless `config_help` is None."""
+    parser: argparse.ArgumentParser = subparsers.add_parser(name, **texts)
+    parser.set_defaults(handler=handler)
+    if config_help is not None:
+        parser.add_argument("config", nargs="*", metavar="CONFIG.yaml | key=value", help=config_help)
+    return parser
+
+
+def _add_json_option(parser: argparse.ArgumentParser, content: str) -> None:
+    parser.add_argument("--json", action="store_true", help=f"print {content} as the last line of standard output")
+
+
+def _add_train_commands(subparsers: _Subparsers) -> None:
+    train = _add_command(
+        subparsers,
+        "train",
+        commands.handle_train,
+        help="train one swarm",
+        description="Train one swarm on the Ray cluster at RAY_ADDRESS, or on a local one if it is not set.",
+        epilog="example: ray-gossip train configs/quickstart.yaml gossip.group_size=4 swarm.num_peers=8",
+    )
+    chaos = _add_command(
+        subparsers,
+        "chaos",
+        commands.handle_chaos,
+        help="train one swarm while injecting faults",
+        description="Train for some minutes while processes are killed, suspended and disconnected at random, then "
+        "report how the swarm recovered.",
+        epilog="example: ray-gossip chaos configs/quickstart.yaml --rate 125 --minutes 5",
+    )
+    for parser in (train, chaos):
+        parser.add_argument("--run-dir", type=_parse_folder, help="new folder for the results (default: runs/<run id>)")
+        text = "resume the run in --run-dir from its latest checkpoint, or start it if there is none"
+        parser.add_argument("--resume", action="store_true", help=text)
+        _add_json_option(parser, "summary.json")
+        parser.add_argument("--tensorboard", action="store_true", help="start TensorBoard and print its address")
+    text = f"faults per hour in the swarm, 0 for none (default: the config's faults, else {commands.FAULTS_PER_HOUR:g})"
+    chaos.add_argument("--rate", type=_parse_non_negative, metavar="N", help=text)
+    text = "how long to train; overrides train.local_steps (default: 10)"
+    chaos.add_argument("--minutes", type=_parse_positive, default=10.0, metavar="M", help=text)
+
+
+def _add_tune_command(subparsers: _Subparsers) -> None:
+    parser = _add_command(
+        subparsers,
+        "tune",
+        commands.handle_tune,
+        config_help=f"{_CONFIG_HELP}; an overridden key is not swept",
+        help="run a hyperparameter sweep",
+        description="Train a swarm for each point of the config's space: section, on the Ray cluster at RAY_ADDRESS, "
+        "or on a local one if it is not set.",
+        epilog="example: ray-gossip tune configs/tune_digits.yaml tune.num_samples=20 --run-dir runs/sweep",
+    )
+    parser.add_argument(
+        "--run-dir", type=_parse_folder_or_uri, help="folder or URI for the results (default: runs/sweep-<id>)"
+    )
+    text = "resume the sweep in --run-dir, or start it if there is none"
+    parser.add_argument("--resume", action="store_true", help=text)
+    _add_json_option(parser, "report.json")
+
+
+def _add_doctor_command(subparsers: _Subparsers) -> None:
+    parser = _add_command(
+        subparsers,
+        "doctor",
+        commands.handle_doctor,
+        help="check a config on every node before a run",
+        description="Check whether this config can run on every node of the Ray cluster at RAY_ADDRESS, or of a local "
+        "one if it is not set: packages, memory, disks, GPUs, data, clocks and connectivity.",
+        epilog="exit codes: 0 no errors (warnings are printed), 1 the run would fail, 2 invalid config or no cluster; "
+        "example: RAY_ADDRESS=auto ray-gossip doctor configs/cifar10.yaml swarm.num_peers=16",
+    )
+    text = "folder that the run would write to (default: runs)"
+    parser.add_argument("--run-dir", type=_parse_folder, default=Path("runs"), help=text)
+    _add_json_option(parser, "all results as JSON")
+
+
+def _add_plan_command(subparsers: _Subparsers) -> None:
+    parser = _add_command(
+        subparsers,
+        "plan",
+        commands.handle_plan,
+        help="predict the effect of the gossip settings, for up to a million peers",
+        description="Predict how close the peers stay to each other, what a round costs and what a lost peer costs, "
+        "for this config's group size and others. Starts nothing. With --run, compare a run with its prediction.",
+        epilog="example: ray-gossip plan configs/cifar10.yaml --peers 64 --step-ms 80 --bandwidth 10000",
+    )
+    parser.add_argument("--peers", type=_parse_count, metavar="N", help="number of peers (default: swarm.num_peers)")
+    text = "number of averaged parameters (default: build the model and count them)"
+    parser.add_argument("--parameters", type=_parse_count, metavar="N", help=text)
+    for option, default, unit, text in (
+        ("--step-ms", commands.STEP_MS, "MS", "duration of a local step"),
+        ("--bandwidth", commands.MBIT_PER_S, "MBIT_PER_S", "bandwidth of each peer's link"),
+        ("--mtbf", commands.MTBF_HOURS, "HOURS", "mean time between failures of one peer"),
+    ):
+        parser.add_argument(option, type=_parse_positive, metavar=unit, help=f"{text} (default: {default:g})")
+    text = "peers on each node, for gossip.schedule=local (default: 8)"
+    parser.add_argument("--peers-per-node", type=_parse_count, default=8, metavar="N", help=text)
+    parser.add_argument("--plot", type=Path, metavar="FILE", help="save a plot as .png or .svg")
+    text = "compare this run, or the latest run in this folder, with its prediction"
+    parser.add_argument("--run", type=_parse_folder, metavar="RUN_DIR", help=text)
+    _add_json_option(parser, "all results as JSON")
+
+
+def _add_submit_command(subparsers: _Subparsers) -> None:
+    parser = _add_command(
+        subparsers,
+        "submit",
+        commands.handle_submit,
+        help="submit a run or a sweep as a Ray job",
+        description="Upload the current folder to a Ray cluster, run `ray-gossip train` there, or `tune` if the config "
+        "has a space: section, and follow the job's output. Ctrl-C stops following; the job continues.",
+        epilog="exit code: that of the job; example: ray-gossip submit configs/cifar10.yaml swarm.num_peers=16 "
+        "--run-dir /shared/runs/a --address http://HEAD:8265",
+    )
+    parser.add_argument(
+        "--run-dir", type=_parse_folder_or_uri, required=True, help="absolute path for the results on the cluster"
+    )
+    text = "resume the run or sweep in --run-dir, or start it if there is none"
+    parser.add_argument("--resume", action="store_true", help=text)
+    text = "address of the cluster's dashboard (default: RAY_API_SERVER_ADDRESS, else http://127.0.0.1:8265)"
+    parser.add_argument("--address", metavar="URL", help=text)
+    parser.add_argument("--job-id", metavar="ID", help="name of the job (default: chosen by Ray)")
+    parser.add_argument("--no-wait", action="store_true", help="return as soon as the job is submitted")
+
+
+def _add_peer_command(subparsers: _Subparsers) -> None:
+    parser = _add_command(
+        subparsers,
+        "peer",
+        commands.handle_peer,
+        help="run a single peer without Ray",
+        description="Run one peer in this process. It starts a new swarm or joins a running one, which may run under "
+        "Ray. Prints its address and the command with which other peers join.",
+        epilog="example: ray-gossip peer configs/cifar10.yaml --host_maddr /ip4/0.0.0.0/tcp/4011 --gossip_group_size 8",
+    )
+
+    def add(option: str, **settings: Any) -> None:
+        parser.add_argument(option, option.replace("_", "-"), **settings)  # hivemind's spelling, and ours
+
+    multiaddrs: dict[str, Any] = {"action": "append", "default": [], "metavar": "MULTIADDR"}
+    add("--initial_peer", **multiaddrs, help="address of a peer of the swarm to join (default: start a new swarm)")
+    text = "address to listen on (default: a free TCP port on 127.0.0.1, or on the interface towards --initial_peer)"
+    add("--host_maddr", **multiaddrs, help=text)
+    add("--announce_maddr", **multiaddrs, help="address at which others reach this peer behind a NAT or in a container")
+    text = "key file for the peer id, created if missing; with a port in --host_maddr, the address stays the same"
+    add("--identity_path", type=Path, metavar="FILE", help=text)
+    text = (
+        "file with the swarm's secret, needed to join peers of another machine or user; the initial peer creates it "
+        "and prints its path (default: RAY_GOSSIP_SECRET_FILE)"
+    )
+    add("--secret_file", type=Path, metavar="FILE", help=text)
+    for key in commands.PEER_OPTION_KEYS:
+        add(f"--{key.replace('.', '_')}", metavar="VALUE", help=f"same as {key}=VALUE")
+    text = "new folder for the results (default: runs/<run id>-peer-<index>)"
+    parser.add_argument("--run-dir", type=_parse_folder, help=text)
+    _add_json_option(parser, "summary.json")
+
+
+def _add_setup_commands(subparsers: _Subparsers) -> None:
+    data = subparsers.add_parser("data", help="prepare data sets")
+    _add_command(
+        data.add_subparsers(dest="action", required=True, metavar="ACTION"),
+        "prepare",
+        commands.handle_data_prepare,
+        help="check and decode a data set ahead of time",
+        description="Check a config's data set, download it if data.download=true, and decode it if needed, so that no "
+        "peer has to wait for it. Run this on every node.",
+        epilog="example: ray-gossip data prepare configs/tiny_imagenet.yaml data.root=/data",
+    )
+    init = _add_command(
+        subparsers,
+        "init",
+        commands.handle_init,
+        config_help=None,
+        help="create a config and a training loop to start from",
+        description="Create config.yaml and train.py, a working training loop for you to adapt.",
+        epilog="example: ray-gossip init digits && cd digits && ray-gossip train config.yaml",
+    )
+    text = "where to create them (default: the current folder)"
+    init.add_argument("folder", nargs="?", type=_parse_folder, default=Path(), metavar="FOLDER", help=text)
+    keys = _add_command(
+        subparsers,
+        "keys",
+        commands.handle_keys,
+        config_help=None,
+        help="list the config keys",
+        description="List the config keys, each with its purpose, values and default, and when to change it.",
+        epilog="example: ray-gossip keys gossip",
+    )
+    keys.add_argument("prefix", nargs="?", default="", metavar="PREFIX", help="list only keys with this prefix")
+
+
+def _add_inspection_commands(subparsers: _Subparsers) -> None:
+    status = _add_command(
+        subparsers,
+        "status",
+        commands.handle_status,
+        config_help=None,
+        help="show the status of a run",
+        description="Show the status table of a running or finished run, read from its folder.",
+        epilog=_STATUS_EXIT_CODES,
+    )
+    why = _add_command(
+        subparsers,
+        "why",
+        commands.handle_why,
+        config_help=None,
+        help="explain why rounds did not average",
+        description="Show a run's latest failed or incomplete rounds with their causes, which peers averaged with "
+        "each other, and which settings to change.",
+        epilog=_STATUS_EXIT_CODES,
+    )
+    checkpoints = _add_command(
+        subparsers,
+        "checkpoints",
+        commands.handle_checkpoints,
+        config_help=None,
+        help="list, verify or export the checkpoints of a run",
+        description="List a run's checkpoints, latest first, and read all their files to verify that --resume can use "
+        "them. With --export, save the averaged model of one checkpoint instead.",
+        epilog="exit codes: 0 the latest is valid, 2 no run found, 3 no checkpoint, or the latest is damaged",
+    )
+    for parser in (status, why, checkpoints):
+        text = "folder of a run, or of several runs to use the latest (default: runs)"
+        parser.add_argument(
+            "run_dir", nargs="?", type=_parse_folder, default=Path("runs"), metavar="RUN_DIR", help=text
+        )
+    status.add_argument("--watch", action="store_true", help="refresh every second until the run ends")
+    status.add_argument("--json", action="store_true", help="print one JSON object instead of the table")
+    why.add_argument("--peer", type=int, metavar="N", help="show only this peer")
+    why.add_argument("--round", type=int, metavar="R", help="show only this round, even if it averaged")
+    text = "save the mean of the peers' models as a state_dict in a new .pt or .safetensors file"
+    checkpoints.add_argument("--export", type=Path, metavar="FILE", help=text)
+    text = "the checkpoint to export (default: the latest valid one)"
+    checkpoints.add_argument("--checkpoint", type=int, metavar="N", help=text)
+
+
+# Option types
+
+
+def _parse_folder_or_uri(text: str) -> str:
+    if not text:
+        raise argparse.ArgumentTypeError("expected a folder, got an empty string")
+    return text
+
+
+def _parse_folder(text: str) -> Path:
+    if is_uri(_parse_folder_or_uri(text)):
+        raise argparse.ArgumentTypeError(f"{text} is a URI, which only a sweep writes to; name a folder")
+    return Path(text)
+
+
+def _parse_non_negative(text: str) -> float:
+    try:
+        value = float(text)
+    except ValueError:
+        value = math.nan
+    if not 0 <= value < math.inf:
+        raise argparse.ArgumentTypeError(f"expected a number of 0 or more, got {text}")
+    return value
+
+
+def _parse_positive(text: str) -> float:
+    if not _MIN_NUMBER <= (value := _parse_non_negative(text)) <= _MAX_NUMBER:
+        raise argparse.ArgumentTypeError(f"expected a number from {_MIN_NUMBER:g} to {_MAX_NUMBER:g}, got {text}")
+    return value
+
+
+def _parse_count(text: str) -> int:
+    """Parses a positive integer such as 1500, 1,500 or 1.5k."""
+    number, factor = (text[:-1], _COUNT_SUFFIXES[text[-1]]) if text[-1:] in _COUNT_SUFFIXES else (text, 1)
+    value = factor * Fraction(re.sub("[,_]", "", number)) if _COUNT.fullmatch(number) else Fraction(0)
+    if value.denominator != 1 or not 1 <= value <= _MAX_NUMBER:
+        raise argparse.ArgumentTypeError(f"expected a whole number from 1 to {_MAX_NUMBER:g}, got {text}")
+    return int(value)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

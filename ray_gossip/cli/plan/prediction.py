@@ -1,0 +1,130 @@
+"""Predicts how well a swarm mixes and what its rounds cost."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from functools import partial
+
+from ray_gossip.config import Config, GossipConfig
+from ray_gossip.config.gossip import COMPRESSION_RATIOS
+from ray_gossip.errors import ConfigError, DataError
+from ray_gossip.gossip.round_timing import BUDGET
+from ray_gossip.mixing import Forecast, OuterMomentum, forecast
+
+# Input shape and number of classes, so that a plan does not need the data set's files.
+PUBLISHED = {"cifar10": ((3, 32, 32), 10), "tiny_imagenet": ((3, 64, 64), 200)}
+
+MIN_ROUND_S = 0.01  # a round with a tiny model: `benchmarks/wire.py`
+SENT_BYTE_S = 2.5e-9  # CPU time per byte sent: `benchmarks/wire.py`
+_COPIED_BYTE_S = 4e-10  # how long local steps wait per byte in a round: `benchmarks/overlap.py --millions`
+_REPLACEMENT_S = 6.0  # until the replacement of a lost peer trains: `benchmarks/chaos.py`
+
+
+def averaged_state_bytes(config: Config) -> int:
+    """Builds the config's model, and returns the size of the state that peers average.
+
+    Raises:
+        ConfigError: the model is built by a user's loop, or the data set is missing.
+    """
+    if config.train.loop is not None:
+        raise ConfigError(f"train.loop={config.train.loop} builds its own model: give its size with --parameters N")
+    from ray_gossip import data, models  # load torch
+    from ray_gossip.training.optimizer import build_optimizer
+    from ray_gossip.training.trainer import build_model_state
+
+    if config.data.factory is None and config.data.name in PUBLISHED:
+        in_shape, num_classes = PUBLISHED[config.data.name]
+        model = models.build(config.model, in_shape=in_shape, num_classes=num_classes, seed=config.seed)
+    else:
+        try:
+            dataset = data.load(config.data)
+        except DataError as error:
+            raise ConfigError(f"{error}; or give the model's size with --parameters N") from None
+        model = models.build(config.model, **dataset.shapes, seed=config.seed)
+    return 4 * build_model_state(config, model, build_optimizer(config.optimizer, model)[0]).size
+
+
+@dataclass(frozen=True, kw_only=True)
+class Conditions:
+    """The properties of the cluster and the model that a config does not contain."""
+
+    num_peers: int  # 2 or more
+    step_s: float  # duration of a local step
+    bytes_per_s: float  # of a peer's link, each way
+    lifetime_s: float  # mean time until a peer is lost
+    state_bytes: float  # size of the averaged state in float32
+    peers_per_node: int = 8  # for the schedule `local`
+
+
+@dataclass(frozen=True, kw_only=True)
+class Prediction:
+    """The prediction for one group size."""
+
+    schedule: str
+    group_size: int
+    mixing: Forecast
+    sent_bytes: float  # by a peer in a round
+    round_s: float  # once a group has met
+    interval_s: float  # between the starts of two rounds
+    steps_between: float  # local steps
+    distance: tuple[float, float]  # between peers before a round, in step lengths, for similar and dissimilar data
+    steps_kept: float  # throughput relative to a swarm that neither averages nor loses peers
+    rounds_lost: float  # rounds that a lost peer costs its groupmates
+
+
+def final_round_s(conditions: Conditions) -> float:
+    """Returns the duration of the final round, which sends the whole state uncompressed."""
+    return _round_duration_s(2 * (1 - 1 / conditions.num_peers) * conditions.state_bytes, conditions)
+
+
+def _round_duration_s(sent_bytes: float, conditions: Conditions) -> float:
+    return MIN_ROUND_S + sent_bytes * max(SENT_BYTE_S, 1 / conditions.bytes_per_s)
+
+
+def _interval_steps(gossip: GossipConfig, round_s: float, conditions: Conditions) -> int:
+    """Returns the local steps between two rounds, as configured or as gossip.steps=auto would choose."""
+    if not gossip.has_auto_interval:
+        return gossip.interval_steps_or_default
+    return math.ceil(max(round_s, conditions.state_bytes * _COPIED_BYTE_S / BUDGET) / conditions.step_s)
+
+
+def predict(gossip: GossipConfig, group_size: int, conditions: Conditions) -> Prediction:
+    """Returns the prediction for these settings, with `group_size` in place of `gossip.group_size`."""
+    outer = None
+    if gossip.outer != "none":
+        nesterov = gossip.outer == "nesterov"
+        outer = partial(OuterMomentum, lr=gossip.outer_lr, momentum=gossip.outer_momentum, nesterov=nesterov)
+    mixing = forecast(
+        schedule=gossip.schedule,
+        num_peers=conditions.num_peers,
+        group_size=group_size,
+        peers_per_node=conditions.peers_per_node,
+        cross_every=gossip.cross_every,
+        alpha=gossip.alpha,
+        outer=outer,
+        fragments=gossip.fragments,
+    )
+    compressed = 0.5 if gossip.average_momentum else 1.0  # momentum is half of the state, and is not compressed
+    sent_fraction = 1 - compressed * (1 - 1 / COMPRESSION_RATIOS[gossip.compression])
+    sent_bytes = mixing.part_sent * conditions.state_bytes * sent_fraction
+    round_s = _round_duration_s(sent_bytes, conditions)
+    between_s = gossip.seconds or _interval_steps(gossip, round_s, conditions) * conditions.step_s
+    blocked_s = max(0.0, round_s - between_s) if gossip.overlap else round_s  # local steps wait for a late round
+    interval_s = between_s + blocked_s
+    if gossip.seconds and not gossip.overlap:  # the interval includes the round
+        interval_s = max(gossip.seconds, round_s + conditions.step_s)
+        between_s = interval_s - round_s
+    steps = between_s / conditions.step_s
+    return Prediction(
+        schedule=gossip.schedule,
+        group_size=group_size,
+        mixing=mixing,
+        sent_bytes=sent_bytes,
+        round_s=round_s,
+        interval_s=interval_s,
+        steps_between=steps,
+        distance=(mixing.fresh.distance * math.sqrt(steps), mixing.lasting.distance * steps),
+        steps_kept=between_s / interval_s / (1 + _REPLACEMENT_S / conditions.lifetime_s),
+        rounds_lost=mixing.num_groupmates * round_s / interval_s,
+    )

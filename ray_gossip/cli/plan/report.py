@@ -1,0 +1,268 @@
+"""Prints a plan as a table by group size, with advice and a plot, or compares a run with its plan."""
+
+from __future__ import annotations
+
+import dataclasses
+import io
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TextIO
+
+from ray_gossip.cli.plan.measurement import measure_run
+from ray_gossip.cli.plan.prediction import MIN_ROUND_S, SENT_BYTE_S, Conditions, Prediction, final_round_s, predict
+from ray_gossip.config import Config
+from ray_gossip.driver.preflight import check_gossip_settings
+from ray_gossip.errors import ConfigError, to_safe_line
+from ray_gossip.mixing import MOST_SIMULATED, schedule
+from ray_gossip.system.storage import write_atomically
+from ray_gossip.telemetry import read_run_config
+from ray_gossip.text import format_count
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+_GROUP_SIZES = (2, 4, 8, 16)  # shown next to the configured one
+_MAX_PEERS = 10_000  # the config's limit
+_MAX_FRAGMENTS = 1000  # the config's limit
+_NEGLIGIBLE_S = 0.1  # a shorter round needs no advice
+_IGNORED_KEYS = ("exact_every", "consensus_target", "warmup_rounds", "robust", "weight_by_samples")
+
+
+def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, stream: TextIO) -> dict[str, Any]:
+    """Prints the prediction for this config and for other group sizes.
+
+    Args:
+        conditions: must have passed `check_can_predict`.
+        plot: an image file in a format that matplotlib supports, such as .png or .svg.
+
+    Returns:
+        A dict with `conditions`, `yours`, `others` and `advice`. It may hold infinite values, which JSON lacks.
+
+    Raises:
+        ConfigError: the plot cannot be written.
+    """
+    gossip = config.gossip
+    if plot is not None:
+        _render_figure(_new_figure(), plot)  # checks the format before the slow simulation
+        if not plot.parent.is_dir():
+            raise ConfigError(f"--plot {plot}: there is no folder {plot.parent}")
+    yours = predict(gossip, _largest_group_size(config, conditions), conditions)
+    possible = range(gossip.min_group_size, conditions.num_peers)
+    sizes = [size for size in _GROUP_SIZES if size in possible and size != yours.group_size]
+    grouped = gossip.model_copy(update={"schedule": "grid"}) if gossip.schedule == "all" else gossip
+    others = [predict(grouped, size, conditions) for size in sizes]
+    advice = list(_advice_lines(config, yours, conditions))
+    if plot is not None:
+        _save_plot(plot, [yours, *others], yours, conditions)
+    _print_predictions(yours, others, conditions, stream)
+    for line in advice:
+        stream.write(f"{line}\n")
+    if plot is not None:
+        stream.write(f"saved the plot to {to_safe_line(str(plot))}\n")
+    return {
+        "conditions": dataclasses.asdict(conditions),
+        "yours": dataclasses.asdict(yours),
+        "others": [dataclasses.asdict(each) for each in others],
+        "advice": advice,
+    }
+
+
+def compare_run_with_plan(run_dir: Path, *, bytes_per_s: float, peers_per_node: int, stream: TextIO) -> dict[str, Any]:
+    """Prints a run's measurements next to their predictions, and returns both.
+
+    Raises:
+        ConfigError: there is no such run, it is too short, or its settings cannot be predicted.
+    """
+    config = read_run_config(run_dir)
+    actual = measure_run(run_dir, bytes_per_s=bytes_per_s, peers_per_node=peers_per_node)
+    check_can_predict(config, actual.there.num_peers)
+    planned = predict(config.gossip, _largest_group_size(config, actual.there), actual.there)
+    # The cost of a lost peer depends on the duration of rounds, which varies by machine, so it uses the measured one.
+    hit = min(1.0, actual.round_s / actual.interval_s)  # probability that a peer is lost during a round
+    lost = planned.mixing.num_groupmates * actual.num_lost * hit
+    deviation = planned.mixing.num_groupmates * math.sqrt(actual.num_lost * hit * (1 - hit))
+    left = f"{actual.contraction:.3f} ± {actual.contraction_error:.3f}"
+    cost = f"{lost:.1f} ± {deviation:.1f}"
+    rows = {
+        "spread left after a round": (_format_contraction(planned), left),
+        "MB sent per round": (_format_amount(planned.sent_bytes / 1e6), _format_amount(actual.sent_bytes / 1e6)),
+        "seconds per round": (f"{planned.round_s:.2f}", f"{actual.round_s:.2f}"),
+        "seconds between rounds": (f"{planned.interval_s:.2f}", f"{actual.interval_s:.2f}"),
+        f"rounds aborted by {format_count(actual.num_lost, 'lost peer')}": (cost, str(actual.rounds_lost)),
+        "rounds they left without a group": ("not planned", str(actual.rounds_alone)),
+    }
+    _write_table({"": ("planned", "measured"), **rows}, stream)
+    return {"planned": dataclasses.asdict(planned), "measured": dataclasses.asdict(actual)}
+
+
+def _largest_group_size(config: Config, conditions: Conditions) -> int:
+    """Returns the size of the largest group."""
+    return (
+        conditions.num_peers if config.gossip.schedule == "all" else min(config.gossip.group_size, conditions.num_peers)
+    )
+
+
+def check_can_predict(config: Config, num_peers: int) -> None:
+    """Raises ConfigError if these settings cannot be predicted."""
+    gossip = config.gossip
+    if config.engine == "hivemind" or gossip.schedule == "hivemind":
+        raise ConfigError("cannot predict hivemind's matchmaking: use engine=gossip with gossip.schedule=grid")
+    if num_peers < 2 or gossip.group_size == 1:
+        raise ConfigError("no peers would average: set --peers and gossip.group_size to 2 or more")
+    if schedule.is_slow_mixing(gossip.schedule) and num_peers > MOST_SIMULATED:
+        raise ConfigError(
+            f"{num_peers:,} peers mix too slowly with this schedule to simulate: set gossip.schedule=grid"
+        )
+
+
+def _advice_lines(config: Config, yours: Prediction, conditions: Conditions) -> Iterator[str]:
+    gossip = config.gossip
+    if conditions.num_peers <= _MAX_PEERS:
+        swarm = config.swarm.model_copy(update={"num_peers": conditions.num_peers})
+        for finding in check_gossip_settings(config.model_copy(update={"swarm": swarm})):
+            yield f"{finding.problem}: {finding.fix}"
+    if yours.round_s > (longest_s := gossip.allreduce_timeout_s(yours.sent_bytes)):
+        yield (
+            f"no round would average: a round takes {yours.round_s:,.0f} s, but times out after {longest_s:,.0f} s; "
+            f"raise gossip.allreduce_s to {math.ceil(2 * yours.round_s)}"
+        )
+    if (final_s := final_round_s(conditions)) > config.swarm.final_s:
+        yield (
+            f"the final round takes {final_s:,.0f} s, which leaves no time to retry it: raise swarm.final_s to "
+            f"{math.ceil(2 * final_s)}"
+        )
+    if yours.round_s >= yours.interval_s and gossip.overlap and not gossip.has_auto_interval:
+        between_s = gossip.seconds or gossip.interval_steps_or_default * conditions.step_s
+        twice_s = 2 * yours.round_s  # otherwise any delay makes the next round late
+        longer = (
+            f"gossip.seconds={math.ceil(twice_s)}"
+            if gossip.seconds
+            else f"gossip.steps={_seconds_to_steps(twice_s, conditions)}"
+        )
+        left_s = between_s / 2 - MIN_ROUND_S  # time for the transfer, which fragments shorten
+        pieces = gossip.fragments * (yours.round_s - MIN_ROUND_S) / left_s if left_s > 0 else math.inf
+        fragments = f", or gossip.fragments={math.ceil(pieces)}" if pieces <= _MAX_FRAGMENTS else ""
+        yield f"a round takes longer than the interval between rounds: set {longer}{fragments}"
+    if yours.sent_bytes * SENT_BYTE_S > max(yours.sent_bytes / conditions.bytes_per_s, _NEGLIGIBLE_S):
+        yield "rounds are limited by the CPU, not by the link: 2.5 ns per byte, as measured on two cores"
+    if not math.isfinite(yours.mixing.fresh.distance):
+        other = ", or set gossip.outer=nesterov" if gossip.outer == "heavy_ball" else ""
+        yield f"the peers drift apart without bound: lower gossip.outer_lr or gossip.outer_momentum{other}"
+    if schedule.is_slow_mixing(gossip.schedule) and conditions.num_peers > gossip.group_size:
+        yield "this schedule mixes more slowly as the swarm grows: gossip.schedule=grid does not"
+    skipped = [f"gossip.{key}" for key in _IGNORED_KEYS if getattr(gossip, key) not in (0, None, False, "none")]
+    if skipped:
+        yield f"this prediction ignores: {', '.join(skipped)}"
+
+
+def _seconds_to_steps(seconds: float, conditions: Conditions) -> int:
+    return math.ceil(seconds / conditions.step_s)
+
+
+def _print_predictions(yours: Prediction, others: Sequence[Prediction], conditions: Conditions, stream: TextIO) -> None:
+    lifetime = (
+        "no peer is ever lost"
+        if math.isinf(conditions.lifetime_s)
+        else f"a peer lasts {conditions.lifetime_s / 3600:g} h"
+    )
+    bandwidth = _format_amount(8 * conditions.bytes_per_s / 1e6)
+    stream.write(
+        f"{conditions.num_peers:,} peers that average {_format_amount(conditions.state_bytes / 1e6)} "
+        "MB; a local step takes "
+        f"{_format_amount(1000 * conditions.step_s)} ms, a link carries {bandwidth} Mbit/s, {lifetime}\n\n"
+    )
+    columns = sorted([yours, *others], key=lambda each: each.group_size)
+    rows = {
+        "gossip.group_size": [f"{each.group_size}{' (yours)' if each is yours else ''}" for each in columns],
+        **({"gossip.schedule": [each.schedule for each in columns]} if yours.schedule == "all" else {}),
+        "rounds to consensus": [_format_rounds_to_consensus(each) for each in columns],
+        "spread left after a round": [_format_contraction(each) for each in columns],
+        "distance, in local steps": [_format_distance(each) for each in columns],
+        "MB sent per round": [_format_amount(each.sent_bytes / 1e6) for each in columns],
+        "seconds per round": [f"{each.round_s:,.2f}" for each in columns],
+        "seconds between rounds": [f"{each.interval_s:,.2f}" for each in columns],
+        "local steps between rounds": [f"{each.steps_between:,.0f}" for each in columns],
+        "relative throughput": [f"{each.steps_kept:.3f}" for each in columns],
+        "rounds lost per lost peer": [f"{each.rounds_lost:.2f}" for each in columns],
+    }
+    _write_table(rows, stream)
+    stream.write(
+        "\nConsensus: without local steps, the distance between the peers has fallen to 1 %.\n"
+        "Spread: the squared distance. The range holds for 90 % of swarms: on a grid the same peers meet repeatedly,\n"
+        "so it matters which of them have different data.\n"
+        "Distance: before a round, in lengths of a local step. Similar data give the lower number.\n"
+        "Throughput: relative to a swarm that neither averages nor loses peers.\n"
+    )
+
+
+def _write_table(rows: Mapping[str, Sequence[str]], stream: TextIO) -> None:
+    width = max(map(len, rows))
+    cell_width = 2 + max(max(map(len, cells)) for cells in rows.values())
+    for name, cells in rows.items():
+        stream.write(f"{name:{width}}{''.join(f'{cell:>{cell_width}}' for cell in cells)}\n")
+
+
+def _format_range(one: float, other: float, *, digits: int = 2) -> str:
+    """Formats a range, or a single number if both ends round to the same."""
+    texts = dict.fromkeys(f"{each:.{digits}f}" for each in sorted((one, other)))
+    return " to ".join(texts)
+
+
+def _format_distance(each: Prediction) -> str:
+    """Formats the distance. If mixing is slow, it is a lower bound, because it outgrows the simulation."""
+    slow = "over " if each.mixing.rounds_to_agree is None and math.isfinite(each.distance[0]) else ""
+    return slow + _format_range(*each.distance, digits=1)
+
+
+def _format_contraction(each: Prediction) -> str:
+    return _format_range(*each.mixing.contraction, digits=3)
+
+
+def _format_amount(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+
+
+def _format_rounds_to_consensus(each: Prediction) -> str:
+    return "over 100" if each.mixing.rounds_to_agree is None else str(each.mixing.rounds_to_agree)
+
+
+def _save_plot(path: Path, columns: Sequence[Prediction], yours: Prediction, conditions: Conditions) -> None:
+    """Plots the benefit and the cost of larger groups."""
+    columns = sorted(columns, key=lambda each: each.group_size)
+    sizes = [each.group_size for each in columns]
+    measures: dict[str, Callable[[Prediction], float]] = {
+        "distance, in local steps": lambda each: each.distance[1],
+        "seconds per round": lambda each: each.round_s,
+        "rounds lost per lost peer": lambda each: each.rounds_lost,
+    }
+    figure = _new_figure()
+    figure.suptitle(f"{conditions.num_peers:,} peers that average {_format_amount(conditions.state_bytes / 1e6)} MB")
+    for axes, (name, measure) in zip(figure.subplots(1, len(measures)), measures.items(), strict=True):
+        if name.startswith("distance"):
+            axes.fill_between(sizes, *zip(*(each.distance for each in columns), strict=True), alpha=0.2)
+        axes.plot(sizes, [measure(each) for each in columns], marker="o")
+        axes.plot(yours.group_size, measure(yours), "o", markersize=10, label="yours")
+        axes.set(title=name, xlabel="gossip.group_size", xscale="log", ylim=(0, None))
+        axes.set_xticks(sizes, map(str, sizes), minor=False)
+        axes.minorticks_off()
+    axes.legend()
+    try:
+        write_atomically(path, _render_figure(figure, path))
+    except OSError as error:
+        raise ConfigError(f"--plot {path}: {error.strerror or error}") from None
+
+
+def _new_figure() -> Figure:
+    from matplotlib.figure import Figure
+
+    return Figure(figsize=(9, 3), layout="constrained")
+
+
+def _render_figure(figure: Figure, path: Path) -> bytes:
+    extension, formats = path.suffix.removeprefix(".").lower(), figure.canvas.get_supported_filetypes()
+    if extension not in formats:
+        raise ConfigError(f"--plot {path}: the file name must end with one of .{', .'.join(formats)}")
+    image = io.BytesIO()
+    figure.savefig(image, format=extension)
+    return image.getvalue()

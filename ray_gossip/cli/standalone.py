@@ -1,0 +1,219 @@
+"""`ray-gossip peer`: runs one peer in this process without Ray, and writes the files that a driver would write."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import itertools
+import math
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TextIO
+
+from ray_gossip.api.launch import new_run_id
+from ray_gossip.config import Config
+from ray_gossip.config.faults import FaultsConfig
+from ray_gossip.driver.preflight import check_standalone_peer, raise_on_error
+from ray_gossip.errors import ConfigError, DivergedError, SwarmError, to_safe_line
+from ray_gossip.events.records import PeerFinished, PeerLeft, PeerStarted, Record
+from ray_gossip.gossip.auth_tokens import OPEN, Secret
+from ray_gossip.gossip.secret_file import OPTION, secret_for_swarm, store_secret
+from ray_gossip.system.addresses import check_address_free, check_identity_file, check_multiaddr
+from ray_gossip.system.linux import machine_id
+from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.telemetry.console import open_view
+from ray_gossip.telemetry.status_text import print_summary
+from ray_gossip.text import shell_command
+
+if TYPE_CHECKING:
+    from ray_gossip.loop.worker import Worker
+
+_BEAT_S = 1.0
+_LAST_RECORDS_S = 2.0  # the longest wait for the last records to reach a driver
+
+
+def run_peer(
+    config: Config,
+    *,
+    host_maddrs: Sequence[str] = (),
+    announce_maddrs: Sequence[str] = (),
+    initial_peers: Sequence[str] = (),
+    identity_path: Path | None = None,
+    secret_file: Path | None = None,
+    run_dir: Path | None = None,
+    stream: TextIO,
+    join_command: str,
+) -> dict[str, Any]:
+    """Starts a swarm or joins the one at `initial_peers`, trains while showing its progress on `stream`, and leaves.
+
+    Args:
+        secret_file: holds the swarm's secret. None: take it from the environment, look it up by the address of a peer
+            of this user on this machine, or create one for a new swarm.
+        run_dir: a new folder for this run. None: `runs/<run id>-peer-<index>`.
+        join_command: the command by which other peers join, without the address.
+
+    Returns:
+        The contents of `summary.json`, which describes this peer only.
+
+    Raises:
+        UserError: the peer cannot start. Nothing was started.
+        SwarmError: the peer cannot listen, finds no swarm, or cannot go on.
+        KeyboardInterrupt: after the peer has left the swarm and saved its model.
+    """
+    started_at = time.time()
+    config = single_peer_config(config)
+    _check_options(config, host_maddrs, announce_maddrs, initial_peers, identity_path)
+    secret = secret_for_swarm(config.swarm, secret_file, initial_peers=initial_peers)
+    raise_on_error(check_standalone_peer(config, run_dir or Path("runs") / new_run_id()))
+
+    import torch  # only after the checks that need no heavy library
+
+    from ray_gossip.gossip.identity import InitialPeer, ListenOptions
+    from ray_gossip.loop.worker import Worker, WorkerSpec
+
+    torch.set_num_threads(max(1, int(config.swarm.cpus_per_peer)))  # as Ray does, since peers may share this machine
+    role = None if initial_peers else InitialPeer(run_id=new_run_id(), peer_index=0, has_driver=False)
+    if secret is None and role is not None and not config.swarm.open:
+        secret = Secret.generate()
+        secret_file = store_secret(secret, run_id=role.run_id)
+    hosts = tuple(host_maddrs) or ListenOptions.default_host_maddrs(initial_peers, announced=announce_maddrs)
+    worker = Worker(
+        WorkerSpec(config, role),
+        listen=ListenOptions(hosts, tuple(announce_maddrs), identity_path, secret),
+        initial_peers=lambda: initial_peers,
+        node=machine_id(),
+    )
+    summary: dict[str, Any] | None = None
+    run_id, index = worker.session.identity.swarm_settings.run_id, worker.session.peer_index
+    run_dir = run_dir or _unused_folder_path(Path("runs") / f"{run_id}-peer-{index:02d}")
+    observer = Observer(config, peers=[index])
+    try:
+        hint = f"other users and machines also need {OPTION} with a copy of {secret_file}" if secret_file else ""
+        _print_addresses(worker, join_command, stream, hint=OPEN if secret is None else hint)
+        with (
+            open_view(stream) as view,
+            RunLog(run_dir, observer, run_id=run_id, started_at=started_at) as log,
+            _run_heartbeat_thread(log),
+        ):
+
+            def write(records: Iterable[Record]) -> None:
+                own = [record for record in records if record.peer_index == index]
+                _send_records_to_driver(worker, own)
+                for record in own:
+                    log.write(record)
+                view.update(observer.state)
+
+            try:
+                for records in worker.run(num_initial_peers=1):
+                    write(records)
+                summary = log.write_summary(model=log.save_file("model.pt", worker.serialized_model_chunks()))
+            except BaseException as error:
+                has_model = _stop_worker(worker, error, write)
+                summary = log.write_summary(
+                    model=log.save_file("model.pt", worker.serialized_model_chunks()) if has_model else None
+                )
+                raise
+    finally:
+        worker.shutdown()
+        if summary is not None:
+            print_summary(summary, run_dir, stream=stream)
+    return summary
+
+
+def single_peer_config(config: Config) -> Config:
+    """Returns the config for a single peer, without the settings that need a driver."""
+    own = config.swarm.model_copy(update={"num_peers": 1, "min_peers": None})
+    return config.model_copy(update={"swarm": own, "faults": FaultsConfig()})
+
+
+def _check_options(
+    config: Config,
+    host_maddrs: Sequence[str],
+    announce_maddrs: Sequence[str],
+    initial_peers: Sequence[str],
+    identity_path: Path | None,
+) -> None:
+    if config.train.loop is not None:
+        raise ConfigError("train.loop needs a driver, `ray-gossip train`; or join(initial_peers=[...]) in a script")
+    options = {"--host_maddr": host_maddrs, "--announce_maddr": announce_maddrs, "--initial_peer": initial_peers}
+    for name, addresses in options.items():
+        for address in addresses:
+            check_multiaddr(name, address, names_peer=name == "--initial_peer")
+    for address in host_maddrs:
+        check_address_free("--host_maddr", address)
+    if identity_path is not None:
+        check_identity_file("--identity_path", identity_path)
+    if config.engine != "gossip":
+        raise ConfigError(f"engine={config.engine} cannot be joined by single peers: give engine=gossip")
+
+
+def _stop_worker(worker: Worker, error: BaseException, write: Callable[[Iterable[Record]], None]) -> bool:
+    """Ends the loop after an error or Ctrl-C, and returns whether its model is worth saving."""
+    session = worker.session
+    worker.stop()
+    has_begun = session.peer is not None and session.peer.has_begun
+    if has_begun and session.last_step is None:  # else it may wait for other peers for long
+        for records in worker.stream_records(within_s=worker.config.swarm.stop_s / 2):
+            write(records)
+    write([PeerLeft(peer_index=session.peer_index, wall_time=time.time(), local_step=worker.local_step)])
+    if session.device.type != "cpu" and worker.rank_failed_at < math.inf:
+        return False  # a copy from the GPU would wait behind a collective that never ends
+    return has_begun and isinstance(error, (KeyboardInterrupt, SwarmError)) and not isinstance(error, DivergedError)
+
+
+def _send_records_to_driver(worker: Worker, records: Sequence[Record]) -> None:
+    """Sends the records to the swarm's driver, if there is one. It knows the averaged tensors from its own peers."""
+    peer = worker.session.peer
+    assert peer is not None and peer.swarm_client is not None  # noqa: PT018 - the built-in loop has them from the start
+    is_last = any(isinstance(record, (PeerFinished, PeerLeft)) for record in records)
+    shortened = [replace(record, averaged=()) if isinstance(record, PeerStarted) else record for record in records]
+    peer.swarm_client.engine.send_to_driver(shortened, wait_s=_LAST_RECORDS_S if is_last else 0.0)
+
+
+@contextlib.contextmanager
+def _run_heartbeat_thread(log: RunLog) -> Iterator[None]:
+    """Shows `status` that this process is alive, even during a long evaluation or the wait for slower peers."""
+    is_over = threading.Event()
+
+    def beat() -> None:
+        while not is_over.wait(_BEAT_S):
+            log.heartbeat()
+
+    thread = threading.Thread(target=beat, name="beat", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join()
+
+
+def _unused_folder_path(folder: Path) -> Path:
+    """Returns this folder, or a numbered one if it exists: a peer that comes back gets its old index."""
+    names = itertools.chain([folder], (folder.with_name(f"{folder.name}-{number}") for number in itertools.count(2)))
+    return next(each for each in names if not each.exists())
+
+
+def _print_addresses(worker: Worker, join_command: str, stream: TextIO, *, hint: str) -> None:
+    addresses, identity = sorted(worker.multiaddrs(), key=_is_loopback), worker.session.identity
+    lines = [
+        f"peer {identity.peer_index} of run {identity.swarm_settings.run_id} listens on",
+        *(f"  {each}" for each in addresses),
+    ]
+    lines += [
+        "others join it with",
+        f"  {join_command} {shell_command(addresses[:1])}",
+        *([hint] if hint else []),
+        "",
+        "",
+    ]
+    stream.write("\n".join(map(to_safe_line, lines)))
+    stream.flush()
+
+
+def _is_loopback(address: str) -> bool:
+    _, protocol, host, *_ = address.split("/")
+    return protocol in ("ip4", "ip6") and ipaddress.ip_address(host).is_loopback

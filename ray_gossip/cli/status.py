@@ -1,0 +1,314 @@
+"""`ray-gossip status`, `why` and `checkpoints`, which inspect a run by reading its folder.
+
+Exit codes: 0 if the run is healthy; 2 if there is no readable run; 3 if it has an active warning or a lost peer, or
+ended without a model; 4 if its driver stopped writing before the run ended.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, TextIO
+
+from rich.console import Group
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
+
+from ray_gossip.checkpoints.manifest import checkpoint_steps, describe_damage, latest_committed_step, list_manifests
+from ray_gossip.driver.resume import checkpoint_place
+from ray_gossip.errors import MASK, ConfigError, UserError, to_safe_line
+from ray_gossip.events.causes import has_expected_cause
+from ray_gossip.events.records import PeerLost, RoundReport, RunResumed
+from ray_gossip.system.storage import is_uri
+from ray_gossip.telemetry import ReplayedRun, Replayer, SwarmState, read_run_config, replay_run
+from ray_gossip.telemetry.console import open_console, peer_table, warning_lines
+from ray_gossip.telemetry.diagnostics import advice_for_failed_rounds
+from ray_gossip.telemetry.status_text import (
+    format_consensus_distance,
+    format_events,
+    format_round_outcomes,
+    indirect_connection_lines,
+)
+from ray_gossip.text import format_count, shell_command
+
+HEALTHY, UNHEALTHY, ABANDONED = 0, 3, 4
+_REFRESH_S = 1.0  # how often a watched run is read
+_MAX_PEERS = 16  # in the table of who averaged with whom
+
+
+def latest_run_dir(folder: Path) -> Path:
+    """Returns `folder` if it holds a run, and otherwise the most recently written run below it.
+
+    Raises:
+        ConfigError: there is none.
+    """
+    if (folder / "events.jsonl").is_file():
+        return folder
+    runs = sorted(folder.glob("*/events.jsonl"), key=lambda events: events.stat().st_mtime)
+    if not runs:
+        raise ConfigError(f"{folder} holds no run: no events.jsonl in it or its subfolders; name RUN_DIR")
+    return runs[-1].parent
+
+
+def show_status(run_dir: Path, stream: TextIO, *, watch: bool = False) -> int:
+    """Prints the table and the status of a run, and returns the exit code.
+
+    Args:
+        watch: refresh until the run has ended.
+    """
+    replayer = Replayer(run_dir)
+    run, console = replayer.read(), open_console(stream)
+    if not watch or run.summary is not None or run.is_abandoned:
+        for part in _render_status(run):
+            console.print(part, soft_wrap=True)
+        return status_exit_code(run)
+    with Live(Group(*_render_status(run)), console=console, auto_refresh=False) as live:
+        while run.summary is None and not run.is_abandoned:
+            time.sleep(_REFRESH_S)
+            run = replayer.read()
+            live.update(Group(*_render_status(run)), refresh=True)
+    return status_exit_code(run)
+
+
+def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
+    """Prints a line for each checkpoint, latest first, and returns the exit code."""
+    place = _readable_checkpoint_place(run_dir)
+    notices: list[str] = []
+    with _explain_read_errors(place):
+        # a newer one may appear while these are read
+        latest = latest_committed_step(place) if place is not None else None
+        manifests = list_manifests(place, notices=notices) if place is not None else []
+    if manifests:
+        stream.write(f"{'checkpoint':>10}  {'saved':19}  {'peers':>5}  {'samples':>13}  {'MB':>9}  metrics\n")
+    problems = list[str]()
+    for manifest in manifests:
+        # reads all of its files, which may take minutes
+        problems.append(problem := describe_damage(place or "", manifest))
+        saved = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(manifest.wall_time))
+        num_bytes = sum(peer.num_bytes for peer in manifest.peers)
+        measured = ", ".join(f"{name} {value:.4g}" for name, value in manifest.metrics.items())
+        stream.write(
+            f"{manifest.mark:>10}  {saved}  {len(manifest.peers):>5}  {manifest.samples:>13,}  "
+            f"{num_bytes / 1e6:>9,.1f}  {to_safe_line(problem or measured)}\n"
+        )
+        stream.flush()
+    if not manifests:
+        notices = notices or [f"{run_dir} has no checkpoint"]
+    stream.write("".join(f"{to_safe_line(notice)}\n" for notice in notices))
+    is_valid = bool(manifests) and not problems[0] and manifests[0].mark >= (latest or 0)
+    return HEALTHY if is_valid else UNHEALTHY
+
+
+def export_checkpoint(run_dir: Path, path: Path, *, step: int | None, stream: TextIO) -> int:
+    """Saves the averaged model of a checkpoint to a new file, and returns the exit code.
+
+    Args:
+        step: the step of the checkpoint. If None, uses the latest valid one.
+
+    Raises:
+        UserError: there is no such checkpoint, or the file cannot be written.
+    """
+    from ray_gossip.checkpoints.export import check_export_path, export_averaged_model  # loads torch
+
+    check_export_path(path)
+    place = _readable_checkpoint_place(run_dir)
+    with _explain_read_errors(place):
+        manifests = list_manifests(place) if place is not None else []
+    candidates = [each for each in manifests if step in (None, each.mark)]
+    valid = next((each for each in candidates if not describe_damage(place or "", each)), None)
+    if place is None or valid is None:
+        which = "checkpoint" if step is None else f"checkpoint {step}"
+        command = shell_command(["ray-gossip", "checkpoints", str(run_dir)])
+        raise UserError(f"{run_dir} has no valid {which}; {command} lists them")
+    try:
+        export_averaged_model(place, valid, path)
+    except OSError as error:
+        raise UserError(f"--export {path}: {error.strerror or error}") from error
+    peers = format_count(len(valid.peers), "peer")
+    stream.write(f"{to_safe_line(str(path))}: the model of checkpoint {valid.mark}, the mean of {peers}\n")
+    return HEALTHY
+
+
+def _readable_checkpoint_place(run_dir: Path) -> str | None:
+    """Returns where a run's checkpoints are. Raises ConfigError if its config.yaml lacks the password for that."""
+    config = read_run_config(run_dir)
+    if is_uri(place := config.checkpoint.place or "") and MASK in place:
+        raise ConfigError(
+            f"checkpoint.place={place} needs a secret, which runs do not save: remove the credentials from it in "
+            f"{run_dir / 'config.yaml'}, and give them as environment variables"
+        )
+    return checkpoint_place(config, run_dir)
+
+
+@contextlib.contextmanager
+def _explain_read_errors(place: str | None) -> Iterator[None]:
+    """Turns an OSError into a UserError."""
+    try:
+        yield
+    except OSError as error:
+        raise UserError(f"the checkpoints in {place} cannot be read: {to_safe_line(str(error))}") from None
+
+
+def status_exit_code(run: ReplayedRun) -> int:
+    """Returns the exit code for the status of a run."""
+    if run.is_abandoned:
+        return ABANDONED
+    has_no_model = run.summary is not None and run.summary["model"] is None
+    return UNHEALTHY if run.state.active_warnings() or _lost_peers(run.state) or has_no_model else HEALTHY
+
+
+def status_as_json(run: ReplayedRun) -> dict[str, Any]:
+    """Returns the output of `ray-gossip status --json`."""
+    state = run.state
+    return {
+        "run_dir": str(run.run_dir),
+        "stands": _describe_status(run),
+        "is_well": status_exit_code(run) == HEALTHY,
+        "silent_s": run.silent_s,
+        "num_unread": run.num_unreadable_lines,
+        "rounds": dict(state.rounds),
+        "causes": dict(state.causes.most_common()),
+        "consensus_distance": run.summary["consensus_distance"] if run.summary else state.consensus_distance,
+        "troubles": [warning.text for warning in state.active_warnings()],
+        "lost": {str(lost.peer_index): lost.cause for lost in _lost_peers(state)},
+        "indirect_connections": state.indirect_connections(),
+        "peers": [
+            {
+                "peer_index": peer.peer_index,
+                "status": peer.status,
+                "local_step": peer.local_step,
+                "loss": peer.loss,
+                "accuracy": peer.accuracy,
+                "samples_per_s": peer.samples_per_s,
+            }
+            for _, peer in sorted(state.peers.items())
+        ],
+    }
+
+
+def explain_rounds(run_dir: Path, stream: TextIO, *, peer: int | None, round: int | None, max_rounds: int = 10) -> int:
+    """Prints why rounds did not average, who averaged with whom, and what to change. Returns the exit code.
+
+    Args:
+        peer: show only this peer.
+        round: show only this round, even if it averaged.
+        max_rounds: how many of the latest rounds to show.
+    """
+    run = replay_run(run_dir)
+    state = run.state
+    if peer is not None and peer not in state.peers:
+        raise ConfigError(f"--peer {peer}: no such peer; the run has {', '.join(map(str, sorted(state.peers)))}")
+    chosen = [
+        report
+        for report in run.rounds
+        if (peer is None or report.peer_index == peer)
+        and (report.round == round if round is not None else report.outcome != "averaged" or report.cause)
+    ]
+    num_rounds = sum(peer is None or report.peer_index == peer for report in run.rounds)
+    if round is not None and not chosen:
+        raise ConfigError(f"--round {round}: no such round{f' for peer {peer}' if peer is not None else ''}")
+    lines = [format_round_outcomes(state)]
+    lines += [f"{format_count(count, 'time')}: {cause}" for cause, count in state.causes.most_common()]
+    lines += [f"warning: {each.text}{'; resolved' * each.is_over}" for each in state.warnings.values()]
+    lines += format_events(_lost_peers(state))
+    lines += indirect_connection_lines(state.indirect_connections())
+    lines += _unreadable_events_warning(run)
+    if run.is_abandoned or (run.summary is not None and run.summary["model"] is None):
+        lines.append(f"the run {_describe_status(run)}")
+    if round is None:
+        lines += _advice_lines([report for report in chosen if report.outcome != "averaged"], run)
+    lines += (
+        ["", *(_describe_round(report, run.resumptions) for report in chosen[-max_rounds:])]
+        if chosen
+        else ["", _no_failed_rounds_message(peer, num_rounds=num_rounds)]
+    )
+    console = open_console(stream)
+    console.print("\n".join(map(to_safe_line, lines)), soft_wrap=True)
+    if peer is None and round is None and state.pair_counts:
+        console.print("\nrounds averaged together", _pair_count_table(state), sep="\n")
+    return status_exit_code(run)
+
+
+def _advice_lines(unaveraged: Sequence[RoundReport], run: ReplayedRun) -> list[str]:
+    to_fix = [report for report in unaveraged if not has_expected_cause(report.causes)]
+    if to_fix:
+        return [f"most common avoidable cause: {advice_for_failed_rounds(to_fix, run.config.gossip)}"]
+    if unaveraged and not run.state.active_warnings():
+        return ["nothing to fix: peers were scheduled alone, or their groupmates had finished or left"]
+    return []
+
+
+def _render_status(run: ReplayedRun) -> Sequence[Table | Text]:
+    state = run.state
+    lost = [Text(line, style="red") for line in format_events(_lost_peers(state))]
+    lines = Text(f"{format_round_outcomes(state)}\n{format_consensus_distance(state)}")
+    return [
+        peer_table(state),
+        lines,
+        *map(Text, _unreadable_events_warning(run)),
+        *map(Text, indirect_connection_lines(state.indirect_connections())),
+        *lost,
+        *warning_lines(state),
+        Text(to_safe_line(f"{run.run_dir}: {_describe_status(run)}")),
+    ]
+
+
+def _unreadable_events_warning(run: ReplayedRun) -> list[str]:
+    count = run.num_unreadable_lines
+    return [f"skipped {format_count(count, 'unreadable line')} of events.jsonl"] if count else []
+
+
+def _describe_status(run: ReplayedRun) -> str:
+    if run.summary is None and not run.is_abandoned:
+        return f"is running; last update {run.silent_s:.0f} s ago"
+    if run.summary is None:
+        how = f"has not ended; no sign of the driver for {run.silent_s:.0f} s: it crashed or was suspended"
+    elif run.summary["model"]:
+        return "has ended"
+    else:
+        how = "has ended without a model: it was interrupted, or failed"
+    is_remote = is_uri(run.config.checkpoint.place or "")  # it may be slow, or need a secret that is not saved
+    place = None if is_remote else checkpoint_place(run.config, run.run_dir)
+    can_resume = place is not None and checkpoint_steps(place)
+    return f"{how}{'; continue it with --resume' * bool(can_resume)}"
+
+
+def _describe_round(report: RoundReport, resumptions: Sequence[RunResumed]) -> str:
+    mates = [index for index in report.group if index != report.peer_index]
+    with_whom = f" with {', '.join(map(str, mates))}" if report.outcome == "averaged" and mates else ""
+    took_s = report.matchmaking_s + report.allreduce_s
+    cause = f": {report.cause}" if report.cause else ""
+    resumed = next((each for each in resumptions if each.wall_time > report.wall_time), None)
+    when = f", before the run was resumed from local step {resumed.local_step}" if resumed else ""
+    what = f"{report.outcome}{with_whom} after {took_s:.2f} s"
+    return f"round {report.round}, peer {report.peer_index}{when}: {what}{cause}"
+
+
+def _no_failed_rounds_message(peer: int | None, *, num_rounds: int) -> str:
+    whose = "" if peer is None else f" of peer {peer}"
+    return (
+        f"all rounds{whose} have averaged with a full group so far"
+        if num_rounds
+        else f"there has been no round{whose} so far"
+    )
+
+
+def _pair_count_table(state: SwarmState) -> Table:
+    """Returns a table of how many rounds each pair of peers averaged together."""
+    peers = sorted({index for pair in state.pair_counts for index in pair})
+    shown = peers[:_MAX_PEERS]
+    grid = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0))
+    for name in ("", *map(str, shown)):
+        grid.add_column(name, justify="right")
+    for row in shown:
+        grid.add_row(str(row), *(str(state.pair_counts[row, column] or ".") for column in shown))
+    if len(shown) < len(peers):
+        grid.caption = f"and {format_count(len(peers) - len(shown), 'more peer')}"
+    return grid
+
+
+def _lost_peers(state: SwarmState) -> Sequence[PeerLost]:
+    return [peer.lost for _, peer in sorted(state.peers.items()) if peer.lost]

@@ -1,0 +1,269 @@
+"""The Ray actor that hosts one peer, and the functions with which the driver sends it code and reads its answers."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pickle
+import re
+import signal
+import sys
+import sysconfig
+import time
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import ray
+from ray import cloudpickle
+from ray.util import get_node_ip_address
+
+from ray_gossip.config import Config
+from ray_gossip.config.factory import Factories
+from ray_gossip.driver.fault_injection import apply_fault
+from ray_gossip.errors import DivergedError, RayGossipError, SwarmError, UserError, to_safe_line
+from ray_gossip.events.records import PeerStarted, Record
+from ray_gossip.system.forking.workers import apply_thread_count
+from ray_gossip.system.interrupts import terminate_after_grace_period
+from ray_gossip.system.linux import machine_id
+
+_RAY_SHOWS_ALL_GPUS = "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES"  # all peers of a node would use its first GPU
+_FETCH_POLL_S = 1.0
+
+
+@dataclass(frozen=True)
+class PeerFailure:
+    """An exception of a peer as a value, which reaches the driver even if the exception cannot be pickled."""
+
+    cause: str  # one line: the exception's type and message, and the line of the user's code that led to it
+    traceback: str
+    user_error: UserError | None  # the exception itself, if the user can fix it
+    would_recur: bool  # a replacement would raise it too
+
+    @classmethod
+    def from_exception(cls, error: Exception) -> PeerFailure:
+        location = "" if isinstance(error, RayGossipError) else _user_code_location(error)
+        cause = to_safe_line(f"{type(error).__name__}: {error}".rstrip(": ") + location)
+        trace = "".join(traceback.format_exception(error)).rstrip()
+        user_error = error if isinstance(error, UserError) else None
+        return cls(cause, trace, user_error, would_recur=isinstance(error, (UserError, DivergedError)))
+
+    def __str__(self) -> str:
+        return f"{self.cause}\n{self.traceback}"
+
+
+# A call in the group "control" may wait for the final round. Only a stuck process delays the group "heartbeat".
+@ray.remote(concurrency_groups={"control": 2, "heartbeat": 1}, max_restarts=0, max_task_retries=0)
+class PeerActor:
+    """Hosts one peer. Ray runs `__init__` on the main thread, which `engine=hivemind` needs in order to fork.
+
+    Args:
+        identity: the fields of this peer's `InitialPeer`.
+        initial_peers: the multiaddrs to dial, or a reference to those of the first peer. The reference is nested in a
+            list so that Ray starts this actor without waiting for its value.
+        loopback: listen on 127.0.0.1 only, because all peers are on one machine.
+        pickled_user_code: the result of `pack_user_code`.
+        snapshot: the state to start from, if any.
+        checkpoint_dir: the folder or URI to save checkpoints to, if any.
+        resumed: the fields of the `ResumeSource` checkpoint to load, if any.
+        secret: the secret of the run, or None if anybody may join.
+    """
+
+    _index = -1  # Ray calls __repr__ even if the arguments never arrived
+
+    def __init__(
+        self,
+        config: Config,
+        *,
+        identity: Mapping[str, Any],
+        initial_peers: list[Any],
+        loopback: bool,
+        pickled_user_code: bytes,
+        snapshot: bytes | None,
+        checkpoint_dir: str | None,
+        resumed: Mapping[str, Any] | None,
+        secret: Any,
+    ) -> None:
+        self._index = identity["peer_index"]
+        self._failure: PeerFailure | None = None
+        self._pieces: Iterator[bytes] = iter(())
+        del sys.argv[1:]  # a user's script would parse Ray's arguments as its own
+        if not config.swarm.gpus_per_peer:  # Ray shows all GPUs to such an actor, and trainers would use them
+            os.environ["CUDA_VISIBLE_DEVICES"] = ""
+        elif os.environ.get(_RAY_SHOWS_ALL_GPUS):
+            os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, ray.get_gpu_ids()))
+        try:
+            apply_thread_count()
+            pickled_factories = _unpack_user_code(pickled_user_code)
+            from ray_gossip.checkpoints.writer import ResumeSource
+            from ray_gossip.gossip.identity import InitialPeer, ListenOptions
+            from ray_gossip.loop.worker import Worker, WorkerSpec
+
+            role = InitialPeer(**identity, has_driver=True)
+            checkpoint = None if resumed is None else ResumeSource(**resumed)
+            self._worker = Worker(
+                WorkerSpec(config, role, pickled_factories, snapshot, checkpoint),
+                listen=ListenOptions.from_ip_address("127.0.0.1" if loopback else get_node_ip_address(), secret=secret),
+                initial_peers=lambda: _resolve_multiaddrs(initial_peers),
+                node=machine_id(),
+                checkpoint_dir=checkpoint_dir,
+            )
+            signal.signal(signal.SIGTERM, self._on_sigterm)
+        except Exception as error:
+            self._failure = PeerFailure.from_exception(error)
+
+    def __repr__(self) -> str:
+        return f"peer-{self._index:02d}"
+
+    @ray.method(concurrency_group="control")
+    def multiaddrs(self) -> tuple[str, ...]:
+        """Returns this peer's addresses, or none if it could not start."""
+        return () if self._failure else self._worker.multiaddrs()
+
+    @ray.method(concurrency_group="control")
+    def peer_started_record(self) -> PeerStarted | PeerFailure:
+        return self._failure or self._worker.peer_started_record()
+
+    @ray.method(concurrency_group="heartbeat")
+    def ping(self) -> None:
+        """Does nothing. The answer shows that this process runs."""
+
+    @ray.method(concurrency_group="heartbeat")
+    def inject_fault(self, kind: str, for_s: float) -> None:
+        apply_fault(kind, for_s=for_s)
+
+    @ray.method(num_returns="streaming")
+    def run(self, *, num_initial_peers: int) -> Iterator[list[Record] | PeerFailure]:
+        try:
+            yield from self._worker.run(num_initial_peers=num_initial_peers)
+        except Exception as error:
+            yield PeerFailure.from_exception(error)
+
+    @ray.method(concurrency_group="control")
+    def request_checkpoint(self, step: int, *, is_last: bool = False) -> None:
+        self._worker.request_checkpoint(step, is_last=is_last)
+
+    @ray.method(concurrency_group="control")
+    def begin_final_round(self, checkpoint_step: int | None) -> None:
+        """Begins the final round, after saving the checkpoint with this step if one is given."""
+        self._worker.begin_final_round(checkpoint_step)
+
+    @ray.method(concurrency_group="control")
+    def stop_waiting_for_peer(self, peer_index: int) -> None:
+        """Stops waiting for an initial peer that is lost."""
+        self._worker.stop_waiting_for_peer(peer_index)
+
+    @ray.method(concurrency_group="control")
+    def stop(self, *, saves: bool) -> int:
+        return self._worker.stop(saves=saves)
+
+    @ray.method(concurrency_group="control")
+    def leave(self) -> None:
+        self._worker.leave()
+
+    @ray.method(concurrency_group="control")
+    def next_model_chunk(self, *, is_first: bool) -> bytes:
+        """Returns the next piece of the serialized model, or b"" after the last."""
+        if is_first:
+            self._pieces = self._worker.serialized_model_chunks()
+        return next(self._pieces, b"")
+
+    @ray.method(concurrency_group="control")
+    def snapshot(self) -> bytes | None:
+        return self._worker.snapshot()
+
+    @ray.method(concurrency_group="control")
+    def shutdown(self) -> None:
+        self._worker.shutdown()
+
+    def _on_sigterm(self, *_: object) -> None:
+        terminate_after_grace_period()
+        self._worker.leave()
+
+
+def pack_user_code(factories: Factories) -> bytes:
+    """Pickles the user's functions, together with the driver's `sys.path` and working directory.
+
+    Raises:
+        UserError: they hold something that cannot be pickled, or the working directory is gone.
+    """
+    try:
+        working_dir = str(Path.cwd())
+    except FileNotFoundError:
+        raise UserError("the working directory no longer exists: change to another one") from None
+    import_path = [str(Path(folder).absolute()) for folder in sys.path]  # "" stands for the working directory
+    try:
+        return cloudpickle.dumps((import_path, working_dir, cloudpickle.dumps(factories)))
+    except (TypeError, AttributeError, pickle.PicklingError) as error:
+        raise UserError(
+            f"cannot send model, data, train_loop_per_worker or train_loop_config to the peers: {error}"
+        ) from error
+
+
+def _unpack_user_code(pickled_user_code: bytes) -> bytes:
+    """Appends the driver's `sys.path`, changes to its working directory, and returns the pickled functions.
+
+    That serves peers on the driver's machine or on a shared file system. Elsewhere, Ray's `working_dir` brings the
+    user's modules.
+    """
+    import_path, working_dir, pickled_factories = cloudpickle.loads(pickled_user_code)
+    sys.path += [folder for folder in import_path if folder not in sys.path]
+    if os.access(working_dir, os.X_OK):
+        os.chdir(working_dir)
+    return bytes(pickled_factories)
+
+
+def _resolve_multiaddrs(initial_peers: list[Any]) -> tuple[str, ...]:
+    if all(isinstance(each, str) for each in initial_peers):
+        return tuple(initial_peers)
+    multiaddrs: tuple[str, ...] = ()
+    with contextlib.suppress(ray.exceptions.RayError):  # the first peer has died
+        multiaddrs = ray.get(initial_peers[0])
+    if not multiaddrs:
+        raise SwarmError("the first peer, through which the others join, did not come up")
+    return multiaddrs
+
+
+def _user_code_location(error: Exception) -> str:
+    """Returns " (file, line n)" for the innermost frame of the user's code, or "" if the traceback has none."""
+    libraries = [Path(__file__).parents[1], *map(sysconfig.get_path, ("stdlib", "purelib", "platlib"))]
+    not_user_code = ("<", *(f"{folder}{os.sep}" for folder in libraries))
+    frames = traceback.extract_tb(error.__traceback__)
+    frames_of_user = [frame for frame in frames if not frame.filename.startswith(not_user_code)]
+    return f" ({frames_of_user[-1].filename}, line {frames_of_user[-1].lineno})" if frames_of_user else ""
+
+
+def ready_references(references: list[Any]) -> list[Any]:
+    """Returns the references whose values are on this node. Does not block."""
+    return list(ray.wait(references, num_returns=len(references), timeout=0)[0]) if references else []
+
+
+def describe_peer_loss(error: ray.exceptions.RayError) -> str:
+    """Returns why Ray lost a peer: a summary in the first line, and Ray's own message below it."""
+    text = re.sub(r"\x1b\[\d*m", "", str(error)).strip()
+    text = text.partition(" Some common causes include")[0]  # a paragraph of guesses
+    if isinstance(error, ray.exceptions.RayTaskError):
+        return f"it raised {type(error.cause).__name__}: {error.cause}\n{text}"
+    return f"its {'node' if 'node has died' in text else 'process'} died\n{text}"
+
+
+def get_with_timeout(reference: Any, *, timeout_s: float, on_wait: Callable[[], None] = lambda: None) -> Any:
+    """Returns the value of a reference, or None if it is not computed in time. Its transfer has no time limit."""
+    deadline = time.monotonic() + timeout_s
+    while not ray.wait([reference], timeout=_FETCH_POLL_S, fetch_local=False)[0]:
+        on_wait()
+        if time.monotonic() > deadline:
+            return None
+    while not ray.wait([reference], timeout=_FETCH_POLL_S)[0]:
+        on_wait()
+    return ray.get(reference)
+
+
+def copy_to_this_node(reference: Any) -> Any:
+    """Returns a reference to the same value that outlives the node it came from, or None if there is no value."""
+    with contextlib.suppress(ray.exceptions.RayError):  # the process died before it answered
+        value = ray.get(reference)
+        return None if value is None else ray.put(value)
+    return None

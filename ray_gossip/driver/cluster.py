@@ -1,0 +1,326 @@
+"""Connects to a Ray cluster or starts a local one, describes its nodes, and decides how its workers start."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import secrets
+import shlex
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import psutil
+import ray
+from ray import _raylet
+from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply
+from ray.experimental.internal_kv import _internal_kv_get
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from ray_gossip.driver.resources import Node, local_machine_resources
+from ray_gossip.errors import UserError
+from ray_gossip.system.environment import RAY, default_env_vars_context
+from ray_gossip.system.forking import launcher
+
+_DIAL_TIMEOUT_S = 5.0
+_NUM_START_ATTEMPTS = 3
+_STARTUP_TIMED_OUT = "timed out during startup"  # Ray's message after 30 s on a busy machine
+_OBJECT_STORE_BYTES = 200 * 2**20  # only reports and one model pass through it
+_MAX_SOCKET_PATH_BYTES = 107  # on Linux
+
+_STATUS_KEY = "__autoscaling_status"  # ray_constants.DEBUG_AUTOSCALING_STATUS, written by autoscaler v1
+_READONLY_NODE_TYPE = "node_"  # prefix of the node types of an autoscaler that cannot add nodes
+_STATUS_TIMEOUT_S = 10
+
+_LAUNCHER_TIMEOUT_S = 20.0  # after which a node's workers start without the launcher
+# With one of these in the job's runtime environment, workers need their own Python, so Ray must start them.
+_CUSTOM_PYTHON_KEYS = {"pip", "uv", "conda", "container", "image_uri", "py_executable", "nsight", "rocprof_sys"}
+_NORMAL_PRIORITY = {"env_vars": {"RAY_worker_niceness": "0"}}  # by default, Ray lowers the priority of workers
+
+
+@contextlib.contextmanager
+def connect_or_start_ray(address: str | None) -> Iterator[None]:
+    """Connects to the Ray cluster at `address`, or starts a local one if it is None, and shuts down on exit.
+
+    Does nothing if this process is already connected.
+
+    Raises:
+        UserError: the cluster cannot be reached or started.
+    """
+    with contextlib.ExitStack() as stack:
+        if not ray.is_initialized():
+            if address is None:
+                _start_with_retries(stack)
+            else:
+                stack.callback(ray.shutdown)
+                _connect(address)
+        yield
+
+
+def connected_address() -> str | None:
+    """Returns the address of the cluster that this process is connected to: `ray://` for Ray Client, None for none."""
+    if ray.util.client.ray.is_connected():
+        return "ray://"
+    return ray.get_runtime_context().gcs_address if ray.is_initialized() else None
+
+
+def live_node_resources() -> list[Node]:
+    """Returns the resources of each live node."""
+    return [{"CPU": 0.0, "GPU": 0.0, **node["Resources"]} for node in ray.nodes() if node["Alive"]]
+
+
+def can_autoscale() -> bool:
+    """Returns whether an autoscaler can add nodes. Ray does not reveal which kinds or how many."""
+    return any(name and not name.startswith(_READONLY_NODE_TYPE) for name in _node_types())
+
+
+def cluster_status(client: Any, *, within_s: int) -> GetClusterStatusReply:
+    """Returns the status that Ray gives an autoscaler, with the state of each node. Raises RayError on timeout."""
+    reply = GetClusterStatusReply()
+    reply.ParseFromString(client.get_cluster_status(timeout_s=within_s))
+    return reply
+
+
+def _node_types() -> Iterator[str]:
+    """Yields the node types that autoscaler v1 or v2 sees."""
+    status = json.loads(_internal_kv_get(_STATUS_KEY) or "{}")
+    yield from ((status.get("autoscaler_report") or {}).get("node_type_mapping") or {}).values()
+    client = _raylet.GcsClient(address=ray.get_runtime_context().gcs_address)  # type: ignore[attr-defined]
+    reply = cluster_status(client, within_s=_STATUS_TIMEOUT_S)
+    if reply.HasField("autoscaling_state"):
+        yield from (node.ray_node_type_name for node in reply.cluster_resource_state.node_states)
+
+
+# Starting workers
+
+
+class WorkerLaunchers:
+    """Finds, for each node, the command that forks a worker from the fork server.
+
+    Args:
+        is_used: if False, Ray starts all workers itself.
+    """
+
+    def __init__(self, *, is_used: bool) -> None:
+        context = ray.get_runtime_context()
+        self._is_used = is_used and not _CUSTOM_PYTHON_KEYS & {*context.runtime_env}
+        self._commands: dict[str, Any] = {context.get_node_id(): _launcher_command()}  # a string or an ObjectRef
+
+    def prefetch_commands(self, nodes: Iterable[str]) -> None:
+        """Requests the command of each new node without waiting for it."""
+        if not self._is_used:
+            return
+        for node in {*nodes} - self._commands.keys():
+            on_node = NodeAffinitySchedulingStrategy(node, soft=False)
+            self._commands[node] = _remote_launcher_command.options(scheduling_strategy=on_node).remote()
+
+    def runtime_env(self, node: str) -> dict[str, Any]:
+        """Returns the runtime environment for a worker on `node`, which is "" if Ray has not chosen one yet."""
+        if not self._is_used or not node:
+            return _NORMAL_PRIORITY
+        self.prefetch_commands([node])
+        if not isinstance(self._commands[node], str):
+            try:
+                self._commands[node] = ray.get(self._commands[node], timeout=_LAUNCHER_TIMEOUT_S)
+            except ray.exceptions.RayError:  # the node is slow or gone
+                self._commands[node] = ""
+        command = self._commands[node]
+        return {**_NORMAL_PRIORITY, "py_executable": command} if command else _NORMAL_PRIORITY
+
+
+def _launcher_command() -> str:
+    return shlex.join([sys.executable, "-I", "-S", launcher.__file__, sys.executable])
+
+
+@ray.remote(num_cpus=0, max_retries=0)
+def _remote_launcher_command() -> str:
+    return _launcher_command()
+
+
+# A local Ray
+
+
+def _start_with_retries(stack: contextlib.ExitStack) -> None:
+    for attempt in range(1, _NUM_START_ATTEMPTS + 1):
+        try:
+            stack.enter_context(local_ray())
+            return
+        except (OSError, RuntimeError, ValueError) as error:
+            if attempt == _NUM_START_ATTEMPTS or _STARTUP_TIMED_OUT not in str(error):
+                raise UserError(f"cannot start Ray on this machine: {_first_line(error)}") from error
+
+
+@contextlib.contextmanager
+def local_ray() -> Iterator[None]:
+    """Starts Ray on this machine and shuts it down on exit.
+
+    Raises:
+        OSError, RuntimeError, ValueError: Ray cannot be started.
+    """
+    temp_dir, earlier_children = _ray_temp_dir(), set(psutil.Process().children())
+    with (
+        _temporary_auth_token(),
+        default_env_vars_context(RAY),
+    ):  # the command line has already set RAY, but a script has not
+        try:
+            with preserve_signal_handlers(hold_ctrl_c=True):
+                ray.init(
+                    address="local",
+                    num_cpus=int(local_machine_resources()["CPU"]),
+                    include_dashboard=False,
+                    object_store_memory=_OBJECT_STORE_BYTES,
+                    logging_level="ERROR",
+                    log_to_driver=False,  # peers report through records
+                    _temp_dir=temp_dir,
+                )
+        except BaseException as error:
+            if not ray.is_initialized():  # after a failed start, Ray's processes would live as long as this one
+                for process in set(psutil.Process().children()) - earlier_children:
+                    process.kill()
+            if type(error) is Exception:  # Ray raises a plain Exception if the start times out
+                raise RuntimeError(str(error)) from error
+            raise
+        else:
+            yield
+        finally:
+            ray.shutdown()
+
+
+def _ray_temp_dir() -> str | None:
+    """Returns a folder whose path is short enough for Ray's sockets, or None if Ray's default is."""
+    suffix = f"/ray/session_2026-11-26_00-59-43_934724_{os.getpid()}/sockets/plasma_store"
+    max_bytes = _MAX_SOCKET_PATH_BYTES - len(suffix)
+    chosen = os.environ.get("RAY_TMPDIR")
+    if chosen is not None and len(os.fsencode(chosen)) > max_bytes:
+        raise UserError(
+            f"RAY_TMPDIR={chosen} is too long for Ray's sockets: name a folder of at most {max_bytes} bytes"
+        )
+    is_too_long = len(os.fsencode(os.environ.get("TMPDIR", ""))) > max_bytes
+    return "/tmp/ray" if chosen is None and is_too_long else None
+
+
+@contextlib.contextmanager
+def _temporary_auth_token() -> Iterator[None]:
+    """Sets a new authentication token for this Ray, unless the user has configured authentication.
+
+    Ray itself would write the token to the home folder, which may not exist, and would then require it for every
+    cluster that is started on this machine.
+    """
+    if any(name.startswith("RAY_AUTH_") for name in os.environ):
+        yield
+        return
+    try:
+        with default_env_vars_context({"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}):
+            _reload_token()
+            yield
+    finally:
+        _reload_token()
+
+
+def _reload_token() -> None:
+    """Clears Ray's cached token, because this process may connect to another cluster later."""
+    if hasattr(_raylet, "AuthenticationTokenLoader"):  # missing in older versions
+        _raylet.Config.initialize("")  # type: ignore[attr-defined]
+        _raylet.AuthenticationTokenLoader.instance().reset_cache()
+
+
+@contextlib.contextmanager
+def preserve_signal_handlers(*, hold_ctrl_c: bool) -> Iterator[None]:
+    """Restores our signal handlers after `ray.init`, whose SIGTERM handler prints a stack and aborts 3 s later.
+
+    Args:
+        hold_ctrl_c: delay the first Ctrl-C until the context exits. Interrupting a start leaves processes behind.
+    """
+    if threading.current_thread() is not threading.main_thread():  # only the main thread may set handlers
+        yield
+        return
+    terminate, interrupt = signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)
+    pending: list[int] = []
+
+    def defer_interrupt(number: int, frame: Any) -> None:
+        if pending and callable(interrupt):
+            interrupt(number, frame)
+        pending.append(number)
+
+    if hold_ctrl_c and callable(interrupt):
+        signal.signal(signal.SIGINT, defer_interrupt)
+    try:
+        yield
+    except SystemExit as system_exit:
+        if system_exit.code != signal.SIGTERM:
+            raise
+        pending.append(signal.SIGTERM)  # Ray's handler turned it into SystemExit
+    finally:
+        signal.signal(signal.SIGINT, interrupt)
+        signal.signal(signal.SIGTERM, terminate)
+        if pending:  # also after a failed start, or the next attempt would lose the signal
+            signal.raise_signal(pending[0])
+
+
+# An existing cluster
+
+
+def _connect(address: str) -> None:
+    try:
+        host, _, port = address.rpartition(":")
+        if host and port.isdecimal():
+            # Fail fast: ray.init retries a closed port for minutes, a wrong token for 20 s, another service forever.
+            socket.create_connection((host.strip("[]"), int(port)), timeout=_DIAL_TIMEOUT_S).close()
+            if not _is_auth_token_missing():  # GcsClient would abort this process, while ray.init raises an error
+                with _silence_stderr():
+                    _raylet.GcsClient(address=address)  # type: ignore[attr-defined]
+        with preserve_signal_handlers(hold_ctrl_c=False):
+            ray.init(address=address, logging_level="ERROR", log_to_driver=False, runtime_env=_job_runtime_env())
+    except ray.exceptions.RayError as error:
+        reason = _first_line(error).split(". ")[0].rstrip(".")
+        if "token" in reason.lower():
+            fix = "set RAY_AUTH_TOKEN, or RAY_AUTH_TOKEN_PATH to the file that holds the cluster's token"
+        else:
+            fix = "use the port that `ray start --head` prints, 6379 by default, not the dashboard's"
+        raise UserError(f"cannot connect to the Ray cluster at {address}: {reason}; {fix}") from error
+    except (OSError, RuntimeError, ValueError) as error:
+        raise UserError(f"cannot connect to the Ray cluster at {address}: {_first_line(error)}") from error
+
+
+def _is_auth_token_missing() -> bool:
+    raylet: Any = _raylet
+    if not hasattr(raylet, "AuthenticationTokenLoader"):  # missing in older versions
+        return False
+    is_required = raylet.get_authentication_mode() == raylet.AuthenticationMode.TOKEN
+    return is_required and not raylet.AuthenticationTokenLoader.instance().has_token(ignore_auth_mode=True)
+
+
+@contextlib.contextmanager
+def _silence_stderr() -> Iterator[None]:
+    """Keeps Ray's native code from printing an error that it also raises."""
+    if sys.stderr is None:
+        yield
+        return
+    stderr, devnull = os.dup(2), os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, 2)
+    try:
+        yield
+    finally:
+        os.dup2(stderr, 2)
+        os.close(stderr)
+        os.close(devnull)
+
+
+def _job_runtime_env() -> dict[str, Any]:
+    """Returns the runtime environment for this job's workers, including trials.
+
+    Ray rejects a variable that both the job and `ray.init` set, so the job's value wins. `ray job submit` drops that
+    value unless the job itself reserves resources.
+    """
+    (niceness,) = _NORMAL_PRIORITY["env_vars"]
+    return {} if niceness in os.environ.get("RAY_JOB_CONFIG_JSON_ENV_VAR", "") else _NORMAL_PRIORITY
+
+
+def _first_line(error: BaseException) -> str:
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror
+    return (str(error).strip().splitlines() or [type(error).__name__])[0]

@@ -1,0 +1,82 @@
+"""Detects peers whose processes are stopped or hung. A slow step or a long evaluation does not delay a ping."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import psutil
+import ray
+
+from ray_gossip.driver.actor import ready_references
+from ray_gossip.driver.placement import Placement
+from ray_gossip.events.records import PeerStarted
+
+_PING_EVERY_S = 1.0
+_MAX_TICK_S = 1.0  # a longer gap between two checks means that the driver itself was suspended
+_STOPPED_TIMEOUT_S = 5.0  # whoever stopped a process may be about to resume it
+_FIRST_INSPECTION_S = 3.0  # of silence, until the driver asks the peer's node for the status of its process
+_INSPECT_EVERY_S = 2.0
+
+
+@dataclass
+class _Ping:
+    actor: Any
+    started: PeerStarted  # holds its pid
+    answer: Any  # a reference
+    silent_s: float = 0.0  # since the ping, not counting time in which the driver was suspended
+    inspect_at_s: float = _FIRST_INSPECTION_S
+    status: Any = None  # reference to the status of the process, while an inspection is under way
+    is_stopped: bool = False  # at the last inspection; a process that was resumed answers the ping
+
+
+class HeartbeatMonitor:
+    """Pings the process of every peer, with at most one ping in flight for each.
+
+    Args:
+        timeout_s: a process that does not answer for this long counts as hung.
+    """
+
+    def __init__(self, timeout_s: float, placement: Placement) -> None:
+        self._timeout_s, self._placement = timeout_s, placement
+        self._pings: dict[int, _Ping] = {}  # by peer index
+        self._pinged_at = self._checked_at = time.monotonic()
+
+    def find_unresponsive_peers(self, peers: Mapping[int, tuple[Any, PeerStarted]]) -> dict[int, str]:
+        """Returns the cause for each peer that has been silent for too long. Does not block; call it regularly.
+
+        Args:
+            peers: the actor of each peer to watch and its start record, by peer index.
+        """
+        now = time.monotonic()
+        tick_s, self._checked_at = min(now - self._checked_at, _MAX_TICK_S), now
+        # A ping that failed counts as answered: the peer's stream reports the failure.
+        answered = set(ready_references([ping.answer for ping in self._pings.values()]))
+        for index, ping in list(self._pings.items()):
+            ping.silent_s += tick_s
+            if ping.answer in answered or index not in peers or peers[index][0] is not ping.actor:
+                del self._pings[index]
+        if now - self._pinged_at >= min(_PING_EVERY_S, self._timeout_s / 10):
+            self._pinged_at = now
+            for index, (actor, started) in peers.items():
+                if index not in self._pings:
+                    self._pings[index] = _Ping(actor, started, actor.ping.remote())
+        return {index: cause for index, ping in self._pings.items() if (cause := self._diagnose(ping))}
+
+    def _diagnose(self, ping: _Ping) -> str | None:
+        """Returns why the peer counts as lost, or None while it may still answer."""
+        if ping.silent_s >= self._timeout_s:
+            return f"its process has not answered for swarm.silent_s={self._timeout_s:g}: it is stopped or hung"
+        if ping.status is None and ping.silent_s >= ping.inspect_at_s:
+            ping.status = self._placement.process_status(ping.started)
+        elif ping.status is not None and ready_references([ping.status]):
+            try:
+                ping.is_stopped = ray.get(ping.status) == psutil.STATUS_STOPPED
+            except ray.exceptions.RayError:  # its node is gone, and the peer's stream will report that
+                ping.is_stopped = False
+            ping.status, ping.inspect_at_s = None, ping.silent_s + _INSPECT_EVERY_S
+        if ping.is_stopped and ping.silent_s >= _STOPPED_TIMEOUT_S:
+            return f"its process is stopped, and has not answered for {ping.silent_s:.0f} s"
+        return None

@@ -1,0 +1,323 @@
+"""Runs probes on every node of the cluster: shared storage for each run; packages, limits and links for `doctor`."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import importlib.metadata
+import os
+import re
+import resource
+import secrets
+import shutil
+import socket
+import subprocess
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from ray_gossip.config import Config
+from ray_gossip.driver.resources import Node, list_gpus
+from ray_gossip.errors import ConfigError, SwarmError, last_traceback_line
+from ray_gossip.system import storage
+from ray_gossip.system.addresses import PortReserver, any_port_multiaddr
+from ray_gossip.system.usage import free_and_total_memory
+
+MISSING = "missing"  # the version of a package that is not installed
+
+_CALL_TIMEOUT_S = 60.0  # a node may have to start a worker first
+_FACTS_TIMEOUT_S = 150.0  # includes counting GPUs and importing the user's modules
+_DAEMON_TIMEOUT_S = 10.0
+_DIAL_TIMEOUT_S = 5.0
+_NUM_PARALLEL_DIALS = 32
+_NUM_CLOCK_SAMPLES = 3
+
+
+def check_storage(place: str, *, key: str = "--run-dir ") -> None:
+    """Writes a file to a folder or URI, and has every node read it and write one of its own.
+
+    Args:
+        key: the option or config key that named the place, as a prefix for error messages.
+
+    Raises:
+        ConfigError: the place is not writable, or the nodes do not share it.
+    """
+    nodes = _live_nodes()
+    name = f".probe-{secrets.token_hex(4)}"
+    try:
+        storage.write(place, name, b"written by the driver")
+    except OSError as error:
+        raise ConfigError(f"cannot write to {key}{place}: {_describe_os_error(error)}") from error
+    try:
+        hosts = {
+            _probe_storage.options(scheduling_strategy=_node_affinity(node)).remote(place, name): node[
+                "NodeManagerHostname"
+            ]
+            for node in (nodes if len(nodes) > 1 else ())
+        }
+        ready, late = ray.wait(list(hosts), num_returns=len(hosts), timeout=_CALL_TIMEOUT_S) if hosts else ([], [])
+        failures = [f"{hosts[probe]} ({reason})" for probe in ready if (reason := _probe_error(probe))]
+        failures += [f"{hosts[probe]} (no response within {_CALL_TIMEOUT_S:g} s)" for probe in late]
+    finally:
+        storage.remove(place, name)
+    if failures:
+        raise ConfigError(
+            f"{key}{place} is not the same on every node: not on {', '.join(failures)}; name a folder on a file "
+            "system that all nodes share, or a URI such as s3://bucket/name"
+        )
+
+
+@ray.remote(num_cpus=0, max_retries=0)
+def _probe_storage(place: str, name: str) -> str:
+    """Returns why this node cannot use the place, or ""."""
+    own_name = f"{name}-{secrets.token_hex(4)}"
+    try:
+        storage.read(place, name)
+        storage.write(place, own_name, b"")
+        storage.remove(place, own_name)
+    except OSError as error:
+        return _describe_os_error(error)
+    return ""
+
+
+def _probe_error(probe: Any) -> str:
+    try:
+        return ray.get(probe)
+    except (ray.exceptions.TaskUnschedulableError, ray.exceptions.NodeDiedError):
+        return ""  # the node is gone since it was listed: autoscalers remove idle nodes
+    except ray.exceptions.RayError as error:
+        return last_traceback_line(error)
+
+
+@dataclass(frozen=True)
+class NodeFacts:
+    """What a node reports about itself. The field names are keys of `doctor --json`."""
+
+    versions: Mapping[str, str]
+    memory_free: int  # bytes
+    shared_free: int  # bytes in /dev/shm
+    temporary_free: int  # bytes in /tmp
+    most_open_files: int
+    num_gpus: int | None  # that torch can use; None if the run needs none on this node
+    mistakes: Sequence[str]  # the result of the `check` of `examine_nodes`
+    gpus_without_bfloat16: Sequence[str] = ()  # their names
+
+
+@dataclass
+class NodeReport:
+    """The results for one node. After a `ray_error`, the remaining fields keep their defaults."""
+
+    resources: Node
+    ray_error: str = ""
+    address: tuple[str, int] | None = None  # host and port on which it listened
+    listen_error: str = ""
+    dial_errors: Mapping[str, str] | None = None  # for each listening node: why this node cannot reach it, or ""
+    clock_offset_s: float = 0.0  # positive if it is ahead of the driver
+    facts: NodeFacts | None = None
+
+
+def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> dict[str, NodeReport]:
+    """Examines every live node, and returns the results by node name.
+
+    Each node listens as a peer would, dials all others, and reports its clock and its facts.
+
+    Args:
+        check: runs on each node and returns the problems that it finds there.
+    """
+    nodes = _nodes_by_name()
+    results = {name: NodeReport({"CPU": 0.0, "GPU": 0.0, **node["Resources"]}) for name, node in nodes.items()}
+    # like peers, which stay on 127.0.0.1 if there is only one node
+    hosts = {name: node["NodeManagerAddress"] if len(nodes) > 1 else "127.0.0.1" for name, node in nodes.items()}
+    actors = {
+        name: _NodeProbe.options(scheduling_strategy=_node_affinity(node)).remote()  # type: ignore[attr-defined]
+        for name, node in nodes.items()
+    }
+
+    @contextlib.contextmanager
+    def dropping_on_error(name: str) -> Iterator[None]:
+        try:
+            yield
+        except ray.exceptions.RayError as error:
+            is_late = isinstance(error, ray.exceptions.GetTimeoutError)
+            results[name].ray_error = "it did not respond in time" if is_late else last_traceback_line(error)
+            ray.kill(actors.pop(name))
+
+    def call_all(call: Callable[[str], Any], *, timeout_s: float = _CALL_TIMEOUT_S) -> dict[str, Any]:
+        replies = {}
+        for name, reference in [(name, call(name)) for name in actors]:
+            with dropping_on_error(name):
+                replies[name] = ray.get(reference, timeout=timeout_s)
+        return replies
+
+    try:
+        ports = call_all(lambda name: actors[name].listen.remote(hosts[name], config.swarm.port_range))
+        for name, port in ports.items():
+            if isinstance(port, int):
+                results[name].address = (hosts[name], port)
+            else:
+                results[name].listen_error = port
+        addresses = {name: result.address for name, result in results.items() if result.address is not None}
+        for name, errors in call_all(lambda name: actors[name].dial.remote(addresses)).items():
+            results[name].dial_errors = errors
+        for name in list(actors):  # one at a time, because a busy network makes the measurement less exact
+            with dropping_on_error(name):
+                results[name].clock_offset_s = _clock_offset_s(actors[name])
+        all_facts = call_all(
+            lambda name: actors[name].facts.remote(config, check, has_gpus=results[name].resources["GPU"] > 0),
+            timeout_s=_FACTS_TIMEOUT_S,
+        )
+        for name, facts in all_facts.items():
+            results[name].facts = facts
+        call_all(lambda name: actors[name].close.remote())
+    finally:
+        for actor in actors.values():
+            ray.kill(actor)
+    return results
+
+
+def package_versions() -> dict[str, str]:
+    """Returns the versions that must match across nodes. Ray itself rejects a node with another Ray or Python.
+
+    The version of ray_gossip is a hash of its source, because different code may carry the same version number.
+    """
+    package, digest = Path(__file__).parents[1], hashlib.sha256()
+    for path in sorted(package.rglob("*.py")):
+        digest.update(f"{path.relative_to(package)}".encode() + path.read_bytes())
+    versions = {"ray_gossip": f"build {digest.hexdigest()[:8]}"}
+    for name in ("torch", "hivemind"):
+        try:
+            versions[name] = importlib.metadata.version(name)
+        except importlib.metadata.PackageNotFoundError:
+            versions[name] = MISSING
+    return versions
+
+
+@ray.remote(num_cpus=0, max_restarts=0)
+class _NodeProbe:
+    def __init__(self) -> None:
+        self._exit_stack = contextlib.ExitStack()
+
+    def listen(self, host: str, ports: tuple[int, int] | None) -> int | str:
+        """Listens until `close` is called. Returns the port, or an error message."""
+        try:
+            return self._exit_stack.enter_context(_libp2p_daemon(host, ports))
+        except SwarmError as error:
+            return str(error)
+
+    def dial(self, addresses: Mapping[str, tuple[str, int]]) -> dict[str, str]:
+        with ThreadPoolExecutor(_NUM_PARALLEL_DIALS) as pool:
+            return dict(zip(addresses, pool.map(_dial_error, addresses.values()), strict=True))
+
+    def time(self) -> float:
+        return time.time()
+
+    def facts(self, config: Config, check: Callable[[Config], list[str]], *, has_gpus: bool) -> NodeFacts:
+        # Ray hides the GPUs that were not reserved.
+        environment = {name: value for name, value in os.environ.items() if name != "CUDA_VISIBLE_DEVICES"}
+        gpus = list_gpus(environment) if has_gpus and config.swarm.gpus_per_peer > 0 else None
+        return NodeFacts(
+            versions=package_versions(),
+            memory_free=free_and_total_memory()[0],
+            shared_free=_free_bytes("/dev/shm"),
+            temporary_free=_free_bytes("/tmp"),
+            most_open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
+            num_gpus=None if gpus is None else len(gpus),
+            mistakes=check(config),
+            gpus_without_bfloat16=[gpu.name for gpu in gpus or () if not gpu.has_bfloat16],
+        )
+
+    def close(self) -> None:
+        self._exit_stack.close()
+
+
+@contextlib.contextmanager
+def _libp2p_daemon(host: str, ports: tuple[int, int] | None) -> Iterator[int]:
+    """Runs hivemind's libp2p daemon as a peer would, and yields its port. Raises SwarmError if it does not start."""
+    package = find_spec("hivemind")  # does not import it
+    if package is None or package.origin is None:
+        raise SwarmError("hivemind is not installed")
+    program, claimed = Path(package.origin).parent / "hivemind_cli" / "p2pd", PortReserver(ports)
+    with tempfile.TemporaryDirectory(prefix="ray_gossip-", dir="/tmp") as folder, contextlib.ExitStack() as stack:
+        stack.callback(claimed.release)
+        address = claimed.reserve_port(any_port_multiaddr(host))
+        command = [str(program), "-listen", f"/unix{folder}/control", "-hostAddrs", address]
+        try:
+            daemon = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+            )
+        except OSError as error:
+            raise SwarmError(f"{program}: {error.strerror}") from None
+        stack.callback(daemon.communicate)
+        stack.callback(daemon.kill)
+        yield _read_port(daemon)
+
+
+def _read_port(daemon: subprocess.Popen[str]) -> int:
+    """Reads the port from the daemon's first lines, which hold its addresses or an error."""
+    assert daemon.stdout is not None
+    line, timeout = "", threading.Timer(_DAEMON_TIMEOUT_S, daemon.kill)
+    timeout.start()
+    try:
+        for line in daemon.stdout:
+            if port := re.search(r"/tcp/(\d+)$", line.strip()):
+                return int(port[1])
+    finally:
+        timeout.cancel()
+    raise SwarmError(f"libp2p's daemon does not start: {line.strip() or f'no output for {_DAEMON_TIMEOUT_S:g} s'}")
+
+
+def _dial_error(address: tuple[str, int]) -> str:
+    try:
+        socket.create_connection(address, timeout=_DIAL_TIMEOUT_S).close()
+    except OSError as error:
+        return _describe_os_error(error)
+    return ""
+
+
+def _clock_offset_s(actor: Any) -> float:
+    """Estimates the offset from the fastest round trip, assuming that both directions take equally long."""
+    samples = []
+    for _ in range(_NUM_CLOCK_SAMPLES):
+        sent = time.time()
+        remote = ray.get(actor.time.remote(), timeout=_CALL_TIMEOUT_S)
+        round_trip_s = time.time() - sent
+        samples.append((round_trip_s, remote - (sent + round_trip_s / 2)))
+    return min(samples)[1]
+
+
+def _free_bytes(folder: str) -> int:
+    try:
+        return shutil.disk_usage(folder).free
+    except OSError:
+        return 0
+
+
+def _live_nodes() -> list[dict[str, Any]]:
+    return [node for node in ray.nodes() if node["Alive"]]
+
+
+def _nodes_by_name() -> dict[str, dict[str, Any]]:
+    """Names the nodes by host name. If some share a host, as in tests, names them by address or by id."""
+    nodes = _live_nodes()
+    for key in ("NodeManagerHostname", "NodeManagerAddress", "NodeID"):
+        named = {node[key]: node for node in nodes}
+        if len(named) == len(nodes):
+            break
+    return named
+
+
+def _node_affinity(node: Mapping[str, Any]) -> NodeAffinitySchedulingStrategy:
+    return NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
+
+
+def _describe_os_error(error: OSError) -> str:
+    return error.strerror or str(error).partition("\n")[0] or type(error).__name__

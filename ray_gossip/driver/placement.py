@@ -1,0 +1,250 @@
+"""Reserves a Ray bundle for each peer, runs actors and tasks in it, and reports which nodes are being drained."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import random
+import time
+from collections.abc import Callable, Iterator, Mapping
+from functools import cached_property
+from typing import Any
+
+import psutil
+import ray
+from ray import _raylet
+from ray.core.generated.autoscaler_pb2 import NodeStatus
+from ray.util.placement_group import (
+    PlacementGroup,
+    placement_group,
+    placement_group_table,
+    remove_placement_group,
+)
+from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+from ray_gossip.config import SwarmConfig
+from ray_gossip.driver.actor import PeerActor
+from ray_gossip.driver.cluster import WorkerLaunchers, cluster_status, live_node_resources
+from ray_gossip.driver.resources import describe_bundle, num_swarms_that_fit, peer_bundle
+from ray_gossip.errors import SwarmError
+from ray_gossip.events.records import Notice, PeerStarted
+from ray_gossip.system.linux import pid_namespace
+from ray_gossip.text import format_count
+
+# Ray takes these three timeouts in whole seconds.
+_RESERVE_POLL_S = 1
+_RETAKE_TIMEOUT_S = 5  # for a bundle whose resources were released a moment ago
+_STATUS_TIMEOUT_S = 1
+
+_NO_ROOM_CACHE_S = 0.3  # asking Ray about every waiting peer in every iteration would slow the driver down
+_LATE_BUNDLES_S = 1.0  # once there are enough bundles, the wait for more: nodes tend to arrive together
+_NOTICE_AFTER_S = 3.0  # a cluster that has room answers sooner
+_DRAIN_POLL_S = 1.0
+
+
+class Placement:
+    """Holds one bundle for each peer. Each is a placement group of its own, so that one peer can move alone.
+
+    Args:
+        group: a placement group that the caller owns, with one bundle for each peer. Peers cannot move out of it.
+            None: `reserve` creates the bundles and `release` removes them.
+    """
+
+    def __init__(self, swarm: SwarmConfig, group: PlacementGroup | None) -> None:
+        self._swarm, self._shared_group = swarm, group
+        self._groups: dict[int, PlacementGroup] = {}  # by peer index
+        self._no_room_until: dict[int, float] = {}
+        self._gcs: Any = None
+        self._driver_node: str | None = None
+        self._draining: frozenset[str] = frozenset()
+        self._draining_polled_at = -math.inf
+
+    @cached_property
+    def _launchers(self) -> WorkerLaunchers:
+        return WorkerLaunchers(is_used=self._swarm.preload)
+
+    def reserve(self, deadline: float) -> Iterator[Notice | None]:
+        """Waits until Ray has reserved a bundle for every peer, or for at least `swarm.min_peers`.
+
+        Raises:
+            SwarmError: the deadline, a time of the monotonic clock, has passed.
+        """
+        if self._shared_group is not None:
+            return
+        if self._swarm.num_required_peers < self._swarm.num_peers:
+            yield from self._reserve_min_peers(deadline)
+        else:
+            yield from self._reserve_all(deadline)
+
+    def release(self) -> None:
+        for group in self._groups.values():
+            remove_placement_group(group)
+        self._groups.clear()
+
+    def move_bundle(self, index: int) -> None:
+        """Swaps this peer's bundle for a new one, wherever Ray has room now or later. Keeps one of a shared group."""
+        if self._shared_group is None:
+            remove_placement_group(self._groups[index])
+            self._groups[index] = self._new_group()
+
+    def is_placed(self, index: int) -> bool:
+        """Returns whether Ray has placed this peer's bundle on a node."""
+        if time.monotonic() < self._no_room_until.get(index, 0.0):
+            return False
+        group, bundle_index = self._group_and_bundle_index(index)
+        # PlacementGroup.wait(0) returns False even for a group that is ready.
+        table = placement_group_table(group)
+        node = table["bundles_to_node_id"].get(bundle_index)
+        is_placed = bool(node if self._shared_group is not None else table["state"] == "CREATED")
+        self._no_room_until[index] = 0.0 if is_placed else time.monotonic() + _NO_ROOM_CACHE_S
+        self._launchers.prefetch_commands(
+            [node] if is_placed and node else []
+        )  # ask early, so that new nodes answer in parallel
+        return is_placed
+
+    def placed_peer_indices(self) -> list[int]:
+        return [index for index in range(self._swarm.num_peers) if self.is_placed(index)]
+
+    def is_single_node(self) -> bool:
+        """Returns whether the cluster has one node, and the swarm does not expect to grow."""
+        return len(live_node_resources()) == 1 and self._swarm.num_required_peers == self._swarm.num_peers
+
+    def node_of(self, index: int) -> str | None:
+        """Returns the id of this peer's node, or None if the peer has no node or cannot move."""
+        if (group := self._groups.get(index)) is None:
+            return None
+        node: str | None = placement_group_table(group)["bundles_to_node_id"].get(0)
+        return node or None
+
+    def draining_nodes(self) -> frozenset[str]:
+        """Returns the ids of the nodes that are being drained, as of Ray's last answer.
+
+        Raises:
+            KeyboardInterrupt: once, if the driver's own node is among them, so that the run stops and saves.
+        """
+        if time.monotonic() - self._draining_polled_at < _DRAIN_POLL_S:
+            return self._draining
+        self._draining_polled_at = time.monotonic()
+        if self._gcs is None:
+            context = ray.get_runtime_context()
+            self._gcs = _raylet.GcsClient(address=context.gcs_address)  # type: ignore[attr-defined]
+            self._driver_node = context.get_node_id() if context.get_task_id() is None else None  # None in a trial
+        with contextlib.suppress(ray.exceptions.RayError):  # the GCS is busy or restarting
+            # Older versions of Ray lack GcsClient.get_draining_nodes.
+            states = cluster_status(self._gcs, within_s=_STATUS_TIMEOUT_S).cluster_resource_state.node_states
+            self._draining = frozenset(node.node_id.hex() for node in states if node.status == NodeStatus.DRAINING)
+        if self._driver_node in self._draining:
+            self._driver_node = None
+            raise KeyboardInterrupt("the driver's node is being drained")
+        return self._draining
+
+    def create_actor(self, index: int, *, name: str, **arguments: Any) -> Any:
+        """Creates a PeerActor in this peer's bundle, which must have room."""
+        resources = {"num_cpus": self._swarm.cpus_per_peer, "num_gpus": self._swarm.gpus_per_peer}
+        actor_class = PeerActor.options(name=name, **resources, **self._scheduling_options(index))  # type: ignore[attr-defined]
+        return actor_class.remote(**arguments)
+
+    def process_status(self, peer: PeerStarted) -> Any:
+        """Returns a reference to psutil's status of this peer's process. It is empty if the process is not found."""
+        return _process_status.options(**self._scheduling_options(peer.peer_index)).remote(peer.pid, peer.pid_namespace)
+
+    def kill_process(self, peer: PeerStarted) -> None:
+        """Sends SIGKILL to this peer's process from a task on its node. Does not block."""
+        _kill_process.options(**self._scheduling_options(peer.peer_index)).remote(peer.pid, peer.pid_namespace)
+
+    def _reserve_all(self, deadline: float) -> Iterator[Notice | None]:
+        """Reserves all bundles as one group, then swaps that for one group for each peer on the same nodes.
+
+        The first step is all or nothing, so that two runs never hold one half each, and follows `swarm.placement`.
+        """
+        swarm = self._swarm
+        while len(self._groups) < swarm.num_peers:
+            together = placement_group([peer_bundle(swarm)] * swarm.num_peers, strategy=swarm.placement)
+            try:
+                yield from self._wait_until(together.wait, deadline)
+                node_ids = placement_group_table(together)["bundles_to_node_id"]
+                self._launchers.prefetch_commands(node_ids.values())
+            finally:
+                remove_placement_group(together)
+            self._groups = {index: self._new_group(node_ids[index]) for index in range(swarm.num_peers)}
+            if not self._are_placed_on(node_ids):  # another job took the resources in between
+                self.release()
+                time.sleep(random.uniform(0.0, _RETAKE_TIMEOUT_S))
+                if time.monotonic() >= deadline:
+                    yield from self._wait_until(lambda _: False, deadline)  # raises the timeout
+
+    def _are_placed_on(self, node_ids: Mapping[int, str]) -> bool:
+        """Returns whether all bundles are placed. Only STRICT_SPREAD insists on these nodes."""
+        if not all(group.wait(_RETAKE_TIMEOUT_S) for group in self._groups.values()):
+            return False
+        is_strict = self._swarm.placement == "STRICT_SPREAD"
+        return not is_strict or all(self.node_of(index) == node_ids[index] for index in self._groups)
+
+    def _reserve_min_peers(self, deadline: float) -> Iterator[Notice | None]:
+        """Requests all bundles and waits for `swarm.min_peers` of them. An autoscaler sees the rest as demand."""
+        swarm = self._swarm
+        self._groups = {index: self._new_group() for index in range(swarm.num_peers)}
+
+        def are_enough(timeout_s: float) -> bool:
+            if len(self.placed_peer_indices()) < swarm.num_required_peers:
+                time.sleep(timeout_s)
+            return len(self.placed_peer_indices()) >= swarm.num_required_peers
+
+        yield from self._wait_until(are_enough, deadline)
+        if len(self.placed_peer_indices()) < swarm.num_peers:
+            time.sleep(_LATE_BUNDLES_S)
+        if (num_placed := len(self.placed_peer_indices())) < swarm.num_peers:
+            yield Notice.create(
+                f"there is room for {num_placed} of {swarm.num_peers} peers: the others will join later"
+            )
+
+    def _wait_until(self, is_ready: Callable[[int], bool], deadline: float) -> Iterator[Notice | None]:
+        """Polls `is_ready(timeout_s)`, and tells the user what the run is waiting for."""
+        swarm = self._swarm
+        wanted = f"{format_count(swarm.num_required_peers, 'peer')} with {describe_bundle(peer_bundle(swarm))} per peer"
+        if num_swarms_that_fit(swarm.model_copy(update={"num_peers": swarm.num_required_peers}), live_node_resources()):
+            why, fix = "other jobs hold the resources", "wait for them, or ask for less"
+        else:
+            why, fix = "the autoscaler has yet to add nodes", "ask for less, or raise swarm.start_s"
+        notice_at = time.monotonic() + _NOTICE_AFTER_S
+        while not is_ready(_RESERVE_POLL_S):
+            if time.monotonic() >= deadline:
+                raise SwarmError(f"Ray found no room for {wanted} within swarm.start_s={swarm.start_s:g}: {why}; {fix}")
+            if time.monotonic() >= notice_at:
+                notice_at = math.inf
+                yield Notice.create(f"waiting for Ray to find room for {wanted}: {why}")
+            yield None
+
+    def _new_group(self, preferred_node: str | None = None) -> PlacementGroup:
+        return placement_group([peer_bundle(self._swarm)], strategy="STRICT_PACK", _soft_target_node_id=preferred_node)
+
+    def _group_and_bundle_index(self, index: int) -> tuple[PlacementGroup, int]:
+        """Returns this peer's placement group and the index of its bundle in that group."""
+        return (self._groups[index], 0) if self._shared_group is None else (self._shared_group, index)
+
+    def _scheduling_options(self, index: int) -> dict[str, Any]:
+        """Returns the Ray options that put an actor or a task into this peer's bundle."""
+        group, bundle_index = self._group_and_bundle_index(index)
+        node = placement_group_table(group)["bundles_to_node_id"][bundle_index]
+        return {
+            "scheduling_strategy": PlacementGroupSchedulingStrategy(group, bundle_index),
+            "runtime_env": self._launchers.runtime_env(node),
+        }
+
+
+@ray.remote(num_cpus=0, max_retries=0)
+def _process_status(pid: int, namespace: int) -> str:
+    return next((str(process.status()) for process in _find_process(pid, namespace)), "")
+
+
+@ray.remote(num_cpus=0, max_retries=0)
+def _kill_process(pid: int, namespace: int) -> None:
+    for process in _find_process(pid, namespace):
+        process.kill()
+
+
+def _find_process(pid: int, namespace: int) -> Iterator[psutil.Process]:
+    """Yields the process with this pid, unless it is gone or in another pid namespace."""
+    with contextlib.suppress(psutil.NoSuchProcess):
+        if namespace == pid_namespace():
+            yield psutil.Process(pid)

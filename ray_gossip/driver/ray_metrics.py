@@ -1,0 +1,92 @@
+"""Exports a run as Ray metrics, for Prometheus. `jobs/cluster/grafana.json` is a dashboard for them."""
+
+from __future__ import annotations
+
+import time
+import zlib
+from collections.abc import Callable, Mapping
+from typing import TypeVar
+
+from ray.util.metrics import Counter, Gauge, Histogram, Metric
+
+from ray_gossip.events.records import PeerLost, Record, RoundReport
+from ray_gossip.telemetry import PeerState, SwarmState, mean_metrics
+
+_EVERY_S = 1.0  # computing the gauges takes a while in a large swarm
+_MAX_LABEL = 255  # characters that Ray's exporter accepts
+_ROUND_BUCKETS_S = [0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 60.0]
+
+_AnyMetric = TypeVar("_AnyMetric", bound=Metric)
+
+
+class RayMetrics:
+    """The metrics of one run. Call `update_gauges` regularly: Ray drops a gauge that is not set for about 20 s.
+
+    Ray prefixes each name with `ray_`. The tag `run` holds the run id, which tells the trials of a sweep apart.
+    """
+
+    def __init__(self, run_id: str) -> None:
+        def with_run_tag(metric: _AnyMetric) -> _AnyMetric:
+            metric.set_default_tags({"run": run_id})
+            return metric
+
+        run = ("run",)
+        self._rounds = with_run_tag(Counter("gossip_rounds", "Rounds, once for each peer", tag_keys=("run", "outcome")))
+        self._round_s = with_run_tag(
+            Histogram("gossip_round_seconds", "Duration of averaged rounds", _ROUND_BUCKETS_S, run)
+        )
+        self._bytes = with_run_tag(Counter("gossip_sent_bytes", "Bytes that all peers sent in rounds", run))
+        self._lost = with_run_tag(Counter("gossip_lost_peers", "Lost peers", ("run", "replaced")))
+        self._measure = with_run_tag(Gauge("gossip_measure", "Mean over the live peers", ("run", "measure")))
+        self._gauges = {
+            with_run_tag(Gauge(f"gossip_{name}", description, run)): read
+            for (name, description), read in _GAUGES.items()
+        }
+        self._updated_at = -_EVERY_S
+
+    def update_counters(self, record: Record) -> None:
+        if isinstance(record, RoundReport):
+            self._rounds.inc(tags={"outcome": record.outcome})
+            if record.outcome == "averaged":
+                self._round_s.observe(record.matchmaking_s + record.allreduce_s)
+            if record.bytes_sent:
+                self._bytes.inc(record.bytes_sent)
+        elif isinstance(record, PeerLost):
+            self._lost.inc(tags={"replaced": str(record.is_replaced).lower()})
+
+    def update_gauges(self, state: SwarmState) -> None:
+        """Sets the gauges from the current state, at most once a second."""
+        if time.monotonic() - self._updated_at < _EVERY_S:
+            return
+        self._updated_at = time.monotonic()
+        for gauge, read in self._gauges.items():
+            if (value := read(state)) is not None:
+                gauge.set(value)
+        for name, mean in mean_metrics(map(_peer_metrics, state.live_peers())).items():
+            self._measure.set(mean, tags={"measure": label_of(name)})
+
+
+def label_of(name: str) -> str:
+    """Returns the name of a metric in printable ASCII, which Ray requires. Different names get different labels."""
+    label = name.encode("unicode_escape").decode()
+    if len(label) <= _MAX_LABEL:
+        return label
+    checksum = f"~{zlib.crc32(label.encode()):08x}"
+    return label[: _MAX_LABEL - len(checksum)] + checksum
+
+
+def _peer_metrics(peer: PeerState) -> Mapping[str, float]:
+    return {**peer.latest_metrics, **({} if peer.loss is None else {"training_loss": peer.loss})}
+
+
+_GAUGES: Mapping[tuple[str, str], Callable[[SwarmState], float | None]] = {
+    ("live_peers", "Number of live peers"): lambda state: len(state.live_peers()),
+    ("local_steps", "Highest local step of any live peer"): lambda state: max(
+        (peer.local_step for peer in state.live_peers()), default=None
+    ),
+    ("samples_per_second", "Throughput of all peers"): lambda state: sum(
+        peer.samples_per_s for peer in state.live_peers()
+    ),
+    ("consensus_distance", "Consensus distance after the latest round"): lambda state: state.consensus_distance,
+    ("troubles", "Number of active warnings"): lambda state: len(state.active_warnings()),
+}

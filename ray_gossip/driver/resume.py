@@ -1,0 +1,286 @@
+"""Finds what `--resume` continues from: the earlier records of a run, and its latest intact checkpoint."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from ray_gossip.checkpoints.manifest import (
+    Manifest,
+    assign_files,
+    checkpoint_steps,
+    latest_committed_step,
+    latest_intact_manifest,
+)
+from ray_gossip.checkpoints.shared_root import SharedCheckpointRoot
+from ray_gossip.config import Config, masked_config, masked_keys
+from ray_gossip.errors import ConfigError, mask_text
+from ray_gossip.events.records import Notice, Record, RunResumed
+from ray_gossip.telemetry import LazyRecords, Summary, archive_earlier_attempt, read_run_config, remove_untrained_run
+from ray_gossip.text import shell_command
+
+CHECKPOINTS = "checkpoints"  # subfolder of the run, unless checkpoint.place is set
+
+
+@dataclass(frozen=True)
+class OptionNames:
+    """How messages name the caller's options."""
+
+    resume: str
+    run_dir: str
+
+    def resume_instructions(self, run_dir: Path) -> str:
+        if self == COMMAND_LINE:
+            return f"give the same command with {shell_command([self.run_dir, str(run_dir), self.resume])}"
+        return f"give GossipTrainer {self.run_dir}={str(run_dir)!r} and {self.resume}"
+
+
+COMMAND_LINE = OptionNames(resume="--resume", run_dir="--run-dir")
+PYTHON = OptionNames(resume="resume=True", run_dir="run_dir")
+
+
+def shared_checkpoint_place(
+    config: Config, run_dir: Path, *, identity: str | None = None
+) -> SharedCheckpointRoot | None:
+    """Returns the run's view of `checkpoint.place`, or None if it saves nothing there."""
+    if not _is_checkpointing_enabled(config) or config.checkpoint.place is None:
+        return None
+    return SharedCheckpointRoot(config.checkpoint.place, run_dir, identity=identity)
+
+
+def checkpoint_place(config: Config, run_dir: Path) -> str | None:
+    """Returns the folder or URI of a run's latest checkpoints, or None if it saves none."""
+    shared = shared_checkpoint_place(config, run_dir)
+    if shared is None:
+        return str(run_dir.absolute() / CHECKPOINTS) if _is_checkpointing_enabled(config) else None
+    with contextlib.suppress(OSError):  # the caller gets the same error when it reads the folder
+        if (latest := shared.find_latest_folder()) is not None:
+            return latest[0]
+    return shared.folder_for_run("new")
+
+
+def _is_checkpointing_enabled(config: Config) -> bool:
+    return config.checkpoint.is_enabled and config.engine != "hivemind"
+
+
+def check_no_checkpoints(place: str, terms: OptionNames = COMMAND_LINE) -> None:
+    """Raises ConfigError if `place` holds the checkpoints of an earlier run in the same run folder."""
+    if checkpoint_steps(place):
+        raise ConfigError(
+            f"{place} already holds checkpoints: continue with {terms.resume}, or name another {terms.run_dir} or "
+            "checkpoint.place"
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class ResumePoint:
+    """The starting point of a run. Without a manifest, it starts from scratch."""
+
+    manifest: Manifest | None = None
+    place: str | None = None
+    records: LazyRecords | tuple[Record, ...] = ()  # of the run so far
+    notices: list[str] = field(default_factory=list)
+
+    def peer_resume_sources(self, num_peers: int) -> list[dict[str, Any]]:
+        """Returns the fields of `checkpoints.writer.ResumeSource` for each peer."""
+        if self.manifest is None:
+            return []
+        common = {"place": self.place, "checkpoint_step": self.manifest.mark}
+        return [
+            {
+                **common,
+                "name": assignment.file.name,
+                "num_bytes": assignment.file.num_bytes,
+                "samples": assignment.samples,
+                "is_same_shard": assignment.is_same_shard,
+                "sampler_files": assignment.sampler_files,
+            }
+            for assignment in assign_files(self.manifest, num_peers=num_peers)
+        ]
+
+    def initial_records(self, num_peers: int) -> Iterator[Record]:
+        """Yields the records that a resumed run logs first."""
+        if self.manifest is not None and self.records:
+            at = self.manifest.local_step
+            yield RunResumed(peer_index=-1, wall_time=time.time(), local_step=at, num_peers=num_peers)
+
+    def last_tensorboard_steps(self) -> dict[str, int]:
+        """Returns, for each TensorBoard folder, the last local step whose points are kept."""
+        if self.manifest is None:
+            return {}
+        files = self.manifest.peers
+        mean = round(sum(file.local_step for file in files) / len(files))
+        return {"swarm": mean, **{f"peer-{file.peer_index:02d}": file.local_step for file in files}}
+
+    def notice_records(self) -> Iterator[Notice]:
+        """Yields the notices as records."""
+        for text in self.notices:
+            yield Notice.create(mask_text(text))
+
+
+def summary_if_finished(config: Config, run_dir: Path, terms: OptionNames = COMMAND_LINE) -> Summary | None:
+    """Returns the summary of a finished run, or None if it has not finished or `config` extends it.
+
+    Raises:
+        ConfigError: the run has finished, and cannot continue with this config.
+    """
+    try:
+        summary: Summary = json.loads((run_dir / "summary.json").read_bytes())
+        if not (summary["model"] and (run_dir / "model.pt").exists()):
+            return None
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+    previous, current = (
+        masked_config(read_run_config(run_dir)),
+        masked_config(config),
+    )  # earlier versions saved the secrets
+    if previous.train != current.train or previous.model != current.model or previous.data != current.data:
+        steps = previous.train.local_steps
+        if config.train.loop is None and config.train.local_steps <= steps:
+            raise ConfigError(
+                f"{terms.resume}: the run in {run_dir} has finished, and had other train, model or data settings: to "
+                f"extend it, set train.local_steps above {steps}; for a new run, name a new {terms.run_dir}"
+            )
+        place = checkpoint_place(config, run_dir)
+        if place is None or latest_committed_step(place) is None:
+            weights = shell_command([f"model.weights={run_dir}/model.pt"])
+            how = "load it in train.loop" if config.train.loop is not None else f"set {weights}"
+            raise ConfigError(
+                f"{terms.resume}: the run in {run_dir} has finished without a checkpoint to resume from: to start a "
+                f"new run from its model, name a new {terms.run_dir} and {how}"
+            )
+        return None
+    summary |= {"run_dir": str(run_dir), "model": str(run_dir / "model.pt")}  # the folder may have been moved
+    return summary
+
+
+def prepare_starting_point(
+    config: Config,
+    run_dir: Path,
+    *,
+    run_id: str,
+    resume: bool,
+    terms: OptionNames = COMMAND_LINE,
+    trial_path: str | None = None,
+) -> tuple[str | None, ResumePoint]:
+    """Returns where a run saves its checkpoints, or None if it saves none, and what it starts from.
+
+    Args:
+        trial_path: the path of `run_dir` in Tune's storage, if it is the folder of a trial.
+
+    Raises:
+        ConfigError: as in `find_resume_point` and `check_no_checkpoints`.
+        OSError: the checkpoints cannot be listed, or the run's folder cannot be written.
+    """
+    shared = shared_checkpoint_place(config, run_dir, identity=trial_path)
+    if not resume:
+        remove_untrained_run(run_dir)
+    source, _ = _find_resume_folder(config, run_dir, shared)
+    if resume and ((run_dir / "events.jsonl").exists() or (source is not None and checkpoint_steps(source))):
+        start = find_resume_point(config, run_dir, terms, shared=shared)
+    else:
+        notice = f"{terms.resume}: {run_dir} holds no run, so a new one starts there"
+        start = ResumePoint(notices=[notice] if resume else [])
+        # In a shared place nothing would be overwritten, but the user may have forgotten to resume. Tune has not.
+        if source is not None and (shared is None or (trial_path is None and shared.is_folder_of_same_run_dir(source))):
+            check_no_checkpoints(source, terms)
+    if shared is None:
+        return source, start
+    place = shared.claim_folder(run_id, resume=start.manifest is not None)
+    if start.place not in (None, place):
+        start.notices.append(
+            f"that checkpoint is in {start.place}, which this run leaves as it is, because another run may own it; "
+            f"new checkpoints go to {place}"
+        )
+    return place, start
+
+
+def _find_resume_folder(
+    config: Config, run_dir: Path, shared: SharedCheckpointRoot | None
+) -> tuple[str | None, list[str] | None]:
+    """Returns the folder to resume from, if any, and the run ids that count there, or None if all do."""
+    if shared is None:
+        return checkpoint_place(config, run_dir), None
+    return shared.find_latest_folder() or (shared.folder_for_run("new"), None)
+
+
+def find_resume_point(
+    config: Config, run_dir: Path, terms: OptionNames = COMMAND_LINE, *, shared: SharedCheckpointRoot | None = None
+) -> ResumePoint:
+    """Finds the starting point of the run in `run_dir`. A run that never saved starts from scratch.
+
+    Raises:
+        ConfigError: checkpoints are off or were saved elsewhere, none is usable, or the run is past its last step.
+    """
+    has_events = (run_dir / "events.jsonl").exists()  # if not, its disk is gone and checkpoint.place is elsewhere
+    if has_events:
+        _terminate_partial_line(run_dir / "events.jsonl")
+    notices: list[str] = []
+    shared = shared or shared_checkpoint_place(config, run_dir)
+    place, run_ids = _find_resume_folder(config, run_dir, shared)
+    if place is None:
+        raise ConfigError(
+            f"{terms.resume} needs checkpoints, but this run saves none: set checkpoint.every_s or .every_steps; "
+            "engine=hivemind does not support them"
+        )
+    previous = _previous_config(run_dir) if has_events else None
+    if previous is not None and masked_config(previous).checkpoint.place != masked_config(config).checkpoint.place:
+        if "checkpoint.place" in masked_keys(previous):  # it cannot be opened without its password
+            earlier, is_elsewhere = previous.checkpoint.place, not checkpoint_steps(place)
+        else:
+            earlier = checkpoint_place(previous, run_dir)
+            is_elsewhere = earlier is not None and earlier != place and bool(checkpoint_steps(earlier))
+        if is_elsewhere:
+            raise ConfigError(
+                f"{terms.resume}: the checkpoints of this run are in {earlier}, not in "
+                f"{place if shared is None else shared.root}: give the same checkpoint.place"
+            )
+    manifest = latest_intact_manifest(
+        place, model=config.model.model_dump(mode="json"), notices=notices, run_ids=run_ids
+    )
+    if manifest is None and notices:
+        raise ConfigError(
+            f"{terms.resume}: no checkpoint in {place} can be used: {'; '.join(notices)}; name a new {terms.run_dir}"
+        )
+    if manifest is None:
+        archive_earlier_attempt(run_dir)
+        return ResumePoint(notices=["there is no checkpoint to resume from: the run starts from scratch"])
+    num_peers = config.swarm.num_peers
+    local_step = min(assignment.file.local_step for assignment in assign_files(manifest, num_peers=num_peers))
+    if config.train.loop is None and local_step > config.train.local_steps:
+        raise ConfigError(
+            f"{terms.resume}: the run has done {local_step:,} local steps, more than train.local_steps="
+            f"{config.train.local_steps:,}: raise it"
+        )
+    text = (
+        f"resuming from checkpoint {manifest.mark} of {_format_peer_count(len(manifest.peers))} with "
+        f"{_format_peer_count(num_peers)}: local step {local_step}, {manifest.samples:,} samples"
+    )
+    records = LazyRecords(run_dir) if has_events else ()
+    return ResumePoint(manifest=manifest, place=place, records=records, notices=[*notices, text])
+
+
+def _previous_config(run_dir: Path) -> Config | None:
+    """Returns the config that the run last used, or None if another version wrote it with other keys."""
+    with contextlib.suppress(ConfigError):
+        return read_run_config(run_dir)
+    return None
+
+
+def _format_peer_count(number: int) -> str:
+    return f"{number} peer{'s' if number != 1 else ''}"
+
+
+def _terminate_partial_line(events: Path) -> None:
+    """Terminates a line that a killed driver left unfinished, so that new records start on their own line."""
+    with events.open("rb+") as file:
+        if file.seek(0, os.SEEK_END):
+            file.seek(-1, os.SEEK_END)
+            if file.read(1) != b"\n":
+                file.write(b"\n")

@@ -1,0 +1,294 @@
+"""One run, from the start of its peers to its summary. `train` and the trials of a sweep both use it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
+from itertools import chain
+from pathlib import Path
+
+from ray.util.placement_group import PlacementGroup
+
+from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
+from ray_gossip.checkpoints.manifest import latest_intact_manifest
+from ray_gossip.config import Config, masked_config, masked_keys, unused_setting_notices
+from ray_gossip.config.factory import NAMED, Factories
+from ray_gossip.driver.fault_injection import FaultInjector
+from ray_gossip.driver.placement import Placement
+from ray_gossip.driver.preflight import check_gossip_settings
+from ray_gossip.driver.ray_metrics import RayMetrics
+from ray_gossip.driver.resume import COMMAND_LINE, OptionNames, ResumePoint
+from ray_gossip.driver.supervisor import Supervisor
+from ray_gossip.errors import SwarmError, to_safe_line
+from ray_gossip.events.records import Fault, Notice, Record
+from ray_gossip.gossip.auth_tokens import OPEN, Secret
+from ray_gossip.gossip.secret_file import OPTION, delete_secret_file, store_secret
+from ray_gossip.telemetry import Observer, RunLog, SilenceMonitor, Summary, SwarmState, mean_metrics
+from ray_gossip.text import shell_command
+
+_NEW_RUN = ResumePoint()
+
+
+class Run:
+    """Supervises a swarm and logs what it does. Use it as a context manager: leaving it ends peers and closes files.
+
+    Args:
+        started_at: in seconds since 1970. The durations in the summary count from it.
+        group: bundles that the caller has reserved for the peers. None: the run reserves its own.
+        factories: the user's model and data, if they are passed as objects instead of named in the config.
+        start: a snapshot that all peers start from, at its local step. None: they start with a new model.
+        checkpoints: the folder or URI for checkpoints. None: the run saves none.
+        resumption: the point from which an interrupted run continues.
+        terms: how messages name the options that resume it.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        *,
+        run_id: str,
+        run_dir: Path,
+        started_at: float,
+        group: PlacementGroup | None = None,
+        factories: Factories = NAMED,
+        start: bytes | None = None,
+        checkpoints: str | None = None,
+        resumption: ResumePoint = _NEW_RUN,
+        terms: OptionNames = COMMAND_LINE,
+    ) -> None:
+        self.config, self.run_dir = config, run_dir
+        self._terms = terms
+        self.summary: Summary | None = None  # set by `finish` or `stop`
+        self._run_id, self._placement_group, self._factories, self._checkpoint_dir = (
+            run_id,
+            group,
+            factories,
+            checkpoints,
+        )
+        self._observer, self._resumption = Observer(config), resumption
+        for record in resumption.records:
+            self._observer.observe(record)
+        self._log = RunLog(
+            run_dir,
+            self._observer,
+            run_id=run_id,
+            started_at=started_at,
+            kept_until=resumption.last_tensorboard_steps(),
+        )
+        happened = [record for record in resumption.records if isinstance(record, Fault)]
+        self._faults = FaultInjector(
+            config.faults, num_peers=config.swarm.num_peers, seed=config.seed, happened=happened
+        )
+        self._secret = None if config.swarm.open else Secret.generate()
+        self._supervisor = self._new_supervisor(resumption, snapshot=start)
+        self._metrics, self._silence_monitor = RayMetrics(run_id), SilenceMonitor(report_s=config.train.report_s)
+        self._restart_step, self._num_restarts = -1, 0  # the checkpoint of the last restart, and the restarts from it
+        self._coordinator: CheckpointCoordinator | None = None
+        if checkpoints is not None:
+            self._coordinator = CheckpointCoordinator(
+                config,
+                place=checkpoints,
+                run_id=run_id,
+                ask=lambda step: self._supervisor.request_checkpoint(step),  # a restart replaces the supervisor
+                measured=lambda: mean_metrics(peer.latest_metrics for peer in self.state.live_peers()),
+            )
+            self._coordinator.reset_to_manifest(resumption.manifest)
+        self._exit_stack: ExitStack
+
+    def __enter__(self) -> Run:
+        with ExitStack() as stack:  # closes the log if the next step fails
+            stack.enter_context(self._log)
+            stack.enter_context(self._supervisor)
+            self._exit_stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._exit_stack.close()
+
+    @property
+    def state(self) -> SwarmState:
+        return self._observer.state
+
+    @property
+    def has_permanent_error(self) -> bool:
+        """Whether a peer was lost to an error that any new process would raise too."""
+        return self._supervisor.has_permanent_error
+
+    def train_and_yield_records(self) -> Iterator[Record | None]:
+        """Starts the peers and lets them train until each has finished or is lost.
+
+        Yields each record after it is logged, and None when nothing has happened for a moment.
+        """
+        yield from self._log_and_yield(self._resumption.initial_records(self.config.swarm.num_peers))
+        remarks = [*unused_setting_notices(self.config), *map(str, check_gossip_settings(self.config))]
+        yield from self._log_and_yield([*self._resumption.notice_records(), *map(Notice.create, remarks)])
+        while True:
+            yield from self._log_and_yield(self._supervisor.start())
+            if self.config.engine == "gossip":
+                warnings = [OPEN] if self.config.swarm.open else []
+                yield from self._log_and_yield(map(Notice.create, [*warnings, self._join_instructions()]))
+            yield from self._log_and_yield(
+                self._supervisor.run(
+                    None if self._coordinator is None else self._coordinator.checkpoint_step_for_finish
+                )
+            )
+            if (restart := self._restart_if_all_were_lost()) is None:
+                break
+            yield from self._log_and_yield(restart.notice_records())
+        if num_left := self._faults.num_planned:
+            text = f"{num_left} of {len(self.config.faults.plan)} faults of faults.plan did not happen"
+            yield from self._log_and_yield([Notice.create(text)])
+
+    def snapshot(self) -> bytes:
+        """Returns one peer's model, optimizer and local step, from which another run can `start`. Training continues.
+
+        Raises:
+            SwarmError: no peer answered.
+        """
+        snapshot = self._supervisor.snapshot()
+        if snapshot is None:
+            raise SwarmError(f"no peer is left to take a snapshot of; {self.run_dir / 'events.jsonl'} says why")
+        return snapshot
+
+    def stop_faults(self) -> bool:
+        """Stops fault injection, and returns whether the swarm has recovered from the faults so far."""
+        self._faults.stop()
+        return self._observer.has_recovered
+
+    def finish(self) -> Summary:
+        """Saves the averaged model and writes the summary.
+
+        Raises:
+            UserError: every peer was lost before its first local step, for a reason that the user can fix.
+            SwarmError: no peer is left to give its model, or the model cannot be written.
+        """
+        with self._log.open_atomic("model.pt") as file:
+            if not self._supervisor.write_model(file, on_wait=self._heartbeat):
+                if self._supervisor.user_error is not None and self.state.first_step_time is None:
+                    raise self._supervisor.user_error
+                causes = [peer.lost.cause.splitlines() for peer in self.state.peers.values() if peer.lost]
+                why = f": {to_safe_line(causes[0][0])}" if causes and causes[0] else ""
+                raise SwarmError(f"every peer was lost{why}; more is in {self.run_dir / 'events.jsonl'}")
+        self.summary = self._log.write_summary(model=self.run_dir / "model.pt")
+        return self.summary
+
+    def stop(self, why: str | None = None, *, show: Callable[[], None] = lambda: None) -> None:
+        """Stops the peers gracefully, within half of `swarm.stop_s`, and writes the summary.
+
+        If this is interrupted, leaving the context kills the remaining peers at once.
+
+        Args:
+            why: a notice to log first.
+            show: called after every record, and regularly while there is none.
+        """
+        try:
+            coordinator = self._coordinator
+            last_records = self._supervisor.stop(
+                coordinator.checkpoint_step_for_stop if coordinator is not None else None
+            )
+            instructions = self._resume_instructions(coordinator) if coordinator is not None else []
+            for _ in self._log_and_yield(chain([Notice.create(why)] if why else [], last_records, instructions)):
+                show()
+        except BaseException:
+            self._supervisor.abort()
+            raise
+        finally:
+            self.summary = self._log.write_summary()
+
+    def _new_supervisor(self, resumption: ResumePoint, *, snapshot: bytes | None = None) -> Supervisor:
+        return Supervisor(
+            self.config,
+            run_id=self._run_id,
+            placement=Placement(self.config.swarm, self._placement_group),
+            factories=self._factories,
+            snapshot=snapshot,
+            checkpoint_dir=self._checkpoint_dir,
+            resumed=resumption.peer_resume_sources(self.config.swarm.num_peers),
+            faults=self._faults,
+            secret=self._secret,
+        )
+
+    def _restart_if_all_were_lost(self) -> ResumePoint | None:
+        """Prepares a new swarm from the latest checkpoint, at most `swarm.max_replacements` times for each checkpoint.
+
+        Returns the point from which it continues, or None if the run is over.
+        """
+        coordinator, supervisor = self._coordinator, self._supervisor
+        if (
+            coordinator is None
+            or supervisor.has_finished
+            or supervisor.has_permanent_error
+            or not self.config.max_replacements
+        ):
+            return None
+        notices: list[str] = []
+        place: str | None = coordinator.place
+        manifest = latest_intact_manifest(
+            coordinator.place, model=self.config.model.model_dump(mode="json"), notices=notices
+        )
+        if manifest is None and self._resumption.place != place:  # it has saved nothing since its folder was moved
+            manifest, place = self._resumption.manifest, self._resumption.place
+        if manifest is None:
+            return None
+        if manifest.mark > self._restart_step:  # the swarm has made progress since the last restart
+            self._restart_step, self._num_restarts = manifest.mark, 0
+        if self._num_restarts >= self.config.max_replacements:
+            return None
+        self._num_restarts += 1
+        coordinator.reset_to_manifest(manifest)
+        notices.append(f"every peer was lost: restarting from checkpoint {manifest.mark}")
+        restart = ResumePoint(manifest=manifest, place=place, notices=notices)
+        self._log.rewind_curves(restart.last_tensorboard_steps())
+        supervisor.close()
+        self._supervisor = self._exit_stack.enter_context(self._new_supervisor(restart))
+        return restart
+
+    def _resume_instructions(self, coordinator: CheckpointCoordinator) -> Iterator[Record]:
+        """Closes the coordinator after a stop, and tells the user which checkpoint the run can resume from."""
+        yield from coordinator.close()
+        if coordinator.latest_step >= 0:
+            status = "is saved" if coordinator.is_up_to_date else "is the latest, and what came after it is lost"
+            is_trial = self._placement_group is not None  # a sweep is resumed as a whole
+            how = "" if is_trial else f"; to go on, {self._terms.resume_instructions(self.run_dir)}"
+            yield Notice.create(f"checkpoint {coordinator.latest_step} {status}{how}")
+        elif not coordinator.is_up_to_date:
+            yield Notice.create("no checkpoint was saved before or during the stop: the run cannot be resumed")
+
+    def _join_instructions(self) -> str:
+        """Returns how an external peer joins. Keeps the secret in a file until the run ends."""
+        address = next(peer.started for peer in self.state.live_peers() if peer.started).multiaddrs[0]
+        secret_file = None
+        if self._secret is not None:
+            secret_file = store_secret(self._secret, run_id=self._run_id, run_dir=self.run_dir)
+            self._exit_stack.callback(delete_secret_file, secret_file)
+        if self.config.train.loop is not None:
+            argument = f", secret_file={str(secret_file)!r}" if secret_file is not None else ""
+            return f"optional: another loop can join with ray_gossip.join(model, initial_peers=[{address!r}]{argument})"
+        command = ["ray-gossip", "peer", str((self.run_dir / "config.yaml").absolute())]
+        command += [f"{key}=..." for key in masked_keys(masked_config(self.config))]  # config.yaml has no secrets
+        command += ["--initial_peer", address]
+        command += [OPTION, str(secret_file)] if secret_file is not None else []
+        return f"optional: add a peer from another shell with: {shell_command(command)}"
+
+    def _log_and_yield(self, records: Iterable[Record | None]) -> Iterator[Record | None]:
+        """Logs and yields each record, and does the driver's periodic work between them."""
+        for record in records:
+            if record is not None:
+                self._log_record(record)
+            for repeated in self._silence_monitor.progress_for_silent_peers(self.state):
+                self._log_record(repeated)
+            self._heartbeat()
+            if self._coordinator is not None:
+                self._coordinator.poll()
+            yield record
+
+    def _heartbeat(self) -> None:
+        """Shows that the driver is alive, in the run's folder and in Ray's metrics."""
+        self._log.heartbeat()
+        self._metrics.update_gauges(self.state)
+
+    def _log_record(self, record: Record) -> None:
+        self._log.write(record)
+        self._metrics.update_counters(record)
+        for notice in self._coordinator.observe(record) if self._coordinator is not None else ():
+            self._log.write(notice)

@@ -1,0 +1,639 @@
+"""Starts the peers of a run, replaces or moves them when needed, and stops them.
+
+The driver keeps one `SupervisedPeer` for each peer index. `Supervisor._supervise` moves it between these states:
+
+    WAITING -> STARTING -> JOINING -> TRAINING -> FINISHED
+       ^                                 |
+       +------------- MOVING <-----------+   its node is drained, or its process got SIGTERM
+
+A peer whose process dies, raises or hangs goes back to WAITING if it gets a replacement, and to LOST otherwise.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import math
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import IO, Any
+
+import ray
+
+from ray_gossip.config import Config
+from ray_gossip.config.factory import NAMED, Factories
+from ray_gossip.driver.actor import (
+    PeerFailure,
+    copy_to_this_node,
+    describe_peer_loss,
+    get_with_timeout,
+    pack_user_code,
+    ready_references,
+)
+from ray_gossip.driver.fault_injection import FaultInjector
+from ray_gossip.driver.heartbeat import HeartbeatMonitor
+from ray_gossip.driver.placement import Placement
+from ray_gossip.errors import SwarmError, UserError, mask_text
+from ray_gossip.events.records import (
+    Notice,
+    PeerDone,
+    PeerFinished,
+    PeerLeft,
+    PeerLost,
+    PeerStarted,
+    Progress,
+    Record,
+    RoundReport,
+)
+from ray_gossip.gossip.auth_tokens import Secret
+
+STABLE_S = 60.0  # training for this long resets a peer's count of consecutive replacements
+_FREE_REPLACEMENT_S = 3600.0  # after training for this long, a loss does not count against the budget of the run
+_MAX_BACKOFF_S = 60.0
+_MAX_START_RETRIES = 3  # after a UserError, while other peers train
+_SNAPSHOT_TIMEOUT_S = 30.0  # for a moving peer to hand in its snapshot: the shortest notice that spot instances get
+_SNAPSHOT_FRESH_S = 60.0  # an older snapshot would set back the peers that kept training
+_MODEL_TIMEOUT_S = 300.0  # for a peer to serialize the final model, or swarm.final_s if that is longer
+_CHECKPOINT_BYTES_PER_S = 100e6  # of a slow file server
+_POLL_S = 0.2  # short enough to answer Ctrl-C at once
+
+
+class PeerLifecycle(enum.Enum):
+    WAITING = enum.auto()  # has no process: waits for room on the cluster or for the end of its backoff
+    STARTING = enum.auto()  # its process loads the model and the data
+    JOINING = enum.auto()  # its process is up, but does not hold the swarm's model yet
+    TRAINING = enum.auto()  # holds the swarm's model, up to the end of the final round
+    MOVING = enum.auto()  # has left the swarm; the driver fetches a snapshot for its next process
+    FINISHED = enum.auto()  # has finished, stopped or left for good; its process can still give its model
+    LOST = enum.auto()  # has no process and gets none
+
+
+@dataclass(kw_only=True)
+class SupervisedPeer:
+    """Everything that the driver knows about one peer index, across its processes."""
+
+    index: int
+    state: PeerLifecycle = PeerLifecycle.WAITING
+
+    # The current process.
+    incarnation: int = 0
+    actor: Any = None  # None while WAITING or LOST
+    stream: Any = None  # of its reports; Ray fails the pending item as soon as the actor dies
+    pending: Any = None  # reference to its PeerStarted while STARTING, to its snapshot while MOVING
+    deadline: float = math.inf  # for `pending`
+    restarts_swarm: bool = False  # it found no other peer, and starts the swarm again from its snapshot
+    is_done: bool = False  # with its local steps
+    may_finish: bool = False  # it was told to begin the final round
+
+    # What its processes have reported.
+    started_record: PeerStarted | None = None
+    finished_record: PeerFinished | None = None
+    samples: int = 0
+    round: int = -1
+    user_error: UserError | None = None
+
+    # Replacement.
+    loss_cause: str = ""
+    training_since: float | None = None
+    num_replacements: int = 0  # consecutive ones, with less than STABLE_S of training between them
+    start_at: float = -math.inf  # the end of its backoff
+
+    # Moving.
+    is_evicted: bool = False  # it was asked to leave a drained node, and does not train elsewhere yet
+    snapshot: Any = None  # reference to the state that its previous process left for the next one
+    snapshot_expires_at: float = -math.inf
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the driver still expects something of this peer."""
+        return self.stream is not None or self.state in (
+            PeerLifecycle.WAITING,
+            PeerLifecycle.STARTING,
+            PeerLifecycle.MOVING,
+        )
+
+    @property
+    def has_fresh_snapshot(self) -> bool:
+        return self.snapshot is not None and time.monotonic() < self.snapshot_expires_at
+
+    def update(self, record: Record) -> None:
+        """Takes note of one of this peer's own records."""
+        match record:
+            case PeerStarted():
+                self.started_record = record
+                self.is_done = self.may_finish = False
+            case Progress():
+                self.samples = record.samples
+            case RoundReport():
+                self.round = record.round
+            case PeerDone():
+                self.is_done = True
+            case PeerFinished():
+                self.finished_record = record
+
+    def begin_training(self) -> None:
+        if self.state is not PeerLifecycle.TRAINING:  # a user's loop reports PeerStarted a second time, from `join`
+            self.state, self.is_evicted = PeerLifecycle.TRAINING, False
+        self.training_since = time.monotonic()
+
+    def kill(self) -> None:
+        """Kills the current process, if there is one, and leaves the peer LOST."""
+        actor = self.actor
+        self.state, self.restarts_swarm = PeerLifecycle.LOST, False
+        self.actor = self.stream = self.pending = None
+        if actor is not None:
+            ray.kill(actor)
+
+
+class Supervisor:
+    """Runs the peers of one swarm. Use it as a context manager: leaving it stops every peer.
+
+    Its iterators yield None when nothing has happened for a moment, so that the caller can do other work.
+
+    Args:
+        placement: where the peers run. The supervisor reserves and releases it.
+        snapshot: the state that all initial peers start from. None: they start with a new model.
+        checkpoint_dir: the folder or URI to which the peers save checkpoints. None: they save none.
+        resumed: for each peer, the fields of the `ResumeSource` checkpoint that it loads. Empty for a new run.
+        secret: what a peer must know to join. None: anybody may join.
+
+    Raises:
+        UserError: `factories` cannot be pickled.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        *,
+        run_id: str,
+        placement: Placement,
+        factories: Factories = NAMED,
+        snapshot: bytes | None = None,
+        checkpoint_dir: str | None = None,
+        resumed: Sequence[Mapping[str, Any]] = (),
+        faults: FaultInjector | None = None,
+        secret: Secret | None = None,
+    ) -> None:
+        self._config, self._run_id, self._placement = config, run_id, placement
+        self._faults, self._secret = faults, secret
+        self._initial_snapshot, self._checkpoint_dir, self._resumed = snapshot, checkpoint_dir, resumed
+        self._pickled_user_code: Any = pack_user_code(factories)
+        self._peers = [
+            SupervisedPeer(index=index, samples=int(resumed[index]["samples"]) if resumed else 0)
+            for index in range(config.swarm.num_peers)
+        ]
+        self._first_peer: SupervisedPeer | None = None  # the initial peer through which the other initial peers join
+        self._loopback = False
+        self._heartbeat = HeartbeatMonitor(config.swarm.silent_s, placement)
+        self._replacements_left = config.swarm.max_replacements_per_run
+        self._may_replace = True
+        self._final_checkpoint_step: Callable[[], int | None] | None = None
+        self._stop_deadline: float | None = None  # None until the first request to stop
+        self.has_permanent_error = False  # a peer was lost to an error that any new process would raise too
+
+    def __enter__(self) -> Supervisor:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    @property
+    def has_finished(self) -> bool:
+        """Whether at least one peer has finished."""
+        return any(peer.finished_record for peer in self._peers)
+
+    @property
+    def user_error(self) -> UserError | None:
+        """The UserError of the first peer that raised one."""
+        return next((peer.user_error for peer in self._peers if peer.user_error is not None), None)
+
+    def start(self) -> Iterator[Record | None]:
+        """Starts all peers that have room, and yields a PeerStarted or PeerLost for each. The others stay WAITING.
+
+        Raises:
+            SwarmError: no peer came up within `swarm.start_s`.
+            UserError: no peer came up, for a reason that the user can fix.
+        """
+        yield from self._placement.reserve(time.monotonic() + self._config.swarm.start_s)
+        # All peers read their checkpoints at the same time, usually from one server.
+        read_s = sum(part["num_bytes"] for part in self._resumed) / _CHECKPOINT_BYTES_PER_S
+        deadline = time.monotonic() + self._config.swarm.start_s + read_s
+        first = self._launch_initial_peers()
+        while (
+            self._peers_in_state(PeerLifecycle.STARTING)
+            and first.state is not PeerLifecycle.LOST
+            and time.monotonic() < deadline
+        ):
+            ready = self._wait_for_ready_peers()
+            for peer in ready:
+                yield self._handle_start_result(peer)
+            if not ready:
+                yield None
+        for peer in self._peers_in_state(PeerLifecycle.STARTING):
+            if first.state is PeerLifecycle.LOST:
+                yield self._handle_peer_loss(peer, "the first peer, through which it joins, did not come up")
+            else:
+                yield self._handle_start_timeout(peer)
+        if not self._peers_in_state(PeerLifecycle.JOINING):
+            cause = first.loss_cause.splitlines()[0]
+            raise first.user_error or SwarmError(f"no peer came up; peer {first.index}: {cause}")
+
+    def run(self, final_checkpoint_step: Callable[[], int | None] | None = None) -> Iterator[Record | None]:
+        """Lets the peers train, and yields their records until each of them is FINISHED or LOST.
+
+        Args:
+            final_checkpoint_step: returns the step of the checkpoint to save before the final round, or None for none.
+        """
+        self._final_checkpoint_step = final_checkpoint_step
+        self.has_permanent_error = False  # some peers came up with the same config
+        initial_peers = self._peers_in_state(PeerLifecycle.JOINING)
+        for peer in initial_peers:
+            peer.begin_training()
+            peer.stream = peer.actor.run.remote(num_initial_peers=len(initial_peers))
+        yield from self._supervise(deadline=math.inf)
+
+    def request_checkpoint(self, step: int) -> None:
+        """Asks all training peers to save their part of the checkpoint with this step."""
+        for peer in self._peers_in_state(PeerLifecycle.TRAINING):
+            peer.actor.request_checkpoint.remote(step)
+
+    def snapshot(self) -> bytes | None:
+        """Returns the state of the first peer that answers, from which another swarm can start, or None.
+
+        Prefers training peers, because a joining peer holds an untrained model. Waits `swarm.final_s` for each peer.
+        """
+        for peer in self._peers_in_state(PeerLifecycle.TRAINING) or self._peers_in_state(
+            PeerLifecycle.JOINING, PeerLifecycle.MOVING, PeerLifecycle.FINISHED
+        ):
+            with contextlib.suppress(ray.exceptions.RayError):
+                snapshot: bytes | None = get_with_timeout(
+                    peer.actor.snapshot.remote(), timeout_s=self._config.swarm.final_s
+                )
+                if snapshot is not None:
+                    return snapshot
+        return None
+
+    def write_model(self, file: IO[bytes], *, on_wait: Callable[[], None]) -> bool:
+        """Writes the model of a finished peer in `torch.save`'s format, and returns whether any peer delivered one.
+
+        Prefers peers whose final round averaged. Calls `on_wait` every second while it waits.
+        """
+        timeout_s = max(_MODEL_TIMEOUT_S, self._config.swarm.final_s)
+        reports = [peer.finished_record for peer in self._peers if peer.finished_record and peer.actor is not None]
+        for report in sorted(reports, key=lambda report: report.final_outcome != "averaged"):
+            next_piece = self._peers[report.peer_index].actor.next_model_chunk.remote
+            with contextlib.suppress(ray.exceptions.RayError):
+                file.seek(0)
+                file.truncate()
+                while piece := get_with_timeout(
+                    next_piece(is_first=not file.tell()), timeout_s=timeout_s, on_wait=on_wait
+                ):
+                    file.write(piece)
+                if piece is not None:  # None is a timeout; the end of the file is b""
+                    return True
+        return False
+
+    def stop(self, last_checkpoint_step: Callable[[int], int] | None = None) -> Iterator[Record | None]:
+        """Asks all peers to stop, and yields their last records for at most half of `swarm.stop_s`.
+
+        Args:
+            last_checkpoint_step: maps the local step that the peers have reached to the step of a last checkpoint.
+                None: they stop without one.
+        """
+        stop_s = self._config.swarm.stop_s
+        self._cancel_replacements()
+        for peer in self._peers_in_state(PeerLifecycle.MOVING):
+            peer.state, peer.pending = PeerLifecycle.FINISHED, None
+        for peer in self._peers_in_state(PeerLifecycle.STARTING):  # it could not answer
+            peer.kill()
+        deadline = self._get_or_set_stop_deadline() - stop_s / 2
+        if not self._peers_in_state(PeerLifecycle.TRAINING):
+            last_checkpoint_step = None
+        actors = [peer.actor for peer in self._peers if peer.actor is not None]
+        answers = [actor.stop.remote(saves=last_checkpoint_step is not None) for actor in actors]
+        if last_checkpoint_step is not None:
+            ready, _ = ray.wait(answers, num_returns=len(answers), timeout=stop_s / 8)
+            reached = 0
+            for answer in ready:
+                with contextlib.suppress(ray.exceptions.RayError):  # its stream reports the loss
+                    reached = max(reached, ray.get(answer))
+            step = last_checkpoint_step(reached)
+            for actor in actors:
+                actor.request_checkpoint.remote(step, is_last=True)
+        yield from self._supervise(deadline=deadline)
+
+    def abort(self) -> None:
+        """Makes `close` kill the peers without waiting for them."""
+        self._stop_deadline = time.monotonic()
+
+    def close(self) -> None:
+        """Shuts all peers down, and kills those that are left `swarm.stop_s` after the first request to stop."""
+        # The callbacks also run after a Ctrl-C: the Ray of a notebook would keep the actors and bundles forever.
+        with contextlib.ExitStack() as cleanup:
+            cleanup.callback(self._placement.release)
+            for peer in self._peers:
+                cleanup.callback(peer.kill)
+            for peer in self._peers_in_state(PeerLifecycle.STARTING):
+                peer.kill()
+            if shutdowns := [peer.actor.shutdown.remote() for peer in self._peers if peer.actor is not None]:
+                timeout_s = max(0.0, self._get_or_set_stop_deadline() - time.monotonic())
+                ray.wait(shutdowns, num_returns=len(shutdowns), timeout=timeout_s)
+
+    def _supervise(self, *, deadline: float) -> Iterator[Record | None]:
+        """Moves the peers from state to state until none is active, or until the deadline."""
+        while time.monotonic() < deadline and any(peer.is_active for peer in self._peers):
+            self._launch_waiting_peers()
+            self._begin_final_round_if_all_are_done()
+            ready = self._wait_for_ready_peers()
+            for peer in ready:
+                if peer.stream is not None:
+                    yield from self._read_reports(peer)
+                elif peer.state is PeerLifecycle.STARTING:
+                    yield from self._let_replacement_join(peer)
+            yield from self._kill_unresponsive_peers()
+            if self._stop_deadline is None:
+                yield from self._evict_from_drained_nodes()
+                self._finish_moves()
+                yield from self._inject_faults()
+            if self._has_model_to_join():
+                yield from self._kill_overdue_replacements()
+            else:
+                yield from self._abandon_replacements()
+            if not ready:
+                yield None
+
+    def _peers_in_state(self, *states: PeerLifecycle) -> list[SupervisedPeer]:
+        """Returns the peers in these states, in the order of their indices."""
+        return [peer for peer in self._peers if peer.state in states]
+
+    def _peers_with_open_stream(self) -> list[SupervisedPeer]:
+        """Returns the peers whose streams are open. A peer that has left keeps its stream for a moment."""
+        return [peer for peer in self._peers if peer.stream is not None]
+
+    def _wait_for_ready_peers(self) -> list[SupervisedPeer]:
+        """Waits for at most _POLL_S, and returns the peers that have reports or the result of their start ready."""
+        peers = {peer.stream: peer for peer in self._peers_with_open_stream()}
+        peers |= {peer.pending: peer for peer in self._peers_in_state(PeerLifecycle.STARTING)}
+        if not peers:
+            time.sleep(_POLL_S)
+        elif ray.wait([*peers], timeout=_POLL_S)[0]:
+            # Ray returns the first one that is ready: with hundreds of busy peers, the last would never be read.
+            return [peers[reference] for reference in ready_references([*peers])]
+        return []
+
+    def _get_or_set_stop_deadline(self) -> float:
+        """Returns the time by which everything must have ended. The first call fixes it."""
+        if self._stop_deadline is None:
+            self._stop_deadline = time.monotonic() + self._config.swarm.stop_s
+        return self._stop_deadline
+
+    # WAITING -> STARTING -> JOINING
+
+    def _launch_initial_peers(self) -> SupervisedPeer:
+        """Launches all peers that have room, and returns the first of them."""
+        first, *others = [self._peers[index] for index in self._placement.placed_peer_indices()]
+        self._first_peer, self._loopback = first, self._placement.is_single_node()
+        # One copy in the object store serves all peers.
+        self._pickled_user_code = ray.put(self._pickled_user_code)
+        snapshot, self._initial_snapshot = ray.put(self._initial_snapshot), None
+        self._launch(first, initial_peers=[], snapshot=snapshot)
+        first_multiaddrs = first.actor.multiaddrs.remote()
+        for peer in others:
+            self._launch(peer, initial_peers=[first_multiaddrs], snapshot=snapshot)
+        return first
+
+    def _launch_waiting_peers(self) -> None:
+        """Launches the waiting peers whose backoff is over, that have room, and that have a model to start from."""
+        waiting = self._peers_in_state(PeerLifecycle.WAITING)
+        training = self._peers_in_state(PeerLifecycle.TRAINING)
+        if not training:  # one peer restarts the swarm from its snapshot, and the others join it later
+            is_restarting = any(peer.restarts_swarm for peer in self._peers)
+            waiting = [] if is_restarting else [peer for peer in waiting if peer.snapshot is not None][:1]
+        for peer in waiting:
+            if peer.start_at <= time.monotonic() and self._placement.is_placed(peer.index):
+                multiaddrs = [
+                    address for other in training if other.started_record for address in other.started_record.multiaddrs
+                ]
+                snapshot = peer.snapshot if peer.has_fresh_snapshot or not training else None
+                peer.incarnation += 1
+                peer.snapshot, peer.restarts_swarm = None, not training
+                self._launch(peer, initial_peers=multiaddrs, snapshot=snapshot)
+
+    def _launch(self, peer: SupervisedPeer, *, initial_peers: list[Any], snapshot: Any) -> None:
+        suffix = f".{peer.incarnation}" if peer.incarnation else ""  # Ray may not have released the old name yet
+        actor = self._placement.create_actor(
+            peer.index,
+            name=f"{self._run_id}/peer-{peer.index:02d}{suffix}",
+            config=self._config,
+            identity={
+                "run_id": self._run_id,
+                "peer_index": peer.index,
+                "incarnation": peer.incarnation,
+                "samples": peer.samples,
+                "restarts_swarm": peer.restarts_swarm,
+            },
+            initial_peers=initial_peers,
+            loopback=self._loopback,
+            pickled_user_code=self._pickled_user_code,
+            snapshot=snapshot,
+            checkpoint_dir=self._checkpoint_dir,
+            # A replacement takes the model of a live peer, which is newer than the checkpoint.
+            resumed=self._resumed[peer.index] if self._resumed and not peer.incarnation else None,
+            secret=self._secret,
+        )
+        peer.state, peer.actor, peer.pending = PeerLifecycle.STARTING, actor, actor.peer_started_record.remote()
+        peer.deadline = time.monotonic() + self._config.swarm.start_s
+
+    def _handle_start_result(self, peer: SupervisedPeer) -> PeerStarted | PeerLost:
+        try:
+            result: PeerStarted | PeerFailure = ray.get(peer.pending)
+        except ray.exceptions.RayError as error:
+            return self._handle_peer_loss(peer, describe_peer_loss(error))
+        if isinstance(result, PeerFailure):
+            peer.user_error = result.user_error or peer.user_error
+            # If others train with the same config, the cause may pass: a full disk, a broken download.
+            may_pass = bool(self._peers_in_state(PeerLifecycle.TRAINING)) and peer.num_replacements < _MAX_START_RETRIES
+            return self._handle_peer_loss(
+                peer, f"it could not start: {result}", would_recur=result.would_recur and not may_pass
+            )
+        peer.state, peer.pending = PeerLifecycle.JOINING, None
+        peer.update(result)
+        return result
+
+    def _let_replacement_join(self, peer: SupervisedPeer) -> Iterator[PeerLost]:
+        if isinstance(result := self._handle_start_result(peer), PeerLost):
+            yield result
+        else:  # it reports PeerStarted again when it has the swarm's model
+            peer.stream = peer.actor.run.remote(num_initial_peers=0)
+
+    # JOINING -> TRAINING -> FINISHED
+
+    def _read_reports(self, peer: SupervisedPeer) -> Iterator[Record]:
+        try:
+            reports: list[Record] | PeerFailure = ray.get(next(peer.stream))
+        except StopIteration:
+            peer.stream = None
+            if peer.state is not PeerLifecycle.MOVING:
+                peer.state = PeerLifecycle.FINISHED
+            return
+        except ray.exceptions.RayError as error:
+            yield self._handle_peer_loss(peer, describe_peer_loss(error))
+            return
+        if isinstance(reports, PeerFailure):
+            peer.user_error = reports.user_error or peer.user_error
+            yield self._handle_peer_loss(peer, f"it raised {reports}", would_recur=reports.would_recur)
+            return
+        for record in reports:
+            if record.peer_index == peer.index:  # it also forwards the records of external peers
+                peer.update(record)
+                if isinstance(record, PeerStarted):
+                    peer.begin_training()
+                elif isinstance(record, PeerLeft):
+                    record = self._begin_move(peer, record)
+            yield record
+
+    def _begin_final_round_if_all_are_done(self) -> None:
+        """Begins the final round once all peers are done and none is about to return. Only the driver knows that."""
+        peers = self._peers_with_open_stream()
+        is_returning = self._peers_in_state(PeerLifecycle.STARTING, PeerLifecycle.MOVING) or any(
+            peer.has_fresh_snapshot for peer in self._peers
+        )
+        if is_returning or not all(peer.is_done for peer in peers):
+            return
+        if untold := [peer for peer in peers if not peer.may_finish]:
+            step = self._final_checkpoint_step() if self._final_checkpoint_step is not None else None
+            for peer in untold:
+                peer.may_finish = True
+                peer.actor.begin_final_round.remote(step)
+
+    def _inject_faults(self) -> Iterator[Record]:
+        if self._faults is not None:
+            rounds = {
+                peer.index: peer.round for peer in self._peers_in_state(PeerLifecycle.TRAINING) if not peer.is_done
+            }
+            for fault in self._faults.take_due_faults(rounds):
+                self._peers[fault.peer_index].actor.inject_fault.remote(fault.kind, fault.for_s)
+                yield fault
+
+    # TRAINING -> MOVING -> WAITING
+
+    def _evict_from_drained_nodes(self) -> Iterator[Notice]:
+        """Asks the peers on drained nodes to leave. One stays for the others to rejoin, and follows when they have."""
+        if not (drained := self._placement.draining_nodes()):
+            return
+        staying = [peer for peer in self._peers_in_state(PeerLifecycle.TRAINING) if not peer.is_evicted]
+        leaving = [peer for peer in staying if self._placement.node_of(peer.index) in drained]
+        if len(leaving) == len(staying) and (len(leaving) > 1 or any(peer.is_evicted for peer in self._peers)):
+            leaving = leaving[1:]
+        for peer in leaving:
+            peer.is_evicted = True
+            peer.actor.leave.remote()
+            yield Notice.create("its node is being drained: moving it to another node", peer_index=peer.index)
+
+    def _begin_move(self, peer: SupervisedPeer, left: PeerLeft) -> PeerLeft:
+        """Asks a peer that has left for its snapshot, if it may continue. Returns `left` with that decision."""
+        if not self._config.max_replacements or self._stop_deadline is not None:
+            peer.state = PeerLifecycle.FINISHED
+            return left
+        peer.state, peer.pending = PeerLifecycle.MOVING, peer.actor.snapshot.remote()
+        peer.deadline = time.monotonic() + _SNAPSHOT_TIMEOUT_S
+        return replace(left, is_replaced=True)
+
+    def _finish_moves(self) -> None:
+        """Gives a new place to each moving peer whose snapshot has arrived or is overdue. A move costs no budget."""
+        for peer in self._peers_in_state(PeerLifecycle.MOVING):
+            if ready_references([peer.pending]):
+                peer.snapshot = copy_to_this_node(peer.pending)
+                peer.snapshot_expires_at = time.monotonic() + _SNAPSHOT_FRESH_S
+            elif time.monotonic() <= peer.deadline:
+                continue
+            peer.kill()
+            self._placement.move_bundle(peer.index)
+            peer.state = PeerLifecycle.WAITING
+
+    # Any state -> WAITING or LOST
+
+    def _handle_peer_loss(self, peer: SupervisedPeer, cause: str, *, would_recur: bool = False) -> PeerLost:
+        """Kills what is left of a peer, and schedules its replacement if it gets one."""
+        peer.kill()
+        training = self._peers_in_state(PeerLifecycle.TRAINING)
+        self.has_permanent_error |= would_recur and not training
+        for other in training:
+            if other.round < 0:  # it may still be waiting for all initial peers
+                other.actor.stop_waiting_for_peer.remote(peer.index)
+        if peer is self._first_peer and peer.started_record is None:  # there is no swarm to join
+            self._cancel_replacements()
+        if not would_recur and not peer.finished_record:
+            self._schedule_replacement(peer)
+        is_replaced = peer.state is PeerLifecycle.WAITING
+        budget = self._config.swarm.max_replacements_per_run
+        if not is_replaced and self._may_replace and budget and not self._replacements_left:
+            first_line, newline, details = cause.partition("\n")
+            cause = f"{first_line}; swarm.max_replacements_per_run={budget} is used up{newline}{details}"
+        peer.loss_cause = cause = mask_text(cause)  # the user's exception may quote a secret
+        return PeerLost(peer_index=peer.index, wall_time=time.time(), cause=cause, is_replaced=is_replaced)
+
+    def _schedule_replacement(self, peer: SupervisedPeer) -> None:
+        """Makes a lost peer WAITING if both budgets allow. The backoff is 0, 1, 2, 4, ... seconds."""
+        now = time.monotonic()
+        trained_s = 0.0 if peer.training_since is None else now - peer.training_since
+        peer.training_since = None
+        if trained_s >= STABLE_S:
+            peer.num_replacements = 0
+        cost = 0 if trained_s >= _FREE_REPLACEMENT_S else 1  # in a run of weeks, machines come and go
+        is_in_budget = peer.num_replacements < self._config.max_replacements and cost <= self._replacements_left
+        if self._may_replace and is_in_budget:
+            backoff_s = min(_MAX_BACKOFF_S, 2.0 ** (peer.num_replacements - 1)) if peer.num_replacements else 0.0
+            self._replacements_left -= cost
+            peer.num_replacements += 1
+            peer.state, peer.start_at = PeerLifecycle.WAITING, now + backoff_s
+
+    def _cancel_replacements(self) -> None:
+        self._may_replace = False
+        for peer in self._peers_in_state(PeerLifecycle.WAITING):
+            peer.kill()
+
+    def _kill_unresponsive_peers(self) -> Iterator[PeerLost]:
+        """Kills the peers whose processes are stopped or hung. Ray only reports processes that have died."""
+        watched = {
+            peer.index: (peer.actor, peer.started_record)
+            for peer in self._peers_with_open_stream()
+            if peer.started_record
+        }
+        for index, cause in self._heartbeat.find_unresponsive_peers(watched).items():
+            _, started = watched[index]
+            self._placement.kill_process(started)
+            yield self._handle_peer_loss(self._peers[index], cause)
+
+    def _kill_overdue_replacements(self) -> Iterator[PeerLost]:
+        for peer in self._peers_in_state(PeerLifecycle.STARTING):
+            if time.monotonic() > peer.deadline:
+                yield self._handle_start_timeout(peer)
+
+    def _handle_start_timeout(self, peer: SupervisedPeer) -> PeerLost:
+        return self._handle_peer_loss(peer, f"it did not come up within swarm.start_s={self._config.swarm.start_s:g}")
+
+    def _has_model_to_join(self) -> bool:
+        """Returns whether a peer trains, or can still restart the swarm from a snapshot."""
+        if self._peers_in_state(PeerLifecycle.TRAINING):
+            return True
+        return not self.has_finished and any(
+            peer.state is PeerLifecycle.MOVING or peer.snapshot is not None or peer.restarts_swarm
+            for peer in self._peers
+        )
+
+    def _abandon_replacements(self) -> Iterator[Notice]:
+        """Ends every peer that has yet to join, so that an untrained model never becomes the swarm's."""
+        states = (PeerLifecycle.WAITING, PeerLifecycle.STARTING)
+        abandoned = [peer for peer in self._peers if peer.stream is not None or peer.state in states]
+        self._cancel_replacements()
+        for peer in abandoned:
+            peer.kill()
+            if peer.started_record is None:
+                text = "it never started: there was no room for it before the other peers ended"
+            elif self.has_finished:
+                text = "it is not replaced: the other peers have finished"
+            else:
+                text = "it is not replaced: no peer is left to copy the model from"
+            yield Notice.create(text, peer_index=peer.index)

@@ -1,0 +1,290 @@
+"""The immutable records that peers report to the driver.
+
+Every record carries `peer_index` and `wall_time`, so it can be written to disk without further context. Only records
+and the config travel between processes. Run folders store the names of the classes and fields: do not rename them.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal, TypeVar
+
+from pydantic import TypeAdapter
+
+from ray_gossip.events.causes import Causes
+
+T = TypeVar("T")
+Outcome = Literal["averaged", "partial", "alone", "failed"]
+OUTCOMES: tuple[Outcome, ...] = ("averaged", "partial", "alone", "failed")
+NoticeCode = Literal[
+    "warning",  # the driver derives it from other records
+    "restarted",  # a peer's network process is back
+    "began_apart",  # a peer built a different model than the first peer, and loaded that peer's model
+    "restored",  # a peer diverged, and loaded a neighbour's model
+]
+Kind = Literal["parameter", "statistic", "momentum"]  # of an averaged tensor
+Statistics = Literal["none", "averaged", "recalibrated"]  # the averaged model's BatchNorm statistics, if any
+
+
+@dataclass(frozen=True, kw_only=True)
+class Record:
+    """The fields that all records share."""
+
+    peer_index: int
+    wall_time: float  # Unix time, by the peer's clock
+
+
+@dataclass(frozen=True, kw_only=True)
+class AveragedTensor:
+    """A tensor that peers average: one of the model, or the optimizer's momentum of a parameter."""
+
+    name: str  # in the model; a momentum has the name of its parameter
+    shape: tuple[int, ...]
+    kind: Kind
+    num_bytes: int  # of one copy, in float32
+
+
+@dataclass(frozen=True, kw_only=True)
+class PeerStarted(Record):
+    """A peer is up: its DHT node and averager run, its model and data are ready."""
+
+    peer_id: str
+    multiaddrs: tuple[str, ...]
+    pid: int
+    node: str
+    device: str  # "cpu" or "cuda:0 (NVIDIA H200)"
+    num_parameters: int  # including frozen ones
+    num_samples: int  # size of this peer's shard
+    averaged_bytes: int = 0  # size of one copy of the averaged tensors
+    averaged: tuple[AveragedTensor, ...] = ()  # only peer 0 lists them, because they are the same for all
+    class_counts: tuple[int, ...] = ()  # of its shard, by class
+    local_step: int = 0  # the step at which it starts
+    incarnation: int = 0  # how many processes with this index were lost before
+    samples: int = 0  # seen by those processes
+    pid_namespace: int = 0  # the kernel's id of the namespace in which `pid` is valid
+
+
+@dataclass(frozen=True, kw_only=True)
+class Progress(Record):
+    """Local training since this peer's previous Progress.
+
+    If a peer reports no local step for a long time, the driver repeats its last Progress with a speed of 0.
+    """
+
+    local_step: int  # optimizer updates so far
+    samples: int  # samples seen so far
+    data_epoch: float  # passes over the shard so far
+    loss: float | None = None  # mean training loss since the last report; None for a user's loop
+    lr: float | None = None  # None if unknown
+    samples_per_s: float
+
+
+@dataclass(frozen=True, kw_only=True)
+class Evaluation(Record):
+    """Quality on the held-out test split."""
+
+    local_step: int
+    model: Literal["peer", "merged"]  # this peer's own parameters, or the mean of the swarm after the final rounds
+    accuracy: float | None  # 0..1; None if the labels are not classes
+    loss: float
+    metrics: Mapping[str, float] = field(default_factory=dict)  # the user's own metrics
+    batch_norm: Statistics = "none"  # where the averaged model's statistics come from
+
+
+@dataclass(frozen=True, kw_only=True)
+class Evaluating(Record):
+    """The progress of a long evaluation."""
+
+    model: Literal["peer", "merged"]  # as in Evaluation
+    share_done: float  # of the test split, 0..1
+
+
+@dataclass(frozen=True, kw_only=True)
+class Reported(Record):
+    """The metrics that a user's loop reported."""
+
+    local_step: int
+    metrics: Mapping[str, float]
+
+
+@dataclass(frozen=True, kw_only=True)
+class RoundReport(Record):
+    """One gossip round as this peer saw it. Its groupmates may report another outcome.
+
+    This peer's parameters are bitwise unchanged unless `outcome == "averaged"`. An exact round counts as averaged once
+    its first stage is complete. If a later one fails, `causes` says so, and `group` covers the completed stages.
+    """
+
+    round: int
+    outcome: Outcome
+    cause: str  # `causes` in words
+    causes: Causes = ()  # why the round did not average, or why a peer or a stage was missing
+    group: tuple[int, ...]  # the sorted indices of the peers that averaged together, including this one
+    local_step: int  # local step at which the snapshot was taken
+    staleness_steps: int  # local steps taken between snapshot and delta
+    matchmaking_s: float  # from the round's start until the group was complete
+    allreduce_s: float  # from the complete group until the last part
+    blocked_s: float  # how long local steps waited for this round
+    bytes_sent: int
+    indirect_peers: tuple[int, ...] = ()  # members, of any group, that it reaches only through a libp2p stream
+    interval_steps: int | None = None  # local steps since this peer's previous round began; None if unknown
+    moved: float | None = None  # L2 norm of the change to this peer's parameters; None if not measured
+    sketch_before: tuple[float, ...] = ()  # projection of the snapshot (mixing.Sketch); empty when not taken
+    sketch_after: tuple[float, ...] = ()  # projection of the parameters after the round
+
+
+@dataclass(frozen=True, kw_only=True)
+class PeerDone(Record):
+    """The peer has done all its local steps. Under a driver it waits for the others; the final rounds follow."""
+
+    local_step: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class PeerFinished(Record):
+    """The peer has finished its local steps and the final rounds, and can still be asked for its model."""
+
+    local_step: int
+    samples: int
+    train_s: float  # from its first to its last local step
+    bytes_sent: int
+    final_outcome: Outcome  # of the final round, in which all peers average
+    final_cause: str  # `final_causes` in words
+    final_causes: Causes = ()
+    sketch: tuple[float, ...]  # projection of its final parameters
+
+
+@dataclass(frozen=True, kw_only=True)
+class PeerLost(Record):
+    """A peer is gone. Written by the driver."""
+
+    cause: str
+    is_replaced: bool = False  # it gets a replacement
+
+
+@dataclass(frozen=True, kw_only=True)
+class Fault(Record):
+    """A fault was injected into a peer. Written by the driver."""
+
+    kind: str  # as in `faults.kinds`
+    for_s: float  # how long it lasts; 0 if it lasts until it is repaired
+
+
+@dataclass(frozen=True, kw_only=True)
+class Saved(Record):
+    """The peer has written its state for a checkpoint, or could not."""
+
+    mark: int  # the step that names the checkpoint
+    local_step: int  # this and `samples` are 0 if the state could not be copied
+    samples: int
+    name: str = ""  # of its file
+    num_bytes: int = 0
+    digest: str = ""
+    cause: str = ""  # why there is no file; empty on success
+    has_diverged: bool = False  # the cause is that its parameters are not finite
+
+
+LOW_MEMORY_FRACTION = 0.06  # memory is low if less than this fraction is free; at 0.05 Ray kills processes
+
+
+@dataclass(frozen=True, kw_only=True)
+class Usage(Record):
+    """The resources that a peer uses, and those left on its machine. Shared memory counts proportionally."""
+
+    local_step: int
+    trainer_bytes: int  # memory of the training process
+    network_bytes: int  # memory of the network process and its children
+    helper_bytes: int  # memory of other children, such as DataLoader workers
+    device_bytes: int | None = None  # GPU memory that torch has reserved; None without a GPU
+    open_files: int  # of the training process
+    most_open_files: int  # its limit
+    memory_free_bytes: int  # of the machine, or its container
+    memory_bytes: int  # total
+    shared_free_bytes: int | None = None  # in /dev/shm
+    disk_free_bytes: int | None = None  # where checkpoints are saved; None without checkpoints, or for a URI
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunResumed(Record):
+    """An interrupted run was resumed. Written by the driver, with `peer_index` -1."""
+
+    local_step: int
+    num_peers: int  # from now on
+
+
+@dataclass(frozen=True, kw_only=True)
+class PeerLeft(Record):
+    """A peer has left its swarm gracefully before it finished."""
+
+    local_step: int
+    is_replaced: bool = False  # it continues on another node
+
+
+@dataclass(frozen=True, kw_only=True)
+class Notice(Record):
+    """A message for the user, such as a setting that was skipped. `peer_index` is -1 if it concerns the swarm."""
+
+    text: str
+    code: NoticeCode | None = None  # set on notices that the driver acts on
+    took_s: float | None = None  # how long a restart took
+
+    @classmethod
+    def create(
+        cls, text: str, *, peer_index: int = -1, code: NoticeCode | None = None, took_s: float | None = None
+    ) -> Notice:
+        return cls(peer_index=peer_index, wall_time=time.time(), text=text, code=code, took_s=took_s)
+
+
+KINDS: dict[str, type[Record]] = {
+    kind.__name__: kind
+    for kind in (
+        *(PeerStarted, Progress, Evaluating, Evaluation, Reported, RoundReport, PeerDone, PeerFinished, Saved),
+        *(PeerLost, PeerLeft, Fault, RunResumed, Notice, Usage),
+    )
+}
+
+
+def to_json(record: Record, *, with_sketches: bool = False) -> dict[str, Any]:
+    """Returns a record as a JSON object, in which `event` names its type.
+
+    Sketches are left out by default, because only the driver's memory needs them. Optional fields that are None are
+    left out too, because null stands for a number that is not finite.
+    """
+    unknown = {
+        field.name for field in dataclasses.fields(record) if field.default is getattr(record, field.name) is None
+    }
+    unknown |= {name for name in ("causes", "final_causes", "indirect_peers") if not getattr(record, name, None)}
+    fields = {
+        name: value
+        for name, value in dataclasses.asdict(record).items()
+        if name not in unknown and (with_sketches or not name.startswith("sketch"))
+    }
+    return {"event": type(record).__name__, **fields}
+
+
+def from_json(fields: Mapping[str, Any]) -> Record:
+    """Parses and validates the output of `to_json`, which may come from an untrusted peer.
+
+    Raises:
+        ValueError: the fields are not a valid record.
+    """
+    kind = KINDS.get(str(fields.get("event")))
+    if kind is None:
+        raise ValueError(f"there is no record type {fields.get('event')}")
+    values = {key: value for key, value in fields.items() if key != "event"}
+    return validate_dataclass(kind, values)
+
+
+def validate_dataclass(kind: type[T], values: Mapping[str, Any]) -> T:
+    """Builds a dataclass from these fields. Raises ValueError if one of them is invalid."""
+    instance: T = _type_adapter(kind).validate_python(values)  # type: ignore[arg-type]  # every class is hashable
+    return instance
+
+
+@functools.cache
+def _type_adapter(kind: Any) -> TypeAdapter[Any]:
+    return TypeAdapter(kind)

@@ -1,0 +1,90 @@
+"""Detects that a peer was suspended while the swarm trained on, as when a laptop sleeps.
+
+Such a peer rejoins and downloads the swarm's model, because its old parameters would pull the others back.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from ray_gossip.errors import SwarmError
+from ray_gossip.events.causes import Code, cause_codes
+from ray_gossip.events.records import Notice, RoundReport
+
+if TYPE_CHECKING:
+    from ray_gossip.gossip.identity import SwarmSettings
+    from ray_gossip.gossip.members import Member
+    from ray_gossip.gossip.protocols import Engine
+
+LONG_S = 120.0  # a shorter pause may be an evaluation, and leaves the parameters usable
+_MIN_MISSED_ROUNDS = 10  # rounds
+_MAX_TRAINED_SHARE = 0.1  # share of the time; a peer that trained more than this on its own keeps its model
+_RETRY_S = 60.0  # a peer that gets no model within this time continues with its own
+
+
+class AbsenceDetector:
+    """Tracks the rounds that one peer has missed. Runs in the network process.
+
+    Args:
+        swarm_settings: identifies the driver's peers, which are replaced when they stall and so are never absent.
+        clock: returns seconds. It must advance while the machine sleeps, which `time.monotonic` does not.
+    """
+
+    def __init__(self, swarm_settings: SwarmSettings, *, clock: Callable[[], float] = time.time) -> None:
+        self._num_driver_peers, self._clock = swarm_settings.num_peers if swarm_settings.has_driver else 0, clock
+        self._from_round, self._round_began_at = -1, clock()
+
+    def reset(self, round: int, own: Member) -> None:
+        """Resets the tracking, after this peer has averaged or joined.
+
+        The time counts from when the peer came to the round: one that is suspended just before the end of an all-reduce
+        completes it when it wakes, with a mean that is as old as its own parameters.
+        """
+        self._round, self._from_round, self._step = round, own.from_round, own.local_step
+        self._last_averaged_at, self._stale_since, self._num_missed_rounds = self._round_began_at, math.inf, 0
+
+    def is_stale(self, round: int, own: Member, *, step_s: float) -> bool:
+        """Returns whether this peer comes to `round` with stale parameters, after missing many rounds entirely.
+
+        Args:
+            step_s: the usual duration of a local step.
+        """
+        if own.peer_index < self._num_driver_peers:
+            return False
+        self._round_began_at = now = self._clock()
+        if own.from_round > self._from_round or now - self._stale_since > _RETRY_S:
+            self.reset(round, own)
+        self._num_missed_rounds += max(0, round - self._round - 1)  # a peer that wakes may catch up in several jumps
+        self._round = max(round, self._round)
+        away_s, trained_s = now - self._last_averaged_at, (own.local_step - self._step) * step_s
+        if (
+            self._num_missed_rounds >= _MIN_MISSED_ROUNDS
+            and away_s >= LONG_S
+            and trained_s < _MAX_TRAINED_SHARE * away_s
+        ):
+            self._stale_since = min(self._stale_since, now)
+        return self._stale_since <= now
+
+
+def rejoin_if_absent(engine: Engine, local_step: int, reports: list[RoundReport]) -> int:
+    """Rejoins the swarm if a report says that this peer was absent. Returns the local step to continue from.
+
+    Args:
+        reports: of the rounds that have just ended. A round that ends during the call is appended.
+    """
+    if not any(Code.WAS_AWAY in cause_codes(report.causes) for report in reports):
+        return local_step
+    reports += engine.finish_round(local_step, within_s=math.inf)
+    try:
+        reached = engine.join_running()
+    except SwarmError as error:
+        engine.notices.append(
+            Notice.create(f"this peer was suspended for long, and continues with its own model: {error}")
+        )
+        return local_step
+    text = f"this peer was suspended for long, and continues with the swarm's model at local step {reached}"
+    engine.notices.append(Notice.create(text))
+    return max(local_step, reached)

@@ -1,0 +1,157 @@
+"""Assigns indices to external peers through claims in the DHT.
+
+No two peers get the same index, not even one after the other, and a peer that returns with the same identity keeps its
+index.
+
+If two peers claim the same index, the lower peer id wins. A malicious member could therefore copy every claim. So a
+peer that has lost several claims takes its reserved index, which is derived from its id and lies far above the
+consecutive ones.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import TimeoutError as FutureTimeoutError
+from typing import Any
+
+import hivemind
+from hivemind.p2p import PeerID
+from hivemind.utils import get_dht_time
+
+from ray_gossip.errors import SwarmError
+from ray_gossip.gossip.identity import SwarmSettings
+from ray_gossip.gossip.members import MAX_PEER_INDEX
+from ray_gossip.hive.dht_validators import SHORT_LIVED_S
+from ray_gossip.hive.membership import members_key, parse_declarations
+from ray_gossip.hive.swarm_settings import get_dht_record
+
+_CLAIM_TTL_S = 7 * 24 * 3600.0  # a claim outlives its peer, because the peer's curves and folder remain
+_GAP = 1000  # the largest gap between two consecutive indices
+_SETTLE_S = 1.0  # simultaneous claims are visible to each other after this time
+_MAX_LOST_CLAIMS = 3  # lost claims before the reserved index is taken; so many peers rarely join at once
+_FIRST_RESERVED = MAX_PEER_INDEX // 2  # the first reserved index
+
+
+def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: float) -> int:
+    """Returns an index that no other peer has. Takes about a second.
+
+    Raises:
+        SwarmError: the DHT does not answer in time.
+    """
+    deadline = time.monotonic() + within_s
+    key, own = f"{swarm_settings.run_id}.indices", dht.peer_id.to_bytes()
+
+    # A claim expires after a week, but its peer may still be a member.
+    there = parse_declarations(get_dht_record(dht, members_key(swarm_settings.run_id), within_s=within_s))
+    living = {PeerID.from_base58(member.peer_id).to_bytes(): member.peer_index for member, _ in there}
+
+    looked_at = 0.0
+
+    def read_claims() -> dict[bytes, int]:
+        nonlocal looked_at
+        looked_at = time.monotonic()
+        record = get_dht_record(dht, key, within_s=max(1.0, deadline - time.monotonic()))
+        values = record.value if record is not None and isinstance(record.value, dict) else {}
+        # short-lived records have a larger quota, which would allow too many claims
+        least = get_dht_time() + SHORT_LIVED_S
+        return living | {
+            peer: entry.value
+            for peer, entry in values.items()
+            if _is_valid_claim(peer, entry.value) and entry.expiration_time > least
+        }
+
+    def store_claim(index: int) -> None:
+        stored = dht.store(
+            key, subkey=own, value=index, expiration_time=get_dht_time() + _CLAIM_TTL_S, return_future=True
+        )
+        try:
+            stored.result(timeout=max(1.0, deadline - time.monotonic()))
+        except (FutureTimeoutError, TimeoutError):
+            raise SwarmError(f"the swarm's DHT did not answer within {within_s:g} s") from None
+
+    def pause() -> None:
+        _wait_for_claim_to_spread(deadline, within_s, took_s=time.monotonic() - looked_at)
+
+    return choose_index(own, read_claims, store_claim, first=swarm_settings.num_peers, pause=pause)
+
+
+def _wait_for_claim_to_spread(deadline: float, within_s: float, *, took_s: float = 0.0) -> None:
+    """Waits until other peers can see this peer's claim. Raises SwarmError after the deadline."""
+    if time.monotonic() > deadline:
+        raise SwarmError(f"no peer index was free within {within_s:g} s: others claim each that this peer claims")
+    time.sleep(max(_SETTLE_S, took_s))
+
+
+def _is_valid_claim(peer: Any, value: Any) -> bool:
+    """Returns whether a DHT entry is a valid claim."""
+    return isinstance(peer, bytes) and type(value) is int and 0 <= value <= MAX_PEER_INDEX
+
+
+def reserved_index(peer: bytes) -> int:
+    """Returns the index for which this peer has priority.
+
+    There are five million of them, so a colliding peer id cannot be found in the seconds that a claim takes.
+    """
+    return _FIRST_RESERVED + int.from_bytes(hashlib.sha256(peer).digest()[:8], "big") % (
+        MAX_PEER_INDEX - _FIRST_RESERVED
+    )
+
+
+def choose_index(
+    own: bytes,
+    claims: Callable[[], dict[bytes, int]],
+    claim: Callable[[int], None],
+    *,
+    first: int,
+    pause: Callable[[], None],
+) -> int:
+    """Claims indices until no peer with priority claims the same one, and returns that index.
+
+    Args:
+        claims: returns the current claims, by peer.
+        claim: replaces this peer's claim.
+        first: the lowest index that may be claimed.
+    """
+    known = claims()
+    index, num_lost = known.get(own, -1), 0
+    while True:
+        if index < first:
+            index = next_index(known.values(), first=first) if num_lost < _MAX_LOST_CLAIMS else reserved_index(own)
+        claim(index)
+        pause()
+        known = claims()
+        rivals = [peer for peer, claimed in known.items() if claimed == index]
+        if own == min([own, *rivals], key=lambda peer: (reserved_index(peer) != index, peer)):
+            return index
+        index, num_lost = -1, num_lost + 1
+
+
+def next_index(claimed: Iterable[int], *, first: int) -> int:
+    """Returns the index after the consecutive claims.
+
+    Small gaps from expired claims are skipped. Claims beyond a large gap are ignored, so that a claim to the highest
+    index cannot exhaust the range.
+    """
+    last = first - 1
+    for index in sorted(claimed):
+        if index > last + _GAP:
+            break
+        last = max(last, index)
+    return last + 1
+
+
+def exchange_peer_indices(
+    dht: hivemind.DHT, run_id: str, peer_index: int, *, count: int, within_s: float
+) -> dict[str, int]:
+    """Publishes this peer's index, and returns the index of each peer id once `count` peers have done the same."""
+    deadline, key = time.monotonic() + within_s, f"{run_id}.names"
+    expires = get_dht_time() + _CLAIM_TTL_S
+    dht.store(key, subkey=dht.peer_id.to_base58(), value=peer_index, expiration_time=expires, return_future=True)
+    while True:
+        record = get_dht_record(dht, key, within_s=within_s)
+        values = record.value if record is not None and isinstance(record.value, dict) else {}
+        if len(values) >= count or time.monotonic() > deadline:
+            return {str(peer_id): entry.value for peer_id, entry in values.items()}
+        time.sleep(0.1)

@@ -1,0 +1,73 @@
+"""The RPC endpoints that other peers call. They run in the event loop of the network process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import AsyncIterator  # noqa: UP035 - hivemind recognises a streaming RPC only by this one
+
+from hivemind.averaging.matchmaking import Matchmaking
+from hivemind.p2p import P2PContext, ServicerBase
+from hivemind.proto.averaging_pb2 import NO_CODE, DownloadData, DownloadRequest, JoinRequest, MessageFromLeader
+
+from ray_gossip.gossip.external_records import ExternalRecordBuffer, unpack_record_batch
+from ray_gossip.gossip.snapshot import StateTransfer
+from ray_gossip.hive.connections import ConnectionPool
+from ray_gossip.hive.membership import Membership
+from ray_gossip.hive.rendezvous import Rendezvous
+from ray_gossip.hive.state_transfer import stream_model
+
+
+class GossipAverager(ServicerBase):
+    """The RPC endpoints. hivemind's protobufs only wrap the messages of `gossip/peer_messages.py`.
+
+    Args:
+        layout: a digest of the tensors that this peer averages.
+        request_model: asks the training process for this peer's model.
+    """
+
+    def __init__(
+        self,
+        *,
+        membership: Membership,
+        rendezvous: Rendezvous,
+        connections: ConnectionPool,
+        matchmaking: Matchmaking,
+        external: ExternalRecordBuffer,
+        layout: str,
+        request_model: Callable[[], Future[StateTransfer]],
+    ) -> None:
+        self._membership, self._rendezvous, self._connections = membership, rendezvous, connections
+        self._matchmaking, self._external = matchmaking, external
+        self._layout, self._request_model = layout, request_model
+        self.shares_state = False  # not before this peer holds the swarm's model
+
+    async def rpc_meet(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
+        """Adds a groupmate to a meeting that this peer leads."""
+        return await self._rendezvous.handle_meet_request(request, context.remote_id.to_base58())
+
+    async def rpc_coming(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
+        """Tells a group leader whether this peer is still coming."""
+        self._membership.invalidate_view_if_unknown(caller := context.remote_id.to_base58())
+        return self._rendezvous.handle_probe_request(request, caller, has_left=self._membership.own.left)
+
+    async def rpc_connect(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
+        """Offers a direct connection to a groupmate."""
+        return await self._connections.handle_connect_request(request, context.remote_id.to_base58())
+
+    async def rpc_join_group(self, request: JoinRequest, context: P2PContext) -> AsyncIterator[MessageFromLeader]:
+        """Serves hivemind's matchmaking, for `gossip.schedule=hivemind`."""
+        async for message in self._matchmaking.rpc_join_group(request, context):
+            yield message
+
+    async def rpc_download_state(self, request: DownloadRequest, context: P2PContext) -> AsyncIterator[DownloadData]:
+        """Streams this peer's model to a joining peer."""
+        if self.shares_state:
+            async for message in stream_model(self._request_model(), layout=self._layout):
+                yield message
+
+    async def rpc_tell(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
+        """Accepts records of an external peer for the driver."""
+        if self._membership.swarm_settings.has_driver:
+            self._external.add_records(context.remote_id.to_base58(), unpack_record_batch(request.gather))
+        return MessageFromLeader(code=NO_CODE)

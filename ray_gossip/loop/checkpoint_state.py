@@ -1,0 +1,267 @@
+"""Saves and restores the state of a user's loop: model, optimizer, random number generators and samplers."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor, distributed, nn
+from torch.optim import Optimizer
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from ray_gossip.checkpoints.writer import ResumeSource, load_peer_file
+from ray_gossip.errors import ResourceError, UserError, to_safe_line
+from ray_gossip.system.tensor_memory import copy_state_to_cpu
+from ray_gossip.training.checkpoint_state import random_states, set_random_states
+from ray_gossip.training.named_tensors import strip_wrapper_prefix
+from ray_gossip.training.optimizer_state import (
+    match_parameter_strides,
+    move_state_to_parameter_device,
+    optimizer_signature,
+)
+
+if TYPE_CHECKING:
+    from ray_gossip.loop.sampler import PeerSampler
+
+_PLAIN = (bool, int, float, str, bytes, type(None))
+_MISFITS = (RuntimeError, ValueError, KeyError, TypeError, AttributeError)  # raised by loading another model's state
+
+
+class LoopCheckpointState:
+    """The saved state of a loop. Creating it loads the model and the optimizer.
+
+    Args:
+        state: a result of the method `state`, or None for a new run.
+        samplers: the states of the samplers of each earlier peer whose data this one goes on with.
+
+    Attributes:
+        local_step: the step at which the state was saved.
+        own: what the loop added to the state. None for a new run.
+        kept: the reference parameters and the outer momentum.
+        round: the latest round that had begun.
+        check: called with a number of bytes before they are copied. It may raise if memory is short.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: Optimizer | None,
+        *,
+        state: Mapping[str, Any] | None = None,
+        samplers: Sequence[Sequence[Mapping[str, Any]]] = (),
+    ) -> None:
+        self._model, self._optimizer = model, optimizer
+        self._sampler_states, self._samplers = samplers, list["PeerSampler"]()
+        self.local_step, self.round = 0, -1
+        self.user_state: dict[str, Any] | None = None
+        self.averaging_state: Tensor | None = None
+        self.check_memory: Callable[[int], None] = lambda _: None
+        self._random: Mapping[str, Any] | None = None
+        if state is not None:
+            self._load(state)
+
+    @classmethod
+    def from_state_dict(
+        cls, model: nn.Module, optimizer: Optimizer | None, state: Mapping[str, Any], *, rank: int = 0
+    ) -> LoopCheckpointState:
+        """Loads the argument of `join(resumed=...)`. Its random number generators are those of rank 0.
+
+        Raises:
+            UserError: it is no such state, or belongs to another model or optimizer.
+        """
+        try:
+            state = state if rank == 0 else {**state, "random": None}
+            return cls(model, optimizer, state=state, samplers=[state["samplers"]])
+        except _MISFITS as error:
+            raise UserError(
+                f"join(resumed=...) was saved from a different model or optimizer: {_error_as_one_line(error)}"
+            ) from error
+
+    @classmethod
+    def from_checkpoint(
+        cls, model: nn.Module, optimizer: Optimizer | None, resumed: ResumeSource, *, rank: int = 0
+    ) -> LoopCheckpointState:
+        """Loads a checkpoint.
+
+        Raises:
+            UserError: it belongs to another model or optimizer.
+            SwarmError: it cannot be read.
+        """
+        state = load_peer_file(resumed.place, resumed.checkpoint_step, resumed.name)
+        samplers = [
+            load_peer_file(resumed.place, resumed.checkpoint_step, name, only="samplers")["samplers"]
+            for name in resumed.sampler_files
+        ]
+        try:
+            if rank > 0 or not resumed.is_same_shard:  # processes that load one file need different random numbers
+                state["random"] = None
+            return cls(model, optimizer, state=state, samplers=samplers)
+        except _MISFITS as error:
+            raise UserError(
+                f"checkpoint {resumed.checkpoint_step} was saved from a different "
+                f"model or optimizer: {_error_as_one_line(error)}"
+            ) from error
+
+    def restore_rng_and_hook_optimizer(self) -> None:
+        """Restores the random number generators. The optimizer's state moves to the model's device at its next step."""
+        if self._random is not None:
+            set_random_states(self._random)
+        if self._optimizer is not None:
+            self._optimizer.register_step_pre_hook(_make_move_state_hook())
+
+    def register_sampler(self, sampler: PeerSampler) -> None:
+        """Registers the loop's next sampler, and restores its position. Samplers are matched by their order."""
+        number = len(self._samplers)
+        self._samplers.append(sampler)
+        for states in self._sampler_states:
+            if number < len(states):
+                sampler.load_state_dict(states[number])
+
+    def state_dict(
+        self,
+        own: Mapping[str, Any],
+        *,
+        local_step: int,
+        samples: int,
+        counts_samples: bool,
+        kept: Tensor,
+        averaged: Sequence[str],
+        on_optimizer_error: Callable[[str], None] | None = None,
+    ) -> dict[str, Any]:
+        """Returns a copy of the whole state in host memory.
+
+        Args:
+            own: what the loop adds: objects with a `state_dict()`, and plain values.
+            counts_samples: the loop says how many samples it has trained on. Otherwise all count that were sampled.
+            averaged: the names of the model's averaged tensors.
+            on_optimizer_error: gets the reason if the optimizer cannot be saved, which is then left out. An error of
+                the model then becomes a ResourceError, which skips a checkpoint. None: raise both.
+
+        Raises:
+            UserError: a value cannot be loaded again with `weights_only=True`.
+        """
+        is_exact = counts_samples and len(self._samplers) == 1  # the count does not say which sampler it is for
+        return {
+            "local_step": local_step,
+            "samples": samples,
+            "model": self._model_state(may_skip=on_optimizer_error is not None),
+            "optimizer": self._optimizer_state(on_optimizer_error),
+            "optimizer_kind": None if self._optimizer is None else optimizer_signature(self._optimizer),
+            "random": random_states(),
+            "kept": copy_state_to_cpu(kept, check=self.check_memory),
+            "averaged": [*averaged],
+            "samplers": [each.state_dict(seen=each.num_seen if is_exact else None) for each in self._samplers],
+            "own": {name: self._copy_serializable(value, f"checkpoint({name}=...)") for name, value in own.items()},
+        }
+
+    def _model_state(self, *, may_skip: bool) -> Any:
+        try:
+            return self._copy_serializable(self._model, "the model")
+        except Exception as error:  # a user's model may raise anything
+            if not may_skip:
+                raise
+            raise ResourceError(to_safe_line(_error_as_one_line(error))) from error
+
+    def _optimizer_state(self, on_error: Callable[[str], None] | None) -> Any:
+        if self._optimizer is None:
+            return None
+        try:
+            return self._copy_serializable(self._optimizer, "the optimizer")
+        except Exception as error:  # a user's optimizer may raise anything, as ZeroRedundancyOptimizer does
+            if on_error is None or isinstance(error, ResourceError):
+                raise
+            on_error(to_safe_line(_error_as_one_line(error)))
+            return None
+
+    def _copy_serializable(self, value: Any, called: str) -> Any:
+        """Returns a copy that loads without running code. Raises UserError if there is none."""
+        has_state = hasattr(value, "state_dict") and not isinstance(value, type)
+        try:
+            with _RefuseCollectives(called) if distributed.is_initialized() else contextlib.nullcontext():
+                state = value.state_dict() if has_state else value
+            found = copy_state_to_cpu(state, check=self.check_memory)
+        except RecursionError:
+            raise UserError(f"{called} holds itself") from None
+        _check_serializable(found, called)
+        return found
+
+    def _load(self, state: Mapping[str, Any]) -> None:
+        kept, random, local_step = state["kept"], state["random"], state["local_step"]
+        if not isinstance(kept, Tensor) or type(local_step) is not int or local_step < 0:
+            raise ValueError(f"local step {local_step}, and kept a {type(kept).__name__}")
+        if random is not None and random.keys() != random_states().keys():
+            raise ValueError(f"random numbers of {', '.join(random) or 'nothing'}")
+        self._model.load_state_dict(strip_wrapper_prefix(state["model"], self._model))
+        if self._optimizer is not None and state["optimizer"] is not None:
+            _check_same_optimizer(self._optimizer, state["optimizer_kind"], state["optimizer"])
+            self._optimizer.load_state_dict(state["optimizer"])
+        self._random, self.local_step, self.user_state, self.averaging_state = (
+            random,
+            local_step,
+            dict(state["own"]),
+            kept,
+        )
+        self.round = int(state.get("round", -1))
+
+
+class _RefuseCollectives(TorchDispatchMode):
+    """Raises instead of starting a collective. Only rank 0 saves, so it would wait forever."""
+
+    def __init__(self, called: str) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._called = called
+
+    def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if "c10d" in function.namespace:
+            raise UserError(f"the state_dict() of {self._called} needs all ranks, but only rank 0 saves")
+        return function(*args, **(kwargs or {}))
+
+
+def _check_same_optimizer(optimizer: Optimizer, signature: str | None, state: Mapping[str, Any]) -> None:
+    """Raises ValueError with the first difference between an optimizer and a saved one."""
+    if signature is None:
+        return
+    name, saved_name = type(optimizer).__name__, signature.partition(".")[0]
+    if saved_name != name:
+        raise ValueError(f"its optimizer is {saved_name}, and this one {name}")
+    sizes = [len(group["params"]) for group in optimizer.param_groups]
+    saved_sizes = [len(group["params"]) for group in state.get("param_groups", optimizer.param_groups)]
+    if saved_sizes != sizes:
+        raise ValueError(
+            f"the parameter groups of its {name} hold {saved_sizes} tensors, and those of this one {sizes}: "
+            "build the same groups"
+        )
+    if signature != optimizer_signature(optimizer):
+        raise ValueError(
+            f"the parameter groups of its {name} hold other parameters, or in another order: build the same groups"
+        )
+
+
+def _make_move_state_hook() -> Callable[..., None]:
+    """Returns a hook that acts once. It cannot remove itself, because torch iterates over the hooks."""
+    is_first = True
+
+    def hook(optimizer: Optimizer, *_: Any) -> None:
+        nonlocal is_first
+        if is_first:
+            is_first = False
+            move_state_to_parameter_device(optimizer)
+            match_parameter_strides(optimizer)
+
+    return hook
+
+
+def _check_serializable(value: Any, called: str) -> None:
+    if isinstance(value, (Mapping, list)):
+        for each in [*value, *value.values()] if isinstance(value, Mapping) else value:
+            _check_serializable(each, called)
+    elif type(value) not in (*_PLAIN, Tensor):
+        raise UserError(
+            f"{called} holds a {type(value).__name__}, which a checkpoint cannot store: pass objects with a "
+            "state_dict(), tensors, numbers, strings, lists or mappings"
+        )
+
+
+def _error_as_one_line(error: Exception) -> str:
+    return "; ".join(map(str.strip, (str(error) or type(error).__name__).splitlines()))

@@ -1,0 +1,91 @@
+"""What a peer without a driver prints to standard error."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+
+from ray_gossip.config import Config
+from ray_gossip.errors import to_safe_line
+from ray_gossip.events.causes import WHAT_ALONE_MEANS, Code, cause_codes
+from ray_gossip.events.records import OUTCOMES, Notice, Outcome, RoundReport
+from ray_gossip.gossip.members import Roster
+from ray_gossip.gossip.protocols import FinalResult
+from ray_gossip.system.screen import failsafe_stream
+from ray_gossip.telemetry import Observer, format_peers
+
+_LONE_ROUNDS = 5
+HOW_TO_MEET = "give all but the first one initial_peers, the address that it prints"
+NO_STEPS = (
+    "this peer has counted no local step: if its loop trains, pass optimizer= to join, or call peer.step() after each "
+    "step, also after each replay of a CUDA graph"
+)
+
+
+def print_notice(text: str) -> None:
+    print(f"ray_gossip: {to_safe_line(text)}", file=failsafe_stream(sys.stderr), flush=True)
+
+
+class StderrReporter:
+    """Prints who joins and leaves, and the warnings that a driver would derive from the rounds."""
+
+    def __init__(self, config: Config, peer_index: int) -> None:
+        self.has_seen_other_peer = False  # another peer
+        self._index, self._observer = peer_index, Observer(config, peers=[peer_index])
+        self._present: tuple[int, ...] = ()  # the peer indices that were last printed
+        self._num_rounds = 0
+        self._is_with_others = self._has_said_alone = False
+
+    def report_rounds(self, reports: Sequence[RoundReport], roster: Roster | None) -> None:
+        for report in reports:
+            for notice in self._observer.observe(report):
+                if isinstance(notice, Notice):
+                    self.report_notice(notice)
+            is_with_others = report.outcome != "alone" or cause_codes(report.causes) != {Code.NO_OTHERS}
+            if self._is_with_others and not is_with_others:
+                self.notify("no other peer is in the swarm any more: this one trains on alone")
+            self._is_with_others = is_with_others
+            self.has_seen_other_peer |= is_with_others
+        self._num_rounds += len(reports)
+        if not self.has_seen_other_peer and not self._has_said_alone and self._num_rounds >= _LONE_ROUNDS:
+            self._has_said_alone = True
+            self.notify(f"{_LONE_ROUNDS} rounds, and no other peer is here yet; {HOW_TO_MEET}")
+        if roster is not None and roster.present != self._present:
+            self._print_membership_changes(roster.present)
+
+    def notify(self, text: str) -> None:
+        print_notice(text)
+
+    def report_notice(self, notice: Notice) -> None:
+        print_notice(notice.text)
+
+    def _print_membership_changes(self, present: tuple[int, ...]) -> None:
+        before, now = ({*peers} - {self._index} for peers in (self._present, present))
+        for peers, what in ((now - before, "here"), (before - now, "gone")):
+            if peers and now:  # `rounds` says it if all are gone
+                self.notify(f"{format_peers(peers)} {'is' if len(peers) == 1 else 'are'} {what}")
+        self._present = present
+
+
+def exit_messages(final: FinalResult, rounds: Mapping[Outcome, int], *, has_met: bool) -> list[str]:
+    """Returns the last lines to print: the number of rounds by outcome, and what went wrong in the final round."""
+    counted = ", ".join(f"{rounds[outcome]} {outcome}" for outcome in OUTCOMES if rounds.get(outcome))
+    if rounds.get("alone"):
+        counted += f" ({WHAT_ALONE_MEANS})"
+    return [
+        *([f"rounds of this peer: {counted}"] if has_met and counted else []),
+        *_final_round_warnings(final, has_met=has_met),
+    ]
+
+
+def _final_round_warnings(final: FinalResult, *, has_met: bool) -> list[str]:
+    silent = [final.vanished_peers_warning] if final.vanished_peers else []
+    if final.outcome == "averaged":
+        return [*([f"the final average lacks some of the swarm: {final.cause}"] if final.cause else []), *silent]
+    if not (has_met or final.vanished_peers or cause_codes(final.causes) != {Code.NO_OTHERS}):
+        return [f"no other peer was ever here, so that nothing was averaged; {HOW_TO_MEET}"]
+    cause = f" ({final.cause})" if final.cause else ""
+    return [
+        f"no agreement in the end: the final round was {final.outcome}{cause}; the model is this peer's own",
+        *silent,
+    ]

@@ -1,0 +1,152 @@
+"""The part of a peer that talks to the swarm. In a peer of several processes, only rank 0 has it."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from ray_gossip.config import Config
+from ray_gossip.events.records import Outcome, PeerDone, RoundReport
+from ray_gossip.gossip.absence_detection import rejoin_if_absent
+from ray_gossip.gossip.engine import GossipEngine
+from ray_gossip.gossip.network_client import NetworkClient
+from ray_gossip.gossip.protocols import Engine, FinalResult, StateShape
+from ray_gossip.loop.sampler_coordinator import SamplerCoordinator
+from ray_gossip.loop.session import Session
+from ray_gossip.loop.stderr_reporter import StderrReporter
+from ray_gossip.training.drift import DriftCheck
+from ray_gossip.training.model_state import ModelState
+
+
+class SwarmStatus(NamedTuple):
+    """What every rank of a peer knows about its swarm."""
+
+    present: tuple[int, ...]  # indices of the peers that were there in the latest rounds
+    data_peer_indices: tuple[int, ...] | None  # indices of the peers that shard the swarm's data set; None: not known
+    rounds: Counter[Outcome]  # that have ended
+    bytes_sent: int
+    num_sampled: int  # indices that the peer's samplers have yielded
+
+
+class SwarmClient:
+    """Runs the engine of a peer, and passes what happens to the driver or to standard error.
+
+    Args:
+        network: has joined the DHT, and is not open yet.
+        session: None for a script that has called `join` by itself.
+        node: peers with the same node share a machine.
+        data: a digest of the swarm's data set. Empty if the loop brings its own data.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        network: NetworkClient,
+        averaged: ModelState,
+        *,
+        session: Session | None,
+        node: str,
+        data: str = "",
+    ) -> None:
+        network.open(StateShape.from_model_state(averaged), node=node, data=data)
+        self.network, self._session = network, session
+        self.output: Session | StderrReporter = session or StderrReporter(config, network.identity.peer_index)
+        self.gossip_engine = GossipEngine(config, network, network.identity, data=data)
+        self.engine: Engine = self.gossip_engine
+        if config.engine == "hivemind":
+            from ray_gossip.hive.hivemind_engine import HivemindEngine
+
+            self.engine = HivemindEngine(config, self.gossip_engine, network.identity)
+        self.sampler_coordinator: SamplerCoordinator | None = None  # once the loop has a sampler
+        self.drift_check: DriftCheck | None = None  # once the peer has the swarm's model
+        self._rounds, self._bytes_sent = Counter[Outcome](), 0
+
+    def status(self) -> SwarmStatus:
+        roster = self.gossip_engine.roster
+        return SwarmStatus(
+            present=roster.present if roster is not None else (self.gossip_engine.peer_index,),
+            data_peer_indices=self.engine.data_peer_indices,
+            rounds=self._rounds,
+            bytes_sent=self._bytes_sent,
+            num_sampled=self.sampler_coordinator.num_yielded if self.sampler_coordinator is not None else 0,
+        )
+
+    def after_step(self, local_step: int) -> tuple[int, list[RoundReport]]:
+        """Begins a round if one is due, and applies the result of one that has ended.
+
+        Returns:
+            The local step at which the peer goes on, which is the swarm's after a long absence, and the rounds that
+            have ended.
+
+        Raises:
+            StopRequested: the driver has asked the loop to end.
+        """
+        if self._session is not None:
+            self._session.raise_if_stopping()
+            if self._session.is_report_due():
+                self._report_progress(self._session)
+        if self.sampler_coordinator is not None:
+            self.sampler_coordinator.exchange_progress_if_due()
+        reports = self.engine.after_step(local_step)
+        local_step = rejoin_if_absent(self.engine, local_step, reports)
+        self.forward_reports(reports)
+        self.warn_of_drift(only_if_due=True)
+        # The sketches are for the driver: a loop that keeps its reports would keep 16 KB of each.
+        return local_step, [replace(report, sketch_before=(), sketch_after=()) for report in reports]
+
+    def restore_from_peer(self, local_step: int, why: str) -> None:
+        """Takes over the model of another peer, because this one has diverged. Raises DivergedError."""
+        self.forward_reports(self.engine.restore_from_peer(local_step, why))
+
+    def finish_round(self, local_step: int, *, within_s: float = math.inf) -> None:
+        """Waits for the round in flight and applies its result. For after the last local step."""
+        if self._session is not None:
+            self._report_progress(self._session)
+        self.forward_reports(self.engine.finish_round(local_step, within_s=within_s))
+
+    def wait_for_driver_peers(self, local_step: int) -> None:
+        """Waits until the driver says that all its peers are done, and saves this peer when it saves them.
+
+        Raises:
+            StopRequested: the driver has asked the loop to end.
+        """
+        if (session := self._session) is None:
+            return
+        session.queue_records(PeerDone(peer_index=session.peer_index, wall_time=time.time(), local_step=local_step))
+        session.last_step = local_step
+        for _ in self.engine.wait_for_driver_peers(local_step, session.may_finish):
+            self.forward_reports()
+            session.queue_records(*self.engine.take_external_records())
+            session.checkpoint_while_waiting()
+        self.forward_reports()
+        session.checkpoint_while_waiting()
+
+    def run_final_rounds(self, local_step: int) -> FinalResult:
+        """Runs the final round, in which all peers average."""
+        self.warn_of_drift()
+        final = self.engine.run_final_rounds(local_step)
+        self._bytes_sent += final.bytes_sent
+        self.forward_reports(final.reports)
+        return final
+
+    def forward_reports(self, reports: Sequence[RoundReport] = ()) -> None:
+        """Counts these rounds, and passes them and the engine's notices to the output."""
+        self._rounds.update(report.outcome for report in reports)
+        self._bytes_sent += sum(report.bytes_sent for report in reports)
+        self.output.report_rounds(reports, self.gossip_engine.roster)
+        while self.engine.notices:
+            self.output.report_notice(self.engine.notices.pop(0))
+
+    def warn_of_drift(self, *, only_if_due: bool = False) -> None:
+        """Warns of tensors that training has changed although they are not averaged."""
+        if self.drift_check is not None:
+            for text in self.drift_check.find_drift_if_due() if only_if_due else self.drift_check.find_drift():
+                self.output.notify(text)
+
+    def _report_progress(self, session: Session) -> None:
+        session.report_progress()
+        session.queue_records(*self.engine.take_external_records())

@@ -1,0 +1,97 @@
+"""Linux system calls: memfd_create and pidfd_open with fallbacks, the parent-death signal, and a machine's ids.
+
+Pythons built for old C libraries, such as conda's, lack the first two.
+Kernels before 5.3, such as RHEL 8's, lack pidfd_open.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import threading
+import time
+from pathlib import Path
+from typing import Any
+
+_CLOSE_ON_EXEC = 1  # MFD_CLOEXEC
+_PIDFD_OPEN = 434  # the same syscall number on every architecture
+_PR_SET_PDEATHSIG = 1  # linux/prctl.h
+_POLL_S = 0.2
+
+
+def machine_id() -> str:
+    """Returns an id that all processes on this machine share, across containers and Ray nodes."""
+    return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+
+
+def pid_namespace() -> int:
+    """Returns the id of the namespace in which process ids are valid. Each container usually has its own."""
+    return Path("/proc/self/ns/pid").stat().st_ino
+
+
+def create_memfd(name: str) -> int:
+    """Returns a descriptor of anonymous memory, which is freed with its last descriptor. Raises OSError."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name)
+    library = _c_library()
+    return _check_syscall_result(library.memfd_create(name.encode(), _CLOSE_ON_EXEC))
+
+
+def open_pidfd(pid: int) -> int:
+    """Returns a pidfd, which becomes readable when the process ends. Raises ProcessLookupError or another OSError."""
+    if hasattr(os, "pidfd_open"):
+        return os.pidfd_open(pid)
+    return _check_syscall_result(_c_library().syscall(_PIDFD_OPEN, pid, 0))
+
+
+def open_process_exit_fd(pid: int) -> int:
+    """Like `open_pidfd`, but falls back to a pipe and a polling thread on kernels without pidfd_open."""
+    try:
+        return open_pidfd(pid)
+    except OSError as error:
+        if error.errno != errno.ENOSYS:
+            raise
+    if not Path(f"/proc/{pid}").exists():
+        raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH))
+    started = _process_start_time(pid)
+    ended, write_end = os.pipe()
+
+    def watch() -> None:
+        while started is not None and _process_start_time(pid) == started:
+            time.sleep(_POLL_S)
+        with contextlib.suppress(OSError):  # the reader has closed its end
+            os.write(write_end, b".")  # closing is not enough, because forked children hold this end too
+        os.close(write_end)
+
+    threading.Thread(target=watch, name=f"end of {pid}", daemon=True).start()
+    return ended
+
+
+def signal_on_parent_death(number: int) -> None:
+    """Makes the kernel send this signal to this process when the thread that started it ends, even by SIGKILL."""
+    _c_library().prctl(_PR_SET_PDEATHSIG, number)
+
+
+def _process_start_time(pid: int) -> str | None:
+    """Returns the start time, which tells a process from a later one with the same id, or None if it has ended."""
+    try:
+        state, *fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    except OSError:
+        return None
+    return None if state in "ZX" else fields[18]
+
+
+def _c_library() -> Any:
+    import ctypes
+
+    return ctypes.CDLL(None, use_errno=True)
+
+
+def _check_syscall_result(descriptor: int) -> int:
+    import ctypes
+
+    if descriptor < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return descriptor

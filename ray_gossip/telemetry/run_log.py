@@ -1,0 +1,366 @@
+"""Writes the files of a run. Only the driver writes them, and they are readable at any time."""
+
+from __future__ import annotations
+
+import dataclasses
+import io
+import itertools
+import json
+import logging
+import math
+import os
+import socket
+import struct
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Any
+
+from ray_gossip.config import dump
+from ray_gossip.errors import SwarmError, mask_text
+from ray_gossip.events.records import Notice, PeerLost, PeerStarted, Record, to_json
+from ray_gossip.system.storage import AppendOnlyFile, open_atomic
+from ray_gossip.telemetry.curves import (
+    CurveBuilder,
+    ScalarPoint,
+    config_text_panel,
+    custom_scalars_layout,
+    summary_text_panel,
+)
+from ray_gossip.telemetry.observer import Observer
+from ray_gossip.telemetry.summary import Summary, summarize
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+_NUMBERS = itertools.count()  # numbers the event files, because TensorBoard reads them in the order of their names
+
+
+class EventFile:
+    """A TensorBoard event file. TensorBoard's own writer uses a thread that dies for good when the disk is full.
+
+    Args:
+        folder: created if missing; TensorBoard shows it as a run. Raises OSError if that fails.
+        kept_until: makes TensorBoard discard the points after this step in the folder's earlier files.
+    """
+
+    def __init__(self, folder: Path, *, kept_until: int | None = None) -> None:
+        from tensorboard.compat.proto.event_pb2 import Event, SessionLog
+        from tensorboard.summary.writer.record_writer import RecordWriter
+
+        folder.mkdir(parents=True, exist_ok=True)
+        now = time.time()
+        name = f"events.out.tfevents.{now:010.0f}.{socket.gethostname()}.{os.getpid()}.{next(_NUMBERS):06}"
+        self._journal = AppendOnlyFile(folder / name)
+        self._records = RecordWriter(self._journal)
+        self._has_header = False
+        self._header = [Event(wall_time=now, file_version="brain.Event:2")]
+        if kept_until is not None:
+            session = SessionLog(status=SessionLog.START)
+            self._header.append(Event(wall_time=now, step=kept_until + 1, session_log=session))
+
+    def add(self, value: Any, *, step: int, wall_time: float) -> None:
+        """Appends a `Summary.Value`. If it raises OSError, nothing of the value was written."""
+        from tensorboard.compat.proto.event_pb2 import Event
+        from tensorboard.compat.proto.summary_pb2 import Summary
+
+        if not self._has_header:
+            for header in self._header:
+                self._records.write(header.SerializeToString())
+            self._has_header = True
+        event = Event(wall_time=wall_time, step=step, summary=Summary(value=[value]))
+        self._records.write(event.SerializeToString())
+
+    def close(self) -> None:
+        self._journal.close()
+
+
+logging.getLogger("matplotlib").setLevel(logging.ERROR)  # it would warn about a read-only home folder
+
+
+def plot_pair_counts(pair_counts: Mapping[tuple[int, int], int], peers: Sequence[int]) -> bytes:
+    """Returns a PNG that shows how often each pair of peers averaged together.
+
+    Args:
+        meetings: (peer_index, groupmate's peer_index) -> rounds averaged together.
+        peers: the peer indices, in the order of rows and columns.
+    """
+    from matplotlib.figure import Figure
+
+    counts = [[pair_counts.get((row, column), 0) for column in peers] for row in peers]
+    figure = Figure(figsize=(5.0, 4.2), dpi=100, layout="constrained")
+    axes = figure.subplots()
+    image = axes.imshow(counts, cmap="viridis", vmin=0)
+    figure.colorbar(image, ax=axes, label="rounds averaged together")
+    axes.set_title("Who averaged with whom")
+    axes.set_xlabel("groupmate")
+    axes.set_ylabel("peer")
+    if len(peers) <= 32:
+        axes.set_xticks(range(len(peers)), [str(peer) for peer in peers])
+        axes.set_yticks(range(len(peers)), [str(peer) for peer in peers])
+    if len(peers) <= 16:
+        middle = max(map(max, counts), default=0) / 2
+        for row, values in enumerate(counts):
+            for column, count in enumerate(values):
+                if row != column:
+                    axes.text(column, row, str(count), ha="center", va="center", color="wk"[count > middle], size=8)
+    return figure_to_png(figure)
+
+
+def plot_class_counts(counts: Mapping[int, Sequence[int]]) -> bytes:
+    """Returns a PNG that shows how many samples of each class are in each peer's shard.
+
+    Args:
+        counts: peer_index -> samples of each class, [num_classes].
+    """
+    from matplotlib.figure import Figure
+
+    peers = sorted(counts)
+    rows = [list(counts[peer]) for peer in peers]
+    figure = Figure(figsize=(6.5, max(2.0, min(8.0, 1.2 + 0.25 * len(peers)))), dpi=100, layout="constrained")
+    axes = figure.subplots()
+    image = axes.imshow(rows, cmap="viridis", vmin=0, aspect="auto", interpolation="nearest")
+    figure.colorbar(image, ax=axes, label="samples")
+    axes.set_title("Classes in the peers' shards")
+    axes.set_xlabel("class")
+    axes.set_ylabel("peer")
+    if len(peers) <= 32:
+        axes.set_yticks(range(len(peers)), [str(peer) for peer in peers])
+    if len(rows[0]) <= 20:
+        axes.set_xticks(range(len(rows[0])))
+    return figure_to_png(figure)
+
+
+def figure_to_png(figure: Figure) -> bytes:
+    """Renders a figure as a PNG."""
+    buffer = io.BytesIO()
+    figure.savefig(buffer, format="png")
+    return buffer.getvalue()
+
+
+# The files that a run overwrites in its folder.
+RUN_FILES = ("events.jsonl", "config.yaml", "summary.json", "model.pt")
+
+_KEEP_ALL: Mapping[str, int] = {}
+_BEAT_S = 5.0
+_PICTURE_S = 30.0  # the minimum time between two images of who met whom; each takes 0.1 s and 15 KB
+_PICTURE_SHARE = 0.05  # the same, as a fraction of the run's duration so far
+
+
+class RunLog:
+    """Passes records to an observer, and writes the results to a run's folder.
+
+    Use it as a context manager: entering creates the folder, and exiting closes all files. A record is in
+    `events.jsonl` when `write` returns, even if the driver is killed afterwards. While the disk is full, records are
+    dropped with a single notice, and the run continues.
+
+    Args:
+        run_dir: created if missing. A resumed run appends to its files.
+        started_at: the Unix time from which the summary's durations count. Default: now.
+        kept_until: for a resumed run, the last valid step of each TensorBoard folder. Later points are discarded.
+    """
+
+    def __init__(
+        self,
+        run_dir: Path,
+        observer: Observer,
+        *,
+        run_id: str,
+        started_at: float | None = None,
+        kept_until: Mapping[str, int] = _KEEP_ALL,
+    ) -> None:
+        self.run_dir, self.run_id = run_dir, run_id
+        self._observer, self._state, self._config = observer, observer.state, observer.config
+        self._last_valid_steps = kept_until
+        self._started_at = time.time() if started_at is None else started_at
+        self._curves = CurveBuilder(self._state)
+        self._event_files: dict[str, EventFile] = {}  # by the name of the TensorBoard run
+        self._opened_at = self._pair_image_added_at = self._heartbeat_at = time.monotonic()
+        self._has_class_count_image = self._is_drawing = False
+        self._files = ExitStack()
+        self._events: AppendOnlyFile
+        self._has_warned_of_disk = self._is_closed = False
+
+    def __enter__(self) -> RunLog:
+        with _reraise_as_swarm_error(self.run_dir):
+            self.run_dir.mkdir(parents=True, exist_ok=True)
+            (self.run_dir / "summary.json").unlink(missing_ok=True)  # a resumed run no longer counts as ended
+        self.save_file("config.yaml", dump(self._config).encode())
+        with _reraise_as_swarm_error(self.run_dir / "events.jsonl"):
+            self._events = AppendOnlyFile(self.run_dir / "events.jsonl")
+        self._files.callback(self._events.close)
+        self._add_panels(custom_scalars_layout(self._config), config_text_panel(self._config))
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with self._files:
+            self._add_pair_count_image()
+        self._is_closed = True
+
+    def write(self, record: Record) -> None:
+        """Passes a record to the observer, and writes the result to `events.jsonl` and TensorBoard."""
+        self._append_records(self._observer.observe(_without_secrets(record)))
+        now = time.monotonic()
+        if now - self._pair_image_added_at > max(_PICTURE_S, _PICTURE_SHARE * (now - self._opened_at)):
+            self._add_pair_count_image()
+        if isinstance(record, (PeerStarted, PeerLost)) and not self._has_class_count_image:
+            self._add_class_count_image()
+
+    def heartbeat(self) -> None:
+        """Touches `events.jsonl`, so that `ray-gossip status` can tell an idle driver from a dead one."""
+        if time.monotonic() - self._heartbeat_at > _BEAT_S:
+            self._heartbeat_at = time.monotonic()
+            with self._tolerate_full_disk():
+                os.utime(self.run_dir / "events.jsonl")
+
+    def rewind_curves(self, kept_until: Mapping[str, int]) -> None:
+        """Discards the points after these steps from TensorBoard, because all peers restart from a checkpoint."""
+        for file in self._event_files.values():
+            file.close()
+        self._event_files.clear()
+        self._last_valid_steps, self._curves = kept_until, CurveBuilder(self._state)
+
+    def _append_records(self, records: Iterable[Record]) -> None:
+        for each in records:
+            points = list(self._curves.points_for_record(each))
+            with self._tolerate_full_disk():
+                self._events.write(f"{dump_json(to_json(each))}\n".encode(errors=_ESCAPED))
+                for point in points:
+                    self._add_point(point)
+
+    def write_summary(self, *, model: Path | None = None) -> Summary:
+        """Logs the warnings about the end of the run, writes `summary.json`, and returns its content.
+
+        Args:
+            model: where the averaged model was saved, if it was.
+
+        Raises:
+            SwarmError: the file cannot be written.
+        """
+        self._append_records(self._observer.check_run_end(is_saved=model is not None))
+        summary = summarize(
+            self._state,
+            run_id=self.run_id,
+            engine=self._config.engine,
+            started_at=self._started_at,
+            ended_at=time.time(),
+            run_dir=self.run_dir,
+            model=model,
+            recovery=self._observer.recovery_report(),
+        )
+        text = dump_json(summary, indent=2)
+        self.save_file("summary.json", f"{text}\n".encode(errors=_ESCAPED))
+        written: Summary = json.loads(text)
+        if not self._is_closed:
+            self._add_panels(summary_text_panel(written))
+        return written
+
+    def save_file(self, name: str, content: bytes | Iterable[bytes]) -> Path:
+        """Writes a file into the run's folder atomically, and returns its path.
+
+        Raises:
+            SwarmError: the file cannot be written.
+        """
+        with self.open_atomic(name) as file:
+            file.writelines([content] if isinstance(content, bytes) else content)
+        return self.run_dir / name
+
+    @contextmanager
+    def open_atomic(self, name: str) -> Iterator[IO[bytes]]:
+        """Opens a file in the run's folder, which appears only if the block succeeds. Raises like `save_file`."""
+        with _reraise_as_swarm_error(self.run_dir / name), open_atomic(str(self.run_dir), name) as file:
+            yield file
+
+    @contextmanager
+    def _tolerate_full_disk(self) -> Iterator[None]:
+        """Turns write errors into a single notice, because lost curves and events should not end the run."""
+        try:
+            yield
+        except OSError as error:
+            if not self._has_warned_of_disk:
+                self._has_warned_of_disk = True
+                text = (
+                    f"cannot write to {self.run_dir}: {error.strerror}; the run goes on, and what does not fit is lost"
+                )
+                self._state.apply_record(Notice.create(text))
+
+    def _add_panels(self, *values: Any) -> None:
+        """Adds text or layout values to the swarm's TensorBoard run."""
+        step = self._state.last_round.local_step if self._state.last_round else 0
+        with self._tolerate_full_disk():
+            for value in values:
+                self._add_value("swarm", value, step=step, wall_time=time.time())
+
+    def _add_point(self, point: ScalarPoint) -> None:
+        from tensorboard.compat.proto.summary_pb2 import Summary
+
+        value = Summary.Value(tag=point.tag, simple_value=point.value)
+        self._add_value(point.run, value, step=point.step, wall_time=point.wall_time)
+
+    def _add_pair_count_image(self) -> None:
+        """Adds an image of who has averaged with whom so far."""
+        self._pair_image_added_at = time.monotonic()
+        if self._state.pair_counts and not self._is_drawing:
+            self._is_drawing = True  # stays set after an interrupt, which may leave matplotlib half imported
+            png = plot_pair_counts(
+                self._state.pair_counts, sorted({peer for pair in self._state.pair_counts for peer in pair})
+            )
+            self._is_drawing = False
+            last_round = self._state.last_round
+            self._add_image("swarm/who_met_whom", png, step=last_round.local_step if last_round else 0)
+
+    def _add_class_count_image(self) -> None:
+        """Adds an image of the classes in each shard, once every peer has started or is lost."""
+        peers = self._state.peers.values()
+        if all(peer.started or peer.lost for peer in peers):
+            self._has_class_count_image = True
+            counts = {peer.peer_index: peer.started.class_counts for peer in peers if peer.started}
+            counts = {peer_index: classes for peer_index, classes in counts.items() if classes}
+            if counts:
+                self._add_image("swarm/classes_of_peers", plot_class_counts(counts), step=0)
+
+    def _add_image(self, tag: str, png: bytes, *, step: int) -> None:
+        from tensorboard.compat.proto.summary_pb2 import Summary
+
+        width, height = struct.unpack(">II", png[16:24])  # from the PNG header
+        image = Summary.Image(height=height, width=width, colorspace=4, encoded_image_string=png)
+        with self._tolerate_full_disk():
+            self._add_value("swarm", Summary.Value(tag=tag, image=image), step=step, wall_time=time.time())
+
+    def _add_value(self, run: str, value: Any, *, step: int, wall_time: float) -> None:
+        if run not in self._event_files:
+            self._event_files[run] = EventFile(self.run_dir / run, kept_until=self._last_valid_steps.get(run))
+            self._files.callback(self._event_files[run].close)
+        self._event_files[run].add(value, step=step, wall_time=wall_time)
+
+
+def _without_secrets(record: Record) -> Record:
+    """Masks the secrets in a record's sentences, which may quote a URI or an exception of user code."""
+    texts = {name: mask_text(text) for name in ("text", "cause", "final_cause") if (text := getattr(record, name, ""))}
+    changes: dict[str, Any] = {name: text for name, text in texts.items() if text != getattr(record, name)}
+    return dataclasses.replace(record, **changes) if changes else record
+
+
+_ESCAPED = "backslashreplace"  # writes undecodable bytes of a path as JSON escapes, such as \\udc80
+
+
+@contextmanager
+def _reraise_as_swarm_error(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise SwarmError(f"cannot write {path}: {error.strerror}") from error
+
+
+def dump_json(value: Any, *, indent: int | None = None) -> str:
+    """Returns strictly valid JSON, in which nan and infinity become null."""
+    return json.dumps(_replace_non_finite(value), indent=indent, allow_nan=False, ensure_ascii=False)
+
+
+def _replace_non_finite(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: _replace_non_finite(each) for key, each in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [_replace_non_finite(each) for each in value]
+    return None if isinstance(value, float) and not math.isfinite(value) else value

@@ -1,0 +1,170 @@
+"""Decides whether a symptom of rounds is a problem or bad luck.
+
+The swarm has a problem when more than 80 % of its peers' last 5 rounds show the symptom, or more than half of their
+last 20. It is resolved when at most 20 % of the last 5 do, and counting then starts again. A single peer has a problem
+when all of its last 8 rounds show the symptom, or 5 if the cause is permanent.
+
+If one round in five is unlucky, a pair of peers gets a false warning once in some thousand rounds, a single peer once
+in 400,000, and larger swarms almost never.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Iterable
+from statistics import fmean
+from typing import NamedTuple
+
+from ray_gossip.events.records import RoundReport
+from ray_gossip.text import format_count
+
+SHORT_WINDOW, LONG_WINDOW = 5, 20  # rounds
+IN_A_ROW = 8  # rounds of one peer
+_MIN_WINDOW_S = 3.0  # however fast the rounds are, because the driver needs up to 2 s to notice a dead peer
+_MIN_LONG_WINDOW_S = LONG_WINDOW / SHORT_WINDOW * _MIN_WINDOW_S
+_SHORT_LIMIT, _LONG_LIMIT, _RESOLVED_LIMIT = 0.8, 0.5, 0.2  # fractions of bad rounds
+_NUM_LATEST = 20  # bad rounds whose most common cause is reported at the end
+
+
+class _Round(NamedTuple):
+    report: RoundReport
+    is_bad: bool
+
+
+class SymptomTally:
+    """The latest rounds of each peer, and whether each had a given symptom."""
+
+    def __init__(self) -> None:
+        self._by_peer: dict[int, deque[_Round]] = {}
+        self._first_at: float | None = None  # when the first round was reported
+        self._failing_peers: set[int] = set()
+        self._swarm_window = 0  # the window in which the whole swarm showed the problem; 0 if it has none
+
+    def add(self, report: RoundReport, *, is_bad: bool, in_a_row: int = IN_A_ROW) -> None:
+        """Adds a round.
+
+        Args:
+            is_bad: whether the round has the symptom.
+            in_a_row: how many consecutive bad rounds of one peer are a problem.
+        """
+        now, peer = report.wall_time, report.peer_index
+        self._first_at = now if self._first_at is None else self._first_at
+        history = self._by_peer.setdefault(peer, deque())
+        history.append(_Round(report, is_bad))
+        while len(history) > LONG_WINDOW and now - history[0].report.wall_time > _MIN_LONG_WINDOW_S:
+            history.popleft()
+        if not is_bad:
+            self._failing_peers.discard(peer)
+        if now - self._first_at < _MIN_WINDOW_S:
+            return
+        if is_bad:
+            self._swarm_window = self._swarm_window or self._failing_window_length()
+            if len(history) >= in_a_row and all(each.is_bad for each in _recent_rounds(history, in_a_row)):
+                self._failing_peers.add(peer)
+        elif self._swarm_window and self._bad_fraction(SHORT_WINDOW) <= _RESOLVED_LIMIT:
+            self._swarm_window = 0
+            self._by_peer.clear()  # otherwise the old rounds would trigger the warning again
+            self._failing_peers.clear()  # a peer that still fails is found again by its next rounds
+
+    def forget_peer(self, peer_index: int) -> None:
+        """Drops the rounds of a peer that is gone or has restarted."""
+        self._by_peer.pop(peer_index, None)
+        self._failing_peers.discard(peer_index)
+
+    @property
+    def has_problem(self) -> bool:
+        return self._swarm_window > 0 or bool(self._failing_peers)
+
+    @property
+    def bad_rounds(self) -> list[RoundReport]:
+        """The latest rounds with the symptom, oldest first."""
+        reports = [each.report for each in self._affected_rounds() if each.is_bad]
+        return sorted(reports, key=lambda report: (report.wall_time, report.round))
+
+    @property
+    def warning_prefix(self) -> str:
+        """The start of a warning, such as "8 of the last 8 rounds of peer 3"."""
+        history = self._affected_rounds()
+        num_bad = sum(each.is_bad for each in history)
+        peers = format_peers({each.report.peer_index for each in history})
+        return f"{num_bad} of the last {format_count(len(history), 'round')} of {peers}"
+
+    def _affected_rounds(self) -> list[_Round]:
+        """Returns the latest rounds of the peers that have the problem."""
+        peers = self._by_peer.keys() if self._swarm_window else self._failing_peers
+        rounds = self._swarm_window or IN_A_ROW
+        return [each for peer in peers for each in _recent_rounds(self._by_peer[peer], rounds)]
+
+    def _failing_window_length(self) -> int:
+        """Returns the length of the window in which the swarm has too many bad rounds, or 0."""
+        if self._bad_fraction(SHORT_WINDOW) > _SHORT_LIMIT:
+            return SHORT_WINDOW
+        return LONG_WINDOW if self._bad_fraction(LONG_WINDOW) > _LONG_LIMIT else 0
+
+    def _bad_fraction(self, rounds: int) -> float:
+        """Returns the fraction of bad rounds in a window, or a neutral value until most peers have filled it."""
+        windows = [_recent_rounds(history, rounds) for history in self._by_peer.values() if len(history) >= rounds]
+        if 2 * len(windows) <= len(self._by_peer):
+            return 0.0 if rounds > SHORT_WINDOW else 0.5
+        return fmean(each.is_bad for window in windows for each in window)
+
+
+class RoundTotals:
+    """All rounds of a run that should have averaged, counted for each peer."""
+
+    def __init__(self) -> None:
+        self._by_peer: Counter[int] = Counter()
+        self._bad_by_peer: Counter[int] = Counter()
+        self._is_last_round_bad: dict[int, bool] = {}  # for each live peer, whether its last round did not average
+        self.first_bad_round = -1  # number of the first round that did not average
+        self.latest_bad_reports = deque[RoundReport](maxlen=_NUM_LATEST)
+
+    def add(self, report: RoundReport, *, is_bad: bool) -> None:
+        self._by_peer[report.peer_index] += 1
+        self._is_last_round_bad[report.peer_index] = is_bad
+        if is_bad:
+            self.first_bad_round = self.first_bad_round if self._bad_by_peer else report.round
+            self._bad_by_peer[report.peer_index] += 1
+            self.latest_bad_reports.append(report)
+
+    def forget_last_outcome(self, peer_index: int) -> None:
+        """Drops the last outcome of a peer that is gone or has restarted. Its rounds still count."""
+        self._is_last_round_bad.pop(peer_index, None)
+
+    @property
+    def num_bad(self) -> int:
+        return self._bad_by_peer.total()
+
+    @property
+    def is_mostly_bad(self) -> bool:
+        return 2 * self.num_bad > self._by_peer.total()
+
+    @property
+    def has_mostly_bad_last_rounds(self) -> bool:
+        """Whether the last round of most peers did not average."""
+        return 2 * sum(self._is_last_round_bad.values()) > len(self._is_last_round_bad)
+
+    @property
+    def warning_prefix(self) -> str:
+        """The start of a warning: how many rounds did not average, and the peers that account for most of them."""
+        failing = [peer for peer, num_bad in self._bad_by_peer.items() if 2 * num_bad > self._by_peer[peer]]
+        is_theirs = (
+            len(failing) < len(self._by_peer) and 2 * sum(self._bad_by_peer[peer] for peer in failing) > self.num_bad
+        )
+        whose = f", most of them of {format_peers(failing)}" if is_theirs else ""
+        return f"{self.num_bad} of the {self._by_peer.total()} rounds that should have averaged did not{whose}"
+
+
+def _recent_rounds(history: deque[_Round], rounds: int) -> list[_Round]:
+    """Returns the last `rounds` rounds, or all rounds of the last few seconds if those are more."""
+    shortest_s = rounds / SHORT_WINDOW * _MIN_WINDOW_S if rounds > IN_A_ROW else _MIN_WINDOW_S
+    since = history[-1].report.wall_time - shortest_s
+    return [each for i, each in enumerate(history) if i >= len(history) - rounds or each.report.wall_time > since]
+
+
+def format_peers(indices: Iterable[int]) -> str:
+    """Returns "peers 1, 3" for a few peers, and "12 peers" for many."""
+    named = sorted(indices)
+    if len(named) > 4:
+        return f"{len(named)} peers"
+    return f"peer{'s' if len(named) > 1 else ''} {', '.join(map(str, named))}"

@@ -1,0 +1,141 @@
+"""Saves and loads a trainer: checkpoints, which resume bit for bit, snapshots, and the final model."""
+
+from __future__ import annotations
+
+import io
+import os
+import random
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from ray_gossip.checkpoints.writer import ResumeSource
+from ray_gossip.errors import ConfigError
+from ray_gossip.system.tensor_memory import copy_state_to_cpu
+from ray_gossip.system.usage import check_memory_for_copy
+from ray_gossip.training.device import gpu_random_states, set_gpu_random_states
+from ray_gossip.training.optimizer_state import match_parameter_strides
+from ray_gossip.training.trainer import Trainer
+
+_PIECE_BYTES = 2**26
+
+
+def serialize_in_chunks(state: Mapping[str, Any]) -> Iterator[bytes]:
+    """Yields the output of `torch.save` piece by piece, because a large model may not fit into memory twice.
+
+    Raises:
+        Exception: whatever `torch.save` raises. The pieces so far are useless then.
+    """
+    reading, writing = os.pipe()
+    errors = list[Exception]()
+
+    def save() -> None:
+        try:
+            with os.fdopen(writing, "wb") as file:
+                torch.save(state, file)
+        except Exception as error:
+            errors.append(error)
+
+    thread = threading.Thread(target=save, name="packing", daemon=True)
+    thread.start()
+    with os.fdopen(reading, "rb") as file:
+        while piece := file.read(_PIECE_BYTES):
+            yield piece
+    thread.join()
+    for error in errors:
+        raise error
+
+
+def checkpoint_state(trainer: Trainer, *, kept: Tensor) -> dict[str, Any]:
+    """Returns a copy of the trainer's state in host memory. Call it between two local steps.
+
+    Args:
+        kept: the reference parameters and the outer momentum.
+
+    Raises:
+        ResourceError: this machine has too little memory for it.
+    """
+    with trainer.optimizer_eval_mode():
+        state: dict[str, Any] = copy_state_to_cpu(trainer.state_dict() | {"kept": kept}, check=check_memory_for_copy)
+    names = trainer.averaged.averaged_names()
+    return state | {
+        "position": trainer.batches.samples,
+        "seed": trainer.batches.seed,
+        "random": random_states(),
+        "averaged": names,
+    }
+
+
+def load_checkpoint(
+    trainer: Trainer, state: Mapping[str, Any], resumed: ResumeSource, *, sharded_among: Sequence[int]
+) -> None:
+    """Loads a result of `checkpoint_state` before the first local step. Keeps this config's hyperparameters.
+
+    Args:
+        sharded_among: the peers that shard the data now. If they are the same, the epoch goes on where it was.
+
+    Raises:
+        ConfigError: the state belongs to another model or optimizer.
+    """
+    try:
+        is_same_shard = resumed.is_same_shard and state["dealt_to"] == list(sharded_among)
+        trainer.load_state_dict(
+            {**state, "samples": resumed.samples, "position": state["position"] if is_same_shard else 0}
+        )
+        match_parameter_strides(trainer.optimizer)
+        if is_same_shard and trainer.ranks.rank == 0:  # processes that load one file need different random numbers
+            set_random_states(state["random"])
+    except (RuntimeError, ValueError, KeyError, TypeError) as error:
+        why = "; ".join(map(str.strip, str(error).splitlines()))
+        raise ConfigError(
+            f"checkpoint {resumed.checkpoint_step} was saved from a different model or optimizer: {why}"
+        ) from error
+
+
+def serialize_snapshot(trainer: Trainer, **more: Any) -> bytes:
+    """Serializes the trainer's state and further values. Call it between two local steps."""
+    buffer = io.BytesIO()
+    with trainer.optimizer_eval_mode():
+        torch.save(trainer.state_dict() | more, buffer)
+    return buffer.getvalue()
+
+
+def load_snapshot(trainer: Trainer, snapshot: bytes) -> dict[str, Any]:
+    """Loads a result of `serialize_snapshot` before the first local step, and returns its contents."""
+    found: dict[str, Any] = torch.load(io.BytesIO(snapshot), map_location="cpu", weights_only=True)
+    trainer.load_state_dict(found)
+    return found
+
+
+def seed_random_numbers(*entropy: int, rank: int = 0) -> None:
+    """Seeds the generators of torch, numpy and Python from these numbers, differently for each rank."""
+    of_torch, of_numpy, of_python = np.random.SeedSequence(entropy).generate_state(3 * (rank + 1))[-3:]
+    torch.manual_seed(int(of_torch))
+    np.random.seed(of_numpy)
+    random.seed(int(of_python))
+
+
+def random_states() -> dict[str, Any]:
+    """Returns the states of the generators of torch, its GPUs (if they are in use), numpy and Python."""
+    legacy: Any = np.random.get_state(legacy=True)
+    kind, keys, position, has_gauss, gauss = legacy
+    version, numbers, next_gauss = random.getstate()
+    return {
+        "torch": torch.get_rng_state(),
+        **gpu_random_states(),
+        "numpy": [kind, torch.from_numpy(keys.astype(np.int64)), position, has_gauss, gauss],
+        "python": [version, list(numbers), next_gauss],
+    }
+
+
+def set_random_states(found: Mapping[str, Any]) -> None:
+    torch.set_rng_state(found["torch"])
+    set_gpu_random_states(found)
+    kind, keys, position, has_gauss, gauss = found["numpy"]
+    np.random.set_state((kind, keys.numpy().astype(np.uint32), position, has_gauss, gauss))
+    version, numbers, next_gauss = found["python"]
+    random.setstate((version, tuple(numbers), next_gauss))

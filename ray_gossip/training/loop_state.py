@@ -1,0 +1,167 @@
+"""A model and its optimizer, as the engine reads and changes them."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from ray_gossip.system.tensor_memory import is_plain, join_sparse, split_sparse
+from ray_gossip.training.device import synchronize
+from ray_gossip.training.eval_mode import optimizer_eval_mode
+from ray_gossip.training.model_state import ModelState
+from ray_gossip.training.named_tensors import iter_named_tensors
+from ray_gossip.training.optimizer_state import (
+    flatten_optimizer_state,
+    has_state,
+    load_flattened_state,
+    reset_optimizer_state,
+)
+from ray_gossip.training.ranks import RankGroup
+
+
+class _Changed(NamedTuple):
+    """What has changed in one rank besides the averaged tensors."""
+
+    rest: bool = False
+    optimizer: bool = False
+
+
+class _Outline(NamedTuple):
+    """What a rank needs to know to receive a tensor."""
+
+    shape: torch.Size
+    dtype: torch.dtype
+    is_cpu: bool
+
+    @classmethod
+    def of(cls, tensor: Tensor) -> _Outline:
+        return cls(tensor.shape, tensor.dtype, tensor.is_cpu)
+
+
+class LoopState:
+    """Implements the engine's `TrainingState` for a torch model, and repeats each change in the peer's other ranks.
+
+    Args:
+        averaged: the tensors of the model that are averaged.
+        optimizer: None if the loop keeps it to itself.
+    """
+
+    def __init__(
+        self, model: nn.Module, averaged: ModelState, optimizer: Optimizer | None = None, ranks: RankGroup | None = None
+    ) -> None:
+        self.model, self.averaged, self.ranks = model, averaged, ranks or RankGroup()
+        self.optimizer: Any = optimizer  # engine=hivemind replaces it by a wrapper
+        self._own_optimizer = optimizer
+        self._num_counted = 0
+        self._has_taken_rest = False  # until the other ranks have it
+        self.ranks.on_notification = self._broadcast
+
+    @property
+    def samples(self) -> int:
+        """The number of samples seen so far."""
+        return self._num_counted
+
+    def count_samples(self, samples: int) -> None:
+        self._num_counted += samples
+
+    def optimizer_eval_mode(self) -> contextlib.AbstractContextManager[None]:
+        """Returns a context in which the model holds the parameters to evaluate, average and save."""
+        return optimizer_eval_mode(self._own_optimizer)
+
+    def synchronize(self) -> None:
+        synchronize(self.model)
+
+    def read_state(self, out: Tensor) -> None:
+        with self.optimizer_eval_mode():
+            self.averaged.read_flat(out)
+
+    def add_to_state(self, delta: Tensor) -> None:
+        with self.optimizer_eval_mode():
+            self.averaged.add_flat(delta)
+        self._broadcast_to_ranks(_Changed())
+
+    def write_state(self, flat: Tensor) -> None:
+        with self.optimizer_eval_mode():
+            self.averaged.write_flat(flat)
+        self._broadcast_to_ranks(
+            _Changed(rest=self._has_taken_rest, optimizer=True)
+        )  # a state transfer sets these two first
+        self._has_taken_rest = False
+
+    def unaveraged_tensors(self) -> dict[str, Tensor]:
+        return self.averaged.unaveraged_tensors_by_name()
+
+    def load_unaveraged_tensors(self, rest: Mapping[str, Tensor]) -> list[str]:
+        self._has_taken_rest = True
+        return self._load_rest(rest)
+
+    def digest(self) -> str:
+        return self.averaged.digest()
+
+    def copy_from_rank(self, source: int) -> None:
+        """Gives all ranks the averaged tensors and the optimizer's state of one. A collective call."""
+        self._broadcast(_Changed(optimizer=True), source)
+
+    def _load_rest(self, rest: Mapping[str, Tensor]) -> list[str]:
+        own = self.averaged.unaveraged_tensors_by_name()
+        unsent = {name: tensor for name, tensor in split_sparse(own).items() if not is_plain(tensor)}
+        given = join_sparse(rest, like=own)
+        for found in iter_named_tensors(self.model):
+            new, old = given.get(found.name), found.tensor
+            is_compressed = old.layout not in (torch.strided, torch.sparse_coo) and not isinstance(old, nn.Parameter)
+            if is_compressed and new is not None and new.dtype == old.dtype:  # copy_ cannot change its number of values
+                setattr(found.module, found.name.rpartition(".")[2], new.to(old.device))
+        return self.averaged.load_unaveraged_tensors(given | unsent)
+
+    def _broadcast_to_ranks(self, changed: _Changed) -> None:
+        """Sends the changed tensors themselves, not the change, so that all ranks hold the same bits."""
+        if self.ranks.is_connected:
+            self.ranks.notify_other_ranks(changed)
+            self._broadcast(changed)
+
+    def _broadcast(self, changed: _Changed, source: int = 0) -> None:
+        if changed.rest:
+            self._broadcast_rest(source)
+        if changed.optimizer:
+            self._broadcast_optimizer(source)
+        self.ranks.broadcast(self.averaged.current_tensors(), source=source)
+
+    def _broadcast_rest(self, source: int) -> None:
+        """Receives each tensor in place, unless it has another shape here, as a cache or a sparse tensor may."""
+        own = {name: tensor for name, tensor in split_sparse(self.unaveraged_tensors()).items() if is_plain(tensor)}
+        outlines = self.ranks.value_of(source, {name: _Outline.of(tensor) for name, tensor in own.items()})
+        live, rest = self.unaveraged_tensors(), {}
+        for name, outline in outlines.items():
+            fits = name in live and (live[name].shape, live[name].dtype) == (outline.shape, outline.dtype)
+            rest[name] = own[name] if fits or self.ranks.rank == source else self._empty(outline)
+        self.ranks.broadcast([*rest.values()], source=source)
+        if self.ranks.rank != source:
+            self._load_rest(rest)
+
+    def _broadcast_optimizer(self, source: int) -> None:
+        """A state that cannot be sent, such as a sharded one, stays in each rank unless `source` has reset its own."""
+        optimizer, is_source = self._own_optimizer, self.ranks.rank == source
+        description, tensors = "", list[Tensor]()
+        if is_source and optimizer is not None:
+            with contextlib.suppress(Exception):  # a user's optimizer may raise anything; `load_transfer` has said why
+                description, tensors = flatten_optimizer_state(optimizer)
+        is_reset = optimizer is not None and not has_state(optimizer)
+        description, outlines, is_reset = self.ranks.value_of(
+            source, (description, [*map(_Outline.of, tensors)], is_reset)
+        )
+        if not is_source:
+            if optimizer is not None and (description or is_reset):
+                reset_optimizer_state(optimizer)  # first, so that the device never holds two states
+            tensors = [*map(self._empty, outlines)]
+        self.ranks.broadcast(tensors, source=source)
+        if optimizer is not None and description:  # also in `source`, because flattening coalesces sparse tensors
+            load_flattened_state(optimizer, description, tensors)
+
+    def _empty(self, outline: _Outline) -> Tensor:
+        device = "cpu" if outline.is_cpu else next(self.model.parameters()).device
+        return torch.empty(outline.shape, dtype=outline.dtype, device=device)

@@ -1,0 +1,177 @@
+"""`ray-gossip plan` and its predictions. `tests/job/test_train.py` compares them with a real run."""
+
+import json
+import math
+from dataclasses import replace
+from functools import partial
+
+import numpy as np
+import pytest
+
+from ray_gossip import cli
+from ray_gossip.cli.plan.measurement import count_lost_rounds, measure_run
+from ray_gossip.mixing import (
+    OuterMomentum,
+    average_round,
+    contraction,
+    forecast,
+    schedule,
+    squared_spread,
+    steady_spread,
+)
+from ray_gossip.telemetry import Observer, RunLog
+from tests.unit.telemetry_records import a_config, because, lost, progress, report, started
+
+OWN_MODEL = ("--parameters", "1e6")
+
+
+def planned(capsys, *words):
+    assert cli.main(["plan", *words, "--json"]) == 0
+    return json.loads(capsys.readouterr().out.splitlines()[-1])
+
+
+@pytest.mark.parametrize(("num_peers", "group_size"), [(8, 2), (8, 4), (16, 4), (64, 8)])
+def test_random_schedule_forecast_matches_closed_form(num_peers, group_size):
+    found = forecast(schedule="random", num_peers=num_peers, group_size=group_size)
+    factor = contraction(num_peers, num_peers / group_size)
+    before = steady_spread(1.0, factor).before
+    assert found.fresh.contraction == pytest.approx(factor, rel=0.05)
+    assert found.fresh.distance == pytest.approx(math.sqrt(before), rel=0.02)
+    assert found.lasting.contraction == pytest.approx(factor, rel=0.2)  # whatever makes the peers differ
+    assert found.part_sent == 2 * (1 - 1 / group_size)
+
+
+def test_grid_contraction_range_covers_measured_values():
+    """Eight peers in groups of four measured 0.096 to 0.124 on the digits. Random groups do not depend on the data."""
+    least, most = forecast(schedule="grid", num_peers=8, group_size=4).contraction
+    assert 0.04 < least < 0.08
+    assert 0.124 < most < 0.16
+    least, most = forecast(schedule="random", num_peers=8, group_size=4).contraction
+    assert most - least < 0.02
+
+
+def test_full_grid_reaches_consensus_after_one_round_per_axis():
+    assert forecast(schedule="grid", num_peers=64, group_size=4).rounds_to_agree == 3
+    assert forecast(schedule="grid", num_peers=64, group_size=4, fragments=5).rounds_to_agree == 15
+
+
+def test_forecast_with_fragments_matches_direct_simulation():
+    """The state has four fragments, and each round averages one of them."""
+    num_peers, size, num_rounds, rng = 16, 256, 600, np.random.default_rng(0)
+    values, before, after = np.zeros((4, num_peers, size)), 0.0, 0.0
+    for round in range(num_rounds):
+        values += rng.standard_normal(values.shape)
+        before += sum(squared_spread(piece) for piece in values)
+        met = schedule.groups_for_round("random", round=round, num_members=num_peers, group_size=4)
+        values[round % 4] = average_round(values[round % 4], met)
+        after += sum(squared_spread(piece) for piece in values)
+    found = forecast(schedule="random", num_peers=num_peers, group_size=4, fragments=4).fresh
+    assert found.contraction == pytest.approx(after / before, rel=0.03)
+    unit = 4 * size * (1 - 1 / num_peers) * num_rounds
+    assert found.distance == pytest.approx(math.sqrt(before / unit), rel=0.03)
+
+
+@pytest.mark.parametrize(("group_size", "num_rounds"), [(2, 14), (4, 7), (8, 5), (16, 4)])
+def test_rounds_to_consensus_for_million_peers_match_closed_form_bound(group_size, num_rounds):
+    assert forecast(schedule="grid", num_peers=10**6, group_size=group_size).rounds_to_agree == num_rounds
+
+
+def test_forecast_predicts_divergence_for_heavy_ball_momentum_in_pairs():
+    outer = partial(OuterMomentum, lr=0.7, momentum=0.9, nesterov=False)
+    found = forecast(schedule="random", num_peers=16, group_size=2, outer=outer)
+    assert (found.rounds_to_agree, found.fresh.distance) == (None, math.inf)
+    assert found.fresh.contraction == pytest.approx(1.086, abs=0.03)
+
+
+@pytest.mark.parametrize("schedule", ["grid", "random", "ring", "all", "local"])
+def test_non_iid_data_increases_forecast_consensus_distance(schedule):
+    found = forecast(schedule=schedule, num_peers=12, group_size=5, peers_per_node=4, fragments=3)
+    assert found.fresh.distance >= 0.98 * math.sqrt((3 + 1) / 2), "at least the drift since the last round"
+    assert found.lasting.distance > found.fresh.distance
+    assert 0 < found.fresh.contraction < 1
+    assert 0 < found.part_sent < 2 / 3
+
+
+@pytest.mark.parametrize(("compression", "sent"), [("none", 2.0), ("fp16", 1.5), ("int8", 1.25)])
+def test_planned_traffic_counts_momentum_as_uncompressed(compression, sent, capsys):
+    words = ("gossip.group_size=2", "gossip.average_momentum=true", f"gossip.compression={compression}")
+    assert planned(capsys, *words)["yours"]["sent_bytes"] == sent * 4 * 23_946
+
+
+def test_plan_suggests_config_changes_for_slow_links(capsys):
+    slow_link = (*OWN_MODEL, "--bandwidth", "10", "gossip.group_size=4", "--peers", "8")
+    found = planned(capsys, *slow_link, "gossip.steps=20")
+    assert found["yours"]["round_s"] == pytest.approx(0.01 + 6e6 * 8 / 10e6)
+    assert found["yours"]["interval_s"] == found["yours"]["round_s"]
+    # local steps wait for the round
+    assert found["yours"]["steps_kept"] == pytest.approx(2 / found["yours"]["round_s"], rel=0.01)
+    assert "gossip.steps=97" in found["advice"][0]
+    chosen = planned(capsys, *slow_link)["yours"]
+    assert chosen["steps_kept"] == pytest.approx(1.0, rel=0.01), "peers choose an interval in which nobody waits"
+    assert chosen["interval_s"] == pytest.approx(found["yours"]["round_s"], abs=0.1)
+    slow = planned(capsys, "--peers", "8", "--parameters", "0.8M", "--bandwidth", "0.4")["advice"]
+    assert "gossip.allreduce_s" in slow[0]
+
+
+@pytest.mark.parametrize(
+    ("words", "fix"),
+    [
+        (["gossip.schedule=hivemind"], "gossip.schedule=grid"),
+        (["--peers", "1"], "--peers"),
+        (["train.loop=train:main"], "--parameters"),
+        (["--plot", "/not/there.png", *OWN_MODEL], "/not/there.png"),
+        (["--plot", "plan.tiff7", *OWN_MODEL], "plan.tiff7"),
+        (["--run", "/not/there"], "/not/there"),
+        (["--run", "runs", "gossip.steps=3"], "gossip.steps=3"),
+    ],
+)
+def test_invalid_plan_arguments_print_one_line_error_with_fix(words, fix, capsys):
+    assert cli.main(["plan", *words]) == 2
+    out, err = capsys.readouterr()
+    assert (out, err.count("\n")) == ("", 1)
+    assert fix in err
+
+
+def test_plot_option_writes_svg_file(tmp_path, capsys):
+    planned(capsys, *OWN_MODEL, "--peers", "64", "--plot", str(tmp_path / "plan.svg"))
+    assert "<svg" in (tmp_path / "plan.svg").read_text()
+
+
+def a_run(run_dir, *, averaged_bytes):
+    """Writes a run of two peers with gossip.overlap=false: ten steps of 0.1 s, then a round of 1 s.
+
+    Each peer reports each of these sizes in turn, like a user's loop, which reports before it has a model.
+    """
+    with RunLog(run_dir, Observer(a_config(2)), run_id="a") as log:
+        for size in averaged_bytes:
+            for peer in range(2):
+                log.write(replace(started(peer), averaged_bytes=size))
+        for number in range(8):
+            for peer in range(2):
+                ended = report(peer, number, before=(1.0 + peer,), after=(1.5,))
+                log.write(replace(ended, wall_time=1000.0 + 2 * number, blocked_s=1.0))
+    return run_dir
+
+
+def test_run_measurement_uses_latest_model_size_and_excludes_blocked_time(tmp_path):
+    found = measure_run(a_run(tmp_path / "run", averaged_bytes=(0, 20_000)), bytes_per_s=1e9, peers_per_node=1)
+    assert found.there.state_bytes == 20_000
+    assert found.interval_s == 2.0
+    assert found.there.step_s == pytest.approx(0.1)
+
+
+def test_only_rounds_missing_dead_peer_count_as_lost():
+    def failed(peer, at, cause, outcome="failed"):
+        return because(replace(report(peer, 5, outcome=outcome), wall_time=at), cause)
+
+    records = [
+        progress(1, 40, wall_time=1000.0),
+        failed(0, 999.0, "peer-01 did not come within 2 s"),  # it was only late
+        failed(0, 1002.0, "peer-01 does not answer"),
+        failed(2, 1002.0, "peer-03 does not answer"),
+        lost(1),  # noticed at 1004
+        failed(3, 1006.0, "peer-01 could not be reached", "alone"),
+        started(1, wall_time=1010.0),
+        failed(3, 1011.0, "peer-01 did not come within 2 s"),
+    ]
+    assert count_lost_rounds(records) == {"failed": 1, "alone": 1}

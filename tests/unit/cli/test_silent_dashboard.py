@@ -1,0 +1,101 @@
+"""`ray-gossip submit` with Ray's own client, and a dashboard on this machine that stops answering at some stage."""
+
+from __future__ import annotations
+
+import io
+import json
+import shlex
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+import ray
+from ray.job_submission import JobSubmissionClient
+
+from ray_gossip.cli import submission
+from ray_gossip.errors import SwarmError, UserError
+
+
+class Dashboard(ThreadingHTTPServer):
+    """Answers Ray's job API, except for the requests that begin with `silent_at`."""
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.address = f"http://127.0.0.1:{self.server_port}"
+        self.silent_at = "nothing"
+        self.was_silent = threading.Event()
+        self.is_closed = threading.Event()
+
+
+class Handler(BaseHTTPRequestHandler):
+    server: Dashboard
+
+    def answer(self) -> None:
+        if self.requestline.startswith(self.server.silent_at):
+            self.server.was_silent.set()
+            self.server.is_closed.wait()
+            return
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        if self.command == "POST":
+            content = {"job_id": "my job", "submission_id": "my job"}
+        else:
+            content = {"ray_version": ray.__version__}
+        self.send_response(404 if self.requestline.startswith("GET /api/packages") else 200)
+        self.end_headers()
+        self.wfile.write(json.dumps(content).encode())
+
+    do_GET = do_PUT = do_POST = answer
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+@pytest.fixture
+def dashboard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Dashboard]:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").touch()
+    with Dashboard() as server:
+        for name in ("RAY_ADDRESS", "RAY_API_SERVER_ADDRESS"):
+            monkeypatch.setenv(name, server.address)
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield server
+        server.is_closed.set()
+        server.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("stage", "fix"),
+    [
+        ("GET /api/version", "address of a running dashboard"),
+        pytest.param("GET /api/packages", "ray job list", marks=pytest.mark.slow),
+        pytest.param("PUT /api/packages", "ray job list", marks=pytest.mark.slow),
+        ("POST /api/jobs", "ray job list"),
+    ],
+)
+def test_silent_dashboard_prints_one_line_error(stage: str, fix: str, dashboard: Dashboard) -> None:
+    dashboard.silent_at = stage
+    with pytest.raises(UserError, match=rf"^cannot submit to {dashboard.address}: no answer within \d s; .*{fix}"):
+        submission.submit([], address=dashboard.address, job_id=None, wait=True, stream=io.StringIO(), answer_s=1.0)
+    assert dashboard.was_silent.wait(60)
+
+
+@pytest.mark.filterwarnings("ignore:ssl=None is deprecated")  # in Ray's call of aiohttp
+def test_following_gives_up_on_silent_dashboard(dashboard: Dashboard) -> None:
+    dashboard.silent_at = "GET /api/jobs"
+    client = JobSubmissionClient(dashboard.address)
+    with pytest.raises(SwarmError, match="the cluster has not answered"):
+        submission.follow_job(client, "a", io.StringIO(), retry_s=0.01, idle_s=0.1, answer_s=0.1, give_up_s=0.1)
+
+
+def test_printed_commands_are_quoted_and_masked(dashboard: Dashboard) -> None:
+    stream = io.StringIO()
+    address = dashboard.address.replace("//", "//me:abc@")
+    assert submission.submit([], address=address, job_id="my job", wait=False, stream=stream) == 0
+    shown = dashboard.address.replace("//", "//me:***@")
+    assert shlex.split(stream.getvalue().partition("to stop it: ")[2]) == [
+        f"RAY_ADDRESS={shown}",
+        f"RAY_API_SERVER_ADDRESS={shown}",
+        *("ray", "job", "stop", "my job"),
+    ]

@@ -1,0 +1,129 @@
+"""`ray-gossip submit` with a fake cluster. `tests/job/test_jobs.py` uses a real one."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from ray.dashboard.utils import get_address_for_submission_client
+from ray.job_submission import JobDetails, JobStatus, JobType
+
+from ray_gossip.cli import submission
+from ray_gossip.errors import SwarmError, UserError
+
+SLEPT = -1
+LOG = ("peer 0 is up\n", "round 1\n", "the end\n")
+
+
+class Cluster:
+    """Replays the log on each connection, as Ray does, and breaks after the given number of lines."""
+
+    def __init__(self, *breaks_at: int | None) -> None:
+        self._breaks_at = [*breaks_at]
+
+    async def tail_job_logs(self, _job_id: str) -> AsyncIterator[str]:
+        self._end = self._breaks_at.pop(0) if self._breaks_at else 0
+        if self._end == SLEPT:  # like a laptop that slept: the connection is dead, but raises no error
+            await asyncio.sleep(3600)
+        for text in LOG[: self._end]:
+            yield text
+        if self._end is not None:
+            raise ConnectionError("the network is down")
+
+    def get_job_info(self, _job_id: str) -> JobDetails:
+        if self._end is not None:
+            raise ConnectionError("the network is down")
+        return JobDetails(type=JobType.SUBMISSION, entrypoint="", status=JobStatus.SUCCEEDED)
+
+
+def followed(cluster: Any, **timeouts: float) -> tuple[int, str]:
+    stream = io.StringIO()
+    return submission.follow_job(cluster, "a-job", stream, retry_s=0.001, **timeouts), stream.getvalue()
+
+
+def test_job_log_resumes_without_duplicates_after_connection_loss(capsys: pytest.CaptureFixture[str]) -> None:
+    assert followed(Cluster(1, 2, 2, 0, None)) == (0, "".join(LOG))
+    (line,) = capsys.readouterr().err.splitlines()  # printed only once
+    assert line == "no connection to the cluster, trying again: the network is down"
+
+
+def test_idle_log_connection_is_reopened() -> None:
+    assert followed(Cluster(1, SLEPT, None), idle_s=0.01) == (0, "".join(LOG))
+
+
+def test_follow_job_raises_when_cluster_stays_unreachable() -> None:
+    with pytest.raises(SwarmError, match=r"has not answered for .* minutes: the network is down"):
+        followed(Cluster(2), give_up_s=0.05)
+
+
+def test_explicit_address_overrides_environment_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+    asked = list[str]()
+
+    def refuse(address: str) -> None:
+        asked.append(get_address_for_submission_client(address))
+        raise ConnectionError("nobody listens")
+
+    monkeypatch.setenv("RAY_ADDRESS", "auto")
+    monkeypatch.setenv("RAY_API_SERVER_ADDRESS", "http://another:8265")
+    monkeypatch.setattr(submission, "JobSubmissionClient", refuse)
+    with pytest.raises(UserError, match="cannot submit to http://head:8265: nobody listens"):
+        submission.submit([], address="http://head:8265", job_id=None, wait=True, stream=io.StringIO())
+    assert asked == ["http://head:8265"]
+
+
+def test_oversized_working_directory_is_rejected_before_upload(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, megabytes in {"data/train.bin": 70, "data/test.bin": 35, "old/train.bin": 90, "runs/a.bin": 90}.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        with (tmp_path / name).open("wb") as file:
+            os.truncate(file.fileno(), megabytes * 10**6)
+    (tmp_path / ".gitignore").write_text("/old/\n")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(submission, "JobSubmissionClient", lambda _: pytest.fail("it was asked"))
+    with pytest.raises(
+        UserError, match=r"has 105\.0 MB in 3 files .* takes 104\.9 MB: .*\.gitignore.* data/train\.bin \(70\.0 MB\)"
+    ):
+        submission.submit([], address=None, job_id=None, wait=False, stream=io.StringIO())
+
+
+@pytest.mark.parametrize(("stop_s", "killed_s"), [(10.0, 60), (300.0, 310)])
+def test_job_stop_timeout_exceeds_run_stop_timeout(
+    stop_s: float, killed_s: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    submitted = dict[str, Any]()
+
+    class AcceptingClient:
+        def __init__(self, _address: str) -> None: ...
+
+        def submit_job(self, **job: Any) -> str:
+            submitted.update(job)
+            return "a-job"
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(submission, "JobSubmissionClient", AcceptingClient)
+    submission.submit([], address=None, job_id=None, wait=False, stream=io.StringIO(), stop_s=stop_s)
+    assert submitted["runtime_env"]["env_vars"]["RAY_JOB_STOP_WAIT_TIME_S"] == str(killed_s)
+
+
+def test_secrets_in_the_log_of_a_job_are_masked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class EchoingCluster(Cluster):
+        def submit_job(self, *, entrypoint: str, **_: Any) -> str:
+            self._entrypoint = entrypoint
+            self._end = None
+            return "a-job"
+
+        async def tail_job_logs(self, _job_id: str) -> AsyncIterator[str]:
+            yield f"Running entrypoint: {self._entrypoint}\n"
+
+    monkeypatch.chdir(tmp_path)
+    for name in ("RAY_ADDRESS", "RAY_API_SERVER_ADDRESS"):
+        monkeypatch.setenv(name, "")  # restores what `submit` sets
+    monkeypatch.setattr(submission, "JobSubmissionClient", lambda _: EchoingCluster())
+    stream = io.StringIO()
+    arguments = ["train", "data.args={password: a b}", "--run-dir", "s3://key:abc@bucket"]
+    submission.submit(arguments, address=None, job_id=None, wait=True, stream=stream)
+    assert stream.getvalue().endswith("""train 'data.args={"password": "***"}' --run-dir 's3://key:***@bucket'\n""")

@@ -1,0 +1,233 @@
+"""Config files and overrides, their error messages, `ray-gossip keys` and `ray-gossip init`."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from ray_gossip import cli, data
+from ray_gossip.cli.standalone import single_peer_config
+from ray_gossip.config import DataConfig, dump, flags_by_key, load, parse, unused_setting_notices
+from ray_gossip.config.key_reference import describe_keys
+from ray_gossip.config.loading import MAX_BYTES, YamlError, read_yaml, write_yaml
+from ray_gossip.driver.preflight import check_configs, raise_on_error
+from ray_gossip.errors import ConfigError, DataError
+from ray_gossip.tuning.settings import SweepConfig
+
+# 17 lines that expand to 131,072 values
+BOMB = "a: &a [1, 1]\n" + "\n".join(f"{chr(n + 1)}: &{chr(n + 1)} [*{chr(n)}, *{chr(n)}]" for n in range(97, 113))
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        ("010", 10),
+        ("0o17", 15),
+        ("-0x1f", -31),
+        ("1_000", 1000),
+        ("1e-3", 0.001),
+        ("5.0e-4", 0.0005),
+        ("1:30:00", "1:30:00"),
+        ("2026-11-26", "2026-11-26"),
+        ("yes", True),
+        ("'yes'", "yes"),
+        ("=", "="),
+        ("${x}", "${x}"),
+        ("a: &a [1]\nb: *a", {"a": [1], "b": [1]}),
+        ("", None),
+    ],
+)
+def test_yaml_scalars_parse_to_expected_value_and_type(text, value):
+    read = read_yaml(text)
+    assert (read, type(read)) == (value, type(value))
+    assert read_yaml(write_yaml(read)) == value
+
+
+@pytest.mark.parametrize(
+    ("text", "line"),
+    [
+        ("a: 1\nb: 2\na: 3", 3),
+        ("g:\n  a: 1\nh: {b: 1,\n b: 2}", 4),
+        ("a: {b: 1\nc: 2\n", 2),
+        ("a:\n\tb: 1", 2),
+        ("a: !!binary aGk=", 1),
+        ("a: " + "[" * 200, 1),
+        ("a: " + "9" * 5000, 1),
+        ("a: " + "9" * 30, 1),
+        ("a: &x [*x]", None),
+        (BOMB, None),
+        ("1: a", None),
+        ("a: \x00", 1),
+    ],
+)
+def test_invalid_yaml_is_rejected_with_line_number(text, line):
+    with pytest.raises(YamlError) as error:
+        read_yaml(text)
+    assert error.value.line == line
+
+
+@pytest.mark.parametrize(
+    ("content", "named"),
+    [
+        (b"gossip: {steps: 3\n", "config.yaml, line 2"),
+        (b"seed: 1\nseed: 2\n", "config.yaml, line 2"),
+        (b"3", "config.yaml"),
+        (b"seed: 1\n\xff\n", "config.yaml, line 2"),
+        (b"seed: 1\n" * MAX_BYTES, "config.yaml"),
+        (b"gossip.steps: 3\n", "gossip: {steps: ...}"),
+        (b"gossip: [1]\n", "gossip=[1]"),
+    ],
+)
+def test_invalid_config_file_raises_one_line_error_with_location(content, named, tmp_path):
+    (tmp_path / "config.yaml").write_bytes(content)
+    with pytest.raises(ConfigError) as error:
+        load(tmp_path / "config.yaml", ["seed=3"])
+    assert named in str(error.value)
+    assert "\n" not in str(error.value)
+
+
+@pytest.mark.parametrize(
+    ("word", "named"),
+    [
+        ("gossip.steps", "key=value"),
+        ("a..b=3", "key=value"),
+        ("gossip.steps=[3", "gossip.steps"),
+        ("gossip.steps=" + "9" * 5000, "gossip.steps"),
+        ("gossip=3; gossip.steps=3", "gossip=3"),
+        ("data.root=\udc80", "data.root"),
+        ("data.root=~nobody-of-this-name/x", "data.root"),
+        ("data.root=" + "a" * 300, "data.root"),
+        ("gossip.gro\nup=3", "did you mean gossip.group_size?"),
+        ("data.name=cifar10", "data.root"),
+        ("data.name=cifar", "'cifar10'"),
+        ("model.name=resnet34", "resnet18"),
+    ],
+)
+def test_invalid_override_raises_one_line_error_naming_key(word, named):
+    with pytest.raises(ConfigError) as error:
+        load(None, word.split("; "))
+    assert named in str(error.value)
+    assert "\n" not in str(error.value)
+    assert len(str(error.value)) < 2100
+
+
+@pytest.mark.parametrize("value", [float("nan"), float("inf"), b"x", {1: 2}, 2**70, "\udc80", object()])
+def test_factory_argument_must_be_plain_data(value):
+    with pytest.raises(ConfigError, match=r"data\.args: x"):
+        parse({"data": {"factory": "a:b", "args": {"x": value}}})
+
+
+CONFIGS = Path(__file__).parents[3] / "configs"
+
+
+@pytest.mark.parametrize(
+    ("overrides", "skipped_keys"),
+    [
+        (["data.download=true"], ["data.download"]),
+        (["data.cutout=2"], ["data.cutout"]),
+        (["data.cutout=2", "data.augment=standard"], []),
+        (["data.dirichlet_alpha=0.1"], ["data.dirichlet_alpha"]),
+        (["data.name=cifar10", "data.root=/d", "data.cache=/c"], ["data.cache"]),
+        (["model.norm=group"], ["model.norm"]),
+        (["model.norm=group", "model.name=resnet20"], []),
+    ],
+)
+def test_setting_without_effect_is_reported(overrides, skipped_keys):
+    assert [line.partition("=")[0] for line in unused_setting_notices(load(None, overrides))] == skipped_keys
+
+
+def test_batch_size_larger_than_dataset_is_rejected():
+    num_train = data.load(DataConfig()).num_train
+    load(None, [f"data.batch_size={num_train}"])
+    with pytest.raises(ConfigError, match=f"batch_size={num_train + 1}"):
+        load(None, [f"data.batch_size={num_train + 1}"])
+
+
+def test_missing_local_data_is_reported_before_run_starts(tmp_path):
+    config = load(None, ["data.name=cifar10", f"data.root={tmp_path}"])
+    with pytest.raises(DataError, match=f"there is no {tmp_path}/cifar-10-batches-py"):
+        raise_on_error(check_configs([config], address=None))
+    raise_on_error(check_configs([config], address="127.0.0.1:6379"))  # a cluster's nodes may have the data
+    (tmp_path / "cifar-10-batches-py").mkdir()
+    raise_on_error(check_configs([config], address=None))
+
+
+def test_relative_data_root_is_resolved_but_tilde_is_kept():
+    here = load(None, ["data.name=cifar10", "data.root=some/folder"])
+    assert here.data.root == Path.cwd() / "some" / "folder"
+    assert load(None, ["data.name=cifar10", "data.root=~/data"]).data.root == Path("~/data")
+
+
+@pytest.mark.parametrize(
+    "path", sorted(set(CONFIGS.glob("*.yaml")) - set(CONFIGS.glob("tune_*.yaml"))), ids=lambda path: path.stem
+)
+def test_shipped_configs_round_trip_and_have_no_unused_settings(path):
+    config = load(path)
+    assert parse(read_yaml(dump(config))) == config
+    assert unused_setting_notices(config) == []
+
+
+def test_keys_command_lists_every_key_with_default_range_and_description():
+    entries = describe_keys(SweepConfig).split("\n\n")
+    heads = [entry.partition("\n")[0] for entry in entries]
+    assert [re.split(r"[= ]", head)[0] for head in heads] == [*flags_by_key(SweepConfig)]
+    assert all("\n    " in entry for entry in entries), entries
+    assert not any(word in head for head in heads for word in ("typing", "Annotated", "Field", "class", "NoneType"))
+    assert "gossip.compression=none    (none | fp16 | int8)" in heads
+
+    assert "gossip.alpha=1.0    (number above 0 to 1)" in heads
+    assert "data.cutout    (integer from 0 to 10,000 | unset)" in heads
+    assert "seed=0    (integer from 0 to 4,294,967,295)" in heads
+    assert "train.local_steps=1000    (integer from 1 to 1e9)" in heads
+
+
+def test_keys_command_filters_by_prefix(capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    assert cli.main(["keys", "gossip.m"]) == 0
+    shown = capsys.readouterr().out.splitlines()
+    assert [line.partition("=")[0].split()[0] for line in shown if line[:1].strip()] == [
+        "gossip.min_group_size",
+        "gossip.matchmaking_s",
+    ]
+    assert max(map(len, shown)) <= 80
+    assert cli.main(["keys", "gosip"]) == 2
+    assert "did you mean gossip?" in capsys.readouterr().err
+
+
+def test_keys_page_matches_output_of_keys_command(monkeypatch):
+    """To update docs/keys.md, paste the output of `COLUMNS=100 ray-gossip keys` into its text block."""
+    monkeypatch.setenv("COLUMNS", "100")
+    text = (Path(__file__).parents[3] / "docs" / "keys.md").read_text()
+    assert text.partition("```text\n")[2].partition("\n```")[0] == describe_keys(SweepConfig)
+
+
+def test_init_writes_config_and_training_loop_and_prints_next_command(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    assert cli.main(["init"]) == 0
+    assert "ray-gossip train config.yaml" in capsys.readouterr().out
+    assert load(tmp_path / "config.yaml").train.loop == "train:train_loop"
+    compile((tmp_path / "train.py").read_text(), "train.py", "exec")
+    assert cli.main(["init", "a b/c"]) == 0
+    assert "cd 'a b/c' && ray-gossip train" in capsys.readouterr().out
+
+
+def test_init_rejects_existing_files_and_unwritable_folder(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").write_text("mine")
+    for words, message in (([], "train.py already exists"), (["train.py"], "train.py"), (["x" * 300], "too long")):
+        assert cli.main(["init", *words]) == 2
+        assert message in capsys.readouterr().err
+    assert not (tmp_path / "config.yaml").exists()
+
+
+def test_peer_command_rejects_config_with_custom_loop(capsys):
+    assert cli.main(["peer", "train.loop=tests.job.loops:anything"]) == 2
+    assert "train.loop needs a driver" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "words", [["gossip.robust=clip"], ["swarm.min_peers=2"], ["faults.plan=[{kind: kill, peer: 3, at_s: 5}]"]]
+)
+def test_standalone_peer_config_can_be_reloaded(words, tmp_path):
+    (tmp_path / "config.yaml").write_text(dump(single_peer_config(load(None, words))))
+    assert load(tmp_path / "config.yaml", []).swarm.num_peers == 1

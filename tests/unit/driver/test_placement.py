@@ -1,0 +1,193 @@
+"""Where peers are placed, and whether they fit."""
+
+import time
+from types import SimpleNamespace
+
+import pytest
+import ray
+from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply, NodeStatus
+
+from ray_gossip.config import load, parse
+from ray_gossip.driver import placement
+from ray_gossip.driver.placement import Placement
+from ray_gossip.driver.resources import check_swarm_fits, local_machine_resources, num_swarms_that_fit
+from ray_gossip.errors import ConfigError, ResourceError
+
+
+@pytest.mark.parametrize(
+    ("swarm", "says"),
+    [
+        ({"min_peers": 5}, "num_peers=4"),
+        ({"min_peers": 2, "placement": "SPREAD"}, "placement=PACK"),
+        ({"min_peers": 2, "max_replacements": 0}, "swarm.max_replacements"),
+    ],
+)
+def test_invalid_min_peers_setting_is_rejected(swarm, says):
+    with pytest.raises(ConfigError, match=says):
+        parse({"swarm": swarm})
+
+
+class NoLaunchers:
+    def __init__(self, **_): ...
+
+    def prefetch_commands(self, nodes): ...
+
+
+def test_external_placement_group_is_kept_and_has_no_room_on_dead_node(monkeypatch):
+    places = Placement(parse({}).swarm, object())
+    monkeypatch.setattr(placement, "WorkerLaunchers", NoLaunchers)
+    monkeypatch.setattr(
+        "ray_gossip.driver.placement.placement_group_table",
+        lambda group: {"state": "RESCHEDULING", "bundles_to_node_id": {0: "", 1: "there"}},
+    )
+    places.move_bundle(1)
+    assert places.node_of(1) is None
+    assert places.is_placed(1)
+    assert not places.is_placed(0)
+
+
+def test_draining_driver_node_raises_keyboard_interrupt_once(monkeypatch):
+    now, status = [0.0], GetClusterStatusReply()
+    nodes = status.cluster_resource_state.node_states
+    places = Placement(parse({}).swarm, None)
+    gcs = SimpleNamespace(get_cluster_status=lambda timeout_s: status.SerializeToString())
+    context = SimpleNamespace(gcs_address="", get_node_id=b"head".hex, get_task_id=lambda: None)
+    monkeypatch.setattr(ray, "get_runtime_context", lambda: context)
+    monkeypatch.setattr(placement, "_raylet", SimpleNamespace(GcsClient=lambda address: gcs))
+    monkeypatch.setattr(placement, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    nodes.add(node_id=b"head", status=NodeStatus.RUNNING)
+    nodes.add(node_id=b"other", status=NodeStatus.DRAINING)
+    assert places.draining_nodes() == {b"other".hex()}
+    nodes[0].status = NodeStatus.DRAINING
+    now[0] += 2.0
+    with pytest.raises(KeyboardInterrupt):
+        places.draining_nodes()
+    now[0] += 2.0
+    assert places.draining_nodes() == {b"other".hex(), b"head".hex()}, "once: a second one would end it at once"
+
+
+class Cluster:
+    """Has room for so many bundles. What is given back, somebody else takes at once, for a while."""
+
+    def __init__(self, room, *, others):
+        self.room, self._others = room, others
+
+    def placement_group(self, bundles, **_):
+        return Group(self, len(bundles))
+
+    def remove(self, group):
+        if group.is_there:
+            self.room += group.size
+            group.is_there = False
+            if (for_s := next(self._others, 0.0)) > 0:
+                self.room -= 1
+                self.back_at = time.monotonic() + for_s
+
+    back_at = 0.0
+
+    def look(self):
+        if self.back_at and time.monotonic() > self.back_at:
+            self.room, self.back_at = self.room + 1, 0.0
+
+
+class Group:
+    def __init__(self, cluster, size):
+        self._cluster, self.size, self.is_there = cluster, size, False
+
+    def wait(self, within_s):
+        until = time.monotonic() + within_s
+        while not self.is_there:
+            self._cluster.look()
+            if self._cluster.room >= self.size:
+                self.is_there, self._cluster.room = True, self._cluster.room - self.size
+            elif time.monotonic() > until:
+                return False
+            time.sleep(0.001)
+        return True
+
+
+def test_reservation_is_retried_in_full_when_competing_job_takes_resources(monkeypatch):
+    """Never a part: two runs would wait for each other."""
+    cluster = Cluster(3, others=iter([0.5]))
+    monkeypatch.setattr(placement, "placement_group", cluster.placement_group)
+    monkeypatch.setattr(placement, "remove_placement_group", cluster.remove)
+    monkeypatch.setattr(placement, "placement_group_table", lambda _: {"bundles_to_node_id": dict.fromkeys(range(3))})
+    monkeypatch.setattr(placement, "live_node_resources", lambda: [{"CPU": 3.0, "GPU": 0.0}])
+    monkeypatch.setattr(placement, "_RETAKE_TIMEOUT_S", 0.1)
+    swarm = parse({"swarm": {"num_peers": 3, "cpus_per_peer": 1}}).swarm
+    places = Placement(swarm, None)
+    monkeypatch.setattr(placement, "WorkerLaunchers", NoLaunchers)
+    list(places.reserve(time.monotonic() + 20.0))
+    assert (len(places._groups), cluster.room) == (3, 0)
+    assert all(group.is_there for group in places._groups.values())
+
+
+H100 = {"CPU": 16.0, "GPU": 8.0, "accelerator_type:H100": 1.0, "fast_network": 4.0}
+A100 = {"CPU": 16.0, "GPU": 8.0, "accelerator_type:A100": 1.0}
+
+
+def swarm(**values):
+    return parse({"swarm": {"cpus_per_peer": 1, "num_peers": 8, **values}})
+
+
+def complaint(config, *nodes):
+    with pytest.raises(ResourceError) as refused:
+        check_swarm_fits(config.swarm, nodes)
+    return str(refused.value)
+
+
+def test_fit_check_counts_only_gpus_of_requested_accelerator_type():
+    config = swarm(gpus_per_peer=1, accelerator_type="H100")
+    check_swarm_fits(config.swarm, [A100, H100])
+    assert num_swarms_that_fit(config.swarm, [A100, H100]) == 1
+    assert num_swarms_that_fit(swarm(gpus_per_peer=1).swarm, [A100, H100]) == 2
+    assert "there is A100" in complaint(config, A100)
+    assert "only 8 peers" in complaint(swarm(gpus_per_peer=1, accelerator_type="H100", num_peers=9), A100, H100)
+
+
+@pytest.mark.parametrize(
+    ("share", "gpus_by_node", "num_fit"),
+    [(0.4, [2], 4), (0.6, [8], 8), (0.3, [3, 1], 12), (0.5, [2], 4), (0.1, [3], 30), (2, [3, 3], 2)],
+)
+def test_peer_spans_neither_gpus_nor_nodes(share, gpus_by_node, num_fit):
+    nodes = [{"CPU": 64.0, "GPU": float(gpus)} for gpus in gpus_by_node]
+    check_swarm_fits(swarm(gpus_per_peer=share, num_peers=num_fit).swarm, nodes)
+    assert num_swarms_that_fit(swarm(gpus_per_peer=share, num_peers=1).swarm, nodes) == num_fit
+    assert "lower swarm.num_peers" in complaint(swarm(gpus_per_peer=share, num_peers=num_fit + 1), *nodes)
+
+
+def test_error_says_what_a_peer_cannot_span():
+    node = {"CPU": 8.0, "GPU": 2.0}
+    assert complaint(swarm(gpus_per_peer=0.4, num_peers=5), node) == (
+        "swarm.num_peers=5 but the cluster has room for only 4 peers, because each needs 1 CPU and 0.4 GPUs and "
+        "cannot span GPUs or nodes: lower swarm.num_peers or the resources per peer"
+    )
+    assert complaint(swarm(cpus_per_peer=12, num_peers=1), node, node) == (
+        "swarm.cpus_per_peer=12 but the largest node has 8, and a peer cannot span nodes: lower it"
+    )
+
+
+def test_swarm_that_fits_exactly_is_not_refused_by_rounding():
+    check_swarm_fits(swarm(cpus_per_peer=0.07, num_peers=100).swarm, [{"CPU": 7.0, "GPU": 0.0}])
+
+
+def test_fit_check_rejects_swarm_exceeding_custom_resources():
+    check_swarm_fits(swarm(num_peers=4, resources_per_peer={"fast_network": 1}).swarm, [A100, H100])
+    line = complaint(swarm(num_peers=5, resources_per_peer={"fast_network": 1}), A100, H100)
+    assert line.endswith("lower swarm.num_peers or swarm.resources_per_peer.fast_network")
+
+
+def test_local_fit_check_rejects_custom_resources_and_defers_gpu_check():
+    assert "but the cluster has 0" in complaint(
+        swarm(num_peers=1, resources_per_peer={"link": 1}), local_machine_resources()
+    )
+    check_swarm_fits(swarm(num_peers=1, gpus_per_peer=1, accelerator_type="H100").swarm, [{"CPU": 2.0}])
+
+
+@pytest.mark.parametrize(
+    ("override", "fix"),
+    [("swarm.resources_per_peer={GPU: 1}", "swarm.gpus_per_peer"), ("swarm.resources_per_peer={link: 0}", "0.001")],
+)
+def test_invalid_resources_per_peer_is_rejected(override, fix):
+    with pytest.raises(ConfigError, match=fix):
+        load(None, [override])

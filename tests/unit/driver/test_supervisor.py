@@ -1,0 +1,158 @@
+"""How the supervisor starts and stops peers, and what it fetches from them: models, snapshots and exceptions."""
+
+import io
+import pickle
+
+import pytest
+
+from ray_gossip import GossipTrainer
+from ray_gossip.driver.actor import PeerFailure
+from ray_gossip.errors import ConfigError, SwarmError
+from ray_gossip.events.records import PeerFinished, PeerLost, PeerStarted
+from tests.unit.fake_cluster import MODEL, fake_cluster, training_cluster
+
+
+def test_first_peer_startup_error_is_raised_and_kills_all_peers():
+    with fake_cluster(num_peers=3) as cluster:
+        cluster.start_failures[0] = caught(ConfigError("model.name=x: choose another"))
+        cluster.slow_starts = {1, 2}
+        with pytest.raises(ConfigError, match="choose another"):
+            cluster.start()
+    assert [lost.is_replaced for lost in cluster.reported(PeerLost)] == [False] * 3
+    assert all(actor.is_killed for actor in cluster.actors.values())
+    assert cluster.supervisor.has_permanent_error
+
+
+def test_cause_of_a_loss_hides_the_secrets_of_the_loop_config():
+    GossipTrainer(lambda config: None, train_loop_config={"hf_token": "hf_0123456789", "not_plain": object()})
+    with fake_cluster(num_peers=2, max_replacements=0) as cluster:
+        cluster.start_failures[1] = PeerFailure("ValueError", "ValueError: hf_0123456789 is expired", None, False)
+        cluster.start()
+    assert cluster.reported(PeerLost)[0].cause.endswith("ValueError: *** is expired")
+
+
+def test_pending_peer_joins_when_resources_become_available():
+    with fake_cluster(num_peers=3, min_peers=2) as cluster:
+        cluster.nodes[2] = None
+        cluster.start()
+        assert cluster.run_for(60.0) == []
+        cluster.nodes[2] = "b"
+        (joined,) = cluster.run_for()
+    assert (type(joined), joined.peer_index) == (PeerStarted, 2)
+    assert len(cluster.actors[2].arguments["initial_peers"]) == 2
+
+
+def test_final_round_waits_for_starting_replacement():
+    with training_cluster(num_peers=2, start_s=30, max_replacements=1) as cluster:
+        cluster.slow_starts = {1}
+        cluster.actors[1].die()
+        cluster.actors[0].report_done()
+        cluster.run_for(25.0)
+        assert "begin_final_round" not in cluster.actors[0].calls
+        cluster.run_for(10.0)
+    assert cluster.reported(PeerLost)[-1].cause == "it did not come up within swarm.start_s=30"
+    assert [each.peer_index for each in cluster.reported(PeerFinished)] == [0]
+    assert cluster.is_over
+
+
+@pytest.mark.parametrize(("status", "after_s", "cause"), [("stopped", 5, "is stopped,"), ("running", 60, "silent_s")])
+def test_unresponsive_peer_is_reported_lost_after_timeout(status, after_s, cause):
+    with training_cluster(num_peers=2) as cluster:
+        cluster.actors[1].is_hung, cluster.status_of_hung = True, status
+        cluster.run_for(2.0)
+        cluster.now += 3600.0  # the driver itself is suspended
+        assert cluster.run_for(after_s - 4.5) == []
+        lost, _ = cluster.run_for(5.0)
+    assert lost.peer_index == 1
+    assert cause in lost.cause
+
+
+def test_stop_saves_at_furthest_step_and_kills_starting_peers():
+    with training_cluster(num_peers=3) as cluster:
+        cluster.slow_starts = {2}
+        cluster.actors[2].die()
+        cluster.run_for()
+        reached = []
+        assert not any(cluster.supervisor.stop(lambda step: reached.append(step) or step))
+    assert reached == [11]
+    assert [cluster.actors[index].calls[-2:] for index in (0, 1)] == [["stop", "request_checkpoint"]] * 2
+    assert [actor.is_killed for actor in cluster.actors.values()] == [False, False, True]
+
+
+@pytest.mark.parametrize(("stalls_at", "is_written"), [([1000], True), ([0, 50, 1000], True), ([0], False)])
+def test_model_download_falls_back_to_next_peer_when_sender_stalls(stalls_at, is_written):
+    file = io.BytesIO()
+    with training_cluster(num_peers=len(stalls_at)) as cluster:
+        assert not cluster.supervisor.write_model(file, on_wait=lambda: None), "no peer has finished"
+        for actor, num_bytes in zip(cluster.actors.values(), stalls_at, strict=True):
+            actor.model_stalls_at = num_bytes
+            actor.report_done()
+        cluster.run_for()
+        assert cluster.supervisor.write_model(file, on_wait=lambda: None) == is_written
+    assert file.getvalue() == MODEL or not is_written
+
+
+def test_model_is_downloaded_from_peer_with_successful_final_round():
+    with training_cluster(num_peers=3) as cluster:
+        cluster.actors[0].final_outcome = "failed"
+        for actor in cluster.actors.values():
+            actor.report_done()
+        cluster.run_for()
+        assert cluster.supervisor.write_model(io.BytesIO(), on_wait=lambda: None)
+    assert ["next_model_chunk" in actor.calls for actor in cluster.actors.values()] == [False, True, False]
+
+
+def test_snapshot_comes_from_training_peer_not_joining_replacement():
+    with fake_cluster(num_peers=3) as cluster:
+        cluster.start()
+        assert cluster.supervisor.snapshot() == "snapshot of 0.0", "before training, any peer will do"
+        cluster.replacements_join = False
+        cluster.actors[0].die()
+        cluster.run_for()
+        assert "run" in cluster.actors[0].calls
+        assert cluster.supervisor.snapshot() == "snapshot of 1.0"
+
+
+def test_interrupted_close_leaves_no_actors():
+    """In a notebook, the driver and its handles live on."""
+
+    def interrupt(*_, **__):
+        raise KeyboardInterrupt
+
+    with training_cluster(num_peers=3) as cluster, pytest.MonkeyPatch.context() as patch:
+        patch.setattr("ray.wait", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            cluster.supervisor.close()
+        assert cluster.supervisor.snapshot() is None
+    assert all(actor.is_killed for actor in cluster.actors.values())
+    assert cluster.num_releases == 1
+
+
+def caught(error):
+    try:
+        raise error
+    except Exception as raised:
+        return pickle.loads(pickle.dumps(PeerFailure.from_exception(raised)))
+
+
+def test_failure_preserves_user_error_type_and_message():
+    failure = caught(ConfigError("gossip.alpha=2: raise it"))
+    assert type(failure.user_error) is ConfigError
+    assert str(failure.user_error) == "gossip.alpha=2: raise it"
+
+
+def test_failure_formats_other_exceptions_with_location_and_traceback():
+    class Unpicklable(Exception):
+        pass
+
+    for error, cause in [
+        (SwarmError("no peer\nhears this one"), "SwarmError: no peer\\nhears this one"),
+        (Unpicklable("of a user's own"), "Unpicklable: of a user's own"),
+        (KeyError(), "KeyError"),
+    ]:
+        failure = caught(error)
+        assert failure.user_error is None
+        first, *below = str(failure).splitlines()
+        assert first.startswith(cause)
+        assert (__file__ in first) == (not isinstance(error, SwarmError))
+        assert "raise error" in "\n".join(below)

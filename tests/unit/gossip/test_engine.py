@@ -1,0 +1,223 @@
+"""The training side of rounds and of the final round, on a fake network."""
+
+from __future__ import annotations
+
+import gc
+import threading
+import time
+from concurrent.futures import Future
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+
+from benchmarks.support.real_peers import VectorState
+from ray_gossip import config
+from ray_gossip.config import parse
+from ray_gossip.errors import SwarmError
+from ray_gossip.gossip import network_client
+from ray_gossip.gossip.engine import GossipEngine
+from ray_gossip.gossip.final_round import PeerFinisher
+from ray_gossip.gossip.identity import ListenOptions, PeerIdentity, PeerSlot, SwarmSettings
+from ray_gossip.gossip.members import MembershipView, Roster
+from ray_gossip.gossip.network_client import CallInterruptedError, interrupted_future
+from ray_gossip.gossip.round_types import RoundResult
+from tests.unit.dictionary_dht import member
+from tests.unit.fake_network import FakeNetwork, answered
+
+
+class Rounds(FakeNetwork):
+    """Answers each round with the next tuple of members. An empty tuple means that the network process dies."""
+
+    def __init__(self, *seen: tuple[int, ...]) -> None:
+        super().__init__()
+        self._seen = iter(seen)
+
+    def call(self, method: str, **arguments: Any) -> Future[Any]:
+        future = Future[Any]()
+        if method != "gossip_round":
+            future.set_result(MembershipView((member("A", 0, began_as="0.0"), member("B", 1, began_as="0.0"))))
+        elif present := next(self._seen):
+            result = RoundResult.from_interruption(arguments["round"], "")
+            future.set_result(replace(result, outcome="alone", roster=Roster(present, present)))
+        else:
+            future.set_exception(CallInterruptedError("it died"))
+        return future
+
+
+class KilledInItsAllReduce(Rounds):
+    """Dies during the first all-reduce. In later rounds it waits for late groupmates."""
+
+    def call(self, method: str, **arguments: Any) -> Future[Any]:
+        if method == "gossip_round":
+            if arguments["round"] > 0:
+                return Future()
+            self.signals.set_reducing(begins=True)
+        return super().call(method, **arguments)
+
+
+def engine_on(network: Rounds, *overrides: str) -> GossipEngine:
+    settings = config.load(overrides=["gossip.steps=1", *overrides])
+    place = PeerSlot(SwarmSettings.from_config(settings, run_id="r", has_driver=True), 0)
+    engine = GossipEngine(settings, network, PeerIdentity(peer_id="A", slot=place, multiaddrs=()))
+    engine.attach(VectorState(torch.zeros(4)))
+    engine.join(num_initial_peers=2)
+    return engine
+
+
+class Slow(Rounds):
+    """Takes 0.2 s for each round."""
+
+    def call(self, method: str, **arguments: Any) -> Future[Any]:
+        answer = super().call(method, **arguments)
+        if method != "gossip_round":
+            return answer
+        later = Future[Any]()
+        threading.Timer(0.2, later.set_result, args=[answer.result()]).start()
+        return later
+
+
+@pytest.mark.parametrize(("interval", "num_ended"), [(1, 1), (2, 0)])
+def test_local_step_waits_for_averaging_only_if_interval_is_one(
+    interval: int, num_ended: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("ray_gossip.gossip.round_timing.RoundTimer.usual_step_s", 60.0)  # so that waiting is cheap
+    engine = engine_on(Slow((0, 1)), "gossip.steps=auto")
+    engine.pace.auto_interval.interval = interval
+    assert len(engine.after_step(interval)) == num_ended
+
+
+def test_local_steps_do_not_block_after_network_process_dies_in_allreduce() -> None:
+    engine = engine_on(KilledInItsAllReduce(()))
+    started = time.monotonic()
+    ended = [report.outcome for local_step in range(1, 5) for report in engine.after_step(local_step)]
+    assert ended == ["failed"]
+    assert time.monotonic() - started < 2.0
+
+
+def test_membership_changes_only_after_two_consecutive_matching_views() -> None:
+    engine = engine_on(Rounds((0,), (), (0, 1), (0,), (0,)), "gossip.overlap=false")
+    counted = []
+    for local_step in range(1, 6):
+        engine.after_step(local_step)
+        counted.append(engine.data_peer_indices)
+    assert counted == [(0, 1)] * 4 + [(0,)]
+
+
+# The end of training.
+
+
+FINAL_S = 0.5
+
+
+class DyingNetwork(FakeNetwork):
+    """Dies during every command."""
+
+    def wait_for_restart(self, within_s):
+        time.sleep(0.02)
+
+    def call(self, method, **arguments):
+        return interrupted_future("it died")
+
+
+class DiesOnce(FakeNetwork):
+    """Dies during the first command, and records all commands."""
+
+    def __init__(self):
+        self.asked = []
+        super().__init__()
+
+    def call(self, method, **arguments):
+        self.asked.append((method, arguments))
+        return interrupted_future("it died") if len(self.asked) == 1 else answered("done")
+
+
+def place(peer_index, *, has_driver=True):
+    return PeerSlot(SwarmSettings(run_id="r", num_peers=2, has_driver=has_driver, shared={}), peer_index)
+
+
+def resting(network, at, over):
+    snapshot = SimpleNamespace(capture=lambda local_step: None, serve_model_requests=lambda local_step: None)
+    return PeerFinisher(network, snapshot, at, final_s=FINAL_S).wait_for_driver_peers(7, over)
+
+
+def test_finished_peer_idles_until_run_ends():
+    network, over = DiesOnce(), threading.Event()
+    for turn, _ in enumerate(resting(network, place(1), over)):
+        if turn == 2:
+            over.set()
+    assert network.asked == 2 * [("update_declaration", {"is_done": True, "local_step": 7})]
+    assert network.num_checks == 3, "each check would restart a dead process"
+
+
+def test_external_and_standalone_peers_do_not_idle_after_finishing():
+    for at in (place(2), place(0, has_driver=False)):
+        assert [*resting(DiesOnce(), at, threading.Event())] == []
+
+
+def test_peer_reports_no_agreement_if_all_final_rounds_fail():
+    """It cannot know whether other peers were present."""
+    snapshot = SimpleNamespace(capture=lambda local_step: None, state=None)
+    leaving = PeerFinisher(DyingNetwork(), snapshot, place(0), final_s=FINAL_S)
+    started = time.monotonic()
+    ended = leaving.run_final_rounds(7)
+    assert time.monotonic() - started < FINAL_S + 5.0
+    assert (ended.outcome, ended.agreed) == ("failed", False)
+    assert "it died" in ended.cause
+
+
+class EndlessAllReduce(Rounds):
+    """Its first round stays in the all-reduce."""
+
+    def call(self, method, **arguments):
+        if method != "gossip_round":
+            return super().call(method, **arguments)
+        self.signals.set_reducing(begins=True)
+        return answered(None)
+
+
+@pytest.mark.parametrize("is_leaving", [True, False])
+def test_local_steps_wait_for_allreduce_unless_peer_is_leaving(is_leaving):
+    network = EndlessAllReduce()
+    engine = engine_on(network)
+    engine._allreduce_wait.record(60.0 if is_leaving else 0.5)  # the wait is twice as long
+    if is_leaving:
+        threading.Timer(0.2, lambda: setattr(network, "is_leaving", True)).start()
+    started = time.monotonic()
+    assert engine.after_step(1) == engine.after_step(2) == []
+    took_s = time.monotonic() - started
+    assert took_s < 30.0 if is_leaving else took_s >= 1.0
+    assert network.num_checks > 2, "a network process that dies during the wait is restarted"
+
+
+# The client of the network process.
+
+
+def test_averaging_state_changes_only_when_round_is_applied():
+    """A checkpoint between the end of a round and its application must get the earlier state."""
+    network = FakeNetwork(2, compression="int8")
+    network._memory.averaging_states[1][:] = 1.0  # as the network process does at the end of a round
+    assert network.averaging_state.tolist() == [0.0, 0.0, 0.0]
+    network.mark_round_applied(replace(RoundResult.from_interruption(0, ""), averaging_state_index=1))
+    assert network.averaging_state.tolist() == [1.0, 1.0, 1.0]
+
+
+def num_files():
+    return sum(1 for _ in Path("/proc/self/fd").iterdir())
+
+
+def test_failed_network_start_leaks_no_file_descriptors(monkeypatch):
+    def fail():
+        raise SwarmError("it does not start")
+
+    monkeypatch.setattr(network_client, "NetworkProcess", fail)
+    gc.collect()  # closes files of earlier tests
+    before = num_files()
+    for _ in range(5):
+        with pytest.raises(SwarmError):
+            network_client.NetworkClient(parse({}), listen=ListenOptions(), initial_peers=[])
+    gc.collect()
+    assert num_files() == before

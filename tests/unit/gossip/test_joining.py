@@ -1,0 +1,200 @@
+"""Joining a swarm and restoring a diverged peer, on a network with scripted answers."""
+
+import time
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from ray_gossip.config import SwarmConfig
+from ray_gossip.errors import ConfigError, SwarmError
+from ray_gossip.gossip.joining import SwarmJoiner
+from ray_gossip.gossip.members import REFRESH_S, MembershipView
+from ray_gossip.gossip.network_client import CallInterruptedError
+from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
+from ray_gossip.loop.join_swarm import start_swarm
+from ray_gossip.training.optimizer_state import export_optimizer_state
+from tests.unit.dictionary_dht import member
+from tests.unit.fake_network import FakeNetwork, answered
+from tests.unit.trainers import make_trainer, state_of
+
+START_S = 1.0
+
+
+class ScriptedNetwork(FakeNetwork):
+    """Answers each command with the next item: a value, an error, or None for no answer."""
+
+    def __init__(self, *answers):
+        self._answers = iter(answers)
+        super().__init__()
+
+    def wait_for_restart(self, within_s):
+        time.sleep(min(within_s, 0.05))
+
+    def call(self, command, **arguments):
+        return answered(next(self._answers, CallInterruptedError("it died")))
+
+
+def entry(network, snapshot=None, *, peer_index=0, data=""):
+    return SwarmJoiner(network, snapshot, swarm=SwarmConfig(start_s=START_S), peer_index=peer_index, data=data)
+
+
+def test_command_is_retried_after_network_process_dies():
+    running = MembershipView((member("A", 1, round=4),))
+    assert entry(ScriptedNetwork(CallInterruptedError("it died"), running)).load_state_before_start() is None
+
+
+class Models:
+    """A fake snapshot that counts the models that it loads."""
+
+    def __init__(self):
+        self.live_state = SimpleNamespace(digest=lambda: "own")
+        self.values = torch.zeros(0)
+        self.num_taken = 0
+
+    def unaveraged_digest(self):
+        return ""
+
+    def serve_model_requests(self, local_step, *, within_s):
+        pass
+
+    def capture(self, local_step):
+        pass
+
+    def load_transfer(self, state_transfer):
+        self.num_taken += 1
+        return []
+
+
+@pytest.mark.parametrize("others", [[], [member("B", 1, began_as="b")]], ids=["itself", "another"])
+def test_initial_peer_uses_model_of_next_peer_if_first_peer_dies(others):
+    first, own = member("A", 0, began_as="a"), member("C", 2, began_as="own")
+    given = StateTransfer(local_step=0, state=torch.zeros(0))
+    answers = [
+        "done",
+        MembershipView((first, *others, own)),
+        "it cannot be reached",
+        MembershipView((*others, own)),
+        given,
+        "done",
+    ]
+    models = Models()
+    view = entry(ScriptedNetwork(*answers), models, peer_index=2).start_swarm(num_initial_peers=2, local_step=0)
+    assert view == MembershipView((*others, own))
+    assert models.num_taken == len(others)
+
+
+@pytest.mark.parametrize(
+    ("answers", "error"),
+    [((None,), "the network process of this peer has not answered for 1 s"), ((), "it died")],
+    ids=["it never answers", "it dies again and again"],
+)
+def test_join_times_out_if_network_process_does_not_answer(answers, error):
+    started = time.monotonic()
+    with pytest.raises(SwarmError, match=error):
+        entry(ScriptedNetwork(*answers)).load_state_before_start()
+    assert START_S <= time.monotonic() - started < START_S + 5.0
+
+
+def test_initial_peer_does_not_wait_for_lost_peers():
+    own, other = member("A", 0, began_as="own"), member("B", 1, began_as="own")
+    network = ScriptedNetwork("done", MembershipView((own, other)))
+    network.lost_initial_peers = frozenset({1, 2})  # peer 1 had declared itself before it was lost
+    assert entry(network, Models()).start_swarm(num_initial_peers=3, local_step=0) == MembershipView((own, other))
+    assert not network.notices
+
+
+def test_peer_joining_with_own_model_resumes_at_latest_step():
+    """The others declare step 0 until they begin a round."""
+    for declared, goes_on_at in ((0, 70), (90, 90)):
+        others = MembershipView((member("B", 1, local_step=declared),))
+        coming = entry(ScriptedNetwork(others, "shared", others, others), Models())
+        assert coming.join_running(own_step=70).local_step == goes_on_at
+
+
+def test_joining_peer_picks_first_round_from_declared_rates_without_waiting(monkeypatch):
+    monkeypatch.setattr(time, "sleep", lambda _: pytest.fail("it waits"))
+    rates = {"B": 5.0, "C": 5.0, "D": 100.0, "E": 0.0}  # one exaggerates, and one has just joined
+    others = MembershipView(tuple(member(name, ord(name), round=30, rounds_per_s=rate) for name, rate in rates.items()))
+    joined = entry(ScriptedNetwork(others, "shared", others, others), Models()).join_running(own_step=0)
+    assert joined.from_round == 30 + 2 + 2 * REFRESH_S * 5
+
+
+@pytest.mark.parametrize("gives_memory", [True, False])
+def test_restored_peer_discards_its_own_optimizer_state(gives_memory):
+    """A stalled donor sends no optimizer state, and finite moments can bring the divergence back."""
+    sick, donor = (make_trainer(optimizer={"name": "Adam"}) for _ in range(2))
+    for trainer in (sick, donor):
+        trainer.step()
+    for remembered in sick.optimizer.state.values():
+        remembered["exp_avg"].fill_(1e30)
+    memory = export_optimizer_state(donor.optimizer) if gives_memory else {}
+    given = StateTransfer(local_step=1, state=state_of(donor), optimizer_state=memory, unaveraged_tensors=None)
+    snapshot = Snapshot(torch.empty(sick.averaged.size), kept=lambda: torch.empty(0), usual_step_s=lambda: 0.0)
+    snapshot.attach(sick)
+    assert (
+        entry(ScriptedNetwork(MembershipView((member("B", 1),)), given, "done"), snapshot).restore_from_peer()
+        == "peer-01"
+    )
+    assert torch.equal(state_of(sick), state_of(donor))
+    found = export_optimizer_state(sick.optimizer)
+    assert bool(sick.optimizer.state) == gives_memory
+    assert all(torch.equal(found[name], memory[name]) for name in memory)
+
+
+@pytest.mark.parametrize(
+    ("others_step", "others_round", "warns"),
+    [(1000, 99, True), (180, 17, False), (1000, 9, False)],
+    ids=["stopped long before the others", "stopped a little earlier", "was slower"],
+)
+def test_peer_stopping_long_before_others_warns(others_step, others_round, warns):
+    own = member("A", 0, round=9, local_step=100, is_done=True)
+    ending = entry(ScriptedNetwork(MembershipView((own, member("B", 1, round=others_round, local_step=others_step)))))
+    ending.warn_if_stopped_early(100)
+    assert any("1000" in notice.text for notice in ending._network.notices) == warns
+
+
+def test_joining_fails_if_no_other_peer_is_present():
+    with pytest.raises(SwarmError, match=r"^no running swarm was found"):
+        entry(ScriptedNetwork(*[MembershipView((member("A", 0),))] * 1000)).join_running()
+
+
+def test_initial_peers_do_not_load_model_from_joining_peer():
+    joining_peer, own = member("A", 0, began_as=""), member("C", 2, began_as="own")
+    models = Models()
+    entry(ScriptedNetwork("done", MembershipView((joining_peer, own))), models, peer_index=2).start_swarm(
+        num_initial_peers=2, local_step=0
+    )
+    assert models.num_taken == 0
+
+
+@pytest.mark.parametrize(("round", "begins_at"), [(-1, 0), (3, 70)], ids=["they wait", "they have begun"])
+def test_late_initial_peer_joins_running_swarm(round, begins_at):
+    late = entry(ScriptedNetwork(MembershipView((member("B", 1, round=round),)))).is_late
+    engine = SimpleNamespace(
+        is_late=late, join=lambda **_: None, join_running=lambda: 70, notices=[], network=ScriptedNetwork()
+    )
+    new = SimpleNamespace(user_state=None, averaging_state=None, local_step=0)
+    assert start_swarm(engine, new, num_initial_peers=2) == begins_at
+    assert len(engine.notices) == (begins_at > 0)
+
+
+def data_view(*digests):
+    return MembershipView(tuple(member(f"P{number}", number + 1, data=digest) for number, digest in enumerate(digests)))
+
+
+def checked(digests, *, unanimous):
+    network = ScriptedNetwork()
+    entry(network, data="mine")._check_same_dataset(data_view(*digests), unanimous=unanimous)
+    return [notice.text for notice in network.notices]
+
+
+def test_joining_peer_must_match_majority_data_digest():
+    assert checked(["mine", "mine", ""], unanimous=True) == checked(["mine", "mine"], unanimous=False) == []
+    (notice,) = checked(["mine", "lie", "mine"], unanimous=False)
+    assert notice.startswith("peer-02 has other samples")
+    for digests in (["mine", "lie"], ["lie"], ["lie", "lie", "mine"]):
+        with pytest.raises(ConfigError, match="other samples"):
+            checked(digests, unanimous=False)
+    with pytest.raises(ConfigError, match="other samples"):
+        checked(["mine", "lie", "mine"], unanimous=True)

@@ -1,0 +1,202 @@
+"""The all-reduce, between threads of this process that are connected by sockets."""
+
+import asyncio
+import contextlib
+import itertools
+import socket
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from ray_gossip.events.causes import Cause, Code
+from ray_gossip.gossip.peer_messages import AbortMessage, AllReduceHeader, to_wire
+from ray_gossip.hive.allreduce import AllReduce, Segment
+from ray_gossip.hive.channel import Channel, MessageKind
+from ray_gossip.hive.compression import CODECS
+from ray_gossip.hive.rounds import AdaptiveTimeout
+
+CAP_S, SOON_S = 60.0, 5.0
+THREADS = ThreadPoolExecutor(64)
+SIZE = 300_000  # elements: several blocks for each of three members
+FIRST, SECOND, THIRD = "first", "second", "third"
+
+
+def connect(names):
+    """Returns each member's channels to the others."""
+    channels = {name: {} for name in names}
+    for one, other in itertools.combinations(names, 2):
+        for (here, there), end, is_dialer in zip(
+            ((one, other), (other, one)), socket.socketpair(), (True, False), strict=True
+        ):
+            channels[here][there] = Channel(end, b"k" * 16, is_dialer=is_dialer)
+    return channels
+
+
+@contextlib.contextmanager
+def group(states, *, codecs=("none",), cuts=(), weights=None, **options):
+    """Yields an `AllReduce` for each state, by member."""
+    names = tuple(states)
+    channels = connect(names)
+    yield {
+        name: AllReduce(
+            group_id=b"group",
+            members=names,
+            own=name,
+            channels=channels[name],
+            segments=[
+                Segment(values, CODECS[codec]) for values, codec in zip(np.split(state, cuts), codecs, strict=True)
+            ],
+            difference=np.full_like(state, np.nan),
+            weight=1.0 if weights is None else weights[name],
+            **options,
+        )
+        for name, state in states.items()
+    }
+    for channel in (channel for of_one in channels.values() for channel in of_one.values()):
+        channel.close()
+
+
+def run(allreduces, *, silent_s=CAP_S, longest_s=CAP_S):
+    async def run_all():
+        running = (each.run(THREADS, silent_s=silent_s, longest_s=longest_s) for each in allreduces)
+        await asyncio.wait_for(asyncio.gather(*running), 2 * SOON_S)
+
+    asyncio.run(run_all())
+
+
+def random_states(num_members, size, seed=0):
+    source = np.random.default_rng(seed)
+    return {f"peer-{number}": source.standard_normal(size, dtype=np.float32) for number in range(num_members)}
+
+
+@settings(deadline=None, max_examples=20)
+@given(
+    num_members=st.integers(2, 5),
+    size=st.integers(1, 200_000),
+    cut=st.floats(0, 1),
+    codecs=st.tuples(st.sampled_from(["none", "fp16", "int8"]), st.just("none")),
+    weights=st.lists(st.floats(0.01, 100), min_size=5, max_size=5),
+)
+def test_every_member_gets_weighted_mean(num_members, size, cut, codecs, weights):
+    states = random_states(num_members, size)
+    weights = dict(zip(states, weights, strict=False))
+    expected = sum(weights[name] * states[name].astype(float) for name in states) / sum(weights.values())
+    with group(states, cuts=(int(cut * size),), codecs=codecs, weights=weights) as members:
+        run(members.values())
+        for name, allreduce in members.items():
+            assert allreduce.is_complete
+            assert allreduce.received_share == 1.0
+            assert allreduce.failures == {}
+            found = states[name] + np.concatenate([block.difference for block in in_order(allreduce)])
+            np.testing.assert_allclose(found, expected, atol={"none": 1e-5, "fp16": 1e-2, "int8": 0.5}[codecs[0]])
+
+
+def in_order(allreduce):
+    """Returns the blocks of the state."""
+    return [block for blocks in allreduce._blocks.values() for block in blocks]
+
+
+def test_bytes_sent_match_closed_form():
+    with group(random_states(4, SIZE)) as members:
+        run(members.values())
+        for allreduce in members.values():
+            assert allreduce.bytes_sent == pytest.approx(2 * 3 / 4 * 4 * SIZE, rel=0.01)
+
+
+@pytest.mark.parametrize("rule", ["clip", "trimmed"])
+def test_robust_averaging_reports_outlier_and_limits_its_effect(rule):
+    states = random_states(5, SIZE)
+    states["peer-3"] += 1e6
+    with group(states, robust=rule) as members:
+        run(members.values())
+        for name, allreduce in members.items():
+            assert allreduce.outliers == ["peer-3"]
+            mean = states[name][:1000] + in_order(allreduce)[0].difference[:1000]
+            assert np.abs(mean).max() < 10
+
+
+# The test plays the faulty member `SECOND` by writing to its channels.
+
+
+def header(weight=1.0, group_id=b"group"):
+    return MessageKind.BEGIN, to_wire(AllReduceHeader(group_id, SIZE, weight))
+
+
+def verdict(blamed, code):
+    return MessageKind.VOID, to_wire(AbortMessage(blamed, Cause(code)))
+
+
+BLOCK, ONE_NUMBER, CLOSE = np.zeros(2**16, np.float32), np.zeros(1, np.float32), None
+FAULTS = {
+    "dies at once": ([CLOSE], Code.LOST),
+    "dies after a part": ([header(), (MessageKind.PART, BLOCK), CLOSE], Code.LOST),
+    "short part": ([header(), (MessageKind.PART, ONE_NUMBER)], Code.BAD_PART),
+    "half a number": ([header(), (MessageKind.PART, b"abc")], Code.BAD_PART),
+    "infinite weight": ([header(weight=float("inf"))], Code.BAD_PART),
+    "zero weight": ([header(weight=0.0)], Code.BAD_PART),
+    "another group": ([header(group_id=b"another")], Code.BAD_PART),
+    "mean before part": ([header(), (MessageKind.MEAN, BLOCK)], Code.BAD_PART),
+    "malformed header": ([(MessageKind.BEGIN, b"\xff" * 100)], Code.BAD_PART),
+    "blames another": ([header(), (MessageKind.PART, ONE_NUMBER), verdict(FIRST, Code.LOST)], Code.BAD_PART),
+    "stalls": ([header()], Code.NO_ANSWER),
+    "gives up": ([header(), verdict(SECOND, Code.GAVE_UP)], Code.GAVE_UP),
+}
+
+
+def three_members():
+    return group(dict(zip((FIRST, SECOND, THIRD), random_states(3, SIZE).values(), strict=True)))
+
+
+def play(messages, channel):
+    for message in messages:
+        if message is CLOSE:
+            channel.close()
+        else:
+            channel.send(*message)
+
+
+@pytest.mark.parametrize(("messages", "code"), FAULTS.values(), ids=FAULTS)
+def test_healthy_members_all_blame_faulty_member(messages, code):
+    with three_members() as members:
+        for name in (FIRST, THIRD):
+            THREADS.submit(play, messages, members[SECOND]._channels[name])
+        others = [members[FIRST], members[THIRD]]
+        run(others, silent_s=1.0)
+        for allreduce in others:
+            assert not allreduce.is_complete
+            assert allreduce.failures == {SECOND: Cause(code)}
+
+
+def test_member_unreachable_from_one_peer_is_blamed_by_all():
+    with three_members() as members:
+        members[FIRST]._channels = {SECOND: members[FIRST]._channels[SECOND]}
+        run([members[FIRST], members[SECOND]], silent_s=1.0)
+        assert members[FIRST].failures == members[SECOND].failures == {THIRD: Cause(Code.LOST)}
+
+
+# The deadline.
+
+
+def learned(seconds, num_bytes=1000):
+    deadline = AdaptiveTimeout(CAP_S)
+    for _ in range(3):
+        assert deadline.timeout_s(num_bytes) == CAP_S
+        deadline.record(seconds, num_bytes)
+    return deadline
+
+
+def test_deadline_adapts_to_duration_of_earlier_rounds():
+    assert [learned(seconds).timeout_s(1000) for seconds in (0.01, 3.0, 30.0)] == [5.0, 12.0, CAP_S]
+    assert [learned(2.0).timeout_s(num_bytes) for num_bytes in (10, 4000)] == [8.0, 32.0]
+
+
+def test_deadline_resets_to_maximum_after_timeout():
+    deadline = learned(2.0)
+    deadline.reset()
+    for _ in range(3):
+        assert deadline.timeout_s(1000) == CAP_S
+        deadline.record(10.0, 1000)
+    assert deadline.timeout_s(1000) == 40.0

@@ -1,0 +1,77 @@
+"""What `join_torchrun` refuses, and what its peers pass through the store."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from torch import distributed, nn
+from torch.nn.parallel import DistributedDataParallel
+
+import ray_gossip
+from ray_gossip.config import Config
+from ray_gossip.errors import SwarmError, UserError
+from ray_gossip.gossip.auth_tokens import Secret
+from ray_gossip.gossip.identity import PeerIdentity, PeerSlot, SwarmSettings
+from ray_gossip.loop.invitations import Invitations
+
+SETTINGS = SwarmSettings.from_config(Config(), run_id="run", has_driver=False)
+FIRST = PeerIdentity(
+    peer_id="Qm", slot=PeerSlot(SETTINGS, 0), secret=Secret.generate(), multiaddrs=("/ip4/127.0.0.1/tcp/1",)
+)
+
+
+def meet(store: distributed.Store, *, sends_secret: bool = True) -> list[Invitations]:
+    return [Invitations(store, peer_index=index, num_peers=3, sends_secret=sends_secret) for index in range(3)]
+
+
+def test_each_peer_gets_its_invitation_and_the_secret_leaves_the_store() -> None:
+    first, *others = meet(store := distributed.HashStore())
+    first.send(FIRST)
+    first.cancel("a later error")
+    for index, other in enumerate(others, 1):
+        assert other.receive() == (PeerSlot(SETTINGS, index), FIRST.multiaddrs, FIRST.secret)
+    assert store.num_keys() == 0
+
+
+def test_secret_of_the_user_stays_out_of_the_store() -> None:
+    first, second, _ = meet(distributed.HashStore(), sends_secret=False)
+    first.send(FIRST)
+    assert second.receive().secret is None
+
+
+def test_silent_first_peer_is_a_one_line_error() -> None:
+    store = distributed.HashStore()
+    store.set_timeout(datetime.timedelta(milliseconds=10))
+    with pytest.raises(SwarmError, match=r"^peer 0 has sent no address: see the output of the machine with rank 0$"):
+        meet(store)[1].receive()
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        ({}, "not started by torchrun .*: start the script with torchrun, or call ray_gossip.join"),
+        ({"peer_per": "gpu"}, 'give "machine" or "process"'),
+        ({"peer_per": "process", "ddp_kwargs": {"static_graph": True}}, "leave out ddp_kwargs"),
+        ({"process_group": None}, "leave out process_group"),
+    ],
+)
+def test_invalid_call_is_refused_before_anything_starts(options: dict[str, Any], named: str) -> None:
+    with pytest.raises(UserError, match=named):
+        ray_gossip.join_torchrun(nn.Linear(2, 2), **options)
+    assert not distributed.is_initialized()
+
+
+@pytest.fixture
+def default_group(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)
+    yield
+    distributed.destroy_process_group()
+
+
+def test_ddp_model_is_refused_with_the_fix(default_group: None) -> None:
+    with pytest.raises(UserError, match="pass the plain model, and the wrapper's arguments as ddp_kwargs"):
+        ray_gossip.join_torchrun(DistributedDataParallel(nn.Linear(2, 2)))

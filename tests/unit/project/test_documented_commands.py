@@ -1,0 +1,86 @@
+"""The options, files and keys of every documented command exist. Nothing is started here; see `tests/pages.py`."""
+
+from __future__ import annotations
+
+import ast
+import re
+import shlex
+import shutil
+from pathlib import Path
+
+import pytest
+
+from ray_gossip import config
+from ray_gossip.cli.arguments import parse_arguments
+from ray_gossip.cli.commands import split_config_arguments
+from ray_gossip.tuning import sweep
+from tests.pages import PAGES, ROOT, Command, blocks, commands, save_files
+
+TEMPLATES = ROOT / "ray_gossip" / "cli" / "templates"
+TAKE_A_CONFIG = ("train", "chaos", "peer", "doctor", "plan", "submit", "data")
+
+
+@pytest.fixture
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The current folder of a reader: a clone, with the files that earlier commands have written."""
+    for name in ("benchmarks", "configs", "docs", "jobs"):
+        (tmp_path / name).symlink_to(ROOT / name)
+    for name in ("config.yaml", "train.py"):
+        shutil.copy(TEMPLATES / name, tmp_path)
+    (tmp_path / "runs" / "sweep").mkdir(parents=True)
+    shutil.copy(ROOT / "configs" / "quickstart.yaml", tmp_path / "runs" / "sweep" / "best.yaml")
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+@pytest.mark.parametrize("command", list(commands()), ids=lambda command: command.line)
+def test_documented_command_is_valid(command: Command, folder: Path) -> None:
+    save_files(command.page, folder)
+    words = shlex.split(command.line.partition(" | ")[0])
+    while re.match(r"[A-Z_]+=", words[0]):
+        del words[0]
+    match words:
+        case ["make", target]:
+            assert re.search(f"^{target}: ", (ROOT / "Makefile").read_text(), re.MULTILINE)
+        case ["source", script]:
+            assert f"BIN := {Path(script).parent}\n" in (ROOT / "Makefile").read_text()
+        case ["python", script, *_]:
+            assert Path(script).is_file()
+        case ["ray-gossip", *arguments]:
+            check(arguments)
+        case ["ray", "job", "submit", *options]:
+            entrypoint = options[options.index("--") + 1 :]
+            assert entrypoint[:2] == ["python", "jobs/train.py"]
+            check(["train", *entrypoint[2:]])
+        case _:
+            assert words[0] == "tensorboard"
+
+
+def check(arguments: list[str]) -> None:
+    """Parses the arguments of `ray-gossip` and loads their config. Both raise on a mistake."""
+    options = parse_arguments(arguments)
+    file, overrides = split_config_arguments(options.config)
+    if options.command in TAKE_A_CONFIG:
+        config.load(file, overrides)
+    elif options.command == "tune" and not options.resume:
+        sweep.load(file, overrides)
+
+
+def test_python_blocks_have_valid_syntax() -> None:
+    trees = [ast.parse(block.code, block.page) for block in blocks("python")]
+    assert trees
+
+
+def test_documented_training_loop_matches_init_template() -> None:
+    loop = next(block for block in blocks("python") if block.page == "docs/own-loop.md")
+    assert loop.code in (TEMPLATES / "train.py").read_text()
+
+
+def test_every_file_mentioned_in_docs_exists() -> None:
+    named = {
+        name
+        for page in PAGES
+        for name in re.findall(r"\b(?:benchmarks|jobs|tests|configs)/[\w/]+\.(?:py|yaml)\b", page.read_text())
+    }
+    assert "configs/cifar10.yaml" in named
+    assert {name for name in named if not (ROOT / name).exists()} == set()

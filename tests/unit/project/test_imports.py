@@ -1,0 +1,103 @@
+"""Who may import whom: imports point one way, each heavy library has one home, the config is light."""
+
+from __future__ import annotations
+
+import ast
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+PACKAGE = Path(__file__).parents[3] / "ray_gossip"
+
+# A module may import those on lines above its own, and those of its own folder.
+ORDER = """
+text
+errors
+events
+system
+config
+mixing data checkpoints
+training
+models
+gossip
+hive telemetry
+loop
+integrations
+driver
+tuning
+api
+cli
+__main__
+"""
+
+HOMES = {
+    "hivemind": {"hive"},
+    "ray": {"driver", "tuning", "cli"},
+    "optuna": {"tuning"},
+    "pyarrow": {"system"},
+    "tensorboard": {"telemetry", "tuning"},
+    "torchvision": {"data", "models"},
+    "sklearn": {"data", "cli"},  # the template of `ray-gossip init`
+    "lightning": {"integrations"},
+    "transformers": {"integrations"},
+    "pydantic": {"events", "checkpoints", "config", "gossip", "tuning"},
+}
+
+HEAVY = {"torch", "ray", "hivemind"}
+
+RANK = {name: rank for rank, line in enumerate(ORDER.strip().splitlines()) for name in line.split()}
+
+
+def noun(path: Path) -> str:
+    """data/digits.py belongs to data."""
+    return path.relative_to(PACKAGE).parts[0].removesuffix(".py")
+
+
+MODULES = sorted(path for path in PACKAGE.rglob("*.py") if noun(path) != "__init__")
+
+
+def imported(path: Path) -> Iterator[str]:
+    for node in ast.walk(ast.parse(path.read_text())):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            assert node.level == 0, "imports are absolute here"
+            if node.module == "ray_gossip":
+                yield from (f"ray_gossip.{alias.name}" for alias in node.names)
+            elif node.module:
+                yield node.module
+
+
+@pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(PACKAGE)))
+def test_module_imports_only_from_lower_layers(path: Path) -> None:
+    for name in imported(path):
+        package, _, rest = name.partition(".")
+        other = rest.partition(".")[0]
+        if package == "ray_gossip" and other not in ("", "__version__", noun(path)):
+            assert RANK[other] < RANK[noun(path)], f"{noun(path)} imports {other}, which stands below it"
+
+
+@pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(PACKAGE)))
+def test_heavy_libraries_are_imported_only_by_designated_modules(path: Path) -> None:
+    for name in imported(path):
+        library = name.partition(".")[0]
+        assert noun(path) in HOMES.get(library, {noun(path)}), f"{library} is imported by {noun(path)}"
+
+
+@pytest.mark.parametrize("module", ["config", "cli", "events.records", "api.launch", "cli.status", "tuning.sweep"])
+def test_lightweight_modules_do_not_import_torch_ray_or_hivemind(module: str) -> None:
+    code = f"import ray_gossip.{module}, sys; print(*(set(sys.modules) & {HEAVY!r}))"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120.0)
+    assert done.stdout.split() == []
+
+
+def test_driver_imports_neither_torch_nor_hivemind() -> None:
+    modules = ", ".join(
+        f"ray_gossip.{name}" for name in ("driver.run", "cli.doctor", "cli.submission", "tuning.session")
+    )
+    code = f"import sys, {modules}; print(*(set(sys.modules) & {HEAVY!r}))"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120.0)
+    assert done.stdout.split() == ["ray"]

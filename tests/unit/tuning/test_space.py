@@ -1,0 +1,248 @@
+"""Loading a sweep: which points it tries, which scheduler it uses, and which mistakes it rejects."""
+
+import math
+import random
+import time
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from ray_gossip import config as configs
+from ray_gossip.errors import ConfigError
+from ray_gossip.tuning import sweep as sweeps
+from ray_gossip.tuning.space import Choice, Range
+
+CONFIGS = Path(__file__).parents[3] / "configs"
+LOOP = "train.loop=mine:train_loop"
+STEPS, ALPHA = "space.gossip.steps.choice=[5, 10]", "space.gossip.alpha.uniform=[0.5, 1]"
+OWN_LOSS = ("train.loss=tests.yours.losses:huber", "train.metrics={mae: tests.yours.losses:mae}")
+
+
+def sweep(*words):
+    return sweeps.load(None, ["train.eval_every=50", *words])
+
+
+def points(*words):
+    return sweep(*words).sample_points()[0]
+
+
+@pytest.mark.parametrize(
+    ("word", "named"),
+    [
+        ("space.gossip.group_siz.choice=[2]", "did you mean gossip.group_size?"),
+        ("space.gossip.choice=[2]", "gossip.group_size"),
+        ("space.gossip.group_size.choice=[]", "space.gossip.group_size"),
+        ("space.gossip.group_size.choice=[2, 4, 0]", "space.gossip.group_size=0"),
+        ("space.gossip.alpha.uniform=[0.5, 1.5]", "space.gossip.alpha=1.5"),
+        ("space.gossip.alpha.uniform=[1, 0.5]", "space.gossip.alpha"),
+        ("space.gossip.alpha.unifrom=[0.5, 1]", "did you mean uniform?"),
+        ("space.optimizer.lr.loguniform=[0, 1]", "space.optimizer.lr"),
+        ("space.gossip.steps.uniform=[5, 50]", "gossip.steps"),
+        ("space.gossip.steps=5", "{choice: [5]}"),
+        ("tune.num_samples=3", "space"),
+        ("tune.perturb_steps=50", "perturb_steps"),
+        ("tune={reduction: 4, scheduler: median}", "reduction"),
+        ("tune.objectives=bytes_to_target", "tune.target_accuracy"),
+        ("tune.grace_steps=2000", "tune.grace_steps=2000"),
+        ("tune.scheduler=asha; train.eval_every=1000", "train.eval_every=1000"),
+        ("tune.scheduler=asha; space.train.local_steps.choice=[60, 2000]", "space.train.local_steps=60"),
+        ("space.seed.choice=[1, 2, 1]", "space.seed"),
+        ("space.gossip={steps: {choice: [1]}, seconds: {choice: [1]}}", "space.gossip.steps and seconds"),
+        ("space={gossip.steps: {choice: [1]}, gossip: {steps: {choice: [2]}}}", "space.gossip.steps"),
+        ("space.seed.uniform=[0, 1e300]", "space.seed"),
+        (f"space.seed.choice={list(range(2001))}", "space.seed"),
+        (f"{ALPHA}; tune.searcher=grid", "searcher=grid"),
+        (f"{STEPS}; {LOOP}", "tune.objectives=merged_accuracy"),
+        (f"{STEPS}; {LOOP}; tune.objectives=max:a; tune.scheduler=pbt", "tune.scheduler=pbt"),
+        (f"{STEPS}; {LOOP}; tune.objectives=bytes_sent; tune.scheduler=asha", "tune.scheduler=asha"),
+        (f"{STEPS}; {LOOP}; tune.objectives=max:a; tune.scheduler=asha", "tune.scheduler=asha"),
+        (f"{STEPS}; {LOOP}; tune.objectives=max:done", "max:done"),
+        (f"{STEPS}; tune.objectives=max:f1", "train.metrics"),
+        (f"{STEPS}; tune.objectives=merged_acuracy", "did you mean merged_accuracy?"),
+        (f"{STEPS}; tune.objectives='max:'", "max:"),
+    ],
+)
+def test_invalid_sweep_raises_one_line_error_naming_key(word, named):
+    with pytest.raises(ConfigError) as mistake:
+        sweep(*word.split("; "))
+    assert named in str(mistake.value)
+    assert "\n" not in str(mistake.value)
+
+
+@pytest.mark.parametrize(
+    ("word", "key"),
+    [
+        ("space.model.name.choice=[cnn, mlp]", "space.model.name"),
+        ("space.data.shards.choice=[iid, dirichlet]", "space.data.shards"),
+        ("space.seed.choice=[0, 1]", "seed"),
+        ("space.engine.choice=[gossip, hivemind]", "space.engine"),
+        ("space.swarm.num_peers.choice=[2, 4]", "space.swarm.num_peers"),
+        ("space.optimizer.name.choice=[SGD, AdamW]", "space.optimizer.name"),
+        ("engine=hivemind", "engine=hivemind"),
+        ("tune.searcher=optuna", "searcher=optuna"),
+        ("tune.perturb_steps=2000", "tune.perturb_steps=2000"),
+        ("tune.num_samples=1", "population of 1"),
+        ("tune.max_concurrent=2", "tune.max_concurrent=2"),
+    ],
+)
+def test_pbt_rejects_unsupported_settings_and_names_key(word, key):
+    with pytest.raises(ConfigError, match=key):
+        points("tune.scheduler=pbt", "tune.num_samples=4", "space.optimizer.lr.uniform=[0.01, 0.1]", word)
+
+
+def test_asha_rejects_sweep_over_evaluation_interval(tmp_path):
+    file = tmp_path / "sweep.yaml"
+    file.write_text("space: {train.eval_every: {choice: [50, 100]}}")
+    with pytest.raises(ConfigError, match=r"space\.train\.eval_every"):
+        sweeps.load(file, ["tune.scheduler=asha"])
+    assert len(sweeps.load(file, ()).sample_points()[0]) == 2
+
+
+def test_pbt_accepts_gossip_lr_and_batch_size_keys():
+    words = ["space.gossip.steps.randint=[5, 50]", "space.gossip.schedule.grid=[grid, random]"]
+    words += ["space.optimizer.lr.loguniform=[0.001, 0.1]", "space.data.batch_size.choice=[16, 32]"]
+    assert len(points("tune.scheduler=pbt", "tune.baselines=[hivemind]", "tune.num_samples=3", *words)) == 7
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        [f"space.seed.grid={list(range(1, 1001))}", f"space.gossip.steps.grid={list(range(1, 1001))}"],  # a million
+        [f"space.seed.grid={list(range(200))}", "space.gossip.group_size.choice=[2, 3]", "gossip.min_group_size=4"],
+    ],
+    ids=["too many", "none is a config"],
+)
+def test_oversized_or_invalid_grid_is_rejected_quickly(words):
+    started = time.process_time()  # CPU time, because the machine may be busy
+    with pytest.raises(ConfigError, match=r"^space: "):
+        points(*words)
+    assert time.process_time() - started < 5.0
+
+
+def test_sampled_points_are_within_space_and_reproducible_by_seed():
+    words = ["space.gossip.group_size.choice=[2, 4]", "space.gossip.steps.randint=[5, 7]", "tune.num_samples=50"]
+    words += ["space.gossip.alpha.uniform=[0.5, 0.6]", "space.optimizer.lr.loguniform=[0.001, 0.1]"]
+    drawn = points(*words)
+    assert len(drawn) == 50
+    assert {point["gossip.group_size"] for point in drawn} == {2, 4}
+    assert {point["gossip.steps"] for point in drawn} == {5, 6, 7}
+    assert all(0.5 <= point["gossip.alpha"] <= 0.6 for point in drawn)
+    assert 10 < sum(point["optimizer.lr"] < 0.01 for point in drawn) < 40
+    assert drawn == points(*words)
+    assert drawn != points(*words, "seed=1")
+
+
+def test_finite_space_is_sampled_without_repetition_until_exhausted():
+    drawn = points("space.gossip.group_size.choice=[2, 4]", "space.gossip.steps.choice=[5, 10]", "tune.num_samples=99")
+    found = sorted((point["gossip.group_size"], point["gossip.steps"]) for point in drawn)
+    assert found == [(2, 5), (2, 10), (4, 5), (4, 10)]
+
+
+def test_each_random_sample_is_combined_with_full_grid():
+    drawn = points(
+        "space.gossip.schedule.grid=[grid, ring]", "space.gossip.alpha.uniform=[0.5, 1]", "tune.num_samples=3"
+    )
+    assert [point["gossip.schedule"] for point in drawn] == ["grid", "ring"] * 3
+    assert len({point["gossip.alpha"] for point in drawn}) == 3
+
+
+def test_grid_searcher_tries_all_combinations_of_choices():
+    assert len(points(STEPS, "space.seed.choice=[0, 1, 2]", "tune.searcher=grid", "tune.num_samples=1")) == 6
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_sampled_values_cover_search_space_evenly(seed):
+    rng = random.Random(seed)
+    assert set(Counter(Choice((1, 2, 3)).sample_stratified(9, rng)).values()) == {3}
+    assert sorted(Range("randint", 1, 4).sample_stratified(4, rng)) == [1, 2, 3, 4]
+    uniform, log = (sorted(Range(kind, 0.01, 1.0).sample_stratified(10, rng)) for kind in ("uniform", "loguniform"))
+    assert [int((value - 0.01) / 0.99 * 10) for value in uniform] == list(range(10))
+    assert [int(math.log10(value / 0.01) / 2 * 10) for value in log] == list(range(10))
+
+
+@pytest.mark.parametrize(
+    ("words", "chosen"),
+    [
+        (["tune.num_samples=2"], "none"),
+        (["space.gossip.group_size.grid=[2, 3, 4, 5, 6, 7, 8, 9, 10]", "tune.num_samples=1"], "asha"),
+        (["space.gossip.group_size.grid=[2, 3, 4, 5, 6, 7, 8, 9]", "tune.num_samples=1"], "none"),
+        ([ALPHA], "asha"),
+        ([ALPHA, "train.local_steps=100", "train.eval_every=100"], "none"),
+        ([ALPHA, LOOP, "tune.objectives=max:a"], "none"),
+        ([ALPHA, LOOP, "tune.objectives=max:a", "tune.grace_steps=50"], "asha"),
+        (["tune.scheduler=median"], "median"),
+    ],
+)
+def test_default_scheduler_depends_on_trial_count_and_length(words, chosen):
+    assert sweeps.load(None, [STEPS, *words]).settings.tune.scheduler == chosen
+
+
+@pytest.mark.parametrize(
+    ("words", "compared"),
+    [
+        (["tune.objectives=bytes_sent"], "merged_accuracy"),
+        (["tune.objectives=[bytes_sent, merged_loss]"], "merged_loss"),
+        ([*OWN_LOSS, "tune.objectives=[bytes_sent, 'min:mae']"], "min:mae"),
+        ([*OWN_LOSS, "tune.objectives=bytes_sent"], "merged_loss"),
+    ],
+)
+def test_scheduler_metric_is_chosen_from_available_quality_metrics(words, compared):
+    assert sweep(STEPS, *words).settings.scheduler_objective == compared
+
+
+def test_overriding_gossip_seconds_removes_gossip_steps_from_space(tmp_path):
+    (tmp_path / "sweep.yaml").write_text("space: {gossip.steps: {choice: [5, 10]}, seed: {choice: [1, 2]}}")
+    loaded = sweeps.load(tmp_path / "sweep.yaml", ["gossip.seconds=2"])
+    assert [*loaded.space] == ["seed"]
+    assert loaded.config({"seed": 1}).gossip.seconds == 2
+
+
+def test_invalid_combinations_are_skipped_with_notice():
+    tried, (notice,) = sweep(
+        "space.gossip.group_size.grid=[2, 4]", "space.gossip.min_group_size.grid=[2, 3]"
+    ).sample_points()
+    assert [(point["gossip.group_size"], point["gossip.min_group_size"]) for point in tried] == [(2, 2), (4, 2), (4, 3)]
+    assert "min_group_size=3" in notice
+
+
+def test_trial_config_applies_sampled_values_to_base_config():
+    varied = sweep("space.gossip.seconds.uniform=[1, 2]", "gossip.group_size=4", "gossip.steps=10")
+    config = varied.config({"gossip.seconds": 1.5})
+    assert (config.gossip.seconds, config.gossip.steps, config.gossip.group_size) == (1.5, None, 4)
+    assert configs.replace_values(config, {"gossip.seconds": None, "gossip.steps": 10}) == varied.base
+
+
+def test_custom_model_arguments_can_be_swept():
+    varied = sweep("model.factory=mine:net", "space.model.args.width.choice=[8, 16]", "tune.baselines=all")
+    baseline, *others = varied.sample_points()[0]
+    assert varied.config(baseline).model.args == {}
+    assert {varied.config(point).model.args["width"] for point in others} == {8, 16}
+
+
+def test_baseline_trials_come_first_and_use_base_values():
+    first, second, *others = points(
+        "space.gossip.group_size.choice=[2, 4]", "tune.baselines=[no_averaging, hivemind]", "gossip.alpha=0.9"
+    )
+    assert first == {"gossip.group_size": 1, "baseline": "no_averaging"}
+    assert second == {"gossip.group_size": 16, "engine": "hivemind", "baseline": "hivemind"}
+    assert {point["baseline"] for point in others} == {"none"}
+
+
+@pytest.mark.parametrize("name", ["tune_digits.yaml", "tune_cifar10.yaml"])
+def test_example_sweeps_are_valid_and_survive_save_and_load(name, tmp_path):
+    shipped = sweeps.load(CONFIGS / name, ())
+    (tmp_path / "sweep.yaml").write_text(shipped.dump())
+    again = sweeps.load_saved_sweep(str(tmp_path))
+    assert again == shipped
+    assert again.sample_points() == shipped.sample_points()
+    assert len(shipped.sample_points()[0]) >= 8
+
+
+def test_sweep_lists_valid_swarm_configs_before_running():
+    varied = sweep("space.swarm.num_peers.choice=[2, 8, 1434]", "tune.baselines=one_peer", "tune.num_samples=9")
+    tried, (notice,) = varied.sample_points()
+    assert {swarm.num_peers for swarm in varied.distinct_swarm_configs(tried)} == {1, 2, 8}
+    assert "swarm.num_peers=1434" in notice
+    learning = sweep("space.swarm.num_peers.choice=[2, 1434]", "tune.searcher=optuna")
+    assert {swarm.num_peers for swarm in learning.distinct_swarm_configs([])} == {2}

@@ -1,0 +1,548 @@
+"""The metrics, searchers, schedulers and reports of a sweep, without running a trial."""
+
+import itertools
+import json
+import math
+import pickle
+from collections import Counter
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from pandas import DataFrame
+from ray import tune
+from ray.tune.execution.tune_controller import TuneController
+from tensorboard.backend.event_processing.plugin_event_multiplexer import EventMultiplexer
+from tensorboard.plugins.hparams import metadata
+
+from ray_gossip.config import parse
+from ray_gossip.driver.resources import num_swarms_that_fit
+from ray_gossip.errors import ConfigError
+from ray_gossip.events.records import Reported
+from ray_gossip.telemetry import SwarmState
+from ray_gossip.tuning import plots
+from ray_gossip.tuning import sweep as sweeps
+from ray_gossip.tuning.hparams import HParamsLogger, write_columns
+from ray_gossip.tuning.metrics import HOPELESS, Scores, comparable_objective_value
+from ray_gossip.tuning.outcome import Outcome, _build_outcome, pareto_front, rank_trials
+from ray_gossip.tuning.plots import hyperparameter_importance
+from ray_gossip.tuning.search import build_scheduler, build_searcher
+from ray_gossip.tuning.session import check_saved_state
+from ray_gossip.tuning.spent import Spent
+from ray_gossip.tuning.sweep import PLOT_FILES
+from ray_gossip.tuning.trial import WithinTrial
+from tests.unit.telemetry_records import a_config, a_swarm, evaluation, fold, lost, progress, report, reported, started
+
+
+def a_sweep(*words):
+    return sweeps.load(None, ["train.eval_every=50", "train.local_steps=400", *words])
+
+
+class ATrial:
+    """The parts of a Tune trial that a scheduler uses. The trial named `all` is a baseline."""
+
+    def __init__(self, name):
+        self.trial_id = self.experiment_tag = name
+        self.config = {"baseline": "all" if name == "all" else "none"}
+        self.status = "RUNNING"
+        self.evaluated_params = {}
+        self.latest_checkpoint_result = None
+        self.run_metadata = SimpleNamespace(
+            checkpoint_manager=SimpleNamespace(checkpoint_config=SimpleNamespace(num_to_keep=None))
+        )
+
+    def is_finished(self):
+        return self.status == "TERMINATED"
+
+    def __str__(self):
+        return self.trial_id
+
+
+def result(step, accuracy, *, merged=math.nan):
+    return {"local_step": step, "peer_accuracy": accuracy, "merged_accuracy": merged}
+
+
+def an_outcome(name, end, accuracy, megabytes=1.0, *, lr=0.1):
+    steps = [50, 100] if end == "stopped_early" else [50, 100, 400]
+    history = [
+        {
+            "local_step": step,
+            "peer_accuracy": accuracy * step / steps[-1],
+            "bytes_sent": megabytes * 1e6 * step / steps[-1],
+            "train_s": step / 10,
+            "merged_accuracy": accuracy if step == 400 else math.nan,
+            "finished": int(end == "finished" and step == 400),
+            "share_done": step / 400,
+        }
+        for step in steps
+    ]
+    return Outcome(name, {"optimizer.lr": lr}, end, history[-1], history, cause="", num_failures=0)
+
+
+class TestTrialMetrics:
+    def test_trial_metrics_advance_once_all_live_peers_have_evaluated(self):
+        state = a_swarm(3)
+        scores = Scores(state, target_accuracy=None)
+        fold(state, [started(0), started(1), started(2), evaluation(0, 50, 0.5), evaluation(1, 100, 0.7)])
+        assert scores.evaluated_step() == 0
+        fold(state, [lost(2)])
+        assert scores.evaluated_step() == 50
+        assert scores.metrics(local_step=50)["peer_accuracy"] == pytest.approx(0.6)
+        assert scores.metrics(local_step=50)["lost_peers"] == 1
+
+    def test_cost_to_target_is_recorded_when_accuracy_first_reaches_target(self):
+        state = a_swarm(1)
+        scores = Scores(state, target_accuracy=0.8)
+        fold(state, [started(0), progress(0, 10, wall_time=1000.0), report(0, 1), evaluation(0, 50, 0.7)])
+        assert math.isnan(scores.metrics(local_step=50)["bytes_to_target"])
+        fold(state, [progress(0, 90, wall_time=1030.0), report(0, 2), evaluation(0, 100, 0.8)])
+        reached = scores.metrics(local_step=100)
+        assert (reached["seconds_to_target"], reached["bytes_to_target"]) == (30.0, 2_000_000)
+        fold(state, [report(0, 3)])
+        assert scores.metrics(local_step=150)["bytes_to_target"] == 2_000_000
+
+    def test_trial_metrics_resume_from_checkpoint_values(self):
+        first, second = a_swarm(1), a_swarm(1)
+        fold(first, [started(0), progress(0, 10, wall_time=1000.0), report(0, 1), evaluation(0, 50, 0.7)])
+        fold(first, [progress(0, 60, wall_time=1020.0)])
+        before = Scores(first, target_accuracy=0.6).metrics(local_step=50)
+        scores = Scores(second, target_accuracy=0.6, before=before)
+        assert scores.metrics(local_step=50) | {"live_peers": 1} == pytest.approx(
+            before | {"samples_per_s": 0, "share_done": 0, "train_loss": math.nan, "consensus_distance": math.nan},
+            nan_ok=True,
+        )
+        fold(second, [started(0), progress(0, 70, wall_time=2000.0), report(0, 7), evaluation(0, 100, 0.8)])
+        fold(second, [progress(0, 110, wall_time=2005.0)])
+        after = scores.metrics(local_step=100)
+        assert (after["train_s"], after["bytes_sent"], after["rounds_averaged"]) == (25.0, 2_000_000, 2)
+        assert (after["peer_accuracy"], after["seconds_to_target"]) == (0.8, 20.0)
+
+
+class TestRanking:
+    def test_unfinished_trial_is_ranked_by_peer_accuracy(self):
+        stopped = {"merged_accuracy": math.nan, "peer_accuracy": 0.4, "bytes_to_target": math.nan}
+        assert comparable_objective_value("merged_accuracy", stopped) == 0.4
+        assert comparable_objective_value("merged_accuracy", {**stopped, "finished": 1}) == -math.inf
+        assert comparable_objective_value("bytes_to_target", stopped) == math.inf
+
+    def test_finished_trials_rank_above_stopped_and_failed_trials(self):
+        trials = [("stopped_early", 0.99), ("finished", 0.95), ("finished", 0.8), ("finished", 0.9), ("failed", 0.95)]
+        outcomes = [an_outcome(number, end, accuracy) for number, (end, accuracy) in enumerate(trials)]
+        outcomes[1].metrics["merged_accuracy"] = math.nan
+        assert [each.name for each in rank_trials(outcomes, "merged_accuracy")] == [3, 2, 1, 0, 4]
+
+    def test_ranking_extrapolates_cost_of_unfinished_trials(self):
+        begun, far = an_outcome("begun", "unfinished", 0.2), an_outcome("far", "unfinished", 0.8)
+        begun.metrics.update(share_done=0.1, bytes_sent=5e6, train_s=5.0)
+        far.metrics.update(share_done=0.9, bytes_sent=25e6, train_s=30.0)
+        for objective in ("bytes_sent", "train_s"):
+            assert [each.name for each in rank_trials([begun, far], objective)] == ["far", "begun"]
+
+    def test_pareto_front_contains_only_undominated_finished_trials(self):
+        trials = [("accurate", 0.95, 10), ("thrifty", 0.90, 1), ("beaten", 0.90, 5), ("as thrifty", 0.90, 1)]
+        outcomes = [an_outcome(name, "finished", accuracy, size) for name, accuracy, size in trials]
+        outcomes += [
+            an_outcome("stopped", "stopped_early", 0.99, 0.5),
+            an_outcome("unmerged", "finished", math.nan, 0.5),
+        ]
+        front = pareto_front(outcomes, ["merged_accuracy", "bytes_sent"])
+        assert [each.name for each in front] == ["accurate", "thrifty", "as thrifty"]
+
+    def test_importance_identifies_influential_hyperparameter(self):
+        sweep = a_sweep("space.optimizer.lr.uniform=[0.01, 0.2]", "space.seed.choice=[0, 1]")
+        outcomes = [an_outcome(f"{i}", "finished", 0.5 + i / 40) for i in range(1, 17)]
+        for i, outcome in enumerate(outcomes, 1):
+            outcome.point.update({"optimizer.lr": i / 100, "seed": i % 2})
+        assert hyperparameter_importance(sweep, outcomes)["optimizer.lr"] > 0.8
+        assert hyperparameter_importance(sweep, outcomes[:3]) == {}
+
+    def test_sweep_plots_are_drawn_from_partial_results(self):
+        sweep = a_sweep("space.optimizer.lr.loguniform=[0.01, 0.2]")
+        some = [an_outcome("best", "finished", 0.9), an_outcome("stopped", "stopped_early", 0.4, lr=0.02)]
+        assert set(plots.draw_plots(sweep, some, best=some[0], front=[])) == set(PLOT_FILES)
+        assert plots.draw_plots(sweep, [], best=None, front=[]) == {}
+        begun = Outcome("begun", {"optimizer.lr": 0.1}, "unfinished", {"local_step": 0}, [], cause="", num_failures=0)
+        plots.draw_plots(sweep, [begun], best=None, front=[])  # without a warning
+
+
+def a_trial(point):
+    """Returns a finished trial as `ExperimentAnalysis` reads it from JSON."""
+    return SimpleNamespace(
+        status="TERMINATED", last_result={"finished": 1}, num_failures=0, config=json.loads(json.dumps(point))
+    )
+
+
+class TestStoredTrials:
+    @pytest.mark.parametrize("values", ["betas.grid=[[0.9, 0.98], [0.9, 0.999]]", "grid=[{eps: 1e-8}, {eps: 1e-7}]"])
+    def test_list_and_dict_values_from_stored_trials_match_search_space(self, values):
+        sweep = a_sweep("optimizer.name=Adam", f"space.optimizer.args.{values}", "space.seed.grid=[1, 2, 3, 4]")
+        outcomes = [_build_outcome(a_trial(point), None, []) for point in sweep.sample_points()[0]]
+        for number, outcome in enumerate(outcomes):
+            outcome.metrics.update(an_outcome("", "finished", 0.5 + number / 20).metrics)
+        assert hyperparameter_importance(sweep, outcomes).keys() == sweep.space.keys()
+        assert set(plots.draw_plots(sweep, outcomes, best=None, front=[])) == set(PLOT_FILES)
+
+    def test_checkpoints_written_while_trial_stops_are_removed(self, tmp_path):
+        spent, trial, folder = Spent(str(tmp_path)), "trial-001", tmp_path / "trial-001" / "checkpoints"
+        for _ in range(2):
+            (folder / "000000050").mkdir(parents=True)
+            spent.on_trial_complete(1, [], trial)
+            assert not folder.exists()
+        (folder / "000000060").mkdir(parents=True)
+        spent.on_experiment_end([])
+        assert not folder.exists()
+
+
+def test_hparams_columns_allow_baseline_with_unset_swept_key(tmp_path):
+    sweep = a_sweep("space.train.clip_norm.loguniform=[0.1, 10]", "tune.baselines=all")
+    write_columns(tmp_path, sweep, sweep.sample_points()[0])
+    assert list(tmp_path.iterdir())
+
+
+class TestEarlyStopping:
+    def test_asha_stops_bad_trials_but_not_baselines_or_unevaluated_trials(self):
+        sweep = a_sweep("space.seed.choice=[0]", "tune.baselines=all", "tune.scheduler=asha")
+        asha = build_scheduler(sweep, max_steps=400, num_at_once=4, place="nowhere")
+        good, bad, baseline = (ATrial(name) for name in ("good", "bad", "all"))
+        for trial in (good, bad, baseline):
+            asha.on_trial_add(None, trial)
+        assert asha.on_trial_result(None, good, result(50, 0.9)) == "CONTINUE"
+        assert asha.on_trial_result(None, bad, result(0, math.nan)) == "CONTINUE"
+        assert asha.on_trial_result(None, baseline, result(50, 0.1)) == "CONTINUE"
+        assert asha.on_trial_result(None, bad, result(50, 0.2)) == "STOP"
+        asha.on_trial_complete(None, baseline, result(400, 0.99, merged=0.99))
+
+    @pytest.mark.parametrize("name", ["asha", "median"])
+    @pytest.mark.parametrize("lost", [math.inf, math.nan])
+    def test_scheduler_still_stops_bad_trials_after_one_trial_diverges(self, name, lost):
+        words = ("tune.objectives=merged_loss", f"tune.scheduler={name}", "tune.grace_steps=50")
+        rule = build_scheduler(a_sweep("space.seed.choice=[0]", *words), max_steps=400, num_at_once=9, place="nowhere")
+        controller = SimpleNamespace(get_live_trials=lambda: [SimpleNamespace(status="PENDING")])
+        decisions = []
+        for number, loss in enumerate((0.1, lost, 0.2, 0.3, 5.0, 1e30)):
+            trial = ATrial(str(number))
+            rule.on_trial_add(controller, trial)
+            unknown = result(0, math.nan) | {"peer_loss": math.nan}
+            assert rule.on_trial_result(controller, trial, unknown) == "CONTINUE"
+            decisions.append(rule.on_trial_result(controller, trial, result(50, 0.5) | {"peer_loss": loss}))
+        assert [decisions[0], *decisions[-2:]] == ["CONTINUE", "STOP", "STOP"]
+
+
+class TestPopulationBasedTraining:
+    words = (
+        "tune.scheduler=pbt",
+        "tune.perturb_steps=50",
+        "tune.num_samples=3",
+        "space.optimizer.lr.uniform=[0.09, 0.1]",
+        "space.gossip.group_size.choice=[2, 4]",
+        "space.gossip.min_group_size.choice=[2, 4]",
+        "space.gossip.steps.randint=[1, 3]",
+    )
+
+    def test_pbt_perturbations_stay_in_space_and_form_valid_configs(self):
+        sweep, ahead = a_sweep(*self.words), ATrial("ahead")
+        population = build_scheduler(sweep, max_steps=400, num_at_once=3, place="nowhere")
+        groups = {"gossip.group_size": 4, "gossip.min_group_size": 4}
+        ahead.config = {"optimizer.lr": 0.1, "gossip.steps": 3, **groups}
+        found = [population._get_new_config(ATrial("behind"), ahead)[0] for _ in range(100)]
+        assert len({str(point) for point in found}) > 10
+        for point in found:
+            sweep.config(point)
+            assert 0.09 <= point["optimizer.lr"] <= 0.1
+            assert point["gossip.steps"] in (1, 2, 3)
+
+    def begun(self, trial, *, num_at_once):
+        """Returns the decision function of a population in which this trial runs and another is paused."""
+        sweep = a_sweep(*self.words, "tune.baselines=all")
+        population = build_scheduler(sweep, max_steps=400, num_at_once=num_at_once, place="nowhere")
+        trials = [trial, ATrial("waiting")]
+        controller = SimpleNamespace(get_trials=lambda: trials, get_live_trials=lambda: trials)
+        for each in trials:
+            population.on_trial_add(controller, each)
+        trials[1].status = "PAUSED"
+        return partial(population.on_trial_result, controller, trial)
+
+    @pytest.mark.parametrize(("num_at_once", "decision"), [(1, "PAUSE"), (2, "CONTINUE")])
+    def test_pbt_pauses_trials_only_when_population_does_not_fit(self, num_at_once, decision):
+        decide = self.begun(ATrial("running"), num_at_once=num_at_once)
+        assert decide(result(0, math.nan)) == "CONTINUE"
+        assert decide(result(50, 0.5)) == decision
+        assert self.begun(ATrial("all"), num_at_once=num_at_once)(result(100, 0.1)) == "CONTINUE", "a baseline"
+
+    def test_pbt_perturbation_interval_counts_from_checkpoint_after_restart(self):
+        trial = ATrial("again")
+        trial.latest_checkpoint_result = SimpleNamespace(metrics=result(100, 0.5))
+        decide = self.begun(trial, num_at_once=1)
+        assert decide(result(100, 0.5)) == "CONTINUE"
+        assert decide(result(150, 0.5)) == "PAUSE"
+
+
+class TestSearcher:
+    def test_searcher_suggests_points_in_order_then_finishes(self):
+        sweep = a_sweep("space.seed.grid=[3, 1, 2]")
+        points = build_searcher(sweep, sweep.sample_points()[0])
+        assert [points.suggest(name) for name in "abc"] == [{"seed": 3}, {"seed": 1}, {"seed": 2}]
+        assert points.suggest("d") == "FINISHED"
+
+    def test_optuna_suggests_baselines_first_then_only_valid_configs(self, tmp_path):
+        sweep = a_sweep(
+            "space.gossip.group_size.choice=[2, 4]",
+            "space.gossip.min_group_size.choice=[2, 3, 4]",
+            "tune.searcher=optuna",
+            "tune.baselines=hivemind",
+        )
+        points = build_searcher(sweep, sweep.sample_points()[0])
+        assert points.suggest("first")["baseline"] == "hivemind"
+        points.on_trial_complete("first", result(400, 0.9, merged=0.9))
+        for number in range(12):
+            point = points.suggest(f"trial {number}")
+            assert point["baseline"] == "none"
+            sweep.config(point)
+            points.on_trial_complete(f"trial {number}", result(50, 0.5))
+        points.save(str(tmp_path / "state"))
+        again = build_searcher(sweep, sweep.sample_points()[0])
+        again.restore(str(tmp_path / "state"))
+        assert again.suggest("another")["baseline"] == "none"
+
+
+@pytest.mark.parametrize(
+    ("peers", "placement", "nodes", "fit"),
+    [
+        (3, "PACK", [8, 8], 5),
+        (2, "STRICT_SPREAD", [8, 1], 1),
+        (2, "STRICT_SPREAD", [8, 3, 3], 6),
+        (4, "STRICT_SPREAD", [8, 8], 0),
+    ],
+)
+def test_concurrent_trial_count_is_limited_by_cluster_resources(peers, placement, nodes, fit):
+    asked = {"num_peers": peers, "placement": placement, "cpus_per_peer": 1, "gpus_per_peer": 1}
+    swarm = a_config().swarm.model_copy(update=asked)
+    assert num_swarms_that_fit(swarm, [{"CPU": 64.0, "GPU": float(gpus)} for gpus in nodes]) == fit
+
+
+def test_hparams_logger_keeps_no_results_in_memory_and_survives_restart(tmp_path):
+    logger = HParamsLogger(a_sweep("space.optimizer.lr.uniform=[0.01, 0.2]"))
+    trial = SimpleNamespace(trial_id="a", local_path=str(tmp_path / "trial-001"), config={"optimizer.lr": 0.1})
+    trial.init_local_path = Path(trial.local_path).mkdir
+    logger.log_trial_start(trial)
+    before = len(pickle.dumps(logger))
+    for step in (50, 100, 150):
+        logger.log_trial_result(1, trial, {"local_step": step, "peer_accuracy": 0.5})
+    assert len(pickle.dumps(logger)) == before
+    trial.config = {"optimizer.lr": 0.2}
+    logger.log_trial_start(trial)
+    logger.log_trial_result(1, trial, {"local_step": 200, "peer_accuracy": 0.5})
+    logger.log_trial_end(trial)
+    board = EventMultiplexer().AddRunsFromDirectory(str(tmp_path))
+    board.Reload()
+    assert [event.step for event in board.Tensors("trial-001", "trial/peer_accuracy")] == [50, 100, 150, 200]
+    session = board.PluginRunToTagToContent(metadata.PLUGIN_NAME)["trial-001"][metadata.SESSION_START_INFO_TAG]
+    assert metadata.parse_session_start_info_plugin_data(session).hparams["optimizer.lr"].number_value == 0.2
+
+
+def test_trial_history_keeps_first_and_last_result_per_evaluation():
+    results = [
+        {"local_step": 50 * (number // 100), "bytes_sent": number, "iterations_since_restore": 1 + number}
+        for number in range(1000)
+    ]
+    found = _build_outcome(a_trial({}), DataFrame(results), ["local_step", "bytes_sent"])
+    assert [each["bytes_sent"] for each in found.history[:5]] == [0, 99, 100, 199, 200]
+    assert found.metrics == found.history[-1] == {"local_step": 450, "bytes_sent": 999}
+
+
+def within_trial(folder, monkeypatch):
+    storage = SimpleNamespace(storage_filesystem=SimpleNamespace(type_name="local"), trial_fs_path=str(folder))
+    monkeypatch.setattr("ray.tune.get_context", lambda: SimpleNamespace(get_storage=lambda: storage))
+    return WithinTrial(folder.name)
+
+
+def test_tune_keeps_receiving_results_after_peer_is_replaced_or_lost(tmp_path, monkeypatch):
+    state, trial, results = a_swarm(2), within_trial(tmp_path, monkeypatch), []
+    monkeypatch.setattr("ray.tune.report", lambda _: results.append(1))
+    for peer in (0, 1):  # records arrive in batches
+        for step in (50, 100, 150):
+            fold(state, [evaluation(peer, step, 0.5)])
+            trial.report_if_new_metrics(state)
+            trial.report_if_new_metrics(state)
+    assert len(results) == 3
+    fold(state, [started(1), evaluation(0, 200, 0.5)])  # peer 1 is replaced
+    trial.report_if_new_metrics(state)
+    assert len(results) == 3
+    fold(state, [evaluation(1, 200, 0.5)])
+    trial.report_if_new_metrics(state)
+    assert len(results) == 4
+    fold(state, [*(evaluation(0, step, 0.5) for step in (250, 300, 350)), lost(1)])  # the slower one
+    for _ in range(5):
+        trial.report_if_new_metrics(state)
+    assert len(results) == 5, "one result, not one for each delayed measurement"
+
+
+def test_nan_metric_is_still_reported_to_tune(tmp_path, monkeypatch):
+    """Tune aborts the whole sweep at a result that lacks its metric."""
+    state, results = SwarmState(peers=range(2), total_steps=None), []
+    monkeypatch.setattr("ray.tune.report", results.append)
+    fold(state, [started(0), started(1), reported(0, 10, 0.5), reported(1, 10, math.nan)])
+    within_trial(tmp_path, monkeypatch).report_if_new_metrics(state)
+    (metrics,) = results
+    assert math.isnan(metrics["accuracy"])
+    assert "peer_loss" not in metrics
+
+
+def write_results(place, name, *results):
+    """Writes results like Tune's logger, with a truncated last line as after a killed driver."""
+    (place / name).mkdir()
+    lines = [json.dumps(each) for each in results]
+    (place / name / "result.json").write_text("\n".join([*lines, lines[-1][:20]]))
+
+
+@pytest.mark.parametrize("name", ["asha", "median"])
+def test_resumed_scheduler_compares_new_trials_with_earlier_results(name, tmp_path):
+    sweep = a_sweep("space.seed.choice=[0]", f"tune.scheduler={name}", "tune.grace_steps=50")
+    far, near = [result(50, 0.5), result(140, 0.9)], [result(50, 0.6)]
+    write_results(tmp_path, "far", *far)
+    write_results(tmp_path, "near", *near)
+    write_results(tmp_path, "done", result(50, 0.6), result(400, 0.95, merged=0.95))
+    rule = build_scheduler(sweep, max_steps=400, num_at_once=4, place=str(tmp_path))
+    trials = [ATrial(each) for each in ("done", "far", "near", "new")]
+    for trial in trials:
+        rule.on_trial_add(None, trial)
+    _, first, second, new = trials
+    assert rule.on_trial_result(None, first, far[-1]) == "CONTINUE"
+    assert rule.on_trial_result(None, second, near[-1]) == "CONTINUE"
+    assert rule.on_trial_result(None, new, result(50, 0.1)) == "STOP"
+
+
+@pytest.mark.parametrize("name", ["asha", "median"])
+def test_custom_loop_trial_is_not_stopped_before_reporting_objective(name):
+    words = ("train.loop=tests.swarm.plain_loop.train:main", "tune.objectives=max:accuracy", "tune.grace_steps=500")
+    sweep = a_sweep("space.seed.choice=[0]", f"tune.scheduler={name}", *words)
+    rule = build_scheduler(sweep, max_steps=10**9, num_at_once=4, place="nowhere")
+    small, *large = (ATrial(each) for each in "abcd")
+    for trial in (small, *large):
+        rule.on_trial_add(None, trial)
+    for trial, step in itertools.product(large, (500, 800)):
+        assert rule.on_trial_result(None, trial, {"local_step": step, "accuracy": 0.5}) == "CONTINUE"
+    assert rule.on_trial_result(None, small, {"local_step": 500, "loss": 1.0}) == "CONTINUE"
+    assert rule.on_trial_result(None, small, {"local_step": 780, "accuracy": 0.1}) == "STOP"
+
+
+def test_resumed_median_scheduler_replays_bad_trials_without_stopping_retry(tmp_path):
+    """Tune restores the latest trial first, so an early bad trial is compared with all the others."""
+    sweep = a_sweep("space.seed.choice=[0]", "tune.scheduler=median", "tune.grace_steps=50")
+    rule = build_scheduler(sweep, max_steps=400, num_at_once=1, place=str(tmp_path))
+    for number, accuracy in enumerate((0.9, 0.8, 0.7, 0.6, 0.1)):
+        write_results(tmp_path, str(number), *(result(step, accuracy) for step in (50, 100, 150, 200)))
+        rule.on_trial_add(None, trial := ATrial(str(number)))
+    rule.on_trial_add(None, trial)  # it failed and is retried
+    assert rule.on_trial_result(None, trial, result(250, 0.95)) == "CONTINUE"
+
+
+@pytest.mark.parametrize("is_hopeless", [True, False], ids=["by its values", "by an outage"])
+def test_optuna_avoids_values_that_cause_trial_failures(is_hopeless):
+    sweep = a_sweep("tune.searcher=optuna", "tune.num_samples=40", "space.optimizer.lr.uniform=[0.01, 1]", "seed=1")
+    search = build_searcher(sweep, [])
+    points = []
+    for number in range(40):
+        point = search.suggest(str(number))
+        points.append(point["optimizer.lr"])
+        fails = points[-1] > 0.5
+        if fails and is_hopeless:
+            search.on_trial_result(str(number), {HOPELESS: 1})
+        search.on_trial_complete(str(number), None if fails else result(400, 0.9, merged=0.9), error=fails)
+    num_tried_again = sum(each > 0.5 for each in points[20:])
+    assert num_tried_again <= 4 if is_hopeless else num_tried_again > 4, points
+
+
+def test_truncated_experiment_state_raises_instead_of_restarting_sweep(tmp_path):
+    check_saved_state(str(tmp_path))
+    for name, text in (("2026-01-01", "{}"), ("2026-01-02", '{"trial_data": [')):
+        (tmp_path / f"experiment_state-{name}.json").write_text(text)
+    with pytest.raises(ConfigError, match=r"2026-01-02\.json .*2026-01-01"):
+        check_saved_state(str(tmp_path))
+    (tmp_path / "experiment_state-2026-01-02.json").unlink()
+    check_saved_state(str(tmp_path))
+
+
+def reported_metrics(peer_index, step, **metrics):
+    return Reported(peer_index=peer_index, wall_time=float(step), local_step=step, metrics=metrics)
+
+
+def test_reported_metrics_keep_names_unless_names_are_reserved():
+    state = a_swarm(2)
+    scores = Scores(state, target_accuracy=None)
+    fold(state, [reported_metrics(0, 20, accuracy=0.5, train_loss=1.0, bytes_sent=-1.0, done=1.0)])
+    assert scores.evaluated_step() == 0
+    fold(state, [reported_metrics(1, 10, accuracy=0.7, train_loss=2.0, done=1.0)])
+    assert scores.evaluated_step() == 10
+    metrics = scores.metrics(local_step=10)
+    assert metrics["accuracy"] == pytest.approx(0.6)
+    assert metrics["train_loss"] == pytest.approx(1.5)  # a loop has no built-in value
+    assert metrics["bytes_sent"] == 0  # the built-in value wins
+    assert "done" not in metrics
+    assert metrics["reported/done"] == 1.0
+
+
+@pytest.mark.parametrize(
+    ("bundles", "fits"),
+    [
+        (None, False),
+        ([{}], False),
+        ([{}, *[{"CPU": 0.25}] * 4], True),
+        ([{"CPU": 0.25}] * 4, None),  # the trial itself is in the first
+        ([{"CPU": 1.0}], None),
+        ([{}, *[{"CPU": 0.25}] * 3], None),
+        ([{"CPU": 1.0}, *[{"CPU": 0.25}] * 4], None),
+    ],
+)
+def test_trial_placement_group_is_used_only_if_bundles_match_swarm(bundles, fits, tmp_path, monkeypatch):
+    asked = tune.PlacementGroupFactory(bundles if bundles and any(bundles) else [{"CPU": 1.0}])
+    group = None if bundles is None else SimpleNamespace(bundle_specs=asked.bundles if any(bundles) else bundles)
+    filesystem = SimpleNamespace(type_name="local")
+    storage = SimpleNamespace(storage_filesystem=filesystem, trial_fs_path=str(tmp_path))
+    context = SimpleNamespace(get_storage=lambda: storage, get_trial_resources=lambda: asked)
+    monkeypatch.setattr("ray_gossip.tuning.trial.get_current_placement_group", lambda: group)
+    monkeypatch.setattr("ray.tune.get_context", lambda: context)
+    monkeypatch.setattr("ray_gossip.tuning.trial._runs", Counter())
+    (tmp_path / "run-2").mkdir()
+    (tmp_path / "run-2" / "events.jsonl").touch()  # of an attempt that failed
+    trial, second, other = (WithinTrial(trial_id) for trial_id in ("one", "one", "other"))
+    assert (tmp_path / "run-2" / "attempt-1" / "events.jsonl").exists()
+    assert (trial.run_dir, second.run_dir, other.run_dir) == (tmp_path, tmp_path / "run-2", tmp_path)
+    swarm = parse({"swarm": {"num_peers": 4, "cpus_per_peer": 0.25}}).swarm
+    if fits is None:
+        with pytest.raises(ConfigError, match=r"tune\.with_resources\(trial, .*0\.25\}\] \* 4"):
+            trial.placement_group(swarm)
+    else:
+        assert trial.placement_group(swarm) is (group if fits else None)
+
+
+def test_never_reported_objective_raises_at_end_of_trial():
+    state = a_swarm(1)
+    scores = Scores(state, target_accuracy=None, objectives=["max:acuracy"])
+    fold(state, [reported_metrics(0, 10, accuracy=0.5)])
+    scores.metrics(local_step=10)  # it may still be reported
+    summary = {"merged_accuracy": None, "merged_loss": None, "consensus_distance": 0.0}
+    with pytest.raises(ConfigError, match=r"max:acuracy .*did you mean accuracy\?"):
+        scores.metrics(local_step=10, summary=summary)
+
+
+def test_ranking_respects_min_or_max_direction_of_objective():
+    outcomes = [an_outcome(name, "finished", math.nan) for name in ("one", "two", "three")]
+    for outcome, value in zip(outcomes, (0.3, 0.1, math.nan), strict=True):
+        outcome.metrics["a"] = value
+    assert [outcome.name for outcome in rank_trials(outcomes, "max:a")] == ["one", "two", "three"]
+    assert [outcome.name for outcome in rank_trials(outcomes, "min:a")] == ["two", "one", "three"]
+
+
+def test_asha_stops_custom_loop_trial_by_reported_metric():
+    words = ("train.loop=mine:train_loop", "tune.objectives=min:a", "tune.scheduler=asha", "tune.grace_steps=50")
+    sweep = a_sweep("space.seed.choice=[0]", *words)
+    asha = build_scheduler(sweep, max_steps=1_000_000_000, num_at_once=2, place="nowhere")
+    good, bad = ATrial("good"), ATrial("bad")
+    for trial, value, decision in ((good, 0.1, "CONTINUE"), (bad, 0.9, "STOP")):
+        asha.on_trial_add(None, trial)
+        assert asha.on_trial_result(None, trial, {"local_step": 60, "a": value}) == decision
+    seen = SimpleNamespace(_metric=None, _scheduler_alg=asha, _search_alg=build_searcher(sweep, []))
+    before = Scores(a_swarm(2), target_accuracy=None).metrics(local_step=0)
+    TuneController._validate_result_metrics(seen, before)  # Tune must accept a result before the first report
