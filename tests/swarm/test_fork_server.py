@@ -45,8 +45,8 @@ def forked(function: Callable[[], object]) -> int:
 def test_network_process_exits_if_training_process_is_already_dead() -> None:
     gone = subprocess.Popen(["true"])
     gone.wait()
-    wire: Any = SimpleNamespace(other=(gone.pid, os.getuid()))
-    network: Any = SimpleNamespace(dead="")
+    wire: Any = SimpleNamespace(remote_credentials=(gone.pid, os.getuid()))
+    network: Any = SimpleNamespace(dead_process_name="")
     assert forked(lambda: NetworkServer(wire, folder=None)._exit_if_process_dies(network)) == 0
 
 

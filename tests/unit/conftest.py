@@ -43,5 +43,6 @@ def write(tmp_path: Path) -> Write:
 def restore_ray_addresses(monkeypatch):
     """`ray-gossip submit` sets these variables, which would change the later tests of this process."""
     for name in ("RAY_ADDRESS", "RAY_API_SERVER_ADDRESS"):
-        monkeypatch.setenv(name, "")  # makes monkeypatch remember the earlier state
-        monkeypatch.delenv(name)
+        monkeypatch.setenv(name, os.environ.get(name, ""))  # makes monkeypatch remember the earlier state
+        if not os.environ[name]:
+            monkeypatch.delenv(name)
