@@ -127,7 +127,9 @@ def mask_secrets_in(text: str, *, on_secret: Callable[[str], object] = lambda _:
         return f"{before}{MASK}@"
 
     text = _TOKEN_AS_USER.sub(mask_user_info, _PASSWORD.sub(mask_user_info, text))
-    parts, copied, position = [], 0, 0
+    parts = []
+    copied = 0
+    position = 0
     while name := _NAME.search(text, position):
         position = name.end()
         is_parameter = text.endswith(("?", "&"), 0, name.start()) and name[1].lower() in _SECRET_PARAMETERS

@@ -152,7 +152,8 @@ class GossipTrainer:
         self._run_dir = named if run_dir is None else Path(run_dir).expanduser()
         if resume and self._run_dir is None:
             raise ConfigError("resume=True needs run_dir: name the folder of the run to resume or start")
-        self._resume, self._verbose = resume, verbose
+        self._resume = resume
+        self._verbose = verbose
         self._has_default_folder = run_dir is None and has_default_run_dir(run_config)
         self._has_generated_name = run_dir is None and named is not None and has_generated_name(run_config)
         self._has_scaling_config = scaling_config is not None

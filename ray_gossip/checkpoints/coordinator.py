@@ -50,8 +50,12 @@ class CheckpointCoordinator:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.place = place
-        self._settings, self._model = config.checkpoint, mask_secrets(config.model.model_dump(mode="json"))
-        self._run_id, self._request_save, self._metrics, self._clock = run_id, ask, measured, clock
+        self._settings = config.checkpoint
+        self._model = mask_secrets(config.model.model_dump(mode="json"))
+        self._run_id = run_id
+        self._request_save = ask
+        self._metrics = measured
+        self._clock = clock
         self._num_peers = config.swarm.num_peers
         self._requested_at = clock()
         self._samples: dict[int, int] = {}  # by peer, including its earlier incarnations
@@ -132,14 +136,16 @@ class CheckpointCoordinator:
         A peer that has several requests saves only for the last. So this waits for peers that have yet to answer the
         previous one, such as those in a long evaluation or those that can save only once per epoch.
         """
-        every_s, since_s = self._settings.every_s, self._clock() - self._requested_at
+        every_s = self._settings.every_s
+        since_s = self._clock() - self._requested_at
         if every_s is None or since_s < every_s or self._local_steps == self._local_steps_at_request:
             return
         answered = self._pending.get(self._requested_step, {})
         able_to_save = self._peers_that_saved.intersection(self._expected_peers(self._requested_step))
         if answered and able_to_save - answered.keys() and since_s < _MAX_WAIT_INTERVALS * every_s:
             return
-        self._requested_at, self._local_steps_at_request = self._clock(), dict(self._local_steps)
+        self._requested_at = self._clock()
+        self._local_steps_at_request = dict(self._local_steps)
         # The step must grow even when the fastest peers have finished and only slower ones advance.
         self._requested_step = self._last_timed_step = max(self._requested_step + 1, *self._local_steps.values())
         self._request_save(self._requested_step)
@@ -158,7 +164,8 @@ class CheckpointCoordinator:
 
         Returns None if the last local step is a periodic checkpoint anyway.
         """
-        every_steps, reached = self._settings.every_steps, max(self._local_steps.values(), default=0)
+        every_steps = self._settings.every_steps
+        reached = max(self._local_steps.values(), default=0)
         return (
             None if every_steps is not None and reached % every_steps == 0 else self.checkpoint_step_for_stop(reached)
         )
@@ -187,7 +194,8 @@ class CheckpointCoordinator:
 
     def _commit_complete_checkpoints(self) -> Iterator[Notice]:
         for step in sorted(self._pending):
-            saved, expected = self._pending[step], self._expected_peers(step)
+            saved = self._pending[step]
+            expected = self._expected_peers(step)
             if missing := [index for index in expected if index not in saved]:
                 yield from self._report_save_step_mismatch(step, missing)
                 continue

@@ -17,7 +17,8 @@ from ray_gossip.system import storage
 
 BUSY = "the previous checkpoint is still being written: save less often"  # why a peer skipped a checkpoint
 
-_NAME, _VERSION = "manifest.json", 1
+_NAME = "manifest.json"
+_VERSION = 1
 _FOLDER = re.compile(r"[0-9]{9}", re.ASCII)
 _CHUNK_BYTES = 1 << 20
 _MODEL_KEYS = ("name", "factory", "norm")  # identify the model; the peers detect different model.args from the tensors

@@ -25,7 +25,8 @@ class CheckpointWriter:
     """Writes one peer's states in a thread, one at a time, and queues a `Saved` record for each."""
 
     def __init__(self, place: str, *, peer_index: int) -> None:
-        self._place, self._peer_index = place, peer_index
+        self._place = place
+        self._peer_index = peer_index
         # Unique to this process, because a file of the peer's earlier incarnation may be part of a checkpoint.
         self._name = f"peer-{peer_index:02d}-{secrets.token_hex(4)}.pt"
         self._thread: threading.Thread | None = None
@@ -122,7 +123,9 @@ class _HashingFile(io.RawIOBase):
     """A file wrapper that counts and hashes the bytes written."""
 
     def __init__(self, file: IO[bytes]) -> None:
-        self._file, self.num_bytes, self.digest = file, 0, hashlib.blake2b(digest_size=16)
+        self._file = file
+        self.num_bytes = 0
+        self.digest = hashlib.blake2b(digest_size=16)
         self.error: OSError | None = None  # of a failed write
 
     def writable(self) -> bool:
@@ -186,8 +189,10 @@ class CheckpointSaver:
             state: returns a copy of the peer's state, or raises ResourceError if there is no memory for one.
         """
         with self._lock:
-            step, self._requested_step = self._requested_step, None
-        before, self._previous_local_step = self._previous_local_step, local_step
+            step = self._requested_step
+            self._requested_step = None
+        before = self._previous_local_step
+        self._previous_local_step = local_step
         if step is None and self._every_steps is not None:
             periodic = local_step - local_step % self._every_steps
             step = periodic if periodic > (local_step - 1 if before is None else before) else None

@@ -26,7 +26,8 @@ from ray_gossip.system.storage import is_uri
 
 _Subparsers = Any  # what `add_subparsers` returns; argparse has no public name for it
 
-_MIN_NUMBER, _MAX_NUMBER = 1e-6, 1e12
+_MIN_NUMBER = 1e-6
+_MAX_NUMBER = 1e12
 _COUNT_SUFFIXES = {"k": 10**3, "M": 10**6, "B": 10**9}
 # A comma separates thousands, so 1,5k is refused. Fraction would take minutes for a long exponent.
 _COUNT = re.compile(r"(?=\.?[0-9])[0-9]{0,20}([,_][0-9]{3}){0,6}(\.[0-9]{0,20})?([eE][-+]?[0-9]{1,2})?")
@@ -88,11 +89,13 @@ def _run_command(options: argparse.Namespace) -> int:
     except PermissionError as error:
         if error.filename is None:
             raise
-        message, code = f"{error.filename}: {error.strerror}: it belongs to another user", 2
+        message = f"{error.filename}: {error.strerror}: it belongs to another user"
+        code = 2
     except SwarmError as error:
         message, code = str(error), 1
     except KeyboardInterrupt:
-        message, code = f"stopped by {stop.signal.name}", 128 + stop.signal
+        message = f"stopped by {stop.signal.name}"
+        code = 128 + stop.signal
     print(f"ray-gossip: {message}", file=failsafe_stream(sys.stderr))
     return code
 

@@ -116,7 +116,8 @@ def handle_plan(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip.cli.status import latest_run_dir
     from ray_gossip.telemetry import dump_json
 
-    stream, bytes_per_s = _progress_stream(options), 1e6 / 8 * (options.bandwidth or MBIT_PER_S)
+    stream = _progress_stream(options)
+    bytes_per_s = 1e6 / 8 * (options.bandwidth or MBIT_PER_S)
     if options.run is not None:
         if options.plot is not None:
             raise ConfigError("--plot draws a plan, not a run: omit --plot or --run")
@@ -214,7 +215,8 @@ def handle_data_prepare(options: Namespace, _: GracefulStop) -> int:
         dataset = data.load(config.data, on_progress=lambda done, total: bar.update(task, completed=done, total=total))
     if dataset.has_images:
         channels, height, width = dataset.in_shape
-        kind, shape = "images", f"{height}x{width} in {format_count(channels, 'channel')}"
+        kind = "images"
+        shape = f"{height}x{width} in {format_count(channels, 'channel')}"
     else:
         kind, shape = "samples", f"shape {list(dataset.in_shape)}"
     print(

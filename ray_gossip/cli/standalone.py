@@ -87,7 +87,8 @@ def run_peer(
         node=machine_id(),
     )
     summary: dict[str, Any] | None = None
-    run_id, index = worker.session.identity.swarm_settings.run_id, worker.session.peer_index
+    run_id = worker.session.identity.swarm_settings.run_id
+    index = worker.session.peer_index
     run_dir = run_dir or _unused_folder_path(Path("runs") / f"{run_id}-peer-{index:02d}")
     observer = Observer(config, peers=[index])
     try:
@@ -198,7 +199,8 @@ def _unused_folder_path(folder: Path) -> Path:
 
 
 def _print_addresses(worker: Worker, join_command: str, stream: TextIO, *, hint: str) -> None:
-    addresses, identity = sorted(worker.multiaddrs(), key=_is_loopback), worker.session.identity
+    addresses = sorted(worker.multiaddrs(), key=_is_loopback)
+    identity = worker.session.identity
     lines = [
         f"peer {identity.peer_index} of run {identity.swarm_settings.run_id} listens on",
         *(f"  {each}" for each in addresses),

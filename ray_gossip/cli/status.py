@@ -34,7 +34,9 @@ from ray_gossip.telemetry.status_text import (
 )
 from ray_gossip.text import format_count, shell_command
 
-HEALTHY, UNHEALTHY, ABANDONED = 0, 3, 4
+HEALTHY = 0
+UNHEALTHY = 3
+ABANDONED = 4
 _REFRESH_S = 1.0  # how often a watched run is read
 _MAX_PEERS = 16  # in the table of who averaged with whom
 

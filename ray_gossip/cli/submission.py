@@ -109,7 +109,8 @@ def submit(
         ) from None
     except (OSError, RuntimeError, ValueError) as error:
         raise UserError(f"cannot submit to {address}: {to_safe_line(str(error))}") from error
-    shown, job = shlex.quote(mask_text(address)), shlex.quote(job_id)
+    shown = shlex.quote(mask_text(address))
+    job = shlex.quote(job_id)
     ray = f"RAY_ADDRESS={shown} RAY_API_SERVER_ADDRESS={shown} ray"  # both would override --address
     hints = f"to follow it: {ray} job logs --follow {job}; to stop it: {ray} job stop {job}"
     stream.write(f"submitted; {hints}\n")

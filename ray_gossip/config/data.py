@@ -19,7 +19,8 @@ from ray_gossip.config.section import (
 )
 from ray_gossip.system.folders import is_valid_path
 
-_SHARED, _CHANGEABLE = Meaning(shared=True), Meaning(changeable=True)
+_SHARED = Meaning(shared=True)
+_CHANGEABLE = Meaning(changeable=True)
 
 ShardSize = Annotated[float, Field(ge=1e-6, le=1e6)]
 

@@ -57,7 +57,8 @@ def check_value(config: Config, key: str, value: Any) -> None:
     try:
         Config.model_validate(_dump_with_values(config, {key: value}))
     except ValidationError as error:
-        names, location = key.split("."), [str(part) for part in error.errors()[0]["loc"]]
+        names = key.split(".")
+        location = [str(part) for part in error.errors()[0]["loc"]]
         num_common = min(len(names), len(location))
         # A shorter location means a conflict between keys.
         if names[:num_common] == location[:num_common] and len(location) >= min(2, len(names)):
@@ -108,7 +109,9 @@ _SCALAR_PATTERNS = (  # tag, pattern, and possible first characters ("" for the 
     ("float", r"[-+]?\.(inf|Inf|INF)|\.(nan|NaN|NAN)", [*"-+."]),
     ("merge", r"<<", ["<"]),
 )
-_QUOTES, _DASHES, _PUNCTUATION = "“”„‘’‚«´", "‐‑‒–—−•", "：，＝"
+_QUOTES = "“”„‘’‚«´"
+_DASHES = "‐‑‒–—−•"
+_PUNCTUATION = "：，＝"
 _NUMBER_WITH_DASH = re.compile(rf"[0-9.]+[eE][{_DASHES}][0-9]+")
 _QUOTED_OR_COMMENT = re.compile(r""""[^"]*"|'[^']*'|#.*""")
 
@@ -118,7 +121,8 @@ class YamlError(Exception):
 
     def __init__(self, problem: str, line: int | None = None) -> None:
         super().__init__(problem, line)
-        self.problem, self.line = problem, line
+        self.problem = problem
+        self.line = line
 
 
 def read_yaml(text: str, *, known_keys: Collection[str] | None = None) -> Any:
@@ -212,7 +216,9 @@ def _describe_lookalike(character: str) -> str:
 
 def _aliased_nodes(root: Node | None) -> set[Node | None]:
     """Returns the nodes that aliases refer to. Raises YamlError for a duplicate key, which PyYAML would overwrite."""
-    nodes, seen, aliased = [root], set[Node | None](), set[Node | None]()
+    nodes = [root]
+    seen = set[Node | None]()
+    aliased = set[Node | None]()
     while nodes:
         node = nodes.pop()
         if node in seen:
@@ -289,7 +295,8 @@ class _Loader(SafeLoader):
         """Leaves `<<` to `_expand_aliases`, because PyYAML sets no limit on what it expands to."""
 
     def construct_yaml_int(self, node: ScalarNode) -> int:
-        text, line = node.value.replace("_", ""), node.start_mark.line + 1
+        text = node.value.replace("_", "")
+        line = node.start_mark.line + 1
         if len(text) > _MAX_DIGITS:
             raise YamlError(f"a number has {len(text)} digits, which is more than {_MAX_DIGITS}", line)
         number = int(text, 0 if text.lstrip("+-")[1:2] in ("x", "o", "b") else 10)

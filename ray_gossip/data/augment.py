@@ -82,7 +82,8 @@ class UnaugmentedInputs:
     """Holds a shard on the device and returns batches without augmentation."""
 
     def __init__(self, inputs: Tensor, normalise: Normaliser, *, device: torch.device) -> None:
-        self._inputs, self._normalise = inputs.to(device), normalise
+        self._inputs = inputs.to(device)
+        self._normalise = normalise
 
     def draw_random_parameters(self, num_samples: int, generator: torch.Generator) -> list[Tensor]:
         """Returns no random numbers; see `Augmenter.draw_random_parameters`."""
@@ -106,7 +107,8 @@ class Augmenter:
     def __init__(
         self, images: Tensor, augmentation: Augmentation, normalise: Normaliser, *, device: torch.device
     ) -> None:
-        self._augmentation, self._normalise = augmentation, normalise
+        self._augmentation = augmentation
+        self._normalise = normalise
         self._height, self._width = images.shape[2:]
         # [num_samples, channels, height + 2 * padding, width + 2 * padding]
         padded = F.pad(images, [augmentation.padding] * 4).contiguous().to(device)
@@ -119,7 +121,8 @@ class Augmenter:
 
     def draw_random_parameters(self, num_images: int, generator: torch.Generator) -> list[Tensor]:
         """Draws crop row and column, flip, and cutout row and column: five CPU tensors of [num_images] int64."""
-        settings, size = self._augmentation, self._augmentation.cutout
+        settings = self._augmentation
+        size = self._augmentation.cutout
         places = 2 * settings.padding + 1
         bounds = (places, places, 2, self._height - size + 1, self._width - size + 1)
         return [torch.randint(bound, (num_images,), generator=generator, device="cpu") for bound in bounds]

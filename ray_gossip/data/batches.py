@@ -73,7 +73,8 @@ class Batches(Iterator[Batch]):
             raise ValueError("a shard without samples has no batches")
         self.samples = 0  # returned so far
         self.seed = seed
-        self.batch_size, self._part = batch_size, part
+        self.batch_size = batch_size
+        self._part = part
         self._labels = labels.to(device)
         normalise = Normaliser(scale, device=device, layout=layout)
         self._inputs: Augmenter | UnaugmentedInputs
@@ -97,7 +98,8 @@ class Batches(Iterator[Batch]):
         while (num_ready := self._upcoming.shape[1]) < self.batch_size:
             draws = self._draw_epoch((self.samples + num_ready) // self.num_samples)
             self._upcoming = torch.cat((self._upcoming, draws), dim=1)
-        upcoming, self._upcoming = self._upcoming[:, : self.batch_size], self._upcoming[:, self.batch_size :]
+        upcoming = self._upcoming[:, : self.batch_size]
+        self._upcoming = self._upcoming[:, self.batch_size :]
         self.samples += self.batch_size
         upcoming = upcoming[:, self._part]
         indices = upcoming[0]

@@ -82,7 +82,8 @@ class Dataset:
             object.__setattr__(self, f"{split}_inputs", inputs)  # the class is frozen
             object.__setattr__(self, f"{split}_labels", labels)
         for kind in ("inputs", "labels"):
-            train, test = getattr(self, f"train_{kind}"), getattr(self, f"test_{kind}")
+            train = getattr(self, f"train_{kind}")
+            test = getattr(self, f"test_{kind}")
             kinds = {torch.float32 if each.dtype == torch.float64 else each.dtype for each in (train, test)}
             if train.shape[1:] != test.shape[1:] or len(kinds) > 1:
                 raise DataError(
@@ -186,7 +187,8 @@ def count_not_finite(samples: Tensor) -> Tensor:
 
 def describe_not_finite(name: str, counts: Tensor) -> str:
     """Returns an error message for the tensor `name`, given the result of `count_not_finite` for it."""
-    rows, total = counts.nonzero().flatten().tolist(), int(counts.sum())
+    rows = counts.nonzero().flatten().tolist()
+    total = int(counts.sum())
     named = ", ".join(map(str, rows[:_MAX_ROWS])) + f" and {len(rows) - _MAX_ROWS:,} more" * (len(rows) > _MAX_ROWS)
     values = "1 value that is" if total == 1 else f"{total:,} values that are"
     return (

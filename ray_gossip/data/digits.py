@@ -20,7 +20,8 @@ def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Datase
     images = table[:, :-1].reshape(-1, 1, 8, 8).float()
     labels = table[:, -1].long()
     held_out = _stratified_test_mask(labels, num_classes=10)
-    mean, std = images[~held_out].mean(), images[~held_out].std()
+    mean = images[~held_out].mean()
+    std = images[~held_out].std()
     images = (images - mean) / std
     return Dataset(
         train_inputs=images[~held_out],

@@ -50,7 +50,8 @@ def load_or_build_cache(name: str, config: DataConfig, find: Callable[[], Decode
         DataError: `find` raised it, the folder is not writable, or another process holds the lock for too long.
     """
     folder = data_root(config) if config.cache is None else config.cache.expanduser()
-    array, manifest = folder / f"{name}.npy", folder / f"{name}.json"
+    array = folder / f"{name}.npy"
+    manifest = folder / f"{name}.json"
     found = _read_cache(array, manifest)
     if found is None:
         job = find()  # before any write, so that a misspelt folder is not created

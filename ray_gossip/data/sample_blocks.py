@@ -133,7 +133,8 @@ class BlockTracker:
     """
 
     def __init__(self, layout: EpochLayout, *, own: int, members: Iterable[int] = ()) -> None:
-        self.layout, self.peer_index = layout, own
+        self.layout = layout
+        self.peer_index = own
         self.members = frozenset({own, *members})
         self.first_open_epoch = 0  # every block of earlier epochs has been begun
         self._earliest_epoch = 0  # this peer has nothing to begin in earlier epochs, until the members change
@@ -173,7 +174,9 @@ class BlockTracker:
         """Sets the live peers. This peer always counts as one."""
         members = frozenset({self.peer_index, *members})
         if members != self.members:
-            self.members, self._owned, self._earliest_epoch = members, {}, self.first_open_epoch
+            self.members = members
+            self._owned = {}
+            self._earliest_epoch = self.first_open_epoch
 
     def num_owned_samples(self, epoch: int) -> int:
         """Returns the number of samples that this peer owns in an epoch, with the current members."""
@@ -195,7 +198,8 @@ class BlockTracker:
             without: blocks that count as not begun.
             finished: peers that no longer get blocks, but still save their own progress.
         """
-        without, members = list(without), self.members.union(finished)
+        without = list(without)
+        members = self.members.union(finished)
         with_finished = (
             self if members == self.members else BlockTracker(self.layout, own=self.peer_index, members=members)
         )
@@ -256,7 +260,8 @@ def encode_progress_with_limit(trackers: Sequence[BlockTracker], *, max_bytes: i
     Raises:
         UserError: there are too many trackers.
     """
-    encoded, num_epochs = encode_progress(tracker.progress_to_publish(max_epochs=0) for tracker in trackers), 1
+    encoded = encode_progress(tracker.progress_to_publish(max_epochs=0) for tracker in trackers)
+    num_epochs = 1
     if len(encoded) > max_bytes:
         raise UserError(
             f"{len(trackers)} samplers are too many to coordinate among {len(trackers[0].members)} peers: create each "

@@ -84,7 +84,8 @@ class _DatasetFolder:
     """The published folder. Raises DataError for anything that is missing or differs from the published format."""
 
     def __init__(self, root: Path) -> None:
-        self._root, self._folder = root, root / NAME
+        self._root = root
+        self._folder = root / NAME
 
     def labelled_files(self) -> Labelled:
         if not self._folder.is_dir():

@@ -161,7 +161,8 @@ def local_ray() -> Iterator[None]:
     Raises:
         OSError, RuntimeError, ValueError: Ray cannot be started.
     """
-    temp_dir, earlier_children = _ray_temp_dir(), set(psutil.Process().children())
+    temp_dir = _ray_temp_dir()
+    earlier_children = set(psutil.Process().children())
     with (
         _temporary_auth_token(),
         default_env_vars_context(RAY),
@@ -238,7 +239,8 @@ def preserve_signal_handlers(*, hold_ctrl_c: bool) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():  # only the main thread may set handlers
         yield
         return
-    terminate, interrupt = signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)
+    terminate = signal.getsignal(signal.SIGTERM)
+    interrupt = signal.getsignal(signal.SIGINT)
     pending: list[int] = []
 
     def defer_interrupt(number: int, frame: Any) -> None:
@@ -300,7 +302,8 @@ def _silence_stderr() -> Iterator[None]:
     if sys.stderr is None:
         yield
         return
-    stderr, devnull = os.dup(2), os.open(os.devnull, os.O_WRONLY)
+    stderr = os.dup(2)
+    devnull = os.open(os.devnull, os.O_WRONLY)
     os.dup2(devnull, 2)
     try:
         yield

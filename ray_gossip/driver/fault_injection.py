@@ -41,7 +41,9 @@ class FaultInjector:
         happened: Iterable[Fault] = (),
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._faults, self._clock, self._random = faults, clock, random.Random(seed)
+        self._faults = faults
+        self._clock = clock
+        self._random = random.Random(seed)
         self._planned = list(faults.plan)
         for fault in happened:
             for planned in self._planned:
@@ -78,7 +80,8 @@ class FaultInjector:
                 faults.append(self._make_fault(planned.kind, self._random.choice(targets), planned.for_s))
         while elapsed_s >= self._next_random_s:
             self._next_random_s += self._draw_interval_s()
-            kind, position = self._random.choice(self._faults.kinds), self._random.random()
+            kind = self._random.choice(self._faults.kinds)
+            position = self._random.random()
             targets = sorted(rounds.keys() - self._dying)
             if targets and not (kind in _FATAL_KINDS and len(targets) == 1):  # the last peer survives
                 faults.append(self._make_fault(kind, targets[int(position * len(targets))], None))

@@ -40,7 +40,8 @@ class HeartbeatMonitor:
     """
 
     def __init__(self, timeout_s: float, placement: Placement) -> None:
-        self._timeout_s, self._placement = timeout_s, placement
+        self._timeout_s = timeout_s
+        self._placement = placement
         self._pings: dict[int, _Ping] = {}  # by peer index
         self._pinged_at = self._checked_at = time.monotonic()
 
@@ -51,7 +52,8 @@ class HeartbeatMonitor:
             peers: the actor of each peer to watch and its start record, by peer index.
         """
         now = time.monotonic()
-        tick_s, self._checked_at = min(now - self._checked_at, _MAX_TICK_S), now
+        tick_s = min(now - self._checked_at, _MAX_TICK_S)
+        self._checked_at = now
         # A ping that failed counts as answered: the peer's stream reports the failure.
         answered = set(ready_references([ping.answer for ping in self._pings.values()]))
         for index, ping in list(self._pings.items()):
@@ -76,7 +78,8 @@ class HeartbeatMonitor:
                 ping.is_stopped = ray.get(ping.status) == psutil.STATUS_STOPPED
             except ray.exceptions.RayError:  # its node is gone, and the peer's stream will report that
                 ping.is_stopped = False
-            ping.status, ping.inspect_at_s = None, ping.silent_s + _INSPECT_EVERY_S
+            ping.status = None
+            ping.inspect_at_s = ping.silent_s + _INSPECT_EVERY_S
         if ping.is_stopped and ping.silent_s >= _STOPPED_TIMEOUT_S:
             return f"its process is stopped, and has not answered for {ping.silent_s:.0f} s"
         return None

@@ -189,7 +189,8 @@ def package_versions() -> dict[str, str]:
 
     The version of ray_gossip is a hash of its source, because different code may carry the same version number.
     """
-    package, digest = Path(__file__).parents[1], hashlib.sha256()
+    package = Path(__file__).parents[1]
+    digest = hashlib.sha256()
     for path in sorted(package.rglob("*.py")):
         digest.update(f"{path.relative_to(package)}".encode() + path.read_bytes())
     versions = {"ray_gossip": f"build {digest.hexdigest()[:8]}"}
@@ -245,7 +246,8 @@ def _libp2p_daemon(host: str, ports: tuple[int, int] | None) -> Iterator[int]:
     package = find_spec("hivemind")  # does not import it
     if package is None or package.origin is None:
         raise SwarmError("hivemind is not installed")
-    program, claimed = Path(package.origin).parent / "hivemind_cli" / "p2pd", PortReserver(ports)
+    program = Path(package.origin).parent / "hivemind_cli" / "p2pd"
+    claimed = PortReserver(ports)
     with tempfile.TemporaryDirectory(prefix="ray_gossip-", dir="/tmp") as folder, contextlib.ExitStack() as stack:
         stack.callback(claimed.release)
         address = claimed.reserve_port(any_port_multiaddr(host))
@@ -264,7 +266,8 @@ def _libp2p_daemon(host: str, ports: tuple[int, int] | None) -> Iterator[int]:
 def _read_port(daemon: subprocess.Popen[str]) -> int:
     """Reads the port from the daemon's first lines, which hold its addresses or an error."""
     assert daemon.stdout is not None
-    line, timeout = "", threading.Timer(_DAEMON_TIMEOUT_S, daemon.kill)
+    line = ""
+    timeout = threading.Timer(_DAEMON_TIMEOUT_S, daemon.kill)
     timeout.start()
     try:
         for line in daemon.stdout:

@@ -51,7 +51,8 @@ class Placement:
     """
 
     def __init__(self, swarm: SwarmConfig, group: PlacementGroup | None) -> None:
-        self._swarm, self._shared_group = swarm, group
+        self._swarm = swarm
+        self._shared_group = group
         self._groups: dict[int, PlacementGroup] = {}  # by peer index
         self._no_room_until: dict[int, float] = {}
         self._gcs: Any = None
@@ -203,9 +204,11 @@ class Placement:
         swarm = self._swarm
         wanted = f"{format_count(swarm.num_required_peers, 'peer')} with {describe_bundle(peer_bundle(swarm))} per peer"
         if num_swarms_that_fit(swarm.model_copy(update={"num_peers": swarm.num_required_peers}), live_node_resources()):
-            why, fix = "other jobs hold the resources", "wait for them, or ask for less"
+            why = "other jobs hold the resources"
+            fix = "wait for them, or ask for less"
         else:
-            why, fix = "the autoscaler has yet to add nodes", "ask for less, or raise swarm.start_s"
+            why = "the autoscaler has yet to add nodes"
+            fix = "ask for less, or raise swarm.start_s"
         notice_at = time.monotonic() + _NOTICE_AFTER_S
         while not is_ready(_RESERVE_POLL_S):
             if time.monotonic() >= deadline:

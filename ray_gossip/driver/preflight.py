@@ -178,7 +178,8 @@ def check_configs(
 def check_bfloat16(where: str, config: Config, gpus_without_bfloat16: Sequence[str]) -> Iterator[Finding]:
     """Checks that peers can be placed on the GPUs with these names."""
     if _needs_bfloat16(config) and gpus_without_bfloat16:
-        problem, fix = f"train.precision=bf16, but {gpus_without_bfloat16[0]} has no bfloat16", "use fp16"
+        problem = f"train.precision=bf16, but {gpus_without_bfloat16[0]} has no bfloat16"
+        fix = "use fp16"
         yield Finding(where, problem, fix, error=ConfigError(f"{problem}: {fix}"))
 
 

@@ -103,7 +103,8 @@ def num_swarms_that_fit(config: SwarmConfig, nodes: Sequence[Node]) -> int:
 
 def check_swarm_fits(config: SwarmConfig, nodes: Sequence[Node]) -> None:
     """Raises ResourceError unless the peers that a run needs to start fit on the idle nodes."""
-    per_peer, num_peers = peer_bundle(config), config.num_required_peers
+    per_peer = peer_bundle(config)
+    num_peers = config.num_required_peers
     key = "swarm.num_peers" if config.min_peers is None else "swarm.min_peers"
     if config.accelerator_type is not None:
         _check_accelerator(config.accelerator_type, nodes)
@@ -147,9 +148,12 @@ def _check_accelerator(accelerator_type: str, nodes: Sequence[Node]) -> None:
 
 
 def _check_total_resources(per_peer: Node, nodes: Sequence[Node], *, key: str, num_peers: int) -> None:
-    shortages, resource_keys, one_peer_fits = [], [], True
+    shortages = []
+    resource_keys = []
+    one_peer_fits = True
     for resource, amount in per_peer.items():
-        needed, total = num_peers * amount, sum(_resource_amount(node, resource) for node in nodes)
+        needed = num_peers * amount
+        total = sum(_resource_amount(node, resource) for node in nodes)
         if needed > total + _ROUNDING and not resource.startswith(_ACCELERATOR):
             resource_key = _config_key(resource)
             shortages.append(

@@ -232,7 +232,8 @@ def find_resume_point(
     previous = _previous_config(run_dir) if has_events else None
     if previous is not None and masked_config(previous).checkpoint.place != masked_config(config).checkpoint.place:
         if "checkpoint.place" in masked_keys(previous):  # it cannot be opened without its password
-            earlier, is_elsewhere = previous.checkpoint.place, not checkpoint_steps(place)
+            earlier = previous.checkpoint.place
+            is_elsewhere = not checkpoint_steps(place)
         else:
             earlier = checkpoint_place(previous, run_dir)
             is_elsewhere = earlier is not None and earlier != place and bool(checkpoint_steps(earlier))

@@ -56,7 +56,8 @@ class Run:
         resumption: ResumePoint = _NEW_RUN,
         terms: OptionNames = COMMAND_LINE,
     ) -> None:
-        self.config, self.run_dir = config, run_dir
+        self.config = config
+        self.run_dir = run_dir
         self._terms = terms
         self.summary: Summary | None = None  # set by `finish` or `stop`
         self._run_id, self._placement_group, self._factories, self._checkpoint_dir = (
@@ -65,7 +66,8 @@ class Run:
             factories,
             checkpoints,
         )
-        self._observer, self._resumption = Observer(config), resumption
+        self._observer = Observer(config)
+        self._resumption = resumption
         for record in resumption.records:
             self._observer.observe(record)
         self._log = RunLog(
@@ -81,7 +83,8 @@ class Run:
         )
         self._secret = None if config.swarm.open else Secret.generate()
         self._supervisor = self._new_supervisor(resumption, snapshot=start)
-        self._metrics, self._silence_monitor = RayMetrics(run_id), SilenceMonitor(report_s=config.train.report_s)
+        self._metrics = RayMetrics(run_id)
+        self._silence_monitor = SilenceMonitor(report_s=config.train.report_s)
         self._restart_step, self._num_restarts = -1, 0  # the checkpoint of the last restart, and the restarts from it
         self._coordinator: CheckpointCoordinator | None = None
         if checkpoints is not None:
@@ -213,7 +216,8 @@ class Run:
 
         Returns the point from which it continues, or None if the run is over.
         """
-        coordinator, supervisor = self._coordinator, self._supervisor
+        coordinator = self._coordinator
+        supervisor = self._supervisor
         if (
             coordinator is None
             or supervisor.has_finished
@@ -227,11 +231,13 @@ class Run:
             coordinator.place, model=self.config.model.model_dump(mode="json"), notices=notices
         )
         if manifest is None and self._resumption.place != place:  # it has saved nothing since its folder was moved
-            manifest, place = self._resumption.manifest, self._resumption.place
+            manifest = self._resumption.manifest
+            place = self._resumption.place
         if manifest is None:
             return None
         if manifest.mark > self._restart_step:  # the swarm has made progress since the last restart
-            self._restart_step, self._num_restarts = manifest.mark, 0
+            self._restart_step = manifest.mark
+            self._num_restarts = 0
         if self._num_restarts >= self.config.max_replacements:
             return None
         self._num_restarts += 1

@@ -134,13 +134,15 @@ class SupervisedPeer:
 
     def begin_training(self) -> None:
         if self.state is not PeerLifecycle.TRAINING:  # a user's loop reports PeerStarted a second time, from `join`
-            self.state, self.is_evicted = PeerLifecycle.TRAINING, False
+            self.state = PeerLifecycle.TRAINING
+            self.is_evicted = False
         self.training_since = time.monotonic()
 
     def kill(self) -> None:
         """Kills the current process, if there is one, and leaves the peer LOST."""
         actor = self.actor
-        self.state, self.restarts_swarm = PeerLifecycle.LOST, False
+        self.state = PeerLifecycle.LOST
+        self.restarts_swarm = False
         self.actor = self.stream = self.pending = None
         if actor is not None:
             ray.kill(actor)
@@ -175,9 +177,14 @@ class Supervisor:
         faults: FaultInjector | None = None,
         secret: Secret | None = None,
     ) -> None:
-        self._config, self._run_id, self._placement = config, run_id, placement
-        self._faults, self._secret = faults, secret
-        self._initial_snapshot, self._checkpoint_dir, self._resumed = snapshot, checkpoint_dir, resumed
+        self._config = config
+        self._run_id = run_id
+        self._placement = placement
+        self._faults = faults
+        self._secret = secret
+        self._initial_snapshot = snapshot
+        self._checkpoint_dir = checkpoint_dir
+        self._resumed = resumed
         self._pickled_user_code: Any = pack_user_code(factories)
         self._peers = [
             SupervisedPeer(index=index, samples=int(resumed[index]["samples"]) if resumed else 0)
@@ -304,7 +311,8 @@ class Supervisor:
         stop_s = self._config.swarm.stop_s
         self._cancel_replacements()
         for peer in self._peers_in_state(PeerLifecycle.MOVING):
-            peer.state, peer.pending = PeerLifecycle.FINISHED, None
+            peer.state = PeerLifecycle.FINISHED
+            peer.pending = None
         for peer in self._peers_in_state(PeerLifecycle.STARTING):  # it could not answer
             peer.kill()
         deadline = self._get_or_set_stop_deadline() - stop_s / 2
@@ -393,10 +401,12 @@ class Supervisor:
     def _launch_initial_peers(self) -> SupervisedPeer:
         """Launches all peers that have room, and returns the first of them."""
         first, *others = [self._peers[index] for index in self._placement.placed_peer_indices()]
-        self._first_peer, self._loopback = first, self._placement.is_single_node()
+        self._first_peer = first
+        self._loopback = self._placement.is_single_node()
         # One copy in the object store serves all peers.
         self._pickled_user_code = ray.put(self._pickled_user_code)
-        snapshot, self._initial_snapshot = ray.put(self._initial_snapshot), None
+        snapshot = ray.put(self._initial_snapshot)
+        self._initial_snapshot = None
         self._launch(first, initial_peers=[], snapshot=snapshot)
         first_multiaddrs = first.actor.multiaddrs.remote()
         for peer in others:
@@ -417,7 +427,8 @@ class Supervisor:
                 ]
                 snapshot = peer.snapshot if peer.has_fresh_snapshot or not training else None
                 peer.incarnation += 1
-                peer.snapshot, peer.restarts_swarm = None, not training
+                peer.snapshot = None
+                peer.restarts_swarm = not training
                 self._launch(peer, initial_peers=multiaddrs, snapshot=snapshot)
 
     def _launch(self, peer: SupervisedPeer, *, initial_peers: list[Any], snapshot: Any) -> None:
@@ -442,7 +453,9 @@ class Supervisor:
             resumed=self._resumed[peer.index] if self._resumed and not peer.incarnation else None,
             secret=self._secret,
         )
-        peer.state, peer.actor, peer.pending = PeerLifecycle.STARTING, actor, actor.peer_started_record.remote()
+        peer.state = PeerLifecycle.STARTING
+        peer.actor = actor
+        peer.pending = actor.peer_started_record.remote()
         peer.deadline = time.monotonic() + self._config.swarm.start_s
 
     def _handle_start_result(self, peer: SupervisedPeer) -> PeerStarted | PeerLost:
@@ -457,7 +470,8 @@ class Supervisor:
             return self._handle_peer_loss(
                 peer, f"it could not start: {result}", would_recur=result.would_recur and not may_pass
             )
-        peer.state, peer.pending = PeerLifecycle.JOINING, None
+        peer.state = PeerLifecycle.JOINING
+        peer.pending = None
         peer.update(result)
         return result
 
@@ -536,7 +550,8 @@ class Supervisor:
         if not self._config.max_replacements or self._stop_deadline is not None:
             peer.state = PeerLifecycle.FINISHED
             return left
-        peer.state, peer.pending = PeerLifecycle.MOVING, peer.actor.snapshot.remote()
+        peer.state = PeerLifecycle.MOVING
+        peer.pending = peer.actor.snapshot.remote()
         peer.deadline = time.monotonic() + _SNAPSHOT_TIMEOUT_S
         return replace(left, is_replaced=True)
 
@@ -587,7 +602,8 @@ class Supervisor:
             backoff_s = min(_MAX_BACKOFF_S, 2.0 ** (peer.num_replacements - 1)) if peer.num_replacements else 0.0
             self._replacements_left -= cost
             peer.num_replacements += 1
-            peer.state, peer.start_at = PeerLifecycle.WAITING, now + backoff_s
+            peer.state = PeerLifecycle.WAITING
+            peer.start_at = now + backoff_s
 
     def _cancel_replacements(self) -> None:
         self._may_replace = False

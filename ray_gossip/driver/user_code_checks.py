@@ -54,7 +54,8 @@ def check_source(config: Config, factories: Factories = NAMED) -> None:
         if module is None:
             continue
         tree = _parse_module(label, module)
-        function, names = path.partition(".")[0], _defined_names(tree)
+        function = path.partition(".")[0]
+        names = _defined_names(tree)
         if names is not None and function not in names:
             raise ConfigError(f"{label}: there is no {function} in {module.origin}{did_you_mean(function, names)}")
         for node in tree.body:
@@ -109,7 +110,10 @@ def check_in_subprocess(
 
 def _named_functions(config: Config, factories: Factories) -> Iterator[tuple[str, str, _SignatureCheck]]:
     """Yields key, name and signature check of each function that the config names and `factories` does not replace."""
-    model, data, optimizer, train = config.model, config.data, config.optimizer, config.train
+    model = config.model
+    data = config.data
+    optimizer = config.optimizer
+    train = config.train
     if model.factory is not None and factories.model is None:
         offered = dict.fromkeys(("in_shape", "num_outputs", "num_classes"))  # only the names matter here
         yield "model.factory", model.factory, partial(bind_factory_arguments, args=model.args, offered=offered)

@@ -34,8 +34,10 @@ class AbsenceDetector:
     """
 
     def __init__(self, swarm_settings: SwarmSettings, *, clock: Callable[[], float] = time.time) -> None:
-        self._num_driver_peers, self._clock = swarm_settings.num_peers if swarm_settings.has_driver else 0, clock
-        self._from_round, self._round_began_at = -1, clock()
+        self._num_driver_peers = swarm_settings.num_peers if swarm_settings.has_driver else 0
+        self._clock = clock
+        self._from_round = -1
+        self._round_began_at = clock()
 
     def reset(self, round: int, own: Member) -> None:
         """Resets the tracking, after this peer has averaged or joined.
@@ -43,8 +45,12 @@ class AbsenceDetector:
         The time counts from when the peer came to the round: one that is suspended just before the end of an all-reduce
         completes it when it wakes, with a mean that is as old as its own parameters.
         """
-        self._round, self._from_round, self._step = round, own.from_round, own.local_step
-        self._last_averaged_at, self._stale_since, self._num_missed_rounds = self._round_began_at, math.inf, 0
+        self._round = round
+        self._from_round = own.from_round
+        self._step = own.local_step
+        self._last_averaged_at = self._round_began_at
+        self._stale_since = math.inf
+        self._num_missed_rounds = 0
 
     def is_stale(self, round: int, own: Member, *, step_s: float) -> bool:
         """Returns whether this peer comes to `round` with stale parameters, after missing many rounds entirely.
@@ -59,7 +65,8 @@ class AbsenceDetector:
             self.reset(round, own)
         self._num_missed_rounds += max(0, round - self._round - 1)  # a peer that wakes may catch up in several jumps
         self._round = max(round, self._round)
-        away_s, trained_s = now - self._last_averaged_at, (own.local_step - self._step) * step_s
+        away_s = now - self._last_averaged_at
+        trained_s = (own.local_step - self._step) * step_s
         if (
             self._num_missed_rounds >= _MIN_MISSED_ROUNDS
             and away_s >= LONG_S

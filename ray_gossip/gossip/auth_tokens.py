@@ -76,7 +76,9 @@ class RateLimiter:
     """Limits the request rate of each caller with a token bucket. Long requests and answers count as several."""
 
     def __init__(self, *, burst: int = _BURST, per_s: float = _PER_S, clock: Callable[[], float] = time.monotonic):
-        self._burst, self._per_s, self._clock = burst, per_s, clock
+        self._burst = burst
+        self._per_s = per_s
+        self._clock = clock
         self._balances: OrderedDict[bytes, tuple[float, float]] = (
             OrderedDict()
         )  # balance and its time; latest caller last
@@ -112,7 +114,8 @@ class TokenAuthenticator:
 
     def __init__(self, secret: Secret, *, own: bytes, clock: Callable[[], float] = time.time) -> None:
         self._keyed = hashlib.blake2b(key=secret.value, digest_size=_BYTES)
-        self._own, self._clock = own, clock
+        self._own = own
+        self._clock = clock
         self._rates = RateLimiter()
         self._seen_nonces: OrderedDict[bytes, float] = OrderedDict()  # accepted nonces, and when they may be forgotten
 

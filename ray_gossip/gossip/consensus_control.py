@@ -82,19 +82,23 @@ class ConsensusControl:
         """
         self._rounds_disagreeing = 0 if present == self.proposal else self._rounds_disagreeing + 1
         if present != self._current_multiplier:
-            self._current_multiplier, self._peak, self._rounds_since_peak = present, 0.0, 0
+            self._current_multiplier = present
+            self._peak = 0.0
+            self._rounds_since_peak = 0
         if distance is None or distance.round <= self._last_distance_round or not math.isfinite(distance.value):
             self._rounds_without_distance += 1
             if self._rounds_without_distance >= _PATIENCE_ROUNDS:
                 self.proposal = 1
             return
-        self._rounds_without_distance, self._last_distance_round = 0, distance.round
+        self._rounds_without_distance = 0
+        self._last_distance_round = distance.round
         self._update_proposal(distance.value)
 
     def _update_proposal(self, distance: float) -> None:
         far = distance >= self._target / 4
         if far or distance > self._peak:
-            self._peak, self._rounds_since_peak = 0.0 if far else distance, 0
+            self._peak = 0.0 if far else distance
+            self._rounds_since_peak = 0
         else:
             self._rounds_since_peak += 1
         if distance > self._target:

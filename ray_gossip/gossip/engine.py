@@ -46,7 +46,8 @@ class AllReduceWaitLimit:
     """
 
     def __init__(self, network: NetworkClient) -> None:
-        self._network, self._recent_s = network, deque[float](maxlen=16)
+        self._network = network
+        self._recent_s = deque[float](maxlen=16)
 
     def record(self, allreduce_s: float) -> None:
         """Records the duration of a finished all-reduce."""
@@ -87,7 +88,9 @@ class GossipEngine:
     """
 
     def __init__(self, config: Config, network: NetworkClient, identity: PeerIdentity, *, data: str = "") -> None:
-        self.gossip, self.swarm, self.peer_index = config.gossip, config.swarm, identity.peer_index
+        self.gossip = config.gossip
+        self.swarm = config.swarm
+        self.peer_index = identity.peer_index
         self.network = network
         self.pace = RoundTimer(config.gossip, position=0.0)
         self.snapshot = Snapshot(
@@ -96,7 +99,8 @@ class GossipEngine:
         network.set_state_provider(self.snapshot.copy_for_transfer)
         self.roster: Roster | None = None  # confirmed by two rounds in a row; None until the peer has joined
         self.notices = network.notices
-        self._swarm_settings, self._last_roster = identity.swarm_settings, Roster()
+        self._swarm_settings = identity.swarm_settings
+        self._last_roster = Roster()
         self._is_external = False
         self._external_records: Future[list[Record]] | None = None
         self._pending_round: _PendingRound | None = None
@@ -231,7 +235,8 @@ class GossipEngine:
         """Returns the records that external peers had sent by the previous call. Never blocks."""
         records: list[Record] = []
         if self._external_records is not None and self._external_records.done():
-            done, self._external_records = self._external_records, None
+            done = self._external_records
+            self._external_records = None
             with contextlib.suppress(CallInterruptedError):
                 records = done.result()
         if self._external_records is None:
@@ -244,7 +249,8 @@ class GossipEngine:
 
     def _start_pace(self, pace: RoundTimer, view: MembershipView) -> None:
         """Starts counting intervals, once this peer has joined."""
-        self.pace, self._snapshot_samples = pace, self.snapshot.live_state.samples
+        self.pace = pace
+        self._snapshot_samples = self.snapshot.live_state.samples
         self.roster = self._last_roster = Roster.from_members(view.present)
         self._step_stopwatch.lap()
         self.network.signals.record_step(0.0)  # waiting for the others must not count as being busy
@@ -322,7 +328,8 @@ class GossipEngine:
     def _complete_round(self, local_step: int) -> RoundReport:
         """Waits for the round in flight and applies its result."""
         assert self._pending_round is not None
-        pending, started = self._pending_round, time_without_cpu_waits()
+        pending = self._pending_round
+        started = time_without_cpu_waits()
         try:
             result: RoundResult = self.network.wait(pending.result)
         except CallInterruptedError as died:

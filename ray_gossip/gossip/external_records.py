@@ -111,5 +111,6 @@ class ExternalRecordBuffer:
                         cause="it did not renew its declaration: it died or is unreachable",
                     )
                 )
-        records, self._records = self._records, []
+        records = self._records
+        self._records = []
         return records

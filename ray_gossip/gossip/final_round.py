@@ -33,7 +33,9 @@ class PeerFinisher:
     """
 
     def __init__(self, network: NetworkClient, snapshot: Snapshot, place: PeerSlot, *, final_s: float) -> None:
-        self._network, self._snapshot, self._final_s = network, snapshot, final_s
+        self._network = network
+        self._snapshot = snapshot
+        self._final_s = final_s
         self.has_waited_for_peers = False
         swarm = place.swarm_settings
         self._is_driver_peer = swarm.has_driver and place.peer_index < swarm.num_peers  # no external peer
@@ -47,7 +49,8 @@ class PeerFinisher:
         if not self._is_driver_peer:
             return
         self._snapshot.capture(local_step)
-        self.has_waited_for_peers, has_declared = True, False
+        self.has_waited_for_peers = True
+        has_declared = False
         while not over.is_set():
             self._network.check_health()
             with contextlib.suppress(CallInterruptedError):  # the next iteration tries again
@@ -60,7 +63,10 @@ class PeerFinisher:
 
     def run_final_rounds(self, local_step: int) -> FinalResult:
         """Runs final rounds with all peers in one group, until they agree or `swarm.final_s` has passed."""
-        attempt, bytes_sent, had_others, deadline = 0, 0, False, time.monotonic() + self._final_s
+        attempt = 0
+        bytes_sent = 0
+        had_others = False
+        deadline = time.monotonic() + self._final_s
         has_restarted = False
         for _ in range(_FINAL_ATTEMPTS):
             self._snapshot.capture(local_step)
@@ -73,7 +79,8 @@ class PeerFinisher:
                     self._network.gossip_round(attempt, is_final=True, local_step=local_step, wait_s=wait_s)
                 )
             except CallInterruptedError as died:  # the others may still be in this round
-                result, has_restarted = RoundResult.from_interruption(attempt, str(died)), True
+                result = RoundResult.from_interruption(attempt, str(died))
+                has_restarted = True
                 if time.monotonic() < deadline:
                     continue
             bytes_sent += result.bytes_sent

@@ -41,7 +41,8 @@ def fork_server_address() -> str:
 
     It is an abstract socket, so it leaves no file behind.
     """
-    package, share = Path(__file__).parents[1], Path("/proc/self/cgroup").read_text()
+    package = Path(__file__).parents[1]
+    share = Path("/proc/self/cgroup").read_text()
     files = Path("/proc/self/ns/mnt").stat().st_ino  # a container's files disappear with it
     identity = f"{os.getuid()}:{pid_namespace()}:{files}:{share}:{sys.executable}:{package}:{code_modified_at()}"
     return f"\0ray_gossip.{hashlib.sha256(identity.encode()).hexdigest()[:24]}"

@@ -107,7 +107,8 @@ class GroupMeeting:
         if peer_id not in self.expected:
             raise ValueError(f"{peer_id} is not in this group")
         if not self._ended.done():
-            due_at, wait_s = self._now() + CALL_S + arrival.due_in_s, self.wait_s
+            due_at = self._now() + CALL_S + arrival.due_in_s
+            wait_s = self.wait_s
             if not arrival.skip_cause:
                 self._calls_at = min(self._calls_at, due_at)
                 wait_s = min(wait_s, arrival.wait_s)

@@ -65,7 +65,8 @@ class MessageSocket:
     """One end of a connected Unix stream socket. Any thread may send, but only one may receive."""
 
     def __init__(self, connection: socket.socket) -> None:
-        self._socket, self._send_lock = connection, threading.Lock()
+        self._socket = connection
+        self._send_lock = threading.Lock()
 
     @property
     def remote_credentials(self) -> tuple[int, int]:

@@ -47,8 +47,11 @@ class SwarmJoiner:
     def __init__(
         self, network: NetworkClient, snapshot: Snapshot, *, swarm: SwarmConfig, peer_index: int, data: str
     ) -> None:
-        self._network, self._snapshot, self._swarm = network, snapshot, swarm
-        self._peer_index, self._data_digest = peer_index, data
+        self._network = network
+        self._snapshot = snapshot
+        self._swarm = swarm
+        self._peer_index = peer_index
+        self._data_digest = data
         self._has_joined = False
         self._warnings = set[str]()  # about downloads; each is shown once
 
@@ -266,7 +269,8 @@ class SwarmJoiner:
 
         Each attempt may take `within_s`, by default `swarm.start_s`.
         """
-        deadline, within_s = self._start_deadline(), self._swarm.start_s if within_s is None else within_s
+        deadline = self._start_deadline()
+        within_s = self._swarm.start_s if within_s is None else within_s
         while True:
             try:
                 return self._network.wait(command(), within_s=within_s)
@@ -299,7 +303,10 @@ class DivergenceGuard:
         notices: list[Notice],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._restore, self._max_restores, self._notices, self._clock = restore, most, notices, clock
+        self._restore = restore
+        self._max_restores = most
+        self._notices = notices
+        self._clock = clock
         self.num_restores = self._num_recent = 0
         self._restored_at = -math.inf  # time of the last restore
 

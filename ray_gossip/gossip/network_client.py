@@ -117,7 +117,8 @@ class NetworkClient:
         self._key_file = create_memfd("ray_gossip identity")  # keeps the peer id through restarts
         self._close_key_file = weakref.finalize(self, os.close, self._key_file)
         self._lock = threading.Lock()  # guards `_process` and `_is_ending`
-        self._is_restarting, self._is_ending = threading.Event(), False
+        self._is_restarting = threading.Event()
+        self._is_ending = False
         self._restarts: deque[float] = deque(maxlen=_MAX_RESTARTS)
         self._fatal_error = ""  # the reason why restarts have stopped
 
@@ -126,10 +127,13 @@ class NetworkClient:
         self._members: tuple[Member, ...] = ()  # without this peer
         self._copy_for_transfer: Callable[[], StateTransfer] | None = None
         self._initial_model_digest: str | None = None  # None until this peer is declared
-        self._shares_state, self._averaging_state_index = False, 0
+        self._shares_state = False
+        self._averaging_state_index = 0
 
         self._neighbours: Future[Neighbours] | None = None
-        self._neighbours_requested_at, self._is_connected, self._has_reported_refusal = time.monotonic(), True, False
+        self._neighbours_requested_at = time.monotonic()
+        self._is_connected = True
+        self._has_reported_refusal = False
         self._process, self.identity = self._start_first_process(place, shared)
 
     @property
@@ -149,11 +153,14 @@ class NetworkClient:
             node: peers with the same node share a machine.
             data: a digest of this peer's copy of the swarm's data set. Empty if the peer brings its own data.
         """
-        self._shape, self._heartbeat = shape, SilenceTimer()
+        self._shape = shape
+        self._heartbeat = SilenceTimer()
         self._memory = memory = SharedBuffers(
             shape.size, num_kept=averaging_state_size(self._config.gossip, shape.num_parameters)
         )
-        self.snapshot, self.delta, self.averaging_state = memory.snapshot, memory.delta, memory.averaging_states[0]
+        self.snapshot = memory.snapshot
+        self.delta = memory.delta
+        self.averaging_state = memory.averaging_states[0]
         self.signals = SharedSignals(memory.signals)
         self.signals.initialize()
         _, index, incarnation = self.identity.slot
@@ -301,7 +308,9 @@ class NetworkClient:
         threading.Thread(target=self._restart, args=[why], name="network restart", daemon=True).start()
 
     def _restart(self, why: str) -> None:
-        started, latest, has_notified = time.monotonic(), why, False
+        started = time.monotonic()
+        latest = why
+        has_notified = False
         self._process.kill()
         for attempt, pause_s in enumerate(_PAUSES_S):
             if not has_notified and time.monotonic() - started > _NOTIFY_S:
@@ -322,7 +331,8 @@ class NetworkClient:
                     return
                 self._process = process
             self.identity = replace(self.identity, peer_id=identity.peer_id, multiaddrs=identity.multiaddrs)
-            self._heartbeat, self._is_connected = SilenceTimer(), False
+            self._heartbeat = SilenceTimer()
+            self._is_connected = False
             took_s = time.monotonic() - started
             text = f"{why}; another one took its place after {took_s:.1f} s"
             self.notices.append(Notice.create(text, code="restarted", took_s=took_s))
@@ -333,7 +343,8 @@ class NetworkClient:
 
     def _start_replacement(self, initial_peers: Sequence[str]) -> tuple[NetworkProcess, PeerIdentity]:
         """Starts a process with the peer id, port and index of the previous one, and restores its state."""
-        process, within_s = NetworkProcess(), self._config.swarm.start_s
+        process = NetworkProcess()
+        within_s = self._config.swarm.start_s
         try:
             process.copy_for_transfer = self._copy_for_transfer
             self._listen = self._listen.with_port_from(self.identity.multiaddrs)
@@ -383,7 +394,8 @@ class NetworkClient:
         if self._neighbours is not None and self._neighbours.done():
             with contextlib.suppress(SwarmError):
                 found = self._neighbours.result()
-                self._is_connected, self._members = bool(found.addresses), found.members
+                self._is_connected = bool(found.addresses)
+                self._members = found.members
                 self._addresses = found.addresses or self._addresses
                 if found.refused and not self._has_reported_refusal:  # a stranger may retry many times
                     self._has_reported_refusal = True
@@ -406,7 +418,8 @@ class NetworkProcess:
     """The connection to one network process, from its start to its end."""
 
     def __init__(self) -> None:
-        self._request_ids, self._futures = itertools.count(), dict[int, Future[Any]]()
+        self._request_ids = itertools.count()
+        self._futures = dict[int, Future[Any]]()
         self._lock = threading.Lock()  # guards `_futures`, `exit_reason` and `_pidfd`
         self._packing = threading.Lock()  # each request packs a copy of its own, and checks the memory for it
         self.exit_reason = ""
@@ -443,7 +456,8 @@ class NetworkProcess:
         """Kills the process. The kernel then kills its children."""
         self._wire.close()
         with self._lock:
-            pidfd, self._pidfd = self._pidfd, None
+            pidfd = self._pidfd
+            self._pidfd = None
         if pidfd is not None:
             with contextlib.suppress(ProcessLookupError):
                 send_signal(pidfd, signal.SIGKILL, pid=self.pid)
@@ -470,7 +484,8 @@ class NetworkProcess:
         finally:  # also after an unreadable message, or callers would wait forever
             with self._lock:
                 self.exit_reason = why
-                left, self._futures = self._futures, {}
+                left = self._futures
+                self._futures = {}
             for future in left.values():
                 future.set_exception(CallInterruptedError(why))
 
@@ -510,7 +525,8 @@ class NetworkProcess:
 
 def _spawn_network_process() -> tuple[MessageSocket, int, str | None]:
     """Has the fork server fork a network process. Returns the wire to it, its id, and its temporary folder."""
-    name, why = fork_server_address(), "its fork server kept exiting"
+    name = fork_server_address()
+    why = "its fork server kept exiting"
     for _ in range(5):
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:

@@ -13,7 +13,8 @@ from pydantic import Field, TypeAdapter, ValidationError
 from ray_gossip.events.causes import Cause
 
 _MAX_INT = 2**63  # TensorBoard accepts no larger integers
-_MAX_STRING_CHARS, _MAX_ITEMS = 2**20, 100_000
+_MAX_STRING_CHARS = 2**20
+_MAX_ITEMS = 100_000
 
 _Text = Annotated[str, Field(max_length=1000)]
 _PeerId = Annotated[str, Field(min_length=1, max_length=100)]

@@ -38,7 +38,8 @@ def robust_mean(rule: str, parts: Tensor) -> RobustMean:
         parts: float32 [peers, size].
     """
     is_finite = parts.sum(dim=1).isfinite()
-    (rows,), (broken,) = is_finite.nonzero(as_tuple=True), (~is_finite).nonzero(as_tuple=True)
+    (rows,) = is_finite.nonzero(as_tuple=True)
+    (broken,) = (~is_finite).nonzero(as_tuple=True)
     if len(rows) < MIN_ROBUST_GROUP:
         return RobustMean(torch.full_like(parts[0], torch.nan), tuple(broken.tolist()))
     whole = parts[rows] if len(broken) else parts

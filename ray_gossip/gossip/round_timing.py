@@ -49,12 +49,15 @@ class AutoInterval:
             blocked_s: how long the round blocked local steps.
             processor_s: CPU time of the network process. It slows local steps only if threads outnumber cores.
         """
-        last, self._last = self._last, _sample_cpu(local_step)
-        steps, ran_ns = self._last.local_step - last.local_step, self._last.ran_ns - last.ran_ns
+        last = self._last
+        self._last = _sample_cpu(local_step)
+        steps = self._last.local_step - last.local_step
+        ran_ns = self._last.ran_ns - last.ran_ns
         if steps <= 0 or usual_step_s <= 0.0:
             return
         wanted = blocked_s / usual_step_s / BUDGET
-        waited_ns, own_s = self._last.waited_ns - last.waited_ns, (self._last.processor_s - last.processor_s) / steps
+        waited_ns = self._last.waited_ns - last.waited_ns
+        own_s = (self._last.processor_s - last.processor_s) / steps
         if waited_ns > 0 and own_s > 0.0:
             saturation = min(1.0, waited_ns / (ran_ns + waited_ns) / _SATURATED)
             wanted = max(wanted, saturation * processor_s / own_s / _CPU_BUDGET)
@@ -73,20 +76,25 @@ class RoundWaitPolicy:
 
     def __init__(self) -> None:
         self._recent_s: deque[float] = deque(maxlen=_TRIAL_ROUNDS)
-        self._pause, self._next_pause = 0, _PAUSE_ROUNDS
+        self._pause = 0
+        self._next_pause = _PAUSE_ROUNDS
 
     def wait_while_cheap(self, result: Future[Any], *, usual_step_s: float) -> float:
         """Waits until the round has ended or waiting becomes too costly. Returns the seconds lost."""
         if self._pause:
             self._pause -= 1
             return 0.0
-        longest_s, started, idle_s, lost_s = _MAX_WAIT_SHARE * usual_step_s, time.monotonic(), _cpu_idle_s(), 0.0
+        longest_s = _MAX_WAIT_SHARE * usual_step_s
+        started = time.monotonic()
+        idle_s = _cpu_idle_s()
+        lost_s = 0.0
         while not result.done() and lost_s < longest_s and time.monotonic() < started + usual_step_s:
             wait([result], timeout=max(longest_s - lost_s, longest_s / 4))  # the floor limits the polling rate
             lost_s = min(time.monotonic() - started, _cpu_idle_s() - idle_s)
         self._recent_s.append(lost_s)
         if len(self._recent_s) == _TRIAL_ROUNDS and sum(self._recent_s) > _WAIT_BUDGET * _TRIAL_ROUNDS * usual_step_s:
-            self._pause, self._next_pause = self._next_pause, 2 * self._next_pause
+            self._pause = self._next_pause
+            self._next_pause = 2 * self._next_pause
             self._recent_s.clear()
         return lost_s
 
@@ -163,7 +171,8 @@ class RoundTimer:
     def begin_round(self, position: float, *, called: int) -> int:
         """Begins the next round, or the one to which this peer was called if that is later. Returns its number."""
         round = max(self.next_round, called)
-        self._last_round_position, self.next_round = position, round + 1
+        self._last_round_position = position
+        self.next_round = round + 1
         return round
 
     def end_round(self, round: int, *, interval_multiplier: int, position: float, is_early: bool = False) -> None:
@@ -230,5 +239,6 @@ class Stopwatch:
 
     def lap(self) -> float:
         """Returns the seconds since the previous call."""
-        last, self._last = self._last, time.monotonic()
+        last = self._last
+        self._last = time.monotonic()
         return self._last - last

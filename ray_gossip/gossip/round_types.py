@@ -122,7 +122,8 @@ class RoundAborted(Exception):
 
     def __init__(self, outcome: Outcome, *causes: Cause) -> None:
         super().__init__(describe_causes(causes))
-        self.outcome, self.causes = outcome, causes
+        self.outcome = outcome
+        self.causes = causes
 
 
 class BehindSwarm(Exception):
@@ -130,7 +131,8 @@ class BehindSwarm(Exception):
 
     def __init__(self, round: int) -> None:
         super().__init__(round)
-        self.round, self.cause = round, Cause(Code.CAME_LATE, str(round))
+        self.round = round
+        self.cause = Cause(Code.CAME_LATE, str(round))
 
 
 class RoundState:
@@ -141,7 +143,9 @@ class RoundState:
     """
 
     def __init__(self, peer_index: int, *, round: int, wait_s: float, is_final: bool = False) -> None:
-        self.round, self.wait_s, self.is_final = round, wait_s, is_final
+        self.round = round
+        self.wait_s = wait_s
+        self.is_final = is_final
         self._num_skips = 0
         self.finished_peer_causes: list[Cause] = []  # members that are left out because they have finished training
         self.due_in_s = 0.0  # after skipping ahead, the peer calls nobody for this long
@@ -166,7 +170,8 @@ class RoundState:
         if self._num_skips == _MAX_SKIPS or not overlap:
             raise RoundAborted("alone", behind.cause)
         self._num_skips += 1
-        self.round, self.due_in_s = behind.round, interval_s
+        self.round = behind.round
+        self.due_in_s = interval_s
 
     @property
     def is_early(self) -> bool:

@@ -13,7 +13,9 @@ from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import UserError
 from ray_gossip.gossip.auth_tokens import PEER_FOLDERS, Secret
 
-OPTION, TEXT, FILE = "--secret_file", "RAY_GOSSIP_SECRET", "RAY_GOSSIP_SECRET_FILE"
+OPTION = "--secret_file"
+TEXT = "RAY_GOSSIP_SECRET"
+FILE = "RAY_GOSSIP_SECRET_FILE"
 _MAX_FILE_BYTES = 1000
 
 

@@ -38,7 +38,9 @@ class SilenceTimer:
     """
 
     def __init__(self) -> None:
-        self._beat, self._silent_s, self._checked_at = -1, 0.0, time.monotonic()
+        self._beat = -1
+        self._silent_s = 0.0
+        self._checked_at = time.monotonic()
 
     def silence_s(self, beat: int) -> float:
         """Returns the seconds since `beat` last changed.
@@ -48,7 +50,8 @@ class SilenceTimer:
         """
         now = time.monotonic()
         self._silent_s = 0.0 if beat != self._beat else self._silent_s + min(now - self._checked_at, _MAX_GAP_S)
-        self._beat, self._checked_at = beat, now
+        self._beat = beat
+        self._checked_at = now
         return self._silent_s
 
 

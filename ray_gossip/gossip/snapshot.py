@@ -86,7 +86,8 @@ class ModelRequestQueue:
 
     def __init__(self) -> None:
         self.lock = threading.Lock()  # guards the snapshot, so that no reader sees a half-written one
-        self._requests, self._wakeup = deque[Future[StateTransfer]](), threading.Event()
+        self._requests = deque[Future[StateTransfer]]()
+        self._wakeup = threading.Event()
 
     def has_request(self, *, within_s: float = 0.0) -> bool:
         """Returns whether a request is pending, or arrives within `within_s`."""
@@ -137,8 +138,10 @@ class Snapshot:
     def __init__(
         self, values: torch.Tensor, *, kept: Callable[[], torch.Tensor], usual_step_s: Callable[[], float]
     ) -> None:
-        self.values, self._get_averaging_state = values, kept
-        self._usual_step_s, self._model_requests = usual_step_s, ModelRequestQueue()
+        self.values = values
+        self._get_averaging_state = kept
+        self._usual_step_s = usual_step_s
+        self._model_requests = ModelRequestQueue()
         self._state: TrainingState | None = None
         self._local_step = 0
 
@@ -234,7 +237,8 @@ class Snapshot:
         return warnings
 
     def _copy_live_state(self, local_step: int) -> StateTransfer:
-        budget, kept = _MemoryBudget(self.values), self._get_averaging_state()
+        budget = _MemoryBudget(self.values)
+        kept = self._get_averaging_state()
         fresh = torch.empty_like(self.values)
         self.live_state.read_state(fresh)
         return StateTransfer(

@@ -93,7 +93,11 @@ class _BlockReduction:
     """
 
     def __init__(self, block: _Block, members: Sequence[str], own: str, weights: Mapping[str, float], robust: str):
-        self.block, self._members, self._own, self._weights, self._robust = block, members, own, weights, robust
+        self.block = block
+        self._members = members
+        self._own = own
+        self._weights = weights
+        self._robust = robust
         self.missing = {*members} - {own}
         self.outliers: list[str] = []  # members that are far from the others
         self.is_ready = Event()  # set when the mean is complete or the round is void
@@ -176,15 +180,20 @@ class AllReduce:
         equal_weights: bool = False,
         robust: str = "none",
     ) -> None:
-        self._group_id, self._members, self._own, self._channels = group_id, members, own, channels
-        self._weights, self._equal_weights = {own: weight}, equal_weights
+        self._group_id = group_id
+        self._members = members
+        self._own = own
+        self._channels = channels
+        self._weights = {own: weight}
+        self._equal_weights = equal_weights
         self._blocks = _split_into_blocks(members, segments, difference)
         self._reductions = [_BlockReduction(block, members, own, self._weights, robust) for block in self._blocks[own]]
         self._size = len(difference)
         self._served: set[str] = set()  # members to which everything was sent
         self._num_received = Counter[str]()  # averaged elements received, by sender
         self._has_ended = Event()  # complete or void
-        self._failed_at, self._are_channels_aborted = 0.0, False
+        self._failed_at = 0.0
+        self._are_channels_aborted = False
         self._observed_failures: dict[str, Cause] = {}  # failures that this peer observed, by member
         self._abort_messages: dict[str, AbortMessage] = {}  # verdicts of members that gave up
         self._sent_before = sum(channel.bytes_sent for channel in channels.values())
@@ -249,7 +258,8 @@ class AllReduce:
         works = [
             (work, *to) for to in self._channels.items() for work in (self._send_to_member, self._receive_from_member)
         ]
-        left, ended = itertools.count(len(works) - 1, -1), loop.create_future()
+        left = itertools.count(len(works) - 1, -1)
+        ended = loop.create_future()
 
         def run(work: Callable[[str, Channel], None], member: str, channel: Channel) -> None:
             self._run_catching_failures(work, member, channel)
@@ -381,7 +391,8 @@ class AllReduce:
 
     def _read_header(self, channel: Channel) -> AllReduceHeader:
         """Returns the header that a member sends before its first part. Raises _MemberWithdrew."""
-        begun, channel.pending_header = channel.pending_header, None
+        begun = channel.pending_header
+        channel.pending_header = None
         if begun is not None:
             return cast(AllReduceHeader, begun)
         while True:

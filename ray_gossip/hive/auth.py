@@ -95,7 +95,8 @@ class _PrefixedWriter:
     """A stream writer that prepends a prefix to the first write, which saves a packet through two daemons."""
 
     def __init__(self, writer: asyncio.StreamWriter, begin: bytes) -> None:
-        self._writer, self._begin = writer, begin
+        self._writer = writer
+        self._begin = begin
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._writer, name)
@@ -130,7 +131,8 @@ class TokenClient(OpenSwarmClient):
         self, proto: str, handler: Callable[[bytes, PeerID], Awaitable[bytes]], balanced: bool = False
     ) -> None:
         async def authenticated_handler(request: bytes, caller: PeerID) -> bytes:
-            token, content = request[:TOKEN_BYTES], request[TOKEN_BYTES:]
+            token = request[:TOKEN_BYTES]
+            content = request[TOKEN_BYTES:]
             self._verify_request(caller, proto, token, content)
             answer = await handler(content, caller)
             return self._tokens.sign_response(caller.to_bytes(), proto, token, answer) + answer

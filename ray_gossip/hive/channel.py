@@ -45,7 +45,8 @@ class Channel:
     """
 
     def __init__(self, connection: socket.socket, key: bytes, *, is_dialer: bool) -> None:
-        self._socket, self._cipher = connection, AESGCM(key)
+        self._socket = connection
+        self._cipher = AESGCM(key)
         self._directions = bytes([is_dialer]), bytes([not is_dialer])
         self._num_sent = self._num_received = 0  # messages
         self.bytes_sent = 0

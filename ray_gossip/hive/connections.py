@@ -73,8 +73,13 @@ class ConnectionPool:
         hear: Callable[[str, ReadyMessage | None], None],
     ) -> None:
         self._on_ready_message = hear
-        self._p2p, self._own, self._name, self._stub = p2p, p2p.peer_id.to_base58(), name, stub
-        self._ports, self._threads, self._loop = ports, threads, asyncio.get_running_loop()
+        self._p2p = p2p
+        self._own = p2p.peer_id.to_base58()
+        self._name = name
+        self._stub = stub
+        self._ports = ports
+        self._threads = threads
+        self._loop = asyncio.get_running_loop()
         self._idle: dict[str, Channel] = {}  # by peer id, most recently used last
         self._awaited: dict[str, asyncio.Future[Channel]] = {}
         self._keys: dict[str, bytes] = {}  # by the id of the peer that asked to connect

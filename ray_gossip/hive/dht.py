@@ -76,7 +76,8 @@ class _CommandWriter:
     """
 
     def __init__(self, pipe: Connection, inherited: MPFuture[None]) -> None:
-        self._pipe, self._inherited = pipe, inherited
+        self._pipe = pipe
+        self._inherited = inherited
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._pipe, name)
@@ -94,7 +95,8 @@ class _CommandReader:
     """The reading end of the command pipe. It blocks until a partly received command is complete."""
 
     def __init__(self, pipe: Connection, inherited: MPFuture[None]) -> None:
-        self._pipe, self._inherited = pipe, inherited
+        self._pipe = pipe
+        self._inherited = inherited
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._pipe, name)
@@ -111,7 +113,9 @@ class _RemoteFuture:
     """Stands for the caller's future in the DHT process. If the caller has cancelled it, the answer is dropped."""
 
     def __init__(self, future_id: _FutureId, inherited: MPFuture[None]) -> None:
-        self._future_id, self._inherited, self._is_done = future_id, inherited, False
+        self._future_id = future_id
+        self._inherited = inherited
+        self._is_done = False
 
     def done(self) -> bool:
         return self._is_done
@@ -210,7 +214,8 @@ def set_batch_scheduling() -> None:
 @contextlib.contextmanager
 def batch_scheduling() -> Iterator[None]:
     """Applies `set_batch_scheduling` to the threads and processes that start inside the block."""
-    usual, parameters = os.sched_getscheduler(0), os.sched_getparam(0)
+    usual = os.sched_getscheduler(0)
+    parameters = os.sched_getparam(0)
     set_batch_scheduling()
     try:
         yield

@@ -30,7 +30,8 @@ class _Quota:
     """A byte quota for records. Expired records are dropped when it is used up."""
 
     def __init__(self, max_bytes: int, headroom: int = 0) -> None:
-        self._max_bytes, self._headroom = max_bytes, headroom
+        self._max_bytes = max_bytes
+        self._headroom = headroom
         self._reservations: dict[tuple[bytes, bytes], tuple[int, float]] = {}
         self._bytes = 0
         self._scanned_at = -_PAUSE_S
@@ -52,7 +53,8 @@ class _Quota:
     def _drop_expired(self) -> None:
         if monotonic() < self._scanned_at + _PAUSE_S:
             return
-        now, self._scanned_at = get_dht_time(), monotonic()
+        now = get_dht_time()
+        self._scanned_at = monotonic()
         self._reservations = {name: held for name, held in self._reservations.items() if held[1] > now}
         self._bytes = sum(num_bytes for num_bytes, _ in self._reservations.values())
 
@@ -63,7 +65,8 @@ class QuotaValidator(RecordValidatorBase):
     def __init__(
         self, *, max_short_lived_bytes: int = _MAX_SHORT_LIVED, max_long_lived_bytes: int = _MAX_LONG_LIVED
     ) -> None:
-        self._short_lived, self._long_lived = _Quota(max_short_lived_bytes, _HEADROOM), _Quota(max_long_lived_bytes)
+        self._short_lived = _Quota(max_short_lived_bytes, _HEADROOM)
+        self._long_lived = _Quota(max_long_lived_bytes)
 
     def validate(self, record: DHTRecord) -> bool:
         quota = self._long_lived if record.expiration_time - get_dht_time() > SHORT_LIVED_S else self._short_lived
@@ -121,7 +124,8 @@ class SignatureValidator(RecordValidatorBase):
         self._verified = set[bytes]()  # digests of verified records
         if identity.startswith(_ED25519_KEY):
             key = Ed25519PrivateKey.from_private_bytes(identity[4:36])
-            self._public, self._own = b"", _ED25519_ID + key.public_key().public_bytes_raw()
+            self._public = b""
+            self._own = _ED25519_ID + key.public_key().public_bytes_raw()
         else:
             public = self._rsa_private_key().public_key()
             self._public = public.public_bytes(
@@ -152,7 +156,8 @@ class SignatureValidator(RecordValidatorBase):
         return is_valid
 
     def _verify(self, record: DHTRecord) -> bool:
-        owner, parts = _record_owner_id(record), _split_signed_value(record.value)
+        owner = _record_owner_id(record)
+        parts = _split_signed_value(record.value)
         if owner is None or parts is None:
             return False
         value, signature, public = parts

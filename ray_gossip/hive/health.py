@@ -25,7 +25,8 @@ async def wait_for_hung_process(dht: DHT, daemon: P2P, *, silent_s: float) -> st
         "DHT process": lambda: dht.run_coroutine(_noop_ping, return_future=True),
         "libp2p daemon": daemon.list_peers,
     }
-    answers, heartbeats = dict.fromkeys(questions, 0), {name: SilenceTimer() for name in questions}
+    answers = dict.fromkeys(questions, 0)
+    heartbeats = {name: SilenceTimer() for name in questions}
 
     async def ping_forever(name: str) -> None:
         while True:

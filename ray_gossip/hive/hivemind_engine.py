@@ -74,7 +74,8 @@ class _ByteCounter:
 
     def take_bytes_sent(self) -> int:
         """Returns the bytes since the previous call."""
-        taken, self.bytes_sent = self.bytes_sent, 0
+        taken = self.bytes_sent
+        self.bytes_sent = 0
         return taken
 
 
@@ -82,7 +83,8 @@ class _ByteCountingStub:
     """Wraps a groupmate's stub and counts the bytes of the parts sent to it."""
 
     def __init__(self, stub: Any, traffic: _ByteCounter) -> None:
-        self._stub, self._traffic = stub, traffic
+        self._stub = stub
+        self._traffic = traffic
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stub, name)
@@ -136,7 +138,8 @@ class _InstrumentedAverager(ForkStartMixin, CleanShutdownMixin, TrainingStateAve
         )
 
     async def _run_allreduce_inplace_(self, tensors: Any, group_info: GroupInfo, *args: Any, **kwargs: Any) -> None:
-        self._group, self._began = group_info, time.monotonic()
+        self._group = group_info
+        self._began = time.monotonic()
         await super()._run_allreduce_inplace_(tensors, group_info, *args, **kwargs)
         container = (await asyncio.shield(self._running_groups[group_info.group_id])).tensor_part_container
         self._share = 1.0 - container.failed_size / container.total_size
@@ -198,7 +201,8 @@ class HivemindEngine:
         )
         self._watcher = DHTWatcher(self.dht)
         self.run_id = identity.swarm_settings.run_id
-        self.notices, self.wait_for_driver_peers = gossip_engine.notices, gossip_engine.wait_for_driver_peers
+        self.notices = gossip_engine.notices
+        self.wait_for_driver_peers = gossip_engine.wait_for_driver_peers
         self._averaged_bytes = 4 * gossip_engine.network.snapshot.numel()
         self._peer_indices: dict[str, int] = {}  # peer id -> peer index
         self._rounds = 0
@@ -206,7 +210,8 @@ class HivemindEngine:
 
     def attach(self, state: TrainingState) -> None:
         """Wraps the trainer's optimizer. hivemind runs one optimizer step with zero gradients here."""
-        gossip, batch_size = self.config.gossip, self.config.data.batch_size * self.config.train.accumulate
+        gossip = self.config.gossip
+        batch_size = self.config.data.batch_size * self.config.train.accumulate
         matchmaking_s = gossip.matchmaking_s or _MATCHMAKING_S
         round_s = matchmaking_s + 2 * self._averaged_bytes / _BYTES_PER_S  # hivemind advises a timeout of twice this
         if gossip.group_size > 1:
@@ -290,7 +295,8 @@ class HivemindEngine:
         self._ports.release()
 
     def _shutdown_optimizer(self, local_step: int, *, cancels: bool) -> list[RoundReport]:
-        optimizer, self._optimizer = self._optimizer, None
+        optimizer = self._optimizer
+        self._optimizer = None
         if optimizer is None or not optimizer.is_alive():
             return []
         if cancels and optimizer.scheduled_state is not None:

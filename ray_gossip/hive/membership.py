@@ -94,7 +94,10 @@ class Membership:
     def __init__(
         self, dht: hivemind.DHT, *, swarm_settings: SwarmSettings, own: Member, control: ConsensusControl | None = None
     ) -> None:
-        self._dht, self.swarm_settings, self.own, self._control = dht, swarm_settings, own, control
+        self._dht = dht
+        self.swarm_settings = swarm_settings
+        self.own = own
+        self._control = control
         self._key = members_key(swarm_settings.run_id)
         self._subkey = PeerID.from_base58(own.peer_id).to_bytes()
         self.view = MembershipView()
@@ -202,7 +205,8 @@ class Membership:
         self._advance_max_round_base()
         has_driver = self.swarm_settings.has_driver
         self.view = build_view(self._declared.values(), self.own, max_round=self.max_round, has_driver=has_driver)
-        self._read_at, self.is_view_suspect = monotonic(), False
+        self._read_at = monotonic()
+        self.is_view_suspect = False
         return self.view
 
     def invalidate_view_if_unknown(self, peer_id: str) -> None:
@@ -229,7 +233,8 @@ class Membership:
         """
         is_over = self._max_round_base is not None and monotonic() > self._next_base[1] + _REBASE_S
         if is_over and all(member.round <= _max_round_from(*self._next_base) for member, _ in self._declared.values()):
-            self._max_round_base, self._next_base = self._next_base, (self.own.round, monotonic())
+            self._max_round_base = self._next_base
+            self._next_base = (self.own.round, monotonic())
 
     @property
     def is_isolated(self) -> bool:
@@ -315,7 +320,8 @@ class Membership:
         )
         if was_taken:  # only the last node's answer; `read_members` finds out whether another node stored it
             self._accepted_expires_at = max(self._accepted_expires_at, expires_at)
-        self._declared_at, self._store_duration_s = started, monotonic() - started
+        self._declared_at = started
+        self._store_duration_s = monotonic() - started
 
     @property
     def _ttl_s(self) -> float:
@@ -329,7 +335,8 @@ class Membership:
             if monotonic() - self._declared_at > REDECLARE_S / 2:  # otherwise a round has just declared it
                 await self._store_declaration()
             if turn % _SETTINGS_TURNS == 0:
-                every_s, num_members = _SETTINGS_TURNS * REDECLARE_S, len(self.view.present)
+                every_s = _SETTINGS_TURNS * REDECLARE_S
+                num_members = len(self.view.present)
                 await renew_swarm_settings(self._dht, self.swarm_settings, num_members=num_members, every_s=every_s)
 
 

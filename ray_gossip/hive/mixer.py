@@ -31,7 +31,8 @@ class Mixer:
     """
 
     def __init__(self, gossip: GossipConfig, *, num_parameters: int) -> None:
-        self._gossip, self._num_parameters = gossip, num_parameters
+        self._gossip = gossip
+        self._num_parameters = num_parameters
         self._reference: torch.Tensor | None = None
         self._outer: OuterMomentum | None = None
         self.reference_id = NO_REFERENCE
@@ -114,7 +115,8 @@ class Mixer:
                 are too coarse for raw parameters.
         """
         num_parameters = self._num_parameters_in_fragment(state, begin)
-        parameters, others = state[:num_parameters], state[num_parameters:]
+        parameters = state[:num_parameters]
+        others = state[num_parameters:]
         compression = "none" if exact else self._gossip.compression
         if compression == "none":
             return [Segment(state.numpy(), CODECS["none"])]
@@ -138,7 +140,8 @@ class Mixer:
                 difference *= alpha
         elif np.isfinite(difference.numpy()).all():  # a non-finite mean must not enter the outer momentum
             num_parameters = self._num_parameters_in_fragment(state, begin)
-            own, change = state[:num_parameters].numpy(), difference[:num_parameters].numpy()
+            own = state[:num_parameters].numpy()
+            change = difference[:num_parameters].numpy()
             change[:] = self._outer.step(own + change, begin=begin) - own
 
     def _num_parameters_in_fragment(self, piece: torch.Tensor, begin: int) -> int:

@@ -130,7 +130,8 @@ class NetworkServer:
     """
 
     def __init__(self, wire: MessageSocket, *, folder: str | None) -> None:
-        self._wire, self._folder = wire, folder
+        self._wire = wire
+        self._folder = folder
         self._dht: Any = None
         self._dht_watcher: DHTWatcher | None = None
         self._averager: GossipAverager | None = None
@@ -195,7 +196,8 @@ class NetworkServer:
             swarm_settings = read_swarm_settings(self._dht, within_s=start_s)
             swarm_settings.check_config_matches(config, only=shared)
             place = PeerSlot(swarm_settings, claim_index(self._dht, swarm_settings, within_s=start_s))
-        self._config, self._settings = config, place.swarm_settings
+        self._config = config
+        self._settings = place.swarm_settings
         peer_id = self._dht.peer_id.to_base58()
         if listen.secret is not None and self._folder is not None:
             share_with_local_peers(listen.secret, folder=Path(self._folder), peer_id=peer_id)
@@ -205,7 +207,8 @@ class NetworkServer:
     def open(self, create_memfd: int, *, shape: StateShape, own: Member) -> None:
         """Maps the shared memory, starts the event loop, and begins to answer other peers."""
         gossip = self._config.gossip
-        self._shape, self._mixer = shape, Mixer(gossip, num_parameters=shape.num_parameters)
+        self._shape = shape
+        self._mixer = Mixer(gossip, num_parameters=shape.num_parameters)
         self._memory = SharedBuffers(
             shape.size, num_kept=averaging_state_size(gossip, shape.num_parameters), file=create_memfd
         )
@@ -297,7 +300,8 @@ class NetworkServer:
         """Sends a record of this external peer to one of the driver's peers. It is lost if none can be reached."""
         self._unsent.append(record)
         async with self._sending:  # keeps the order; an earlier call may already have sent this record
-            records, self._unsent = self._unsent, []
+            records = self._unsent
+            self._unsent = []
             for member in self._membership.view.present:
                 if records and member.peer_index < self._settings.num_peers:
                     with contextlib.suppress(*GONE, asyncio.TimeoutError):
@@ -317,7 +321,9 @@ class NetworkServer:
         self._loop.run_until_complete(self._serve(started))
 
     async def _serve(self, started: Future[None]) -> None:
-        self._ended, self._sending, self._replying = asyncio.Event(), asyncio.Lock(), asyncio.Lock()
+        self._ended = asyncio.Event()
+        self._sending = asyncio.Lock()
+        self._replying = asyncio.Lock()
         try:
             await self._start_rpc_server()
         except Exception as error:
@@ -331,7 +337,10 @@ class NetworkServer:
 
     async def _start_rpc_server(self) -> None:
         self._p2p = await self._dht.replicate_p2p()
-        config, gossip, membership, run_id = self._config, self._config.gossip, self._membership, self._settings.run_id
+        config = self._config
+        gossip = self._config.gossip
+        membership = self._membership
+        run_id = self._settings.run_id
         schema = f"{self._shape.size}.{self._shape.layout}".encode()
         threads = ThreadPoolExecutor(_MAX_THREADS, "all-reduce")
         self._connections = connections = ConnectionPool(
@@ -425,7 +434,8 @@ class NetworkServer:
         file: int | None = None
         if isinstance(reply.value, StateTransfer):  # a model may be large
             try:
-                file, reply = save_to_memfd(reply.value), Reply(reply.number)
+                file = save_to_memfd(reply.value)
+                reply = Reply(reply.number)
             except (OSError, RuntimeError) as error:
                 reply = Reply(reply.number, error=SwarmError(f"not enough memory for a copy of the model: {error}"))
         with contextlib.suppress(OSError):  # the client is gone, and this process is about to end
@@ -458,7 +468,8 @@ class NetworkServer:
         """Asks the training process for its model. Concurrent downloads share one request, and so one copy."""
         if (pending := next(iter([*self._model_requests.values()]), None)) is not None:
             return pending
-        number, future = next(self._request_ids), Future[StateTransfer]()
+        number = next(self._request_ids)
+        future = Future[StateTransfer]()
         self._model_requests[number] = future
         self._wire.send(ModelRequest(number))
         return future

@@ -95,7 +95,8 @@ def limit_dht_requests() -> None:
     hivemind reads and sorts any number of nodes in an answer, and returns a record as often as a request names it.
     """
     DHTProtocol.get_stub = _patched_get_stub
-    DHTProtocol.rpc_find, DHTProtocol.rpc_store = _patched_rpc_find, _patched_rpc_store
+    DHTProtocol.rpc_find = _patched_rpc_find
+    DHTProtocol.rpc_store = _patched_rpc_store
 
 
 def patch_storage() -> None:
@@ -166,7 +167,8 @@ class _LimitedStub:
     """Wraps the stub of a DHT node and truncates the node lists in its answers."""
 
     def __init__(self, stub: Any, max_nodes: int) -> None:
-        self._stub, self._max_nodes = stub, max_nodes
+        self._stub = stub
+        self._max_nodes = max_nodes
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stub, name)
@@ -232,13 +234,15 @@ _original_store = TimedStorage.store
 _original_store_subkey = DHTLocalStorage.store_subkey
 _original_update = DHTProtocol.update_routing_table
 _original_stub = DHTProtocol.get_stub
-_original_find, _original_store_all = DHTProtocol.rpc_find, DHTProtocol.rpc_store
+_original_find = DHTProtocol.rpc_find
+_original_store_all = DHTProtocol.rpc_store
 _original_init = ControlClient.__init__
 
 
 def _patched_control_client_init(self: Any, *args: Any, **options: Any) -> None:
     _original_init(self, *args, **options)
-    self._pending_calls, self._handler_tasks = _PendingCalls(), _HandlerTasks()
+    self._pending_calls = _PendingCalls()
+    self._handler_tasks = _HandlerTasks()
 
 
 # A setting of go-libp2p; see `patch_daemons`. Turning it off rules out hole punching through home routers.

@@ -41,7 +41,8 @@ def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: f
         SwarmError: the DHT does not answer in time.
     """
     deadline = time.monotonic() + within_s
-    key, own = f"{swarm_settings.run_id}.indices", dht.peer_id.to_bytes()
+    key = f"{swarm_settings.run_id}.indices"
+    own = dht.peer_id.to_bytes()
 
     # A claim expires after a week, but its peer may still be a member.
     there = parse_declarations(get_dht_record(dht, members_key(swarm_settings.run_id), within_s=within_s))
@@ -146,7 +147,8 @@ def exchange_peer_indices(
     dht: hivemind.DHT, run_id: str, peer_index: int, *, count: int, within_s: float
 ) -> dict[str, int]:
     """Publishes this peer's index, and returns the index of each peer id once `count` peers have done the same."""
-    deadline, key = time.monotonic() + within_s, f"{run_id}.names"
+    deadline = time.monotonic() + within_s
+    key = f"{run_id}.names"
     expires = get_dht_time() + _CLAIM_TTL_S
     dht.store(key, subkey=dht.peer_id.to_base58(), value=peer_index, expiration_time=expires, return_future=True)
     while True:

@@ -45,7 +45,10 @@ class ReadyCheck:
         tell: Callable[[str, ReadyMessage], None],
         on_call: Callable[[Stage], Cause | None],
     ) -> None:
-        self._own, self._current_stage, self._send_ready, self._on_call = own, at, tell, on_call
+        self._own = own
+        self._current_stage = at
+        self._send_ready = tell
+        self._on_call = on_call
         self._ready: dict[str, ReadyMessage] = {}  # the latest message of each peer
         self._expected_message: ReadyMessage | None = None  # the message that this peer is waiting for
         self._others: frozenset[str] = frozenset()  # the peers that must send it
@@ -183,8 +186,14 @@ class Rendezvous:
         retransmit_s: Callable[[str], float] = lambda _: 0.0,
         tell: Callable[[str, ReadyMessage], None] = lambda *_: None,
     ) -> None:
-        self._peer_id, self._schema_hash, self._max_wait_s, self._stub = peer_id, schema_hash, cap_s, stub
-        self._others, self._on_call, self._max_round, self._is_connected = others, on_call, max_round, is_connected
+        self._peer_id = peer_id
+        self._schema_hash = schema_hash
+        self._max_wait_s = cap_s
+        self._stub = stub
+        self._others = others
+        self._on_call = on_call
+        self._max_round = max_round
+        self._is_connected = is_connected
         self._retransmit_s = retransmit_s
         self._stage = Stage(is_final=False, round=-1)
         self._ready_check = ReadyCheck(
@@ -206,7 +215,9 @@ class Rendezvous:
 
     def set_stage(self, stage: Stage, group: Sequence[str]) -> None:
         """Sets the stage and the group that this peer reports when others ask."""
-        self._stage, self._key, self._has_met = stage, stage.meeting_key(group), False
+        self._stage = stage
+        self._key = stage.meeting_key(group)
+        self._has_met = False
 
     def mark_round_ended(self, *, is_last: bool = False) -> None:
         """Marks the current round as over for this peer. With `is_last`, it will come to no further round."""

@@ -61,10 +61,18 @@ class RoundRunner:
         group_mean: GroupAverager,
         match: Callable[[Stage, Cause | None], Awaitable[MeetingResult]],
     ) -> None:
-        self._gossip, self._seed, self._num_parameters = gossip, seed, num_parameters
-        self._snapshot, self._delta, self._signals = snapshot, delta, signals
-        self._membership, self._rendezvous, self._mixer = membership, rendezvous, mixer
-        self._connections, self._group_mean, self._find_group_with_hivemind = connections, group_mean, match
+        self._gossip = gossip
+        self._seed = seed
+        self._num_parameters = num_parameters
+        self._snapshot = snapshot
+        self._delta = delta
+        self._signals = signals
+        self._membership = membership
+        self._rendezvous = rendezvous
+        self._mixer = mixer
+        self._connections = connections
+        self._group_mean = group_mean
+        self._find_group_with_hivemind = match
         self._num_fragments = min(gossip.fragments, len(snapshot))
         self._sketch = Sketch(num_parameters)
         self._absence = AbsenceDetector(membership.swarm_settings)
@@ -87,7 +95,8 @@ class RoundRunner:
             interval_s: the time until this peer's next round is due. If this round is already over, the peer waits that
                 long in the swarm's next round before it calls the others.
         """
-        sent_before, processor_s = self._group_mean.bytes_sent, time.process_time()
+        sent_before = self._group_mean.bytes_sent
+        processor_s = time.process_time()
         snapshot = self._snapshot
         before = self._sketch_parameters(snapshot)
         declared = b""
@@ -100,7 +109,8 @@ class RoundRunner:
             while change is None:
                 try:
                     view = await self._view_for_round(run, local_step, declared)
-                    own, step_s = self._membership.own, self._signals.usual_step_s
+                    own = self._membership.own
+                    step_s = self._signals.usual_step_s
                     if not run.is_final and self._absence.is_stale(run.round, own, step_s=step_s):
                         raise RoundAborted("alone", Cause(Code.WAS_AWAY))
                     change = await self._run_stages(view, snapshot, before, weight, run)
@@ -120,7 +130,8 @@ class RoundRunner:
         moved, after = 0.0, before
         if change is not None:
             self._absence.reset(run.round, self._membership.own)
-            moved, after = float(torch.linalg.vector_norm(self._delta)), before + change
+            moved = float(torch.linalg.vector_norm(self._delta))
+            after = before + change
         members = view.members_in_round(run.round, is_final=is_final)
         indirect_peers = [member.peer_index for member in members if self._connections.is_indirect(member.peer_id)]
         return RoundResult(
@@ -363,8 +374,12 @@ class GroupAverager:
     def __init__(
         self, connections: ConnectionPool, *, own: str, mixer: Mixer, gossip: GossipConfig, threads: Executor
     ) -> None:
-        self._connections, self._own, self._mixer, self._threads = connections, own, mixer, threads
-        self._gossip, self._deadline = gossip, AdaptiveTimeout(gossip.allreduce_s)
+        self._connections = connections
+        self._own = own
+        self._mixer = mixer
+        self._threads = threads
+        self._gossip = gossip
+        self._deadline = AdaptiveTimeout(gossip.allreduce_s)
         self.bytes_sent = 0  # in all rounds so far
 
     async def allreduce_difference(

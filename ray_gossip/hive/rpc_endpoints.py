@@ -37,9 +37,13 @@ class GossipAverager(ServicerBase):
         layout: str,
         request_model: Callable[[], Future[StateTransfer]],
     ) -> None:
-        self._membership, self._rendezvous, self._connections = membership, rendezvous, connections
-        self._matchmaking, self._external = matchmaking, external
-        self._layout, self._request_model = layout, request_model
+        self._membership = membership
+        self._rendezvous = rendezvous
+        self._connections = connections
+        self._matchmaking = matchmaking
+        self._external = external
+        self._layout = layout
+        self._request_model = request_model
         self.shares_state = False  # not before this peer holds the swarm's model
 
     async def rpc_meet(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:

@@ -64,7 +64,8 @@ async def stream_model(model: Future[StateTransfer], *, layout: str) -> AsyncIte
         state_transfer.averaging_state.numel(),
     )
     yield averaging_pb2.DownloadData(metadata=to_wire(head))
-    loop, digest = asyncio.get_running_loop(), hashlib.blake2b(digest_size=_DIGEST_BYTES)
+    loop = asyncio.get_running_loop()
+    digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
     for tensors in (
         [state_transfer.state, state_transfer.averaging_state, *state_transfer.optimizer_state.values()],
         [*(state_transfer.unaveraged_tensors or {}).values()],
@@ -87,7 +88,8 @@ async def download_model(
     Raises:
         SwarmError: all of the peers average different tensors.
     """
-    why, others = "no other peer was found", dict[str, SwarmError]()
+    why = "no other peer was found"
+    others = dict[str, SwarmError]()
     tries = [(peer_id, False) for peer_id in asked[:_CURRENT_ATTEMPTS]] if len(asked) > 1 else []
     for peer_id, takes_old in [*tries, *((peer_id, True) for peer_id in asked)]:
         try:
@@ -166,7 +168,9 @@ async def receive_model(
         _allocate_tensors(offered.optimizer_state),
         _allocate_tensors(coming),
     )
-    digest, began, num_bytes = hashlib.blake2b(digest_size=_DIGEST_BYTES), monotonic(), 0
+    digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
+    began = monotonic()
+    num_bytes = 0
     for tensors in ([state, kept, *memory.values()], *([] if is_known else [[*rest.values()]])):
         for chunk in itertools.chain.from_iterable(map(_split_into_chunks, tensors)):
             payload = bytearray((await _next_message(messages)).tensor_part.buffer)

@@ -83,7 +83,8 @@ class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ign
             num_processes=trainer.world_size,
             trained_later=_finetuned_tensors(trainer, pl_module),
         )
-        self._num_steps, self._step_hook = 0, first.register_step_post_hook(self._on_optimizer_step) if others else None
+        self._num_steps = 0
+        self._step_hook = first.register_step_post_hook(self._on_optimizer_step) if others else None
         self._attach_logger(trainer)
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
@@ -144,7 +145,8 @@ class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ign
             self._num_steps += 1
 
     def _attach_logger(self, trainer: Trainer) -> None:
-        self._logger.other_loggers, self._logger.folder = list(trainer.loggers), trainer.default_root_dir
+        self._logger.other_loggers = list(trainer.loggers)
+        self._logger.folder = trainer.default_root_dir
         trainer.loggers = [*trainer.loggers, self._logger]
 
     def _detach_logger(self, trainer: Trainer) -> None:
@@ -187,7 +189,8 @@ def _redirect_output_to_folder(trainer: Trainer, folder: str) -> None:
     for logger in trainer.loggers:
         has_versions = isinstance(logger, _lightning_classes("loggers", "TensorBoardLogger", "CSVLogger"))
         if has_versions and not isinstance(logger.version, str):
-            logger._version, logger._experiment = folder, None
+            logger._version = folder
+            logger._experiment = None
     for callback in trainer.checkpoint_callbacks:
         has_own_folder = getattr(callback, "dirpath", None) or not trainer.loggers  # else it uses the logger's
         if isinstance(callback, _lightning_classes("callbacks", "ModelCheckpoint")) and has_own_folder:

@@ -56,7 +56,8 @@ class TrainerPeer:
     """
 
     def __init__(self, options: Mapping[str, Any], *, how_to_shard: str) -> None:
-        self._options, self._how_to_shard = dict(options), how_to_shard
+        self._options = dict(options)
+        self._how_to_shard = how_to_shard
         self.peer: LoopPeer | None = None
         self._finished_peer: LoopPeer | None = None  # under a driver, it reports evaluations of the averaged model
 
@@ -119,6 +120,7 @@ class TrainerPeer:
     def leave_swarm(self, *, agree: bool) -> None:
         """Leaves the swarm, after the final round if `agree`."""
         if self.peer is not None:
-            peer, self.peer = self.peer, None
+            peer = self.peer
+            self.peer = None
             peer.leave(agree=agree)
             self._finished_peer = peer if agree and current_session() is not None else None

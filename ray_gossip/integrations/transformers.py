@@ -38,7 +38,8 @@ def prepare_trainer(trainer: Trainer, **options: Any) -> Trainer:
         raise UserError("this trainer has a GossipCallback already: prepare it once, and leave the callback out")
     if trainer.train_dataset is not None:  # no callback could do this: the Trainer fixes max_steps before it calls any
         trainer.train_dataset = shard_of(trainer.train_dataset)
-    folder, of_all = peer_folder_name(), Path(trainer.args.output_dir)
+    folder = peer_folder_name()
+    of_all = Path(trainer.args.output_dir)
     if folder is not None:
         trainer.args.output_dir = str(of_all / folder)
     callback = GossipCallback(**options)

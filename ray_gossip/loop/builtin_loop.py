@@ -64,7 +64,9 @@ class BuiltinLoop:
     ) -> None:
         if snapshot is not None and config.engine == "hivemind":
             raise ConfigError("engine=hivemind cannot go on from a snapshot; use engine=gossip")
-        self._config, self._role, self._snapshot = config, role, snapshot
+        self._config = config
+        self._role = role
+        self._snapshot = snapshot
         self._has_snapshot = snapshot is not None
         self._dataset = dataset = data.load(config.data, factory=factories.data)
         self._model = models.build(config.model, **dataset.shapes, seed=config.seed, factory=factories.model)
@@ -77,11 +79,14 @@ class BuiltinLoop:
             raise ConfigError(
                 "data.factory or model.factory has used the GPU before engine=hivemind forks: leave all on the CPU"
             )
-        self._step_lock, self._spike_detector = _FairLock(), LossSpikeDetector(config.train.loss_spike)
+        self._step_lock = _FairLock()
+        self._spike_detector = LossSpikeDetector(config.train.loss_spike)
 
     def prepare(self, session: Session) -> None:
         """Moves the model to its device, restores its state and creates the peer. engine=hivemind forks here."""
-        config, dataset, self._session = self._config, self._dataset, session
+        config = self._config
+        dataset = self._dataset
+        self._session = session
         speaker = None
         if session.network is not None:
             speaker = SwarmClient(
@@ -104,8 +109,10 @@ class BuiltinLoop:
         session.peer = self._peer = LoopPeer(
             trainer, speaker, LoopCheckpointState(trainer.model, None), session=session
         )
-        self._peer.local_step, session.earlier_samples = trainer.local_step, trainer.samples
-        session.take_progress, session.get_checkpoint_state = self._take_progress_and_check_loss, self._checkpoint_state
+        self._peer.local_step = trainer.local_step
+        session.earlier_samples = trainer.samples
+        session.take_progress = self._take_progress_and_check_loss
+        session.get_checkpoint_state = self._checkpoint_state
 
     def run(self) -> None:
         """Trains for `train.local_steps`, waits for the other peers, and averages with them.
@@ -134,7 +141,10 @@ class BuiltinLoop:
             return serialize_snapshot(self.trainer, kept=network.averaging_state.clone(), round=network.latest_round)
 
     def _join_swarm(self) -> None:
-        config, session, trainer, role = self._config, self._session, self.trainer, self._role
+        config = self._config
+        session = self._session
+        trainer = self.trainer
+        role = self._role
         trainer.wrap_in_ddp()
         restarts_swarm = role is not None and role.restarts_swarm
         if role is None or (role.incarnation and not restarts_swarm):
@@ -163,7 +173,9 @@ class BuiltinLoop:
         )
 
     def _train(self) -> None:
-        session, trainer, train = self._session, self.trainer, self._config.train
+        session = self._session
+        trainer = self.trainer
+        train = self._config.train
         while trainer.local_step < train.local_steps:
             session.raise_if_stopping(may_save=False)
             self._reshard()
@@ -183,7 +195,9 @@ class BuiltinLoop:
             OverflowsError: that does not help, or no peer has a model to give.
             DivergedError: the parameters are not finite, and this peer was restored too often.
         """
-        trainer, peer, samples_before = self.trainer, self._peer, self.trainer.samples
+        trainer = self.trainer
+        peer = self._peer
+        samples_before = self.trainer.samples
         while True:
             try:
                 trainer.step()
@@ -201,7 +215,9 @@ class BuiltinLoop:
             raise overflows from None  # its message names more fixes
 
     def _average_and_evaluate(self) -> None:
-        session, peer, local_step = self._session, self._peer, self.trainer.local_step
+        session = self._session
+        peer = self._peer
+        local_step = self.trainer.local_step
         with self._step_lock.hold():
             peer.on_speaker(lambda speaker: speaker.finish_round(local_step))
         self._evaluate("peer")
@@ -232,7 +248,9 @@ class BuiltinLoop:
 
     def _take_progress_and_check_loss(self) -> list[Progress]:
         """Returns the progress since the last call. If the loss has spiked, takes over the model of another peer."""
-        trainer, session, speaker = self.trainer, self._session, self._peer.swarm_client
+        trainer = self.trainer
+        session = self._session
+        speaker = self._peer.swarm_client
         if not trainer.has_progress:
             return []
         progress = Progress(peer_index=session.peer_index, wall_time=time.time(), **trainer.take_progress()._asdict())
@@ -286,7 +304,8 @@ class BuiltinLoop:
 
     def _reshard(self) -> None:
         """Takes another shard if the swarm has grown or shrunk, so that every sample is still seen."""
-        peers, own = self._peer.status.data_peer_indices, self._session.peer_index
+        peers = self._peer.status.data_peer_indices
+        own = self._session.peer_index
         if peers is None or peers == self._sharded_among or own not in peers:
             return
         self._sharded_among = peers
@@ -309,11 +328,16 @@ class BuiltinLoop:
 
     def _restore_state(self) -> None:
         """Loads the snapshot or the checkpoint, if there is one, and seeds the random number generators."""
-        session, trainer, role, resumed = self._session, self.trainer, self._role, self._session.resume_source
-        incarnation, rank = session.identity.slot.incarnation, session.ranks.rank
+        session = self._session
+        trainer = self.trainer
+        role = self._role
+        resumed = self._session.resume_source
+        incarnation = session.identity.slot.incarnation
+        rank = session.ranks.rank
         own_state: dict[str, Any] | None = None
         if self._snapshot is not None:
-            found, self._snapshot = load_snapshot(trainer, self._snapshot), None
+            found = load_snapshot(trainer, self._snapshot)
+            self._snapshot = None
             own_state = found if incarnation else None  # else it is the snapshot of another swarm
         elif role is not None and resumed is None:
             trainer.batches.skip(role.samples)
@@ -331,7 +355,8 @@ class _FairLock:
     """A lock that alternates between threads. A plain lock would mostly go back to the loop that has just freed it."""
 
     def __init__(self) -> None:
-        self._lock, self._next_in_line = threading.Lock(), threading.Lock()
+        self._lock = threading.Lock()
+        self._next_in_line = threading.Lock()
 
     @contextlib.contextmanager
     def hold(self, *, timeout_s: float = -1) -> Iterator[None]:

@@ -51,9 +51,12 @@ class LoopCheckpointState:
         state: Mapping[str, Any] | None = None,
         samplers: Sequence[Sequence[Mapping[str, Any]]] = (),
     ) -> None:
-        self._model, self._optimizer = model, optimizer
-        self._sampler_states, self._samplers = samplers, list["PeerSampler"]()
-        self.local_step, self.round = 0, -1
+        self._model = model
+        self._optimizer = optimizer
+        self._sampler_states = samplers
+        self._samplers = list["PeerSampler"]()
+        self.local_step = 0
+        self.round = -1
         self.user_state: dict[str, Any] | None = None
         self.averaging_state: Tensor | None = None
         self.check_memory: Callable[[int], None] = lambda _: None
@@ -187,7 +190,9 @@ class LoopCheckpointState:
         return found
 
     def _load(self, state: Mapping[str, Any]) -> None:
-        kept, random, local_step = state["kept"], state["random"], state["local_step"]
+        kept = state["kept"]
+        random = state["random"]
+        local_step = state["local_step"]
         if not isinstance(kept, Tensor) or type(local_step) is not int or local_step < 0:
             raise ValueError(f"local step {local_step}, and kept a {type(kept).__name__}")
         if random is not None and random.keys() != random_states().keys():
@@ -222,7 +227,8 @@ def _check_same_optimizer(optimizer: Optimizer, signature: str | None, state: Ma
     """Raises ValueError with the first difference between an optimizer and a saved one."""
     if signature is None:
         return
-    name, saved_name = type(optimizer).__name__, signature.partition(".")[0]
+    name = type(optimizer).__name__
+    saved_name = signature.partition(".")[0]
     if saved_name != name:
         raise ValueError(f"its optimizer is {saved_name}, and this one {name}")
     sizes = [len(group["params"]) for group in optimizer.param_groups]

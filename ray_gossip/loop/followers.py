@@ -59,7 +59,8 @@ class FollowerProcesses:
     """
 
     def __init__(self, config: Config, assignment: Any, *, main: Callable[[], None]) -> None:
-        self._config, self._size = config, config.processes_per_peer
+        self._config = config
+        self._size = config.processes_per_peer
         self._processes: list[_RankProcess] = []
         if self._size == 1:
             return
@@ -117,7 +118,8 @@ class FollowerProcesses:
                 process.popen.wait(max(0.0, deadline - time.monotonic()))
 
     def kill(self) -> None:
-        processes, self._processes = self._processes, []
+        processes = self._processes
+        self._processes = []
         for process in processes:
             process.popen.kill()
             process.popen.wait()
@@ -127,7 +129,8 @@ class Follower:
     """One of the ranks 1 to k - 1, seen from its own process."""
 
     def __init__(self, assignment: Any) -> None:
-        self.assignment, self.rank = assignment, int(os.environ["RANK"])
+        self.assignment = assignment
+        self.rank = int(os.environ["RANK"])
         self.ranks: RankGroup | None = None
 
     def connect(self, config: Config, device: torch.device) -> RankGroup:
@@ -218,7 +221,8 @@ def _init_process_group(config: Config, store: TCPStore, device: torch.device, *
 
 
 def _process_failure(process: _RankProcess) -> RayGossipError | None:
-    name, exit_code = f"rank {process.rank} of this peer", process.popen.poll()
+    name = f"rank {process.rank} of this peer"
+    exit_code = process.popen.poll()
     if exit_code is None:
         return (
             SwarmError(f"the process of {name} is stopped")

@@ -104,7 +104,8 @@ def join(
     """
     ddp_models = _ddp_models_in(model)
     group = process_group if process_group is not None or not ddp_models else ddp_models[0].process_group
-    model, optimizer = unwrap_model(model), _unwrap_optimizer(optimizer)
+    model = unwrap_model(model)
+    optimizer = _unwrap_optimizer(optimizer)
     if (session := current_session()) is not None:
         is_given = {
             "initial_peers": bool(initial_peers),
@@ -135,7 +136,9 @@ def join(
     speaker, greeting = None, list[str]()
     if state.ranks.rank == 0:
         with state.ranks.broadcast_errors():
-            place, secret, secret_hint = None, None, ""
+            place = None
+            secret = None
+            secret_hint = ""
             if invitations is not None and invitations.peer_index > 0:
                 place, initial_peers, secret = invitations.receive()
                 place.swarm_settings.check_config_matches(settings, only=_SHARED_KEYS)
@@ -240,7 +243,8 @@ def _join_driver_swarm(
     )
     session.take_progress = peer.progress
     if (own := peer.resumed) is not None:  # it may have no steps left, and so never call `checkpoint`
-        session.get_checkpoint_state, session.state_step = (lambda: peer.checkpoint_state(own)), saved.local_step
+        session.get_checkpoint_state = lambda: peer.checkpoint_state(own)
+        session.state_step = saved.local_step
 
     def enter(speaker: SwarmClient) -> int:
         if session.identity.slot.incarnation:
@@ -260,7 +264,8 @@ def _select_ranks(session: Session, group: distributed.ProcessGroup | None) -> R
     Raises:
         StopRequested: in the other ranks of such a loop.
     """
-    size, wanted = session.ranks.size, 1 if group is None else distributed.get_world_size(group)
+    size = session.ranks.size
+    wanted = 1 if group is None else distributed.get_world_size(group)
     if wanted == size:
         return session.ranks
     if wanted > 1:
@@ -357,7 +362,8 @@ def _replace_earlier_peer(model: nn.Module) -> WeakSet[LoopPeer]:
     Returns:
         The other peers of this process that are still members.
     """
-    trained, others = _trainable_parameter_ids(model), WeakSet[LoopPeer]()
+    trained = _trainable_parameter_ids(model)
+    others = WeakSet[LoopPeer]()
     if any(peer.has_left for peer in _joined):
         gc.collect()  # frees the models and shared memory of earlier peers, which a steady loop may keep for long
     for peer, pid in list(_joined.items()):

@@ -67,9 +67,15 @@ class LoopPeer:
         seed: int = 0,
         ddp_models: Sequence[DistributedDataParallel] = (),
     ) -> None:
-        self.model, self.averaged, self.swarm_client = state.model, state.averaged, speaker
-        self._state, self._ranks, self._checkpoint_state = state, state.ranks, saved
-        self._optimizer, self._session, self._seed = optimizer, session, seed
+        self.model = state.model
+        self.averaged = state.averaged
+        self.swarm_client = speaker
+        self._state = state
+        self._ranks = state.ranks
+        self._checkpoint_state = saved
+        self._optimizer = optimizer
+        self._session = session
+        self._seed = seed
         self.device = session.device if session is not None else standalone_device()
         self.local_step = 0
         self.final: FinalResult | None = None
@@ -120,7 +126,9 @@ class LoopPeer:
 
     def begin_at(self, local_step: int) -> None:
         """Starts counting at this local step. `join` calls it when the peer has entered the swarm."""
-        self.has_begun, self.local_step, self._reported_step = True, local_step, local_step
+        self.has_begun = True
+        self.local_step = local_step
+        self._reported_step = local_step
         self._even_step = local_step
         self._began_at = self._stepped_at = self._reported_at = time.monotonic()
         if self.swarm_client is not None:
@@ -296,7 +304,9 @@ class LoopPeer:
             return []
         now, samples = time.monotonic(), self.samples
         samples_per_s = (samples - self._reported_samples) / max(now - self._reported_at, 1e-9)
-        self._reported_at, self._reported_samples, self._reported_step = now, samples, self.local_step
+        self._reported_at = now
+        self._reported_samples = samples
+        self._reported_step = self.local_step
         groups = [] if self._optimizer is None else self._optimizer.param_groups
         return [
             Progress(
@@ -315,7 +325,8 @@ class LoopPeer:
         result, self.status = self._ranks.call_on_rank_zero(
             self.swarm_client, lambda speaker: (action(speaker), speaker.status())
         )
-        self.rounds, self.bytes_sent = self.status.rounds, self.status.bytes_sent
+        self.rounds = self.status.rounds
+        self.bytes_sent = self.status.bytes_sent
         return result
 
     def __enter__(self) -> LoopPeer:
@@ -379,7 +390,8 @@ class LoopPeer:
         gathered = self._ranks.start_gather(is_last_joiner, self.local_step, own_samples)()
         are_last, steps, samples = zip(*gathered, strict=True)
         self._state.copy_from_rank(are_last.index(True))
-        self.local_step, self._samples_seen = max(steps), self._samples_at_last_step + sum(samples)
+        self.local_step = max(steps)
+        self._samples_seen = self._samples_at_last_step + sum(samples)
         if not (num_steps := self.local_step - self._even_step):
             return
         if self.swarm_client is not None and not self._has_warned_of_uneven:
@@ -396,8 +408,10 @@ class LoopPeer:
         )
         self._samples_at_last_step = self._samples_seen
         self.local_step, reports = self.on_speaker(lambda speaker: speaker.after_step(self.local_step))
-        self._even_step, self._stepped_at = self.local_step, time.monotonic()
-        reports, self._unreturned = [*self._unreturned, *reports], []
+        self._even_step = self.local_step
+        self._stepped_at = time.monotonic()
+        reports = [*self._unreturned, *reports]
+        self._unreturned = []
         return reports
 
     def _warn_after_leaving(self) -> None:

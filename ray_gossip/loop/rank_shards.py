@@ -29,7 +29,8 @@ class RankSampler(Sampler[int]):
     """
 
     def __init__(self, sampler: PeerSampler | None, ranks: RankGroup) -> None:
-        self._sampler, self._ranks = sampler, ranks
+        self._sampler = sampler
+        self._ranks = ranks
         self._call_on_rank_zero(lambda _: None)
 
     def set_epoch(self, epoch: int) -> None:
@@ -82,7 +83,9 @@ class RankStream(Iterable[_Item]):
     """Yields every k-th item of a stream in each of k ranks. Drops the last items if they are fewer than k."""
 
     def __init__(self, stream: Iterable[_Item], *, rank: int, num_ranks: int) -> None:
-        self._stream, self._rank, self._num_ranks = stream, rank, num_ranks
+        self._stream = stream
+        self._rank = rank
+        self._num_ranks = num_ranks
 
     def __iter__(self) -> Iterator[_Item]:
         items = iter(self._stream)

@@ -49,7 +49,8 @@ class PeerSampler(Sampler[int]):
     """
 
     def __init__(self, layout: EpochLayout, coordinator: SamplerCoordinator) -> None:
-        self._coordinator, self._tracker = coordinator, coordinator.register_sampler(layout)
+        self._coordinator = coordinator
+        self._tracker = coordinator.register_sampler(layout)
         self._epoch: int | None = None  # from `set_epoch`
         self._is_seen_by_peers = False
         self._remaining: list[int] = []  # of the current block, reversed
@@ -200,7 +201,8 @@ def _iterate_unsharded(stream: Iterable[Item]) -> Iterator[Item]:
     """Yields all items, even in a DataLoader worker, where many streams would otherwise shard themselves."""
     end, items = object(), None
     while True:
-        worker_info, torch_worker._worker_info = torch_worker._worker_info, None
+        worker_info = torch_worker._worker_info
+        torch_worker._worker_info = None
         try:
             items = iter(stream) if items is None else items
             item: Any = next(items, end)
@@ -222,7 +224,9 @@ class PeerStream(IterableDataset[Item]):
     """
 
     def __init__(self, stream: Iterable[Item], *, own: int, members: Callable[[], Sequence[int]]) -> None:
-        self._stream, self._own, self._members = stream, own, members
+        self._stream = stream
+        self._own = own
+        self._members = members
 
     def __iter__(self) -> Iterator[Item]:
         worker = get_worker_info()

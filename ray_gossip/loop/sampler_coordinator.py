@@ -50,11 +50,15 @@ class SamplerCoordinator:
         goes_on: bool = False,
         num_told: Callable[[], int] = lambda: 0,
     ) -> None:
-        self._publish, self.peer_index, self._is_resumed, self.num_reported_samples = tell, own, goes_on, num_told
+        self._publish = tell
+        self.peer_index = own
+        self._is_resumed = goes_on
+        self.num_reported_samples = num_told
         self._trackers: list[BlockTracker] = []
         self._present = self._seen_last = frozenset(present)
         self._pending: Future[MembershipView] | None = None
-        self._published_at, self._every_s = float("-inf"), _EVERY_S
+        self._published_at = float("-inf")
+        self._every_s = _EVERY_S
         self._has_left = False
         self.num_yielded = 0  # samples that all samplers have yielded
         self.finished_peers: frozenset[int] = frozenset()  # live peers that have finished training
@@ -68,7 +72,8 @@ class SamplerCoordinator:
     def exchange_progress_if_due(self) -> None:
         """Applies a finished exchange, and starts the next one if it is due. Does not block."""
         if self._pending is not None and self._pending.done():
-            done, self._pending = self._pending, None
+            done = self._pending
+            self._pending = None
             with contextlib.suppress(SwarmError):  # the network process is restarting; the next exchange will work
                 self._apply_view(done.result())
         if self._trackers and self._pending is None and time.monotonic() - self._published_at > self._every_s:
@@ -87,7 +92,8 @@ class SamplerCoordinator:
 
     def publish_final_progress(self) -> None:
         """Publishes the final progress before this peer leaves, so that nobody repeats its blocks."""
-        deadline, self._has_left = time.monotonic() + _ANSWER_S, True
+        deadline = time.monotonic() + _ANSWER_S
+        self._has_left = True
         while self.exchange_progress_now() is None and time.monotonic() < deadline:
             time.sleep(_POLL_S)
 
@@ -97,7 +103,8 @@ class SamplerCoordinator:
         They see a joining peer within seconds. Initial peers already know each other. They wait only after a resume,
         because each then knows only part of the progress.
         """
-        number, deadline = self._trackers.index(tracker), time.monotonic() + _MAX_WAIT_S
+        number = self._trackers.index(tracker)
+        deadline = time.monotonic() + _MAX_WAIT_S
         while True:
             if self._has_left:
                 raise UserError("this peer has left the swarm, so its sampler gets no more samples")
@@ -119,7 +126,8 @@ class SamplerCoordinator:
     def _start_exchange(self) -> Future[MembershipView]:
         self._published_at = time.monotonic()
         max_bytes = max(_MIN_NOTE_BYTES, min(MAX_NOTE_BYTES, _ALL_NOTES_BYTES // max(1, len(self._present))))
-        note, num_peers = encode_progress_with_limit(self._trackers, max_bytes=max_bytes), len(self._present)
+        note = encode_progress_with_limit(self._trackers, max_bytes=max_bytes)
+        num_peers = len(self._present)
         every_s = 2 * len(note) * num_peers * min(num_peers, _REPLICAS) / _BYTES_PER_S
         self._every_s = min(max(_EVERY_S, every_s), _MAX_EVERY_S)
         self._pending = self._publish(note)
@@ -133,7 +141,8 @@ class SamplerCoordinator:
         left = {member.peer_index for member, _ in others if not member.is_training}
         self.finished_peers = frozenset(member.peer_index for member, _ in others if member.is_done and not member.left)
         # One view may briefly lack a member, so a peer counts as gone only when it is missing twice.
-        self._present, self._seen_last = frozenset((present | self._seen_last) - left), frozenset(present)
+        self._present = frozenset((present | self._seen_last) - left)
+        self._seen_last = frozenset(present)
         for number, tracker in enumerate(self._trackers):
             absent = {
                 member.peer_index

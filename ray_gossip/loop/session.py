@@ -219,9 +219,11 @@ class Session:
         Raises:
             StopRequested: the loop is to end.
         """
-        self.get_checkpoint_state, self.state_step = state, local_step
+        self.get_checkpoint_state = state
+        self.state_step = local_step
         if self.stopping.is_set():
-            deadline, self._save_deadline = self._save_deadline, -math.inf
+            deadline = self._save_deadline
+            self._save_deadline = -math.inf
             if self.checkpoint_saver is not None:
                 self.checkpoint_saver.save_final(state, within_s=deadline - time.monotonic())
             self.raise_if_stopping(may_save=False)

@@ -31,7 +31,8 @@ def shard_of(dataset: Any) -> Any:
     session = current_session()
     if session is None:
         return dataset
-    session.is_sharded, num_peers = True, session.num_peers
+    session.is_sharded = True
+    num_peers = session.num_peers
     if num_peers == 1:
         return dataset
     own = session.peer_index % num_peers

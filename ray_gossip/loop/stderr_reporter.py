@@ -31,7 +31,8 @@ class StderrReporter:
 
     def __init__(self, config: Config, peer_index: int) -> None:
         self.has_seen_other_peer = False  # another peer
-        self._index, self._observer = peer_index, Observer(config, peers=[peer_index])
+        self._index = peer_index
+        self._observer = Observer(config, peers=[peer_index])
         self._present: tuple[int, ...] = ()  # the peer indices that were last printed
         self._num_rounds = 0
         self._is_with_others = self._has_said_alone = False

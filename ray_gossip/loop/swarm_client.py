@@ -53,7 +53,8 @@ class SwarmClient:
         data: str = "",
     ) -> None:
         network.open(StateShape.from_model_state(averaged), node=node, data=data)
-        self.network, self._session = network, session
+        self.network = network
+        self._session = session
         self.output: Session | StderrReporter = session or StderrReporter(config, network.identity.peer_index)
         self.gossip_engine = GossipEngine(config, network, network.identity, data=data)
         self.engine: Engine = self.gossip_engine
@@ -63,7 +64,8 @@ class SwarmClient:
             self.engine = HivemindEngine(config, self.gossip_engine, network.identity)
         self.sampler_coordinator: SamplerCoordinator | None = None  # once the loop has a sampler
         self.drift_check: DriftCheck | None = None  # once the peer has the swarm's model
-        self._rounds, self._bytes_sent = Counter[Outcome](), 0
+        self._rounds = Counter[Outcome]()
+        self._bytes_sent = 0
 
     def status(self) -> SwarmStatus:
         roster = self.gossip_engine.roster

@@ -27,7 +27,8 @@ class _UncountedStepDetector:
     """Counts the steps of other optimizers on one peer's model. Keeps neither the peer nor its optimizer alive."""
 
     def __init__(self, peer: LoopPeer, optimizer: Optimizer, warn: Callable[[str], None]) -> None:
-        self._joined_optimizer, self._warn = ref(optimizer), warn
+        self._joined_optimizer = ref(optimizer)
+        self._warn = warn
         self._trainable_parameter_ids = {
             id(parameter) for parameter in peer.model.parameters() if parameter.requires_grad
         }
@@ -36,7 +37,8 @@ class _UncountedStepDetector:
 
     def on_optimizer_step(self, peer: LoopPeer, optimizer: Optimizer) -> None:
         if peer.local_step != self._local_step or optimizer is self._joined_optimizer():
-            self._local_step, self._num_steps = peer.local_step, 0
+            self._local_step = peer.local_step
+            self._num_steps = 0
         elif any(
             id(parameter) in self._trainable_parameter_ids
             for group in optimizer.param_groups

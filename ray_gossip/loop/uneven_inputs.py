@@ -41,7 +41,9 @@ class UnevenInputs:
     def __init__(
         self, models: Sequence[DistributedDataParallel], ranks: RankGroup, *, catch_up: Callable[[bool], None]
     ) -> None:
-        self._models, self._ranks, self._catch_up = models, ranks, catch_up
+        self._models = models
+        self._ranks = ranks
+        self._catch_up = catch_up
         self._forward_hooks: dict[DistributedDataParallel, RemovableHandle] = {}
         self._pending: Callable[[], list[list[int]]] | None = None
         for model in models:
@@ -61,7 +63,8 @@ class UnevenInputs:
             del _watchers[model], vars(model)["join_hook"]
         for handle in self._forward_hooks.values():
             handle.remove()
-        self._models, self._forward_hooks = (), {}
+        self._models = ()
+        self._forward_hooks = {}
 
     def watch(self, model: DistributedDataParallel) -> None:
         """Starts to announce the forward passes of a model that enters a `Join`."""
@@ -82,7 +85,8 @@ class UnevenInputs:
             self._catch_up(is_last_joiner)
 
     def _compare(self) -> None:
-        pending, self._pending = self._pending, None
+        pending = self._pending
+        self._pending = None
         if pending is not None:
             self._ranks.are_uneven = len({event for (event,) in pending()}) > 1
 
@@ -91,7 +95,8 @@ class _Hook(JoinHook):
     """Adds the peer's part to DDP's hook."""
 
     def __init__(self, of_model: JoinHook, watcher: UnevenInputs) -> None:
-        self._of_model, self._watcher = of_model, watcher
+        self._of_model = of_model
+        self._watcher = watcher
 
     def main_hook(self) -> None:
         self._watcher.announce(_Event.OUT_OF_BATCHES)

@@ -163,7 +163,8 @@ def _steady_state(
     before, after = (
         float(each[settling:, coordinates].sum(axis=1).mean()) / added for each in (run.snapshots, run.arrived)
     )
-    n, on_top = fragments, (before - after - 1) / 2 if is_lasting else 0.0
+    n = fragments
+    on_top = (before - after - 1) / 2 if is_lasting else 0.0
     left = after * (n**2 if is_lasting else n)
 
     def spread(rounds_behind: int) -> float:

@@ -26,7 +26,9 @@ class OuterMomentum:
         """Copies `anchor`, float [size], the parameters before the first local step."""
         self._anchor = anchor.copy()
         self._velocity = np.zeros_like(anchor)
-        self._lr, self._momentum, self._nesterov = lr, momentum, nesterov
+        self._lr = lr
+        self._momentum = momentum
+        self._nesterov = nesterov
 
     def restart(self, anchor: NDArray[Any]) -> None:
         """Continues from parameters [size] on which the swarm has just agreed, and keeps the velocity."""
@@ -43,7 +45,8 @@ class OuterMomentum:
         Returns the target, which becomes the new reference: a peer at `snapshot` moves by target - snapshot.
         """
         piece = slice(begin, begin + len(mean))
-        anchor, velocity = self._anchor[piece], self._velocity[piece]
+        anchor = self._anchor[piece]
+        velocity = self._velocity[piece]
         gradient = anchor - mean
         velocity *= self._momentum
         velocity += gradient

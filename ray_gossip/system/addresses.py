@@ -111,7 +111,8 @@ class PortReserver:
     """
 
     def __init__(self, ports: tuple[int, int] | None) -> None:
-        self._range, self._claims = ports, list[socket.socket]()
+        self._range = ports
+        self._claims = list[socket.socket]()
 
     def reserve_port(self, address: str) -> str:
         """Returns the multiaddr with port 0 replaced by a reserved port. Raises SwarmError if none is free."""

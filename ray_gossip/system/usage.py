@@ -47,7 +47,9 @@ class UsageMeter:
         device_bytes: Callable[[], int] | None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._network_pid, self._device_bytes, self._clock = network_pid, device_bytes, clock
+        self._network_pid = network_pid
+        self._device_bytes = device_bytes
+        self._clock = clock
         self._measured_at = -math.inf
         self._disk = _DiskSpaceMonitor(Path(place)) if place and "://" not in place else None
 
@@ -120,7 +122,8 @@ def free_and_total_memory() -> tuple[int, int]:
             lines = dict(line.split() for line in (folder / "memory.stat").read_text().splitlines())
             in_use = int((folder / current).read_text()) - sum(int(lines.get(cache, 0)) for cache in caches)
             if allowed < machine.total:
-                free, total = min(free, allowed - in_use), min(total, allowed)
+                free = min(free, allowed - in_use)
+                total = min(total, allowed)
     return max(0, free), total
 
 

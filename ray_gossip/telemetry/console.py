@@ -89,7 +89,8 @@ class _EventFeed:
         due: list[News] = []
         has_trained = state.first_step_time is not None
         if has_trained or self._clock() >= self._held_until:
-            due, self._held_back_events = self._held_back_events, []
+            due = self._held_back_events
+            self._held_back_events = []
         for news in state.events[max(self._num_seen, state.num_events_before_resume) :]:
             if isinstance(news, PeerLost) and not news.is_replaced and not has_trained:
                 if not self._held_back_events:
@@ -114,7 +115,8 @@ class PlainView:
     """Prints a status line every few seconds, and a line for each event."""
 
     def __init__(self, stream: TextIO, *, clock: Callable[[], float] = time.monotonic) -> None:
-        self._stream, self._clock = stream, clock
+        self._stream = stream
+        self._clock = clock
         self._started = clock()
         self._last_status = self._started
         self._events = _EventFeed(clock)
@@ -279,5 +281,6 @@ def _format_last_round(peer: PeerState) -> Text | str:
 
 
 def _format_groupmates(peer: PeerState) -> str:
-    named, more = peer.groupmates[:_MAX_GROUPMATES], peer.groupmates[_MAX_GROUPMATES:]
+    named = peer.groupmates[:_MAX_GROUPMATES]
+    more = peer.groupmates[_MAX_GROUPMATES:]
     return " ".join([*map(str, named), *([f"+{len(more)}"] if more else [])])

@@ -218,7 +218,8 @@ class CurveBuilder:
         )
         if not (went_well or isinstance(record, SwarmRound)):
             return True
-        now, last = record.wall_time, self._plotted_at.get(record.peer_index, -math.inf)
+        now = record.wall_time
+        last = self._plotted_at.get(record.peer_index, -math.inf)
         trained_s = now - (self._state.first_step_time or now)
         if now - last < min(_MAX_GAP_S, trained_s / 1000):
             return False

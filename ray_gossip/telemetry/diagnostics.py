@@ -81,7 +81,9 @@ class Detector:
     kind: str  # names the warning in summary.json
 
     def __init__(self, state: SwarmState, gossip: GossipConfig, notices: list[Notice]) -> None:
-        self.state, self.gossip, self._notices = state, gossip, notices
+        self.state = state
+        self.gossip = gossip
+        self._notices = notices
         self.setup()
 
     def setup(self) -> None:
@@ -108,7 +110,8 @@ class Detector:
         """Gives the warning. The user is notified only the first time; the table shows the latest text."""
         if (known := self.warning) is not None:
             known.count += count if known.is_over else 0
-            known.text, known.is_over = text, is_over
+            known.text = text
+            known.is_over = is_over
             return
         self.state.warnings[self.kind] = RunWarning(
             kind=self.kind, text=text, first_round=first_round, count=count, is_over=is_over
@@ -188,7 +191,8 @@ class IsolatedPeerDetector(RoundDetector):
         return _MIN_ROUNDS
 
     def warning_text(self) -> str:
-        last, cut_off = self.tally.bad_rounds[-1], "its DHT node is disconnected, suspended or overloaded"
+        last = self.tally.bad_rounds[-1]
+        cut_off = "its DHT node is disconnected, suspended or overloaded"
         if Code.CUT_OFF in cause_codes(last.causes) and not self._has_other_training_peers(last):
             cause = f"although there were several: either they are gone, or {cut_off}; in that case"
         else:
@@ -212,7 +216,8 @@ class FailedRoundsDetector(RoundDetector):
 
     def setup(self) -> None:
         super().setup()
-        self._total, self._lost_at = RoundTotals(), -math.inf
+        self._total = RoundTotals()
+        self._lost_at = -math.inf
 
     def observe(self, record: Record) -> None:
         if isinstance(record, PeerLost):
@@ -254,8 +259,10 @@ class FailedRoundsDetector(RoundDetector):
         text = f"{total.warning_prefix}: {advice_for_failed_rounds(bad, self.gossip)}"
         if self.warning is None:
             self.warn(text, first_round=total.first_bad_round, is_over=not total.has_mostly_bad_last_rounds)
-        warning, code = self.state.warnings[self.kind], _most_common_code([report.causes for report in bad])
-        warning.text, warning.count = text, total.num_bad
+        warning = self.state.warnings[self.kind]
+        code = _most_common_code([report.causes for report in bad])
+        warning.text = text
+        warning.count = total.num_bad
         failed_ends = [end for _, end in _finished_initial_peers(self.state) if end.final_outcome != "averaged"]
         if code is not Code.OTHER and any(main_code(end.final_causes) is code for end in failed_ends):
             warning.is_over = False
@@ -268,7 +275,8 @@ class LateRoundsDetector(RoundDetector):
     LATE = 1.5  # intervals
 
     def has_symptom(self, report: RoundReport) -> bool | None:
-        gossip, previous = self.gossip, self.previous_reports.get(report.peer_index)
+        gossip = self.gossip
+        previous = self.previous_reports.get(report.peer_index)
         if (
             gossip.has_auto_interval
             or gossip.consensus_target is not None
@@ -457,8 +465,10 @@ class LowMemoryDetector(ResourceDetector):
     def describe_shortage(self, usage: Usage, peer: str) -> str:
         if usage.memory_free_bytes >= LOW_MEMORY_FRACTION * usage.memory_bytes:
             return ""
-        free, total = format_bytes(usage.memory_free_bytes), format_bytes(usage.memory_bytes)
-        training, network = format_bytes(usage.trainer_bytes + usage.helper_bytes), format_bytes(usage.network_bytes)
+        free = format_bytes(usage.memory_free_bytes)
+        total = format_bytes(usage.memory_bytes)
+        training = format_bytes(usage.trainer_bytes + usage.helper_bytes)
+        network = format_bytes(usage.network_bytes)
         return (
             f"the machine of {peer} has {free} of {total} of memory left, and Ray kills processes when it runs out; "
             f"the peer uses {training} for training and {network} for averaging: "
@@ -534,12 +544,14 @@ class FinalDisagreementDetector(Detector):
     def check_run_end(self, *, is_saved: bool) -> None:
         finished = _finished_initial_peers(self.state)
         if failed := [end for peer, end in finished if not self._has_agreed(peer, end)]:
-            first, peers = failed[0], format_peers(end.peer_index for end in failed)
+            first = failed[0]
+            peers = format_peers(end.peer_index for end in failed)
             cause = f" ({first.final_cause})" if first.final_cause else ""
             what = f"the final round was {first.final_outcome} for {peers}{cause}"
             fix = advice_for_final_round([end.final_causes for end in failed])
         elif self._has_different_sketches([end.sketch for _, end in finished if end.sketch]):
-            what, fix = "the swarm split into parts that averaged separately", CHECK_NETWORK
+            what = "the swarm split into parts that averaged separately"
+            fix = CHECK_NETWORK
         else:
             return
         text = f"no agreement in the end: {what}; the saved model may be that of a single peer; {fix}"

@@ -22,7 +22,8 @@ def has_untrained_run(run_dir: Path) -> bool:
 
     Returns False for a run that has trained, is still running, or cannot be read.
     """
-    events, summary = run_dir / "events.jsonl", run_dir / "summary.json"
+    events = run_dir / "events.jsonl"
+    summary = run_dir / "summary.json"
     if not events.exists() or not summary.exists() or events.stat().st_size > _MAX_UNTRAINED_BYTES:
         return False
     try:

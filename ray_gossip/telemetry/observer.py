@@ -87,7 +87,9 @@ class SilenceMonitor:
     """
 
     def __init__(self, *, report_s: float = 0.0, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock, self._checked_at, self._quiet_s = clock, clock(), _QUIET_S + 2 * report_s
+        self._clock = clock
+        self._checked_at = clock()
+        self._quiet_s = _QUIET_S + 2 * report_s
         self._now_s = 0.0  # excludes the time in which the driver was suspended
         self._last_steps: dict[int, _LastStep] = {}
 

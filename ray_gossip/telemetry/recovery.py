@@ -139,7 +139,8 @@ class RecoveryTracker:
         for each in self.incidents:
             index = each.fault.peer_index
             counts = self._sample_counts_until_now(index) if each.recovered_at is None else self._sample_counts[index]
-            begin, end = each.fault.wall_time, each.recovered_at or math.inf
+            begin = each.fault.wall_time
+            end = each.recovered_at or math.inf
             inside = [
                 (first, second)
                 for first, second in pairwise(counts)

@@ -48,21 +48,25 @@ class Replayer:
     """
 
     def __init__(self, run_dir: Path) -> None:
-        self._run_dir, self._events = run_dir, run_dir / "events.jsonl"
+        self._run_dir = run_dir
+        self._events = run_dir / "events.jsonl"
         if not self._events.is_file():
             raise ConfigError(f"{run_dir} holds no run: there is no events.jsonl in it")
         self._reset()
 
     def _reset(self) -> None:
         self._config = config = read_run_config(self._run_dir)
-        self._inode, self._position = self._events.stat().st_ino, 0
+        self._inode = self._events.stat().st_ino
+        self._position = 0
         first = next(
             (each.peer_index for each in _read_events_file(self._events) if isinstance(each, PeerStarted)), None
         )
         self._has_peer = first is not None
         alone = [first or 0] if config.swarm.num_peers == 1 else None  # a peer that has joined a swarm has any index
-        self._observer, self._num_unreadable_lines = Observer(config, peers=alone), 0
-        self._rounds, self._resumptions = list[RoundReport](), list[RunResumed]()
+        self._observer = Observer(config, peers=alone)
+        self._num_unreadable_lines = 0
+        self._rounds = list[RoundReport]()
+        self._resumptions = list[RunResumed]()
 
     def read(self) -> ReplayedRun:
         """Returns the current state. It shares its mutable state and lists with earlier results."""
@@ -74,7 +78,8 @@ class Replayer:
             for record in _parse_complete_lines(file):
                 self._apply_record(record)
             self._position = file.tell()
-        state, ended = self._observer.state, _read_summary(self._run_dir / "summary.json")
+        state = self._observer.state
+        ended = _read_summary(self._run_dir / "summary.json")
         if ended is not None:
             state.warnings = {each["kind"]: RunWarning(**each) for each in ended["troubles"]}
             for peer in state.peers.values():

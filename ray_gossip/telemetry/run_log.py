@@ -170,8 +170,11 @@ class RunLog:
         started_at: float | None = None,
         kept_until: Mapping[str, int] = _KEEP_ALL,
     ) -> None:
-        self.run_dir, self.run_id = run_dir, run_id
-        self._observer, self._state, self._config = observer, observer.state, observer.config
+        self.run_dir = run_dir
+        self.run_id = run_id
+        self._observer = observer
+        self._state = observer.state
+        self._config = observer.config
         self._last_valid_steps = kept_until
         self._started_at = time.time() if started_at is None else started_at
         self._curves = CurveBuilder(self._state)
@@ -219,7 +222,8 @@ class RunLog:
         for file in self._event_files.values():
             file.close()
         self._event_files.clear()
-        self._last_valid_steps, self._curves = kept_until, CurveBuilder(self._state)
+        self._last_valid_steps = kept_until
+        self._curves = CurveBuilder(self._state)
 
     def _append_records(self, records: Iterable[Record]) -> None:
         for each in records:

@@ -214,7 +214,8 @@ class SwarmState:
         self.num_events_before_resume = 0  # how many of them were shown before the run was resumed
         self.first_step_time: float | None = None  # the Unix time of the first local step of an initial peer
         # first and last record of initial peers since the resume
-        self._first_record_at, self._last_record_at = math.inf, -math.inf
+        self._first_record_at = math.inf
+        self._last_record_at = -math.inf
         self._open_rounds: dict[int, dict[int, RoundReport]] = {}  # round -> peer_index -> report
 
     @property
@@ -273,7 +274,8 @@ class SwarmState:
                 if self.last_round is None or record.round > self.last_round.round:
                     self._open_rounds.setdefault(record.round, {})[record.peer_index] = record
             case PeerDone():
-                peer.is_done, peer.total_steps = True, record.local_step
+                peer.is_done = True
+                peer.total_steps = record.local_step
             case PeerFinished():
                 peer.finished = record
                 self._update_bytes_sent(peer, max(peer.bytes_sent, record.bytes_sent))
@@ -287,13 +289,17 @@ class SwarmState:
 
     def _reset_for_resume(self, num_peers: int) -> None:
         """Resets the peers for a resumed run. Their last evaluations stay until there are new ones."""
-        before, self.initial_peers = self.peers, frozenset(range(num_peers))
+        before = self.peers
+        self.initial_peers = frozenset(range(num_peers))
         self.peers = {index: self._new_peer(index) for index in range(num_peers)}
         for index in before.keys() & self.peers.keys():
-            self.peers[index].evaluation, self.peers[index].reported = before[index].evaluation, before[index].reported
+            self.peers[index].evaluation = before[index].evaluation
+            self.peers[index].reported = before[index].reported
         self.num_events_before_resume = len(self.events)
         self.wall_s_before_resume += max(0.0, self._last_record_at - self._first_record_at)
-        self._first_record_at, self._last_record_at, self.samples = math.inf, -math.inf, 0
+        self._first_record_at = math.inf
+        self._last_record_at = -math.inf
+        self.samples = 0
         self.first_step_time = self.last_round = None
         self._open_rounds.clear()
 

@@ -49,7 +49,8 @@ def format_consensus_distance(state: SwarmState) -> str:
     """Returns the consensus distance before and after the last complete round."""
     if state.last_round is None:
         return "consensus distance -"
-    before, after = state.last_round.consensus_distance_before, state.last_round.consensus_distance
+    before = state.last_round.consensus_distance_before
+    after = state.last_round.consensus_distance
     return f"consensus distance {before:.3g} before the last round, {after:.3g} after it"
 
 
@@ -80,7 +81,8 @@ def format_status_line(state: SwarmState, *, width: int = LINE_WIDTH) -> str:
 
 
 def _startup_status_line(state: SwarmState) -> str:
-    num_up, num_peers = len(state.live_peers()), len(state.peers)
+    num_up = len(state.live_peers())
+    num_peers = len(state.peers)
     if num_lost := sum(peer.lost is not None for peer in state.peers.values()):
         return f"waiting for the first step: {num_up} of {format_count(num_peers, 'peer')} up, {num_lost} lost"
     if num_up < num_peers:
@@ -278,7 +280,8 @@ def _result_lines(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
         more = [f"{len(values) - _MAX_REPORTED} more in summary.json"] if len(values) > _MAX_REPORTED else []
         return [("reported", f"{', '.join([*values[:_MAX_REPORTED], *more])}: mean over the peers")]
     for name in ("accuracy", "loss"):
-        merged, own = summary[f"merged_{name}"], _drop_none(summary[f"peer_{name}"])
+        merged = summary[f"merged_{name}"]
+        own = _drop_none(summary[f"peer_{name}"])
         parts = [] if merged is None else [f"averaged model {merged:.4f}"]
         if parts:
             parts += [f"{each} {format_number(value, '.4g')}" for each, value in summary["merged_metrics"].items()]

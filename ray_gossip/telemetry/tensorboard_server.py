@@ -61,7 +61,9 @@ class _OutputReader:
     """Reads all of TensorBoard's output, so that it never blocks on a full pipe."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
-        self._process, self._url, self._last_line = process, "", ""
+        self._process = process
+        self._url = ""
+        self._last_line = ""
         self._url_or_exit_event = threading.Event()  # set when it has printed its address or has exited
         threading.Thread(target=self._read_output, name="tensorboard", daemon=True).start()
 

@@ -37,7 +37,8 @@ class Criterion:
     """
 
     def __init__(self, train: TrainConfig, dataset: Dataset) -> None:
-        self._name, self._dataset = train.loss, dataset
+        self._name = train.loss
+        self._dataset = dataset
         if train.loss == "cross_entropy" and dataset.num_classes is None:
             raise ConfigError("train.loss=cross_entropy is for classes, but the labels are numbers: set train.loss=mse")
         if train.loss == "mse" and dataset.num_classes is not None:
@@ -104,7 +105,8 @@ class Criterion:
             outputs, labels: of the whole test split, because a mean over batches would be wrong for F1 or AUC.
             notices: if given, a failing metric is NaN and is reported here once. Otherwise it raises ConfigError.
         """
-        outputs, values = self._prepare_outputs(outputs, labels), {}
+        outputs = self._prepare_outputs(outputs, labels)
+        values = {}
         for name, (path, metric) in self._metrics.items():
             key = f"train.metrics.{name}"
             try:

@@ -47,7 +47,8 @@ def reserved_device(config: Config, *, rank: int = 0) -> torch.device:
         ResourceError: the peer has more processes with a GPU each than the machine has GPUs.
         SwarmError: the GPU cannot be used. On the CPU, this peer would hold up all others.
     """
-    gpus, num_ranks = math.ceil(config.swarm.gpus_per_peer), config.processes_per_peer
+    gpus = math.ceil(config.swarm.gpus_per_peer)
+    num_ranks = config.processes_per_peer
     if not gpus or not _accelerator().device_count():  # which asks the driver, and not the GPU
         return CPU
     if not gpu_count():

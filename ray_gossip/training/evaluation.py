@@ -49,7 +49,8 @@ def recalibrate_batch_norm(
 
 # Limits of an evaluation batch, to bound the memory of inputs and logits: 1024 images of CIFAR-10, 341 of Tiny
 # ImageNet, or 32 texts of 128 tokens with a vocabulary of 1000.
-_BATCH_SIZE, _BATCH_ELEMENTS = 1024, 2**22
+_BATCH_SIZE = 1024
+_BATCH_ELEMENTS = 2**22
 _MAX_OUTPUT_BYTES = 2**31  # kept in host memory for `train.metrics`
 
 
@@ -66,7 +67,8 @@ class EvaluationSplit:
     ) -> None:
         self._normalise = Normaliser(dataset.scale, device=device, layout=layout)
         indices = _evenly_spaced_indices(len(dataset.test_labels), num_samples)
-        self._inputs, self._labels = dataset.test_inputs[indices].to(device), dataset.test_labels[indices].to(device)
+        self._inputs = dataset.test_inputs[indices].to(device)
+        self._labels = dataset.test_labels[indices].to(device)
         elements = max(math.prod(dataset.in_shape), math.prod(dataset.label_shape) * (dataset.num_classes or 1))
         self._batch_size = max(3, min(_BATCH_SIZE, _BATCH_ELEMENTS // elements))
         self._stride = 1  # `train.metrics` get the outputs of every n-th sample

@@ -54,7 +54,9 @@ class LoopState:
     def __init__(
         self, model: nn.Module, averaged: ModelState, optimizer: Optimizer | None = None, ranks: RankGroup | None = None
     ) -> None:
-        self.model, self.averaged, self.ranks = model, averaged, ranks or RankGroup()
+        self.model = model
+        self.averaged = averaged
+        self.ranks = ranks or RankGroup()
         self.optimizer: Any = optimizer  # engine=hivemind replaces it by a wrapper
         self._own_optimizer = optimizer
         self._num_counted = 0
@@ -145,7 +147,8 @@ class LoopState:
 
     def _broadcast_optimizer(self, source: int) -> None:
         """A state that cannot be sent, such as a sharded one, stays in each rank unless `source` has reset its own."""
-        optimizer, is_source = self._own_optimizer, self.ranks.rank == source
+        optimizer = self._own_optimizer
+        is_source = self.ranks.rank == source
         description, tensors = "", list[Tensor]()
         if is_source and optimizer is not None:
             with contextlib.suppress(Exception):  # a user's optimizer may raise anything; `load_transfer` has said why

@@ -266,7 +266,8 @@ class ModelState:
 
     def iter_unaveraged_tensors(self) -> Iterator[NamedTensor]:
         """Yields the rest, tied tensors once."""
-        tensors, names = list(iter_named_tensors(self.model)), set(self.averaged_names())
+        tensors = list(iter_named_tensors(self.model))
+        names = set(self.averaged_names())
         seen = {MemoryRegion.from_tensor(found.tensor) for found in tensors if found.name in names}
         for found in tensors:
             memory = MemoryRegion.from_tensor(found.tensor)

@@ -24,7 +24,8 @@ from ray_gossip.system.tensor_memory import (
 )
 
 # An exported state maps the first key to JSON, and the others to the tensors that the JSON refers to by number.
-_DESCRIPTION, _TENSOR = "optimizer/description/json", "optimizer/{}/tensor"
+_DESCRIPTION = "optimizer/description/json"
+_TENSOR = "optimizer/{}/tensor"
 _STATE_OPTIONS = ("amsgrad", "centered", "momentum")  # a step expects more state if one of these is set
 
 
@@ -133,7 +134,8 @@ def _parameters_of(optimizer: Optimizer) -> Iterator[Tensor]:
 
 
 def _check_transferable(optimizer: Optimizer) -> None:
-    name, wrapped = type(optimizer).__name__, _with_wrapped(optimizer)[1:]
+    name = type(optimizer).__name__
+    wrapped = _with_wrapped(optimizer)[1:]
     if wrapped and {*_parameters_of(optimizer)} != {each for inner in wrapped for each in _parameters_of(inner)}:
         raise NotTransferable(f"{name} shards its state, or keeps it for copies of the parameters")
     has_own_format = type(optimizer).state_dict is not Optimizer.state_dict
@@ -202,7 +204,8 @@ def _decode_state(
     optimizer: Optimizer, given: Mapping[str, Any], tensors: Sequence[Tensor]
 ) -> tuple[dict[Any, Any], list[dict[str, Any]]]:
     """Returns the new `optimizer.state` on the devices of the parameters, and the counters of each group."""
-    name, their_name = type(optimizer).__name__, given["signature"].partition(".")[0]
+    name = type(optimizer).__name__
+    their_name = given["signature"].partition(".")[0]
     if their_name != name:
         raise NotTransferable(f"the donor's optimizer is {their_name}, and this one is {name}")
     if given["signature"] != optimizer_signature(optimizer):
@@ -210,7 +213,8 @@ def _decode_state(
     for own, theirs in zip(_state_options(optimizer), given["options"], strict=True):
         if differing := {*own} ^ {*theirs}:
             raise NotTransferable(f"the donor's {name} differs from this one in {', '.join(sorted(differing))}")
-    counters, num_groups = _decode(given["counters"], tensors), len(optimizer.param_groups)
+    counters = _decode(given["counters"], tensors)
+    num_groups = len(optimizer.param_groups)
     if any(counters) and len(counters) != num_groups:
         raise NotTransferable(f"the donor's {name} has another number of parameter groups")
     places = [(parameter, group) for group in optimizer.param_groups for parameter in group["params"]]

@@ -34,7 +34,8 @@ class RankGroup:
 
     def __init__(self, group: distributed.ProcessGroup | None = None) -> None:
         members = [0] if group is None else distributed.get_process_group_ranks(group)
-        self.group, self.size = group, len(members)
+        self.group = group
+        self.size = len(members)
         self.rank = 0 if group is None else distributed.get_rank(group)
         self.on_notification: Callable[[Any], None] = lambda _: None
         self.has_received_error = False

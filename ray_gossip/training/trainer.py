@@ -98,7 +98,9 @@ class Trainer(LoopState):
         match_parameter_strides(self.optimizer)
         set_optimizer_train_mode(self.optimizer)
         torch.backends.cudnn.benchmark = True  # batches have one size: the fastest algorithm is worth a search
-        self._config, self._dataset, self._criterion = config, dataset, Criterion(config.train, dataset)
+        self._config = config
+        self._dataset = dataset
+        self._criterion = Criterion(config.train, dataset)
         self.batches = self._make_batches(shard, seed=config.seed)
         self._samples_before, self._epochs_before = 0, 0.0  # on earlier shards
         self._forward_model: Callable[[Tensor], Tensor] = torch.compile(self.model) if config.train.compile else model
@@ -116,7 +118,9 @@ class Trainer(LoopState):
         self._check_inputs_finite("test")
         self._calibration = self._calibration_inputs(config, dataset)
         self._loss_sum = torch.zeros((), device=device)  # since the last `take_progress`
-        self._taken_step, self._taken_samples, self._taken_time = 0, 0, time.monotonic()
+        self._taken_step = 0
+        self._taken_samples = 0
+        self._taken_time = time.monotonic()
 
     @property
     def num_samples(self) -> int:
@@ -150,7 +154,8 @@ class Trainer(LoopState):
 
     def set_shard(self, shard: Tensor) -> None:
         """Goes on with other samples, because the swarm has grown or shrunk."""
-        self._samples_before, self._epochs_before = self.samples, self.data_epoch
+        self._samples_before = self.samples
+        self._epochs_before = self.data_epoch
         # With the old seed, a shard that it had before would repeat its first batches.
         self.batches = self._make_batches(shard, seed=self._config.seed + self.samples)
 
@@ -206,7 +211,9 @@ class Trainer(LoopState):
             samples_per_s=(self.samples - self._taken_samples) / max(now - self._taken_time, 1e-9),
         )
         self._loss_sum.zero_()
-        self._taken_step, self._taken_samples, self._taken_time = self.local_step, self.samples, now
+        self._taken_step = self.local_step
+        self._taken_samples = self.samples
+        self._taken_time = now
         return progress
 
     def evaluate(self) -> EvaluationResult:
@@ -310,7 +317,8 @@ class Trainer(LoopState):
         It looks at all shards, so that every peer refuses the same data.
         """
         name = f"{split}_inputs"
-        inputs, labels = getattr(self._dataset, name), getattr(self._dataset, f"{split}_labels")
+        inputs = getattr(self._dataset, name)
+        labels = getattr(self._dataset, f"{split}_labels")
         counts = count_not_finite(inputs)
         found = counts.nonzero().flatten()[:_TRIED]
         if not len(found):

@@ -94,7 +94,9 @@ class Scores:
         before: Metrics | None = None,
         objectives: Sequence[Objective] = (),
     ) -> None:
-        self._state, self._target, self._before = state, target_accuracy, before or {}
+        self._state = state
+        self._target = target_accuracy
+        self._before = before or {}
         self._accuracy_objectives = [objective for objective in objectives if objective in ACCURACY_OBJECTIVES]
         self._reported = [objective for objective in objectives if is_user_metric(objective)]
         # train_s and bytes_sent at the target
@@ -115,7 +117,9 @@ class Scores:
             ConfigError: an objective needs an accuracy but the task has none, or the run finished without reporting
                 an objective.
         """
-        state, before, peers = self._state, self._before, self._state.live_peers()
+        state = self._state
+        before = self._before
+        peers = self._state.live_peers()
         evaluated = [peer.evaluation for peer in peers if peer.evaluation]
         if self._accuracy_objectives and any(each.accuracy is None for each in evaluated):
             raise ConfigError(

@@ -49,7 +49,8 @@ def read_outcomes(place: str, objectives: Sequence[Objective]) -> list[Outcome]:
         analysis = ExperimentAnalysis(place)
     except ValueError:
         return []
-    histories, names = analysis.trial_dataframes, displayed_metric_names(objectives)
+    histories = analysis.trial_dataframes
+    names = displayed_metric_names(objectives)
     return sorted(
         (_build_outcome(trial, histories.get(trial.trial_id), names) for trial in analysis.trials), key=lambda o: o.name
     )

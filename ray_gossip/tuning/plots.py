@@ -196,7 +196,9 @@ def _axis_position(sweep: Sweep, key: str, value: Any) -> float:
     if isinstance(distribution, Range):
         low, high = distribution.low, distribution.high
         if distribution.kind == "loguniform":
-            low, high, value = math.log(low), math.log(high), math.log(value)
+            low = math.log(low)
+            high = math.log(high)
+            value = math.log(value)
         return float((value - low) / (high - low))
     distinct = _sorted_choices(distribution)
     return distinct.index(value) / (len(distinct) - 1) if len(distinct) > 1 else 0.5

@@ -36,7 +36,8 @@ class Progress(Callback):
             return
         origin = Path(checkpoint.checkpoint.path).parent.name  # the folder of the trial that was saved
         source = f" from {origin}" if origin != str(trial) else ""
-        step, values = checkpoint.metrics["local_step"], format_point(trial.config)
+        step = checkpoint.metrics["local_step"]
+        values = format_point(trial.config)
         LOG.info("%s continues%s at step %d with %s", trial, source, step, values)
 
     def on_trial_recover(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:

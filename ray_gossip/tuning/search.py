@@ -34,7 +34,9 @@ class Points(Searcher):
 
     def __init__(self, sweep: Sweep, points: list[Point], *, learning: Searcher | None = None) -> None:
         super().__init__()
-        self._sweep, self._left, self._learning = sweep, list(points), learning
+        self._sweep = sweep
+        self._left = list(points)
+        self._learning = learning
         self._suggested: dict[str, str] = {}  # trial id -> the id under which the adaptive searcher knows it
         self._hopeless = set[str]()  # trials that fail because of their values, not because of the cluster
 
@@ -214,7 +216,8 @@ class _Population(_Sparing, PopulationBasedTraining):
             burn_in_period=sweep.settings.grace_steps,
             hyperparam_mutations={key: _pbt_mutations(distribution) for key, distribution in sweep.space.items()},
         )
-        self._sweep, self._num_at_once = sweep, num_at_once
+        self._sweep = sweep
+        self._num_at_once = num_at_once
 
     def on_trial_add(self, controller: Any, trial: Trial) -> None:
         # Tune uses the controller only to reject searchers, because an adaptive one would learn from outdated values.

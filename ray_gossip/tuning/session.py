@@ -78,7 +78,8 @@ def run_sweep(
         trainable = _build_trainable(
             sweep, place
         )  # only the trials get the secrets: Tune saves all else that it is given
-        masked, points = sweep.with_masked_secrets(), [sweep.mask_point(point) for point in points]
+        masked = sweep.with_masked_secrets()
+        points = [sweep.mask_point(point) for point in points]
         if resume:
             check_saved_state(place)
             tuner = _restore_tuner(trainable, masked, points, place)

@@ -186,7 +186,8 @@ class SweepConfig(Config):
 
     def _check_loop(self) -> SweepConfig:
         """Raises ValueError for settings that need built-in evaluation or a known length, which a user's loop lacks."""
-        scheduler, objectives = self.tune.scheduler, self.tune.objectives
+        scheduler = self.tune.scheduler
+        objectives = self.tune.objectives
         affected = [objective for objective in objectives if objective in EVALUATION_OBJECTIVES]
         if affected:
             raise ValueError(

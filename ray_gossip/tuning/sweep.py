@@ -67,7 +67,8 @@ def _check_pbt_compatible(sweep: Sweep) -> None:
 
 def _check_trials_comparable(sweep: Sweep) -> None:
     """Raises ConfigError unless all trials evaluate at the same local steps and reach the first comparison."""
-    scheduler, settings = f"tune.scheduler={sweep.settings.tune.scheduler}", sweep.settings
+    scheduler = f"tune.scheduler={sweep.settings.tune.scheduler}"
+    settings = sweep.settings
     if "train.eval_every" in sweep.space:
         raise ConfigError(
             f"space.train.eval_every: {scheduler} compares trials at the same local steps; give train.eval_every one "
@@ -223,7 +224,8 @@ class Sweep:
         seen: set[str] = set()
         num_useful = num_failed = 0
         for draw, combinations in self._generate_draws():
-            num_before, identity = len(found), json.dumps(draw, default=str)
+            num_before = len(found)
+            identity = json.dumps(draw, default=str)
             for combination in combinations if identity not in seen else ():
                 point = {key: (draw | combination)[key] for key in self.space}
                 try:
@@ -233,7 +235,8 @@ class Sweep:
                     errors.append(str(error))
             seen.add(identity)
             is_useful = len(found) > num_before
-            num_useful, num_failed = num_useful + is_useful, 0 if is_useful else num_failed + 1
+            num_useful = num_useful + is_useful
+            num_failed = 0 if is_useful else num_failed + 1
             if num_useful == num or num_failed == _MAX_FAILED_DRAWS or len(errors) > spaces.MAX_POINTS:
                 break
         if errors and not found:
@@ -263,7 +266,8 @@ class Sweep:
         grid = {key: each.values for key, each in self.space.items() if isinstance(each, Choice) and self.is_grid(each)}
         combinations = [dict(zip(grid, values, strict=True)) for values in itertools.product(*grid.values())]
         sampled = {key: distribution for key, distribution in self.space.items() if key not in grid}
-        rng, num = random.Random(self.base.seed), self.settings.tune.num_samples
+        rng = random.Random(self.base.seed)
+        num = self.settings.tune.num_samples
         while sampled:
             spread = {key: distribution.sample_stratified(num, rng) for key, distribution in sampled.items()}
             yield from (({key: values[draw] for key, values in spread.items()}, combinations) for draw in range(num))

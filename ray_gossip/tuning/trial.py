@@ -63,7 +63,8 @@ class SwarmTrial(tune.Trainable):
         own_folder = Path(self.logdir)
         self._destination = storage.join_path(place, own_folder.name) if storage.is_uri(place) else None
         self._run_dir = own_folder if self._destination else Path(place) / own_folder.name
-        self._config, self._tune = _without_checkpoint_place(sweep.config(config)), sweep.settings.tune
+        self._config = _without_checkpoint_place(sweep.config(config))
+        self._tune = sweep.settings.tune
         # With scheduler=pbt, Tune saves the trials. With a URI, peers on other nodes cannot see the local folder.
         self._peers_save = self._tune.scheduler != "pbt" and self._destination is None
 
@@ -274,7 +275,8 @@ class WithinTrial:
         step = min((peer.local_step for peer in state.live_peers()), default=0)
         metrics = self._scores.metrics(local_step=step, summary=summary)
         # Drop the built-in metrics that a loop lacks. Keep its own even if nan: Tune aborts if its metric is missing.
-        is_loop, own = state.total_steps is None, {name for peer in state.live_peers() for name in peer.reported}
+        is_loop = state.total_steps is None
+        own = {name for peer in state.live_peers() for name in peer.reported}
         return {
             name: value
             for name, value in metrics.items()

@@ -260,7 +260,8 @@ def _new_figure() -> Figure:
 
 
 def _render_figure(figure: Figure, path: Path) -> bytes:
-    extension, formats = path.suffix.removeprefix(".").lower(), figure.canvas.get_supported_filetypes()
+    extension = path.suffix.removeprefix(".").lower()
+    formats = figure.canvas.get_supported_filetypes()
     if extension not in formats:
         raise ConfigError(f"--plot {path}: the file name must end with one of .{', .'.join(formats)}")
     image = io.BytesIO()

@@ -40,7 +40,8 @@ class ForkServer(ABC):
     """
 
     def __init__(self, listener: socket.socket, *, idle_s: float) -> None:
-        self._listener, self._idle_s = listener, idle_s
+        self._listener = listener
+        self._idle_s = idle_s
         self._children: list[Child] = []
         self._clients: dict[int, int] = {}  # process id -> pidfd; see `_register_client`
         self._poll = select.poll()
