@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 
-RAY_GOSSIP = (sys.executable, "-m", "ray_gossip.cli.arguments")
+RAY_GOSSIP = (sys.executable, "-m", "ray_gossip.cli")
 _VARIABLE = "RAY_GOSSIP_BENCHMARK"
 _EXIT_S = 15.0
 

@@ -402,7 +402,3 @@ def _parse_count(text: str) -> int:
     if value.denominator != 1 or not 1 <= value <= _MAX_NUMBER:
         raise argparse.ArgumentTypeError(f"expected a whole number from 1 to {_MAX_NUMBER:g}, got {text}")
     return int(value)
-
-
-if __name__ == "__main__":
-    sys.exit(main())
