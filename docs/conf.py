@@ -38,7 +38,7 @@ def _add_contents(_: Any, page: str, source: list[str]) -> None:
         for caption, pages in _CONTENTS.items():
             names = "\n".join(f"docs/{name}" for name in pages)
             source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n{names}\n```\n"
-        source[0] += "\n```{toctree}\n:hidden:\n:caption: Development\n\nARCHITECTURE\nCHANGELOG\n```\n"
+        source[0] += "\n```{toctree}\n:hidden:\n:caption: Development\n\nARCHITECTURE\ndocs/protocol\nCHANGELOG\n```\n"
 
 
 def setup(app: Any) -> None:

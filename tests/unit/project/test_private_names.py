@@ -1,12 +1,12 @@
-"""ARCHITECTURE.md lists every private name of another library that this one reaches into."""
+"""Lists the private names of other libraries that this package uses. Any release may change them."""
 
 import ast
 import importlib
 import inspect
 import pkgutil
-import re
 import textwrap
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -14,7 +14,48 @@ import ray_gossip
 
 ROOT = Path(ray_gossip.__file__).parent
 PUBLIC = {"_exit", "_asdict", "_replace"}  # of os and of named tuples: documented, whatever they begin with
-SECTION = re.compile(r"^## Private names of other libraries$(.*?)(?=^## |\Z)", re.M | re.S)
+TESTS = Path(__file__).parents[2]
+
+
+class Use(NamedTuple):
+    owner: str
+    names: str
+    noticed_by: str  # the files or folders below tests/ that fail when the names change
+
+
+HIVEMIND_TESTS = "swarm unit/hive/test_mixer.py unit/hive/test_patches.py"
+MODEL_TESTS = "unit/training/test_model_state.py unit/training/test_modes.py"
+SCHEDULER_TESTS = "unit/tuning/test_tuning.py job/test_population.py"
+USES = [
+    # hivemind 1.1.12
+    Use("DecentralizedAverager", "_shutdown _register_allreduce_group _running_groups", HIVEMIND_TESTS),
+    Use("Optimizer", "_make_state_averager _update_global_epoch", HIVEMIND_TESTS),
+    Use("TrainingStateAverager", "_step _run_allreduce_inplace_", HIVEMIND_TESTS),
+    Use("DHT", "_inner_pipe _outer_pipe", HIVEMIND_TESTS),
+    Use("MPFuture", "_uid _sender_pipe _update_lock", HIVEMIND_TESTS),
+    Use("P2P", "_client _ping_daemon _UNIX_SOCKET_PREFIX", HIVEMIND_TESTS),
+    Use("P2P", "_make_process_args _add_protobuf_stream_handler", HIVEMIND_TESTS),
+    # torch 2.14. `training/optimizer.py` also relies on how optimizers call the compiler; test_eager.py notices that.
+    Use("torch", "_foreach_add_ _foreach_copy_", MODEL_TESTS),
+    Use("torch.nn", "_BatchNorm _NormBase", MODEL_TESTS),
+    Use("Module", "_parameters _buffers _non_persistent_buffers_set", MODEL_TESTS),
+    Use("torch.utils.data", "_utils _worker_info", "unit/loop/test_sampler.py"),
+    Use("torch.utils", "_python_dispatch", "swarm/test_uneven_inputs.py"),
+    Use("DistributedDataParallel", "_join_config", "swarm/test_uneven_inputs.py"),
+    # Lightning 2.6
+    Use("TensorBoardLogger, CSVLogger", "_version _experiment", "unit/loop/test_integrations.py"),
+    Use("WeightAveraging", "_average_model", "swarm/test_lightning.py"),
+    # Ray 2.60
+    Use("ray: Config, AuthenticationTokenLoader, GcsClient", "_raylet", "job"),
+    Use("ray.experimental.internal_kv", "_internal_kv_get", "job"),
+    Use("placement_group", "_soft_target_node_id", "job"),
+    Use("ray.init", "_temp_dir", "job"),
+    Use("ray: runtime_env.packaging", "_private _dir_travel _get_excludes", "unit/cli/test_submission.py"),
+    Use("TrialScheduler", "_metric", SCHEDULER_TESTS),
+    Use("PopulationBasedTraining", "_trial_state _get_new_config", SCHEDULER_TESTS),
+    Use("MedianStoppingRule", "_stopped_trials", SCHEDULER_TESTS),
+    Use("Tuner, TunerInternal", "_local_tuner _tune_config", "job/test_sweep_folder.py"),
+]
 
 
 def is_private(name):
@@ -47,7 +88,7 @@ def used_of_others():
     for tree in trees():
         for node in ast.walk(tree):
             match node:
-                case ast.Attribute(attr=name):
+                case ast.Attribute(attr=name) | ast.keyword(arg=str(name)):
                     found.add(name)
                 case ast.ImportFrom(module=str(module), level=0) if not module.startswith("ray_gossip"):
                     found |= {*module.split("."), *(alias.name for alias in node.names)}
@@ -84,14 +125,14 @@ def taken_over():
     return found
 
 
-def listed():
-    (section,) = SECTION.findall((ROOT.parent / "ARCHITECTURE.md").read_text())
-    words = re.findall(r"`([\w.]+)`", section)
-    return {part for word in words for part in word.split(".") if is_private(part)}
-
-
 @pytest.mark.slow
-def test_architecture_doc_matches_private_third_party_names_in_use():
+def test_list_matches_private_names_in_use():
+    listed = {name for use in USES for name in use.names.split()}
     used = used_of_others() | taken_over()
-    assert used - listed() == set(), "used, but not listed"
-    assert listed() - used == set(), "listed, but not used"
+    assert used - listed == set(), "used, but not listed"
+    assert listed - used == set(), "listed, but not used"
+
+
+def test_listed_tests_exist():
+    paths = {path for use in USES for path in use.noticed_by.split()}
+    assert {path for path in paths if not (TESTS / path).exists()} == set()
