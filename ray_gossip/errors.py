@@ -65,6 +65,19 @@ def to_safe_line(text: str) -> str:
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
 
 
+def first_line(error: BaseException) -> str:
+    """Returns the first line of an error's message, or else its type. An OSError gives its reason without the path."""
+    reason = error.strerror if isinstance(error, OSError) else None
+    text = (reason or str(error)).strip()
+    return to_safe_line(text.splitlines()[0]) if text else type(error).__name__
+
+
+def joined_lines(error: BaseException) -> str:
+    """Returns all lines of an error's message as one line, or else its type."""
+    text = str(error) or type(error).__name__
+    return to_safe_line("; ".join(line.strip() for line in text.splitlines()))
+
+
 def last_traceback_line(error: BaseException) -> str:
     """Returns the last line of a traceback from another process, which names the error."""
     lines = [line.strip() for line in str(error).splitlines() if line.strip()] or [type(error).__name__]

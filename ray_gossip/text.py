@@ -1,7 +1,8 @@
-"""Formats counts and shell commands for messages."""
+"""Formats counts, suggestions and shell commands for messages."""
 
 from __future__ import annotations
 
+import difflib
 import os
 import shlex
 from collections.abc import Iterable
@@ -12,6 +13,17 @@ def format_count(count: float, noun: str) -> str:
     number = f"{count:,.0f}" if float(count).is_integer() else f"{count:g}"
     ending = "es" if noun.endswith(("s", "ch")) else "s"
     return f"{number} {noun}" if count == 1 else f"{number} {noun}{ending}"
+
+
+def close_names(word: str, known: Iterable[str], *, limit: int = 1) -> list[str]:
+    """Returns at most `limit` known names that resemble `word`, the closest first."""
+    return difflib.get_close_matches(word, list(known), n=limit)
+
+
+def did_you_mean(word: str, known: Iterable[str]) -> str:
+    """Returns a suffix for an error message that suggests the closest known name, or "" if none is close."""
+    close = close_names(word, known)
+    return f"; did you mean {close[0]}?" if close else ""
 
 
 def shell_command(arguments: Iterable[str]) -> str:

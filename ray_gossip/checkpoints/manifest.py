@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 from pydantic import Field, TypeAdapter, ValidationError
 
+from ray_gossip.errors import first_line
 from ray_gossip.events.records import Saved
 from ray_gossip.system import storage
 
@@ -106,7 +107,7 @@ def list_manifests(place: str, *, notices: list[str] | None = None) -> list[Mani
             continue
         except (OSError, ValueError, RecursionError) as error:
             if notices is not None:
-                notices.append(f"skipping checkpoint {step}: its manifest is damaged: {_first_line(error)}")
+                notices.append(f"skipping checkpoint {step}: its manifest is damaged: {first_line(error)}")
     return found
 
 
@@ -136,7 +137,7 @@ def describe_damage(place: str, manifest: Manifest) -> str:
                 storage.read_chunks(checkpoint_folder(place, manifest.mark), peer.name, _CHUNK_BYTES)
             )
         except (OSError, ValueError) as error:
-            return f"{peer.name} cannot be read: {_first_line(error)}"
+            return f"{peer.name} cannot be read: {first_line(error)}"
         if (size, digest) != (peer.num_bytes, peer.digest):
             return f"{peer.name} is damaged: " + (
                 "its checksum differs" if size == peer.num_bytes else f"{size} bytes instead of {peer.num_bytes}"
@@ -231,8 +232,3 @@ def assign_files(manifest: Manifest, *, num_peers: int) -> list[FileAssignment]:
         )
         for index in range(num_peers)
     ]
-
-
-def _first_line(error: Exception) -> str:
-    text = (error.strerror if isinstance(error, OSError) else None) or str(error)
-    return text.splitlines()[0] if text else type(error).__name__

@@ -16,7 +16,7 @@ from typing import IO, Any, cast
 import torch
 
 from ray_gossip.checkpoints.manifest import BUSY, checkpoint_folder
-from ray_gossip.errors import ResourceError, SwarmError, to_safe_line
+from ray_gossip.errors import ResourceError, SwarmError, first_line
 from ray_gossip.events.records import Saved
 from ray_gossip.system import storage
 
@@ -69,8 +69,8 @@ class CheckpointWriter:
         except Exception as error:  # a user's state can make torch.save raise anything
             # torch turns a full disk into a RuntimeError that does not name the cause.
             reason = error if hashing is None or hashing.error is None else hashing.error
-            text = reason.strerror if isinstance(reason, OSError) and reason.strerror else _first_line(reason)
-            self._queue_saved_record(step, state, cause=f"could not be saved: {text}", has_diverged=has_diverged)
+            cause = f"could not be saved: {first_line(reason)}"
+            self._queue_saved_record(step, state, cause=cause, has_diverged=has_diverged)
             return
         self._queue_saved_record(
             step, state, name=self._name, num_bytes=hashing.num_bytes, digest=hashing.digest.hexdigest()
@@ -105,7 +105,7 @@ def load_peer_file(place: str, step: int, name: str, *, only: str | None = None)
         source: Any = Path(folder, name) if is_mapped else io.BytesIO(storage.read(folder, name))
         state: dict[str, Any] = torch.load(source, map_location="cpu", weights_only=True, mmap=is_mapped)
     except Exception as error:  # torch raises many types for an invalid file
-        raise SwarmError(f"checkpoint {step}: {name} cannot be read: {_first_line(error)}") from error
+        raise SwarmError(f"checkpoint {step}: {name} cannot be read: {first_line(error)}") from error
     return state
 
 
@@ -113,10 +113,6 @@ def _has_diverged(state: Mapping[str, Any]) -> bool:
     """Checks for non-finite parameters, which no round or progress report may have detected yet."""
     names = {*state.get("averaged", ())}
     return not all(value.isfinite().all() for name, value in state.get("model", {}).items() if name in names)
-
-
-def _first_line(error: Exception) -> str:
-    return to_safe_line((str(error).strip() or type(error).__name__).splitlines()[0])
 
 
 class _HashingFile(io.RawIOBase):

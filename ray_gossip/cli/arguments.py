@@ -7,7 +7,6 @@ stop by signal n, so 130 after Ctrl-C.
 from __future__ import annotations
 
 import argparse
-import difflib
 import math
 import os
 import re
@@ -23,6 +22,7 @@ from ray_gossip.errors import SwarmError, UserError, to_safe_line
 from ray_gossip.system.interrupts import GracefulStop
 from ray_gossip.system.screen import failsafe_stream, flush_or_discard
 from ray_gossip.system.storage import is_uri
+from ray_gossip.text import did_you_mean
 
 _Subparsers = Any  # what `add_subparsers` returns; argparse has no public name for it
 
@@ -67,8 +67,8 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     options, extra = parser.parse_known_args(arguments)
     if unknown := [argument for argument in extra if argument.startswith("-")]:
         known = re.findall(r"(?<!\w)--[a-z][\w-]*", subparsers.choices[options.command].format_help())
-        close = difflib.get_close_matches(unknown[0].partition("=")[0], known, n=1)
-        parser.error(f"unknown option {unknown[0]}" + (f"; did you mean {close[0]}?" if close else ""))
+        hint = did_you_mean(unknown[0].partition("=")[0], known)
+        parser.error(f"unknown option {unknown[0]}{hint}")
     for argument in [*getattr(options, "config", ()), *extra]:
         if argument.startswith(("–", "—", "−")):
             parser.error(f"{argument} begins with a typographic dash; type --{argument[1:].lstrip('-')}")

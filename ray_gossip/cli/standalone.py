@@ -167,11 +167,11 @@ def _stop_worker(worker: Worker, error: BaseException, write: Callable[[Iterable
 
 def _send_records_to_driver(worker: Worker, records: Sequence[Record]) -> None:
     """Sends the records to the swarm's driver, if there is one. It knows the averaged tensors from its own peers."""
-    peer = worker.session.peer
-    assert peer is not None and peer.swarm_client is not None  # noqa: PT018 - the built-in loop has them from the start
+    swarm_client = worker.joined_peer.swarm_client
+    assert swarm_client is not None
     is_last = any(isinstance(record, (PeerFinished, PeerLeft)) for record in records)
     shortened = [replace(record, averaged=()) if isinstance(record, PeerStarted) else record for record in records]
-    peer.swarm_client.engine.send_to_driver(shortened, wait_s=_LAST_RECORDS_S if is_last else 0.0)
+    swarm_client.engine.send_to_driver(shortened, wait_s=_LAST_RECORDS_S if is_last else 0.0)
 
 
 @contextlib.contextmanager

@@ -27,7 +27,7 @@ from ray.job_submission import JobStatus, JobSubmissionClient
 
 import ray_gossip
 from ray_gossip.config import mask_override
-from ray_gossip.errors import SwarmError, UserError, mask_text, to_safe_line
+from ray_gossip.errors import SwarmError, UserError, first_line, mask_text, to_safe_line
 from ray_gossip.text import format_count
 
 _DEFAULT_DASHBOARD = "http://127.0.0.1:8265"
@@ -99,7 +99,7 @@ def submit(
             fix = "the job may still start, so look at `ray job list` before you submit it again"
         raise UserError(f"cannot submit to {address}: {error}; {fix}") from None
     except RayError as error:
-        reason = str(error).strip().splitlines()[0].split(". ")[0].rstrip(".")
+        reason = first_line(error).split(". ")[0].rstrip(".")
         if type(error).__name__ == "AuthenticationError":  # older versions lack the class
             raise UserError(
                 f"the cluster at {address} requires a token: {reason}; set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN"

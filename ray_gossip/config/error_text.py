@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import difflib
 import reprlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
+from pydantic.fields import FieldInfo
 
 from ray_gossip.config.masking import mask_secrets
+from ray_gossip.text import close_names
 
 
 def describe_validation_error(error: ValidationError, schema: type[BaseModel]) -> str:
@@ -68,7 +69,7 @@ def suggest_names(word: str, known: Iterable[str]) -> str:
     """Suggests the known names that are close to `word`, or lists all of them."""
     # Compared in lower case: to difflib, "sgd" and "SGD" have nothing in common.
     names = {name.lower(): name for name in known}
-    close = [names[match] for match in difflib.get_close_matches(word.lower(), names)]
+    close = [names[match] for match in close_names(word.lower(), names, limit=3)]
     return f"did you mean {' or '.join(close)}?" if close else f"there are {', '.join(sorted(names.values()))}"
 
 
@@ -90,29 +91,26 @@ def _describe_unknown_key(location: Sequence[str], schema: type[BaseModel]) -> s
     return f"unknown key {'.'.join(location)}; {hint}"
 
 
-def _sections(model: type[BaseModel]) -> dict[str, type[BaseModel]]:
-    return {
-        name: field.annotation
-        for name, field in model.model_fields.items()
-        if isinstance(field.annotation, type) and issubclass(field.annotation, BaseModel)
-    }
+def walk_keys(schema: type[BaseModel], prefix: str = "") -> Iterator[tuple[str, FieldInfo, type[BaseModel]]]:
+    """Yields every dotted key of a schema, with its field and its section."""
+    for name, field in schema.model_fields.items():
+        if isinstance(field.annotation, type) and issubclass(field.annotation, BaseModel):
+            yield from walk_keys(field.annotation, f"{prefix}{name}.")
+        else:
+            yield prefix + name, field, schema
 
 
-def dotted_keys(model: type[BaseModel], prefix: str = "") -> list[str]:
+def dotted_keys(schema: type[BaseModel]) -> list[str]:
     """Returns every dotted key of a schema."""
-    sections = _sections(model)
-    found: list[str] = []
-    for name in model.model_fields:
-        found += dotted_keys(sections[name], f"{prefix}{name}.") if name in sections else [f"{prefix}{name}"]
-    return found
+    return [key for key, _, _ in walk_keys(schema)]
 
 
 def _section_at_location(location: Sequence[str], schema: type[BaseModel]) -> type[BaseModel]:
     model = schema
     for part in location[:-1]:
-        field = model.model_fields.get(part)
-        items = get_args(field.annotation) if field is not None else ()
-        model = _sections(model).get(part, next((kind for kind in items if hasattr(kind, "model_fields")), model))
+        if field := model.model_fields.get(part):
+            kinds: list[Any] = [field.annotation, *get_args(field.annotation)]  # a section, or a list of sections
+            model = next((kind for kind in kinds if hasattr(kind, "model_fields")), model)
     return model
 
 
@@ -123,11 +121,11 @@ def _sibling_keys(location: Sequence[str], schema: type[BaseModel]) -> list[str]
 def _similar_keys(location: Sequence[str], schema: type[BaseModel]) -> list[str]:
     """Returns known keys that resemble an unknown one, preferably from its own section."""
     *section, name = location
-    here = difflib.get_close_matches(name, _sibling_keys(location, schema), n=1)
+    here = close_names(name, _sibling_keys(location, schema))
     if here:
         return [".".join([*section, *here])]
     last_names = {key: key.rpartition(".")[2] for key in dotted_keys(schema)}
-    anywhere = difflib.get_close_matches(name, set(last_names.values()), n=1)
+    anywhere = close_names(name, last_names.values())
     return [key for key, last in last_names.items() if last in anywhere]
 
 

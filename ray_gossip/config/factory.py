@@ -7,16 +7,16 @@ Throughout this module, `key` is a config key such as `model.factory`, and `name
 
 from __future__ import annotations
 
-import difflib
 import importlib
 import inspect
 import traceback
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
 from ray_gossip.errors import ConfigError, UserError
+from ray_gossip.text import did_you_mean
 
 Factory = Callable[..., Any]
 
@@ -152,12 +152,6 @@ def check_positional_arguments(key: str, name: str, signature: inspect.Signature
         signature.bind(*takes)
     except TypeError:
         raise _signature_error(key, name, signature, takes) from None
-
-
-def did_you_mean(name: str, known: Iterable[str]) -> str:
-    """Returns a suffix for an error message that suggests the closest known name, or "" if none is close."""
-    close = difflib.get_close_matches(name, sorted(known), n=1)
-    return f"; did you mean {close[0]}?" if close else ""
 
 
 def _signature_error(key: str, name: str, signature: inspect.Signature, takes: Sequence[str]) -> ConfigError:

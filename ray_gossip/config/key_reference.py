@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
@@ -14,7 +14,7 @@ from annotated_types import Ge, Gt, Le, Lt
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from ray_gossip.config.error_text import suggest_names
+from ray_gossip.config.error_text import suggest_names, walk_keys
 from ray_gossip.errors import ConfigError
 
 _MAX_WIDTH = 100  # characters
@@ -24,7 +24,7 @@ _BOUNDS = {Ge: ("from", "ge"), Gt: ("above", "gt"), Le: ("to", "le"), Lt: ("to b
 
 def describe_keys(schema: type[BaseModel], prefix: str = "") -> str:
     """Describes all keys that begin with `prefix`. Raises ConfigError if there is none."""
-    fields = dict(_leaf_fields(schema))
+    fields = {key: field for key, field, _ in walk_keys(schema)}
     chosen = {key: field for key, field in fields.items() if key == prefix or _has_key_prefix(key, prefix)}
     if not chosen:
         sections = {key.partition(".")[0] for key in fields}
@@ -37,15 +37,6 @@ def describe_keys(schema: type[BaseModel], prefix: str = "") -> str:
 
 def _has_key_prefix(key: str, prefix: str) -> bool:
     return not prefix or key.startswith(f"{prefix.rstrip('.')}.") or ("." in prefix and key.startswith(prefix))
-
-
-def _leaf_fields(schema: type[BaseModel], prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
-    for name, field in schema.model_fields.items():
-        annotation = field.annotation
-        if isinstance(annotation, type) and issubclass(annotation, BaseModel):
-            yield from _leaf_fields(annotation, f"{prefix}{name}.")
-        else:
-            yield prefix + name, field
 
 
 def _describe_key(key: str, field: FieldInfo, width: int) -> str:

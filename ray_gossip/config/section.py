@@ -10,7 +10,7 @@ from typing import Annotated, Any, ClassVar
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationInfo, field_validator
 
-from ray_gossip.config.error_text import masked_repr
+from ray_gossip.config.error_text import masked_repr, walk_keys
 
 _MAX_DEPTH = 32  # of nested `args`
 
@@ -67,15 +67,12 @@ class Section(BaseModel):
         return value
 
 
-def flags_by_key(schema: type[BaseModel], prefix: str = "") -> dict[str, Meaning]:
+def flags_by_key(schema: type[BaseModel]) -> dict[str, Meaning]:
     """Returns the flags of each dotted key of a schema."""
     found: dict[str, Meaning] = {}
-    for name, field in schema.model_fields.items():
-        if isinstance(field.annotation, type) and issubclass(field.annotation, Section):
-            found |= flags_by_key(field.annotation, f"{prefix}{name}.")
-        else:
-            declared = [each for each in field.metadata if isinstance(each, Meaning)]
-            found[prefix + name] = declared[0] if declared else getattr(schema, "meaning", Meaning())
+    for key, field, section in walk_keys(schema):
+        declared = [each for each in field.metadata if isinstance(each, Meaning)]
+        found[key] = declared[0] if declared else getattr(section, "meaning", Meaning())
     return found
 
 

@@ -16,7 +16,7 @@ import numpy as np
 from filelock import FileLock, Timeout
 
 from ray_gossip.config import DataConfig
-from ray_gossip.errors import DataError
+from ray_gossip.errors import DataError, first_line
 from ray_gossip.system.storage import write_atomically
 
 Images = np.ndarray[Any, np.dtype[np.uint8]]
@@ -157,7 +157,7 @@ def download(url: str, config: DataConfig, *, root: Path, quiet: bool, fetch: Ca
         try:
             fetch()
         except (OSError, RuntimeError) as error:
-            cause = str(error).splitlines()[0] if str(error) else type(error).__name__
+            cause = first_line(error)
             raise DataError(
                 f"data.name={config.name}: cannot download {url} ({cause}); fetch it by other means and unpack it in "
                 f"data.root={root}"

@@ -22,7 +22,7 @@ from ray.experimental.internal_kv import _internal_kv_get
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ray_gossip.driver.resources import Node, local_machine_resources
-from ray_gossip.errors import UserError
+from ray_gossip.errors import UserError, first_line
 from ray_gossip.system.environment import RAY, default_env_vars_context
 from ray_gossip.system.forking import launcher
 
@@ -151,7 +151,7 @@ def _start_with_retries(stack: contextlib.ExitStack) -> None:
             return
         except (OSError, RuntimeError, ValueError) as error:
             if attempt == _NUM_START_ATTEMPTS or _STARTUP_TIMED_OUT not in str(error):
-                raise UserError(f"cannot start Ray on this machine: {_first_line(error)}") from error
+                raise UserError(f"cannot start Ray on this machine: {first_line(error)}") from error
 
 
 @contextlib.contextmanager
@@ -278,14 +278,14 @@ def _connect(address: str) -> None:
         with preserve_signal_handlers(hold_ctrl_c=False):
             ray.init(address=address, logging_level="ERROR", log_to_driver=False, runtime_env=_job_runtime_env())
     except ray.exceptions.RayError as error:
-        reason = _first_line(error).split(". ")[0].rstrip(".")
+        reason = first_line(error).split(". ")[0].rstrip(".")
         if "token" in reason.lower():
             fix = "set RAY_AUTH_TOKEN, or RAY_AUTH_TOKEN_PATH to the file that holds the cluster's token"
         else:
             fix = "use the port that `ray start --head` prints, 6379 by default, not the dashboard's"
         raise UserError(f"cannot connect to the Ray cluster at {address}: {reason}; {fix}") from error
     except (OSError, RuntimeError, ValueError) as error:
-        raise UserError(f"cannot connect to the Ray cluster at {address}: {_first_line(error)}") from error
+        raise UserError(f"cannot connect to the Ray cluster at {address}: {first_line(error)}") from error
 
 
 def _is_auth_token_missing() -> bool:
@@ -321,9 +321,3 @@ def _job_runtime_env() -> dict[str, Any]:
     """
     (niceness,) = _NORMAL_PRIORITY["env_vars"]
     return {} if niceness in os.environ.get("RAY_JOB_CONFIG_JSON_ENV_VAR", "") else _NORMAL_PRIORITY
-
-
-def _first_line(error: BaseException) -> str:
-    if isinstance(error, OSError) and error.strerror:
-        return error.strerror
-    return (str(error).strip().splitlines() or [type(error).__name__])[0]

@@ -27,7 +27,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ray_gossip.config import Config
 from ray_gossip.driver.resources import Node, list_gpus
-from ray_gossip.errors import ConfigError, SwarmError, last_traceback_line
+from ray_gossip.errors import ConfigError, SwarmError, first_line, last_traceback_line
 from ray_gossip.system import storage
 from ray_gossip.system.addresses import PortReserver, any_port_multiaddr
 from ray_gossip.system.usage import free_and_total_memory
@@ -56,7 +56,7 @@ def check_storage(place: str, *, key: str = "--run-dir ") -> None:
     try:
         storage.write(place, name, b"written by the driver")
     except OSError as error:
-        raise ConfigError(f"cannot write to {key}{place}: {_describe_os_error(error)}") from error
+        raise ConfigError(f"cannot write to {key}{place}: {first_line(error)}") from error
     try:
         hosts = {
             _probe_storage.options(scheduling_strategy=_node_affinity(node)).remote(place, name): node[
@@ -85,7 +85,7 @@ def _probe_storage(place: str, name: str) -> str:
         storage.write(place, own_name, b"")
         storage.remove(place, own_name)
     except OSError as error:
-        return _describe_os_error(error)
+        return first_line(error)
     return ""
 
 
@@ -282,7 +282,7 @@ def _dial_error(address: tuple[str, int]) -> str:
     try:
         socket.create_connection(address, timeout=_DIAL_TIMEOUT_S).close()
     except OSError as error:
-        return _describe_os_error(error)
+        return first_line(error)
     return ""
 
 
@@ -320,7 +320,3 @@ def _nodes_by_name() -> dict[str, dict[str, Any]]:
 
 def _node_affinity(node: Mapping[str, Any]) -> NodeAffinitySchedulingStrategy:
     return NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
-
-
-def _describe_os_error(error: OSError) -> str:
-    return error.strerror or str(error).partition("\n")[0] or type(error).__name__

@@ -32,11 +32,11 @@ from ray_gossip.config.factory import (
     bind_factory_arguments,
     bind_loop_arguments,
     check_positional_arguments,
-    did_you_mean,
     import_callable,
     signature_or_none,
 )
 from ray_gossip.errors import ConfigError, UserError
+from ray_gossip.text import did_you_mean
 
 _SignatureCheck = Callable[[str, str, inspect.Signature], object]  # called with key, name and signature
 

@@ -28,7 +28,7 @@ from hivemind.proto import averaging_pb2
 from hivemind.utils import MPFuture
 
 from ray_gossip.config import Config
-from ray_gossip.errors import SwarmError, UserError
+from ray_gossip.errors import SwarmError, UserError, first_line
 from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Code, describe_causes
 from ray_gossip.events.records import Outcome, Record, RoundReport
 from ray_gossip.gossip.engine import GossipEngine
@@ -133,7 +133,7 @@ class _InstrumentedAverager(ForkStartMixin, CleanShutdownMixin, TrainingStateAve
                 matchmaking_s=self._began - started if self._group else time.monotonic() - started,
                 allreduce_s=time.monotonic() - self._began if self._group else 0.0,
                 bytes_sent=self._traffic.take_bytes_sent(),
-                cause=(str(error).splitlines() or [type(error).__name__])[0] if error else "",
+                cause=first_line(error) if error else "",
             )
         )
 

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from ray_gossip.checkpoints.writer import ResumeSource, load_peer_file
-from ray_gossip.errors import ResourceError, UserError, to_safe_line
+from ray_gossip.errors import ResourceError, UserError, joined_lines
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.checkpoint_state import random_states, set_random_states
 from ray_gossip.training.named_tensors import strip_wrapper_prefix
@@ -78,7 +78,7 @@ class LoopCheckpointState:
             return cls(model, optimizer, state=state, samplers=[state["samplers"]])
         except _MISFITS as error:
             raise UserError(
-                f"join(resumed=...) was saved from a different model or optimizer: {_error_as_one_line(error)}"
+                f"join(resumed=...) was saved from a different model or optimizer: {joined_lines(error)}"
             ) from error
 
     @classmethod
@@ -103,7 +103,7 @@ class LoopCheckpointState:
         except _MISFITS as error:
             raise UserError(
                 f"checkpoint {resumed.checkpoint_step} was saved from a different "
-                f"model or optimizer: {_error_as_one_line(error)}"
+                f"model or optimizer: {joined_lines(error)}"
             ) from error
 
     def restore_rng_and_hook_optimizer(self) -> None:
@@ -164,7 +164,7 @@ class LoopCheckpointState:
         except Exception as error:  # a user's model may raise anything
             if not may_skip:
                 raise
-            raise ResourceError(to_safe_line(_error_as_one_line(error))) from error
+            raise ResourceError(joined_lines(error)) from error
 
     def _optimizer_state(self, on_error: Callable[[str], None] | None) -> Any:
         if self._optimizer is None:
@@ -174,7 +174,7 @@ class LoopCheckpointState:
         except Exception as error:  # a user's optimizer may raise anything, as ZeroRedundancyOptimizer does
             if on_error is None or isinstance(error, ResourceError):
                 raise
-            on_error(to_safe_line(_error_as_one_line(error)))
+            on_error(joined_lines(error))
             return None
 
     def _copy_serializable(self, value: Any, called: str) -> Any:
@@ -267,7 +267,3 @@ def _check_serializable(value: Any, called: str) -> None:
             f"{called} holds a {type(value).__name__}, which a checkpoint cannot store: pass objects with a "
             "state_dict(), tensors, numbers, strings, lists or mappings"
         )
-
-
-def _error_as_one_line(error: Exception) -> str:
-    return "; ".join(map(str.strip, (str(error) or type(error).__name__).splitlines()))

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -25,13 +25,12 @@ from ray_gossip.events.records import Notice, PeerStarted, Record, Reported, Rou
 from ray_gossip.gossip.identity import PeerIdentity
 from ray_gossip.gossip.members import Roster
 from ray_gossip.gossip.network_client import NetworkClient
+from ray_gossip.gossip.protocols import FinalResult
 from ray_gossip.system.linux import pid_namespace
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.device import describe_device
+from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.ranks import RankGroup
-
-if TYPE_CHECKING:
-    from ray_gossip.loop.loop_peer import LoopPeer
 
 LONGEST_NAME = 100  # of a metric
 MOST_ELEMENTS = 200  # of one metric: each becomes a curve for every peer
@@ -42,6 +41,19 @@ _current: Session | None = None
 
 class StopRequested(BaseException):
     """The driver has asked this loop to end. It is no `Exception`, so that `except Exception` does not catch it."""
+
+
+class JoinedPeer(Protocol):
+    """What the host of a loop uses of the `LoopPeer` that the loop has created."""
+
+    model: nn.Module
+    averaged: ModelState
+    local_step: int
+    has_begun: bool
+    has_left: bool
+    final: FinalResult | None
+
+    def leave(self, *, agree: bool = True) -> object: ...
 
 
 @dataclass
@@ -60,14 +72,12 @@ class Session:
     resume_source: ResumeSource | None = None  # the checkpoint to resume from
 
     # Set by the loop.
-    peer: LoopPeer | None = None  # once it has joined
+    peer: JoinedPeer | None = None  # once it has joined
     take_progress: Callable[[], Sequence[Record]] = list  # returns the records of the steps since the last call
     shard_size: int = 0  # known for the built-in loop
     class_counts: tuple[int, ...] = ()  # the same
     is_sharded: bool = False  # the loop has called `shard_of`
-    get_checkpoint_state: Callable[[], dict[str, Any]] | None = (
-        None  # returns a copy for a checkpoint; None: the loop saves none
-    )
+    get_checkpoint_state: Callable[[], dict[str, Any]] | None = None  # returns a copy; None: the loop saves none
     state_step: int = -1  # the local step for which `state` is valid
     last_step: int | None = None  # once the loop waits for the other peers
     final_model: dict[str, Any] | None = None  # see `store_final_model`

@@ -197,6 +197,12 @@ class Worker:
         """Yields the model's state_dict in the format of `torch.save`, piece by piece."""
         return serialize_in_chunks(self._loop.model_state_dict())
 
+    @property
+    def joined_peer(self) -> LoopPeer:
+        """The loop's peer. The built-in loop has it from the start, and a user's loop once it has joined."""
+        assert isinstance(self.session.peer, LoopPeer)
+        return self.session.peer
+
     def snapshot(self) -> bytes | None:
         """Returns the state from which other peers can start, or None for a user's loop."""
         return self._loop.snapshot()
@@ -225,10 +231,8 @@ class Worker:
                 raise failure
             session.notify(f"its training is done and its model is kept; after that, {failure}")
         elif session.peer is not None and time.monotonic() > self.rank_failed_at + self.config.swarm.final_s:
-            self._final_records, self._is_over = (
-                [_peer_finished_record(session.peer, samples_before=session.earlier_samples)],
-                True,
-            )
+            self._final_records = [_peer_finished_record(self.joined_peer, samples_before=session.earlier_samples)]
+            self._is_over = True
 
     def _run_loop(self) -> None:
         try:
@@ -257,8 +261,7 @@ class Worker:
             self.shutdown()
             return [PeerLeft(peer_index=session.peer_index, wall_time=time.time(), local_step=self.local_step)]
         self._followers.wait_for_exit(self.config.swarm.final_s)  # a user's script may have more to do in every rank
-        assert session.peer is not None
-        return [_peer_finished_record(session.peer, samples_before=session.earlier_samples)]
+        return [_peer_finished_record(self.joined_peer, samples_before=session.earlier_samples)]
 
     def _take_records(self) -> list[Record]:
         session = self.session

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any
 
-from ray_gossip.errors import ConfigError
+from ray_gossip.errors import ConfigError, first_line
 
 _OBJECT_STORES = ("s3", "gcs", "abfs")  # pyarrow's type names
 _CHUNK_BYTES = 1 << 20
@@ -66,7 +66,7 @@ def check_uri(uri: str) -> None:
         _, path = _filesystem_and_path(uri)
     except OSError as error:
         raise ConfigError(
-            f"--run-dir {uri} is not a usable URI: {str(error).splitlines()[0]}; name a folder, or s3://bucket/name"
+            f"--run-dir {uri} is not a usable URI: {first_line(error)}; name a folder, or s3://bucket/name"
         ) from None
     if not path.strip("/"):
         raise ConfigError(f"--run-dir {uri} names no bucket or folder: write it as s3://bucket/name")

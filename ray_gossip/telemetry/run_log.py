@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 import io
-import itertools
 import json
 import logging
 import math
 import os
-import socket
 import struct
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -28,52 +26,12 @@ from ray_gossip.telemetry.curves import (
     custom_scalars_layout,
     summary_text_panel,
 )
+from ray_gossip.telemetry.event_file import EventFile
 from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.summary import Summary, summarize
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
-
-_NUMBERS = itertools.count()  # numbers the event files, because TensorBoard reads them in the order of their names
-
-
-class EventFile:
-    """A TensorBoard event file. TensorBoard's own writer uses a thread that dies for good when the disk is full.
-
-    Args:
-        folder: created if missing; TensorBoard shows it as a run. Raises OSError if that fails.
-        kept_until: makes TensorBoard discard the points after this step in the folder's earlier files.
-    """
-
-    def __init__(self, folder: Path, *, kept_until: int | None = None) -> None:
-        from tensorboard.compat.proto.event_pb2 import Event, SessionLog
-        from tensorboard.summary.writer.record_writer import RecordWriter
-
-        folder.mkdir(parents=True, exist_ok=True)
-        now = time.time()
-        name = f"events.out.tfevents.{now:010.0f}.{socket.gethostname()}.{os.getpid()}.{next(_NUMBERS):06}"
-        self._journal = AppendOnlyFile(folder / name)
-        self._records = RecordWriter(self._journal)
-        self._has_header = False
-        self._header = [Event(wall_time=now, file_version="brain.Event:2")]
-        if kept_until is not None:
-            session = SessionLog(status=SessionLog.START)
-            self._header.append(Event(wall_time=now, step=kept_until + 1, session_log=session))
-
-    def add(self, value: Any, *, step: int, wall_time: float) -> None:
-        """Appends a `Summary.Value`. If it raises OSError, nothing of the value was written."""
-        from tensorboard.compat.proto.event_pb2 import Event
-        from tensorboard.compat.proto.summary_pb2 import Summary
-
-        if not self._has_header:
-            for header in self._header:
-                self._records.write(header.SerializeToString())
-            self._has_header = True
-        event = Event(wall_time=wall_time, step=step, summary=Summary(value=[value]))
-        self._records.write(event.SerializeToString())
-
-    def close(self) -> None:
-        self._journal.close()
 
 
 logging.getLogger("matplotlib").setLevel(logging.ERROR)  # it would warn about a read-only home folder

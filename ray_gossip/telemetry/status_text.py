@@ -210,7 +210,7 @@ def format_events(events: Sequence[News], *, previous: News | None = None) -> li
 
 
 def _has_same_cause(one: PeerLost, other: PeerLost) -> bool:
-    return (_first_line(one.cause), one.is_replaced) == (_first_line(other.cause), other.is_replaced)
+    return (_abridge(one.cause), one.is_replaced) == (_abridge(other.cause), other.is_replaced)
 
 
 def _describe_event(news: News) -> str:
@@ -228,7 +228,7 @@ def _describe_event(news: News) -> str:
             return f"peer {news.peer_index} is up on {news.node}: {news.device}, {model}, {samples}"
         case PeerLost():
             suffix = "; it will be replaced" if news.is_replaced else ""
-            return f"peer {news.peer_index} is lost: {_first_line(news.cause)}{suffix}"
+            return f"peer {news.peer_index} is lost: {_abridge(news.cause)}{suffix}"
         case PeerLeft():
             suffix = "; it continues on another node" if news.is_replaced else ""
             return f"peer {news.peer_index} has left at local step {news.local_step}{suffix}"
@@ -237,7 +237,7 @@ def _describe_event(news: News) -> str:
             return f"peer {news.peer_index}: injected fault: {_FAULTS[news.kind]}{lasts}"
         case Notice():
             who = f"peer {news.peer_index}: " if news.peer_index >= 0 else ""
-            return who + _first_line(news.text)
+            return who + _abridge(news.text)
 
 
 def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) -> None:
@@ -362,7 +362,7 @@ def _lost_peer_lines(losses: Sequence[Mapping[str, Any]]) -> list[str]:
     """Returns one line for each cause."""
     peers_by_cause: dict[str, list[int]] = {}
     for lost in losses:
-        cause = _first_line(lost["cause"]) + ("; replaced" if lost.get("is_replaced") else "")
+        cause = _abridge(lost["cause"]) + ("; replaced" if lost.get("is_replaced") else "")
         peers_by_cause.setdefault(cause, []).append(lost["peer_index"])
     return [
         f"{format_peers({*peers})}{f' ({len(peers)} times)' if len(peers) > len({*peers}) else ''}: {cause}"
@@ -370,6 +370,6 @@ def _lost_peer_lines(losses: Sequence[Mapping[str, Any]]) -> list[str]:
     ]
 
 
-def _first_line(text: str) -> str:
+def _abridge(text: str) -> str:
     first, *more = text.strip().splitlines() or [""]
     return f"{first} (the full text is in events.jsonl)" if more else first

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from ray_gossip.checkpoints.writer import ResumeSource
-from ray_gossip.errors import ConfigError
+from ray_gossip.errors import ConfigError, joined_lines
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.system.usage import check_memory_for_copy
 from ray_gossip.training.device import gpu_random_states, set_gpu_random_states
@@ -90,9 +90,8 @@ def load_checkpoint(
         if is_same_shard and trainer.ranks.rank == 0:  # processes that load one file need different random numbers
             set_random_states(state["random"])
     except (RuntimeError, ValueError, KeyError, TypeError) as error:
-        why = "; ".join(map(str.strip, str(error).splitlines()))
         raise ConfigError(
-            f"checkpoint {resumed.checkpoint_step} was saved from a different model or optimizer: {why}"
+            f"checkpoint {resumed.checkpoint_step} was saved from a different model or optimizer: {joined_lines(error)}"
         ) from error
 
 

@@ -8,26 +8,26 @@ from __future__ import annotations
 import math
 import numbers
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from ray.tune.experiment import Trial
 from ray.tune.logger import LoggerCallback
-from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
 from tensorboard.compat.proto.event_pb2 import Event
 from tensorboard.compat.proto.summary_pb2 import Summary
 from tensorboard.plugins.hparams import api_pb2, metadata, plugin_data_pb2
 from tensorboard.plugins.hparams import summary_v2 as hparams
 from tensorboard.summary.writer.event_file_writer import EventFileWriter
-from tensorboard.summary.writer.record_writer import RecordWriter
 
+from ray_gossip.telemetry.event_file import RewritableEventFile
 from ray_gossip.tuning.metrics import displayed_metric_names
 from ray_gossip.tuning.space import Distribution, Range
 from ray_gossip.tuning.sweep import BASELINE, NO_BASELINE, Point, Sweep
 
 FILE = "events.out.tfevents.trial"  # TensorBoard reads only files with tfevents in their name
 _RESULT = "trial/"  # the prefix of the tags of results
+_EventFile = RewritableEventFile  # the name under which stored sweeps have pickled it
 
 
 def write_columns(folder: Path, sweep: Sweep, points: Sequence[Point]) -> None:
@@ -58,7 +58,7 @@ class HParamsLogger(LoggerCallback):
     """
 
     def __init__(self, sweep: Sweep) -> None:
-        self._files: dict[str, _EventFile] = {}
+        self._files: dict[str, RewritableEventFile] = {}
         self._metrics = displayed_metric_names(sweep.settings.tune.objectives)
 
     def log_trial_start(self, trial: Trial) -> None:
@@ -66,8 +66,9 @@ class HParamsLogger(LoggerCallback):
         file = self._files.get(trial.trial_id)
         if file is None:
             trial.init_local_path()
-            file = self._files[trial.trial_id] = _EventFile(Path(trial.local_path, FILE))
-        file.replace_first_event(_summary_event(hparams.hparams_pb(values, trial_id=str(trial))))
+            file = self._files[trial.trial_id] = RewritableEventFile(Path(trial.local_path, FILE))
+        # The earlier hyperparameters and end are dropped, because TensorBoard uses the first ones.
+        file.rewrite(_summary_event(hparams.hparams_pb(values, trial_id=str(trial))), keep_prefix=_RESULT)
 
     def log_trial_result(self, iteration: int, trial: Trial, result: dict[str, Any]) -> None:
         if trial.trial_id not in self._files:
@@ -84,38 +85,6 @@ class HParamsLogger(LoggerCallback):
         if file:
             status = api_pb2.STATUS_FAILURE if failed else api_pb2.STATUS_SUCCESS
             file.add(_summary_event(_session_end_summary(status)))
-
-
-class _EventFile:
-    """An event file whose first event can be replaced. Events are on disk when `replace_first_event` or `add` returns.
-
-    A resumed sweep appends to the existing results. It keeps no events in memory, because a long sweep has a million,
-    and no open file, because Tune pickles it.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-
-    def replace_first_event(self, first: Event) -> None:
-        """Rewrites the file with this first event, followed by the existing results."""
-        others = [*_read_result_events(self._path)] if self._path.exists() else []
-        self._write("wb", Event(wall_time=first.wall_time, file_version="brain.Event:2"), first, *others)
-
-    def add(self, event: Event) -> None:
-        self._write("ab", event)
-
-    def _write(self, mode: str, *events: Event) -> None:
-        with self._path.open(mode) as file:
-            writer = RecordWriter(file)
-            for event in events:
-                writer.write(event.SerializeToString())
-
-
-def _read_result_events(path: Path) -> Iterator[Event]:
-    """Yields only the results. The hyperparameters and the end are dropped, because TensorBoard uses the first ones."""
-    for event in LegacyEventFileLoader(str(path)).Load():
-        if any(value.tag.startswith(_RESULT) for value in event.summary.value):
-            yield event
 
 
 def _column_name(key: str) -> str:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from difflib import get_close_matches
 from typing import Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
 from ray_gossip.config import Config, Section
 from ray_gossip.config.section import Count, Positive
+from ray_gossip.text import did_you_mean
 
 Objective = str  # one of OBJECTIVES, or max:NAME or min:NAME of a reported metric
 OBJECTIVES: tuple[Objective, ...] = (
@@ -110,8 +110,7 @@ class TuneConfig(Section):
             if name in RESERVED_BY_TUNE:
                 raise ValueError(f"{value}: Tune reserves the name {name}; report the metric under another name")
             if value not in OBJECTIVES and not (direction in _DIRECTIONS and name.strip()):
-                close = get_close_matches(value, OBJECTIVES, n=1)
-                hint = f"; did you mean {close[0]}?" if close else ""
+                hint = did_you_mean(value, OBJECTIVES)
                 raise ValueError(f"{value} is not one of {', '.join(OBJECTIVES)}, max:NAME or min:NAME{hint}")
         return values
 

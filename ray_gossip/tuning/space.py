@@ -10,7 +10,6 @@ space:
 
 from __future__ import annotations
 
-import difflib
 import json
 import math
 import random
@@ -22,6 +21,7 @@ from ray_gossip import config as configs
 from ray_gossip.config import Config
 from ray_gossip.config.loading import EXCLUSIVE_KEYS
 from ray_gossip.errors import MASK, ConfigError
+from ray_gossip.text import did_you_mean
 
 Space = Mapping[str, "Distribution"]
 
@@ -139,9 +139,9 @@ def _parse_distribution(key: str, leaf: Any) -> Distribution:
     if not isinstance(leaf, Mapping):
         choices = leaf if isinstance(leaf, list) else [leaf]
         kind = key.rpartition(".")[2]
-        hint = _closest_distribution_name(kind) if kind not in _KINDS else None
-        fix = f"did you mean {hint}?" if hint else f"write {{choice: {choices}}}, or {', '.join(_KINDS[1:])}"
-        raise ConfigError(f"space.{key}={leaf!r} is not a distribution; {fix}")
+        hint = did_you_mean(kind, _KINDS) if kind not in _KINDS else ""
+        fix = hint or f"; write {{choice: {choices}}}, or {', '.join(_KINDS[1:])}"
+        raise ConfigError(f"space.{key}={leaf!r} is not a distribution{fix}")
     if len(leaf) != 1:
         raise ConfigError(f"space.{key} has {len(leaf)} distributions ({', '.join(map(str, leaf))}); keep one of them")
     ((kind, values),) = leaf.items()
@@ -203,10 +203,6 @@ def _check_values(key: str, distribution: Distribution, base: Config) -> None:
             raise ConfigError(
                 f"space.{key}: {distribution.kind} draws fractions, but {key} takes whole numbers; use randint"
             ) from None
-
-
-def _closest_distribution_name(word: str) -> str | None:
-    return next(iter(difflib.get_close_matches(word, _KINDS, n=1)), None)
 
 
 def list_to_tuple(value: Any) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import graphlib
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -60,15 +61,17 @@ MODULES = sorted(path for path in PACKAGE.rglob("*.py") if noun(path) != "__init
 
 
 def imported(path: Path) -> Iterator[str]:
+    """Yields all that a file imports, also in functions and under TYPE_CHECKING."""
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             assert node.level == 0, "imports are absolute here"
-            if node.module == "ray_gossip":
-                yield from (f"ray_gossip.{alias.name}" for alias in node.names)
-            elif node.module:
-                yield node.module
+            for alias in node.names:
+                name = f"{node.module}.{alias.name}"
+                location = PACKAGE.parent.joinpath(*name.split("."))
+                is_module = location.with_suffix(".py").is_file() or location.is_dir()
+                yield name if is_module or node.module == "ray_gossip" else str(node.module)
 
 
 @pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(PACKAGE)))
@@ -85,6 +88,19 @@ def test_heavy_libraries_are_imported_only_by_designated_modules(path: Path) -> 
     for name in imported(path):
         library = name.partition(".")[0]
         assert noun(path) in HOMES.get(library, {noun(path)}), f"{library} is imported by {noun(path)}"
+
+
+def test_modules_do_not_import_each_other_in_a_circle() -> None:
+    paths = {".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts): path for path in MODULES}
+    paths = {name.removesuffix(".__init__"): path for name, path in paths.items()}
+    graph = {name: set(imported(path)) & paths.keys() for name, path in paths.items()}
+    assert "ray_gossip.loop.session" in graph["ray_gossip.loop.loop_peer"]
+    graphlib.TopologicalSorter(graph).prepare()  # raises a CycleError that names the modules
+
+
+def test_submission_is_the_only_cli_module_that_imports_ray() -> None:
+    importers = [path for path in MODULES if any(name.partition(".")[0] == "ray" for name in imported(path))]
+    assert [path for path in importers if noun(path) not in ("driver", "tuning")] == [PACKAGE / "cli/submission.py"]
 
 
 @pytest.mark.parametrize("module", ["config", "cli", "events.records", "api.launch", "cli.status", "tuning.sweep"])

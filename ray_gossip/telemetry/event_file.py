@@ -1,0 +1,85 @@
+"""Writes TensorBoard's event files. TensorBoard is imported on first use, because that is slow."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import socket
+import time
+from pathlib import Path
+from typing import Any
+
+from ray_gossip.system.storage import AppendOnlyFile
+
+_NUMBERS = itertools.count()  # numbers the event files, because TensorBoard reads them in the order of their names
+_FILE_VERSION = "brain.Event:2"
+
+
+class EventFile:
+    """A TensorBoard event file. TensorBoard's own writer uses a thread that dies for good when the disk is full.
+
+    Args:
+        folder: created if missing; TensorBoard shows it as a run. Raises OSError if that fails.
+        kept_until: makes TensorBoard discard the points after this step in the folder's earlier files.
+    """
+
+    def __init__(self, folder: Path, *, kept_until: int | None = None) -> None:
+        from tensorboard.compat.proto.event_pb2 import Event, SessionLog
+        from tensorboard.summary.writer.record_writer import RecordWriter
+
+        folder.mkdir(parents=True, exist_ok=True)
+        now = time.time()
+        name = f"events.out.tfevents.{now:010.0f}.{socket.gethostname()}.{os.getpid()}.{next(_NUMBERS):06}"
+        self._journal = AppendOnlyFile(folder / name)
+        self._records = RecordWriter(self._journal)
+        self._has_header = False
+        self._header = [Event(wall_time=now, file_version=_FILE_VERSION)]
+        if kept_until is not None:
+            session = SessionLog(status=SessionLog.START)
+            self._header.append(Event(wall_time=now, step=kept_until + 1, session_log=session))
+
+    def add(self, value: Any, *, step: int, wall_time: float) -> None:
+        """Appends a `Summary.Value`. If it raises OSError, nothing of the value was written."""
+        from tensorboard.compat.proto.event_pb2 import Event
+        from tensorboard.compat.proto.summary_pb2 import Summary
+
+        if not self._has_header:
+            for header in self._header:
+                self._records.write(header.SerializeToString())
+            self._has_header = True
+        event = Event(wall_time=wall_time, step=step, summary=Summary(value=[value]))
+        self._records.write(event.SerializeToString())
+
+    def close(self) -> None:
+        self._journal.close()
+
+
+class RewritableEventFile:
+    """An event file whose first event can be replaced. Events are on disk when `rewrite` or `add` returns.
+
+    It keeps no events in memory, because a long sweep has a million, and no open file, because Tune pickles it.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def rewrite(self, first: Any, *, keep_prefix: str) -> None:
+        """Rewrites the file with this first `Event`, followed by the existing ones whose tags have the prefix."""
+        from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
+        from tensorboard.compat.proto.event_pb2 import Event
+
+        existing = LegacyEventFileLoader(str(self._path)).Load() if self._path.exists() else ()
+        kept = [event for event in existing if any(value.tag.startswith(keep_prefix) for value in event.summary.value)]
+        self._write("wb", Event(wall_time=first.wall_time, file_version=_FILE_VERSION), first, *kept)
+
+    def add(self, event: Any) -> None:
+        """Appends an `Event`."""
+        self._write("ab", event)
+
+    def _write(self, mode: str, *events: Any) -> None:
+        from tensorboard.summary.writer.record_writer import RecordWriter
+
+        with self._path.open(mode) as file:
+            writer = RecordWriter(file)
+            for event in events:
+                writer.write(event.SerializeToString())
