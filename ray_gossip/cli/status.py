@@ -214,7 +214,9 @@ def explain_rounds(run_dir: Path, stream: TextIO, *, peer: int | None, round: in
         raise ConfigError(f"--round {round}: no such round{f' for peer {peer}' if peer is not None else ''}")
     lines = [format_round_outcomes(state)]
     lines += [f"{format_count(count, 'time')}: {cause}" for cause, count in state.causes.most_common()]
-    lines += [f"warning: {each.text}{'; resolved' * each.is_over}" for each in state.warnings.values()]
+    for warning in state.warnings.values():
+        suffix = "; resolved" if warning.is_over else ""
+        lines.append(f"warning: {warning.text}{suffix}")
     lines += format_events(_lost_peers(state))
     lines += indirect_connection_lines(state.indirect_connections())
     lines += _unreadable_events_warning(run)
@@ -275,7 +277,7 @@ def _describe_status(run: ReplayedRun) -> str:
     is_remote = is_uri(run.config.checkpoint.place or "")  # it may be slow, or need a secret that is not saved
     place = None if is_remote else checkpoint_place(run.config, run.run_dir)
     can_resume = place is not None and checkpoint_steps(place)
-    return f"{how}{'; continue it with --resume' * bool(can_resume)}"
+    return f"{how}; continue it with --resume" if can_resume else how
 
 
 def _describe_round(report: RoundReport, resumptions: Sequence[RunResumed]) -> str:

@@ -23,7 +23,8 @@ def describe_validation_error(error: ValidationError, schema: type[BaseModel]) -
     other_keys = [other for other in other_keys if not key.startswith(f"{other}.")]
     more = ""
     if other_keys:
-        more = f" (also invalid: {', '.join(other_keys[:_MAX_KEYS])}{', ...' * (len(other_keys) > _MAX_KEYS)})"
+        named = other_keys if len(other_keys) <= _MAX_KEYS else [*other_keys[:_MAX_KEYS], "..."]
+        more = f" (also invalid: {', '.join(named)})"
     if first["type"] == "extra_forbidden":
         return f"{_describe_unknown_key(location, schema)}{more}"
     message = first["msg"].removeprefix("Value error, ").removeprefix("Input ")

@@ -64,7 +64,8 @@ class Normaliser:
     def __init__(
         self, scale: Scale | None, *, device: torch.device, layout: torch.memory_format = torch.contiguous_format
     ) -> None:
-        self._scale, self._layout = scale, layout  # the conversion to float32 changes the layout at no cost
+        self._scale = scale
+        self._layout = layout  # the conversion to float32 changes the layout at no cost
         if scale is not None:
             # Separate operations round alike on all devices; a fused multiply-add would not.
             self._mean = 255 * torch.tensor(scale.mean, device=device).view(-1, 1, 1)

@@ -192,7 +192,7 @@ def describe_not_finite(name: str, counts: Tensor) -> str:
     named = ", ".join(map(str, rows[:_MAX_ROWS])) + f" and {len(rows) - _MAX_ROWS:,} more" * (len(rows) > _MAX_ROWS)
     values = "1 value that is" if total == 1 else f"{total:,} values that are"
     return (
-        f"{name} holds {values} NaN or infinite, in row{'s' * (len(rows) > 1)} {named}: fill in what is missing, or "
+        f"{name} holds {values} NaN or infinite, in {'rows' if len(rows) > 1 else 'row'} {named}: fill in what is missing, or "
         "leave these samples out"
     )
 

@@ -60,12 +60,10 @@ class Run:
         self.run_dir = run_dir
         self._terms = terms
         self.summary: Summary | None = None  # set by `finish` or `stop`
-        self._run_id, self._placement_group, self._factories, self._checkpoint_dir = (
-            run_id,
-            group,
-            factories,
-            checkpoints,
-        )
+        self._run_id = run_id
+        self._placement_group = group
+        self._factories = factories
+        self._checkpoint_dir = checkpoints
         self._observer = Observer(config)
         self._resumption = resumption
         for record in resumption.records:
@@ -85,7 +83,8 @@ class Run:
         self._supervisor = self._new_supervisor(resumption, snapshot=start)
         self._metrics = RayMetrics(run_id)
         self._silence_monitor = SilenceMonitor(report_s=config.train.report_s)
-        self._restart_step, self._num_restarts = -1, 0  # the checkpoint of the last restart, and the restarts from it
+        self._restart_step = -1  # the checkpoint of the last restart
+        self._num_restarts = 0  # from that checkpoint
         self._coordinator: CheckpointCoordinator | None = None
         if checkpoints is not None:
             self._coordinator = CheckpointCoordinator(

@@ -105,11 +105,9 @@ class GossipEngine:
         self._external_records: Future[list[Record]] | None = None
         self._pending_round: _PendingRound | None = None
         self._last_round_step: int | None = None  # local step of the latest round
-        self._step_stopwatch, self._allreduce_wait, self._wait_policy = (
-            Stopwatch(),
-            AllReduceWaitLimit(network),
-            RoundWaitPolicy(),
-        )
+        self._step_stopwatch = Stopwatch()
+        self._allreduce_wait = AllReduceWaitLimit(network)
+        self._wait_policy = RoundWaitPolicy()
         self._snapshot_samples = 0
         self._finisher = PeerFinisher(network, self.snapshot, identity.slot, final_s=config.swarm.final_s)
         self.wait_for_driver_peers = self._finisher.wait_for_driver_peers

@@ -109,11 +109,9 @@ class NetworkClient:
         self.lost_initial_peers: frozenset[int] = frozenset()  # indices of initial peers that will not come
         self.is_leaving = False  # if set, local steps wait for no round, unless `gossip.overlap` is off
 
-        self._config, self._listen, self._ports = (
-            config,
-            listen.with_absolute_path(),
-            PortReserver(config.swarm.port_range),
-        )
+        self._config = config
+        self._listen = listen.with_absolute_path()
+        self._ports = PortReserver(config.swarm.port_range)
         self._key_file = create_memfd("ray_gossip identity")  # keeps the peer id through restarts
         self._close_key_file = weakref.finalize(self, os.close, self._key_file)
         self._lock = threading.Lock()  # guards `_process` and `_is_ending`

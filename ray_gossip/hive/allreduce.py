@@ -240,7 +240,9 @@ class AllReduce:
             if message.cause and message.blamed in self._members
         }
         others = {member: why for member, why in reported.items() if member != self._own}
-        return {**others, **seen} or reported or self._observed_failures
+        if others or seen:
+            return others | seen
+        return reported or self._observed_failures
 
     # ---- running --------------------------------------------------------------------------------------------------
 

@@ -183,12 +183,10 @@ class HivemindEngine:
     """hivemind's own local updates, with `GossipEngine` for joining and for the final rounds."""
 
     def __init__(self, config: Config, gossip_engine: GossipEngine, identity: PeerIdentity) -> None:
-        self.config, self._gossip_engine, self._identity, self.peer_index = (
-            config,
-            gossip_engine,
-            identity,
-            identity.peer_index,
-        )
+        self.config = config
+        self._gossip_engine = gossip_engine
+        self._identity = identity
+        self.peer_index = identity.peer_index
         self.data_peer_indices: tuple[int, ...] | None = None  # hivemind does not expose them
         install_fork_hooks()
         silence_hivemind_logs()

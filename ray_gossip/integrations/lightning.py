@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 from collections.abc import Mapping
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -49,7 +49,8 @@ class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ign
     def __init__(self, **options: Any) -> None:
         self._trainer_peer = TrainerPeer(options, how_to_shard="DataLoader(shard_of(dataset), ...)")
         self._logger = _PeerLogger(self._trainer_peer)
-        self._num_steps, self._step_hook = 0, cast(Any, None)  # with several optimizers: in this batch
+        self._num_steps = 0  # with several optimizers: in this batch
+        self._step_hook: Any = None
         self._has_begun = False  # the current training
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:

@@ -44,7 +44,8 @@ def infer_batch_size(batch: Any) -> int | None:
     if isinstance(batch, Tensor):
         return len(batch) if batch.dim() else None
     parts = batch.values() if isinstance(batch, Mapping) else batch if isinstance(batch, (list, tuple)) else ()
-    return next((size for part in parts if (size := infer_batch_size(part)) is not None), None)
+    sizes = map(infer_batch_size, parts)
+    return next((size for size in sizes if size is not None), None)
 
 
 class TrainerPeer:

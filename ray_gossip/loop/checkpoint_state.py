@@ -201,12 +201,10 @@ class LoopCheckpointState:
         if self._optimizer is not None and state["optimizer"] is not None:
             _check_same_optimizer(self._optimizer, state["optimizer_kind"], state["optimizer"])
             self._optimizer.load_state_dict(state["optimizer"])
-        self._random, self.local_step, self.user_state, self.averaging_state = (
-            random,
-            local_step,
-            dict(state["own"]),
-            kept,
-        )
+        self._random = random
+        self.local_step = local_step
+        self.user_state = dict(state["own"])
+        self.averaging_state = kept
         self.round = int(state.get("round", -1))
 
 

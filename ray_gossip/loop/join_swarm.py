@@ -164,7 +164,8 @@ def join(
         if speaker is not None:
             speaker.network.shutdown()
         raise
-    peer.earlier, _joined[peer] = earlier, os.getpid()
+    peer.earlier = earlier
+    _joined[peer] = os.getpid()
 
     def enter(speaker: SwarmClient) -> int:
         for line in greeting:
@@ -185,9 +186,7 @@ def join(
 
 def start_swarm(engine: GossipEngine, saved: LoopCheckpointState, *, num_initial_peers: int) -> int:
     """Starts a swarm with the other initial peers, or resumes one from their saved models. Returns the local step."""
-    if (
-        saved.user_state is None and engine.is_late()
-    ):  # its untrained model would undo some of what the others have learned
+    if saved.user_state is None and engine.is_late():  # its untrained model would undo some of the others' training
         local_step = engine.join_running()
         text = f"the other peers started without it, so it continues from their model at local step {local_step}"
         engine.notices.append(Notice.create(text))
@@ -298,7 +297,8 @@ def _build_listen_options(
         for address in addresses:
             check_multiaddr(option, address, names_peer=option == "initial_peers")
     if identity_path is not None:
-        check_identity_file("identity_path", identity_path := Path(identity_path))
+        identity_path = Path(identity_path)
+        check_identity_file("identity_path", identity_path)
     if tuple(host_maddrs) == ListenOptions.host_maddrs:
         host_maddrs = ListenOptions.default_host_maddrs(initial_peers, announced=announce_maddrs)
     return ListenOptions(tuple(host_maddrs), tuple(announce_maddrs), identity_path)

@@ -80,7 +80,9 @@ class LoopPeer:
         self.local_step = 0
         self.final: FinalResult | None = None
         self.earlier: Iterable[LoopPeer] = ()
-        self.has_begun = self.has_left = self._has_warned_after_leaving = False
+        self.has_begun = False
+        self.has_left = False
+        self._has_warned_after_leaving = False
         self.has_stepped_or_left = threading.Event()
         self._pid = os.getpid()  # a forked child inherits this object, but is no peer
         self._counts_samples = False  # the loop has called `saw` or `step(samples=...)`

@@ -101,9 +101,10 @@ def summary_text_panel(summary: Mapping[str, Any]) -> Any:
         for key, value in values.items()
         if not isinstance(value, list) or not value or not isinstance(value[0], dict)
     ]
-    warnings = [
-        f"\n**warning**: {_format_cell(each['text'])}{' (resolved)' * each['is_over']}" for each in summary["troubles"]
-    ]
+    warnings = []
+    for warning in summary["troubles"]:
+        suffix = " (resolved)" if warning["is_over"] else ""
+        warnings.append(f"\n**warning**: {_format_cell(warning['text'])}{suffix}")
     return _summary_value(
         "summary", "text", "\n".join(["| | |", "|---|---|", *rows, *warnings]).encode(errors="replace")
     )

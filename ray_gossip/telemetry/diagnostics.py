@@ -354,7 +354,8 @@ class DriftDetector(Detector):
 
     def setup(self) -> None:
         self._distances: deque[float] = deque()  # before each of the latest rounds
-        self._num_earlier, self._highest = 0, 0.0  # of the rounds before those
+        self._num_earlier = 0  # of the rounds before those
+        self._highest = 0.0  # of the rounds before those
 
     def observe(self, record: Record) -> None:
         if not isinstance(record, SwarmRound) or record.num_peers < 2:

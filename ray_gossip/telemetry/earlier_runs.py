@@ -51,7 +51,8 @@ def archive_earlier_attempt(run_dir: Path, *, with_checkpoints: bool = False) ->
     earlier = _run_files(run_dir, (*([_CHECKPOINTS] if with_checkpoints else []), *_CURVES, *_FILES))
     if not earlier:
         return
-    aside = next(each for number in count(1) if not (each := run_dir / f"attempt-{number}").exists())
+    folders = (run_dir / f"attempt-{number}" for number in count(1))
+    aside = next(folder for folder in folders if not folder.exists())
     for path in earlier:
         target = aside / path.relative_to(run_dir)
         target.parent.mkdir(parents=True, exist_ok=True)

@@ -102,7 +102,8 @@ class Trainer(LoopState):
         self._dataset = dataset
         self._criterion = Criterion(config.train, dataset)
         self.batches = self._make_batches(shard, seed=config.seed)
-        self._samples_before, self._epochs_before = 0, 0.0  # on earlier shards
+        self._samples_before = 0  # on earlier shards
+        self._epochs_before = 0.0  # on earlier shards
         self._forward_model: Callable[[Tensor], Tensor] = torch.compile(self.model) if config.train.compile else model
         self._no_sync: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self._autocast = _AUTOCAST.get(config.train.precision)

@@ -149,8 +149,11 @@ def _plot_quality_vs_cost(
 def _legend_label(outcome: Outcome, *, best: Outcome | None, front: Sequence[Outcome]) -> str | None:
     if outcome.end != "finished" and outcome is not best:
         return None
-    notes = [f"baseline {outcome.baseline}"] * bool(outcome.baseline)
-    notes += ["best"] * (outcome is best) + ["Pareto"] * (outcome in front)
+    notes = [f"baseline {outcome.baseline}"] if outcome.baseline else []
+    if outcome is best:
+        notes.append("best")
+    if outcome in front:
+        notes.append("Pareto")
     return outcome.name + (f" ({', '.join(notes)})" if notes else "")
 
 

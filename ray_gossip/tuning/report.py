@@ -76,7 +76,9 @@ def print_report(report: Report, *, stream: TextIO) -> None:
     console.print()
     console.print(_ranking_table(report))
     counts = ", ".join(f"{count} {end.replace('_', ' ')}" for end, count in report["trials"].items() if count)
-    legend = "; * best" * (report["best"] is not None) + "; + on the Pareto front" * bool(report["pareto"])
+    legend = "; * best" if report["best"] is not None else ""
+    if report["pareto"]:
+        legend += "; + on the Pareto front"
     lines = [("trials", f"{counts or 'none'}{legend}")]
     if report["importance"]:
         shares = ", ".join(f"{to_safe_line(key)} {share:.0%}" for key, share in report["importance"].items())
@@ -108,8 +110,10 @@ def _ranking_table(report: Report) -> Table:
         table.add_column(_plain_text_cell(_HEADINGS.get(name, name)), justify="right", overflow="fold")
     for each in report["ranking"]:
         is_best = report["best"] is not None and each["trial"] == report["best"]["trial"]
+        best_mark = "*" if is_best else ""
+        pareto_mark = "+" if each["trial"] in report["pareto"] else ""
         table.add_row(
-            each["trial"] + "*" * is_best + "+" * (each["trial"] in report["pareto"]),
+            each["trial"] + best_mark + pareto_mark,
             _format_end_state(each),
             *(_plain_text_cell(_format_cell(each["values"].get(key))) for key in keys),
             *(_format_metric(name, each["metrics"].get(name)) for name in columns),
