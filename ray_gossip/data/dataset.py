@@ -191,9 +191,9 @@ def describe_not_finite(name: str, counts: Tensor) -> str:
     total = int(counts.sum())
     named = ", ".join(map(str, rows[:_MAX_ROWS])) + f" and {len(rows) - _MAX_ROWS:,} more" * (len(rows) > _MAX_ROWS)
     values = "1 value that is" if total == 1 else f"{total:,} values that are"
+    noun = "rows" if len(rows) > 1 else "row"
     return (
-        f"{name} holds {values} NaN or infinite, in {'rows' if len(rows) > 1 else 'row'} {named}: fill in what is missing, or "
-        "leave these samples out"
+        f"{name} holds {values} NaN or infinite, in {noun} {named}: fill in what is missing, or leave these samples out"
     )
 
 

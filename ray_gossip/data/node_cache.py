@@ -157,8 +157,7 @@ def download(url: str, config: DataConfig, *, root: Path, quiet: bool, fetch: Ca
         try:
             fetch()
         except (OSError, RuntimeError) as error:
-            cause = first_line(error)
             raise DataError(
-                f"data.name={config.name}: cannot download {url} ({cause}); fetch it by other means and unpack it in "
-                f"data.root={root}"
+                f"data.name={config.name}: cannot download {url} ({first_line(error)}); fetch it by other means and "
+                f"unpack it in data.root={root}"
             ) from error

@@ -62,7 +62,6 @@ def join(
     secret_file: Path | str | None = None,
     resumed: Mapping[str, Any] | None = None,
     process_group: distributed.ProcessGroup | None = None,
-    invitations: Invitations | None = None,
 ) -> LoopPeer:
     """Starts a swarm or joins one, and prints to standard error how other peers can join.
 
@@ -96,16 +95,11 @@ def join(
             the swarm's model. Every rank passes the same state.
         process_group: the ranks that form this peer, which must average their gradients among themselves. None: the
             group of a `DistributedDataParallel` model, or else this process alone. Only rank 0 uses the addresses.
-        invitations: for `join_torchrun`, whose peers find each other through them.
 
     Raises:
         UserError: the model, the config or an address is invalid.
         SwarmError: the peer cannot listen, finds no swarm, or finds one that trains another model.
     """
-    ddp_models = _ddp_models_in(model)
-    group = process_group if process_group is not None or not ddp_models else ddp_models[0].process_group
-    model = unwrap_model(model)
-    optimizer = _unwrap_optimizer(optimizer)
     if (session := current_session()) is not None:
         is_given = {
             "initial_peers": bool(initial_peers),
@@ -121,8 +115,45 @@ def join(
             raise UserError(
                 f"join({name}=...): this loop was started by a driver, which has a swarm for it: leave it out"
             )
-        return _join_driver_swarm(session, model, optimizer, extra_tensors, group, ddp_models)
+        return _join_driver_swarm(session, model, optimizer, extra_tensors, process_group)
+    return join_without_driver(
+        model,
+        optimizer=optimizer,
+        extra_tensors=extra_tensors,
+        initial_peers=initial_peers,
+        founders=founders,
+        config=config,
+        host_maddrs=host_maddrs,
+        announce_maddrs=announce_maddrs,
+        identity_path=identity_path,
+        secret_file=secret_file,
+        resumed=resumed,
+        process_group=process_group,
+    )
 
+
+def join_without_driver(
+    model: nn.Module,
+    *,
+    optimizer: Optimizer | None = None,
+    extra_tensors: Sequence[str] = (),
+    initial_peers: Sequence[str] = (),
+    founders: int = 1,
+    config: Config | Mapping[str, Any] | Path | str | None = None,
+    host_maddrs: Sequence[str] = ListenOptions.host_maddrs,
+    announce_maddrs: Sequence[str] = (),
+    identity_path: Path | str | None = None,
+    secret_file: Path | str | None = None,
+    resumed: Mapping[str, Any] | None = None,
+    process_group: distributed.ProcessGroup | None = None,
+    invitations: Invitations | None = None,
+) -> LoopPeer:
+    """Implements `join` for a script that no driver has started.
+
+    Args:
+        invitations: for `join_torchrun`, whose peers find each other through them.
+    """
+    model, optimizer, group, ddp_models = _unwrap_arguments(model, optimizer, process_group)
     settings = to_config(config)
     _check_join_arguments(model, optimizer, settings)
     if not isinstance(founders, int) or founders < 1:
@@ -216,9 +247,9 @@ def _join_driver_swarm(
     model: nn.Module,
     optimizer: Optimizer | None,
     extra_tensors: Sequence[str],
-    group: distributed.ProcessGroup | None,
-    ddp_models: Sequence[DistributedDataParallel],
+    process_group: distributed.ProcessGroup | None,
 ) -> LoopPeer:
+    model, optimizer, group, ddp_models = _unwrap_arguments(model, optimizer, process_group)
     if session.peer is not None:
         raise UserError(
             "this loop has joined already: in a run of a driver there is one training, so one join, or one Trainer.fit "
@@ -387,6 +418,16 @@ def _trainable_parameter_ids(model: nn.Module) -> set[int]:
 
 
 # The arguments
+
+
+def _unwrap_arguments(
+    model: nn.Module, optimizer: Optimizer | None, group: distributed.ProcessGroup | None
+) -> tuple[nn.Module, Optimizer | None, distributed.ProcessGroup | None, list[DistributedDataParallel]]:
+    """Returns the plain model and optimizer, the peer's process group, and the model's DistributedDataParallel."""
+    ddp_models = _ddp_models_in(model)
+    if group is None and ddp_models:
+        group = ddp_models[0].process_group
+    return unwrap_model(model), _unwrap_optimizer(optimizer), group, ddp_models
 
 
 def _ddp_models_in(model: nn.Module) -> list[DistributedDataParallel]:

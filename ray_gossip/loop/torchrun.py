@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from ray_gossip.errors import UserError, to_safe_line
 from ray_gossip.gossip.secret_file import FILE, TEXT
 from ray_gossip.loop.invitations import Invitations
-from ray_gossip.loop.join_swarm import join
+from ray_gossip.loop.join_swarm import join_without_driver
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import current_session
 from ray_gossip.system.addresses import any_port_multiaddr, local_ip_for_multiaddr
@@ -88,14 +88,14 @@ def join_torchrun(
 
     options.setdefault("founders", len(peers))
     if options.get("initial_peers"):
-        return model, join(model, optimizer=optimizer, **options)
+        return model, join_without_driver(model, optimizer=optimizer, **options)
     if len(machines) > 1 and not options.get("announce_maddrs"):
         addresses = [machine.address for machine in machines]
         own = _reachable_address(addresses[int(os.environ["GROUP_RANK"])], addresses)
         options.setdefault("host_maddrs", [any_port_multiaddr(own)])
     invitations = Invitations(store, peer_index=peer_index, num_peers=len(peers), sends_secret=not _has_secret(options))
     try:
-        return model, join(model, optimizer=optimizer, invitations=invitations, **options)
+        return model, join_without_driver(model, optimizer=optimizer, invitations=invitations, **options)
     except Exception as error:
         if distributed.get_rank() == 0:
             invitations.cancel(to_safe_line(str(error)))
