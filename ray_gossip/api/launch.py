@@ -31,6 +31,7 @@ from ray_gossip.system.storage import is_uri
 from ray_gossip.telemetry import Summary
 from ray_gossip.telemetry.console import ProgressView, open_view
 from ray_gossip.telemetry.status_text import print_summary
+from ray_gossip.text import format_count
 from ray_gossip.tuning.sweep import REPORT_FILES, SWEEP_FILE, Sweep
 
 if TYPE_CHECKING:
@@ -104,7 +105,7 @@ def train(
             with open_view(stream) as view, connect_or_start_ray(address), ExitStack() as stack:
                 raise_on_error(preflight.check_capacity([config.swarm]))
                 group = trial.placement_group(config.swarm) if trial is not None else None
-                stack.enter_context(lock_run_dir(run_dir))
+                stack.enter_context(lock_run_dir(run_dir, terms.run_dir))
                 checkpoints, start = _prepare_checkpoints(
                     config, run_dir, run_id=run_id, resume=resume, terms=terms, trial=trial
                 )
@@ -160,7 +161,8 @@ def _run_to_end(run: Run, view: ProgressView, trial: WithinTrial | None, duratio
             if trial is not None:
                 trial.report_if_new_metrics(run.state)
             if duration_s is not None and _is_time_up(run, duration_s):
-                run.stop(f"{duration_s / 60:g} minutes are over: stopping the peers", show=show)
+                verb = "is" if duration_s == 60 else "are"
+                run.stop(f"{format_count(duration_s / 60, 'minute')} {verb} over: stopping the peers", show=show)
                 assert run.summary is not None
                 return run.summary
         return run.finish()

@@ -23,6 +23,7 @@ from ray_gossip.config import Config, mask_secrets
 from ray_gossip.errors import mask_text
 from ray_gossip.events.records import Notice, PeerLeft, PeerLost, PeerStarted, Progress, Record, Saved
 from ray_gossip.system import storage
+from ray_gossip.text import format_count
 
 _MAX_PENDING = 8  # checkpoints that wait for a slower peer; beyond this, every second one is abandoned
 _MAX_WAIT_INTERVALS = 12  # how long a partly saved checkpoint delays the next, in units of checkpoint.every_s
@@ -179,12 +180,15 @@ class CheckpointCoordinator:
         """Commits what is complete at the end of a run, and reports what is not."""
         yield from self._commit_complete_checkpoints()  # a commit may have been interrupted
         if self._num_unreported:
-            yield Notice.create(f"{self._num_unreported} more checkpoints were incomplete: {BUSY}")
+            verb = "was" if self._num_unreported == 1 else "were"
+            yield Notice.create(f"{format_count(self._num_unreported, 'more checkpoint')} {verb} incomplete: {BUSY}")
         incomplete = sorted(step for step in self._pending if step > self.latest_step)
         if incomplete:
             *earlier, last = incomplete
-            before = f" (and {len(earlier)} before it are incomplete too)" if earlier else ""
-            reason = f"{len(self._pending[last])} of {len(self._expected_peers(last))} peers have saved{before}"
+            verb = "is" if len(earlier) == 1 else "are"
+            before = f" (and {len(earlier)} before it {verb} incomplete too)" if earlier else ""
+            peers = format_count(len(self._expected_peers(last)), "peer")
+            reason = f"{len(self._pending[last])} of {peers} have saved{before}"
             yield self._incomplete_notice(last, reason, continues=False)
         self._pending.clear()
 

@@ -16,7 +16,7 @@ from typing import IO, Any, cast
 import torch
 
 from ray_gossip.checkpoints.manifest import BUSY, checkpoint_folder
-from ray_gossip.errors import ResourceError, SwarmError, first_line
+from ray_gossip.errors import RayGossipError, ResourceError, SwarmError, first_line
 from ray_gossip.events.records import Saved
 from ray_gossip.system import storage
 
@@ -182,7 +182,8 @@ class CheckpointSaver:
         """Saves if a checkpoint is due. Call it in the training thread, between local steps.
 
         Args:
-            state: returns a copy of the peer's state, or raises ResourceError if there is no memory for one.
+            state: returns a copy of the peer's state, or raises ResourceError if there is no memory for one. That
+                error, and any that is not this package's, skips the checkpoint.
         """
         with self._lock:
             step = self._requested_step
@@ -231,5 +232,9 @@ class CheckpointSaver:
             copy = state()
         except ResourceError as error:
             self._writer.report_not_saved(step, f"could not be saved: {error}")
+        except RayGossipError:  # a mistake in the loop's own values, or a lost network process
+            raise
+        except Exception as error:  # the state_dict() of a user's optimizer or model may raise anything
+            self._writer.report_not_saved(step, f"could not be saved: {first_line(error)}")
         else:
             self._writer.write(step, copy)

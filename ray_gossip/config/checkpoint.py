@@ -32,7 +32,7 @@ class CheckpointConfig(Section):
     @classmethod
     def _select_interval_key(cls, values: Any) -> Any:
         if isinstance(values, dict) and values.get("every_steps") is not None:
-            if values.get("every_s") not in (None, cls.model_fields["every_s"].default):
+            if values.get("every_s") is not None:
                 raise ValueError("every_s and every_steps are both set; keep one of them")
             values = {**values, "every_s": None}
         return values

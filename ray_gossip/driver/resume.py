@@ -23,7 +23,7 @@ from ray_gossip.config import Config, masked_config, masked_keys
 from ray_gossip.errors import ConfigError, mask_text
 from ray_gossip.events.records import Notice, Record, RunResumed
 from ray_gossip.telemetry import LazyRecords, Summary, archive_earlier_attempt, read_run_config, remove_untrained_run
-from ray_gossip.text import shell_command
+from ray_gossip.text import format_count, shell_command
 
 CHECKPOINTS = "checkpoints"  # subfolder of the run, unless checkpoint.place is set
 
@@ -260,8 +260,8 @@ def find_resume_point(
             f"{config.train.local_steps:,}: raise it"
         )
     text = (
-        f"resuming from checkpoint {manifest.mark} of {_format_peer_count(len(manifest.peers))} with "
-        f"{_format_peer_count(num_peers)}: local step {local_step}, {manifest.samples:,} samples"
+        f"resuming from checkpoint {manifest.mark} of {format_count(len(manifest.peers), 'peer')} with "
+        f"{format_count(num_peers, 'peer')}: local step {local_step}, {format_count(manifest.samples, 'sample')}"
     )
     records = LazyRecords(run_dir) if has_events else ()
     return ResumePoint(manifest=manifest, place=place, records=records, notices=[*notices, text])
@@ -272,10 +272,6 @@ def _previous_config(run_dir: Path) -> Config | None:
     with contextlib.suppress(ConfigError):
         return read_run_config(run_dir)
     return None
-
-
-def _format_peer_count(number: int) -> str:
-    return f"{number} peer{'s' if number != 1 else ''}"
 
 
 def _terminate_partial_line(events: Path) -> None:

@@ -24,7 +24,7 @@ from ray_gossip.events.records import Fault, Notice, Record
 from ray_gossip.gossip.auth_tokens import OPEN, Secret
 from ray_gossip.gossip.secret_file import OPTION, delete_secret_file, store_secret
 from ray_gossip.telemetry import Observer, RunLog, SilenceMonitor, Summary, SwarmState, mean_metrics
-from ray_gossip.text import shell_command
+from ray_gossip.text import format_count, shell_command
 
 _NEW_RUN = ResumePoint()
 
@@ -138,7 +138,7 @@ class Run:
                 break
             yield from self._log_and_yield(restart.notice_records())
         if num_left := self._faults.num_planned:
-            text = f"{num_left} of {len(self.config.faults.plan)} faults of faults.plan did not happen"
+            text = f"{num_left} of {format_count(len(self.config.faults.plan), 'fault')} of faults.plan did not happen"
             yield from self._log_and_yield([Notice.create(text)])
 
     def snapshot(self) -> bytes:

@@ -49,7 +49,7 @@ def check_writable(folder: Path, option: str = "--run-dir") -> None:
 
 
 @contextlib.contextmanager
-def lock_run_dir(folder: Path) -> Iterator[None]:
+def lock_run_dir(folder: Path, option: str = "--run-dir") -> Iterator[None]:
     """Locks a run folder against other drivers, and creates it if it is missing.
 
     Raises:
@@ -63,7 +63,7 @@ def lock_run_dir(folder: Path) -> Iterator[None]:
         except BlockingIOError:
             file.seek(0)
             raise ConfigError(
-                f"--run-dir {folder} is in use by {file.read().strip()}; wait until that run ends, or name another "
+                f"{option} {folder} is in use by {file.read().strip()}; wait until that run ends, or name another "
                 f"folder; if that machine is gone for good, remove {path}"
             ) from None
         except OSError:  # the file system has no locks, so the folder stays unprotected

@@ -14,6 +14,8 @@ from ray.tune import Callback
 from ray.tune.experiment import Trial
 
 from ray_gossip.errors import to_safe_line
+from ray_gossip.telemetry.status_text import LINE_WIDTH, shorten
+from ray_gossip.text import format_count
 from ray_gossip.tuning.metrics import reported_names
 from ray_gossip.tuning.settings import Objective, is_user_metric, objective_metric_name
 
@@ -61,7 +63,7 @@ class Progress(Callback):
         running = [trial for trial in trials if trial.status == Trial.RUNNING]
         ended = [trial for trial in trials if trial.is_finished()]
         parts = [f"{trial} {self._describe_progress(trial.last_result or {})}" for trial in running]
-        LOG.info("; ".join([f"{len(ended)} trial{'s' * (len(ended) != 1)} ended, {len(running)} running", *parts]))
+        LOG.info("%s", format_sweep_status(len(ended), parts))
 
     def _describe_progress(self, result: Mapping[str, Any]) -> str:
         if not result.get("local_step"):
@@ -82,6 +84,18 @@ class Progress(Callback):
             if math.isfinite(value):
                 return f"{name} {value:.4f}"
         return f"{next(iter(names))} nan"
+
+
+def format_sweep_status(num_ended: int, running: Sequence[str]) -> str:
+    """Returns the status line, with the descriptions of as many running trials as fit. The first may be shortened."""
+    counts = f"{format_count(num_ended, 'trial')} ended, {len(running)} running"
+    line = "; ".join([counts, *running[:1]])
+    for description in running[1:]:
+        longer = f"{line}; {description}"
+        if shorten(longer, LINE_WIDTH) != longer:
+            break
+        line = longer
+    return shorten(line, LINE_WIDTH)
 
 
 def format_point(point: Mapping[str, Any]) -> str:

@@ -30,6 +30,7 @@ from ray_gossip.driver.resources import num_swarms_that_fit
 from ray_gossip.errors import ConfigError, mask_text, to_safe_line
 from ray_gossip.system import storage
 from ray_gossip.system.folders import lock_run_dir
+from ray_gossip.text import format_count
 from ray_gossip.tuning.earlier import EarlierResults
 from ray_gossip.tuning.hparams import HParamsLogger, write_columns
 from ray_gossip.tuning.progress import LOG, Progress
@@ -195,12 +196,17 @@ def _describe_capacity(sweep: Sweep, points: list[Point]) -> str:
     """Returns a message that says how many trials run at the same time."""
     fit = _concurrent_trial_counts(sweep, points)
     limit = sweep.settings.tune.max_concurrent
-    span = f"{min(fit)}" if len(fit) == 1 else f"{min(fit)} to {max(fit)}"
+    most = format_count(max(fit), "trial")
+    span = most if len(fit) == 1 else f"{min(fit)} to {most}"
     turns = sweep.settings.tune.scheduler == "pbt" and min(fit) < len(points)
     return (
-        f"the cluster holds {span} trials at once"
+        f"the cluster holds {span} at once"
         + (f", tune.max_concurrent={limit}" if limit else "")
-        + (f"; the {len(points)} trials take turns of {sweep.settings.perturb_steps} steps" if turns else "")
+        + (
+            f"; the {len(points)} trials take turns of {format_count(sweep.settings.perturb_steps, 'step')}"
+            if turns
+            else ""
+        )
     )
 
 

@@ -19,6 +19,7 @@ from ray_gossip.config import Config, SwarmConfig, flags_by_key
 from ray_gossip.config.loading import EXCLUSIVE_KEYS
 from ray_gossip.errors import ConfigError
 from ray_gossip.system import storage
+from ray_gossip.text import format_count
 from ray_gossip.tuning import space as spaces
 from ray_gossip.tuning.settings import UNDECIDED, Baseline, SweepConfig
 from ray_gossip.tuning.space import MAX_POINTS, Choice, Range, Space, list_to_tuple
@@ -241,7 +242,7 @@ class Sweep:
                 break
         if errors and not found:
             raise ConfigError(f"space: none of its points is a valid config: {errors[0]}")
-        skipped = [f"space: skipping {len(errors)} invalid points: {errors[0]}"] if errors else []
+        skipped = [f"space: skipping {format_count(len(errors), 'invalid point')}: {errors[0]}"] if errors else []
         return found, [*skipped, *self._constant_key_notices(found)]
 
     def _constant_key_notices(self, found: Sequence[Point]) -> list[str]:

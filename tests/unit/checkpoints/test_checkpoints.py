@@ -218,6 +218,8 @@ def test_checkpoint_config_has_defaults_and_rejects_invalid_values():
     assert (by_steps.every_s, by_steps.every_steps, by_steps.is_enabled) == (None, 50, True)
     assert not parse({"checkpoint": {"every_s": None}}).checkpoint.is_enabled
     assert parse(parse({"checkpoint": {"every_steps": 50}}).model_dump()).checkpoint == by_steps
+    with pytest.raises(ConfigError, match="both set"):
+        parse({"checkpoint": {"every_s": 600, "every_steps": 5}})  # the default of every_s
     for wrong in ({"every_s": 5, "every_steps": 5}, {"best_by": "accuracy"}, {"keep": 0}, {"every_s": 0}):
         with pytest.raises(ConfigError, match="checkpoint"):
             parse({"checkpoint": wrong})

@@ -307,3 +307,19 @@ def test_wrapped_model_uses_plain_parameter_names_and_its_state_loads_unwrapped(
     state = state_of(LoopCheckpointState(wrapped, None))  # as versions wrote it that did not look into a wrapper
     LoopCheckpointState.from_state_dict(plain, None, state)
     assert all(torch.equal(own, other) for own, other in zip(plain.parameters(), wrapped.parameters(), strict=True))
+
+
+def test_state_that_raises_skips_checkpoint_but_user_error_propagates(tmp_path: Path) -> None:
+    def fail(error: Exception) -> dict[str, Any]:
+        raise error
+
+    saver = CheckpointSaver(str(tmp_path), every_steps=1, peer_index=0)
+    saver.after_step(1, partial(fail, NotImplementedError("no state_dict\nsecond line")))
+    saver.after_step(2, lambda: {"local_step": 2, "samples": 2})
+    saver.wait_for_write()
+    skipped, saved = saver.take_records()
+    assert (skipped.mark, skipped.cause) == (1, "could not be saved: no state_dict")
+    assert saved.mark == 2
+    assert (tmp_path / "000000002" / saved.name).is_file()
+    with pytest.raises(UserError, match="holds itself"):
+        saver.after_step(3, partial(fail, UserError("checkpoint(own=...) holds itself")))
