@@ -189,7 +189,9 @@ def describe_not_finite(name: str, counts: Tensor) -> str:
     """Returns an error message for the tensor `name`, given the result of `count_not_finite` for it."""
     rows = counts.nonzero().flatten().tolist()
     total = int(counts.sum())
-    named = ", ".join(map(str, rows[:_MAX_ROWS])) + f" and {len(rows) - _MAX_ROWS:,} more" * (len(rows) > _MAX_ROWS)
+    named = ", ".join(map(str, rows[:_MAX_ROWS]))
+    if len(rows) > _MAX_ROWS:
+        named += f" and {len(rows) - _MAX_ROWS:,} more"
     values = "1 value that is" if total == 1 else f"{total:,} values that are"
     noun = "rows" if len(rows) > 1 else "row"
     return (
