@@ -6,7 +6,7 @@ event loop stays free to answer other peers.
 
 A member that misses anything gives up and tells the others which member caused it. Those that still miss a part give up
 too, so nobody waits for a timeout. There is no commit step: a member that has already sent and received everything
-keeps the mean, although the others give up. ARCHITECTURE.md says how far that moves the swarm's mean.
+keeps the mean, although the others give up. docs/protocol.md says how far that moves the swarm's mean.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ def test_train_succeeds_on_rhel_8_kernel(tmp_path: Path) -> None:
         str(ROOT / "tests" / "job" / "old_kernel.py"),
         sys.executable,
         "-m",
-        "ray_gossip.cli.arguments",
+        "ray_gossip.cli",
     ]
     words = [*command, "train", *SHORT, "--run-dir", str(tmp_path / "run")]
     environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
