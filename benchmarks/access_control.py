@@ -132,7 +132,7 @@ def probe(
 def add_member(members: RemotePeerGroup, addresses: Sequence[str], secret: Secret) -> int:
     """Joins one more peer while the members train. Returns the local step at which it starts."""
     with start_process(Member, len(members), addresses[:1], secret) as (joining,):
-        local_step: int = train_during(members, joining, Peer.join_running, wait_s=WAIT_S)[0]
+        local_step: int = train_during(members, joining, Peer.join_running_swarm, wait_s=WAIT_S)[0]
         joining.call(Peer.close)
     return local_step
 

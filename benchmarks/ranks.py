@@ -92,10 +92,10 @@ def measure(run: Run, seconds: float) -> dict[str, float]:
 
 def kill(run: Run, rank: int) -> dict[str, Any]:
     """Kills a process of peer 1, and waits until that peer trains again."""
-    speaker = psutil.Process(run.events("PeerStarted", 1)[-1]["pid"])
-    (follower,) = (child for child in speaker.children() if "ray_gossip peer" in " ".join(child.cmdline()))
+    client = psutil.Process(run.events("PeerStarted", 1)[-1]["pid"])
+    (follower,) = (child for child in client.children() if "ray_gossip peer" in " ".join(child.cmdline()))
     killed_at = time.time()
-    (speaker, follower)[rank].kill()
+    (client, follower)[rank].kill()
     back_at = run.wait_for_steps(1, since=killed_at + 1.0)["wall_time"]
     (lost,) = run.events("PeerLost", 1, since=killed_at)
     return {

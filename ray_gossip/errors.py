@@ -20,7 +20,7 @@ class RayGossipError(Exception):
     """The base class of all exceptions that this package raises on purpose."""
 
     def __init__(self, *args: object) -> None:
-        super().__init__(*(mask_text(each) if isinstance(each, str) else each for each in args))
+        super().__init__(*(mask_secrets_for_printing(each) if isinstance(each, str) else each for each in args))
 
 
 class UserError(RayGossipError):
@@ -59,7 +59,7 @@ _MAX_LENGTH = 2000  # characters in a message, which may quote input of any leng
 
 def to_safe_line(text: str) -> str:
     """Masks secrets, escapes line breaks and other control characters, and cuts out the middle of a long text."""
-    text = mask_text(text)
+    text = mask_secrets_for_printing(text)
     if len(text) > _MAX_LENGTH:
         text = f"{text[: _MAX_LENGTH // 2]} ... {text[-_MAX_LENGTH // 2 :]}"
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
@@ -129,17 +129,17 @@ def is_secret_value(name: str, value: object) -> bool:
     return not is_token_id and text[0] + text[-1] not in ("<>", "[]")
 
 
-def mask_secrets_in(text: str, *, on_secret: Callable[[str], object] = lambda _: None) -> str:
+def mask_secret_patterns(text: str, *, on_secret: Callable[[str], object] = lambda _: None) -> str:
     """Masks the passwords of URIs, and the values in `token=...` and `'token': '...'`, also in the query of a URI."""
 
-    def mask_user_info(match: re.Match[str]) -> str:
+    def mask_uri_user_info(match: re.Match[str]) -> str:
         before, secret, at_sign = match.groups()
         if not (secret and at_sign):
             return match.group()
         on_secret(secret)
         return f"{before}{MASK}@"
 
-    text = _TOKEN_AS_USER.sub(mask_user_info, _PASSWORD.sub(mask_user_info, text))
+    text = _TOKEN_AS_USER.sub(mask_uri_user_info, _PASSWORD.sub(mask_uri_user_info, text))
     parts = []
     copied = 0
     position = 0
@@ -156,13 +156,13 @@ def mask_secrets_in(text: str, *, on_secret: Callable[[str], object] = lambda _:
 
 
 def remember_secret(secret: str) -> None:
-    """Makes `mask_text` mask this string wherever it occurs, for the rest of this process."""
+    """Makes `mask_secrets_for_printing` mask this string wherever it occurs, for the rest of this process."""
     if len(secret) >= _MIN_REMEMBERED_LENGTH:
         _remembered.add(secret)
 
 
-def mask_text(text: str) -> str:
-    """Returns a message, a URI or a command for printing: like `mask_secrets_in`, and without remembered secrets."""
+def mask_secrets_for_printing(text: str) -> str:
+    """Masks a message, a URI or a command as `mask_secret_patterns` does, and also all remembered secrets."""
     for secret in sorted(_remembered, key=len, reverse=True):
         text = text.replace(secret, MASK)
-    return mask_secrets_in(text)
+    return mask_secret_patterns(text)

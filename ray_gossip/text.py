@@ -28,10 +28,10 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
 
 def shell_command(arguments: Iterable[str]) -> str:
     """Returns a command as one printable line that gives a shell exactly these arguments."""
-    return " ".join(map(_quote, arguments))
+    return " ".join(map(_quote_for_shell, arguments))
 
 
-def _quote(argument: str) -> str:
+def _quote_for_shell(argument: str) -> str:
     if argument.isprintable():
         return shlex.quote(argument)
     # Only $'...' can spell out line breaks, escape codes and bytes that are no text.

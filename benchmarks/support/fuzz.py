@@ -12,7 +12,7 @@ from hivemind.dht.routing import DHTID
 from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils import get_dht_time
 
-from ray_gossip.hive.membership import members_key
+from ray_gossip.hive.membership import members_dht_key
 from ray_gossip.hive.rpc_endpoints import GossipAverager
 from support.target_swarm import RUN_ID
 
@@ -87,7 +87,7 @@ def find(source: random.Random) -> Any:
 
 def store(source: random.Random) -> Any:
     count = source.randrange(4)
-    key = source.choice([members_key(RUN_ID), "ray_gossip.swarm_settings", f"{RUN_ID}.indices", "another"])
+    key = source.choice([members_dht_key(RUN_ID), "ray_gossip.swarm_settings", f"{RUN_ID}.indices", "another"])
     value = source.choice(
         [contents(source, ASKING), msgpack.packb(MEMBERSHIP_RECORD | {"round": random_value(source, 1)})]
     )

@@ -100,9 +100,9 @@ class Peer:
         """Joins as one of the initial peers, and waits for the others."""
         self.engine.join(num_initial_peers=self.config.swarm.num_peers)
 
-    def join_running(self) -> int:
+    def join_running_swarm(self) -> int:
         """Joins a running swarm. Returns the local step at which this peer starts."""
-        self.local_step = self.engine.join_running()
+        self.local_step = self.engine.join_running_swarm()
         return self.local_step
 
     def compute(self) -> None:
@@ -174,7 +174,7 @@ class FlatPeer(ReusablePeer):
         self.model = FlatModel(size)
         self.connect(config, run_id, self.model, size)
         if is_running:
-            self.join_running()
+            self.join_running_swarm()
         else:
             self.join()
 

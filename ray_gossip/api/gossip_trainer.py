@@ -26,7 +26,7 @@ from ray_gossip.config.masking import remember_secrets
 from ray_gossip.errors import ConfigError, ResourceError
 from ray_gossip.system.interrupts import exit_on_sigterm
 from ray_gossip.system.screen import failsafe_stream
-from ray_gossip.system.storage import is_persistent_after_job, is_uri
+from ray_gossip.system.storage import is_uri, survives_ray_job
 
 if TYPE_CHECKING:
     from ray_gossip.tuning.trial import WithinTrial
@@ -61,7 +61,7 @@ class Result:
     error: None = None  # as in Ray's results; `fit` raises instead
 
 
-def _is_function(value: object) -> bool:
+def _is_callable_but_not_module(value: object) -> bool:
     """Returns whether `value` is a callable other than a torch module, without importing torch."""
     classes = {f"{base.__module__}.{base.__qualname__}" for base in type(value).__mro__}
     return callable(value) and "torch.nn.modules.module.Module" not in classes
@@ -131,11 +131,11 @@ class GossipTrainer:
             raise ConfigError("train_loop_config is for a train_loop_per_worker, but none was given")
         if loop is not None:
             argument = values["train"]["loop_args"] if train_loop_config is None else train_loop_config
-            values["train"] |= _loop_config_values(loop, argument, others={"model": model, "data": data})
+            values["train"] |= _train_keys_for_loop(loop, argument, others={"model": model, "data": data})
         swarm = {"num_peers": num_peers, "cpus_per_peer": cpus_per_peer, "gpus_per_peer": gpus_per_peer}
         values["swarm"] |= {key: value for key, value in swarm.items() if value is not None}
         for section, given in (("model", model), ("data", data)):
-            if given is not None and not isinstance(given, str) and not _is_function(given):
+            if given is not None and not isinstance(given, str) and not _is_callable_but_not_module(given):
                 raise ConfigError(
                     f"{section} is a {type(given).__name__}: give a function that builds it, such as "
                     f"{section}=lambda: ..., because each peer builds its own"
@@ -167,11 +167,11 @@ class GossipTrainer:
             KeyboardInterrupt, SystemExit: after a graceful stop by Ctrl-C or SIGTERM.
         """
         from ray_gossip.api import launch
-        from ray_gossip.driver.cluster import connected_address
+        from ray_gossip.driver.cluster import connected_cluster_address
         from ray_gossip.driver.resume import PYTHON
 
         trial = _current_trial(resume=self._resume)
-        address = connected_address() or os.environ.get("RAY_ADDRESS")
+        address = connected_cluster_address() or os.environ.get("RAY_ADDRESS")
         with contextlib.ExitStack() as stack:
             stack.enter_context(exit_on_sigterm(within_s=self.config.swarm.stop_s + 4.0))
             if self._has_scaling_config:
@@ -181,7 +181,7 @@ class GossipTrainer:
                 run_dir: Path | None = trial.run_dir
             else:
                 run_dir = self._resolve_run_dir(launch.new_run_id())
-            if trial is None and not is_persistent_after_job(run_dir):
+            if trial is None and not survives_ray_job(run_dir):
                 stream.write("the results are in this job's working directory, which Ray deletes: give run_dir\n")
             summary = launch.train(
                 self.config,
@@ -229,9 +229,9 @@ def _current_trial(*, resume: bool) -> WithinTrial | None:
     return current_trial(resume=resume)
 
 
-def _loop_config_values(loop: Factory, argument: Any, *, others: Mapping[str, Any]) -> dict[str, Any]:
+def _train_keys_for_loop(loop: Factory, argument: Any, *, others: Mapping[str, Any]) -> dict[str, Any]:
     """Checks a loop and returns its keys for the `train` section. They include its argument if that is plain data."""
-    if not _is_function(loop):
+    if not _is_callable_but_not_module(loop):
         raise ConfigError(f"train_loop_per_worker is a {type(loop).__name__}, not a function that trains")
     for name, given in others.items():
         if given is not None:

@@ -10,11 +10,11 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
-from ray_gossip.checkpoints.best import check_best_by, conventional_objective
+from ray_gossip.checkpoints.best import check_best_by, objective_with_usual_direction
 from ray_gossip.config import Config, check_no_masked_secrets
 from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.driver import preflight
-from ray_gossip.driver.preflight import raise_on_error
+from ray_gossip.driver.preflight import raise_first_fatal_finding
 from ray_gossip.driver.resume import (
     COMMAND_LINE,
     OptionNames,
@@ -29,7 +29,7 @@ from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.system.interrupts import raise_missed_interrupt
 from ray_gossip.system.storage import is_uri
 from ray_gossip.telemetry import Summary
-from ray_gossip.telemetry.console import ProgressView, open_view
+from ray_gossip.telemetry.console import ProgressView, open_progress_view
 from ray_gossip.telemetry.status_text import print_summary
 from ray_gossip.text import format_count
 from ray_gossip.tuning.sweep import REPORT_FILES, SWEEP_FILE, Sweep
@@ -91,8 +91,8 @@ def train(
         return summary
     check_no_masked_secrets(config)
     check_best_by(config)
-    raise_on_error(preflight.check_run_dir(run_dir, resume=resume, terms=terms))
-    raise_on_error(preflight.check_configs([config], address=address, factories=factories))
+    raise_first_fatal_finding(preflight.check_run_dir(run_dir, resume=resume, terms=terms))
+    raise_first_fatal_finding(preflight.check_configs([config], address=address, factories=factories))
     if resume and (run_dir / "events.jsonl").exists():
         stream.write(f"resuming the run in {run_dir}: checking its latest checkpoint\n")
         stream.flush()
@@ -102,8 +102,8 @@ def train(
     run: Run | None = None
     with nullcontext() if monitor is None else monitor(run_dir):
         try:
-            with open_view(stream) as view, connect_or_start_ray(address), ExitStack() as stack:
-                raise_on_error(preflight.check_capacity([config.swarm]))
+            with open_progress_view(stream) as view, connect_or_start_ray(address), ExitStack() as stack:
+                raise_first_fatal_finding(preflight.check_cluster_capacity([config.swarm]))
                 group = trial.placement_group(config.swarm) if trial is not None else None
                 stack.enter_context(lock_run_dir(run_dir, terms.run_dir))
                 checkpoints, start = _prepare_checkpoints(
@@ -136,7 +136,7 @@ def _prepare_checkpoints(
     """Returns where the run saves checkpoints, or None if it saves none, and what it starts from."""
     shared = shared_checkpoint_place(config, run_dir)
     root = checkpoint_place(config, run_dir) if shared is None else shared.root
-    warnings = [] if root is None else raise_on_error(preflight.check_checkpoint_place(config, root))
+    warnings = [] if root is None else raise_first_fatal_finding(preflight.check_checkpoint_place(config, root))
     trial_path = trial.stored_path if trial is not None and trial.run_dir == run_dir else None
     try:
         place, start = prepare_starting_point(
@@ -160,7 +160,7 @@ def _run_to_end(run: Run, view: ProgressView, trial: WithinTrial | None, duratio
             show()
             if trial is not None:
                 trial.report_if_new_metrics(run.state)
-            if duration_s is not None and _is_time_up(run, duration_s):
+            if duration_s is not None and _should_end_timed_run(run, duration_s):
                 verb = "is" if duration_s == 60 else "are"
                 run.stop(f"{format_count(duration_s / 60, 'minute')} {verb} over: stopping the peers", show=show)
                 assert run.summary is not None
@@ -172,7 +172,7 @@ def _run_to_end(run: Run, view: ProgressView, trial: WithinTrial | None, duratio
         raise
 
 
-def _is_time_up(run: Run, duration_s: float) -> bool:
+def _should_end_timed_run(run: Run, duration_s: float) -> bool:
     first_step_time = run.state.first_step_time
     left_s = math.inf if first_step_time is None else first_step_time + duration_s - time.time()
     return left_s <= 0 and (run.stop_faults() or left_s < -_RECOVERY_TIMEOUT_S)
@@ -194,19 +194,23 @@ def tune(sweep: Sweep, *, address: str | None, place: str | None, resume: bool, 
         KeyboardInterrupt: after a graceful stop. The sweep can be resumed.
     """
     place = place or f"runs/sweep-{new_run_id()}"
-    raise_on_error(preflight.check_sweep_dir(place, resume=resume, sweep_file=SWEEP_FILE, report_files=REPORT_FILES))
+    raise_first_fatal_finding(
+        preflight.check_sweep_dir(place, resume=resume, sweep_file=SWEEP_FILE, report_files=REPORT_FILES)
+    )
     if not is_uri(place):
         place = str(Path(place).absolute())
     sweep.check_no_masked_secrets()
     points, notices = sweep.sample_points()
     for objective in sweep.settings.tune.objectives:
-        if (usual := conventional_objective(objective)) != objective:
+        if (usual := objective_with_usual_direction(objective)) != objective:
             notices.append(f"tune.objectives={objective}: did you mean {usual}?")
     configs = sweep.configs_to_validate(points)
     if not resume:  # the config of a sweep that has begun cannot be corrected
         for config in configs:
             check_best_by(config)
-    raise_on_error(preflight.check_configs(configs, address=address, swarms=sweep.distinct_swarm_configs(points)))
+    raise_first_fatal_finding(
+        preflight.check_configs(configs, address=address, swarms=sweep.distinct_swarm_configs(points))
+    )
     from ray_gossip.tuning.session import run_sweep  # imports Ray, so it comes after the checks that do not need it
 
     return run_sweep(sweep, points, notices, address=address, place=place, resume=resume, stream=stream)

@@ -26,7 +26,7 @@ def check_best_by(config: Config) -> None:
         raise ConfigError(f"checkpoint.best_by={best_by}: there is no metric {name}; name one of {', '.join(known)}")
 
 
-def conventional_objective(objective: str) -> str:
+def objective_with_usual_direction(objective: str) -> str:
     """Returns max:NAME or min:NAME in the direction that NAME suggests. Returns `objective` if it suggests none."""
     name = objective.partition(":")[2]
     words = re.findall(r"[a-z0-9]+", name.lower())
@@ -44,7 +44,9 @@ def best_checkpoint_candidates(best_by: str, manifests: Sequence[Manifest]) -> l
     scored = [manifest for manifest in manifests if name in manifest.metrics]
     if not scored:
         return list(manifests)
-    choices = [max if objective.startswith("max:") else min for objective in {best_by, conventional_objective(best_by)}]
+    choices = [
+        max if objective.startswith("max:") else min for objective in {best_by, objective_with_usual_direction(best_by)}
+    ]
     return [choose(scored, key=lambda manifest: manifest.metrics[name]) for choose in choices]
 
 
@@ -52,7 +54,7 @@ def describe_ambiguous_best(best_by: str, measured: Mapping[str, float], kept: S
     """Returns why more than one checkpoint is kept as the best, or "" if the best is known."""
     name = best_by.partition(":")[2]
     if any(name in manifest.metrics for manifest in kept):
-        usual = conventional_objective(best_by)
+        usual = objective_with_usual_direction(best_by)
         return f"did you mean {usual}? The best checkpoint by each is kept" if usual != best_by else ""
     if name in measured:
         return f"{name} is {measured[name]}; all checkpoints are kept until it is finite"

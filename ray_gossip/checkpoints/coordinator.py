@@ -13,14 +13,14 @@ from ray_gossip.checkpoints.manifest import (
     BUSY,
     Manifest,
     PeerFile,
-    assign_files,
+    assign_files_to_peers,
     checkpoint_folder,
     list_manifests,
     prune_checkpoints,
     save_manifest,
 )
 from ray_gossip.config import Config, mask_secrets
-from ray_gossip.errors import mask_text
+from ray_gossip.errors import mask_secrets_for_printing
 from ray_gossip.events.records import Notice, PeerLeft, PeerLost, PeerStarted, Progress, Record, Saved
 from ray_gossip.system import storage
 from ray_gossip.text import format_count
@@ -86,7 +86,7 @@ class CheckpointCoordinator:
             int, set[int]
         ] = {}  # by step up to the resumed one: peers that saved for it again
         if manifest is not None:
-            assignments = assign_files(manifest, num_peers=self._num_peers)
+            assignments = assign_files_to_peers(manifest, num_peers=self._num_peers)
             # This includes peers that start later.
             self._samples = {index: assignment.samples for index, assignment in enumerate(assignments)}
             self._requested_step = self.latest_step = self._resumed_step = manifest.mark
@@ -189,7 +189,7 @@ class CheckpointCoordinator:
             before = f" (and {len(earlier)} before it {verb} incomplete too)" if earlier else ""
             peers = format_count(len(self._expected_peers(last)), "peer")
             reason = f"{len(self._pending[last])} of {peers} have saved{before}"
-            yield self._incomplete_notice(last, reason, continues=False)
+            yield self._incomplete_checkpoint_notice(last, reason, continues=False)
         self._pending.clear()
 
     def _expected_peers(self, step: int) -> list[int]:
@@ -209,10 +209,10 @@ class CheckpointCoordinator:
                 failed = []  # a diverged peer would be restored from another anyway, so it counts as lost
             notices: list[Notice] = []
             if failed:  # without this live peer, the checkpoint would miss its samples
-                notices = self._failure_notices(step, failed[0].cause)
+                notices = self._notices_for_failed_checkpoint(step, failed[0].cause)
                 self._remove_checkpoint(step)  # repeated failures would otherwise fill the disk
             elif succeeded and step > self.latest_step:
-                notices = self._commit(step, succeeded)
+                notices = self._commit_checkpoint(step, succeeded)
             del self._pending[step]  # only after the commit, which Ctrl-C may interrupt
             yield from notices
 
@@ -227,11 +227,11 @@ class CheckpointCoordinator:
         with contextlib.suppress(OSError):  # a file that is being written is removed when its peer reports it
             storage.remove_folder(checkpoint_folder(self.place, step))
 
-    def _failure_notices(self, step: int, reason: str) -> list[Notice]:
+    def _notices_for_failed_checkpoint(self, step: int, reason: str) -> list[Notice]:
         if reason == BUSY and self._should_suppress_notice(reason):
             self._num_unreported += 1
             return []
-        return [self._incomplete_notice(step, reason)]
+        return [self._incomplete_checkpoint_notice(step, reason)]
 
     def _should_suppress_notice(self, reason: str) -> bool:
         """Returns whether this reason was reported within the last hour. If not, records it as reported now."""
@@ -250,21 +250,21 @@ class CheckpointCoordinator:
         if never:
             self._has_reported_mismatch = True
             reason = f"peer {never[0]} has never saved: does its loop call peer.checkpoint?"
-            yield self._incomplete_notice(step, reason)
+            yield self._incomplete_checkpoint_notice(step, reason)
         elif all(self._last_periodic_steps[index] > step for index in missing):
             self._has_reported_mismatch = True
             reason = f"peer {missing[0]} saves at other local steps"
             fix = "call peer.checkpoint after each step, or set checkpoint.every_s"
-            yield self._incomplete_notice(step, f"{reason}: {fix}")
+            yield self._incomplete_checkpoint_notice(step, f"{reason}: {fix}")
 
-    def _incomplete_notice(self, step: int, reason: str, *, continues: bool = True) -> Notice:
+    def _incomplete_checkpoint_notice(self, step: int, reason: str, *, continues: bool = True) -> Notice:
         before = (
             f"the latest complete one is {self.latest_step}" if self.latest_step >= 0 else "there is no earlier one"
         )
         then = "; training goes on" if continues else ""
         return Notice.create(f"checkpoint {step} is incomplete and does not count: {reason}; {before}{then}")
 
-    def _commit(self, step: int, saved: list[Saved]) -> list[Notice]:
+    def _commit_checkpoint(self, step: int, saved: list[Saved]) -> list[Notice]:
         indices = {each.peer_index for each in saved}
         manifest = Manifest(
             mark=step,
@@ -282,17 +282,20 @@ class CheckpointCoordinator:
                 self._remove_checkpoint(step)
                 if self._should_suppress_notice("unshared folder"):
                     return []
-                reason = (
-                    f"the file of peer {lost[0]} is not in {mask_text(self.place)}, because its node does not share it"
-                )
-                return [self._incomplete_notice(step, f"{reason}: set checkpoint.place")]
+                place = mask_secrets_for_printing(self.place)
+                reason = f"the file of peer {lost[0]} is not in {place}, because its node does not share it"
+                return [self._incomplete_checkpoint_notice(step, f"{reason}: set checkpoint.place")]
             save_manifest(self.place, manifest)
             self.latest_step = step
-            return self._prune(step)
+            return self._prune_replaced_checkpoints(step)
         except OSError as error:
-            return [Notice.create(f"checkpoint {step}: {mask_text(error.strerror or str(error))}; training goes on")]
+            return [
+                Notice.create(
+                    f"checkpoint {step}: {mask_secrets_for_printing(error.strerror or str(error))}; training goes on"
+                )
+            ]
 
-    def _prune(self, new_step: int) -> list[Notice]:
+    def _prune_replaced_checkpoints(self, new_step: int) -> list[Notice]:
         """Removes the checkpoints that a new one replaces. Returns a notice if it is unclear which is the best."""
         best_by = self._settings.best_by
         best = None if best_by is None else partial(best_checkpoint_candidates, best_by)

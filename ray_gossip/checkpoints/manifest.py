@@ -129,7 +129,7 @@ def _read_manifest(place: str, step: int) -> Manifest:
     return manifest
 
 
-def describe_damage(place: str, manifest: Manifest) -> str:
+def describe_checkpoint_damage(place: str, manifest: Manifest) -> str:
     """Reads all files of a checkpoint and describes the first damage. Returns "" if they are intact."""
     for peer in manifest.peers:
         try:
@@ -168,7 +168,7 @@ def latest_intact_manifest(
         elif other := {key for key in _MODEL_KEYS if manifest.model.get(key) != model.get(key)}:
             values = ", ".join(f"model.{key}={manifest.model.get(key)}" for key in sorted(other))
             notices.append(f"skipping checkpoint {manifest.mark}: it was saved from a different model: {values}")
-        elif damage := describe_damage(place, manifest):
+        elif damage := describe_checkpoint_damage(place, manifest):
             notices.append(f"skipping checkpoint {manifest.mark}: {damage}")
         else:
             return manifest
@@ -215,7 +215,7 @@ class FileAssignment:
     sampler_files: tuple[str, ...]  # the files whose sampler positions it takes over
 
 
-def assign_files(manifest: Manifest, *, num_peers: int) -> list[FileAssignment]:
+def assign_files_to_peers(manifest: Manifest, *, num_peers: int) -> list[FileAssignment]:
     """Assigns the files of a checkpoint to any number of peers, so that each sample seen is counted once."""
     files = {peer.peer_index: peer for peer in manifest.peers}
     samples = [0] * num_peers

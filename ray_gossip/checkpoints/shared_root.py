@@ -41,7 +41,7 @@ class SharedCheckpointRoot:
         self.root = place if storage.is_uri(place) else str(Path(place).absolute())
         self._run_dir = run_dir
         if identity is None:
-            identity = str(run_dir.resolve() if storage.is_persistent_after_job(run_dir) else run_dir)
+            identity = str(run_dir.resolve() if storage.survives_ray_job(run_dir) else run_dir)
         name = re.sub(r"[^\w.-]", "_", Path(identity).name, flags=re.ASCII)[:_MAX_NAME_LENGTH]
         self._prefix = f"{name}-{hashlib.blake2b(os.fsencode(identity), digest_size=6).hexdigest()}-"
 
@@ -63,7 +63,7 @@ class SharedCheckpointRoot:
                 return folder, run_ids
         return None
 
-    def is_folder_of_same_run_dir(self, folder: str) -> bool:
+    def belongs_to_same_run_dir(self, folder: str) -> bool:
         """Returns whether a run with the path of this one has written `folder`."""
         return storage.basename(folder).startswith(self._prefix)
 
@@ -74,7 +74,7 @@ class SharedCheckpointRoot:
         name = next(reversed(record or {}), "")
         if not name.startswith(self._prefix):
             name = self._prefix + run_id
-        if record is None and self._has_events:  # of version 0.1
+        if record is None and self._has_events_file:  # of version 0.1
             for recognized in run_ids:
                 storage.write(storage.join_path(self.root, recognized), _OWNER, self._prefix.encode())
         run_ids.setdefault(name, []).append(run_id)
@@ -82,11 +82,11 @@ class SharedCheckpointRoot:
         return storage.join_path(self.root, name)
 
     @property
-    def _has_events(self) -> bool:
+    def _has_events_file(self) -> bool:
         return (self._run_dir / "events.jsonl").exists()
 
     def _read_recorded_run_ids(self) -> RunIds | None:
-        if self._has_events:  # otherwise the record is left from a run that is gone
+        if self._has_events_file:  # otherwise the record is left from a run that is gone
             with contextlib.suppress(FileNotFoundError, ValueError):
                 return TypeAdapter(RunIds).validate_json((self._run_dir / _RECORD).read_bytes())
         return None
@@ -95,8 +95,8 @@ class SharedCheckpointRoot:
         record = self._read_recorded_run_ids()
         if record is not None:
             return record
-        if self._has_events:
-            digests = self._saved_digests()
+        if self._has_events_file:
+            digests = self._logged_file_names_and_digests()
             return self._find_run_ids(storage.list_folders(self.root), digests=digests) if digests else {}
         names = [name for name in storage.list_folders(self.root) if name.startswith(self._prefix)]
         return self._find_run_ids(names) or self._find_run_ids(self._unclaimed_legacy_folder())
@@ -122,7 +122,7 @@ class SharedCheckpointRoot:
             run_ids[name] = [*run_ids.pop(name, []), run_id]
         return run_ids
 
-    def _saved_digests(self) -> set[str]:
+    def _logged_file_names_and_digests(self) -> set[str]:
         """Returns the name and the digest of each file that the run's peers have saved."""
         digests = set()
         with (self._run_dir / "events.jsonl").open("rb") as events:

@@ -61,7 +61,7 @@ class CheckpointWriter:
         hashing: _HashingFile | None = None
         has_diverged = False
         try:
-            if has_diverged := _has_diverged(state):
+            if has_diverged := _has_non_finite_parameters(state):
                 raise SwarmError(f"the parameters of peer {self._peer_index} are not finite")
             with storage.open_atomic(checkpoint_folder(self._place, step), self._name) as file:
                 hashing = _HashingFile(file)
@@ -109,7 +109,7 @@ def load_peer_file(place: str, step: int, name: str, *, only: str | None = None)
     return state
 
 
-def _has_diverged(state: Mapping[str, Any]) -> bool:
+def _has_non_finite_parameters(state: Mapping[str, Any]) -> bool:
     """Checks for non-finite parameters, which no round or progress report may have detected yet."""
     names = {*state.get("averaged", ())}
     return not all(value.isfinite().all() for name, value in state.get("model", {}).items() if name in names)

@@ -163,9 +163,9 @@ def _add_train_commands(subparsers: _Subparsers) -> None:
         _add_json_option(parser, "summary.json")
         parser.add_argument("--tensorboard", action="store_true", help="start TensorBoard and print its address")
     text = f"faults per hour in the swarm, 0 for none (default: the config's faults, else {commands.FAULTS_PER_HOUR:g})"
-    chaos.add_argument("--rate", type=_parse_non_negative, metavar="N", help=text)
+    chaos.add_argument("--rate", type=_parse_non_negative_number, metavar="N", help=text)
     text = "how long to train; overrides train.local_steps (default: 10)"
-    chaos.add_argument("--minutes", type=_parse_positive, default=10.0, metavar="M", help=text)
+    chaos.add_argument("--minutes", type=_parse_positive_number, default=10.0, metavar="M", help=text)
 
 
 def _add_tune_command(subparsers: _Subparsers) -> None:
@@ -221,7 +221,7 @@ def _add_plan_command(subparsers: _Subparsers) -> None:
         ("--bandwidth", commands.MBIT_PER_S, "MBIT_PER_S", "bandwidth of each peer's link"),
         ("--mtbf", commands.MTBF_HOURS, "HOURS", "mean time between failures of one peer"),
     ):
-        parser.add_argument(option, type=_parse_positive, metavar=unit, help=f"{text} (default: {default:g})")
+        parser.add_argument(option, type=_parse_positive_number, metavar=unit, help=f"{text} (default: {default:g})")
     text = "peers on each node, for gossip.schedule=local (default: 8)"
     parser.add_argument("--peers-per-node", type=_parse_count, default=8, metavar="N", help=text)
     parser.add_argument("--plot", type=Path, metavar="FILE", help="save a plot as .png or .svg")
@@ -379,7 +379,7 @@ def _parse_folder(text: str) -> Path:
     return Path(text)
 
 
-def _parse_non_negative(text: str) -> float:
+def _parse_non_negative_number(text: str) -> float:
     try:
         value = float(text)
     except ValueError:
@@ -389,8 +389,8 @@ def _parse_non_negative(text: str) -> float:
     return value
 
 
-def _parse_positive(text: str) -> float:
-    if not _MIN_NUMBER <= (value := _parse_non_negative(text)) <= _MAX_NUMBER:
+def _parse_positive_number(text: str) -> float:
+    if not _MIN_NUMBER <= (value := _parse_non_negative_number(text)) <= _MAX_NUMBER:
         raise argparse.ArgumentTypeError(f"expected a number from {_MIN_NUMBER:g} to {_MAX_NUMBER:g}, got {text}")
     return value
 

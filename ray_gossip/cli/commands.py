@@ -24,7 +24,7 @@ from ray_gossip.errors import ConfigError
 from ray_gossip.system.environment import RAY, TUNE, set_default_env_vars
 from ray_gossip.system.interrupts import GracefulStop
 from ray_gossip.system.screen import failsafe_stream
-from ray_gossip.system.storage import is_persistent_after_job, is_uri, write_atomically
+from ray_gossip.system.storage import is_uri, survives_ray_job, write_atomically
 from ray_gossip.text import format_count, shell_command
 
 FAULTS_PER_HOUR = 125.0  # the default of `chaos`, and the rate at which fault injection was benchmarked
@@ -54,7 +54,7 @@ def handle_chaos(options: Namespace, stop: GracefulStop) -> int:
 def _run_training(config: Config, options: Namespace, stop: GracefulStop, *, duration_s: float | None = None) -> int:
     if options.resume and options.run_dir is None:
         raise ConfigError("--resume needs --run-dir: name the folder of the run to resume or start")
-    _check_run_dir_outlives_job(options.run_dir)
+    _check_run_dir_outlives_ray_job(options.run_dir)
     stop.exit_timeout_s = config.swarm.stop_s + 4.0  # Ray itself takes 1 to 2 s
     set_default_env_vars(RAY)
     from ray_gossip.api import launch
@@ -70,7 +70,7 @@ def _run_training(config: Config, options: Namespace, stop: GracefulStop, *, dur
         stream=stream,
         monitor=partial(serve_tensorboard, stream=stream) if options.tensorboard else None,
     )
-    _print_json(options, summary)
+    _print_json_if_requested(options, summary)
     return 0
 
 
@@ -80,9 +80,9 @@ def handle_tune(options: Namespace, stop: GracefulStop) -> int:
     file, overrides = split_config_arguments(options.config)
     _extend_module_path(file)
     place: str | None = options.run_dir
-    _check_run_dir_outlives_job(place)
+    _check_run_dir_outlives_ray_job(place)
     # A job that is retried repeats its command, so --resume with a config also starts a sweep.
-    resume = options.resume and not (options.config and place is not None and sweeps.has_no_sweep(place))
+    resume = options.resume and not (options.config and place is not None and sweeps.is_certainly_without_sweep(place))
     sweep = sweeps.load_saved_sweep(place) if resume else None
     if sweep is None or options.config:
         requested = sweeps.load(file, overrides)
@@ -96,7 +96,7 @@ def handle_tune(options: Namespace, stop: GracefulStop) -> int:
     from ray_gossip.api import launch
 
     report = launch.tune(sweep, address=_ray_address(), place=place, resume=resume, stream=_progress_stream(options))
-    _print_json(options, report)
+    _print_json_if_requested(options, report)
     return 0 if report["best"] is not None else 1
 
 
@@ -107,7 +107,7 @@ def handle_doctor(options: Namespace, stop: GracefulStop) -> int:
     from ray_gossip.cli.doctor import diagnose
 
     result = diagnose(config, address=_ray_address(), run_dir=options.run_dir, stream=_progress_stream(options))
-    _print_json(options, result)
+    _print_json_if_requested(options, result)
     return int(result["exit_code"])
 
 
@@ -157,7 +157,7 @@ def handle_submit(options: Namespace, _: GracefulStop) -> int:
         raise ConfigError(f"{file} is not in this folder, which is all that the job gets: copy it, or change folders")
     if file is not None and file.parts[:1] == ("runs",):
         raise ConfigError(f"{file}: the job gets this folder without runs/: copy the config to another place")
-    is_sweep = not {"space", "tune"}.isdisjoint(configs.load_tree(file, overrides))
+    is_sweep = not {"space", "tune"}.isdisjoint(configs.load_unvalidated_tree(file, overrides))
     _extend_module_path(file)
     if is_sweep:
         sweep = sweeps.load(file, overrides)
@@ -167,7 +167,9 @@ def handle_submit(options: Namespace, _: GracefulStop) -> int:
         config = _load_config(options.config)
     from ray_gossip.driver import preflight
 
-    preflight.raise_on_error(preflight.check_user_source(config))  # the job runs the other checks on the cluster
+    preflight.raise_first_fatal_finding(
+        preflight.check_user_source(config)
+    )  # the job runs the other checks on the cluster
     from ray_gossip.cli import submission
 
     arguments = ["tune" if is_sweep else "train", *options.config, "--run-dir", options.run_dir]
@@ -199,7 +201,7 @@ def handle_peer(options: Namespace, stop: GracefulStop) -> int:
         stream=_progress_stream(options),
         join_command=shell_command(["ray-gossip", "peer", *map(configs.mask_override, arguments), "--initial_peer"]),
     )
-    _print_json(options, summary)
+    _print_json_if_requested(options, summary)
     return 0
 
 
@@ -311,8 +313,8 @@ def _extend_module_path(file: Path | None) -> None:
         sys.path.append(config_dir)
 
 
-def _check_run_dir_outlives_job(place: str | Path | None) -> None:
-    if not is_persistent_after_job(place):
+def _check_run_dir_outlives_ray_job(place: str | Path | None) -> None:
+    if not survives_ray_job(place):
         raise ConfigError("Ray deletes a job's working directory: name a folder that stays, as an absolute --run-dir")
 
 
@@ -326,6 +328,6 @@ def _progress_stream(options: Namespace) -> TextIO:
     return failsafe_stream(sys.stderr if options.json else sys.stdout)
 
 
-def _print_json(options: Namespace, result: Mapping[str, Any]) -> None:
+def _print_json_if_requested(options: Namespace, result: Mapping[str, Any]) -> None:
     if options.json:
         print(json.dumps(result), file=failsafe_stream(sys.stdout), flush=True)

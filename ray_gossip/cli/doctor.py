@@ -50,7 +50,7 @@ def diagnose(config: Config, *, address: str | None, run_dir: Path, stream: Text
     Raises:
         UserError: the cluster cannot be reached.
     """
-    preflight.raise_on_error(preflight.check_address(address))
+    preflight.raise_first_fatal_finding(preflight.check_ray_address(address))
     findings = [
         *preflight.check_gossip_settings(config),
         *preflight.findings_from_check("config", check_best_by, config),
@@ -59,7 +59,7 @@ def diagnose(config: Config, *, address: str | None, run_dir: Path, stream: Text
         *preflight.findings_from_check("here", _require_secret, config),
     ]
     with connect_or_start_ray(address):
-        findings += preflight.check_capacity([config.swarm])
+        findings += preflight.check_cluster_capacity([config.swarm])
         findings += _check_checkpoints(config, run_dir)
         nodes = examine_nodes(config, check=_problems_on_this_node)
     findings = _merge_findings([*findings, *check_nodes(config, nodes)], num_nodes=len(nodes))
@@ -83,18 +83,18 @@ def check_nodes(config: Config, nodes: Mapping[str, NodeReport]) -> Iterator[Fin
         if node.listen_error:
             fix = "install hivemind for this machine's architecture, in a folder from which programs may be executed"
             yield Finding(name, node.listen_error, fix)
-        yield from _check_reachable(name, nodes, ports=swarm.port_range)
-        yield from _check_clock(name, node.clock_offset_s)
+        yield from _check_node_reachable(name, nodes, ports=swarm.port_range)
+        yield from _check_clock_offset(name, node.clock_offset_s)
         if node.facts is not None:
             yield from _check_software(name, node.facts, driver_versions, num_gpus=int(node.resources["GPU"]))
             num_peers = int(min(max_peers, num_peers_that_fit(peer_bundle(swarm), node.resources)))
             yield from _check_resource_limits(name, node.facts, config, num_peers=num_peers)
             if num_peers:
-                yield from preflight.check_bfloat16(name, config, node.facts.gpus_without_bfloat16)
+                yield from preflight.check_gpus_support_bfloat16(name, config, node.facts.gpus_without_bfloat16)
 
 
 def _problems_on_this_node(config: Config) -> list[str]:
-    return [finding.problem for finding in preflight.check_node(config)]
+    return [finding.problem for finding in preflight.check_node_has_files_and_modules(config)]
 
 
 def _require_secret(config: Config) -> None:
@@ -119,7 +119,9 @@ def _check_checkpoints(config: Config, run_dir: Path) -> Iterator[Finding]:
         yield from preflight.check_checkpoint_place(config, place)
 
 
-def _check_reachable(name: str, nodes: Mapping[str, NodeReport], *, ports: tuple[int, int] | None) -> Iterator[Finding]:
+def _check_node_reachable(
+    name: str, nodes: Mapping[str, NodeReport], *, ports: tuple[int, int] | None
+) -> Iterator[Finding]:
     errors = {other: error for other, node in nodes.items() if (error := (node.dial_errors or {}).get(name))}
     address = nodes[name].address
     if not errors or address is None:
@@ -135,7 +137,7 @@ def _check_reachable(name: str, nodes: Mapping[str, NodeReport], *, ports: tuple
     yield Finding(name, f"unreachable at {host} port {port} from {', '.join(sorted(errors))} ({reasons})", fix)
 
 
-def _check_clock(name: str, offset_s: float) -> Iterator[Finding]:
+def _check_clock_offset(name: str, offset_s: float) -> Iterator[Finding]:
     if abs(offset_s) > _MAX_CLOCK_OFFSET_S / 2:
         problem = (
             f"its clock is {abs(offset_s):.1f} s {'ahead of' if offset_s > 0 else 'behind'} this machine's, and peers "

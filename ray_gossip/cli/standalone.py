@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 from ray_gossip.api.launch import new_run_id
 from ray_gossip.config import Config
 from ray_gossip.config.faults import FaultsConfig
-from ray_gossip.driver.preflight import check_standalone_peer, raise_on_error
+from ray_gossip.driver.preflight import check_standalone_peer, raise_first_fatal_finding
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError, to_safe_line
 from ray_gossip.events.records import PeerFinished, PeerLeft, PeerStarted, Record
 from ray_gossip.gossip.auth_tokens import OPEN, Secret
@@ -24,7 +24,7 @@ from ray_gossip.gossip.secret_file import OPTION, secret_for_swarm, store_secret
 from ray_gossip.system.addresses import check_address_free, check_identity_file, check_multiaddr
 from ray_gossip.system.linux import machine_id
 from ray_gossip.telemetry import Observer, RunLog
-from ray_gossip.telemetry.console import open_view
+from ray_gossip.telemetry.console import open_progress_view
 from ray_gossip.telemetry.status_text import print_summary
 from ray_gossip.text import shell_command
 
@@ -67,7 +67,7 @@ def run_peer(
     config = single_peer_config(config)
     _check_options(config, host_maddrs, announce_maddrs, initial_peers, identity_path)
     secret = secret_for_swarm(config.swarm, secret_file, initial_peers=initial_peers)
-    raise_on_error(check_standalone_peer(config, run_dir or Path("runs") / new_run_id()))
+    raise_first_fatal_finding(check_standalone_peer(config, run_dir or Path("runs") / new_run_id()))
 
     import torch  # only after the checks that need no heavy library
 
@@ -95,7 +95,7 @@ def run_peer(
         hint = f"other users and machines also need {OPTION} with a copy of {secret_file}" if secret_file else ""
         _print_addresses(worker, join_command, stream, hint=OPEN if secret is None else hint)
         with (
-            open_view(stream) as view,
+            open_progress_view(stream) as view,
             RunLog(run_dir, observer, run_id=run_id, started_at=started_at) as log,
             _run_heartbeat_thread(log),
         ):

@@ -17,7 +17,12 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from ray_gossip.checkpoints.manifest import checkpoint_steps, describe_damage, latest_committed_step, list_manifests
+from ray_gossip.checkpoints.manifest import (
+    checkpoint_steps,
+    describe_checkpoint_damage,
+    latest_committed_step,
+    list_manifests,
+)
 from ray_gossip.driver.resume import checkpoint_place
 from ray_gossip.errors import MASK, ConfigError, UserError, to_safe_line
 from ray_gossip.events.causes import has_expected_cause
@@ -77,7 +82,7 @@ def show_status(run_dir: Path, stream: TextIO, *, watch: bool = False) -> int:
 
 def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
     """Prints a line for each checkpoint, latest first, and returns the exit code."""
-    place = _readable_checkpoint_place(run_dir)
+    place = _checkpoint_place_or_raise(run_dir)
     notices: list[str] = []
     with _explain_read_errors(place):
         # a newer one may appear while these are read
@@ -88,7 +93,7 @@ def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
     problems = list[str]()
     for manifest in manifests:
         # reads all of its files, which may take minutes
-        problems.append(problem := describe_damage(place or "", manifest))
+        problems.append(problem := describe_checkpoint_damage(place or "", manifest))
         saved = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(manifest.wall_time))
         num_bytes = sum(peer.num_bytes for peer in manifest.peers)
         measured = ", ".join(f"{name} {value:.4g}" for name, value in manifest.metrics.items())
@@ -116,11 +121,11 @@ def export_checkpoint(run_dir: Path, path: Path, *, step: int | None, stream: Te
     from ray_gossip.checkpoints.export import check_export_path, export_averaged_model  # loads torch
 
     check_export_path(path)
-    place = _readable_checkpoint_place(run_dir)
+    place = _checkpoint_place_or_raise(run_dir)
     with _explain_read_errors(place):
         manifests = list_manifests(place) if place is not None else []
     candidates = [each for each in manifests if step in (None, each.mark)]
-    valid = next((each for each in candidates if not describe_damage(place or "", each)), None)
+    valid = next((each for each in candidates if not describe_checkpoint_damage(place or "", each)), None)
     if place is None or valid is None:
         which = "checkpoint" if step is None else f"checkpoint {step}"
         command = shell_command(["ray-gossip", "checkpoints", str(run_dir)])
@@ -134,7 +139,7 @@ def export_checkpoint(run_dir: Path, path: Path, *, step: int | None, stream: Te
     return HEALTHY
 
 
-def _readable_checkpoint_place(run_dir: Path) -> str | None:
+def _checkpoint_place_or_raise(run_dir: Path) -> str | None:
     """Returns where a run's checkpoints are. Raises ConfigError if its config.yaml lacks the password for that."""
     config = read_run_config(run_dir)
     if is_uri(place := config.checkpoint.place or "") and MASK in place:

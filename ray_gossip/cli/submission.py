@@ -27,7 +27,7 @@ from ray.job_submission import JobStatus, JobSubmissionClient
 
 import ray_gossip
 from ray_gossip.config import mask_override
-from ray_gossip.errors import SwarmError, UserError, first_line, mask_text, to_safe_line
+from ray_gossip.errors import SwarmError, UserError, first_line, mask_secrets_for_printing, to_safe_line
 from ray_gossip.text import format_count
 
 _DEFAULT_DASHBOARD = "http://127.0.0.1:8265"
@@ -82,8 +82,8 @@ def submit(
     entrypoint = shlex.join(["python", "-m", "ray_gossip", *arguments])
     client = None
     try:
-        upload_s = _checked_upload_bytes(Path.cwd()) / _MIN_UPLOAD_BYTES_PER_S
-        client = _call_within(answer_s, partial(JobSubmissionClient, address))
+        upload_s = _upload_bytes_within_limit(Path.cwd()) / _MIN_UPLOAD_BYTES_PER_S
+        client = _call_with_timeout(answer_s, partial(JobSubmissionClient, address))
         submit_job = partial(
             client.submit_job,
             entrypoint=entrypoint,
@@ -91,7 +91,7 @@ def submit(
             runtime_env=_runtime_env(stop_s),
             metadata={"job": "ray_gossip"},
         )
-        job_id = str(_call_within(2 * answer_s + upload_s, submit_job))  # it also uploads ray_gossip
+        job_id = str(_call_with_timeout(2 * answer_s + upload_s, submit_job))  # it also uploads ray_gossip
     except TimeoutError as error:
         if client is None:
             fix = "check that this is the address of a running dashboard, such as http://HEAD:8265"
@@ -109,7 +109,7 @@ def submit(
         ) from None
     except (OSError, RuntimeError, ValueError) as error:
         raise UserError(f"cannot submit to {address}: {to_safe_line(str(error))}") from error
-    shown = shlex.quote(mask_text(address))
+    shown = shlex.quote(mask_secrets_for_printing(address))
     job = shlex.quote(job_id)
     ray = f"RAY_ADDRESS={shown} RAY_API_SERVER_ADDRESS={shown} ray"  # both would override --address
     hints = f"to follow it: {ray} job logs --follow {job}; to stop it: {ray} job stop {job}"
@@ -120,7 +120,9 @@ def submit(
     masked_entrypoint = shlex.join(["python", "-m", "ray_gossip", *map(mask_override, arguments)])
 
     def mask(text: str) -> str:
-        return mask_text(text.replace(entrypoint, masked_entrypoint))  # Ray repeats the command in the job's log
+        return mask_secrets_for_printing(
+            text.replace(entrypoint, masked_entrypoint)
+        )  # Ray repeats the command in the job's log
 
     try:
         return follow_job(client, job_id, stream, answer_s=answer_s, mask=mask)
@@ -138,7 +140,7 @@ def follow_job(
     idle_s: float = 60.0,
     give_up_s: float = 600.0,
     answer_s: float = _ANSWER_S,
-    mask: Callable[[str], str] = mask_text,
+    mask: Callable[[str], str] = mask_secrets_for_printing,
 ) -> int:
     """Copies a job's output to `stream` until the job ends, reconnecting as needed. Returns the job's exit code.
 
@@ -166,7 +168,7 @@ def follow_job(
         with contextlib.suppress(OSError, RuntimeError, ClientError, asyncio.TimeoutError):  # the next call decides
             asyncio.run(copy_log())
         try:
-            job = _call_within(answer_s, partial(client.get_job_info, job_id))
+            job = _call_with_timeout(answer_s, partial(client.get_job_info, job_id))
         except (OSError, RuntimeError) as error:
             reason = to_safe_line(str(error))
             if lost_at is None:
@@ -189,7 +191,7 @@ def follow_job(
     return 128 - code if code < 0 else code
 
 
-def _call_within(timeout_s: float, function: Callable[[], Result]) -> Result:
+def _call_with_timeout(timeout_s: float, function: Callable[[], Result]) -> Result:
     """Returns what the function returns, or raises TimeoutError and abandons it. Ray's client has no timeouts."""
     result: Future[Result] = Future()
 
@@ -217,7 +219,7 @@ def _runtime_env(stop_s: float) -> dict[str, Any]:
     return environment
 
 
-def _checked_upload_bytes(folder: Path) -> int:
+def _upload_bytes_within_limit(folder: Path) -> int:
     """Returns the size of Ray's archive of this folder. Raises UserError if the dashboard would not accept it."""
     sizes = dict[str, int]()
 

@@ -25,15 +25,15 @@ from ray_gossip.config.loading import (
     check_value,
     dump,
     load,
-    load_tree,
+    load_unvalidated_tree,
     mask_override,
-    parse_text,
+    parse_config_text,
     read_yaml,
     replace_values,
     to_config,
     write_yaml,
 )
-from ray_gossip.config.masking import check_no_masked_secrets, mask_secrets, masked_config, masked_keys
+from ray_gossip.config.masking import check_no_masked_secrets, keys_with_masked_secrets, mask_secrets, masked_config
 from ray_gossip.config.model import ModelConfig
 from ray_gossip.config.optimizer import OptimizerConfig
 from ray_gossip.config.schema import Config, parse, parse_with_schema
@@ -59,14 +59,14 @@ __all__ = [
     "check_value",
     "dump",
     "flags_by_key",
+    "keys_with_masked_secrets",
     "load",
-    "load_tree",
+    "load_unvalidated_tree",
     "mask_override",
     "mask_secrets",
     "masked_config",
-    "masked_keys",
     "parse",
-    "parse_text",
+    "parse_config_text",
     "parse_with_schema",
     "read_yaml",
     "replace_values",

@@ -70,7 +70,7 @@ class DataConfig(Section):
     shard_sizes: Annotated[tuple[ShardSize, ...], _SHARED] = Field((), max_length=10_000)
     """Relative shard sizes for shards=by_size, such as [1, 4], repeated over the peers."""
 
-    def _check_fits_dataset(self, num_train: int, image_size: int) -> None:
+    def _check_augmentation_fits_images(self, num_train: int, image_size: int) -> None:
         if self.batch_size > num_train:
             raise ValueError(
                 f"batch_size={self.batch_size} is above the {num_train:,} samples of {self.name}; lower it"
@@ -94,7 +94,7 @@ class DataConfig(Section):
         """The keyword arguments for `factory`, with ~ in `root` expanded on this node."""
         return {**({} if self.root is None else {"root": self.root.expanduser()}), **self.args}
 
-    def missing_folder(self) -> Path | None:
+    def dataset_folder_if_missing(self) -> Path | None:
         """Returns the data set's folder if this machine has neither it nor a decoded cache, and download is off."""
         if self.name not in _FOLDERS or self.root is None or self.download:
             return None
@@ -137,5 +137,5 @@ class DataConfig(Section):
         if (self.shards == "by_size") != bool(self.shard_sizes):
             raise ValueError("shards=by_size and shard_sizes=[...] need each other; set both, or neither")
         if self.name is not None:
-            self._check_fits_dataset(*_SIZES[self.name])
+            self._check_augmentation_fits_images(*_SIZES[self.name])
         return self

@@ -40,10 +40,10 @@ def describe_validation_error(error: ValidationError, schema: type[BaseModel]) -
     if first["type"] == "string_type" and callable(first["input"]):
         return f"{key} is a function: give its name as a string, package.module:function{more}"
     if first["type"] == "missing":
-        return f"{key} is missing{_description_suffix(location, schema)}{more}"
+        return f"{key} is missing{_key_description_suffix(location, schema)}{more}"
     if first["type"] == "value_error":
         return f"{key}: {message}{more}"
-    return f"{key}={masked_repr(first['input'])} {message}{_description_suffix(location, schema)}{more}"
+    return f"{key}={masked_repr(first['input'])} {message}{_key_description_suffix(location, schema)}{more}"
 
 
 _YAML_TERMS = {  # replace Python terms in pydantic's messages
@@ -130,7 +130,7 @@ def _similar_keys(location: Sequence[str], schema: type[BaseModel]) -> list[str]
     return [key for key, last in last_names.items() if last in anywhere]
 
 
-def _description_suffix(location: Sequence[str], schema: type[BaseModel]) -> str:
+def _key_description_suffix(location: Sequence[str], schema: type[BaseModel]) -> str:
     field = _section_at_location(location, schema).model_fields.get(location[-1]) if location else None
     if field is None or not field.description:
         return ""

@@ -22,7 +22,7 @@ from yaml.reader import Reader
 from ray_gossip.config.error_text import describe_invalid_key, describe_validation_error, dotted_keys, masked_repr
 from ray_gossip.config.masking import mask_secrets
 from ray_gossip.config.schema import Config, parse
-from ray_gossip.errors import MASK, ConfigError, is_secret_name, mask_text
+from ray_gossip.errors import MASK, ConfigError, is_secret_name, mask_secrets_for_printing
 
 # (section, key, alternative): overriding the key removes its alternative.
 EXCLUSIVE_KEYS = [
@@ -40,7 +40,7 @@ EXCLUSIVE_KEYS = [
 
 def replace_values(config: Config, values: Mapping[str, Any]) -> Config:
     """Returns a copy with new values for dotted keys, such as `{"gossip.group_size": 2}`. Raises ConfigError."""
-    return parse(_dump_with_values(config, values))
+    return parse(_config_tree_with_values(config, values))
 
 
 def check_key(key: str) -> None:
@@ -55,7 +55,7 @@ def check_key(key: str) -> None:
 def check_value(config: Config, key: str, value: Any) -> None:
     """Raises ConfigError if the value is invalid for this key. Conflicts with other keys are ignored."""
     try:
-        Config.model_validate(_dump_with_values(config, {key: value}))
+        Config.model_validate(_config_tree_with_values(config, {key: value}))
     except ValidationError as error:
         names = key.split(".")
         location = [str(part) for part in error.errors()[0]["loc"]]
@@ -65,20 +65,20 @@ def check_value(config: Config, key: str, value: Any) -> None:
             raise ConfigError(describe_validation_error(error, Config)) from None
 
 
-def _dump_with_values(config: Config, values: Mapping[str, Any]) -> dict[str, Any]:
+def _config_tree_with_values(config: Config, values: Mapping[str, Any]) -> dict[str, Any]:
     tree = config.model_dump()
     for key, value in values.items():
         *sections, name = key.split(".")
         section = tree
         for part in sections:
             section = section[part]
-        for replaced in _replaced_by(key, value):
+        for replaced in _names_displaced_by_override(key, value):
             section.pop(replaced, None)
         section[name] = value
     return tree
 
 
-def _replaced_by(key: str, value: Any) -> list[str]:
+def _names_displaced_by_override(key: str, value: Any) -> list[str]:
     """Returns the names in the key's section that would contradict an override, and so give way to it."""
     if value is None:
         return []
@@ -132,10 +132,10 @@ def read_yaml(text: str, *, known_keys: Collection[str] | None = None) -> Any:
         known_keys: if given, other top-level keys are left out if they only hold an anchor that is used elsewhere.
     """
     try:
-        _check_syntax(text)
+        _check_yaml_syntax(text)
         loader = _Loader(text)
         root = loader.get_single_node()
-        aliased = _aliased_nodes(root)
+        aliased = _find_aliased_yaml_nodes(root)
         if known_keys is not None and isinstance(root, MappingNode):
             root.value = [
                 (key, value)
@@ -155,14 +155,14 @@ def write_yaml(tree: Any) -> str:
     return written
 
 
-def _check_syntax(text: str) -> None:
+def _check_yaml_syntax(text: str) -> None:
     """Raises YamlError for unprintable and mistyped characters, deep nesting and explicit tags."""
     unprintable = Reader.NON_PRINTABLE.search(text)
     if unprintable:
         line = text.count("\n", 0, unprintable.start()) + 1
         raise YamlError(f"the character U+{ord(unprintable.group()):04X} is not allowed", line)
     depth = 0
-    for event in _events(text):
+    for event in _checked_yaml_events(text):
         line = event.start_mark.line + 1
         depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
         if depth > _MAX_DEPTH:
@@ -171,7 +171,7 @@ def _check_syntax(text: str) -> None:
             raise YamlError(f"the tag {event.tag} is not supported; leave it out", line)
 
 
-def _events(text: str) -> Iterator[Any]:
+def _checked_yaml_events(text: str) -> Iterator[Any]:
     """Yields the parser's events. Raises YamlError for a character that only looks like a part of YAML's syntax."""
     lines, num_parsed = text.splitlines(), 0
     try:
@@ -179,9 +179,13 @@ def _events(text: str) -> Iterator[Any]:
         for event in events:
             num_parsed = event.end_mark.line
             first = event.start_mark.line
-            if isinstance(event, yaml.ScalarEvent) and not event.style and (character := _lookalike(event.value)):
+            if (
+                isinstance(event, yaml.ScalarEvent)
+                and not event.style
+                and (character := _find_lookalike_character(event.value))
+            ):
                 index = next((index for index in range(first, len(lines)) if character in lines[index]), first)
-                raise YamlError(_describe_lookalike(character), index + 1)
+                raise YamlError(_describe_lookalike_character(character), index + 1)
             yield event
     except yaml.MarkedYAMLError as error:
         last = error.problem_mark.line if error.problem_mark else num_parsed
@@ -191,12 +195,12 @@ def _events(text: str) -> Iterator[Any]:
                 raise YamlError("it is indented with a tab; use spaces", number) from None
             if code.startswith("```"):
                 raise YamlError("``` is a code fence of Markdown; remove it", number) from None
-            if character := _lookalike(code.strip(" ")):
-                raise YamlError(_describe_lookalike(character), number) from None
+            if character := _find_lookalike_character(code.strip(" ")):
+                raise YamlError(_describe_lookalike_character(character), number) from None
         raise
 
 
-def _lookalike(text: str) -> str | None:
+def _find_lookalike_character(text: str) -> str | None:
     """Returns a character of unquoted text that a word processor or a web page has put in place of an ASCII one."""
     if text.isascii():
         return None
@@ -209,12 +213,12 @@ def _lookalike(text: str) -> str | None:
     return next((each for each in suspects if not is_other_script or each in (text[0], text[-1])), None)
 
 
-def _describe_lookalike(character: str) -> str:
+def _describe_lookalike_character(character: str) -> str:
     name = unicodedata.name(character, "a special character").lower()
     return f"it contains U+{ord(character):04X} ({name}); type that place again in ASCII, or quote the text"
 
 
-def _aliased_nodes(root: Node | None) -> set[Node | None]:
+def _find_aliased_yaml_nodes(root: Node | None) -> set[Node | None]:
     """Returns the nodes that aliases refer to. Raises YamlError for a duplicate key, which PyYAML would overwrite."""
     nodes = [root]
     seen = set[Node | None]()
@@ -307,7 +311,7 @@ class _Loader(SafeLoader):
 
 class _Dumper(yaml.SafeDumper):
     def represent_str(self, data: str) -> ScalarNode:
-        needs_quotes = not data.isprintable() or _lookalike(data) is not None
+        needs_quotes = not data.isprintable() or _find_lookalike_character(data) is not None
         return self.represent_scalar(f"{_TAG}str", data, style='"' if needs_quotes else None)
 
     def ignore_aliases(self, data: Any) -> bool:
@@ -333,22 +337,22 @@ def load(path: Path | None = None, overrides: Sequence[str] = ()) -> Config:
     Raises:
         ConfigError: one line that names the key and the fix.
     """
-    tree = load_tree(path, overrides)
+    tree = load_unvalidated_tree(path, overrides)
     if tree.keys() & _SWEEP_SECTIONS:
         raise ConfigError(f"{path or 'this'} is a sweep, with space: or tune: in it; run it with ray-gossip tune")
     return parse(tree)
 
 
-def load_tree(path: Path | None = None, overrides: Sequence[str] = ()) -> Tree:
+def load_unvalidated_tree(path: Path | None = None, overrides: Sequence[str] = ()) -> Tree:
     """Like `load`, but returns nested dicts without validating them. Raises ConfigError."""
-    tree = {} if path is None else _read_file(path)
+    tree = {} if path is None else _read_config_file(path)
     changes: Tree = {}
     for override in overrides:
         _merge_trees(changes, _parse_override(override))
     for section, overridden in changes.items():
         if isinstance(overridden, dict) and isinstance(present := tree.get(section), dict):
             for name, value in overridden.items():
-                for replaced in _replaced_by(f"{section}.{name}", value):
+                for replaced in _names_displaced_by_override(f"{section}.{name}", value):
                     present.pop(replaced, None)  # for example, gossip.seconds=5 replaces the file's gossip.steps
     _merge_trees(tree, changes)
     return tree
@@ -374,18 +378,18 @@ def mask_override(argument: str) -> str:
     """Returns an argument of a command line for printing, with the secrets in its value masked."""
     key, equals, text = argument.partition("=")
     if not equals or "/" in key:
-        return mask_text(argument)
+        return mask_secrets_for_printing(argument)
     try:
-        value = _parse_value(text)
+        value = _parse_override_value(text)
     except YamlError:
-        return f"{key}={MASK}" if _mentions_secret(argument) else mask_text(argument)
+        return f"{key}={MASK}" if _contains_secret_name(argument) else mask_secrets_for_printing(argument)
     safe = mask_secrets(value, key)
     if safe == value:
         return argument
     return f"{key}={safe if isinstance(safe, str) else json.dumps(safe, ensure_ascii=False)}"
 
 
-def parse_text(content: bytes, *, called: str) -> Tree:
+def parse_config_text(content: bytes, *, called: str) -> Tree:
     """Parses the content of a config file into nested dicts, without validating them.
 
     Args:
@@ -414,7 +418,7 @@ def parse_text(content: bytes, *, called: str) -> Tree:
     return tree
 
 
-def _read_file(path: Path) -> Tree:
+def _read_config_file(path: Path) -> Tree:
     try:
         with path.open("rb") as file:
             content = file.read(MAX_BYTES + 1)
@@ -424,7 +428,7 @@ def _read_file(path: Path) -> Tree:
         raise ConfigError(f"{path} is a folder, not a config file; use --run-dir for the folder of a run") from None
     except (OSError, ValueError) as error:  # ValueError: the path contains a NUL
         raise ConfigError(f"cannot read the config file {path}: {getattr(error, 'strerror', error)}") from None
-    return parse_text(content, called=str(path))
+    return parse_config_text(content, called=str(path))
 
 
 def _parse_override(override: str) -> Tree:
@@ -432,12 +436,12 @@ def _parse_override(override: str) -> Tree:
     key, equals, text = override.partition("=")
     names = key.split(".")
     if not equals or not all(names):
-        safe = MASK if _mentions_secret(override) else override
+        safe = MASK if _contains_secret_name(override) else override
         raise ConfigError(f"cannot read the override {safe!r}: write key=value, such as gossip.group_size=2")
     try:
-        value = _parse_value(text)
+        value = _parse_override_value(text)
     except YamlError as error:
-        if _mentions_secret(override):  # the parser's message may quote it, too
+        if _contains_secret_name(override):  # the parser's message may quote it, too
             raise ConfigError(f"{key}: cannot read its value as YAML; if it is a string, put it in quotes") from None
         raise ConfigError(
             f"{key}: cannot read {masked_repr(text)} as YAML: {error.problem}; if it is a string, put it in quotes"
@@ -448,7 +452,7 @@ def _parse_override(override: str) -> Tree:
     return tree
 
 
-def _parse_value(text: str) -> Any:
+def _parse_override_value(text: str) -> Any:
     """Reads the value of an override as YAML without comments. Raises YamlError."""
     is_plain = not text.lstrip().startswith(("'", '"', "[", "{"))
     if text == MASK or (is_plain and "#" in text):  # YAML would read the mask as an alias
@@ -456,7 +460,7 @@ def _parse_value(text: str) -> Any:
     return read_yaml(text)
 
 
-def _mentions_secret(text: str) -> bool:
+def _contains_secret_name(text: str) -> bool:
     return any(map(is_secret_name, re.findall(r"[\w-]+", text)))
 
 

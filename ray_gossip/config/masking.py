@@ -1,7 +1,7 @@
 """Masks the secrets in a config before it is written or printed, and finds the keys that were masked.
 
 A secret is a value below a key such as `hf_token` (`errors.is_secret_name`), or a part of a string such as the password
-of a URI (`errors.mask_secrets_in`). The run itself gets the real values.
+of a URI (`errors.mask_secret_patterns`). The run itself gets the real values.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from pydantic import BaseModel
 
-from ray_gossip.errors import MASK, ConfigError, is_secret_name, is_secret_value, mask_secrets_in, remember_secret
+from ray_gossip.errors import MASK, ConfigError, is_secret_name, is_secret_value, mask_secret_patterns, remember_secret
 
 _NAMED_BY_USER = ("train.metrics", "swarm.resources_per_peer")  # a metric or a resource may be called `token`
 _MAX_DEPTH = 40  # deeper than a valid config; an error message may show a value that contains itself
@@ -33,7 +33,7 @@ def masked_config(config: AnyModel) -> AnyModel:
     return config.model_validate(mask_secrets(config.model_dump(mode="json")))
 
 
-def masked_keys(config: BaseModel | Mapping[str, Any]) -> list[str]:
+def keys_with_masked_secrets(config: BaseModel | Mapping[str, Any]) -> list[str]:
     """Returns the dotted keys in which `MASK` stands for a secret. For an item of a list, it is the key of the list."""
     found: list[str] = []
 
@@ -48,7 +48,7 @@ def masked_keys(config: BaseModel | Mapping[str, Any]) -> list[str]:
 
 def check_no_masked_secrets(config: BaseModel | Mapping[str, Any]) -> None:
     """Raises ConfigError if a run would get `MASK` in place of a secret."""
-    if keys := masked_keys(config):
+    if keys := keys_with_masked_secrets(config):
         overrides = " ".join(f"{key}=..." for key in keys)
         raise ConfigError(
             f"this config has {MASK} in place of a secret, because secrets are not saved: set {overrides}"
@@ -62,7 +62,7 @@ def remember_secrets(tree: Any) -> None:
         if secret_name is not None and is_secret_value(secret_name, value):
             remember_secret(str(value))
         elif isinstance(value, str):
-            mask_secrets_in(value, on_secret=remember_secret)
+            mask_secret_patterns(value, on_secret=remember_secret)
 
     _map_leaves(tree, visit)
 
@@ -70,7 +70,7 @@ def remember_secrets(tree: Any) -> None:
 def _mask_leaf(value: Any, key: str, secret_name: str | None) -> Any:
     if secret_name is not None and is_secret_value(secret_name, value):
         return MASK
-    return mask_secrets_in(value) if isinstance(value, str) else value
+    return mask_secret_patterns(value) if isinstance(value, str) else value
 
 
 def _map_leaves(
@@ -94,13 +94,19 @@ def _map_leaves(
         }
     if isinstance(value, (list, tuple)):
         items = [
-            _map_leaves(each, function, f"{key}[]", previous if _is_secret_option(previous) else secret_name, depth + 1)
+            _map_leaves(
+                each,
+                function,
+                f"{key}[]",
+                previous if _is_option_followed_by_secret(previous) else secret_name,
+                depth + 1,
+            )
             for previous, each in zip([None, *value], value, strict=False)
         ]
         return tuple(items) if isinstance(value, tuple) else items
     return function(value, key, secret_name)
 
 
-def _is_secret_option(item: Any) -> bool:
+def _is_option_followed_by_secret(item: Any) -> bool:
     """Returns whether the next item of a command line is a secret, as in ["--token", "..."]."""
     return isinstance(item, str) and item.startswith("--") and "=" not in item and is_secret_name(item)

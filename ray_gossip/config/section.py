@@ -51,7 +51,7 @@ class Section(BaseModel):
 
     @field_validator("*", mode="before")
     @classmethod
-    def _allow_empty(cls, value: Any, info: ValidationInfo) -> Any:
+    def _allow_empty_section(cls, value: Any, info: ValidationInfo) -> Any:
         """Accepts a section, mapping or list whose entries are all commented out, which YAML reads as null."""
         if value is not None:
             return value
@@ -60,7 +60,7 @@ class Section(BaseModel):
 
     @field_validator("*", mode="before")
     @classmethod
-    def _reject_bool(cls, value: Any, info: ValidationInfo) -> Any:
+    def _reject_bool_for_other_types(cls, value: Any, info: ValidationInfo) -> Any:
         """Rejects booleans for other types: YAML reads yes and on as true, which Python would accept as 1."""
         if isinstance(value, bool) and cls.model_fields[info.field_name or ""].annotation is not bool:
             raise ValueError(f"this key does not take true or false, got {str(value).lower()}")

@@ -134,14 +134,14 @@ class Augmenter:
         offsets = indices * self._image_stride + crop_y * self._row_stride + crop_x
         images = self._crops.index_select(0, offsets)
         if self._augmentation.flip:
-            images = _flip_selected(images, flipped)
+            images = _flip_selected_images(images, flipped)
         images = self._normalise(images)
         if self._augmentation.cutout:
             _apply_cutout(images, cutout_y, cutout_x, size=self._augmentation.cutout)
         return images
 
 
-def _flip_selected(images: Tensor, flipped: Tensor) -> Tensor:
+def _flip_selected_images(images: Tensor, flipped: Tensor) -> Tensor:
     """Flips the images for which `flipped`, [batch_size], is 1.
 
     On a CPU, a ^ ((a ^ b) & mask) is five times faster than torch.where.

@@ -82,7 +82,7 @@ class Batches(Iterator[Batch]):
             self._inputs = Augmenter(inputs, augmentation, normalise, device=device)
         else:
             self._inputs = UnaugmentedInputs(inputs, normalise, device=device)
-        self._upcoming = self._draw_epoch(0)  # indices and random numbers of the next samples
+        self._upcoming = self._draw_epoch_order_and_augmentation(0)  # indices and random numbers of the next samples
 
     @property
     def num_samples(self) -> int:
@@ -96,7 +96,7 @@ class Batches(Iterator[Batch]):
 
     def __next__(self) -> Batch:
         while (num_ready := self._upcoming.shape[1]) < self.batch_size:
-            draws = self._draw_epoch((self.samples + num_ready) // self.num_samples)
+            draws = self._draw_epoch_order_and_augmentation((self.samples + num_ready) // self.num_samples)
             self._upcoming = torch.cat((self._upcoming, draws), dim=1)
         upcoming = self._upcoming[:, : self.batch_size]
         self._upcoming = self._upcoming[:, self.batch_size :]
@@ -109,9 +109,9 @@ class Batches(Iterator[Batch]):
         """Advances by `num_samples` without building their batches."""
         self.samples += num_samples
         epoch, position = divmod(self.samples, self.num_samples)
-        self._upcoming = self._draw_epoch(epoch)[:, position:]
+        self._upcoming = self._draw_epoch_order_and_augmentation(epoch)[:, position:]
 
-    def _draw_epoch(self, epoch: int) -> Tensor:
+    def _draw_epoch_order_and_augmentation(self, epoch: int) -> Tensor:
         """Returns the order and augmentation of one epoch on the device, [1 + draws per sample, num_samples] int64.
 
         Each epoch has its own seed, so that resuming at any epoch draws only that one. Drawing on the CPU gives the

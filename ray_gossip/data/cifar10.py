@@ -28,23 +28,23 @@ def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Datase
     try:
         train, test = CIFAR10(str(root), train=True), CIFAR10(str(root), train=False)
     except Exception as error:  # RuntimeError for a missing or damaged file; unpickling can raise anything
-        raise DataError(f"data.name=cifar10: {_describe_problem(root, error)}") from error
+        raise DataError(f"data.name=cifar10: {_describe_read_error(root, error)}") from error
     return Dataset(
-        train_inputs=_channels_first(train.data),
+        train_inputs=_to_channels_first(train.data),
         train_labels=torch.tensor(train.targets),
-        test_inputs=_channels_first(test.data),
+        test_inputs=_to_channels_first(test.data),
         test_labels=torch.tensor(test.targets),
         num_classes=len(train.classes),
         scale=_SCALE,
     )
 
 
-def _channels_first(images: np.ndarray[tuple[int, ...], np.dtype[np.uint8]]) -> torch.Tensor:
+def _to_channels_first(images: np.ndarray[tuple[int, ...], np.dtype[np.uint8]]) -> torch.Tensor:
     """[num_images, height, width, channels] -> [num_images, channels, height, width]: the layout of the files."""
     return torch.from_numpy(np.ascontiguousarray(images.transpose(0, 3, 1, 2)))
 
 
-def _describe_problem(root: Path, error: Exception) -> str:
+def _describe_read_error(root: Path, error: Exception) -> str:
     fetch = f"fetch {CIFAR10.url} and unpack it in data.root={root}, or set data.download=true"
     folder = root / CIFAR10.base_folder
     if not folder.is_dir():

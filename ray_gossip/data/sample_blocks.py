@@ -144,22 +144,22 @@ class BlockTracker:
 
     def next_block(self, *, last: int) -> Block | None:
         """Returns this peer's next block, from the earliest epoch up to `last`, or None if it has none."""
-        epoch = self.next_block_epoch
+        epoch = self.epoch_of_next_block
         return (epoch, int(self._pending_block_mask(epoch).argmax())) if epoch <= last else None
 
     @property
-    def next_block_epoch(self) -> int:
+    def epoch_of_next_block(self) -> int:
         """The earliest epoch in which this peer has a block to begin."""
         self._earliest_epoch = max(self._earliest_epoch, self.first_open_epoch)
         while not self._pending_block_mask(self._earliest_epoch).any():
             self._earliest_epoch += 1
         return self._earliest_epoch
 
-    def mark_begun(self, block: Block) -> None:
+    def mark_block_begun(self, block: Block) -> None:
         """Marks a block as begun by this peer."""
         epoch, number = block
         if epoch >= self.first_open_epoch:  # otherwise it is a remainder of a finished epoch
-            self._begun_flags(epoch)[number] |= _BY_SELF
+            self._begun_block_flags(epoch)[number] |= _BY_SELF
             self._drop_finished_epochs(self.first_open_epoch)
 
     def sample_indices(self, block: Block) -> Tensor:
@@ -222,7 +222,7 @@ class BlockTracker:
         for epoch, bits in progress.begun.items():
             begun = np.unpackbits(np.frombuffer(bytes.fromhex(bits), dtype=np.uint8))[: self.layout.num_blocks]
             if epoch >= self.first_open_epoch and len(begun) == self.layout.num_blocks:
-                self._begun_flags(epoch)[:] |= begun * flag
+                self._begun_block_flags(epoch)[:] |= begun * flag
         self._drop_finished_epochs(max(self.first_open_epoch, progress.first_open_epoch))
 
     def _pack_progress(self, first_open_epoch: int, begun: Mapping[int, NDArray[Any]]) -> BlockProgress:
@@ -247,11 +247,11 @@ class BlockTracker:
             self._owned[epoch] = self.layout.block_owners(epoch, self.members) == self.peer_index
         return self._owned[epoch]
 
-    def _begun_flags(self, epoch: int) -> NDArray[np.uint8]:
+    def _begun_block_flags(self, epoch: int) -> NDArray[np.uint8]:
         return self._begun.setdefault(epoch, np.zeros(self.layout.num_blocks, dtype=np.uint8))
 
 
-def encode_progress_with_limit(trackers: Sequence[BlockTracker], *, max_bytes: int) -> bytes:
+def encode_progress_within_max_bytes(trackers: Sequence[BlockTracker], *, max_bytes: int) -> bytes:
     """Encodes the progress of all trackers in at most `max_bytes`, for at least half of the epochs that would fit.
 
     The latest epochs are left out. If a peer that is far ahead leaves before it has published them, others repeat

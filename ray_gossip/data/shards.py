@@ -43,7 +43,7 @@ def deal(labels: Tensor, num_shards: int, *, config: DataConfig | None = None, s
         return _dirichlet_shards(order, labels, num_shards, alpha=config.dirichlet_alpha, seed=seed)
     if config.shards == "by_size":
         sizes = np.fromiter(islice(cycle(config.shard_sizes), num_shards), dtype=np.float64)
-        return _fill_empty_shards([*torch.split(order, _round_to_counts(sizes / sizes.sum(), num_samples))])
+        return _fill_empty_shards([*torch.split(order, _proportions_to_counts(sizes / sizes.sum(), num_samples))])
     if config.shards == "label_sorted":
         order = order[torch.from_numpy(np.argsort(labels.numpy()[order.numpy()], kind="stable"))]
         shards = order.tensor_split(num_shards)
@@ -68,13 +68,13 @@ def _dirichlet_shards(order: Tensor, labels: Tensor, num_shards: int, *, alpha: 
         of_class = order[labels[order] == int(label)]
         proportions = random.dirichlet(np.full(num_shards, alpha))
         for piece, part in zip(
-            pieces, torch.split(of_class, _round_to_counts(proportions, len(of_class))), strict=True
+            pieces, torch.split(of_class, _proportions_to_counts(proportions, len(of_class))), strict=True
         ):
             piece.append(part)
     return _fill_empty_shards([torch.cat(piece) for piece in pieces])
 
 
-def _round_to_counts(proportions: np.ndarray[tuple[int], np.dtype[np.float64]], total: int) -> list[int]:
+def _proportions_to_counts(proportions: np.ndarray[tuple[int], np.dtype[np.float64]], total: int) -> list[int]:
     """Returns integers that add up to `total`, each within one of its proportion of it."""
     ends = np.rint(np.cumsum(proportions) * total).astype(int)
     ends[-1] = total  # the proportions may not add up to exactly 1

@@ -235,7 +235,7 @@ def _user_code_location(error: Exception) -> str:
     return f" ({frames_of_user[-1].filename}, line {frames_of_user[-1].lineno})" if frames_of_user else ""
 
 
-def ready_references(references: list[Any]) -> list[Any]:
+def ready_object_refs(references: list[Any]) -> list[Any]:
     """Returns the references whose values are on this node. Does not block."""
     return list(ray.wait(references, num_returns=len(references), timeout=0)[0]) if references else []
 
@@ -249,7 +249,7 @@ def describe_peer_loss(error: ray.exceptions.RayError) -> str:
     return f"its {'node' if 'node has died' in text else 'process'} died\n{text}"
 
 
-def get_with_timeout(reference: Any, *, timeout_s: float, on_wait: Callable[[], None] = lambda: None) -> Any:
+def get_object_with_timeout(reference: Any, *, timeout_s: float, on_wait: Callable[[], None] = lambda: None) -> Any:
     """Returns the value of a reference, or None if it is not computed in time. Its transfer has no time limit."""
     deadline = time.monotonic() + timeout_s
     while not ray.wait([reference], timeout=_FETCH_POLL_S, fetch_local=False)[0]:
@@ -261,7 +261,7 @@ def get_with_timeout(reference: Any, *, timeout_s: float, on_wait: Callable[[], 
     return ray.get(reference)
 
 
-def copy_to_this_node(reference: Any) -> Any:
+def copy_object_to_this_node(reference: Any) -> Any:
     """Returns a reference to the same value that outlives the node it came from, or None if there is no value."""
     with contextlib.suppress(ray.exceptions.RayError):  # the process died before it answered
         value = ray.get(reference)

@@ -54,14 +54,14 @@ def connect_or_start_ray(address: str | None) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         if not ray.is_initialized():
             if address is None:
-                _start_with_retries(stack)
+                _start_ray_with_retries(stack)
             else:
                 stack.callback(ray.shutdown)
                 _connect(address)
         yield
 
 
-def connected_address() -> str | None:
+def connected_cluster_address() -> str | None:
     """Returns the address of the cluster that this process is connected to: `ray://` for Ray Client, None for none."""
     if ray.util.client.ray.is_connected():
         return "ray://"
@@ -75,7 +75,7 @@ def live_node_resources() -> list[Node]:
 
 def can_autoscale() -> bool:
     """Returns whether an autoscaler can add nodes. Ray does not reveal which kinds or how many."""
-    return any(name and not name.startswith(_READONLY_NODE_TYPE) for name in _node_types())
+    return any(name and not name.startswith(_READONLY_NODE_TYPE) for name in _autoscaler_node_types())
 
 
 def cluster_status(client: Any, *, within_s: int) -> GetClusterStatusReply:
@@ -85,7 +85,7 @@ def cluster_status(client: Any, *, within_s: int) -> GetClusterStatusReply:
     return reply
 
 
-def _node_types() -> Iterator[str]:
+def _autoscaler_node_types() -> Iterator[str]:
     """Yields the node types that autoscaler v1 or v2 sees."""
     status = json.loads(_internal_kv_get(_STATUS_KEY) or "{}")
     yield from ((status.get("autoscaler_report") or {}).get("node_type_mapping") or {}).values()
@@ -110,7 +110,7 @@ class WorkerLaunchers:
         self._is_used = is_used and not _CUSTOM_PYTHON_KEYS & {*context.runtime_env}
         self._commands: dict[str, Any] = {context.get_node_id(): _launcher_command()}  # a string or an ObjectRef
 
-    def prefetch_commands(self, nodes: Iterable[str]) -> None:
+    def prefetch_launcher_commands(self, nodes: Iterable[str]) -> None:
         """Requests the command of each new node without waiting for it."""
         if not self._is_used:
             return
@@ -122,7 +122,7 @@ class WorkerLaunchers:
         """Returns the runtime environment for a worker on `node`, which is "" if Ray has not chosen one yet."""
         if not self._is_used or not node:
             return _NORMAL_PRIORITY
-        self.prefetch_commands([node])
+        self.prefetch_launcher_commands([node])
         if not isinstance(self._commands[node], str):
             try:
                 self._commands[node] = ray.get(self._commands[node], timeout=_LAUNCHER_TIMEOUT_S)
@@ -144,7 +144,7 @@ def _remote_launcher_command() -> str:
 # A local Ray
 
 
-def _start_with_retries(stack: contextlib.ExitStack) -> None:
+def _start_ray_with_retries(stack: contextlib.ExitStack) -> None:
     for attempt in range(1, _NUM_START_ATTEMPTS + 1):
         try:
             stack.enter_context(local_ray())
@@ -216,13 +216,13 @@ def _temporary_auth_token() -> Iterator[None]:
         return
     try:
         with default_env_vars_context({"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}):
-            _reload_token()
+            _reload_ray_auth_token()
             yield
     finally:
-        _reload_token()
+        _reload_ray_auth_token()
 
 
-def _reload_token() -> None:
+def _reload_ray_auth_token() -> None:
     """Clears Ray's cached token, because this process may connect to another cluster later."""
     if hasattr(_raylet, "AuthenticationTokenLoader"):  # missing in older versions
         _raylet.Config.initialize("")  # type: ignore[attr-defined]

@@ -53,10 +53,10 @@ class FaultInjector:
         self._dying: set[int] = set()  # peers with a fatal fault that the driver has not lost yet
         self._faults_per_s = faults.per_peer_hour * num_peers / 3600
         self._began_at: float | None = None
-        self._next_random_s = self._draw_interval_s()
+        self._next_random_s = self._draw_time_to_next_fault_s()
 
     @property
-    def num_planned(self) -> int:
+    def num_pending_planned_faults(self) -> int:
         """The number of planned faults that have not happened yet."""
         return len(self._planned)
 
@@ -79,7 +79,7 @@ class FaultInjector:
                 self._planned.remove(planned)
                 faults.append(self._make_fault(planned.kind, self._random.choice(targets), planned.for_s))
         while elapsed_s >= self._next_random_s:
-            self._next_random_s += self._draw_interval_s()
+            self._next_random_s += self._draw_time_to_next_fault_s()
             kind = self._random.choice(self._faults.kinds)
             position = self._random.random()
             targets = sorted(rounds.keys() - self._dying)
@@ -92,7 +92,7 @@ class FaultInjector:
         self._planned.clear()
         self._next_random_s = math.inf
 
-    def _draw_interval_s(self) -> float:
+    def _draw_time_to_next_fault_s(self) -> float:
         return self._random.expovariate(self._faults_per_s) if self._faults_per_s else math.inf
 
     def _make_fault(self, kind: str, peer_index: int, for_s: float | None) -> Fault:
@@ -113,11 +113,11 @@ def apply_fault(kind: str, *, for_s: float) -> None:
     if kind in _FATAL_KINDS:
         os.kill(own_pid, signal.SIGKILL if kind == "kill" else signal.SIGSTOP)
     elif kind == "slow":
-        _suspend([own_pid], for_s=for_s, share=_SLOW_SHARE)
+        _suspend_processes([own_pid], for_s=for_s, share=_SLOW_SHARE)
     elif (network := _find_network_process(own_pid)) is not None:
         daemons = [process.pid for process in network.children(recursive=True) if process.name() == "p2pd"]
         if kind == "drop":  # the daemon alone is not enough: rounds use the network process's direct connections
-            _suspend([network.pid, *daemons], for_s=for_s, share=1.0)
+            _suspend_processes([network.pid, *daemons], for_s=for_s, share=1.0)
             return
         for pid in daemons if kind == "p2pd" else [network.pid]:
             with contextlib.suppress(ProcessLookupError):
@@ -136,7 +136,7 @@ def _find_network_process(pid: int) -> psutil.Process | None:
     return None
 
 
-def _suspend(pids: list[int], *, for_s: float, share: float) -> None:
+def _suspend_processes(pids: list[int], *, for_s: float, share: float) -> None:
     """Suspends processes from a separate program, because a suspended process cannot resume itself."""
     if pids:
         arguments = [str(Path(__file__).with_name("suspend.py")), str(for_s), str(share), *map(str, pids)]

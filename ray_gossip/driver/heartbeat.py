@@ -10,7 +10,7 @@ from typing import Any
 import psutil
 import ray
 
-from ray_gossip.driver.actor import ready_references
+from ray_gossip.driver.actor import ready_object_refs
 from ray_gossip.driver.placement import Placement
 from ray_gossip.events.records import PeerStarted
 
@@ -55,7 +55,7 @@ class HeartbeatMonitor:
         tick_s = min(now - self._checked_at, _MAX_TICK_S)
         self._checked_at = now
         # A ping that failed counts as answered: the peer's stream reports the failure.
-        answered = set(ready_references([ping.answer for ping in self._pings.values()]))
+        answered = set(ready_object_refs([ping.answer for ping in self._pings.values()]))
         for index, ping in list(self._pings.items()):
             ping.silent_s += tick_s
             if ping.answer in answered or index not in peers or peers[index][0] is not ping.actor:
@@ -65,15 +65,17 @@ class HeartbeatMonitor:
             for index, (actor, started) in peers.items():
                 if index not in self._pings:
                     self._pings[index] = _Ping(actor, started, actor.ping.remote())
-        return {index: cause for index, ping in self._pings.items() if (cause := self._diagnose(ping))}
+        return {
+            index: cause for index, ping in self._pings.items() if (cause := self._loss_cause_if_unresponsive(ping))
+        }
 
-    def _diagnose(self, ping: _Ping) -> str | None:
+    def _loss_cause_if_unresponsive(self, ping: _Ping) -> str | None:
         """Returns why the peer counts as lost, or None while it may still answer."""
         if ping.silent_s >= self._timeout_s:
             return f"its process has not answered for swarm.silent_s={self._timeout_s:g}: it is stopped or hung"
         if ping.status is None and ping.silent_s >= ping.inspect_at_s:
             ping.status = self._placement.process_status(ping.started)
-        elif ping.status is not None and ready_references([ping.status]):
+        elif ping.status is not None and ready_object_refs([ping.status]):
             try:
                 ping.is_stopped = ray.get(ping.status) == psutil.STATUS_STOPPED
             except ray.exceptions.RayError:  # its node is gone, and the peer's stream will report that

@@ -65,7 +65,7 @@ def check_storage(place: str, *, key: str = "--run-dir ") -> None:
             for node in (nodes if len(nodes) > 1 else ())
         }
         ready, late = ray.wait(list(hosts), num_returns=len(hosts), timeout=_CALL_TIMEOUT_S) if hosts else ([], [])
-        failures = [f"{hosts[probe]} ({reason})" for probe in ready if (reason := _probe_error(probe))]
+        failures = [f"{hosts[probe]} ({reason})" for probe in ready if (reason := _wait_for_probe_error(probe))]
         failures += [f"{hosts[probe]} (no response within {_CALL_TIMEOUT_S:g} s)" for probe in late]
     finally:
         storage.remove(place, name)
@@ -89,7 +89,7 @@ def _probe_storage(place: str, name: str) -> str:
     return ""
 
 
-def _probe_error(probe: Any) -> str:
+def _wait_for_probe_error(probe: Any) -> str:
     try:
         return ray.get(probe)
     except (ray.exceptions.TaskUnschedulableError, ray.exceptions.NodeDiedError):
@@ -143,7 +143,7 @@ def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> di
     }
 
     @contextlib.contextmanager
-    def dropping_on_error(name: str) -> Iterator[None]:
+    def drop_node_on_error(name: str) -> Iterator[None]:
         try:
             yield
         except ray.exceptions.RayError as error:
@@ -154,7 +154,7 @@ def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> di
     def call_all(call: Callable[[str], Any], *, timeout_s: float = _CALL_TIMEOUT_S) -> dict[str, Any]:
         replies = {}
         for name, reference in [(name, call(name)) for name in actors]:
-            with dropping_on_error(name):
+            with drop_node_on_error(name):
                 replies[name] = ray.get(reference, timeout=timeout_s)
         return replies
 
@@ -169,7 +169,7 @@ def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> di
         for name, errors in call_all(lambda name: actors[name].dial.remote(addresses)).items():
             results[name].dial_errors = errors
         for name in list(actors):  # one at a time, because a busy network makes the measurement less exact
-            with dropping_on_error(name):
+            with drop_node_on_error(name):
                 results[name].clock_offset_s = _clock_offset_s(actors[name])
         all_facts = call_all(
             lambda name: actors[name].facts.remote(config, check, has_gpus=results[name].resources["GPU"] > 0),
@@ -210,13 +210,13 @@ class _NodeProbe:
     def listen(self, host: str, ports: tuple[int, int] | None) -> int | str:
         """Listens until `close` is called. Returns the port, or an error message."""
         try:
-            return self._exit_stack.enter_context(_libp2p_daemon(host, ports))
+            return self._exit_stack.enter_context(_run_libp2p_daemon(host, ports))
         except SwarmError as error:
             return str(error)
 
     def dial(self, addresses: Mapping[str, tuple[str, int]]) -> dict[str, str]:
         with ThreadPoolExecutor(_NUM_PARALLEL_DIALS) as pool:
-            return dict(zip(addresses, pool.map(_dial_error, addresses.values()), strict=True))
+            return dict(zip(addresses, pool.map(_dial_and_describe_error, addresses.values()), strict=True))
 
     def time(self) -> float:
         return time.time()
@@ -228,8 +228,8 @@ class _NodeProbe:
         return NodeFacts(
             versions=package_versions(),
             memory_free=free_and_total_memory()[0],
-            shared_free=_free_bytes("/dev/shm"),
-            temporary_free=_free_bytes("/tmp"),
+            shared_free=_free_disk_bytes("/dev/shm"),
+            temporary_free=_free_disk_bytes("/tmp"),
             most_open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
             num_gpus=None if gpus is None else len(gpus),
             mistakes=check(config),
@@ -241,7 +241,7 @@ class _NodeProbe:
 
 
 @contextlib.contextmanager
-def _libp2p_daemon(host: str, ports: tuple[int, int] | None) -> Iterator[int]:
+def _run_libp2p_daemon(host: str, ports: tuple[int, int] | None) -> Iterator[int]:
     """Runs hivemind's libp2p daemon as a peer would, and yields its port. Raises SwarmError if it does not start."""
     package = find_spec("hivemind")  # does not import it
     if package is None or package.origin is None:
@@ -260,10 +260,10 @@ def _libp2p_daemon(host: str, ports: tuple[int, int] | None) -> Iterator[int]:
             raise SwarmError(f"{program}: {error.strerror}") from None
         stack.callback(daemon.communicate)
         stack.callback(daemon.kill)
-        yield _read_port(daemon)
+        yield _read_daemon_port(daemon)
 
 
-def _read_port(daemon: subprocess.Popen[str]) -> int:
+def _read_daemon_port(daemon: subprocess.Popen[str]) -> int:
     """Reads the port from the daemon's first lines, which hold its addresses or an error."""
     assert daemon.stdout is not None
     line = ""
@@ -278,7 +278,7 @@ def _read_port(daemon: subprocess.Popen[str]) -> int:
     raise SwarmError(f"libp2p's daemon does not start: {line.strip() or f'no output for {_DAEMON_TIMEOUT_S:g} s'}")
 
 
-def _dial_error(address: tuple[str, int]) -> str:
+def _dial_and_describe_error(address: tuple[str, int]) -> str:
     try:
         socket.create_connection(address, timeout=_DIAL_TIMEOUT_S).close()
     except OSError as error:
@@ -297,7 +297,7 @@ def _clock_offset_s(actor: Any) -> float:
     return min(samples)[1]
 
 
-def _free_bytes(folder: str) -> int:
+def _free_disk_bytes(folder: str) -> int:
     try:
         return shutil.disk_usage(folder).free
     except OSError:

@@ -73,9 +73,9 @@ class Placement:
         if self._shared_group is not None:
             return
         if self._swarm.num_required_peers < self._swarm.num_peers:
-            yield from self._reserve_min_peers(deadline)
+            yield from self._reserve_bundles_for_min_peers(deadline)
         else:
-            yield from self._reserve_all(deadline)
+            yield from self._reserve_all_bundles(deadline)
 
     def release(self) -> None:
         for group in self._groups.values():
@@ -86,7 +86,7 @@ class Placement:
         """Swaps this peer's bundle for a new one, wherever Ray has room now or later. Keeps one of a shared group."""
         if self._shared_group is None:
             remove_placement_group(self._groups[index])
-            self._groups[index] = self._new_group()
+            self._groups[index] = self._new_placement_group()
 
     def is_placed(self, index: int) -> bool:
         """Returns whether Ray has placed this peer's bundle on a node."""
@@ -98,7 +98,7 @@ class Placement:
         node = table["bundles_to_node_id"].get(bundle_index)
         is_placed = bool(node if self._shared_group is not None else table["state"] == "CREATED")
         self._no_room_until[index] = 0.0 if is_placed else time.monotonic() + _NO_ROOM_CACHE_S
-        self._launchers.prefetch_commands(
+        self._launchers.prefetch_launcher_commands(
             [node] if is_placed and node else []
         )  # ask early, so that new nodes answer in parallel
         return is_placed
@@ -110,7 +110,7 @@ class Placement:
         """Returns whether the cluster has one node, and the swarm does not expect to grow."""
         return len(live_node_resources()) == 1 and self._swarm.num_required_peers == self._swarm.num_peers
 
-    def node_of(self, index: int) -> str | None:
+    def node_id_of_peer(self, index: int) -> str | None:
         """Returns the id of this peer's node, or None if the peer has no node or cannot move."""
         if (group := self._groups.get(index)) is None:
             return None
@@ -153,7 +153,7 @@ class Placement:
         """Sends SIGKILL to this peer's process from a task on its node. Does not block."""
         _kill_process.options(**self._scheduling_options(peer.peer_index)).remote(peer.pid, peer.pid_namespace)
 
-    def _reserve_all(self, deadline: float) -> Iterator[Notice | None]:
+    def _reserve_all_bundles(self, deadline: float) -> Iterator[Notice | None]:
         """Reserves all bundles as one group, then swaps that for one group for each peer on the same nodes.
 
         The first step is all or nothing, so that two runs never hold one half each, and follows `swarm.placement`.
@@ -164,34 +164,34 @@ class Placement:
             try:
                 yield from self._wait_until(together.wait, deadline)
                 node_ids = placement_group_table(together)["bundles_to_node_id"]
-                self._launchers.prefetch_commands(node_ids.values())
+                self._launchers.prefetch_launcher_commands(node_ids.values())
             finally:
                 remove_placement_group(together)
-            self._groups = {index: self._new_group(node_ids[index]) for index in range(swarm.num_peers)}
-            if not self._are_placed_on(node_ids):  # another job took the resources in between
+            self._groups = {index: self._new_placement_group(node_ids[index]) for index in range(swarm.num_peers)}
+            if not self._wait_for_bundles_placed(node_ids):  # another job took the resources in between
                 self.release()
                 time.sleep(random.uniform(0.0, _RETAKE_TIMEOUT_S))
                 if time.monotonic() >= deadline:
                     yield from self._wait_until(lambda _: False, deadline)  # raises the timeout
 
-    def _are_placed_on(self, node_ids: Mapping[int, str]) -> bool:
+    def _wait_for_bundles_placed(self, node_ids: Mapping[int, str]) -> bool:
         """Returns whether all bundles are placed. Only STRICT_SPREAD insists on these nodes."""
         if not all(group.wait(_RETAKE_TIMEOUT_S) for group in self._groups.values()):
             return False
         is_strict = self._swarm.placement == "STRICT_SPREAD"
-        return not is_strict or all(self.node_of(index) == node_ids[index] for index in self._groups)
+        return not is_strict or all(self.node_id_of_peer(index) == node_ids[index] for index in self._groups)
 
-    def _reserve_min_peers(self, deadline: float) -> Iterator[Notice | None]:
+    def _reserve_bundles_for_min_peers(self, deadline: float) -> Iterator[Notice | None]:
         """Requests all bundles and waits for `swarm.min_peers` of them. An autoscaler sees the rest as demand."""
         swarm = self._swarm
-        self._groups = {index: self._new_group() for index in range(swarm.num_peers)}
+        self._groups = {index: self._new_placement_group() for index in range(swarm.num_peers)}
 
-        def are_enough(timeout_s: float) -> bool:
+        def are_enough_peers_placed(timeout_s: float) -> bool:
             if len(self.placed_peer_indices()) < swarm.num_required_peers:
                 time.sleep(timeout_s)
             return len(self.placed_peer_indices()) >= swarm.num_required_peers
 
-        yield from self._wait_until(are_enough, deadline)
+        yield from self._wait_until(are_enough_peers_placed, deadline)
         if len(self.placed_peer_indices()) < swarm.num_peers:
             time.sleep(_LATE_BUNDLES_S)
         if (num_placed := len(self.placed_peer_indices())) < swarm.num_peers:
@@ -218,7 +218,7 @@ class Placement:
                 yield Notice.create(f"waiting for Ray to find room for {wanted}: {why}")
             yield None
 
-    def _new_group(self, preferred_node: str | None = None) -> PlacementGroup:
+    def _new_placement_group(self, preferred_node: str | None = None) -> PlacementGroup:
         return placement_group([peer_bundle(self._swarm)], strategy="STRICT_PACK", _soft_target_node_id=preferred_node)
 
     def _group_and_bundle_index(self, index: int) -> tuple[PlacementGroup, int]:

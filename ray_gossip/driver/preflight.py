@@ -1,8 +1,8 @@
 """Checks a run before it starts. `train`, `tune`, `submit`, `peer` and `doctor` all use these checks.
 
-Each public check lazily yields findings, cheapest first. A run passes them to `raise_on_error`, which stops at the
-first error; `doctor` prints them all. Only `check_capacity` and `check_checkpoint_place` import Ray and need a
-connected cluster.
+Each public check lazily yields findings, cheapest first. A run passes them to `raise_first_fatal_finding`, which stops
+at the first error; `doctor` prints them all. Only `check_cluster_capacity` and `check_checkpoint_place` import Ray and
+need a connected cluster.
 """
 
 from __future__ import annotations
@@ -17,7 +17,12 @@ from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.config.gossip import COMPRESSION_RATIOS, MIN_ROBUST_GROUP
 from ray_gossip.driver.resources import check_swarm_fits, list_gpus, local_machine_resources
 from ray_gossip.driver.resume import COMMAND_LINE, OptionNames
-from ray_gossip.driver.user_code_checks import check_in_process, check_in_subprocess, check_optimizer_name, check_source
+from ray_gossip.driver.user_code_checks import (
+    check_functions_in_source,
+    check_optimizer_name,
+    check_user_code_in_process,
+    check_user_code_in_subprocess,
+)
 from ray_gossip.errors import ConfigError, DataError, UserError, to_safe_line
 from ray_gossip.mixing import schedule
 from ray_gossip.system import storage
@@ -62,7 +67,7 @@ class Finding:
         return {"where": self.where, "what": self.problem, "mend": self.fix, "is_fatal": self.is_fatal}
 
 
-def raise_on_error(findings: Iterable[Finding]) -> list[Finding]:
+def raise_first_fatal_finding(findings: Iterable[Finding]) -> list[Finding]:
     """Raises the first error without running the remaining checks. Returns the findings if none has an error."""
     warnings = []
     for finding in findings:
@@ -121,7 +126,7 @@ def check_sweep_dir(place: str, *, resume: bool, sweep_file: str, report_files: 
 
 def _require_unused_run_dir(run_dir: Path, terms: OptionNames, *, resume: bool, can_resume: bool) -> None:
     if not (run_dir / "events.jsonl").exists():
-        _require_absent(run_dir, RUN_FILES, option=terms.run_dir)
+        _require_files_absent(run_dir, RUN_FILES, option=terms.run_dir)
     elif not resume and not has_untrained_run(run_dir):
         fix = f"add {terms.resume}, or name a new folder" if can_resume else "name a new folder"
         raise ConfigError(f"{terms.run_dir} {run_dir} already holds a run: {fix}")
@@ -132,12 +137,12 @@ def _require_unused_sweep_dir(place: str, sweep_file: str, report_files: Sequenc
         storage.read(place, sweep_file)
     except OSError:
         if not storage.is_uri(place):
-            _require_absent(Path(place), report_files)
+            _require_files_absent(Path(place), report_files)
     else:
         raise ConfigError(f"--run-dir {place} already holds a sweep: add --resume, or name a new folder")
 
 
-def _require_absent(folder: Path, names: Sequence[str], *, option: str = "--run-dir") -> None:
+def _require_files_absent(folder: Path, names: Sequence[str], *, option: str = "--run-dir") -> None:
     for name in names:
         if (folder / name).exists():
             raise ConfigError(f"{option} {folder} would overwrite the {name} that is there: name a new folder")
@@ -156,7 +161,7 @@ def check_configs(
             and packages that this machine lacks, so those are checked only for None.
         swarms: further swarms that have to fit, such as those that a searcher may suggest.
     """
-    yield from check_address(address)
+    yield from check_ray_address(address)
     if address is None:
         machine = local_machine_resources()
         for swarm in [*(config.swarm for config in configs), *swarms]:
@@ -166,16 +171,16 @@ def check_configs(
     for config in configs:
         yield from check_user_source(config, factories)
     yield from findings_from_check(
-        "here", check_in_subprocess, configs, factories=factories, import_modules=address is None
+        "here", check_user_code_in_subprocess, configs, factories=factories, import_modules=address is None
     )
     # On a cluster, or with GPUs of several kinds, it depends on where a peer is placed. The peer checks it there.
     if address is None and (in_bfloat16 := [*filter(_needs_bfloat16, configs)]):
         gpus = list_gpus()
         if not any(gpu.has_bfloat16 for gpu in gpus):
-            yield from check_bfloat16("here", in_bfloat16[0], [gpu.name for gpu in gpus])
+            yield from check_gpus_support_bfloat16("here", in_bfloat16[0], [gpu.name for gpu in gpus])
 
 
-def check_bfloat16(where: str, config: Config, gpus_without_bfloat16: Sequence[str]) -> Iterator[Finding]:
+def check_gpus_support_bfloat16(where: str, config: Config, gpus_without_bfloat16: Sequence[str]) -> Iterator[Finding]:
     """Checks that peers can be placed on the GPUs with these names."""
     if _needs_bfloat16(config) and gpus_without_bfloat16:
         problem = f"train.precision=bf16, but {gpus_without_bfloat16[0]} has no bfloat16"
@@ -192,21 +197,21 @@ def check_standalone_peer(config: Config, run_dir: Path) -> Iterator[Finding]:
     yield from check_run_dir(run_dir, can_resume=False)
     yield from check_user_source(config)
     yield from findings_from_check("here", check_optimizer_name, config.optimizer.name)
-    yield from findings_from_check("here", check_in_process, config)
+    yield from findings_from_check("here", check_user_code_in_process, config)
 
 
-def check_node(config: Config) -> Iterator[Finding]:
+def check_node_has_files_and_modules(config: Config) -> Iterator[Finding]:
     """Checks that the machine on which it is called has the files and modules that a peer needs."""
     yield from _check_input_files(config)
-    yield from findings_from_check("here", check_in_subprocess, [config], import_modules=True)
+    yield from findings_from_check("here", check_user_code_in_subprocess, [config], import_modules=True)
 
 
 def check_user_source(config: Config, factories: Factories = NAMED) -> Iterator[Finding]:
     """Checks the functions that the config names by reading their source."""
-    yield from findings_from_check("here", check_source, config, factories)
+    yield from findings_from_check("here", check_functions_in_source, config, factories)
 
 
-def check_address(address: str | None) -> Iterator[Finding]:
+def check_ray_address(address: str | None) -> Iterator[Finding]:
     """Checks that `address` can be a Ray cluster. Given a URL, Ray would only report an unknown host."""
     if address is None or "://" not in address:
         return
@@ -221,7 +226,7 @@ def check_address(address: str | None) -> Iterator[Finding]:
 
 
 def _check_input_files(config: Config) -> Iterator[Finding]:
-    if (folder := config.data.missing_folder()) is not None:
+    if (folder := config.data.dataset_folder_if_missing()) is not None:
         problem = (
             f"data.name={config.data.name}: there is no {folder}; unpack the published archive in "
             f"data.root={folder.parent}, or set data.download=true"
@@ -236,7 +241,7 @@ def _check_input_files(config: Config) -> Iterator[Finding]:
 # The connected cluster
 
 
-def check_capacity(swarms: Sequence[SwarmConfig]) -> Iterator[Finding]:
+def check_cluster_capacity(swarms: Sequence[SwarmConfig]) -> Iterator[Finding]:
     """Checks that the cluster can hold each swarm. With an autoscaler, a swarm that does not fit is only a warning."""
     from ray_gossip.driver.cluster import can_autoscale, live_node_resources
 
@@ -273,7 +278,7 @@ def check_gossip_settings(config: Config) -> Iterator[Finding]:
         )
         yield Finding("config", problem, f"lower gossip.min_group_size to {largest} or less")
     is_robust = gossip.robust != "none" and gossip.schedule != "hivemind"
-    if is_robust and not gossip.exact_every and (num_parts := _num_robust_components(config)) > 1:
+    if is_robust and not gossip.exact_every and (num_parts := _num_components_of_robust_groups(config)) > 1:
         problem = (
             f"gossip.robust={gossip.robust} skips groups of fewer than {MIN_ROBUST_GROUP}; without them, "
             f"gossip.schedule={gossip.schedule} with gossip.group_size={gossip.group_size} leaves {num_peers} peers "
@@ -290,10 +295,10 @@ def check_gossip_settings(config: Config) -> Iterator[Finding]:
         fix = f"gossip.schedule=grid gossip.group_size={group_size} mixes as well in a few rounds"
         yield Finding("config", problem, fix, is_fatal=False)
     if gossip.exact_every and gossip.schedule != "all":
-        yield from _check_exact_rounds(config)
+        yield from _check_exact_round_cost(config)
 
 
-def _check_exact_rounds(config: Config) -> Iterator[Finding]:
+def _check_exact_round_cost(config: Config) -> Iterator[Finding]:
     gossip, num_peers = config.gossip, config.swarm.num_peers
     sides = schedule.grid_shape(num_peers, gossip.group_size)
     if sides is None and num_peers > _MAX_ALLREDUCE_PEERS:
@@ -320,7 +325,7 @@ def _largest_group_size(config: Config) -> int:
     return max(map(len, _scheduled_groups(config)))
 
 
-def _num_robust_components(config: Config) -> int:
+def _num_components_of_robust_groups(config: Config) -> int:
     """Counts the connected components of the swarm if only groups large enough for a robust mean link peers."""
     parent = list(range(config.swarm.num_peers))  # union-find
 

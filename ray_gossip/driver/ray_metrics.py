@@ -63,10 +63,10 @@ class RayMetrics:
             if (value := read(state)) is not None:
                 gauge.set(value)
         for name, mean in mean_metrics(map(_peer_metrics, state.live_peers())).items():
-            self._measure.set(mean, tags={"measure": label_of(name)})
+            self._measure.set(mean, tags={"measure": ascii_metric_label(name)})
 
 
-def label_of(name: str) -> str:
+def ascii_metric_label(name: str) -> str:
     """Returns the name of a metric in printable ASCII, which Ray requires. Different names get different labels."""
     label = name.encode("unicode_escape").decode()
     if len(label) <= _MAX_LABEL:

@@ -86,7 +86,7 @@ def _num_requests_that_fit(resource: str, amount: float, available: float) -> fl
 
 def describe_bundle(per_peer: Node) -> str:
     """Returns the resources of a peer in words, such as "2 CPUs and 1 GPU"."""
-    return " and ".join(_format_amount(resource, amount) for resource, amount in per_peer.items())
+    return " and ".join(_format_resource_amount(resource, amount) for resource, amount in per_peer.items())
 
 
 def num_swarms_that_fit(config: SwarmConfig, nodes: Sequence[Node]) -> int:
@@ -112,7 +112,8 @@ def check_swarm_fits(config: SwarmConfig, nodes: Sequence[Node]) -> None:
         most = max((_resource_amount(node, resource) for node in nodes), default=0.0)
         if 0 < most < amount and (len(nodes) > 1 or resource == "GPU"):
             raise ResourceError(
-                f"{_config_key(resource)}={amount:g} but the largest node has {most:g}, and a peer cannot span nodes: "
+                f"{_config_key_for_resource(resource)}={amount:g} but the largest node has {most:g}, "
+                "and a peer cannot span nodes: "
                 "lower it"
             )
     _check_total_resources(per_peer, nodes, key=key, num_peers=num_peers)
@@ -155,9 +156,10 @@ def _check_total_resources(per_peer: Node, nodes: Sequence[Node], *, key: str, n
         needed = num_peers * amount
         total = sum(_resource_amount(node, resource) for node in nodes)
         if needed > total + _ROUNDING and not resource.startswith(_ACCELERATOR):
-            resource_key = _config_key(resource)
+            resource_key = _config_key_for_resource(resource)
             shortages.append(
-                f"with {resource_key}={amount:g} needs {_format_amount(resource, needed)} but the cluster has {total:g}"
+                f"with {resource_key}={amount:g} needs {_format_resource_amount(resource, needed)} "
+                f"but the cluster has {total:g}"
             )
             resource_keys.append(resource_key)
             one_peer_fits &= total >= amount
@@ -166,7 +168,7 @@ def _check_total_resources(per_peer: Node, nodes: Sequence[Node], *, key: str, n
         raise ResourceError(f"{key}={num_peers} {', and '.join(shortages)}: lower {fewer}{' and '.join(resource_keys)}")
 
 
-def _config_key(resource: str) -> str:
+def _config_key_for_resource(resource: str) -> str:
     return f"swarm.{_CONFIG_KEYS.get(resource, f'resources_per_peer.{resource}')}"
 
 
@@ -177,7 +179,7 @@ def _resource_amount(node: Node, resource: str) -> float:
     return node.get(resource, math.inf if is_unknown else 0.0)
 
 
-def _format_amount(resource: str, amount: float) -> str:
+def _format_resource_amount(resource: str, amount: float) -> str:
     if resource.startswith(_ACCELERATOR):
         return f"a {resource.removeprefix(_ACCELERATOR)}"
     return format_count(amount, resource) if resource in _CONFIG_KEYS else f"{amount:g} {resource}"

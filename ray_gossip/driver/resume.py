@@ -13,14 +13,14 @@ from typing import Any
 
 from ray_gossip.checkpoints.manifest import (
     Manifest,
-    assign_files,
+    assign_files_to_peers,
     checkpoint_steps,
     latest_committed_step,
     latest_intact_manifest,
 )
 from ray_gossip.checkpoints.shared_root import SharedCheckpointRoot
-from ray_gossip.config import Config, masked_config, masked_keys
-from ray_gossip.errors import ConfigError, mask_text
+from ray_gossip.config import Config, keys_with_masked_secrets, masked_config
+from ray_gossip.errors import ConfigError, mask_secrets_for_printing
 from ray_gossip.events.records import Notice, Record, RunResumed
 from ray_gossip.telemetry import LazyRecords, Summary, archive_earlier_attempt, read_run_config, remove_untrained_run
 from ray_gossip.text import format_count, shell_command
@@ -69,7 +69,7 @@ def _is_checkpointing_enabled(config: Config) -> bool:
     return config.checkpoint.is_enabled and config.engine != "hivemind"
 
 
-def check_no_checkpoints(place: str, terms: OptionNames = COMMAND_LINE) -> None:
+def check_no_earlier_checkpoints(place: str, terms: OptionNames = COMMAND_LINE) -> None:
     """Raises ConfigError if `place` holds the checkpoints of an earlier run in the same run folder."""
     if checkpoint_steps(place):
         raise ConfigError(
@@ -101,7 +101,7 @@ class ResumePoint:
                 "is_same_shard": assignment.is_same_shard,
                 "sampler_files": assignment.sampler_files,
             }
-            for assignment in assign_files(self.manifest, num_peers=num_peers)
+            for assignment in assign_files_to_peers(self.manifest, num_peers=num_peers)
         ]
 
     def initial_records(self, num_peers: int) -> Iterator[Record]:
@@ -121,7 +121,7 @@ class ResumePoint:
     def notice_records(self) -> Iterator[Notice]:
         """Yields the notices as records."""
         for text in self.notices:
-            yield Notice.create(mask_text(text))
+            yield Notice.create(mask_secrets_for_printing(text))
 
 
 def summary_if_finished(config: Config, run_dir: Path, terms: OptionNames = COMMAND_LINE) -> Summary | None:
@@ -175,7 +175,7 @@ def prepare_starting_point(
         trial_path: the path of `run_dir` in Tune's storage, if it is the folder of a trial.
 
     Raises:
-        ConfigError: as in `find_resume_point` and `check_no_checkpoints`.
+        ConfigError: as in `find_resume_point` and `check_no_earlier_checkpoints`.
         OSError: the checkpoints cannot be listed, or the run's folder cannot be written.
     """
     shared = shared_checkpoint_place(config, run_dir, identity=trial_path)
@@ -188,8 +188,8 @@ def prepare_starting_point(
         notice = f"{terms.resume}: {run_dir} holds no run, so a new one starts there"
         start = ResumePoint(notices=[notice] if resume else [])
         # In a shared place nothing would be overwritten, but the user may have forgotten to resume. Tune has not.
-        if source is not None and (shared is None or (trial_path is None and shared.is_folder_of_same_run_dir(source))):
-            check_no_checkpoints(source, terms)
+        if source is not None and (shared is None or (trial_path is None and shared.belongs_to_same_run_dir(source))):
+            check_no_earlier_checkpoints(source, terms)
     if shared is None:
         return source, start
     place = shared.claim_folder(run_id, resume=start.manifest is not None)
@@ -220,7 +220,7 @@ def find_resume_point(
     """
     has_events = (run_dir / "events.jsonl").exists()  # if not, its disk is gone and checkpoint.place is elsewhere
     if has_events:
-        _terminate_partial_line(run_dir / "events.jsonl")
+        _end_unfinished_log_line(run_dir / "events.jsonl")
     notices: list[str] = []
     shared = shared or shared_checkpoint_place(config, run_dir)
     place, run_ids = _find_resume_folder(config, run_dir, shared)
@@ -231,7 +231,7 @@ def find_resume_point(
         )
     previous = _previous_config(run_dir) if has_events else None
     if previous is not None and masked_config(previous).checkpoint.place != masked_config(config).checkpoint.place:
-        if "checkpoint.place" in masked_keys(previous):  # it cannot be opened without its password
+        if "checkpoint.place" in keys_with_masked_secrets(previous):  # it cannot be opened without its password
             earlier = previous.checkpoint.place
             is_elsewhere = not checkpoint_steps(place)
         else:
@@ -253,7 +253,7 @@ def find_resume_point(
         archive_earlier_attempt(run_dir)
         return ResumePoint(notices=["there is no checkpoint to resume from: the run starts from scratch"])
     num_peers = config.swarm.num_peers
-    local_step = min(assignment.file.local_step for assignment in assign_files(manifest, num_peers=num_peers))
+    local_step = min(assignment.file.local_step for assignment in assign_files_to_peers(manifest, num_peers=num_peers))
     if config.train.loop is None and local_step > config.train.local_steps:
         raise ConfigError(
             f"{terms.resume}: the run has done {local_step:,} local steps, more than train.local_steps="
@@ -274,7 +274,7 @@ def _previous_config(run_dir: Path) -> Config | None:
     return None
 
 
-def _terminate_partial_line(events: Path) -> None:
+def _end_unfinished_log_line(events: Path) -> None:
     """Terminates a line that a killed driver left unfinished, so that new records start on their own line."""
     with events.open("rb+") as file:
         if file.seek(0, os.SEEK_END):

@@ -11,7 +11,7 @@ from ray.util.placement_group import PlacementGroup
 
 from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
 from ray_gossip.checkpoints.manifest import latest_intact_manifest
-from ray_gossip.config import Config, masked_config, masked_keys, unused_setting_notices
+from ray_gossip.config import Config, keys_with_masked_secrets, masked_config, unused_setting_notices
 from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.driver.fault_injection import FaultInjector
 from ray_gossip.driver.placement import Placement
@@ -121,25 +121,25 @@ class Run:
 
         Yields each record after it is logged, and None when nothing has happened for a moment.
         """
-        yield from self._log_and_yield(self._resumption.initial_records(self.config.swarm.num_peers))
+        yield from self._log_and_yield_records(self._resumption.initial_records(self.config.swarm.num_peers))
         remarks = [*unused_setting_notices(self.config), *map(str, check_gossip_settings(self.config))]
-        yield from self._log_and_yield([*self._resumption.notice_records(), *map(Notice.create, remarks)])
+        yield from self._log_and_yield_records([*self._resumption.notice_records(), *map(Notice.create, remarks)])
         while True:
-            yield from self._log_and_yield(self._supervisor.start())
+            yield from self._log_and_yield_records(self._supervisor.start())
             if self.config.engine == "gossip":
                 warnings = [OPEN] if self.config.swarm.open else []
-                yield from self._log_and_yield(map(Notice.create, [*warnings, self._join_instructions()]))
-            yield from self._log_and_yield(
+                yield from self._log_and_yield_records(map(Notice.create, [*warnings, self._join_instructions()]))
+            yield from self._log_and_yield_records(
                 self._supervisor.run(
                     None if self._coordinator is None else self._coordinator.checkpoint_step_for_finish
                 )
             )
-            if (restart := self._restart_if_all_were_lost()) is None:
+            if (restart := self._restart_if_all_peers_were_lost()) is None:
                 break
-            yield from self._log_and_yield(restart.notice_records())
-        if num_left := self._faults.num_planned:
+            yield from self._log_and_yield_records(restart.notice_records())
+        if num_left := self._faults.num_pending_planned_faults:
             text = f"{num_left} of {format_count(len(self.config.faults.plan), 'fault')} of faults.plan did not happen"
-            yield from self._log_and_yield([Notice.create(text)])
+            yield from self._log_and_yield_records([Notice.create(text)])
 
     def snapshot(self) -> bytes:
         """Returns one peer's model, optimizer and local step, from which another run can `start`. Training continues.
@@ -189,7 +189,9 @@ class Run:
                 coordinator.checkpoint_step_for_stop if coordinator is not None else None
             )
             instructions = self._resume_instructions(coordinator) if coordinator is not None else []
-            for _ in self._log_and_yield(chain([Notice.create(why)] if why else [], last_records, instructions)):
+            for _ in self._log_and_yield_records(
+                chain([Notice.create(why)] if why else [], last_records, instructions)
+            ):
                 show()
         except BaseException:
             self._supervisor.abort()
@@ -210,7 +212,7 @@ class Run:
             secret=self._secret,
         )
 
-    def _restart_if_all_were_lost(self) -> ResumePoint | None:
+    def _restart_if_all_peers_were_lost(self) -> ResumePoint | None:
         """Prepares a new swarm from the latest checkpoint, at most `swarm.max_replacements` times for each checkpoint.
 
         Returns the point from which it continues, or None if the run is over.
@@ -270,12 +272,14 @@ class Run:
             argument = f", secret_file={str(secret_file)!r}" if secret_file is not None else ""
             return f"optional: another loop can join with ray_gossip.join(model, initial_peers=[{address!r}]{argument})"
         command = ["ray-gossip", "peer", str((self.run_dir / "config.yaml").absolute())]
-        command += [f"{key}=..." for key in masked_keys(masked_config(self.config))]  # config.yaml has no secrets
+        command += [
+            f"{key}=..." for key in keys_with_masked_secrets(masked_config(self.config))
+        ]  # config.yaml has no secrets
         command += ["--initial_peer", address]
         command += [OPTION, str(secret_file)] if secret_file is not None else []
         return f"optional: add a peer from another shell with: {shell_command(command)}"
 
-    def _log_and_yield(self, records: Iterable[Record | None]) -> Iterator[Record | None]:
+    def _log_and_yield_records(self, records: Iterable[Record | None]) -> Iterator[Record | None]:
         """Logs and yields each record, and does the driver's periodic work between them."""
         for record in records:
             if record is not None:

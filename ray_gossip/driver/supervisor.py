@@ -25,16 +25,16 @@ from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.driver.actor import (
     PeerFailure,
-    copy_to_this_node,
+    copy_object_to_this_node,
     describe_peer_loss,
-    get_with_timeout,
+    get_object_with_timeout,
     pack_user_code,
-    ready_references,
+    ready_object_refs,
 )
 from ray_gossip.driver.fault_injection import FaultInjector
 from ray_gossip.driver.heartbeat import HeartbeatMonitor
 from ray_gossip.driver.placement import Placement
-from ray_gossip.errors import SwarmError, UserError, mask_text
+from ray_gossip.errors import SwarmError, UserError, mask_secrets_for_printing
 from ray_gossip.events.records import (
     Notice,
     PeerDone,
@@ -232,7 +232,7 @@ class Supervisor:
             and first.state is not PeerLifecycle.LOST
             and time.monotonic() < deadline
         ):
-            ready = self._wait_for_ready_peers()
+            ready = self._wait_for_peers_with_results()
             for peer in ready:
                 yield self._handle_start_result(peer)
             if not ready:
@@ -274,7 +274,7 @@ class Supervisor:
             PeerLifecycle.JOINING, PeerLifecycle.MOVING, PeerLifecycle.FINISHED
         ):
             with contextlib.suppress(ray.exceptions.RayError):
-                snapshot: bytes | None = get_with_timeout(
+                snapshot: bytes | None = get_object_with_timeout(
                     peer.actor.snapshot.remote(), timeout_s=self._config.swarm.final_s
                 )
                 if snapshot is not None:
@@ -293,7 +293,7 @@ class Supervisor:
             with contextlib.suppress(ray.exceptions.RayError):
                 file.seek(0)
                 file.truncate()
-                while piece := get_with_timeout(
+                while piece := get_object_with_timeout(
                     next_piece(is_first=not file.tell()), timeout_s=timeout_s, on_wait=on_wait
                 ):
                     file.write(piece)
@@ -353,7 +353,7 @@ class Supervisor:
         while time.monotonic() < deadline and any(peer.is_active for peer in self._peers):
             self._launch_waiting_peers()
             self._begin_final_round_if_all_are_done()
-            ready = self._wait_for_ready_peers()
+            ready = self._wait_for_peers_with_results()
             for peer in ready:
                 if peer.stream is not None:
                     yield from self._read_reports(peer)
@@ -362,9 +362,9 @@ class Supervisor:
             yield from self._kill_unresponsive_peers()
             if self._stop_deadline is None:
                 yield from self._evict_from_drained_nodes()
-                self._finish_moves()
+                self._finish_peer_moves()
                 yield from self._inject_faults()
-            if self._has_model_to_join():
+            if self._has_live_model_or_snapshot():
                 yield from self._kill_overdue_replacements()
             else:
                 yield from self._abandon_replacements()
@@ -379,7 +379,7 @@ class Supervisor:
         """Returns the peers whose streams are open. A peer that has left keeps its stream for a moment."""
         return [peer for peer in self._peers if peer.stream is not None]
 
-    def _wait_for_ready_peers(self) -> list[SupervisedPeer]:
+    def _wait_for_peers_with_results(self) -> list[SupervisedPeer]:
         """Waits for at most _POLL_S, and returns the peers that have reports or the result of their start ready."""
         peers = {peer.stream: peer for peer in self._peers_with_open_stream()}
         peers |= {peer.pending: peer for peer in self._peers_in_state(PeerLifecycle.STARTING)}
@@ -387,7 +387,7 @@ class Supervisor:
             time.sleep(_POLL_S)
         elif ray.wait([*peers], timeout=_POLL_S)[0]:
             # Ray returns the first one that is ready: with hundreds of busy peers, the last would never be read.
-            return [peers[reference] for reference in ready_references([*peers])]
+            return [peers[reference] for reference in ready_object_refs([*peers])]
         return []
 
     def _get_or_set_stop_deadline(self) -> float:
@@ -407,10 +407,10 @@ class Supervisor:
         self._pickled_user_code = ray.put(self._pickled_user_code)
         snapshot = ray.put(self._initial_snapshot)
         self._initial_snapshot = None
-        self._launch(first, initial_peers=[], snapshot=snapshot)
+        self._launch_peer(first, initial_peers=[], snapshot=snapshot)
         first_multiaddrs = first.actor.multiaddrs.remote()
         for peer in others:
-            self._launch(peer, initial_peers=[first_multiaddrs], snapshot=snapshot)
+            self._launch_peer(peer, initial_peers=[first_multiaddrs], snapshot=snapshot)
         return first
 
     def _launch_waiting_peers(self) -> None:
@@ -429,9 +429,9 @@ class Supervisor:
                 peer.incarnation += 1
                 peer.snapshot = None
                 peer.restarts_swarm = not training
-                self._launch(peer, initial_peers=multiaddrs, snapshot=snapshot)
+                self._launch_peer(peer, initial_peers=multiaddrs, snapshot=snapshot)
 
-    def _launch(self, peer: SupervisedPeer, *, initial_peers: list[Any], snapshot: Any) -> None:
+    def _launch_peer(self, peer: SupervisedPeer, *, initial_peers: list[Any], snapshot: Any) -> None:
         suffix = f".{peer.incarnation}" if peer.incarnation else ""  # Ray may not have released the old name yet
         actor = self._placement.create_actor(
             peer.index,
@@ -504,7 +504,7 @@ class Supervisor:
                 if isinstance(record, PeerStarted):
                     peer.begin_training()
                 elif isinstance(record, PeerLeft):
-                    record = self._begin_move(peer, record)
+                    record = self._begin_peer_move(peer, record)
             yield record
 
     def _begin_final_round_if_all_are_done(self) -> None:
@@ -537,7 +537,7 @@ class Supervisor:
         if not (drained := self._placement.draining_nodes()):
             return
         staying = [peer for peer in self._peers_in_state(PeerLifecycle.TRAINING) if not peer.is_evicted]
-        leaving = [peer for peer in staying if self._placement.node_of(peer.index) in drained]
+        leaving = [peer for peer in staying if self._placement.node_id_of_peer(peer.index) in drained]
         if len(leaving) == len(staying) and (len(leaving) > 1 or any(peer.is_evicted for peer in self._peers)):
             leaving = leaving[1:]
         for peer in leaving:
@@ -545,7 +545,7 @@ class Supervisor:
             peer.actor.leave.remote()
             yield Notice.create("its node is being drained: moving it to another node", peer_index=peer.index)
 
-    def _begin_move(self, peer: SupervisedPeer, left: PeerLeft) -> PeerLeft:
+    def _begin_peer_move(self, peer: SupervisedPeer, left: PeerLeft) -> PeerLeft:
         """Asks a peer that has left for its snapshot, if it may continue. Returns `left` with that decision."""
         if not self._config.max_replacements or self._stop_deadline is not None:
             peer.state = PeerLifecycle.FINISHED
@@ -555,11 +555,11 @@ class Supervisor:
         peer.deadline = time.monotonic() + _SNAPSHOT_TIMEOUT_S
         return replace(left, is_replaced=True)
 
-    def _finish_moves(self) -> None:
+    def _finish_peer_moves(self) -> None:
         """Gives a new place to each moving peer whose snapshot has arrived or is overdue. A move costs no budget."""
         for peer in self._peers_in_state(PeerLifecycle.MOVING):
-            if ready_references([peer.pending]):
-                peer.snapshot = copy_to_this_node(peer.pending)
+            if ready_object_refs([peer.pending]):
+                peer.snapshot = copy_object_to_this_node(peer.pending)
                 peer.snapshot_expires_at = time.monotonic() + _SNAPSHOT_FRESH_S
             elif time.monotonic() <= peer.deadline:
                 continue
@@ -586,7 +586,7 @@ class Supervisor:
         if not is_replaced and self._may_replace and budget and not self._replacements_left:
             first_line, newline, details = cause.partition("\n")
             cause = f"{first_line}; swarm.max_replacements_per_run={budget} is used up{newline}{details}"
-        peer.loss_cause = cause = mask_text(cause)  # the user's exception may quote a secret
+        peer.loss_cause = cause = mask_secrets_for_printing(cause)  # the user's exception may quote a secret
         return PeerLost(peer_index=peer.index, wall_time=time.time(), cause=cause, is_replaced=is_replaced)
 
     def _schedule_replacement(self, peer: SupervisedPeer) -> None:
@@ -630,7 +630,7 @@ class Supervisor:
     def _handle_start_timeout(self, peer: SupervisedPeer) -> PeerLost:
         return self._handle_peer_loss(peer, f"it did not come up within swarm.start_s={self._config.swarm.start_s:g}")
 
-    def _has_model_to_join(self) -> bool:
+    def _has_live_model_or_snapshot(self) -> bool:
         """Returns whether a peer trains, or can still restart the swarm from a snapshot."""
         if self._peers_in_state(PeerLifecycle.TRAINING):
             return True

@@ -11,7 +11,7 @@ import time
 _PERIOD_S = 0.15
 
 
-def _signal_all(pids: list[int], signal_number: signal.Signals) -> None:
+def _signal_all_processes(pids: list[int], signal_number: signal.Signals) -> None:
     for pid in list(pids):
         try:
             os.kill(pid, signal_number)
@@ -23,13 +23,13 @@ def main(seconds: float, share: float, pids: list[int]) -> None:
     until = time.monotonic() + seconds
     try:
         while pids and (left_s := until - time.monotonic()) > 0:
-            _signal_all(pids, signal.SIGSTOP)
+            _signal_all_processes(pids, signal.SIGSTOP)
             time.sleep(left_s if share >= 1 else min(left_s, _PERIOD_S * share))
             if share < 1:
-                _signal_all(pids, signal.SIGCONT)
+                _signal_all_processes(pids, signal.SIGCONT)
                 time.sleep(_PERIOD_S * (1 - share))
     finally:
-        _signal_all(pids, signal.SIGCONT)
+        _signal_all_processes(pids, signal.SIGCONT)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
 """Checks the functions and the optimizer that a config names. Every check raises ConfigError.
 
-`check_source` parses the user's modules and runs none of their code, so it also works on a machine that lacks their
-dependencies. `check_in_process` imports them. An import may exit, hang or print, so a driver calls
-`check_in_subprocess` instead, which takes as long as importing torch and is skipped if nothing needs it.
+`check_functions_in_source` parses the user's modules and runs none of their code, so it also works on a machine that
+lacks their dependencies. `check_user_code_in_process` imports them. An import may exit, hang or print, so a driver
+calls `check_user_code_in_subprocess` instead, which takes as long as importing torch and is skipped if nothing needs
+it.
 """
 
 from __future__ import annotations
@@ -45,9 +46,9 @@ _SEARCH_PATH = "looked in the folder of the command, next to the config, on PYTH
 _PROGRAM = f"import json, sys; sys.path[:] = json.loads(sys.argv.pop()); from {__name__} import main; main()"
 
 
-def check_source(config: Config, factories: Factories = NAMED) -> None:
+def check_functions_in_source(config: Config, factories: Factories = NAMED) -> None:
     """Checks that each named function exists and accepts its arguments, as far as its source code shows."""
-    for key, name, check_signature in _named_functions(config, factories):
+    for key, name, check_signature in _functions_named_in_config(config, factories):
         module_name, _, path = name.partition(":")
         label = f"{key}={name}"
         module = _find_module(label, module_name)
@@ -75,13 +76,13 @@ def check_optimizer_name(name: str | None) -> None:
         raise ConfigError(f"{label} is not in torch.optim; {suggest_names(name, classes)}")
 
 
-def check_in_process(config: Config, *, on_import: Callable[[str], None] = lambda _: None) -> None:
+def check_user_code_in_process(config: Config, *, on_import: Callable[[str], None] = lambda _: None) -> None:
     """Imports each named function, checks its signature, and has torch check the optimizer.
 
     Args:
         on_import: called with `key=name` before each import.
     """
-    for key, name, check_signature in _named_functions(config, NAMED):
+    for key, name, check_signature in _functions_named_in_config(config, NAMED):
         on_import(f"{key}={name}")
         if (signature := signature_or_none(import_callable(key, name))) is not None:
             check_signature(key, name, signature)
@@ -90,10 +91,10 @@ def check_in_process(config: Config, *, on_import: Callable[[str], None] = lambd
     check_optimizer(config.optimizer)
 
 
-def check_in_subprocess(
+def check_user_code_in_subprocess(
     configs: Sequence[Config], *, factories: Factories = NAMED, import_modules: bool, timeout_s: float = 60.0
 ) -> None:
-    """Runs `check_in_process` for all configs in one subprocess.
+    """Runs `check_user_code_in_process` for all configs in one subprocess.
 
     Args:
         import_modules: if False, checks only the optimizers of torch. Use it when the peers run on other machines,
@@ -105,10 +106,10 @@ def check_in_subprocess(
     reduced = (_sections_to_check(config, factories, import_modules=import_modules) for config in configs)
     texts = dict.fromkeys(config.model_dump_json() for config in reduced if config != Config())
     if texts:
-        _run_subprocess(list(texts), timeout_s=timeout_s)
+        _run_check_subprocess(list(texts), timeout_s=timeout_s)
 
 
-def _named_functions(config: Config, factories: Factories) -> Iterator[tuple[str, str, _SignatureCheck]]:
+def _functions_named_in_config(config: Config, factories: Factories) -> Iterator[tuple[str, str, _SignatureCheck]]:
     """Yields key, name and signature check of each function that the config names and `factories` does not replace."""
     model = config.model
     data = config.data
@@ -143,7 +144,7 @@ def main() -> None:
 
     try:
         for text in json.load(sys.stdin):
-            check_in_process(parse(json.loads(text)), on_import=lambda label: reply(importing=label))
+            check_user_code_in_process(parse(json.loads(text)), on_import=lambda label: reply(importing=label))
     except UserError as error:
         reply(error=str(error))
     else:
@@ -151,7 +152,7 @@ def main() -> None:
     os._exit(0)  # does not wait for threads that user modules started
 
 
-def _run_subprocess(texts: Sequence[str], *, timeout_s: float) -> None:
+def _run_check_subprocess(texts: Sequence[str], *, timeout_s: float) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", _PROGRAM, json.dumps(sys.path)],
         stdin=subprocess.PIPE,
@@ -176,7 +177,7 @@ def _run_subprocess(texts: Sequence[str], *, timeout_s: float) -> None:
 
 def _sections_to_check(config: Config, factories: Factories, *, import_modules: bool) -> Config:
     """Returns the default config with those sections of `config` that only an import can check."""
-    keys = [key for key, _, _ in _named_functions(config, factories)] if import_modules else []
+    keys = [key for key, _, _ in _functions_named_in_config(config, factories)] if import_modules else []
     sections = {key.partition(".")[0] for key in keys}
     optimizer = config.optimizer
     if optimizer.factory is None and (optimizer.name not in _KNOWN_OPTIMIZERS or optimizer.args):

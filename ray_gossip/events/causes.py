@@ -175,7 +175,7 @@ def has_expected_cause(causes: Iterable[Cause]) -> bool:
     return any(cause.code.info.is_expected for cause in causes)
 
 
-def main_code(causes: Iterable[Cause]) -> Code:
+def main_cause_code(causes: Iterable[Cause]) -> Code:
     """Returns the code whose advice applies to a round with these causes."""
     codes = cause_codes(causes)
     return next((code for code in Code if code in codes and code.info.advice), Code.OTHER)

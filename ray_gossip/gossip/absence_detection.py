@@ -86,7 +86,7 @@ def rejoin_if_absent(engine: Engine, local_step: int, reports: list[RoundReport]
         return local_step
     reports += engine.finish_round(local_step, within_s=math.inf)
     try:
-        reached = engine.join_running()
+        reached = engine.join_running_swarm()
     except SwarmError as error:
         engine.notices.append(
             Notice.create(f"this peer was suspended for long, and continues with its own model: {error}")

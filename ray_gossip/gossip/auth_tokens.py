@@ -83,7 +83,7 @@ class RateLimiter:
             OrderedDict()
         )  # balance and its time; latest caller last
 
-    def admit(self, caller: bytes, num_bytes: int = 0) -> None:
+    def admit_request(self, caller: bytes, num_bytes: int = 0) -> None:
         """Counts a request. Raises Refused if the caller has exceeded its rate."""
         now = self._clock()
         left, before = self._balances.pop(caller, (float(self._burst), now))
@@ -143,7 +143,7 @@ class TokenAuthenticator:
             self._seen_nonces.popitem(last=False)
         if nonce in self._seen_nonces:
             raise Refused("it replays an earlier request")
-        self._rates.admit(caller, len(content))
+        self._rates.admit_request(caller, len(content))
         self._seen_nonces[nonce] = now + 2 * WINDOW_S
 
     def sign_response(self, caller: bytes, endpoint: str, token: bytes, content: bytes) -> bytes:

@@ -39,7 +39,7 @@ def parameter_summary(state: NDArray[np.float32], sketch: NDArray[np.float64]) -
     return found.tobytes() if np.isfinite(found).all() else b""
 
 
-def relative_distance(summaries: Sequence[bytes], *, num_peers: int) -> float:
+def relative_consensus_distance(summaries: Sequence[bytes], *, num_peers: int) -> float:
     """Estimates the swarm's consensus distance relative to the parameter norm, from two or more summaries."""
     values = np.array([np.frombuffer(each, dtype="<f4") for each in summaries], dtype=np.float64)
     norms, sketches = values[:, 0], values[:, 1:]

@@ -137,10 +137,10 @@ class GossipEngine:
         view = self._joiner.start_swarm(
             num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=has_swarm_model
         )
-        self._start_pace(round_timer_at_step(self.gossip, local_step), view)
+        self._start_round_timer(round_timer_at_step(self.gossip, local_step), view)
         return view
 
-    def join_running(self, *, own_step: int | None = None) -> int:
+    def join_running_swarm(self, *, own_step: int | None = None) -> int:
         """Joins a running swarm: downloads a peer's model and takes part from a future round on.
 
         Args:
@@ -153,10 +153,10 @@ class GossipEngine:
         Raises:
             SwarmError: no peer answered or shared its model within `swarm.start_s`.
         """
-        joined = self._joiner.join_running(own_step=own_step)
+        joined = self._joiner.join_running_swarm(own_step=own_step)
         self._is_external = True
-        pace = RoundTimer(self.gossip, position=self._pace_position(joined.local_step), round=joined.from_round)
-        self._start_pace(pace, joined.view)
+        pace = RoundTimer(self.gossip, position=self._round_timer_position(joined.local_step), round=joined.from_round)
+        self._start_round_timer(pace, joined.view)
         return joined.local_step
 
     def join_and_load_model(self, *, num_initial_peers: int) -> int:
@@ -166,11 +166,11 @@ class GossipEngine:
             The swarm's local step.
 
         Raises:
-            SwarmError: see `join_running`.
+            SwarmError: see `join_running_swarm`.
         """
         local_step = self._joiner.load_state_before_start()
         if local_step is None:
-            return self.join_running()
+            return self.join_running_swarm()
         self.join(num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=True)
         return local_step
 
@@ -178,14 +178,14 @@ class GossipEngine:
         """Advances averaging after a local step. Returns reports of the rounds that have ended, usually none."""
         self.pace.record_step_duration(self._step_stopwatch.lap())
         self.network.signals.record_step(self.pace.usual_step_s)
-        self.network.check_health()
+        self.network.restart_if_dead_or_hung()
         self.snapshot.serve_model_requests(local_step)
         reports = []
         if self._pending_round is not None and self._wait_for_round_if_next_is_due(self._pending_round, local_step):
             reports.append(self._complete_round(local_step))
         if self._pending_round is None and self._should_begin_round(local_step):
             self._begin_round(local_step)
-            if not self.gossip.overlap or self._wait_if_cheap():
+            if not self.gossip.overlap or self._wait_for_round_if_cheap():
                 reports.append(self._complete_round(local_step))
         self._step_stopwatch.lap()
         return reports
@@ -245,7 +245,7 @@ class GossipEngine:
         """Announces the departure and ends the network process."""
         self._finisher.shutdown()
 
-    def _start_pace(self, pace: RoundTimer, view: MembershipView) -> None:
+    def _start_round_timer(self, pace: RoundTimer, view: MembershipView) -> None:
         """Starts counting intervals, once this peer has joined."""
         self.pace = pace
         self._snapshot_samples = self.snapshot.live_state.samples
@@ -253,17 +253,17 @@ class GossipEngine:
         self._step_stopwatch.lap()
         self.network.signals.record_step(0.0)  # waiting for the others must not count as being busy
 
-    def _pace_position(self, local_step: int) -> float:
+    def _round_timer_position(self, local_step: int) -> float:
         """Returns this peer's position on its clock: local steps or seconds."""
-        return float(local_step) if self.pace.is_in_steps else time.monotonic()
+        return float(local_step) if self.pace.is_counting_steps else time.monotonic()
 
     def _should_begin_round(self, local_step: int) -> bool:
         """Returns whether a round is due, or a groupmate has called this peer to one."""
         if self.gossip.group_size == 1:
             return False
         return (
-            self.pace.is_due(self._pace_position(local_step))
-            or self.network.signals.called_round >= self.pace.next_round
+            self.pace.is_due(self._round_timer_position(local_step))
+            or self.network.signals.latest_round_called_to >= self.pace.next_round
         )
 
     def _wait_for_round_if_next_is_due(self, pending: _PendingRound, local_step: int) -> bool:
@@ -272,7 +272,7 @@ class GossipEngine:
         If the next round is already due, this waits for a running all-reduce, so that the interval stays H local steps
         on a slow network. It never waits for late groupmates.
         """
-        if self.gossip.has_auto_interval or not self.pace.is_due(self._pace_position(local_step)):
+        if self.gossip.has_auto_interval or not self.pace.is_due(self._round_timer_position(local_step)):
             return bool(pending.result.done())
         while not pending.result.done() and pending.blocked_s < self._allreduce_wait.seconds:
             started = time.monotonic()
@@ -282,25 +282,25 @@ class GossipEngine:
                 break
             wait([pending.result], timeout=min(_POLL_S, self._allreduce_wait.seconds - pending.blocked_s))
             pending.blocked_s += time.monotonic() - started
-            self.network.check_health()
+            self.network.restart_if_dead_or_hung()
         return bool(pending.result.done())
 
-    def _wait_if_cheap(self) -> bool:
+    def _wait_for_round_if_cheap(self) -> bool:
         """Waits briefly for the new round if `gossip.steps=auto` has chosen every step. Returns whether it has ended.
 
         With a longer interval the peers drift apart for several steps anyway, and one more hardly matters.
         """
         assert self._pending_round is not None
-        if not self.gossip.has_auto_interval or self.pace.interval_before(self.pace.next_round) > 1:
+        if not self.gossip.has_auto_interval or self.pace.interval_before_round(self.pace.next_round) > 1:
             return False
-        self._pending_round.waited_s = self._wait_policy.wait_while_cheap(
+        self._pending_round.waited_s = self._wait_policy.wait_for_round_while_cheap(
             self._pending_round.result, usual_step_s=self.pace.usual_step_s
         )
         return self._pending_round.result.done()
 
     def _begin_round(self, local_step: int) -> None:
-        called = max(self.network.signals.called_round, self.network.first_round)
-        round = self.pace.begin_round(self._pace_position(local_step), called=called)
+        called = max(self.network.signals.latest_round_called_to, self.network.first_round)
+        round = self.pace.begin_round(self._round_timer_position(local_step), called=called)
         self.network.signals.record_round_start(
             round
         )  # before the GPU wait, or the others would consider this peer busy
@@ -332,7 +332,7 @@ class GossipEngine:
             result: RoundResult = self.network.wait(pending.result)
         except CallInterruptedError as died:
             result = RoundResult.from_interruption(pending.round, str(died))
-            self.network.signals.set_reducing(begins=False)  # it may have died in an all-reduce
+            self.network.signals.set_in_allreduce(begins=False)  # it may have died in an all-reduce
         self._pending_round = (
             None  # not earlier: Ctrl-C in a notebook ends the wait, but the round still reads the snapshot
         )
@@ -346,7 +346,7 @@ class GossipEngine:
         if result.allreduce_s and result.outcome == "averaged":  # a failed all-reduce says nothing about durations
             self._allreduce_wait.record(result.allreduce_s)
             self._divergence_guard.record_averaged_round()
-        position = self._pace_position(local_step)
+        position = self._round_timer_position(local_step)
         self.pace.end_round(
             result.round, interval_multiplier=result.interval_multiplier, position=position, is_early=result.is_early
         )

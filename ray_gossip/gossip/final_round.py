@@ -52,7 +52,7 @@ class PeerFinisher:
         self.has_waited_for_peers = True
         has_declared = False
         while not over.is_set():
-            self._network.check_health()
+            self._network.restart_if_dead_or_hung()
             with contextlib.suppress(CallInterruptedError):  # the next iteration tries again
                 if not has_declared:
                     self._network.wait(self._network.update_declaration(is_done=True, local_step=local_step))

@@ -57,7 +57,7 @@ class FolderCleanup:
     def add(self, folder: str) -> None:
         self._deadlines[folder] = time.monotonic() + _REMOVE_S
 
-    def remove_all(self) -> None:
+    def remove_all_with_retries(self) -> None:
         """Retries until all folders are removed or their deadlines have passed."""
         while self.try_remove_once():
             time.sleep(_AGAIN_S)

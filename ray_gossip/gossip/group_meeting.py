@@ -96,7 +96,7 @@ class GroupMeeting:
         self._latest_absent_round = -1
         self._wakeup = asyncio.Event()
         self._ended: asyncio.Future[MeetingResult] = loop.create_future()
-        self._watch_task: asyncio.Task[None] | None = asyncio.create_task(self._watch_for_missing())
+        self._watch_task: asyncio.Task[None] | None = asyncio.create_task(self._watch_for_missing_peers())
 
     async def attend(self, peer_id: str, arrival: Arrival) -> MeetingResult:
         """Registers an arrival or an excuse, and waits until the meeting ends. Cancelling the call leaves it.
@@ -172,13 +172,13 @@ class GroupMeeting:
                 self._watch_task.cancel()
                 self._watch_task = None  # ended meetings are kept for late peers, but their tasks need not be
 
-    async def _watch_for_missing(self) -> None:
+    async def _watch_for_missing_peers(self) -> None:
         asked: dict[str, asyncio.Task[ProbeAnswer]] = {}
         try:
             while self._now() < self._ends_at:
                 await self._wait_for_event()
-                self._collect_answers(asked)
-                self._probe_missing(asked)
+                self._collect_probe_answers(asked)
+                self._probe_missing_peers(asked)
             for peer_id in self._missing_peers():
                 too_late = Cause(Code.TOO_LATE, f"{self.age_s:.2g}")
                 self.absent[peer_id] = too_late if peer_id in self._answered else Cause(Code.SILENT)
@@ -198,7 +198,7 @@ class GroupMeeting:
             alarm.cancel()
         self._wakeup.clear()
 
-    def _collect_answers(self, asked: dict[str, asyncio.Task[ProbeAnswer]]) -> None:
+    def _collect_probe_answers(self, asked: dict[str, asyncio.Task[ProbeAnswer]]) -> None:
         for peer_id in [peer_id for peer_id, answer in asked.items() if answer.done()]:
             task = asked.pop(peer_id)
             if task.cancelled() or task.exception() is not None:
@@ -222,7 +222,7 @@ class GroupMeeting:
                 self._latest_absent_round = max(self._latest_absent_round, answer.round)
         self._end_if_complete()
 
-    def _probe_missing(self, asked: dict[str, asyncio.Task[ProbeAnswer]]) -> None:
+    def _probe_missing_peers(self, asked: dict[str, asyncio.Task[ProbeAnswer]]) -> None:
         """Probes the missing members periodically, and calls them all as soon as the first arrival is due."""
         now = self._now()
         calls = now >= self._calls_at

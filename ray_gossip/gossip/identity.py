@@ -94,7 +94,7 @@ class ListenOptions:
         """Returns a copy that is valid in a process with another working directory."""
         return self if self.identity_path is None else replace(self, identity_path=self.identity_path.absolute())
 
-    def with_port_from(self, multiaddrs: tuple[str, ...]) -> ListenOptions:
+    def with_port_from_multiaddrs(self, multiaddrs: tuple[str, ...]) -> ListenOptions:
         """Returns a copy with port 0 replaced by the port in `multiaddrs`, which other peers may already know."""
 
         def with_known_port(host: str) -> str:

@@ -63,7 +63,7 @@ class SwarmJoiner:
         """
         deadline = self._start_deadline()
         self._snapshot.capture(local_step)
-        self._call_with_retry(self._network.share_state)
+        self._call_with_retry(self._network.enable_model_downloads)
         began_as = self._snapshot.live_state.digest()
         view: MembershipView = self._call_with_retry(
             lambda: self._network.declare(from_round=0, is_initial_peer=True, began_as=began_as)
@@ -82,7 +82,7 @@ class SwarmJoiner:
             # Until the first round, this is the only sign for late peers that the swarm has started.
             self._call_with_retry(lambda: self._network.update_declaration(local_step=max(1, local_step)))
         self._check_same_dataset(view)
-        view = view if has_swarm_model else self._adopt_first_model(view, began_as, deadline)
+        view = view if has_swarm_model else self._adopt_first_peer_model(view, began_as, deadline)
         self._has_joined = True
         return view
 
@@ -91,19 +91,19 @@ class SwarmJoiner:
         known = {member.peer_index for member in view.members} | self._network.lost_initial_peers
         return max(0, num_initial_peers - len(known))
 
-    def _adopt_first_model(self, view: MembershipView, began_as: str, deadline: float) -> MembershipView:
+    def _adopt_first_peer_model(self, view: MembershipView, began_as: str, deadline: float) -> MembershipView:
         """Downloads the first peer's model if this peer's differs. If that peer dies, the next one takes its place."""
         while (first := _first_initial_peer(view)).began_as != began_as and first.peer_index != self._peer_index:
             answer = self._try_download_model(donor=first.peer_id)
             if isinstance(answer, int):
                 self._call_with_retry(lambda: self._network.call("restart_mixer", is_initial_peer=True))
-                self._warn_of_different_start(first.name)
+                self._warn_of_different_initial_model(first.name)
                 break
-            self._pause_or_time_out(deadline, answer)
+            self._pause_or_raise_timeout(deadline, answer)
             view = self._call_with_retry(self._network.read_members)
         return view
 
-    def _warn_of_different_start(self, first: str) -> None:
+    def _warn_of_different_initial_model(self, first: str) -> None:
         """Warns that this peer built a different model. A user's loop needs no seed if its model is small."""
         megabytes = self._snapshot.values.nbytes / 1e6
         if self._data_digest:
@@ -115,7 +115,7 @@ class SwarmJoiner:
         text = f"this peer began with another model than {first}, and has taken over that one's: {fix}"
         self._add_notice(text, code="began_apart")
 
-    def join_running(self, *, own_step: int | None = None) -> JoinResult:
+    def join_running_swarm(self, *, own_step: int | None = None) -> JoinResult:
         """Joins a running swarm: downloads a peer's model and takes part from a future round on.
 
         Args:
@@ -140,7 +140,7 @@ class SwarmJoiner:
                 own_step, view.max_local_step
             )  # the others declare their step only when they begin a round
             self._snapshot.capture(local_step)
-        self._call_with_retry(self._network.share_state)
+        self._call_with_retry(self._network.enable_model_downloads)
         if not view.rounds_per_s:  # the swarm has just begun, and the next declarations may hold the rate
             time.sleep(max(0.0, REFRESH_S - (time.monotonic() - started)))
         view = self._call_with_retry(self._network.read_members)
@@ -224,7 +224,7 @@ class SwarmJoiner:
         """Downloads the model of any peer, and returns its local step."""
         rest_id = self._snapshot.unaveraged_digest()  # computed once, because it takes seconds for a large model
         while not isinstance(answer := self._try_download_model(rest_id=rest_id), int):
-            self._pause_or_time_out(deadline, answer)
+            self._pause_or_raise_timeout(deadline, answer)
         return answer
 
     def _try_download_model(self, *, donor: str = "", rest_id: str = "") -> int | str:
@@ -244,13 +244,13 @@ class SwarmJoiner:
             reset_optimizer_state(
                 self._snapshot.live_state.optimizer
             )  # the donor may send no optimizer state to replace it
-        for warning in self._snapshot.load_transfer(state_transfer):
+        for warning in self._snapshot.load_transferred_model(state_transfer):
             if warning not in self._warnings:
                 self._warnings.add(warning)
                 self._add_notice(warning)
         return state_transfer.local_step
 
-    def _pause_or_time_out(self, deadline: float, latest: str) -> None:
+    def _pause_or_raise_timeout(self, deadline: float, latest: str) -> None:
         """Pauses before the next attempt. Raises SwarmError if it is too late for one."""
         if time.monotonic() > deadline:
             raise SwarmError(

@@ -11,7 +11,7 @@ from typing import Annotated, Any, NamedTuple
 from pydantic import AfterValidator, ConfigDict, Field, ValidationError
 from pydantic import dataclasses as checked
 
-from ray_gossip.gossip.consensus_control import SUMMARY_BYTES, ConsensusDistance, relative_distance
+from ray_gossip.gossip.consensus_control import SUMMARY_BYTES, ConsensusDistance, relative_consensus_distance
 
 MAX_ROUNDS_AHEAD = 2**20  # rounds (twelve days at one per second); a member that claims a larger lead is ignored
 _MAX_ROUND = 2**52  # larger rounds are invalid, which leaves this peer room to count on
@@ -25,7 +25,7 @@ MAX_ROUNDS_PER_S = 100.0  # the most that a swarm can run
 REFRESH_S = 2.0
 
 
-def _check_summary(summary: bytes) -> bytes:
+def _check_parameter_summary_length(summary: bytes) -> bytes:
     if len(summary) not in (0, SUMMARY_BYTES):
         raise ValueError("the summary has the wrong length")
     return summary
@@ -44,7 +44,7 @@ class Member:
     local_step: _Number = 0  # at which it began that round
     rounds_per_s: Annotated[float, Field(ge=0.0, le=MAX_ROUNDS_PER_S)] = 0.0  # recently; 0: not known yet
     # consensus control: norm and sketch of its parameters at that round
-    summary: Annotated[bytes, AfterValidator(_check_summary)] = b""
+    summary: Annotated[bytes, AfterValidator(_check_parameter_summary_length)] = b""
     stretch: _Multiplier = 1  # consensus control: the proposed interval multiplier; the name is part of the protocol
     is_done: bool = False  # it has finished training and takes part only in final rounds
     left: bool = False
@@ -114,7 +114,7 @@ class MembershipView:
             members = self.members_in_round(round)
             summaries = [member.summary for member in members if member.round == round and member.summary]
             if len(summaries) >= max(2, len(members) / 2):
-                return ConsensusDistance(round, relative_distance(summaries, num_peers=len(members)))
+                return ConsensusDistance(round, relative_consensus_distance(summaries, num_peers=len(members)))
         return None
 
     @property

@@ -168,7 +168,7 @@ class NetworkClient:
             self._send_open_command(self._process)
         except CallInterruptedError as died:
             self._restart(str(died))
-            self.check_health()
+            self.restart_if_dead_or_hung()
 
     def set_state_provider(self, copy_for_transfer: Callable[[], StateTransfer]) -> None:
         """Sets the function that copies this peer's model for a joining peer. It runs in a separate thread."""
@@ -198,7 +198,7 @@ class NetworkClient:
     def call(self, command: str, **arguments: Any) -> Future[Any]:
         """Calls a method of `NetworkServer`. The future fails with `CallInterruptedError` if the process dies first."""
         if self._is_restarting.is_set():
-            return interrupted_future("the network process of this peer is restarting")
+            return future_with_interrupted_error("the network process of this peer is restarting")
         return self._process.call(command, **arguments)
 
     def wait(self, future: Future[Result], *, within_s: float = math.inf) -> Result:
@@ -212,7 +212,7 @@ class NetworkClient:
             try:
                 return future.result(timeout=1.0)
             except TIMEOUTS:
-                self.check_health()
+                self.restart_if_dead_or_hung()
                 if time.monotonic() > deadline:
                     raise SwarmError(f"the network process of this peer has not answered for {within_s:g} s") from None
 
@@ -233,9 +233,9 @@ class NetworkClient:
     def gossip_round(self, round: int, **arguments: Any) -> Future[RoundResult]:
         return self._cache_result_for_restart(self.call("gossip_round", round=round, **arguments))
 
-    def share_state(self) -> Future[None]:
+    def enable_model_downloads(self) -> Future[None]:
         self._shares_state = True
-        return self.call("share_state")
+        return self.call("enable_model_downloads")
 
     def _cache_result_for_restart(self, future: Future[Result]) -> Future[Result]:
         def record(done: Future[Result]) -> None:
@@ -250,7 +250,7 @@ class NetworkClient:
 
     # ---- start and restart ----------------------------------------------------------------------------------------
 
-    def check_health(self) -> None:
+    def restart_if_dead_or_hung(self) -> None:
         """Restarts the process in the background if it is dead or hung. Cheap enough for every local step.
 
         Raises:
@@ -266,12 +266,12 @@ class NetworkClient:
         elif self._heartbeat.silence_s(self.signals.last_heartbeat_ns) > hung_s:
             self._begin_restart(f"the network process of this peer has been hung for {hung_s:.0f} s")
         else:
-            self._refresh_neighbours()
+            self._refresh_neighbour_addresses()
 
     def wait_for_restart(self, within_s: float) -> None:
         """Waits for a restart to end, if one is needed."""
         deadline = time.monotonic() + within_s
-        self.check_health()
+        self.restart_if_dead_or_hung()
         while self._is_restarting.is_set() and time.monotonic() < deadline:
             time.sleep(0.05)
 
@@ -318,8 +318,8 @@ class NetworkClient:
             if self._is_ending:
                 return
             try:
-                # If the others are gone or restart too, later attempts start alone; `_refresh_neighbours` dials on.
-                process, identity = self._start_replacement(self._addresses if attempt == 0 else ())
+                # If the others are gone or restart too, later attempts start alone and dial them later.
+                process, identity = self._start_replacement_process(self._addresses if attempt == 0 else ())
             except Exception as error:  # an exception in this thread would never reach the training thread
                 latest = str(error) or type(error).__name__
                 continue
@@ -339,24 +339,24 @@ class NetworkClient:
             self._fatal_error = f"{why}, and it could not be restarted" + (f": {latest}" if latest != why else "")
         self._is_restarting.clear()
 
-    def _start_replacement(self, initial_peers: Sequence[str]) -> tuple[NetworkProcess, PeerIdentity]:
+    def _start_replacement_process(self, initial_peers: Sequence[str]) -> tuple[NetworkProcess, PeerIdentity]:
         """Starts a process with the peer id, port and index of the previous one, and restores its state."""
         process = NetworkProcess()
         within_s = self._config.swarm.start_s
         try:
             process.copy_for_transfer = self._copy_for_transfer
-            self._listen = self._listen.with_port_from(self.identity.multiaddrs)
+            self._listen = self._listen.with_port_from_multiaddrs(self.identity.multiaddrs)
             start_s = _DIAL_OTHERS_S if initial_peers else _RESTART_S
             identity = self._join_dht(process, initial_peers, place=self.identity.slot, shared=(), start_s=start_s)
             self._own_member = replace(self._own_member, peer_id=identity.peer_id)
             self._send_open_command(process)
             if self._shares_state:
-                process.call_and_wait("share_state", within_s=within_s)
+                process.call_and_wait("enable_model_downloads", within_s=within_s)
             if self._initial_model_digest is not None:
                 self.first_round = process.call_and_wait(
-                    "declare_again",
+                    "declare_after_restart",
                     within_s=within_s,
-                    called=self.signals.called_round,
+                    called=self.signals.latest_round_called_to,
                     began_as=self._initial_model_digest,
                     kept_in=self._averaging_state_index,
                     before=self._members,
@@ -387,7 +387,7 @@ class NetworkClient:
             "open", within_s=within_s, file=self._memory.file, shape=self._shape, own=self._own_member
         )
 
-    def _refresh_neighbours(self) -> None:
+    def _refresh_neighbour_addresses(self) -> None:
         """Keeps the addresses of the others current, because the initial peers may be gone by the next restart."""
         if self._neighbours is not None and self._neighbours.done():
             with contextlib.suppress(SwarmError):
@@ -405,7 +405,7 @@ class NetworkClient:
             self._neighbours = self.call("neighbours", known=self._addresses)
 
 
-def interrupted_future(why: str) -> Future[Any]:
+def future_with_interrupted_error(why: str) -> Future[Any]:
     """Returns a future that has failed with `CallInterruptedError`."""
     future = Future[Any]()
     future.set_exception(CallInterruptedError(why))
@@ -431,7 +431,7 @@ class NetworkProcess:
         number, future = next(self._request_ids), Future[Any]()
         with self._lock:
             if self.exit_reason:
-                return interrupted_future(self.exit_reason)
+                return future_with_interrupted_error(self.exit_reason)
             self._futures[number] = future
         with contextlib.suppress(OSError):  # the receiving thread notices the closed socket
             self._wire.send(Request(number, command, arguments), file=file)
@@ -464,7 +464,7 @@ class NetworkProcess:
             if self._folder is not None:  # the fork server removes it too, but may be gone
                 leftovers = FolderCleanup()
                 leftovers.add(self._folder)
-                leftovers.remove_all()
+                leftovers.remove_all_with_retries()
 
     def _receive_loop(self) -> None:
         why = "the network process of this peer died"
@@ -505,7 +505,7 @@ class NetworkProcess:
         with contextlib.suppress(OSError):  # the process may end meanwhile
             self._wire.send(ModelCopyStarted(number))
             try:
-                file = self._pack(self.copy_for_transfer())
+                file = self._save_model_to_memfd(self.copy_for_transfer())
             except BaseException as error:  # includes a Ctrl-C that hits the training thread during the copy
                 self._wire.send(ModelReply(number, str(error) or type(error).__name__))
                 return  # the joining peer shows the reason, and asks another donor
@@ -514,7 +514,7 @@ class NetworkProcess:
             finally:
                 os.close(file)
 
-    def _pack(self, state_transfer: StateTransfer) -> int:
+    def _save_model_to_memfd(self, state_transfer: StateTransfer) -> int:
         with self._packing:
             if state_transfer.num_bytes > usage.free_and_total_memory()[0]:
                 raise SwarmError("its machine has no memory left for a copy of its model")

@@ -53,7 +53,7 @@ class TrainingState(Protocol):
         """Returns the tensors that are not averaged, without copying them. Safe in any thread."""
 
     def load_unaveraged_tensors(self, rest: Mapping[str, torch.Tensor]) -> list[str]:
-        """Loads another peer's `split_sparse(rest())`. Returns the names of frozen parameters that differed."""
+        """Loads another peer's `split_sparse_tensors(rest())`. Returns the names of frozen parameters that differed."""
 
     def digest(self) -> str:
         """Returns a digest that is equal on peers that start from the same model."""
@@ -97,7 +97,7 @@ class Engine(Protocol):
     def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> object:
         """Joins a swarm that starts at `local_step`, and waits for the other initial peers, with a deadline."""
 
-    def join_running(self, *, own_step: int | None = None) -> int:
+    def join_running_swarm(self, *, own_step: int | None = None) -> int:
         """Joins a running swarm and returns its local step. Downloads its model unless `own_step` is given."""
 
     def after_step(self, local_step: int) -> list[RoundReport]:

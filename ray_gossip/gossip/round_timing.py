@@ -43,7 +43,7 @@ class AutoInterval:
         self.interval = 1  # local steps between two rounds
 
     def record_round_cost(self, *, blocked_s: float, processor_s: float, local_step: int, usual_step_s: float) -> None:
-        """Records the cost of a finished round and updates `interval_before`.
+        """Records the cost of a finished round and updates `interval_before_round`.
 
         Args:
             blocked_s: how long the round blocked local steps.
@@ -79,7 +79,7 @@ class RoundWaitPolicy:
         self._pause = 0
         self._next_pause = _PAUSE_ROUNDS
 
-    def wait_while_cheap(self, result: Future[Any], *, usual_step_s: float) -> float:
+    def wait_for_round_while_cheap(self, result: Future[Any], *, usual_step_s: float) -> float:
         """Waits until the round has ended or waiting becomes too costly. Returns the seconds lost."""
         if self._pause:
             self._pause -= 1
@@ -147,11 +147,11 @@ class RoundTimer:
         self.auto_interval = AutoInterval()
 
     @property
-    def is_in_steps(self) -> bool:
+    def is_counting_steps(self) -> bool:
         """Whether positions are local steps rather than seconds."""
         return self._gossip.seconds is None
 
-    def interval_before(self, round: int) -> float:
+    def interval_before_round(self, round: int) -> float:
         """Returns the distance between the beginning of `round` and that of the previous round.
 
         During warm-up the intervals grow linearly up to the configured one: early on, when gradients are large and
@@ -166,7 +166,7 @@ class RoundTimer:
 
     def is_due(self, position: float) -> bool:
         """Whether the next round is due by this peer's own count."""
-        return position - self._last_round_position >= self.interval_before(self.next_round)
+        return position - self._last_round_position >= self.interval_before_round(self.next_round)
 
     def begin_round(self, position: float, *, called: int) -> int:
         """Begins the next round, or the one to which this peer was called if that is later. Returns its number."""
@@ -182,7 +182,7 @@ class RoundTimer:
             is_early: the others have not begun this round yet, and will within one interval.
         """
         if round >= self.next_round:
-            self._last_round_position = position + (self.interval_before(round) if is_early else 0.0)
+            self._last_round_position = position + (self.interval_before_round(round) if is_early else 0.0)
             self.next_round = round + 1
         self.interval_multiplier = interval_multiplier
 
@@ -198,8 +198,8 @@ class RoundTimer:
     @property
     def interval_s(self) -> float:
         """The seconds from the beginning of the round in flight until the next one is due."""
-        interval = self.interval_before(self.next_round)
-        return interval * self.usual_step_s if self.is_in_steps else interval
+        interval = self.interval_before_round(self.next_round)
+        return interval * self.usual_step_s if self.is_counting_steps else interval
 
     @property
     def groupmate_wait_s(self) -> float:
@@ -220,14 +220,14 @@ def round_timer_at_step(gossip: GossipConfig, local_step: int) -> RoundTimer:
     the checkpoint (`Network.first_round`).
     """
     pace = RoundTimer(gossip, position=0.0)
-    if not pace.is_in_steps:
+    if not pace.is_counting_steps:
         return RoundTimer(gossip, position=time.monotonic())
     if gossip.has_auto_interval:
         return RoundTimer(gossip, position=float(local_step))
-    position = pace.interval_before(0)
+    position = pace.interval_before_round(0)
     while position <= local_step:
         pace.begin_round(position, called=-1)
-        position += pace.interval_before(pace.next_round)
+        position += pace.interval_before_round(pace.next_round)
     return pace
 
 

@@ -79,7 +79,7 @@ def store_secret(secret: Secret, *, run_id: str, run_dir: Path | None = None) ->
     raise UserError(why)
 
 
-def share_with_local_peers(secret: Secret, *, folder: Path, peer_id: str) -> None:
+def share_secret_with_local_peers(secret: Secret, *, folder: Path, peer_id: str) -> None:
     """Writes the secret where other processes of this user find it by the peer id.
 
     Args:
@@ -96,7 +96,7 @@ def delete_secret_file(path: Path) -> None:
 
 
 def _find_local_peer_secret(multiaddrs: Iterable[str]) -> Secret | None:
-    """Returns the newest secret that `share_with_local_peers` wrote for one of these peers.
+    """Returns the newest secret that `share_secret_with_local_peers` wrote for one of these peers.
 
     Older ones may exist if a peer kept its id from another swarm and a power failure prevented the cleanup.
     """

@@ -82,7 +82,7 @@ class SharedSignals:
         self._values[_SignalIndex.BEGUN] = round
 
     @property
-    def called_round(self) -> int:
+    def latest_round_called_to(self) -> int:
         """The latest round to which this peer was called, or -1."""
         return int(self._values[_SignalIndex.CALLED])
 
@@ -104,9 +104,9 @@ class SharedSignals:
 
     def record_call_to_round(self, round: int) -> None:
         """Records that a groupmate has begun this round."""
-        self._values[_SignalIndex.CALLED] = max(round, self.called_round)
+        self._values[_SignalIndex.CALLED] = max(round, self.latest_round_called_to)
 
-    def set_reducing(self, begins: bool) -> None:
+    def set_in_allreduce(self, begins: bool) -> None:
         """Records the beginning or the end of an all-reduce."""
         self._values[_SignalIndex.IS_REDUCING] = int(begins)
 

@@ -16,11 +16,11 @@ from torch import Tensor
 from ray_gossip.errors import SwarmError, to_safe_line
 from ray_gossip.gossip.protocols import TrainingState
 from ray_gossip.system import usage
-from ray_gossip.system.tensor_memory import cpu_copy, is_finite, is_plain, split_sparse, tensor_to_bytes
+from ray_gossip.system.tensor_memory import cpu_copy, is_finite, is_plain, split_sparse_tensors, tensor_to_bytes
 from ray_gossip.training.optimizer_state import (
     NotTransferable,
-    export_no_state,
     export_optimizer_state,
+    export_untransferable_marker,
     import_optimizer_state,
     optimizer_state_bytes,
 )
@@ -34,8 +34,8 @@ class StateTransfer:
 
     local_step: int
     state: Tensor  # [state_size] float32
-    # The tensors that are not averaged; see `split_sparse`. None if the receiver has the same, or the donor has no
-    # memory to copy them.
+    # The tensors that are not averaged; see `split_sparse_tensors`. None if the receiver has the same, or the donor has
+    # no memory to copy them.
     unaveraged_tensors: Mapping[str, Tensor] | None = field(default_factory=dict)
     unaveraged_digest: str = ""  # see `unaveraged_tensors_digest`
     optimizer_state: Mapping[str, Tensor] = field(
@@ -167,17 +167,21 @@ class Snapshot:
             self.live_state.read_state(self.values)
             self._local_step = local_step
 
-    def load_transfer(self, state_transfer: StateTransfer) -> list[str]:
+    def load_transferred_model(self, state_transfer: StateTransfer) -> list[str]:
         """Loads another peer's model. Returns warnings about what was overwritten, or did not arrive."""
         warnings = (
-            [] if state_transfer.unaveraged_tensors is None else self._take_rest(state_transfer.unaveraged_tensors)
+            []
+            if state_transfer.unaveraged_tensors is None
+            else self._load_unaveraged_with_warnings(state_transfer.unaveraged_tensors)
         )
         if self.live_state.optimizer is not None:
             try:
                 import_optimizer_state(self.live_state.optimizer, state_transfer.optimizer_state)
             except Exception as error:  # the model is worth having without the optimizer's state
                 if state_transfer.local_step > 0:  # before the first step there is none to miss
-                    warnings.append(f"this peer got the swarm's model, but no optimizer state: {_reason(error)}")
+                    warnings.append(
+                        f"this peer got the swarm's model, but no optimizer state: {_describe_transfer_error(error)}"
+                    )
         self.live_state.write_state(state_transfer.state)
         self.capture(state_transfer.local_step)
         return warnings
@@ -207,7 +211,7 @@ class Snapshot:
         if state_transfer is None:
             rest, memory = (
                 self._copy_unaveraged_tensors(budget),
-                export_no_state("the donor did not finish a local step in time"),
+                export_untransferable_marker("the donor did not finish a local step in time"),
             )
             with self._model_requests.lock:
                 state_transfer = StateTransfer(
@@ -219,21 +223,30 @@ class Snapshot:
                 )
         if not is_finite(state_transfer.state):
             raise SwarmError("its parameters are not finite")
-        rest = {**split_sparse(self.live_state.unaveraged_tensors()), **(state_transfer.unaveraged_tensors or {})}
+        rest = {
+            **split_sparse_tensors(self.live_state.unaveraged_tensors()),
+            **(state_transfer.unaveraged_tensors or {}),
+        }
         return replace(state_transfer, unaveraged_digest=unaveraged_tensors_digest(rest))
 
     def unaveraged_digest(self) -> str:
         """Returns the digest of this peer's non-averaged tensors."""
-        return unaveraged_tensors_digest(split_sparse(self.live_state.unaveraged_tensors()))
+        return unaveraged_tensors_digest(split_sparse_tensors(self.live_state.unaveraged_tensors()))
 
-    def _take_rest(self, rest: Mapping[str, Tensor]) -> list[str]:
+    def _load_unaveraged_with_warnings(self, rest: Mapping[str, Tensor]) -> list[str]:
         warnings = []
         if frozen := self.live_state.load_unaveraged_tensors(rest):
-            warnings.append(f"frozen parameters differed from the swarm's and were overwritten: {_listed(frozen)}")
+            warnings.append(
+                f"frozen parameters differed from the swarm's and were overwritten: {_format_name_list(frozen)}"
+            )
         if unsent := [
-            name for name, tensor in split_sparse(self.live_state.unaveraged_tensors()).items() if not is_plain(tensor)
+            name
+            for name, tensor in split_sparse_tensors(self.live_state.unaveraged_tensors()).items()
+            if not is_plain(tensor)
         ]:
-            warnings.append(f"quantized tensors and tensor subclasses keep this peer's own values: {_listed(unsent)}")
+            warnings.append(
+                f"quantized tensors and tensor subclasses keep this peer's own values: {_format_name_list(unsent)}"
+            )
         return warnings
 
     def _copy_live_state(self, local_step: int) -> StateTransfer:
@@ -252,30 +265,30 @@ class Snapshot:
     def _optimizer_state(self, budget: _MemoryBudget) -> dict[str, Tensor]:
         """Returns a copy of the optimizer's state, or the reason why there is none."""
         if (optimizer := self.live_state.optimizer) is None:
-            return export_no_state("the donor did not pass its optimizer to join")
+            return export_untransferable_marker("the donor did not pass its optimizer to join")
         try:
             if budget.reserve(optimizer_state_bytes(optimizer)):
                 return export_optimizer_state(optimizer)
         except Exception as error:  # a user's optimizer may raise anything, and the model is worth sending without it
-            return export_no_state(_reason(error))
-        return export_no_state("the donor's machine has no memory left for a copy of it")
+            return export_untransferable_marker(_describe_transfer_error(error))
+        return export_untransferable_marker("the donor's machine has no memory left for a copy of it")
 
     def _copy_unaveraged_tensors(self, budget: _MemoryBudget) -> dict[str, torch.Tensor] | None:
         """Returns a copy of the non-averaged tensors, or None if memory is short. Most joining peers have them."""
         rest = {
             name: tensor
-            for name, tensor in split_sparse(self.live_state.unaveraged_tensors()).items()
+            for name, tensor in split_sparse_tensors(self.live_state.unaveraged_tensors()).items()
             if is_plain(tensor)
         }
         has_room = budget.reserve(sum(tensor.numel() * tensor.element_size() for tensor in rest.values()))
         return {name: cpu_copy(tensor) for name, tensor in rest.items()} if has_room else None
 
 
-def _reason(error: Exception) -> str:
+def _describe_transfer_error(error: Exception) -> str:
     return to_safe_line(str(error) if isinstance(error, NotTransferable) else f"{type(error).__name__}: {error}")
 
 
-def _listed(names: Sequence[str]) -> str:
+def _format_name_list(names: Sequence[str]) -> str:
     return ", ".join([*names[:_MAX_NAMES], "..."] if len(names) > _MAX_NAMES else names)
 
 

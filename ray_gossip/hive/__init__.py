@@ -25,10 +25,10 @@ from ray_gossip.hive.dht import install_fork_hooks, silence_hivemind_logs, start
 from ray_gossip.hive.patches import (
     limit_dht_requests,
     limit_message_size,
-    patch_daemons,
-    patch_late_answers,
+    patch_daemon_arguments,
+    patch_dht_storage_expiry,
     patch_routing_table,
-    patch_storage,
+    patch_to_ignore_late_answers,
 )
 from ray_gossip.hive.peer_indices import claim_index
 from ray_gossip.hive.stream_patch import patch_streams
@@ -36,10 +36,10 @@ from ray_gossip.hive.swarm_settings import read_swarm_settings
 
 __all__ = ["claim_index", "install_fork_hooks", "read_swarm_settings", "silence_hivemind_logs", "start_dht", "stop_dht"]
 
-patch_late_answers()
+patch_to_ignore_late_answers()
 limit_message_size()
 patch_streams()
 limit_dht_requests()
-patch_daemons()
+patch_daemon_arguments()
 patch_routing_table()
-patch_storage()
+patch_dht_storage_expiry()

@@ -120,7 +120,7 @@ class _BlockReduction:
                 self._finalize_mean()
                 self.is_ready.set()
 
-    def encode_mean_for(self, member: str) -> Any:
+    def encode_mean_for_member(self, member: str) -> Any:
         """Returns the encoded mean for a member.
 
         With compression it returns the difference from the member's own part, so that the rounding error is relative to
@@ -255,7 +255,7 @@ class AllReduce:
             longest_s: give up after this long in total.
         """
         for member in {*self._members} - {self._own} - self._channels.keys():
-            self._fail_because_of(member, Cause(Code.LOST))
+            self._fail_because_of_member(member, Cause(Code.LOST))
         loop, began = asyncio.get_running_loop(), time.monotonic()
         works = [
             (work, *to) for to in self._channels.items() for work in (self._send_to_member, self._receive_from_member)
@@ -284,7 +284,7 @@ class AllReduce:
                 elif now > min(moved_at + silent_s, began + longest_s):
                     self._fail_on_timeout()
         except asyncio.CancelledError:
-            self._fail_because_of(self._own, Cause(Code.GAVE_UP))
+            self._fail_because_of_member(self._own, Cause(Code.GAVE_UP))
             await asyncio.wait([ended], timeout=_VERDICT_S)  # time to send the verdict
             self._abort_channels()
             raise
@@ -303,7 +303,7 @@ class AllReduce:
         if self.is_complete:
             self._has_ended.set()
 
-    def _fail_because_of(self, member: str, why: Cause) -> None:
+    def _fail_because_of_member(self, member: str, why: Cause) -> None:
         """Gives up because of this member."""
         if not self._are_channels_aborted:
             self._observed_failures.setdefault(member, why)
@@ -315,7 +315,7 @@ class AllReduce:
         missing = {member for reduction in self._reductions for member in reduction.missing}
         unanswered = {member for member in self._channels if self._num_received[member] < expected[member]}
         for member in missing or unanswered or {*self._channels} - self._served:
-            self._fail_because_of(member, Cause(Code.NO_ANSWER))
+            self._fail_because_of_member(member, Cause(Code.NO_ANSWER))
         self._mark_failed()
 
     def _abort_message(self) -> AbortMessage:
@@ -333,15 +333,15 @@ class AllReduce:
         try:
             work(member, channel)
         except OSError:
-            self._fail_because_of(member, Cause(Code.LOST))
+            self._fail_because_of_member(member, Cause(Code.LOST))
         except _BadPartError:
-            self._fail_because_of(member, Cause(Code.BAD_PART))
+            self._fail_because_of_member(member, Cause(Code.BAD_PART))
         except _MemberWithdrew:
-            self._fail_because_of(member, Cause(Code.GAVE_UP))
+            self._fail_because_of_member(member, Cause(Code.GAVE_UP))
         except _MemberAborted:
             raise
         except Exception as error:  # the others must learn that this peer cannot continue
-            self._fail_because_of(
+            self._fail_because_of_member(
                 self._own, Cause(Code.DECODING_FAILED, f"{type(error).__name__}: {error}"[:MAX_DETAIL_CHARS])
             )
 
@@ -356,7 +356,7 @@ class AllReduce:
             reduction.is_ready.wait()
             if self._failed_at:
                 break
-            channel.send(MessageKind.MEAN, reduction.encode_mean_for(member))
+            channel.send(MessageKind.MEAN, reduction.encode_mean_for_member(member))
             reduction.mark_mean_sent()
         else:
             self._served.add(member)
@@ -364,7 +364,7 @@ class AllReduce:
         self._has_ended.wait()  # stay, so that a verdict can still be sent
         if self._failed_at:
             channel.send(MessageKind.VOID, to_wire(self._abort_message()))
-            channel.end_sending()
+            channel.close_sending_side()
 
     def _receive_from_member(self, member: str, channel: Channel) -> None:
         try:
@@ -377,7 +377,7 @@ class AllReduce:
             self._abort_messages[member] = message = given_up.verdict
             if message.cause and message.blamed == member:
                 self._observed_failures.pop(member, None)  # it was not lost
-                self._fail_because_of(member, message.cause)
+                self._fail_because_of_member(member, message.cause)
             self._mark_failed()
 
     def _receive_parts_and_means(self, member: str, channel: Channel) -> None:

@@ -78,7 +78,7 @@ class Channel:
         """Whether this end has closed the channel."""
         return self.fileno() < 0
 
-    def has_successor(self) -> bool:
+    def has_successor_channel(self) -> bool:
         """Returns whether there is a successor, and drops one that the other end has closed."""
         if self.successor is not None:
             try:
@@ -148,7 +148,7 @@ class Channel:
             raise ConnectionError(f"a message of {num_bytes:,} bytes between two rounds")
         return len(found) >= _HEAD.size + num_bytes
 
-    def end_sending(self) -> None:
+    def close_sending_side(self) -> None:
         """Closes the sending direction. The other end still receives everything that was sent."""
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_WR)

@@ -104,11 +104,11 @@ class ConnectionPool:
                 if channel.pending_header is not None:
                     self._drop_connection(peer_id, Code.HAD_ENDED)
 
-    def is_open(self, peer_id: str) -> bool:
+    def has_idle_connection(self, peer_id: str) -> bool:
         """Returns whether an idle connection to this peer is open, as far as is known."""
         return peer_id in self._idle
 
-    def is_indirect(self, peer_id: str) -> bool:
+    def is_connection_indirect(self, peer_id: str) -> bool:
         """Returns whether the latest connection to this peer is a libp2p stream."""
         return peer_id in self._streams
 
@@ -116,7 +116,7 @@ class ConnectionPool:
         """Returns how long a lost packet delays a message to a connected peer."""
         return self._idle[peer_id].retransmit_s
 
-    def send_ready(self, peer_id: str, message: ReadyMessage) -> None:
+    def send_ready_message(self, peer_id: str, message: ReadyMessage) -> None:
         """Sends a message to a connected peer between rounds. A lost connection is reported to `hear`."""
         if peer_id in self._idle:
             try:
@@ -129,7 +129,7 @@ class ConnectionPool:
         found = await asyncio.gather(*(self._acquire_channel(peer_id, group_id) for peer_id in peer_ids))
         channels = {peer_id: channel for peer_id, channel in zip(peer_ids, found, strict=True) if channel is not None}
         for channel in channels.values():
-            channel.will_switch = channel.has_successor()
+            channel.will_switch = channel.has_successor_channel()
         return channels
 
     def release_channel(self, peer_id: str, channel: Channel) -> None:
@@ -158,7 +158,7 @@ class ConnectionPool:
         os.set_blocking(channel.fileno(), True)  # libuv leaves it non-blocking
         return channel
 
-    def _on_readable(self, peer_id: str) -> None:
+    def _on_idle_channel_readable(self, peer_id: str) -> None:
         """Handles an event on an idle channel: a message, the beginning of an all-reduce, or the end of the stream."""
         channel = self._idle[peer_id]
         try:
@@ -177,14 +177,14 @@ class ConnectionPool:
 
     def _watch_idle_channel(self, peer_id: str, channel: Channel) -> None:
         if self._idle.get(peer_id) is channel:
-            self._loop.add_reader(channel.fileno(), self._on_readable, peer_id)
+            self._loop.add_reader(channel.fileno(), self._on_idle_channel_readable, peer_id)
 
     def _drop_connection(self, peer_id: str, why: Code | None = None) -> None:
         """Closes a connection, and sends the other end the reason if there is one."""
-        self._close_with_reason(self._pop_idle_channel(peer_id), why)
+        self._close_channel_with_reason(self._pop_idle_channel(peer_id), why)
         self._on_ready_message(peer_id, None)
 
-    def _close_with_reason(self, channel: Channel, why: Code | None) -> None:
+    def _close_channel_with_reason(self, channel: Channel, why: Code | None) -> None:
         if why is not None:
             with contextlib.suppress(OSError):  # the other end may have closed it
                 channel.send(MessageKind.VOID, to_wire(AbortMessage(self._own, Cause(why))))
@@ -199,7 +199,7 @@ class ConnectionPool:
                         raise ConnectionError("the peer is no longer ready")
                 if channel.pending_header is None or channel.pending_header.group_id == group_id:
                     return channel
-            self._close_with_reason(channel, Code.HAD_ENDED)
+            self._close_channel_with_reason(channel, Code.HAD_ENDED)
         with contextlib.suppress(*_ERRORS):
             if self._own < peer_id:
                 channel = await asyncio.wait_for(self._open_channel(peer_id), _CONNECT_S)
@@ -217,17 +217,17 @@ class ConnectionPool:
     async def _open_channel(self, peer_id: str) -> Channel:
         """Opens a connection for a round, which must not wait for a direct one that has failed before."""
         if (
-            not self.is_indirect(peer_id)
-            and (channel := await self._dial_direct(peer_id, is_successor=False)) is not None
+            not self.is_connection_indirect(peer_id)
+            and (channel := await self._dial_direct_connection(peer_id, is_successor=False)) is not None
         ):
             return channel
         reply = await self._send_connect_request(peer_id, ConnectRequest(""))
         *_, writer = await self._p2p.call_binary_stream_handler(PeerID.from_base58(peer_id), self._name)
         writer.transport.pause_reading()  # the channel reads from here on
         writer.write(b"\0")  # the first write carries the token
-        return await self._run_in_thread(handshake, await _detach_socket(writer), reply.key, True)
+        return await self._run_in_thread(handshake, await _detach_socket_from_event_loop(writer), reply.key, True)
 
-    async def _dial_direct(self, peer_id: str, *, is_successor: bool) -> Channel | None:
+    async def _dial_direct_connection(self, peer_id: str, *, is_successor: bool) -> Channel | None:
         """Returns a direct connection, or None if the peer cannot listen or cannot be reached."""
         if not (address := await self._peer_ip_address(peer_id)):
             await self._send_connect_request(
@@ -267,21 +267,23 @@ class ConnectionPool:
         pause_s = _MIN_RETRY_S if self._own < peer_id else 1.5 * _MIN_RETRY_S  # the two ends take turns
         while self._retries.get(peer_id) is asyncio.current_task():  # `wait_for` can swallow a cancellation
             await asyncio.sleep(pause_s)
-            if self._needs_successor(peer_id):
+            if self._needs_successor_channel(peer_id):
                 with contextlib.suppress(*_ERRORS):
-                    channel = await asyncio.wait_for(self._dial_direct(peer_id, is_successor=True), _CONNECT_S)
+                    channel = await asyncio.wait_for(
+                        self._dial_direct_connection(peer_id, is_successor=True), _CONNECT_S
+                    )
                     if channel is not None:
-                        self._add_successor(peer_id, channel)
+                        self._add_successor_channel(peer_id, channel)
             elif pause_s == _MAX_RETRY_S and self._streams[peer_id].is_closed:  # the peer is probably gone
                 del self._streams[peer_id], self._retries[peer_id]
             pause_s = min(2 * pause_s, _MAX_RETRY_S)
 
-    def _needs_successor(self, peer_id: str) -> bool:
+    def _needs_successor_channel(self, peer_id: str) -> bool:
         stream = self._streams.get(peer_id)
-        return stream is not None and not (stream.is_closed or stream.will_switch or stream.has_successor())
+        return stream is not None and not (stream.is_closed or stream.will_switch or stream.has_successor_channel())
 
-    def _add_successor(self, peer_id: str, channel: Channel) -> None:
-        if self._needs_successor(peer_id):
+    def _add_successor_channel(self, peer_id: str, channel: Channel) -> None:
+        if self._needs_successor_channel(peer_id):
             self._streams[peer_id].successor = channel
         else:
             channel.close()
@@ -300,7 +302,9 @@ class ConnectionPool:
         with contextlib.suppress(OSError, ValueError, SwarmError):
             listening, ports = self._open_listener(address)
             port, self._listening[peer_id] = listening.getsockname()[1], listening
-            task = asyncio.create_task(self._accept(peer_id, listening, ports, key, is_successor=is_successor))
+            task = asyncio.create_task(
+                self._accept_direct_connection(peer_id, listening, ports, key, is_successor=is_successor)
+            )
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         return MessageFromLeader(code=NO_CODE, gathered=[to_wire(ConnectReply(port, key))])
@@ -315,10 +319,10 @@ class ConnectionPool:
             ports.release()
             raise
 
-    async def _accept(
+    async def _accept_direct_connection(
         self, peer_id: str, listening: socket.socket, ports: PortReserver, key: bytes, *, is_successor: bool
     ) -> None:
-        arrive = self._add_successor if is_successor else self._on_incoming_channel
+        arrive = self._add_successor_channel if is_successor else self._on_incoming_channel
         try:
             with contextlib.suppress(OSError):
                 arrive(peer_id, await self._run_in_thread(accept, listening, key, _CONNECT_S / 2))
@@ -330,7 +334,7 @@ class ConnectionPool:
     async def _accept_stream(self, stream: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer_id = stream.peer_id.to_base58()
         await asyncio.wait_for(reader.readexactly(1), _CONNECT_S)
-        connection = await _detach_socket(writer)
+        connection = await _detach_socket_from_event_loop(writer)
         with contextlib.suppress(OSError, KeyError):
             self._on_incoming_channel(
                 peer_id, await self._run_in_thread(handshake, connection, self._keys.pop(peer_id), False)
@@ -367,7 +371,7 @@ def _poll_ready_message(channel: Channel) -> ReadyMessage | None:
     return None
 
 
-async def _detach_socket(writer: asyncio.StreamWriter) -> socket.socket:
+async def _detach_socket_from_event_loop(writer: asyncio.StreamWriter) -> socket.socket:
     """Takes the socket of a stream away from the event loop and returns it."""
     connection = socket.socket(fileno=os.dup(writer.get_extra_info("socket").fileno()))
     connection.settimeout(_CONNECT_S)  # until both ends have greeted

@@ -38,7 +38,7 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import ListenOptions
 from ray_gossip.hive.auth import require_tokens, take_refusals
 from ray_gossip.hive.dht_validators import FormatValidator, QuotaValidator, SignatureValidator
-from ray_gossip.system.linux import open_process_exit_fd, signal_on_parent_death
+from ray_gossip.system.linux import open_process_exit_fd, request_signal_on_parent_death
 
 _Command = tuple[str, list[Any], dict[str, Any]]  # method, arguments, keyword arguments (which may hold a future)
 
@@ -158,7 +158,7 @@ def install_fork_hooks() -> None:
     inherited = _list_open_sockets()
 
     def after_fork_in_child() -> None:
-        signal_on_parent_death(signal.SIGKILL)
+        request_signal_on_parent_death(signal.SIGKILL)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the parent's handler is Ray's, which raises
         # A terminal sends these to all its processes. The parent handles them and shuts its children down.
         for number in (signal.SIGINT, signal.SIGHUP):
@@ -368,13 +368,13 @@ class DHTWatcher:
     @property
     def dead_process_name(self) -> str:
         """The name of a dead process, or an empty string if both are alive."""
-        return self._poll_for_exit(0)
+        return self._poll_for_process_exit(0)
 
     def wait_for_exit(self, other: int) -> str:
         """Waits until one of them dies and returns its name. Returns an empty string if `other` becomes readable."""
-        return self._poll_for_exit(None, other)
+        return self._poll_for_process_exit(None, other)
 
-    def _poll_for_exit(self, within_ms: int | None, *others: int) -> str:
+    def _poll_for_process_exit(self, within_ms: int | None, *others: int) -> str:
         ends = select.poll()
         for end in (*self._names, *others):
             ends.register(end, select.POLLIN)

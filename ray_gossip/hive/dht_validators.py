@@ -41,7 +41,7 @@ class _Quota:
         if expires <= until:
             return True  # the stored record is newer and stays
         if num_bytes > before and self._bytes + num_bytes + self._headroom - before > self._max_bytes:
-            self._drop_expired()
+            self._drop_expired_reservations()
             before, _ = self._reservations.get(name, (0, 0.0))
         reserved = before if num_bytes <= before else num_bytes + self._headroom
         if reserved > before and self._bytes + reserved - before > self._max_bytes:
@@ -50,7 +50,7 @@ class _Quota:
         self._bytes += reserved - before
         return True
 
-    def _drop_expired(self) -> None:
+    def _drop_expired_reservations(self) -> None:
         if monotonic() < self._scanned_at + _PAUSE_S:
             return
         now = get_dht_time()
@@ -148,14 +148,14 @@ class SignatureValidator(RecordValidatorBase):
         digest = hashlib.blake2b(_bytes_to_sign(record, record.value), digest_size=16).digest()
         if digest in self._verified:
             return True
-        is_valid = self._verify(record)
+        is_valid = self._verify_signature(record)
         if is_valid:
             if len(self._verified) >= _MAX_VERIFIED:
                 self._verified.clear()
             self._verified.add(digest)
         return is_valid
 
-    def _verify(self, record: DHTRecord) -> bool:
+    def _verify_signature(self, record: DHTRecord) -> bool:
         owner = _record_owner_id(record)
         parts = _split_signed_value(record.value)
         if owner is None or parts is None:

@@ -249,7 +249,7 @@ class HivemindEngine:
         if self._optimizer is not None:  # restart its clock, so that the wait for others is not taken for a slow step
             self._optimizer.tracker.report_local_progress(self._optimizer.local_epoch, samples_accumulated=0)
 
-    def join_running(self, *, own_step: int | None = None) -> int:
+    def join_running_swarm(self, *, own_step: int | None = None) -> int:
         """Raises UserError: hivemind joins through its progress tracker, which has no round numbers."""
         raise UserError("engine=hivemind cannot join a running swarm here; use engine=gossip")
 
@@ -271,14 +271,14 @@ class HivemindEngine:
     def after_step(self, local_step: int) -> list[RoundReport]:
         """Returns reports of the rounds that hivemind has ended since the last call."""
         self._gossip_engine.network.signals.record_step(0.0)
-        self._gossip_engine.network.check_health()
+        self._gossip_engine.network.restart_if_dead_or_hung()
         if dead := self._watcher.dead_process_name:
             raise SwarmError(f"the {dead} of this peer died")
         if self._optimizer is None:
             return []
         if not self._optimizer.is_alive():
             raise SwarmError("the averager process of this peer died")
-        return self._take_reports(self._optimizer, local_step)
+        return self._take_round_reports(self._optimizer, local_step)
 
     def run_final_rounds(self, local_step: int) -> FinalResult:
         """Runs the final rounds of the `gossip` engine."""
@@ -301,16 +301,16 @@ class HivemindEngine:
             optimizer.scheduled_state.cancel()  # otherwise the shutdown waits up to averaging_timeout for the round
             optimizer.scheduled_state = None
         optimizer.shutdown()
-        return self._take_reports(optimizer, local_step)
+        return self._take_round_reports(optimizer, local_step)
 
-    def _take_reports(self, optimizer: _InstrumentedOptimizer, local_step: int) -> list[RoundReport]:
+    def _take_round_reports(self, optimizer: _InstrumentedOptimizer, local_step: int) -> list[RoundReport]:
         observed = optimizer.state_averager.observed
         reports: list[RoundReport] = []
         while not observed.empty():
-            reports.append(self._build_report(observed.get(), local_step, blocked_s=optimizer.blocked_s))
+            reports.append(self._build_round_report(observed.get(), local_step, blocked_s=optimizer.blocked_s))
         return reports
 
-    def _build_report(self, observed: _RoundMeasurements, local_step: int, *, blocked_s: float) -> RoundReport:
+    def _build_round_report(self, observed: _RoundMeasurements, local_step: int, *, blocked_s: float) -> RoundReport:
         group = tuple(
             sorted(self._peer_indices[peer_id] for peer_id in observed.peer_ids if peer_id in self._peer_indices)
         )

@@ -48,7 +48,7 @@ _SUSPECT_REFRESH_S = 0.5  # replaces REFRESH_S after a round that lacked a membe
 _READ_S = 1.0  # a round waits this long for a fresh view; the DHT takes 3 s if one of its nodes hangs
 
 
-def members_key(run_id: str) -> str:
+def members_dht_key(run_id: str) -> str:
     return f"{run_id}.members"
 
 
@@ -62,7 +62,7 @@ def parse_declarations(record: ValueWithExpiration[Any] | None) -> Iterator[tupl
             yield member, entry.expiration_time
 
 
-def build_view(
+def build_membership_view(
     declared: Iterable[tuple[Member, float]], own: Member, *, max_round: int = MAX_ROUNDS_AHEAD, has_driver: bool = True
 ) -> MembershipView:
     """Returns the view that results from the declarations and from `own`, which may not have spread yet.
@@ -98,7 +98,7 @@ class Membership:
         self.swarm_settings = swarm_settings
         self.own = own
         self._control = control
-        self._key = members_key(swarm_settings.run_id)
+        self._key = members_dht_key(swarm_settings.run_id)
         self._subkey = PeerID.from_base58(own.peer_id).to_bytes()
         self.view = MembershipView()
         # by peer id: the declarations in the view, and their expiry
@@ -204,12 +204,14 @@ class Membership:
         }
         self._advance_max_round_base()
         has_driver = self.swarm_settings.has_driver
-        self.view = build_view(self._declared.values(), self.own, max_round=self.max_round, has_driver=has_driver)
+        self.view = build_membership_view(
+            self._declared.values(), self.own, max_round=self.max_round, has_driver=has_driver
+        )
         self._read_at = monotonic()
         self.is_view_suspect = False
         return self.view
 
-    def invalidate_view_if_unknown(self, peer_id: str) -> None:
+    def invalidate_view_if_peer_is_unknown(self, peer_id: str) -> None:
         """Marks the view as outdated if the caller is unknown, so that the next round includes the new member."""
         if peer_id not in self._declared:
             self._read_at = float("-inf")
@@ -224,7 +226,7 @@ class Membership:
         """
         if self._max_round_base is None:
             return median_round(member for member, _ in self._declared.values()) + MAX_ROUNDS_AHEAD
-        return _max_round_from(*self._max_round_base)
+        return _extrapolate_max_round(*self._max_round_base)
 
     def _advance_max_round_base(self) -> None:
         """Moves the base of `max_round` forward, unless that would exclude a member.
@@ -232,7 +234,9 @@ class Membership:
         An honest member that was led far ahead is thus followed as soon as this peer's clock allows it.
         """
         is_over = self._max_round_base is not None and monotonic() > self._next_base[1] + _REBASE_S
-        if is_over and all(member.round <= _max_round_from(*self._next_base) for member, _ in self._declared.values()):
+        if is_over and all(
+            member.round <= _extrapolate_max_round(*self._next_base) for member, _ in self._declared.values()
+        ):
             self._max_round_base = self._next_base
             self._next_base = (self.own.round, monotonic())
 
@@ -248,7 +252,7 @@ class Membership:
         return tuple(sorted(names - {member.name for member in self.view.present}))
 
     @property
-    def is_superseded(self) -> bool:
+    def is_replaced_by_other_peer(self) -> bool:
         """Whether a replacement has taken this peer's index, because this peer was considered dead."""
         return any(
             member.peer_index == self.own.peer_index and member.incarnation > self.own.incarnation
@@ -256,7 +260,7 @@ class Membership:
         )
 
     @property
-    def has_expired(self) -> bool:
+    def has_declaration_expired(self) -> bool:
         """Whether the DHT has accepted no declaration for so long that the others leave this peer out."""
         return self._accepted_expires_at < get_dht_time()
 
@@ -280,9 +284,9 @@ class Membership:
                 self._declare_task = asyncio.create_task(self._store_declaration())
             if self._read_task is None or self._read_task.done():
                 self._read_task = asyncio.create_task(self.read_members())
-                awaited = {self._read_task, self._declare_task} if self.has_expired else {self._read_task}
+                awaited = {self._read_task, self._declare_task} if self.has_declaration_expired else {self._read_task}
                 await asyncio.wait(awaited, timeout=_READ_S)
-        if self.is_superseded:
+        if self.is_replaced_by_other_peer:
             raise SwarmError("the swarm considered this peer dead, and has replaced it")
         return self.view
 
@@ -310,7 +314,7 @@ class Membership:
 
     async def _store_declaration(self) -> None:
         started = monotonic()
-        self._expires_at = expires_at = max(get_dht_time() + self._ttl_s, self._expires_at + _LATER_S)
+        self._expires_at = expires_at = max(get_dht_time() + self._declaration_ttl_s, self._expires_at + _LATER_S)
         was_taken = await self._dht.store(
             self._key,
             subkey=self._subkey,
@@ -324,7 +328,7 @@ class Membership:
         self._store_duration_s = monotonic() - started
 
     @property
-    def _ttl_s(self) -> float:
+    def _declaration_ttl_s(self) -> float:
         """The lifetime of a declaration. It grows with the time that a store takes, so that slow peers stay members."""
         return min(MEMBER_TTL_S + _RENEWAL_ATTEMPTS * self._store_duration_s, _MAX_OWN_TTL_S)
 
@@ -340,6 +344,6 @@ class Membership:
                 await renew_swarm_settings(self._dht, self.swarm_settings, num_members=num_members, every_s=every_s)
 
 
-def _max_round_from(round: int, at: float) -> int:
+def _extrapolate_max_round(round: int, at: float) -> int:
     """Returns the latest round that a swarm can have reached if it was in `round` at the monotonic time `at`."""
     return round + MAX_ROUNDS_AHEAD + int(MAX_ROUNDS_PER_S * (monotonic() - at))

@@ -47,13 +47,13 @@ class Mixer:
                 nesterov=self._gossip.outer == "nesterov",
             )
         if is_initial_peer:
-            self.set_reference(state)
+            self.set_reference_parameters(state)
 
     def save_averaging_state(self, out: torch.Tensor) -> None:
         """Copies the state that later rounds depend on into `out`, float32 [num_kept]."""
         if out.numel():
             out[0] = float(self._reference is not None)
-            for there, here in zip(self._split_averaging_state(out), self._state_tensors(), strict=True):
+            for there, here in zip(self._split_averaging_state(out), self._averaging_state_tensors(), strict=True):
                 there.copy_(here)
 
     def load_averaging_state(self, kept: torch.Tensor) -> None:
@@ -61,26 +61,26 @@ class Mixer:
         if kept.numel():
             if kept[0] and self._reference is None:
                 self._reference = torch.empty(self._num_parameters)
-            for there, here in zip(self._split_averaging_state(kept), self._state_tensors(), strict=True):
+            for there, here in zip(self._split_averaging_state(kept), self._averaging_state_tensors(), strict=True):
                 here.copy_(there)
             self.reference_id = NO_REFERENCE if self._reference is None else compute_reference_id(self._reference)
 
-    def _state_tensors(self) -> list[torch.Tensor]:
+    def _averaging_state_tensors(self) -> list[torch.Tensor]:
         outer = () if self._outer is None else map(torch.from_numpy, self._outer.kept)
         return [*([] if self._reference is None else [self._reference]), *outer]
 
     def _split_averaging_state(self, kept: torch.Tensor) -> list[torch.Tensor]:
-        """Returns the views into `kept` for `_state_tensors`. The reference parameters are stored last."""
+        """Returns the views into `kept` for `_averaging_state_tensors`. The reference parameters are stored last."""
         arrays = kept[1:].split(self._num_parameters) if self._num_parameters else []
         num_outer = 0 if self._outer is None else 2
         return [*([] if self._reference is None else [arrays[-1]]), *arrays[:num_outer]]
 
     @property
-    def uses_reference(self) -> bool:
+    def uses_reference_parameters(self) -> bool:
         """Whether later rounds depend on the last state on which the swarm agreed."""
         return self._outer is not None or self._gossip.compression == "int8"
 
-    def set_reference(self, state: torch.Tensor) -> None:
+    def set_reference_parameters(self, state: torch.Tensor) -> None:
         """Makes `state`, on which the swarm has just agreed, the new reference.
 
         The id is derived from the values, so peers that did not agree get different ids.
@@ -128,7 +128,7 @@ class Mixer:
         sent = [Segment(parameters.numpy(), CODECS[compression]), Segment(others.numpy(), CODECS["none"])]
         return [segment for segment in sent if len(segment.values)]
 
-    def difference_to_update(
+    def convert_difference_to_update(
         self, state: torch.Tensor, difference: torch.Tensor, *, alpha: float, plain: bool, begin: int = 0
     ) -> None:
         """Turns `difference`, the group's mean minus `state`, into the update of the state, in place.

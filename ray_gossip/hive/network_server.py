@@ -53,7 +53,7 @@ from ray_gossip.gossip.members import Member, MembershipView, Neighbours, rank_m
 from ray_gossip.gossip.network_client import TIMEOUTS
 from ray_gossip.gossip.protocols import StateShape
 from ray_gossip.gossip.round_types import RoundResult, Stage
-from ray_gossip.gossip.secret_file import share_with_local_peers
+from ray_gossip.gossip.secret_file import share_secret_with_local_peers
 from ray_gossip.gossip.shared_memory import SharedBuffers, SharedSignals, averaging_state_size
 from ray_gossip.gossip.snapshot import StateTransfer
 from ray_gossip.hive import (
@@ -69,7 +69,7 @@ from ray_gossip.hive.connections import ConnectionPool
 from ray_gossip.hive.dht import DHTWatcher, reset_inherited_locks, set_batch_scheduling, set_temp_dir
 from ray_gossip.hive.dht_validators import write_new_identity
 from ray_gossip.hive.health import wait_for_hung_process
-from ray_gossip.hive.matchmaking import WINDOW_S, find_group_with_hivemind
+from ray_gossip.hive.hivemind_matchmaking import WINDOW_S, find_group_with_hivemind
 from ray_gossip.hive.membership import Membership
 from ray_gossip.hive.mixer import Mixer
 from ray_gossip.hive.reconnect import dial_peers, listening_addresses
@@ -200,7 +200,7 @@ class NetworkServer:
         self._settings = place.swarm_settings
         peer_id = self._dht.peer_id.to_base58()
         if listen.secret is not None and self._folder is not None:
-            share_with_local_peers(listen.secret, folder=Path(self._folder), peer_id=peer_id)
+            share_secret_with_local_peers(listen.secret, folder=Path(self._folder), peer_id=peer_id)
         multiaddrs = tuple(str(address) for address in self._dht.get_visible_maddrs())
         return PeerIdentity(peer_id=peer_id, slot=place, secret=listen.secret, multiaddrs=multiaddrs)
 
@@ -244,7 +244,7 @@ class NetworkServer:
         self._start_mixer(is_initial_peer=is_initial_peer, kept_in=self._averaging_state_index if goes_on else None)
         return await self._membership.join(from_round, began_as=began_as)
 
-    async def declare_again(self, called: int, began_as: str, kept_in: int, before: tuple[Member, ...]) -> int:
+    async def declare_after_restart(self, called: int, began_as: str, kept_in: int, before: tuple[Member, ...]) -> int:
         """Takes over from a network process that has died. Returns the first round in which this peer counts."""
         self._start_mixer(is_initial_peer=False, kept_in=kept_in)
         return await self._membership.rejoin_after_restart(called=called, began_as=began_as, before=before)
@@ -270,7 +270,7 @@ class NetworkServer:
         """Announces the departure. The others leave this peer out from their next round on."""
         await self._membership.leave()
 
-    async def share_state(self) -> None:
+    async def enable_model_downloads(self) -> None:
         """Lets joining peers download this peer's model from now on."""
         assert self._averager is not None
         self._averager.shares_state = True
@@ -359,9 +359,9 @@ class NetworkServer:
             others=lambda: [member.peer_id for member in membership.view.present],
             on_call=self._on_call_to_round,
             max_round=lambda: membership.max_round,
-            is_connected=connections.is_open,
+            is_connected=connections.has_idle_connection,
             retransmit_s=connections.retransmit_s,
-            tell=connections.send_ready,
+            tell=connections.send_ready_message,
         )
         window_s = gossip.matchmaking_s or WINDOW_S
         matchmaking = Matchmaking(

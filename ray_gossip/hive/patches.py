@@ -50,7 +50,7 @@ class _HandlerTasks(dict[UUID, "asyncio.Task[None]"]):
         task.add_done_callback(lambda _: self.pop(call_id, None))
 
 
-def patch_late_answers() -> None:
+def patch_to_ignore_late_answers() -> None:
     """Makes `ControlClient` ignore answers to cancelled calls, and forget cancelled requests.
 
     It reads all answers of the libp2p daemon in one task. An answer that arrives just as its call times out finds a
@@ -61,7 +61,7 @@ def patch_late_answers() -> None:
         ControlClient.__init__ = _patched_control_client_init
 
 
-def patch_daemons() -> None:
+def patch_daemon_arguments() -> None:
     """Makes `use_relay=False` effective, and makes daemons dial from a free port.
 
     The daemon ignores `-relay=0`, so each peer relays streams between strangers, and spends 0.3 s of CPU and 30 MB on a
@@ -99,7 +99,7 @@ def limit_dht_requests() -> None:
     DHTProtocol.rpc_store = _patched_rpc_store
 
 
-def patch_storage() -> None:
+def patch_dht_storage_expiry() -> None:
     """Makes DHT stores drop each record exactly when it expires.
 
     hivemind keeps a heap entry for every store until it would have expired, so a repeated record fills the memory.
@@ -245,7 +245,7 @@ def _patched_control_client_init(self: Any, *args: Any, **options: Any) -> None:
     self._handler_tasks = _HandlerTasks()
 
 
-# A setting of go-libp2p; see `patch_daemons`. Turning it off rules out hole punching through home routers.
+# A setting of go-libp2p; see `patch_daemon_arguments`. Turning it off rules out hole punching through home routers.
 _SAME_PORT = "LIBP2P_TCP_REUSEPORT"
 _NO_RELAY = Path(__file__).with_name("p2pd.json")
 _original_arguments = P2P._make_process_args

@@ -24,7 +24,7 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import SwarmSettings
 from ray_gossip.gossip.members import MAX_PEER_INDEX
 from ray_gossip.hive.dht_validators import SHORT_LIVED_S
-from ray_gossip.hive.membership import members_key, parse_declarations
+from ray_gossip.hive.membership import members_dht_key, parse_declarations
 from ray_gossip.hive.swarm_settings import get_dht_record
 
 _CLAIM_TTL_S = 7 * 24 * 3600.0  # a claim outlives its peer, because the peer's curves and folder remain
@@ -45,7 +45,7 @@ def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: f
     own = dht.peer_id.to_bytes()
 
     # A claim expires after a week, but its peer may still be a member.
-    there = parse_declarations(get_dht_record(dht, members_key(swarm_settings.run_id), within_s=within_s))
+    there = parse_declarations(get_dht_record(dht, members_dht_key(swarm_settings.run_id), within_s=within_s))
     living = {PeerID.from_base58(member.peer_id).to_bytes(): member.peer_index for member, _ in there}
 
     looked_at = 0.0
@@ -119,7 +119,11 @@ def choose_index(
     index, num_lost = known.get(own, -1), 0
     while True:
         if index < first:
-            index = next_index(known.values(), first=first) if num_lost < _MAX_LOST_CLAIMS else reserved_index(own)
+            index = (
+                next_unclaimed_index(known.values(), first=first)
+                if num_lost < _MAX_LOST_CLAIMS
+                else reserved_index(own)
+            )
         claim(index)
         pause()
         known = claims()
@@ -129,7 +133,7 @@ def choose_index(
         index, num_lost = -1, num_lost + 1
 
 
-def next_index(claimed: Iterable[int], *, first: int) -> int:
+def next_unclaimed_index(claimed: Iterable[int], *, first: int) -> int:
     """Returns the index after the consecutive claims.
 
     Small gaps from expired claims are skipped. Claims beyond a large gap are ignored, so that a claim to the highest

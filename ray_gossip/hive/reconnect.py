@@ -58,13 +58,13 @@ async def listening_addresses(daemon: P2P, peer_ids: Collection[str]) -> list[st
     found = list[str]()
     for peer in random.sample(connected, min(_MAX_PEERS, len(connected))):
         announced = [
-            _full_address(address, peer.peer_id) for address in await _announced_addresses(daemon, peer.peer_id)
+            _dialable_multiaddr(address, peer.peer_id) for address in await _announced_addresses(daemon, peer.peer_id)
         ]
         found += [address for address in announced if address][:_MAX_ADDRESSES]
     return found
 
 
-def _full_address(address: bytes, peer_id: PeerID) -> str:
+def _dialable_multiaddr(address: bytes, peer_id: PeerID) -> str:
     """Returns the full multiaddr, or an empty string if hivemind cannot parse or dial it."""
     with contextlib.suppress(ValueError, LookupError, ConfigError):
         whole = f"{Multiaddr(address)}/p2p/{peer_id}"

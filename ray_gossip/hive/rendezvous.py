@@ -66,7 +66,7 @@ class ReadyCheck:
         try:
             for other in self._others:
                 self._send_ready(other, wanted)
-            self._end_if_decided()
+            self._end_wait_if_decided()
             is_complete = await asyncio.wait_for(self._ended, within_s)
         except asyncio.TimeoutError:
             pass
@@ -100,11 +100,11 @@ class ReadyCheck:
             is_coming = wanted is not None and message.group == wanted.group
         if is_coming:
             self._ready[peer] = message
-            self._end_if_decided()
+            self._end_wait_if_decided()
         else:
             self._send_ready(peer, message._replace(is_ready=False))
 
-    def _end_if_decided(self) -> None:
+    def _end_wait_if_decided(self) -> None:
         """Ends the wait if all groupmates are ready, or if one is ready for another stage or group."""
         if self._expected_message is None:
             return
@@ -197,7 +197,7 @@ class Rendezvous:
         self._retransmit_s = retransmit_s
         self._stage = Stage(is_final=False, round=-1)
         self._ready_check = ReadyCheck(
-            peer_id, at=lambda: self._stage, tell=tell, on_call=self._on_ready_for_later_stage
+            peer_id, at=lambda: self._stage, tell=tell, on_call=self._on_groupmate_ready_for_later_stage
         )
         self.on_ready_message = self._ready_check.on_ready_message
         self._key = ""
@@ -239,7 +239,7 @@ class Rendezvous:
         )
         can_check_ready = can_check_ready and all(map(self._is_connected, others))
         if arrival.due_in_s == 0:
-            self._gossip_round_start(stage, skip=others if can_check_ready else frozenset())
+            self._announce_round_start(stage, skip=others if can_check_ready else frozenset())
         result = None
         if can_check_ready:
             retransmit_s = max(map(self._retransmit_s, others), default=0.0)
@@ -268,7 +268,7 @@ class Rendezvous:
         last = self._peer_id
         for leader in group:
             is_there = leader == self._peer_id or self._is_connected(leader)
-            if not is_there and not await self._can_lead(leader, stage, request.group_key):
+            if not is_there and not await self._probe_whether_peer_can_lead(leader, stage, request.group_key):
                 continue
             try:
                 result = await self._meet_at_leader(leader, stage, group, arrival, request)
@@ -290,7 +290,11 @@ class Rendezvous:
         answering = asyncio.ensure_future(self._stub(leader).rpc_meet(request, timeout=limit_s))
         try:
             ended, _ = await asyncio.wait({answering}, timeout=_LEADER_ANSWER_S)
-            if not ended and self._is_connected(leader) and not await self._can_lead(leader, stage, request.group_key):
+            if (
+                not ended
+                and self._is_connected(leader)
+                and not await self._probe_whether_peer_can_lead(leader, stage, request.group_key)
+            ):
                 raise ConnectionError("the leader is connected but does not answer")
             return _parse_reply(await answering, group)
         except MalformedMessageError:
@@ -340,14 +344,14 @@ class Rendezvous:
             answer = ProbeAnswer(Cause(Code.OTHER_MODEL))
         else:
             answer = self._answer_probe(Stage(*message.stage), request.group_key, message.is_call_to_round)
-            leads = self._is_leading(request.group_key)
+            leads = self._is_leading_meeting(request.group_key)
         return MessageFromLeader(code=NO_CODE, gathered=[to_wire(ProbeReply(answer.cause, answer.round, leads))])
 
     def _answer_probe(self, stage: Stage, key: str, calls: bool) -> ProbeAnswer:
         if self._stage > stage:
             if self._stage.is_final:
                 if calls and stage.round <= self._max_round():  # other peers may still be training, so spread the call
-                    self._gossip_round_start(stage)
+                    self._announce_round_start(stage)
                 return ProbeAnswer(Cause(Code.IS_DONE))
             return ProbeAnswer(Cause(Code.AHEAD), self._stage.round)
         if self._stage == stage and key not in ("", self._key):
@@ -355,15 +359,15 @@ class Rendezvous:
         if self._stage == stage and self._has_met:
             return ProbeAnswer(Cause(Code.HAS_MET), stage.round)
         if calls and self._stage < stage and stage.round <= self._max_round():
-            self._gossip_round_start(stage)
+            self._announce_round_start(stage)
             return ProbeAnswer(self._on_call(stage))
         return ProbeAnswer()
 
-    def _on_ready_for_later_stage(self, stage: Stage) -> Cause | None:
+    def _on_groupmate_ready_for_later_stage(self, stage: Stage) -> Cause | None:
         """Handles a connected groupmate that is ready for a later stage."""
         return self._on_call(stage) if stage.round <= self._max_round() else Cause(Code.OTHER_VIEW)
 
-    def _gossip_round_start(self, stage: Stage, *, skip: Collection[str] = ()) -> None:
+    def _announce_round_start(self, stage: Stage, *, skip: Collection[str] = ()) -> None:
         """Notifies a few random peers that a round has begun. They do the same, so the news spreads by gossip.
 
         A meeting calls only its own group. Without this, groups of slow peers would never be called, and would average
@@ -384,7 +388,7 @@ class Rendezvous:
         with contextlib.suppress(asyncio.TimeoutError):  # gossip tolerates lost messages
             await self._probe_peer(peer_id, stage, "", within_s=_PROBE_ANSWER_S, calls=True)
 
-    def _is_leading(self, key: str) -> bool:
+    def _is_leading_meeting(self, key: str) -> bool:
         return key in self._open_meetings and not self._open_meetings[key].has_ended
 
     def _evict_old_meetings(self, caller: str) -> None:
@@ -425,7 +429,7 @@ class Rendezvous:
             )
         return meeting
 
-    async def _can_lead(self, peer_id: str, stage: Stage, key: str) -> bool:
+    async def _probe_whether_peer_can_lead(self, peer_id: str, stage: Stage, key: str) -> bool:
         within_s = _SILENT_ANSWER_S if peer_id in self._unresponsive_peers else _LEADER_ANSWER_S
         try:
             answer = await self._probe_peer(peer_id, stage, key, within_s=within_s)

@@ -122,7 +122,7 @@ class RoundRunner:
             outcome = ended.outcome
             run.causes[:0] = ended.causes
         finally:
-            self._signals.set_reducing(begins=False)
+            self._signals.set_in_allreduce(begins=False)
             self._connections.set_expecting_allreduce(False)
         self._membership.is_view_suspect |= bool(run.causes)
         if not run.is_final:
@@ -133,7 +133,9 @@ class RoundRunner:
             moved = float(torch.linalg.vector_norm(self._delta))
             after = before + change
         members = view.members_in_round(run.round, is_final=is_final)
-        indirect_peers = [member.peer_index for member in members if self._connections.is_indirect(member.peer_id)]
+        indirect_peers = [
+            member.peer_index for member in members if self._connections.is_connection_indirect(member.peer_id)
+        ]
         return RoundResult(
             round=run.round,
             outcome=outcome,
@@ -180,7 +182,7 @@ class RoundRunner:
             BehindSwarm: this peer came too late.
         """
         # the others do not see this peer, but would follow its calls
-        if self._membership.has_expired and not run.is_final:
+        if self._membership.has_declaration_expired and not run.is_final:
             raise RoundAborted("alone", Cause(Code.EXPIRED))
         members = [
             each for each in view.members_in_round(run.round, is_final=run.is_final) if run.is_final or not each.is_done
@@ -199,7 +201,7 @@ class RoundRunner:
         if self._num_fragments > 1:
             self._delta[:begin] = self._delta[end:] = 0.0
         stages = self._stage_schedules(run, len(members))
-        needs_state = len(stages) > 1 or (is_exact and self._mixer.uses_reference)
+        needs_state = len(stages) > 1 or (is_exact and self._mixer.uses_reference_parameters)
         is_complete = True
         for index, (schedule, turn) in enumerate(stages):
             out = total if index == 0 else torch.empty_like(total)
@@ -208,7 +210,7 @@ class RoundRunner:
                 result = await self._form_group(
                     Stage(run.is_final, run.round, index), members, schedule, turn, excuse, run
                 )
-                await self._allreduce_stage(
+                await self._run_allreduce_for_stage(
                     result, members, state, run, out=out, weight=weight, is_exact=is_exact, begin=begin
                 )
                 if len(stages) > 1 and not np.isfinite(out.numpy()).all():
@@ -225,7 +227,7 @@ class RoundRunner:
                 total += out
             if needs_state:  # avoids a needless copy of a large model
                 state = own + total
-        self._mixer.difference_to_update(
+        self._mixer.convert_difference_to_update(
             own, total, alpha=1.0 if is_exact else self._gossip.alpha, plain=is_exact, begin=begin
         )
         change = self._sketch_parameters(self._delta)
@@ -233,12 +235,12 @@ class RoundRunner:
             raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
         if is_exact and needs_state:
             if is_complete:
-                self._mixer.set_reference(state)
+                self._mixer.set_reference_parameters(state)
             else:
                 self._mixer.restart_outer_momentum(state)
         return change
 
-    async def _allreduce_stage(
+    async def _run_allreduce_for_stage(
         self,
         result: MeetingResult,
         members: Sequence[Member],
@@ -260,7 +262,7 @@ class RoundRunner:
         run.group |= {member.peer_index for member in members if member.peer_id in result.present}
         run.causes += absent
         started = time.monotonic()
-        self._signals.set_reducing(begins=True)
+        self._signals.set_in_allreduce(begins=True)
         try:
             # Exact rounds are unweighted: later stages would need the weights of whole groups.
             run.causes += await self._group_mean.allreduce_difference(

@@ -52,7 +52,7 @@ class GossipAverager(ServicerBase):
 
     async def rpc_coming(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
         """Tells a group leader whether this peer is still coming."""
-        self._membership.invalidate_view_if_unknown(caller := context.remote_id.to_base58())
+        self._membership.invalidate_view_if_peer_is_unknown(caller := context.remote_id.to_base58())
         return self._rendezvous.handle_probe_request(request, caller, has_left=self._membership.own.left)
 
     async def rpc_connect(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:

@@ -102,7 +102,7 @@ async def download_model(
             why, others[peer_id] = str(error), error
             continue
         except (*GONE, asyncio.TimeoutError, EOFError, BadTransferError, StaleModelError) as error:
-            why = _describe_error(error)
+            why = _describe_download_error(error)
             continue
         if state_transfer is not None:
             return state_transfer
@@ -112,7 +112,7 @@ async def download_model(
     return why
 
 
-def _describe_error(error: BaseException) -> str:
+def _describe_download_error(error: BaseException) -> str:
     text = str(error) or type(error).__name__
     if isinstance(error, P2PHandlerError):
         return text.partition(": ")[2] or text  # drops the prefix that names the callee
@@ -140,7 +140,7 @@ async def receive_model(
         asyncio.TimeoutError: the donor is silent or too slow.
     """
     try:
-        head = await _next_after_keep_alives(messages)
+        head = await _next_message_after_keep_alives(messages)
     except StopAsyncIteration:
         return None
     try:
@@ -173,7 +173,7 @@ async def receive_model(
     num_bytes = 0
     for tensors in ([state, kept, *memory.values()], *([] if is_known else [[*rest.values()]])):
         for chunk in itertools.chain.from_iterable(map(_split_into_chunks, tensors)):
-            payload = bytearray((await _next_message(messages)).tensor_part.buffer)
+            payload = bytearray((await _wait_for_next_message(messages)).tensor_part.buffer)
             if len(payload) != chunk.nbytes:
                 raise BadTransferError(f"a part of its model has {len(payload)} bytes, not {chunk.nbytes}")
             num_bytes += len(payload)
@@ -181,7 +181,7 @@ async def receive_model(
                 raise asyncio.TimeoutError("its model arrives too slowly")
             digest.update(payload)
             chunk.copy_(torch.frombuffer(payload, dtype=chunk.dtype))
-        if (await _next_message(messages)).metadata != digest.digest():
+        if (await _wait_for_next_message(messages)).metadata != digest.digest():
             raise BadTransferError("the checksum of its model does not match")
     return StateTransfer(
         local_step=offered.local_step,
@@ -194,7 +194,9 @@ async def receive_model(
     )
 
 
-async def _next_after_keep_alives(messages: AsyncIterator[averaging_pb2.DownloadData]) -> averaging_pb2.DownloadData:
+async def _next_message_after_keep_alives(
+    messages: AsyncIterator[averaging_pb2.DownloadData],
+) -> averaging_pb2.DownloadData:
     """Returns the first message that is not a keep-alive."""
     began = monotonic()  # no outer `wait_for`: before Python 3.12, nested ones can lose a timeout
     while (message := await asyncio.wait_for(anext(messages), _PROGRESS_S)).metadata == _KEEP_ALIVE:
@@ -203,7 +205,7 @@ async def _next_after_keep_alives(messages: AsyncIterator[averaging_pb2.Download
     return message
 
 
-async def _next_message(messages: AsyncIterator[averaging_pb2.DownloadData]) -> averaging_pb2.DownloadData:
+async def _wait_for_next_message(messages: AsyncIterator[averaging_pb2.DownloadData]) -> averaging_pb2.DownloadData:
     try:
         return await asyncio.wait_for(anext(messages), _PROGRESS_S)
     except StopAsyncIteration:

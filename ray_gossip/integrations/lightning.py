@@ -10,7 +10,12 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from ray_gossip.errors import UserError
-from ray_gossip.integrations.trainer_peer import TrainerPeer, check_processes, infer_batch_size, peer_folder_name
+from ray_gossip.integrations.trainer_peer import (
+    TrainerPeer,
+    check_single_process_or_ddp,
+    infer_batch_size,
+    peer_folder_name,
+)
 from ray_gossip.loop import shard_of
 from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors
 
@@ -60,9 +65,11 @@ class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ign
             return
         is_ddp = isinstance(trainer.strategy, _lightning_classes("strategies", "DDPStrategy"))
         is_sharded = isinstance(trainer.strategy, _lightning_classes("strategies", "DeepSpeedStrategy"))
-        check_processes(trainer.world_size, is_ddp=is_ddp and not is_sharded, fix='use Trainer(strategy="ddp")')
+        check_single_process_or_ddp(
+            trainer.world_size, is_ddp=is_ddp and not is_sharded, fix='use Trainer(strategy="ddp")'
+        )
         self._has_begun = False
-        self._run_after_weight_averaging(trainer)
+        self._order_after_weight_averaging_callbacks(trainer)
         folder = peer_folder_name()
         if folder is not None:
             _redirect_output_to_folder(trainer, folder)
@@ -82,7 +89,7 @@ class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ign
             pl_module,
             None if others else first,
             num_processes=trainer.world_size,
-            trained_later=_finetuned_tensors(trainer, pl_module),
+            trained_later=_finetuned_tensor_names(trainer, pl_module),
         )
         self._num_steps = 0
         self._step_hook = first.register_step_post_hook(self._on_optimizer_step) if others else None
@@ -117,17 +124,17 @@ class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ign
             return
         # Lightning has moved the model to the CPU by now, but NCCL broadcasts only tensors on the GPU.
         resting_device = pl_module.device
-        _move(trainer, pl_module, trainer.strategy.root_device)
+        _move_model_and_optimizers(trainer, pl_module, trainer.strategy.root_device)
         try:
             self.on_train_start(trainer, pl_module)
             self._leave_swarm(trainer, agree=True)
         finally:
-            _move(trainer, pl_module, resting_device)
+            _move_model_and_optimizers(trainer, pl_module, resting_device)
 
     def on_exception(self, trainer: Trainer, pl_module: LightningModule, exception: BaseException) -> None:
         self._leave_swarm(trainer, agree=False)
 
-    def _run_after_weight_averaging(self, trainer: Trainer) -> None:
+    def _order_after_weight_averaging_callbacks(self, trainer: Trainer) -> None:
         """Moves EMA and SWA ahead of this callback, or they would replace the final average by this peer's weights."""
         averaging = _lightning_classes("callbacks", "WeightAveraging", "StochasticWeightAveraging")
         index = trainer.callbacks.index(self)
@@ -154,7 +161,7 @@ class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ign
         trainer.loggers = [logger for logger in trainer.loggers if logger is not self._logger]
 
 
-def _finetuned_tensors(trainer: Trainer, pl_module: LightningModule) -> list[str]:
+def _finetuned_tensor_names(trainer: Trainer, pl_module: LightningModule) -> list[str]:
     """Returns the names of the parameters and running statistics that a fine-tuning callback may unfreeze."""
     callbacks = [
         each for each in trainer.callbacks if isinstance(each, _lightning_classes("callbacks", "BaseFinetuning"))
@@ -164,17 +171,19 @@ def _finetuned_tensors(trainer: Trainer, pl_module: LightningModule) -> list[str
     is_backbone_only = all(type(each) in _lightning_classes("callbacks", "BackboneFinetuning") for each in callbacks)
     unfrozen = pl_module.backbone if is_backbone_only else pl_module  # a subclass may unfreeze anything
     modules = set(unfrozen.modules())
-    return [found.name for found in iter_named_tensors(pl_module) if found.module in modules and _can_train(found)]
+    return [
+        found.name for found in iter_named_tensors(pl_module) if found.module in modules and _is_trainable_tensor(found)
+    ]
 
 
-def _can_train(found: NamedTensor) -> bool:
+def _is_trainable_tensor(found: NamedTensor) -> bool:
     """Returns False for constants such as masks, and for quantized weights."""
     is_parameter = isinstance(found.tensor, torch.nn.Parameter)
     is_statistic = found.is_persistent and found.attribute_name in ("running_mean", "running_var")
     return (is_parameter or is_statistic) and found.can_be_averaged
 
 
-def _move(trainer: Trainer, pl_module: LightningModule, device: torch.device) -> None:
+def _move_model_and_optimizers(trainer: Trainer, pl_module: LightningModule, device: torch.device) -> None:
     """Moves the model and the state of its optimizers."""
     if pl_module.device != device:
         pl_module.to(device)

@@ -15,7 +15,7 @@ from ray_gossip.loop.session import current_session
 PREFIX = "gossip/"  # of the metrics for a trainer's own loggers
 
 
-def check_processes(num_processes: int, *, is_ddp: bool, fix: str) -> None:
+def check_single_process_or_ddp(num_processes: int, *, is_ddp: bool, fix: str) -> None:
     """Raises UserError unless a trainer runs in one process, or in the processes of a peer with DDP.
 
     Args:

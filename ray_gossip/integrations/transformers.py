@@ -10,7 +10,7 @@ from typing import Any
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from ray_gossip.errors import UserError
-from ray_gossip.integrations.trainer_peer import TrainerPeer, check_processes, peer_folder_name
+from ray_gossip.integrations.trainer_peer import TrainerPeer, check_single_process_or_ddp, peer_folder_name
 from ray_gossip.loop import shard_of
 from ray_gossip.loop.session import current_session
 
@@ -33,7 +33,7 @@ def prepare_trainer(trainer: Trainer, **options: Any) -> Trainer:
     Raises:
         UserError: it uses several devices without DDP, or is prepared already, or has fewer samples than peers.
     """
-    _check_processes(trainer.args)
+    _check_trainer_parallelism(trainer.args)
     if any(isinstance(callback, GossipCallback) for callback in trainer.callback_handler.callbacks):
         raise UserError("this trainer has a GossipCallback already: prepare it once, and leave the callback out")
     if trainer.train_dataset is not None:  # no callback could do this: the Trainer fixes max_steps before it calls any
@@ -44,17 +44,19 @@ def prepare_trainer(trainer: Trainer, **options: Any) -> Trainer:
         trainer.args.output_dir = str(of_all / folder)
     callback = GossipCallback(**options)
     trainer.callback_handler.callbacks.insert(0, callback)
-    trainer.train = _wrap_train(trainer.train, callback, of_all)
+    trainer.train = _wrap_trainer_train_method(trainer.train, callback, of_all)
     return trainer
 
 
-def _check_processes(args: TrainingArguments) -> None:
+def _check_trainer_parallelism(args: TrainingArguments) -> None:
     is_ddp = args.n_gpu <= 1 and not args.fsdp and not args.deepspeed  # several GPUs in one process are DataParallel
     fix = "start it with torchrun, without fsdp and deepspeed"
-    check_processes(max(args.world_size, args.n_gpu), is_ddp=is_ddp, fix=fix)
+    check_single_process_or_ddp(max(args.world_size, args.n_gpu), is_ddp=is_ddp, fix=fix)
 
 
-def _wrap_train(train: Callable[..., Any], callback: GossipCallback, output_dir: Path) -> Callable[..., Any]:
+def _wrap_trainer_train_method(
+    train: Callable[..., Any], callback: GossipCallback, output_dir: Path
+) -> Callable[..., Any]:
     """Wraps `Trainer.train` to leave the swarm after an error, and to find the checkpoints of all peers.
 
     The trainer tells no callback of an error, and would look only in this peer's folder, which is new in each run.
@@ -109,7 +111,7 @@ class GossipCallback(TrainerCallback):
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        _check_processes(args)
+        _check_trainer_parallelism(args)
         if args.auto_find_batch_size and current_session() is not None:
             raise UserError("auto_find_batch_size trains again and again, and a peer joins once: switch it off")
         optimizer = kwargs["optimizer"]

@@ -26,7 +26,7 @@ from ray_gossip.training.checkpoint_state import (
     checkpoint_state,
     load_checkpoint,
     load_snapshot,
-    seed_random_numbers,
+    seed_random_generators,
     serialize_snapshot,
 )
 from ray_gossip.training.criterion import EvaluationResult
@@ -87,9 +87,9 @@ class BuiltinLoop:
         config = self._config
         dataset = self._dataset
         self._session = session
-        speaker = None
+        client = None
         if session.network is not None:
-            speaker = SwarmClient(
+            client = SwarmClient(
                 config, session.network, self._averaged, session=session, node=session.node, data=dataset.digest()
             )
         self._sharded_among = tuple(sorted({*range(session.identity.swarm_settings.num_peers), session.peer_index}))
@@ -106,9 +106,7 @@ class BuiltinLoop:
             ranks=session.ranks,
         )
         self._restore_state()
-        session.peer = self._peer = LoopPeer(
-            trainer, speaker, LoopCheckpointState(trainer.model, None), session=session
-        )
+        session.peer = self._peer = LoopPeer(trainer, client, LoopCheckpointState(trainer.model, None), session=session)
         self._peer.local_step = trainer.local_step
         session.earlier_samples = trainer.samples
         session.take_progress = self._take_progress_and_check_loss
@@ -149,9 +147,11 @@ class BuiltinLoop:
         restarts_swarm = role is not None and role.restarts_swarm
         if role is None or (role.incarnation and not restarts_swarm):
             own_step = trainer.local_step if self._has_snapshot else None
-            trainer.skip_to_step(self._peer.on_speaker(lambda speaker: speaker.engine.join_running(own_step=own_step)))
+            trainer.skip_to_step(
+                self._peer.call_on_rank_zero(lambda client: client.engine.join_running_swarm(own_step=own_step))
+            )
         else:
-            self._peer.on_speaker(lambda speaker: self._start_swarm(speaker, restarts=restarts_swarm))
+            self._peer.call_on_rank_zero(lambda client: self._start_swarm(client, restarts=restarts_swarm))
         self._peer.local_step = session.state_step = trainer.local_step
         if session.identity.slot.incarnation or not session.is_supervised:  # the driver knows its initial peers
             session.queue_records(session.peer_started_record())
@@ -165,8 +165,8 @@ class BuiltinLoop:
                 f"it trains on {session.ranks.size} of its {config.swarm.gpus_per_peer:g} GPUs, one per process"
             )
 
-    def _start_swarm(self, speaker: SwarmClient, *, restarts: bool) -> None:
-        speaker.engine.join(
+    def _start_swarm(self, client: SwarmClient, *, restarts: bool) -> None:
+        client.engine.join(
             num_initial_peers=self._session.num_initial_peers,
             local_step=self.trainer.local_step,
             has_swarm_model=restarts or self._session.resume_source is not None,
@@ -178,7 +178,7 @@ class BuiltinLoop:
         train = self._config.train
         while trainer.local_step < train.local_steps:
             session.raise_if_stopping(may_save=False)
-            self._reshard()
+            self._reshard_if_members_changed()
             with self._step_lock.hold():
                 self._step()
                 if session.stopping.is_set():  # the driver counts the samples up to the last checkpoint
@@ -203,14 +203,16 @@ class BuiltinLoop:
                 trainer.step()
                 break
             except OverflowsError as overflows:
-                self._restore_after_overflows(overflows)
+                self._restore_after_fp16_overflows(overflows)
         peer.step(samples=(trainer.samples - samples_before) // trainer.ranks.size)
         if peer.local_step != trainer.local_step:  # it has caught up after a long absence
             trainer.skip_to_step(peer.local_step)
 
-    def _restore_after_overflows(self, overflows: OverflowsError) -> None:
+    def _restore_after_fp16_overflows(self, overflows: OverflowsError) -> None:
         try:
-            self._peer.on_speaker(lambda speaker: speaker.restore_from_peer(self.trainer.local_step, str(overflows)))
+            self._peer.call_on_rank_zero(
+                lambda client: client.restore_from_peer(self.trainer.local_step, str(overflows))
+            )
         except (DivergedError, UserError):  # engine=hivemind raises UserError, because it cannot take over a model
             raise overflows from None  # its message names more fixes
 
@@ -219,11 +221,11 @@ class BuiltinLoop:
         peer = self._peer
         local_step = self.trainer.local_step
         with self._step_lock.hold():
-            peer.on_speaker(lambda speaker: speaker.finish_round(local_step))
+            peer.call_on_rank_zero(lambda client: client.finish_round(local_step))
         self._evaluate("peer")
-        peer.on_speaker(lambda speaker: speaker.wait_for_driver_peers(local_step))
+        peer.call_on_rank_zero(lambda client: client.wait_for_driver_peers(local_step))
         with self._step_lock.hold():
-            peer.final = final = peer.on_speaker(lambda speaker: speaker.run_final_rounds(local_step))
+            peer.final = final = peer.call_on_rank_zero(lambda client: client.run_final_rounds(local_step))
             batch_norm = self.trainer.finalize_batch_norm() if final.agreed else "none"  # SyncBatchNorm needs all ranks
         if peer.swarm_client is None:
             return
@@ -238,11 +240,11 @@ class BuiltinLoop:
 
     def _checkpoint_on_stop(self) -> None:
         """Saves the last checkpoint if the driver wants one, even if the step took longer than it allows a loop."""
-        session, speaker = self._session, self._peer.swarm_client
+        session, client = self._session, self._peer.swarm_client
         session.ranks.disconnect()
         with self._step_lock.hold():
-            if session.is_moving and speaker is not None:  # the snapshot for its next process includes the result
-                speaker.finish_round(self.trainer.local_step, within_s=_LAST_ROUND_S)
+            if session.is_moving and client is not None:  # the snapshot for its next process includes the result
+                client.finish_round(self.trainer.local_step, within_s=_LAST_ROUND_S)
             session.report_progress()
             session.checkpoint_if_due(self.trainer.local_step, self._checkpoint_state)
 
@@ -250,13 +252,13 @@ class BuiltinLoop:
         """Returns the progress since the last call. If the loss has spiked, takes over the model of another peer."""
         trainer = self.trainer
         session = self._session
-        speaker = self._peer.swarm_client
+        client = self._peer.swarm_client
         if not trainer.has_progress:
             return []
         progress = Progress(peer_index=session.peer_index, wall_time=time.time(), **trainer.take_progress()._asdict())
-        why = self._spike_detector.check_loss(progress.loss) if progress.loss is not None else ""
-        if why and speaker is not None and self._config.engine == "gossip" and not session.stopping.is_set():
-            speaker.restore_from_peer(trainer.local_step, f"at local step {trainer.local_step} {why}")
+        why = self._spike_detector.describe_divergence(progress.loss) if progress.loss is not None else ""
+        if why and client is not None and self._config.engine == "gossip" and not session.stopping.is_set():
+            client.restore_from_peer(trainer.local_step, f"at local step {trainer.local_step} {why}")
         return [progress]
 
     def _evaluate(self, model: Literal["peer", "merged"], *, batch_norm: Statistics = "none") -> None:
@@ -302,7 +304,7 @@ class BuiltinLoop:
         shards = data.deal(self._dataset.train_labels, len(peers), config=config.data, seed=config.seed)
         return shards[peers.index(self._session.peer_index)]
 
-    def _reshard(self) -> None:
+    def _reshard_if_members_changed(self) -> None:
         """Takes another shard if the swarm has grown or shrunk, so that every sample is still seen."""
         peers = self._peer.status.data_peer_indices
         own = self._session.peer_index
@@ -342,7 +344,7 @@ class BuiltinLoop:
         elif role is not None and resumed is None:
             trainer.batches.skip(role.samples)
         checkpoint_step = resumed.checkpoint_step if resumed is not None else 0
-        seed_random_numbers(self._config.seed, session.peer_index, incarnation, checkpoint_step, rank=rank)
+        seed_random_generators(self._config.seed, session.peer_index, incarnation, checkpoint_step, rank=rank)
         if resumed is not None:
             own_state = load_peer_file(resumed.place, resumed.checkpoint_step, resumed.name)
             load_checkpoint(trainer, own_state, resumed, sharded_among=self._sharded_among)

@@ -111,7 +111,7 @@ class LoopCheckpointState:
         if self._random is not None:
             set_random_states(self._random)
         if self._optimizer is not None:
-            self._optimizer.register_step_pre_hook(_make_move_state_hook())
+            self._optimizer.register_step_pre_hook(_make_hook_to_move_optimizer_state())
 
     def register_sampler(self, sampler: PeerSampler) -> None:
         """Registers the loop's next sampler, and restores its position. Samplers are matched by their order."""
@@ -155,12 +155,14 @@ class LoopCheckpointState:
             "kept": copy_state_to_cpu(kept, check=self.check_memory),
             "averaged": [*averaged],
             "samplers": [each.state_dict(seen=each.num_seen if is_exact else None) for each in self._samplers],
-            "own": {name: self._copy_serializable(value, f"checkpoint({name}=...)") for name, value in own.items()},
+            "own": {
+                name: self._copy_serializable_state(value, f"checkpoint({name}=...)") for name, value in own.items()
+            },
         }
 
     def _model_state(self, *, may_skip: bool) -> Any:
         try:
-            return self._copy_serializable(self._model, "the model")
+            return self._copy_serializable_state(self._model, "the model")
         except Exception as error:  # a user's model may raise anything
             if not may_skip:
                 raise
@@ -170,14 +172,14 @@ class LoopCheckpointState:
         if self._optimizer is None:
             return None
         try:
-            return self._copy_serializable(self._optimizer, "the optimizer")
+            return self._copy_serializable_state(self._optimizer, "the optimizer")
         except Exception as error:  # a user's optimizer may raise anything, as ZeroRedundancyOptimizer does
             if on_error is None or isinstance(error, ResourceError):
                 raise
             on_error(joined_lines(error))
             return None
 
-    def _copy_serializable(self, value: Any, called: str) -> Any:
+    def _copy_serializable_state(self, value: Any, called: str) -> Any:
         """Returns a copy that loads without running code. Raises UserError if there is none."""
         has_state = hasattr(value, "state_dict") and not isinstance(value, type)
         try:
@@ -242,7 +244,7 @@ def _check_same_optimizer(optimizer: Optimizer, signature: str | None, state: Ma
         )
 
 
-def _make_move_state_hook() -> Callable[..., None]:
+def _make_hook_to_move_optimizer_state() -> Callable[..., None]:
     """Returns a hook that acts once. It cannot remove itself, because torch iterates over the hooks."""
     is_first = True
 

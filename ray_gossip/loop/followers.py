@@ -25,7 +25,7 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 from ray_gossip.config import Config
 from ray_gossip.errors import RayGossipError, SwarmError, UserError, to_safe_line
 from ray_gossip.system.interrupts import terminate_after_grace_period
-from ray_gossip.system.linux import create_memfd, signal_on_parent_death
+from ray_gossip.system.linux import create_memfd, request_signal_on_parent_death
 from ray_gossip.training.device import collective_backend
 from ray_gossip.training.ranks import COLLECTIVE_TIMEOUT, RankGroup
 
@@ -67,7 +67,7 @@ class FollowerProcesses:
         # TCPStore would listen on all interfaces by itself, and it has no authentication.
         listener = socket.create_server((_HOST, 0))
         port = listener.getsockname()[1]
-        self._store = _open_store(config, port, master_listen_fd=listener.detach())
+        self._store = _open_tcp_store(config, port, master_listen_fd=listener.detach())
         torch.set_num_threads(max(1, torch.get_num_threads() // self._size))
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
         os.environ.setdefault("NCCL_SOCKET_IFNAME", "lo")
@@ -92,7 +92,7 @@ class FollowerProcesses:
         while True:
             if (failure := self.poll_failure(within_s=_POLL_S)) is not None:  # it may have died since it was ready
                 raise failure
-            if self._store.check([_ready_key(process.rank) for process in self._processes]):
+            if self._store.check([_rank_ready_store_key(process.rank) for process in self._processes]):
                 return _init_process_group(self._config, self._store, device, rank=0)
             if time.monotonic() > deadline:
                 raise SwarmError(f"the other processes of this peer did not come up within swarm.start_s={start_s:g}")
@@ -101,7 +101,7 @@ class FollowerProcesses:
         """Returns the error of a rank that has raised, died or been stopped, now or within this time."""
         deadline = time.monotonic() + within_s
         while processes := self._processes:
-            failure = next(filter(None, map(_process_failure, processes)), None)
+            failure = next(filter(None, map(_rank_process_error, processes)), None)
             if failure is not None or time.monotonic() >= deadline:
                 return failure
             time.sleep(_POLL_S)
@@ -135,8 +135,8 @@ class Follower:
 
     def connect(self, config: Config, device: torch.device) -> RankGroup:
         """Tells rank 0 that this rank is ready, and creates the default process group."""
-        store = _open_store(config, int(os.environ["MASTER_PORT"]))
-        store.set(_ready_key(self.rank), "")
+        store = _open_tcp_store(config, int(os.environ["MASTER_PORT"]))
+        store.set(_rank_ready_store_key(self.rank), "")
         self.ranks = _init_process_group(config, store, device, rank=self.rank)
         return self.ranks
 
@@ -146,7 +146,7 @@ def follower_context() -> Iterator[Follower]:
     """Ties this process to rank 0, and passes an error of the block to it. For the main function of a follower."""
     parent_pid, error_fd, assignment = pickle.load(sys.stdin.buffer)  # noqa: S301 - from rank 0
     os.dup2(os.open(os.devnull, os.O_RDONLY), sys.stdin.fileno())  # releases the memory of the assignment
-    signal_on_parent_death(signal.SIGKILL)
+    request_signal_on_parent_death(signal.SIGKILL)
     if os.getppid() != parent_pid:  # rank 0 has died before that
         os._exit(1)
     # A node that shuts down signals all processes, and rank 0 needs this one for its last step.
@@ -196,7 +196,7 @@ def _start_rank_process(
     return _RankProcess(rank, popen, error_file)
 
 
-def _open_store(config: Config, port: int, *, master_listen_fd: int | None = None) -> TCPStore:
+def _open_tcp_store(config: Config, port: int, *, master_listen_fd: int | None = None) -> TCPStore:
     return TCPStore(
         _HOST,
         port,
@@ -208,7 +208,7 @@ def _open_store(config: Config, port: int, *, master_listen_fd: int | None = Non
     )
 
 
-def _ready_key(rank: int) -> str:
+def _rank_ready_store_key(rank: int) -> str:
     return f"ready/{rank}"
 
 
@@ -220,7 +220,7 @@ def _init_process_group(config: Config, store: TCPStore, device: torch.device, *
     return RankGroup(distributed.group.WORLD)
 
 
-def _process_failure(process: _RankProcess) -> RayGossipError | None:
+def _rank_process_error(process: _RankProcess) -> RayGossipError | None:
     name = f"rank {process.rank} of this peer"
     exit_code = process.popen.poll()
     if exit_code is None:

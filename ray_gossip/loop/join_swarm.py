@@ -164,7 +164,7 @@ def join_without_driver(
         if resumed is None
         else LoopCheckpointState.from_state_dict(model, optimizer, resumed, rank=state.ranks.rank)
     )
-    speaker, greeting = None, list[str]()
+    client, greeting = None, list[str]()
     if state.ranks.rank == 0:
         with state.ranks.broadcast_errors():
             place = None
@@ -178,37 +178,37 @@ def join_without_driver(
             listen = _build_listen_options(initial_peers, host_maddrs, announce_maddrs, identity_path)
             if secret is None:
                 secret, secret_hint = _resolve_secret(settings, secret_file, initial_peers, place)
-            earlier = _replace_earlier_peer(model)  # only now that the arguments are known to be valid
-            speaker = _start_swarm_client(settings, state, replace(listen, secret=secret), initial_peers, place)
+            earlier = _end_earlier_peer_of_same_model(model)  # only now that the arguments are known to be valid
+            client = _start_swarm_client(settings, state, replace(listen, secret=secret), initial_peers, place)
             greeting = _startup_messages(
-                speaker, settings, secret_hint, num_awaited=0 if initial_peers else founders - 1
+                client, settings, secret_hint, num_awaited=0 if initial_peers else founders - 1
             )
             if invitations is not None:
-                invitations.send(speaker.network.identity)
+                invitations.send(client.network.identity)
             if _has_ranks_on_other_machines(group):
                 greeting.append(_ONE_PEER_OF_MACHINES)
     else:
-        earlier = _replace_earlier_peer(model)
+        earlier = _end_earlier_peer_of_same_model(model)
     try:
-        peer = LoopPeer(state, speaker, saved, optimizer=optimizer, seed=settings.seed, ddp_models=ddp_models)
+        peer = LoopPeer(state, client, saved, optimizer=optimizer, seed=settings.seed, ddp_models=ddp_models)
     except BaseException:
-        if speaker is not None:
-            speaker.network.shutdown()
+        if client is not None:
+            client.network.shutdown()
         raise
     peer.earlier = earlier
     _joined[peer] = os.getpid()
 
-    def enter(speaker: SwarmClient) -> int:
+    def enter(client: SwarmClient) -> int:
         for line in greeting:
-            speaker.output.notify(line)
+            client.output.notify(line)
         if initial_peers and invitations is None:
-            return speaker.gossip_engine.join_and_load_model(num_initial_peers=founders)
-        return start_swarm(speaker.gossip_engine, saved, num_initial_peers=founders)
+            return client.gossip_engine.join_and_load_model(num_initial_peers=founders)
+        return start_swarm(client.gossip_engine, saved, num_initial_peers=founders)
 
     try:
-        if peer.on_speaker(lambda _: saved.local_step) != saved.local_step:
+        if peer.call_on_rank_zero(lambda _: saved.local_step) != saved.local_step:
             raise UserError("join(resumed=...) differs from that of rank 0: pass the same state in every rank")
-        _enter_swarm_and_start(peer, optimizer, enter)
+        _enter_swarm_and_start_peer(peer, optimizer, enter)
     except BaseException:
         peer.leave(agree=False)
         raise
@@ -218,7 +218,7 @@ def join_without_driver(
 def start_swarm(engine: GossipEngine, saved: LoopCheckpointState, *, num_initial_peers: int) -> int:
     """Starts a swarm with the other initial peers, or resumes one from their saved models. Returns the local step."""
     if saved.user_state is None and engine.is_late():  # its untrained model would undo some of the others' training
-        local_step = engine.join_running()
+        local_step = engine.join_running_swarm()
         text = f"the other peers started without it, so it continues from their model at local step {local_step}"
         engine.notices.append(Notice.create(text))
         return local_step
@@ -231,10 +231,12 @@ def start_swarm(engine: GossipEngine, saved: LoopCheckpointState, *, num_initial
     return saved.local_step
 
 
-def _enter_swarm_and_start(peer: LoopPeer, optimizer: Optimizer | None, enter: Callable[[SwarmClient], int]) -> None:
+def _enter_swarm_and_start_peer(
+    peer: LoopPeer, optimizer: Optimizer | None, enter: Callable[[SwarmClient], int]
+) -> None:
     for name in ("step", "saw", "report", "checkpoint"):  # a compiled training step may call them
         setattr(peer, name, torch.compiler.disable(getattr(peer, name)))  # not as decorators: it imports the compiler
-    peer.begin_at(peer.on_speaker(enter))
+    peer.begin_at(peer.call_on_rank_zero(enter))
     if peer.swarm_client is not None:
         warn_of_uncounted_steps(peer, optimizer, peer.swarm_client.output.notify)
 
@@ -265,26 +267,26 @@ def _join_driver_swarm(
         else LoopCheckpointState.from_checkpoint(model, optimizer, resumed, rank=rank)
     )
     saved.check_memory = check_memory_for_copy  # skips a checkpoint for which there is no memory
-    speaker = None
+    client = None
     if session.network is not None:
-        speaker = SwarmClient(session.config, session.network, state.averaged, session=session, node=session.node)
+        client = SwarmClient(session.config, session.network, state.averaged, session=session, node=session.node)
     session.peer = peer = LoopPeer(
-        state, speaker, saved, optimizer=optimizer, session=session, seed=session.config.seed, ddp_models=ddp_models
+        state, client, saved, optimizer=optimizer, session=session, seed=session.config.seed, ddp_models=ddp_models
     )
     session.take_progress = peer.progress
     if (own := peer.resumed) is not None:  # it may have no steps left, and so never call `checkpoint`
         session.get_checkpoint_state = lambda: peer.checkpoint_state(own)
         session.state_step = saved.local_step
 
-    def enter(speaker: SwarmClient) -> int:
+    def enter(client: SwarmClient) -> int:
         if session.identity.slot.incarnation:
-            peer.local_step = speaker.gossip_engine.join_running()
+            peer.local_step = client.gossip_engine.join_running_swarm()
         else:
-            peer.local_step = start_swarm(speaker.gossip_engine, saved, num_initial_peers=session.num_initial_peers)
+            peer.local_step = start_swarm(client.gossip_engine, saved, num_initial_peers=session.num_initial_peers)
         session.queue_records(session.peer_started_record())  # only now is there a model to describe
         return peer.local_step
 
-    _enter_swarm_and_start(peer, optimizer, enter)
+    _enter_swarm_and_start_peer(peer, optimizer, enter)
     return peer
 
 
@@ -374,9 +376,9 @@ def _start_swarm_client(
         raise
 
 
-def _startup_messages(speaker: SwarmClient, config: Config, secret_hint: str, *, num_awaited: int) -> list[str]:
+def _startup_messages(client: SwarmClient, config: Config, secret_hint: str, *, num_awaited: int) -> list[str]:
     """Returns the first lines that a peer prints. The address ends its line, so that it is easy to copy."""
-    identity = speaker.network.identity
+    identity = client.network.identity
     addresses = " ".join(identity.multiaddrs)
     lines = [f"this is peer {identity.peer_index}; others join with this address as initial_peers: {addresses}"]
     if secret_hint:
@@ -387,7 +389,7 @@ def _startup_messages(speaker: SwarmClient, config: Config, secret_hint: str, *,
     return lines
 
 
-def _replace_earlier_peer(model: nn.Module) -> WeakSet[LoopPeer]:
+def _end_earlier_peer_of_same_model(model: nn.Module) -> WeakSet[LoopPeer]:
     """Ends an earlier peer that trains the same parameters, because both would add their rounds' results to them.
 
     Returns:
@@ -424,13 +426,13 @@ def _unwrap_arguments(
     model: nn.Module, optimizer: Optimizer | None, group: distributed.ProcessGroup | None
 ) -> tuple[nn.Module, Optimizer | None, distributed.ProcessGroup | None, list[DistributedDataParallel]]:
     """Returns the plain model and optimizer, the peer's process group, and the model's DistributedDataParallel."""
-    ddp_models = _ddp_models_in(model)
+    ddp_models = _find_ddp_modules(model)
     if group is None and ddp_models:
         group = ddp_models[0].process_group
     return unwrap_model(model), _unwrap_optimizer(optimizer), group, ddp_models
 
 
-def _ddp_models_in(model: nn.Module) -> list[DistributedDataParallel]:
+def _find_ddp_modules(model: nn.Module) -> list[DistributedDataParallel]:
     """Returns each DistributedDataParallel in a model, which may be compiled or hold several."""
     modules = model.modules() if isinstance(model, nn.Module) else ()
     return [module for module in modules if isinstance(module, DistributedDataParallel)]
@@ -450,9 +452,9 @@ def _check_join_arguments(model: nn.Module, optimizer: Optimizer | None, config:
         raise UserError(f"the model is {type(model).__name__}, not a torch.nn.Module: give the model itself")
     if optimizer is not None and not isinstance(optimizer, Optimizer):
         raise UserError(f"the optimizer is {type(optimizer).__name__}, not a torch.optim.Optimizer")
-    if _is_sharded(model):
+    if _is_model_sharded(model):
         raise UserError("the model is sharded (FSDP, DTensor), but a peer needs all of it: use DistributedDataParallel")
-    models.check_can_average(model, called="the model")
+    models.check_model_can_be_averaged(model, called="the model")
 
 
 def _build_model_state(model: nn.Module, extra_tensors: Sequence[str], config: Config) -> ModelState:
@@ -462,7 +464,7 @@ def _build_model_state(model: nn.Module, extra_tensors: Sequence[str], config: C
     return ModelState(model, extra_tensors=[*config.gossip.extra_tensors, *map(str, names)])
 
 
-def _is_sharded(model: nn.Module) -> bool:
+def _is_model_sharded(model: nn.Module) -> bool:
     """Compares class names, because importing these classes takes a second."""
     names = {type(each).__name__ for each in (*model.modules(), *model.parameters())}
     return not names.isdisjoint({"DTensor", "FullyShardedDataParallel"})

@@ -39,7 +39,7 @@ class LoopPeer:
     In a peer of several processes each rank has its own LoopPeer, and all ranks call `step`, `sampler` and `leave`.
 
     Args:
-        speaker: None in the other ranks than 0.
+        client: None in the other ranks than 0.
         saved: the state from which the loop resumes, if any.
         optimizer: the optimizer whose steps are counted. None: the loop calls `step`.
         session: None for a script that has called `join` by itself.
@@ -59,7 +59,7 @@ class LoopPeer:
     def __init__(
         self,
         state: LoopState,
-        speaker: SwarmClient | None,
+        client: SwarmClient | None,
         saved: LoopCheckpointState,
         *,
         optimizer: Optimizer | None = None,
@@ -69,7 +69,7 @@ class LoopPeer:
     ) -> None:
         self.model = state.model
         self.averaged = state.averaged
-        self.swarm_client = speaker
+        self.swarm_client = client
         self._state = state
         self._ranks = state.ranks
         self._checkpoint_state = saved
@@ -89,8 +89,10 @@ class LoopPeer:
         self._samples_seen = self._samples_at_last_step = 0
         self._began_at = self._stepped_at = self._reported_at = time.monotonic()
         self._reported_step = self._reported_samples = 0
-        self.peer_index, self.multiaddrs = self.on_speaker(self._attach_engine)
-        self._uneven = UnevenInputs(ddp_models if self._ranks.size > 1 else (), self._ranks, catch_up=self._catch_up)
+        self.peer_index, self.multiaddrs = self.call_on_rank_zero(self._attach_engine)
+        self._uneven = UnevenInputs(
+            ddp_models if self._ranks.size > 1 else (), self._ranks, catch_up=self._sync_ranks_after_uneven_steps
+        )
         self._even_step = 0  # the latest local step that all ranks took together
         self._unreturned: list[RoundReport] = []  # rounds that ended with a `Join` block, for the next `step`
         self._has_warned_of_uneven = self._has_warned_of_optimizer = False
@@ -236,9 +238,9 @@ class LoopPeer:
             )
 
     def _copy_state(
-        self, speaker: SwarmClient, own: Mapping[str, Any], *, on_optimizer_error: Callable[[str], None] | None
+        self, client: SwarmClient, own: Mapping[str, Any], *, on_optimizer_error: Callable[[str], None] | None
     ) -> dict[str, Any]:
-        network = speaker.network
+        network = client.network
         return self._checkpoint_state.state_dict(
             own,
             local_step=self.local_step,
@@ -288,7 +290,7 @@ class LoopPeer:
             if self.swarm_client is not None and self.swarm_client.sampler_coordinator is not None:
                 self.swarm_client.sampler_coordinator.publish_final_progress()
             if agree:
-                self.final = self.on_speaker(self._run_final_round)
+                self.final = self.call_on_rank_zero(self._run_final_round)
             elif self.swarm_client is not None and self._can_read_model():
                 self.swarm_client.warn_of_drift()
         finally:
@@ -322,14 +324,16 @@ class LoopPeer:
             )
         ]
 
-    def on_speaker(self, action: Callable[[SwarmClient], _Result]) -> _Result:
+    def call_on_rank_zero(self, action: Callable[[SwarmClient], _Result]) -> _Result:
         """Runs an action in rank 0, and gives all ranks its result and its changes to the model. Internal."""
         result, self.status = self._ranks.call_on_rank_zero(
-            self.swarm_client, lambda speaker: (action(speaker), speaker.status())
+            self.swarm_client, lambda client: (action(client), client.status())
         )
         self.rounds = self.status.rounds
         self.bytes_sent = self.status.bytes_sent
         return result
+
+    on_speaker = call_on_rank_zero  # its released name
 
     def __enter__(self) -> LoopPeer:
         return self
@@ -348,22 +352,22 @@ class LoopPeer:
         has_crashed = sys.exc_info()[1] is not None or hasattr(sys, "last_value")  # the latter at exit
         return not is_stopped and not has_crashed
 
-    def _attach_engine(self, speaker: SwarmClient) -> tuple[int, tuple[str, ...]]:
-        speaker.engine.attach(self._state)
-        return speaker.network.identity.peer_index, speaker.network.identity.multiaddrs
+    def _attach_engine(self, client: SwarmClient) -> tuple[int, tuple[str, ...]]:
+        client.engine.attach(self._state)
+        return client.network.identity.peer_index, client.network.identity.multiaddrs
 
-    def _new_sampler(self, speaker: SwarmClient, dataset: Sized, *, shuffle: bool) -> PeerSampler:
-        num_initial_peers = speaker.network.identity.swarm_settings.num_peers
+    def _new_sampler(self, client: SwarmClient, dataset: Sized, *, shuffle: bool) -> PeerSampler:
+        num_initial_peers = client.network.identity.swarm_settings.num_peers
         layout = epoch_layout(dataset, num_initial_peers=num_initial_peers, seed=self._seed, shuffle=shuffle)
-        if speaker.sampler_coordinator is None:
-            speaker.sampler_coordinator = SamplerCoordinator(
-                lambda note: speaker.network.update_declaration(note=note),
+        if client.sampler_coordinator is None:
+            client.sampler_coordinator = SamplerCoordinator(
+                lambda note: client.network.update_declaration(note=note),
                 own=self.peer_index,
                 present=self.status.present,
                 goes_on=self.resumed is not None,
                 num_told=lambda: self._samples_seen,
             )
-        sampler = PeerSampler(layout, speaker.sampler_coordinator)
+        sampler = PeerSampler(layout, client.sampler_coordinator)
         self._checkpoint_state.register_sampler(sampler)
         return sampler
 
@@ -375,7 +379,7 @@ class LoopPeer:
         if os.getpid() != self._pid:
             raise UserError(f"process {self._pid} has joined, not this one, which was forked from it: join here")
         if self.has_left:
-            self._warn_after_leaving()
+            self._warn_of_step_after_leaving()
             return []
         if is_capturing_graph():
             raise UserError(
@@ -384,12 +388,12 @@ class LoopPeer:
             )
         self.has_stepped_or_left.set()
         self.local_step += 1
-        return self._after_steps(1) if self._uneven.is_even_step() else []
+        return self._advance_averaging_by_steps(1) if self._uneven.is_step_taken_by_all_ranks() else []
 
-    def _catch_up(self, is_last_joiner: bool) -> None:
+    def _sync_ranks_after_uneven_steps(self, is_last_joiner: bool) -> None:
         """Counts the steps that only some ranks took, and gives all ranks the state of one that took them all."""
         own_samples = (self._samples_seen - self._samples_at_last_step) // self._ranks.size
-        gathered = self._ranks.start_gather(is_last_joiner, self.local_step, own_samples)()
+        gathered = self._ranks.start_all_gather(is_last_joiner, self.local_step, own_samples)()
         are_last, steps, samples = zip(*gathered, strict=True)
         self._state.copy_from_rank(are_last.index(True))
         self.local_step = max(steps)
@@ -402,36 +406,36 @@ class LoopPeer:
                 f"a rank ran out of batches after local step {self._even_step}, and others went on to "
                 f"{self.local_step}: rounds pause from then until the join block ends"
             )
-        self._unreturned = self._after_steps(num_steps)
+        self._unreturned = self._advance_averaging_by_steps(num_steps)
 
-    def _after_steps(self, num_steps: int) -> list[RoundReport]:
+    def _advance_averaging_by_steps(self, num_steps: int) -> list[RoundReport]:
         self._state.count_samples(
             self._samples_seen - self._samples_at_last_step if self._counts_samples else num_steps
         )
         self._samples_at_last_step = self._samples_seen
-        self.local_step, reports = self.on_speaker(lambda speaker: speaker.after_step(self.local_step))
+        self.local_step, reports = self.call_on_rank_zero(lambda client: client.after_step(self.local_step))
         self._even_step = self.local_step
         self._stepped_at = time.monotonic()
         reports = [*self._unreturned, *reports]
         self._unreturned = []
         return reports
 
-    def _warn_after_leaving(self) -> None:
+    def _warn_of_step_after_leaving(self) -> None:
         if self._session is not None:
             self._session.raise_if_stopping()
         if self.swarm_client is not None and not self._has_warned_after_leaving:
             self._has_warned_after_leaving = True
             self.swarm_client.output.notify("the loop trains on after leave(), so its steps are no longer averaged")
 
-    def _run_final_round(self, speaker: SwarmClient) -> FinalResult:
+    def _run_final_round(self, client: SwarmClient) -> FinalResult:
         if self.local_step == 0:
-            speaker.output.notify(NO_STEPS)
-        speaker.finish_round(self.local_step)
-        speaker.wait_for_driver_peers(self.local_step)
-        final = speaker.run_final_rounds(self.local_step)
-        if not isinstance(speaker.output, Session):  # a driver prints a summary
-            for text in exit_messages(final, speaker.status().rounds, has_met=speaker.output.has_seen_other_peer):
-                speaker.output.notify(text)
+            client.output.notify(NO_STEPS)
+        client.finish_round(self.local_step)
+        client.wait_for_driver_peers(self.local_step)
+        final = client.run_final_rounds(self.local_step)
+        if not isinstance(client.output, Session):  # a driver prints a summary
+            for text in exit_messages(final, client.status().rounds, has_met=client.output.has_seen_other_peer):
+                client.output.notify(text)
         if final.outcome == "averaged":
-            speaker.gossip_engine.announce_departure()
+            client.gossip_engine.announce_departure()
         return final

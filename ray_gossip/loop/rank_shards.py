@@ -68,7 +68,7 @@ class RankSampler(Sampler[int]):
         while chunk := self._call_on_rank_zero(lambda _: list(islice(indices, _CHUNK * self._ranks.size))):
             for num_passed, index in enumerate(chunk, start=1):
                 if self._sampler is not None:
-                    self._sampler.set_num_prefetched(len(chunk) - num_passed)
+                    self._sampler.set_num_prefetched_samples(len(chunk) - num_passed)
                 yield index
 
     def _call_on_rank_zero(self, action: Callable[[PeerSampler], _Item]) -> _Item:

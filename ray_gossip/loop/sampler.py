@@ -63,7 +63,7 @@ class PeerSampler(Sampler[int]):
     @property
     def epoch(self) -> int:
         """The epoch of the next iteration, from 0."""
-        return self._earliest_epoch() if self._epoch is None else self._epoch
+        return self._earliest_unfinished_epoch() if self._epoch is None else self._epoch
 
     def set_epoch(self, epoch: int) -> None:
         """Sets the epoch of the next iteration, as in DistributedSampler. Without it, epochs advance by themselves."""
@@ -80,13 +80,13 @@ class PeerSampler(Sampler[int]):
             UserError: the sampler was not iterated in an epoch.
         """
         self._wait_until_seen_by_peers()
-        while (epoch := self._earliest_epoch()) < num_epochs:
+        while (epoch := self._earliest_unfinished_epoch()) < num_epochs:
             before = self._num_yielded
             self.set_epoch(epoch)
             yield epoch
             if self._num_yielded == before:
                 raise UserError("peer.sampler(...).epochs cannot advance: iterate the sampler in every epoch")
-            if self._earliest_epoch() >= num_epochs:
+            if self._earliest_unfinished_epoch() >= num_epochs:
                 self._coordinator.exchange_progress_now()  # a lost peer may have left blocks
 
     def __iter__(self) -> Iterator[int]:
@@ -103,7 +103,7 @@ class PeerSampler(Sampler[int]):
         """Returns the number of samples that this peer owns in the epoch, with the current members."""
         return self._tracker.num_owned_samples(self.epoch)
 
-    def set_num_prefetched(self, num_samples: int) -> None:
+    def set_num_prefetched_samples(self, num_samples: int) -> None:
         """Counts the latest yielded samples as not yielded yet, for a caller that has fetched them ahead."""
         self._coordinator.num_yielded += self._num_prefetched - num_samples
         self._num_prefetched = num_samples
@@ -116,9 +116,9 @@ class PeerSampler(Sampler[int]):
         """
         yielded, reported = self._iteration_start
         seen = yielded + self._coordinator.num_reported_samples() - reported
-        return seen if self._can_rewind_to(seen) else None
+        return seen if self._can_rewind_to_position(seen) else None
 
-    def _can_rewind_to(self, num_samples: int) -> bool:
+    def _can_rewind_to_position(self, num_samples: int) -> bool:
         """Returns whether this position has been reached, and is recent enough that its block is remembered."""
         return (self._yielded[0].num_yielded_before if self._yielded else 0) <= num_samples <= self._num_yielded
 
@@ -133,7 +133,7 @@ class PeerSampler(Sampler[int]):
             ValueError: `seen` is more than was yielded, or too far back.
         """
         seen = self._num_yielded - self._num_prefetched if seen is None else seen
-        if not self._can_rewind_to(seen):
+        if not self._can_rewind_to_position(seen):
             raise ValueError(
                 f"state_dict(seen={seen}): expected {self._num_yielded}, the samples yielded, or a few less"
             )
@@ -168,7 +168,7 @@ class PeerSampler(Sampler[int]):
             )
         self._tracker.merge_progress(replace(saved, layout=layout), is_own=True)
         for block in offsets:
-            self._tracker.mark_begun(block)
+            self._tracker.mark_block_begun(block)
         self._offsets |= offsets
 
     def _wait_until_seen_by_peers(self) -> None:
@@ -176,9 +176,9 @@ class PeerSampler(Sampler[int]):
             self._coordinator.wait_until_seen_by_peers(self._tracker)
             self._is_seen_by_peers = True
 
-    def _earliest_epoch(self) -> int:
+    def _earliest_unfinished_epoch(self) -> int:
         """Returns the earliest epoch in which this peer has samples left."""
-        return min([self._tracker.next_block_epoch, *(epoch for epoch, _ in self._offsets)])
+        return min([self._tracker.epoch_of_next_block, *(epoch for epoch, _ in self._offsets)])
 
     def _begin_block(self, last: int) -> bool:
         """Begins the next block up to epoch `last`. Returns False if there is none.
@@ -190,7 +190,7 @@ class PeerSampler(Sampler[int]):
         block = left_over or self._tracker.next_block(last=last)
         if block is None:
             return False
-        self._tracker.mark_begun(block)
+        self._tracker.mark_block_begun(block)
         offset = self._offsets.pop(block, 0)
         self._remaining = self._tracker.sample_indices(block).tolist()[: offset - 1 if offset else None : -1]
         self._yielded.append(_YieldedBlock(self._num_yielded, block, offset, len(self._remaining)))

@@ -13,7 +13,7 @@ from ray_gossip.data.sample_blocks import (
     BlockTracker,
     EpochLayout,
     decode_progress,
-    encode_progress_with_limit,
+    encode_progress_within_max_bytes,
 )
 from ray_gossip.errors import SwarmError, UserError
 from ray_gossip.gossip.members import MAX_NOTE_BYTES, Member, MembershipView
@@ -75,19 +75,19 @@ class SamplerCoordinator:
             done = self._pending
             self._pending = None
             with contextlib.suppress(SwarmError):  # the network process is restarting; the next exchange will work
-                self._apply_view(done.result())
+                self._apply_membership_view(done.result())
         if self._trackers and self._pending is None and time.monotonic() - self._published_at > self._every_s:
-            self._start_exchange()
+            self._start_progress_exchange()
 
     def exchange_progress_now(self) -> MembershipView | None:
         """Publishes this peer's progress and waits for the others'. Returns None if the network process is down."""
         try:
-            view = self._start_exchange().result(timeout=_ANSWER_S)
+            view = self._start_progress_exchange().result(timeout=_ANSWER_S)
         except (SwarmError, FutureTimeoutError, TimeoutError):
             return None
         finally:
             self._pending = None
-        self._apply_view(view)
+        self._apply_membership_view(view)
         return view
 
     def publish_final_progress(self) -> None:
@@ -110,9 +110,9 @@ class SamplerCoordinator:
                 raise UserError("this peer has left the swarm, so its sampler gets no more samples")
             view = self.exchange_progress_now()
             others = self._progress_of_other_peers(view) if view is not None else []
-            _check_same_data(others, number, tracker.layout)
+            _check_same_epoch_layout(others, number, tracker.layout)
             training = [
-                _matching_progress(published, number, tracker.layout)
+                _progress_of_matching_sampler(published, number, tracker.layout)
                 for member, published in others
                 if member.is_training
             ]
@@ -123,17 +123,17 @@ class SamplerCoordinator:
                 return
             time.sleep(_POLL_S)
 
-    def _start_exchange(self) -> Future[MembershipView]:
+    def _start_progress_exchange(self) -> Future[MembershipView]:
         self._published_at = time.monotonic()
         max_bytes = max(_MIN_NOTE_BYTES, min(MAX_NOTE_BYTES, _ALL_NOTES_BYTES // max(1, len(self._present))))
-        note = encode_progress_with_limit(self._trackers, max_bytes=max_bytes)
+        note = encode_progress_within_max_bytes(self._trackers, max_bytes=max_bytes)
         num_peers = len(self._present)
         every_s = 2 * len(note) * num_peers * min(num_peers, _REPLICAS) / _BYTES_PER_S
         self._every_s = min(max(_EVERY_S, every_s), _MAX_EVERY_S)
         self._pending = self._publish(note)
         return self._pending
 
-    def _apply_view(self, view: MembershipView) -> None:
+    def _apply_membership_view(self, view: MembershipView) -> None:
         others = self._progress_of_other_peers(view)
         present = {member.peer_index for member, _ in others if member.is_training}
         if not others and len(self._seen_last - {self.peer_index}) >= _CUT_OFF_PEERS:
@@ -151,18 +151,22 @@ class SamplerCoordinator:
             }
             tracker.set_members(self._present - absent)
             for _, published in others:
-                if progress := _matching_progress(published, number, tracker.layout):
+                if progress := _progress_of_matching_sampler(published, number, tracker.layout):
                     tracker.merge_progress(progress)
 
     def _progress_of_other_peers(self, view: MembershipView) -> list[tuple[Member, list[BlockProgress]]]:
         return [(each, decode_progress(each.note)) for each in view.members if each.peer_index != self.peer_index]
 
 
-def _matching_progress(published: list[BlockProgress], number: int, layout: EpochLayout) -> BlockProgress | None:
+def _progress_of_matching_sampler(
+    published: list[BlockProgress], number: int, layout: EpochLayout
+) -> BlockProgress | None:
     return published[number] if number < len(published) and published[number].layout == layout else None
 
 
-def _check_same_data(others: Iterable[tuple[Member, list[BlockProgress]]], number: int, layout: EpochLayout) -> None:
+def _check_same_epoch_layout(
+    others: Iterable[tuple[Member, list[BlockProgress]]], number: int, layout: EpochLayout
+) -> None:
     """Raises UserError if another peer's sampler has another layout, which would repeat or skip samples."""
     for member, published in others:
         if number < len(published) and not member.left and published[number].layout != layout:
@@ -176,4 +180,4 @@ def _is_training_without_sampler(
     member: Member, published: list[BlockProgress], number: int, layout: EpochLayout
 ) -> bool:
     """Returns whether a member trains on other data: it has begun a round without such a sampler."""
-    return _matching_progress(published, number, layout) is None and member.round >= member.from_round
+    return _progress_of_matching_sampler(published, number, layout) is None and member.round >= member.from_round

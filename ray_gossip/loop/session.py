@@ -302,10 +302,10 @@ def _flatten_metric(name: str, value: Any) -> Iterator[tuple[str, float]]:
     elif not name or not name.isprintable():
         raise ValueError("a name must be one line of text")
     else:
-        yield _shorten_name(name), float(value)
+        yield _shorten_metric_name(name), float(value)
 
 
-def _shorten_name(name: str) -> str:
+def _shorten_metric_name(name: str) -> str:
     """Keeps the end of a long name, after a checksum that keeps different names apart."""
     if len(name) <= LONGEST_NAME:
         return name

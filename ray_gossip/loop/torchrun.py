@@ -67,22 +67,22 @@ def join_torchrun(
         SwarmError: as in `join`.
     """
     ddp_kwargs = ddp_kwargs or {}
-    _check_arguments(model, peer_per, ddp_kwargs, options)
-    _check_launcher()
+    _check_join_arguments(model, peer_per, ddp_kwargs, options)
+    _check_started_by_torchrun()
     if not distributed.is_initialized():
         device = next((parameter.device for parameter in model.parameters()), CPU)
         set_current_device(device)  # NCCL puts barriers and pickled objects there
         distributed.init_process_group(collective_backend(device))
 
-    store = _open_store()
-    machines = _gather_machines(store)
+    store = _open_torchrun_store()
+    machines = _wait_for_all_machines(store)
     peers = [machine.ranks for machine in machines]
     if peer_per == "process":
         peers = [[rank] for ranks in peers for rank in ranks]
     peer_index = next(index for index, ranks in enumerate(peers) if distributed.get_rank() in ranks)
 
-    group = _new_peer_group(peers, peer_index)
-    _restrict_batch_norm(model, group)
+    group = _new_peer_process_group(peers, peer_index)
+    _limit_sync_batch_norm_to_peer(model, group)
     if peer_per == "machine":
         model = DistributedDataParallel(model, process_group=group, **ddp_kwargs)
 
@@ -91,7 +91,7 @@ def join_torchrun(
         return model, join_without_driver(model, optimizer=optimizer, **options)
     if len(machines) > 1 and not options.get("announce_maddrs"):
         addresses = [machine.address for machine in machines]
-        own = _reachable_address(addresses[int(os.environ["GROUP_RANK"])], addresses)
+        own = _ip_reachable_by_other_machines(addresses[int(os.environ["GROUP_RANK"])], addresses)
         options.setdefault("host_maddrs", [any_port_multiaddr(own)])
     invitations = Invitations(store, peer_index=peer_index, num_peers=len(peers), sends_secret=not _has_secret(options))
     try:
@@ -102,7 +102,7 @@ def join_torchrun(
         raise
 
 
-def _reachable_address(own: str, addresses: Sequence[str]) -> str:
+def _ip_reachable_by_other_machines(own: str, addresses: Sequence[str]) -> str:
     """Returns the IP address of this machine that the others reach, given those by which each reaches MASTER_ADDR.
 
     On the machine that MASTER_ADDR names, the name often resolves to a loopback address.
@@ -110,10 +110,10 @@ def _reachable_address(own: str, addresses: Sequence[str]) -> str:
     remote = [address for address in addresses if not ipaddress.ip_address(address).is_loopback]
     if own in remote or not remote:
         return own
-    return _address_towards_host(remote[0])
+    return _local_ip_for_host(remote[0])
 
 
-def _check_arguments(
+def _check_join_arguments(
     model: nn.Module, peer_per: str, ddp_kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> None:
     if peer_per not in ("machine", "process"):
@@ -131,7 +131,7 @@ def _check_arguments(
         )
 
 
-def _check_launcher() -> None:
+def _check_started_by_torchrun() -> None:
     if current_session() is not None:
         raise UserError("this loop was started by a driver, not by torchrun: call ray_gossip.join instead")
     if missing := [name for name in _VARIABLES if not os.environ.get(name)]:
@@ -141,29 +141,29 @@ def _check_launcher() -> None:
         )
 
 
-def _open_store() -> Store:
+def _open_torchrun_store() -> Store:
     """Returns a part of torchrun's store that no earlier call or attempt of this job has used."""
     store, _, _ = next(rendezvous("env://"))
     attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
     return PrefixStore(f"ray_gossip/{attempt}/{next(_calls)}", store)
 
 
-def _gather_machines(store: Store) -> list[_Machine]:
+def _wait_for_all_machines(store: Store) -> list[_Machine]:
     """Waits for all machines of the job, and returns them in the order of their ranks."""
     if int(os.environ["LOCAL_RANK"]) == 0:
         first = int(os.environ["RANK"])
         ranks = list(range(first, first + int(os.environ["LOCAL_WORLD_SIZE"])))
-        own = _Machine(ranks, _address_towards_host(os.environ["MASTER_ADDR"]))
+        own = _Machine(ranks, _local_ip_for_host(os.environ["MASTER_ADDR"]))
         store.set(f"machine/{os.environ['GROUP_RANK']}", json.dumps(own))
     num_machines = int(os.environ["GROUP_WORLD_SIZE"])
     return [_Machine(*json.loads(store.get(f"machine/{index}"))) for index in range(num_machines)]
 
 
-def _address_towards_host(host: str) -> str:
+def _local_ip_for_host(host: str) -> str:
     return local_ip_for_multiaddr(f"/dns/{host}/tcp/1")  # any port has the same route
 
 
-def _new_peer_group(peers: list[list[int]], peer_index: int) -> distributed.ProcessGroup:
+def _new_peer_process_group(peers: list[list[int]], peer_index: int) -> distributed.ProcessGroup:
     """Returns the process group of this peer. All ranks of the job call it."""
     groups = [distributed.new_group(ranks) for ranks in peers]
     if len(peers[peer_index]) == 1 and any(len(ranks) > 1 for ranks in peers):
@@ -173,7 +173,7 @@ def _new_peer_group(peers: list[list[int]], peer_index: int) -> distributed.Proc
     return cast(distributed.ProcessGroup, groups[peer_index])
 
 
-def _restrict_batch_norm(model: nn.Module, group: distributed.ProcessGroup) -> None:
+def _limit_sync_batch_norm_to_peer(model: nn.Module, group: distributed.ProcessGroup) -> None:
     """Keeps SyncBatchNorm from waiting for other peers in every forward pass."""
     for module in model.modules():
         if isinstance(module, nn.SyncBatchNorm) and module.process_group in (None, distributed.group.WORLD):

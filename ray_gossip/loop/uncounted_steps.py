@@ -66,12 +66,12 @@ def warn_of_uncounted_steps(peer: LoopPeer, optimizer: Optimizer | None, warn: C
 
     threading.Thread(target=wait_for_first_step, name="first step", daemon=True).start()
     if optimizer is not None:
-        _register_hook()
+        _register_global_optimizer_hook()
         _watches[peer] = _UncountedStepDetector(peer, optimizer, warn)
 
 
 @functools.cache
-def _register_hook() -> None:
+def _register_global_optimizer_hook() -> None:
     """The hook stays for the life of the process: torch fails if one is removed while it calls them."""
     register_optimizer_step_post_hook(torch.compiler.disable(_on_any_optimizer_step))
 

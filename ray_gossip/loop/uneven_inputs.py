@@ -48,13 +48,13 @@ class UnevenInputs:
         self._pending: Callable[[], list[list[int]]] | None = None
         for model in models:
             _watchers[model] = self
-            vars(model)["join_hook"] = functools.partial(_join_hook, model)
+            vars(model)["join_hook"] = functools.partial(_watched_ddp_join_hook, model)
 
-    def is_even_step(self) -> bool:
+    def is_step_taken_by_all_ranks(self) -> bool:
         """Returns whether all ranks take this step. Call it in each rank that does."""
         if any(map(_allows_uneven_inputs, self._forward_hooks)):
             self.announce(_Event.STEP)
-            self._compare()
+            self._compare_events_of_ranks()
         return not self._ranks.are_uneven
 
     def close(self) -> None:
@@ -69,22 +69,22 @@ class UnevenInputs:
     def watch(self, model: DistributedDataParallel) -> None:
         """Starts to announce the forward passes of a model that enters a `Join`."""
         if model not in self._forward_hooks:
-            self._forward_hooks[model] = model.register_forward_pre_hook(_before_forward)
+            self._forward_hooks[model] = model.register_forward_pre_hook(_announce_forward_pass)
 
     def announce(self, event: _Event) -> None:
         """Does not wait for the answer: a rank in `Join` gives it only after a forward pass has begun."""
-        self._compare()
+        self._compare_events_of_ranks()
         if self._ranks.is_connected and not self._ranks.are_uneven:
-            self._pending = self._ranks.start_gather(event)
+            self._pending = self._ranks.start_all_gather(event)
 
-    def end_block(self, *, is_last_joiner: bool) -> None:
+    def end_join_block(self, *, is_last_joiner: bool) -> None:
         self.announce(_Event.END_OF_BLOCK)
-        self._compare()
+        self._compare_events_of_ranks()
         if self._ranks.are_uneven and self._ranks.is_connected:
             self._ranks.are_uneven = False
             self._catch_up(is_last_joiner)
 
-    def _compare(self) -> None:
+    def _compare_events_of_ranks(self) -> None:
         pending = self._pending
         self._pending = None
         if pending is not None:
@@ -104,10 +104,10 @@ class _Hook(JoinHook):
 
     def post_hook(self, is_last_joiner: bool) -> None:
         self._of_model.post_hook(is_last_joiner)
-        self._watcher.end_block(is_last_joiner=is_last_joiner)
+        self._watcher.end_join_block(is_last_joiner=is_last_joiner)
 
 
-def _join_hook(model: DistributedDataParallel, **options: Any) -> JoinHook:
+def _watched_ddp_join_hook(model: DistributedDataParallel, **options: Any) -> JoinHook:
     hook: JoinHook = type(model).join_hook(model, **options)  # type: ignore[no-untyped-call]
     if (watcher := _watchers.get(model)) is None:
         return hook
@@ -115,7 +115,7 @@ def _join_hook(model: DistributedDataParallel, **options: Any) -> JoinHook:
     return _Hook(hook, watcher)
 
 
-def _before_forward(model: DistributedDataParallel, _: Any) -> None:
+def _announce_forward_pass(model: DistributedDataParallel, _: Any) -> None:
     if (watcher := _watchers.get(model)) is not None and _allows_uneven_inputs(model):
         watcher.announce(_Event.FORWARD)
 

@@ -156,7 +156,7 @@ class Worker:
                 yielded_at = time.monotonic()
                 if records := [*self._take_records(), *saved]:
                     yield records
-            self._check_followers()
+            self._raise_if_follower_failed()
         if records := [*self._take_records(), *self._checkpoint_saver.take_records()]:
             yield records
 
@@ -218,7 +218,7 @@ class Worker:
         finally:
             self._followers.kill()
 
-    def _check_followers(self) -> None:
+    def _raise_if_follower_failed(self) -> None:
         """Raises the failure of another rank, for which the loop would wait forever with NCCL.
 
         After the final round the model is safe, so the failure is only a notice, and the loop gets some time to end.

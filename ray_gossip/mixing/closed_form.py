@@ -46,7 +46,7 @@ class SteadySpread(NamedTuple):
 
 def contraction(num_peers: int, num_groups: float, alpha: float = 1.0) -> float:
     """Returns lambda = 1 - alpha (2 - alpha) (N - K) / (N - 1). K includes lone peers and may be a mean."""
-    return 1 - alpha * (2 - alpha) * _within_group_share(num_peers, num_groups)
+    return 1 - alpha * (2 - alpha) * _within_group_spread_fraction(num_peers, num_groups)
 
 
 def grid_contraction(radices: Sequence[int], num_rounds: int) -> float:
@@ -101,7 +101,7 @@ def pipelined_contraction(num_peers: int, num_groups: float, alpha: float = 1.0)
     # The state is x_r and x_{r-1}.
     stay: _Matrix = [[1, 0], [1, 0]]
     leave: _Matrix = [[0, -alpha], [0, 0]]
-    return _spectral_radius(stay, leave, _within_group_share(num_peers, num_groups))
+    return _spectral_radius(stay, leave, _within_group_spread_fraction(num_peers, num_groups))
 
 
 def outer_contraction(num_peers: int, num_groups: float, *, lr: float, momentum: float, nesterov: bool = True) -> float:
@@ -117,7 +117,7 @@ def outer_contraction(num_peers: int, num_groups: float, *, lr: float, momentum:
     # The state is the reference parameters r and the velocity. The gradient is Q r.
     stay: _Matrix = [[1, -lr * of_velocity], [0, momentum]]
     leave: _Matrix = [[-lr * of_gradient, 0], [1, 0]]
-    return _spectral_radius(stay, leave, _within_group_share(num_peers, num_groups))
+    return _spectral_radius(stay, leave, _within_group_spread_fraction(num_peers, num_groups))
 
 
 def injected_spread(num_peers: int, local_steps: int, lr: float, noise_variance: float) -> float:
@@ -140,7 +140,7 @@ def bytes_per_round(model_bytes: float, group_size: int) -> float:
     return 2 * (group_size - 1) / group_size * model_bytes
 
 
-def _within_group_share(num_peers: int, num_groups: float) -> float:
+def _within_group_spread_fraction(num_peers: int, num_groups: float) -> float:
     """Returns c, the share of the squared spread that lies within groups."""
     return (num_peers - num_groups) / (num_peers - 1)
 

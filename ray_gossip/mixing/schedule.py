@@ -192,14 +192,18 @@ def _ragged_grid_groups(request: _ScheduleInput) -> Iterable[_Order]:
     per round for 31 by 8: a grid of side 8 with empty cells 0.27, `random` 0.08, this 0.013.
     """
     num_groups = _num_groups(request)
-    return np.array_split(_ragged_grid_order(request.num_members, num_groups, request.round % _DEALS), num_groups)
+    return np.array_split(
+        _ragged_grid_member_order(request.num_members, num_groups, request.round % _DEALS), num_groups
+    )
 
 
 @functools.lru_cache(2 * _DEALS)  # each round builds on the previous one
-def _ragged_grid_order(num_members: int, num_groups: int, times: int) -> _Order:
+def _ragged_grid_member_order(num_members: int, num_groups: int, times: int) -> _Order:
     if times == 0:
         return np.arange(num_members)
-    return np.concatenate(_split_round_robin(_ragged_grid_order(num_members, num_groups, times - 1)[::-1], num_groups))
+    return np.concatenate(
+        _split_round_robin(_ragged_grid_member_order(num_members, num_groups, times - 1)[::-1], num_groups)
+    )
 
 
 def _ring_groups(request: _ScheduleInput) -> Iterable[_Order]:

@@ -65,7 +65,7 @@ def build(
     for name, tensor in [*model.named_parameters(), *model.named_buffers()]:
         if tensor.device.type != "cpu":
             raise ConfigError(f"model.factory={config.factory}: {name} is on {tensor.device}, not on the CPU")
-    check_can_average(model, called=f"model.factory={config.factory}")
+    check_model_can_be_averaged(model, called=f"model.factory={config.factory}")
     if all(module.training for module in model.modules()):
         model.train()  # a model may override train() to keep some modules in evaluation mode
     return model
@@ -112,7 +112,7 @@ def load_weights(model: nn.Module, path: Path) -> None:
         raise ConfigError(f"model.weights={path} does not fit this model: {reason}") from error
 
 
-def check_can_average(model: nn.Module, *, called: str) -> None:
+def check_model_can_be_averaged(model: nn.Module, *, called: str) -> None:
     """Raises ConfigError, prefixed with `called`, if the model cannot be averaged."""
     try:
         ModelState(model)

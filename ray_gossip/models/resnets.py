@@ -23,7 +23,7 @@ def build(config: ModelConfig, *, in_shape: tuple[int, ...], num_outputs: int) -
         network = ResNet(BasicBlock, [2, 2, 2, 2], num_classes=num_outputs, norm_layer=norm)
     else:
         network = ResNet(Bottleneck, [3, 4, 6, 3], num_classes=num_outputs, norm_layer=norm)
-    network.conv1 = _stem(in_shape[0], 64)
+    network.conv1 = _stem_convolution(in_shape[0], 64)
     if config.name == "resnet18" or min(in_shape[1:]) < _MAX_POOL_MIN_SIZE:
         network.maxpool = nn.Identity()
     built: nn.Module = network
@@ -46,7 +46,7 @@ class ResNet20(nn.Sequential):
                 blocks.append(BasicBlock(channels, width, 2 if grows else 1, downsample=shortcut, norm_layer=norm))
                 channels = width
         super().__init__(
-            _stem(in_channels, 16),
+            _stem_convolution(in_channels, 16),
             norm(16),
             nn.ReLU(inplace=True),
             *blocks,
@@ -70,7 +70,7 @@ class _Shortcut(nn.Module):
         return F.pad(images[:, :, ::2, ::2], (0, 0, 0, 0, 0, self.extra_channels))
 
 
-def _stem(in_channels: int, channels: int) -> nn.Module:
+def _stem_convolution(in_channels: int, channels: int) -> nn.Module:
     """Returns a 3x3 convolution. ImageNet's 7x7 with stride 2 would leave little of a small image."""
     stem = nn.Conv2d(in_channels, channels, 3, padding=1, bias=False)
     nn.init.kaiming_normal_(stem.weight, mode="fan_out", nonlinearity="relu")

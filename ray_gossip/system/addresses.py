@@ -41,7 +41,7 @@ def check_multiaddr(option: str, address: str, *, names_peer: bool) -> None:
     parts = _PARTS.fullmatch(str(address))  # user code may pass any type
     if parts is None:
         raise ConfigError(f"{option} {address} is not a multiaddr; one looks like {example}")
-    if not _is_host(parts["kind"], parts["host"]):
+    if not _is_valid_host(parts["kind"], parts["host"]):
         has_underscore = parts["kind"].startswith("dns") and "_" in parts["host"]
         fix = (
             f"hivemind accepts no _, so use its IP address: {example}"
@@ -65,7 +65,7 @@ def check_multiaddr(option: str, address: str, *, names_peer: bool) -> None:
 _KINDS = {"ip4": "IPv4 address", "ip6": "IPv6 address"} | dict.fromkeys(("dns", "dns4", "dns6"), "host name")
 
 
-def _is_host(kind: str, host: str) -> bool:
+def _is_valid_host(kind: str, host: str) -> bool:
     if kind.startswith("dns"):
         return len(host) <= _MAX_NAME_LENGTH and all(map(_LABEL.fullmatch, host.removesuffix(".").split(".")))
     try:

@@ -68,7 +68,7 @@ def open_process_exit_fd(pid: int) -> int:
     return ended
 
 
-def signal_on_parent_death(number: int) -> None:
+def request_signal_on_parent_death(number: int) -> None:
     """Makes the kernel send this signal to this process when the thread that started it ends, even by SIGKILL."""
     _c_library().prctl(_PR_SET_PDEATHSIG, number)
 

@@ -74,7 +74,7 @@ class MemoryRegion(NamedTuple):
         return self.start + offsets * self.item_bytes
 
 
-def first_overlap(memories: Sequence[MemoryRegion]) -> tuple[int, int] | None:
+def first_overlapping_pair(memories: Sequence[MemoryRegion]) -> tuple[int, int] | None:
     """Returns the indices of two memories that overlap, or None. Fast in the usual case of disjoint ranges."""
     order = sorted(range(len(memories)), key=lambda index: (str(memories[index].device), memories[index].start))
     for position, first in enumerate(order):
@@ -127,7 +127,7 @@ def from_sparse_parts(parts: Sequence[Tensor], *, layout: torch.layout, shape: t
     )
 
 
-def split_sparse(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def split_sparse_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Returns the tensors with each sparse one replaced by its parts, such as `name/indices` and `name/values`."""
     split: dict[str, Tensor] = {}
     for name, tensor in tensors.items():
@@ -135,8 +135,8 @@ def split_sparse(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return split
 
 
-def join_sparse(split: Mapping[str, Tensor], *, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Reverses `split_sparse` for the sparse tensors of `like`. Leaves out those whose parts do not fit."""
+def join_sparse_tensors(split: Mapping[str, Tensor], *, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Reverses `split_sparse_tensors` for the sparse tensors of `like`. Leaves out those whose parts do not fit."""
     joined = dict(split)
     for name, own in like.items():
         keys = [f"{name}/{part}" for part in _SPARSE_PARTS.get(own.layout, ())]

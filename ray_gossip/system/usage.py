@@ -101,7 +101,7 @@ class _DiskSpaceMonitor:
         self._free_bytes = _free_disk_bytes(self._folder)
 
 
-def _cgroups() -> Iterator[tuple[Path, str, str, tuple[str, ...]]]:
+def _own_and_ancestor_cgroups() -> Iterator[tuple[Path, str, str, tuple[str, ...]]]:
     """Yields this process's cgroup and its ancestors, whose limits apply in a container or a batch job."""
     own = _OWN_CGROUPS.read_text().splitlines()
     for controller, limit, current, caches in _CGROUP_FILES:
@@ -116,7 +116,7 @@ def free_and_total_memory() -> tuple[int, int]:
     """Returns the free and the total bytes of memory, within the limits of this process's cgroups."""
     machine = psutil.virtual_memory()
     free, total = machine.available, machine.total
-    for folder, limit, current, caches in _cgroups():
+    for folder, limit, current, caches in _own_and_ancestor_cgroups():
         with contextlib.suppress(OSError, ValueError):  # the other cgroup version, or "max" for no limit
             allowed = int((folder / limit).read_text())
             lines = dict(line.split() for line in (folder / "memory.stat").read_text().splitlines())

@@ -34,7 +34,7 @@ from ray_gossip.telemetry.status_text import (
     format_status_line,
     format_time_left,
     mean_ignoring_none,
-    metric_columns,
+    metric_columns_to_show,
     shorten,
 )
 
@@ -62,7 +62,7 @@ def open_console(stream: TextIO) -> Console:
     return Console(file=stream, markup=False, emoji=False, highlight=False)
 
 
-def open_view(stream: TextIO) -> ProgressView:
+def open_progress_view(stream: TextIO) -> ProgressView:
     """Returns a live view for a terminal that can move its cursor, and a plain view otherwise."""
     if stream.isatty():
         console = open_console(stream)
@@ -99,13 +99,13 @@ class _EventFeed:
             else:
                 due.append(news)
         self._num_seen = len(state.events)
-        return self._pair_with_lines(due)
+        return self._pair_events_with_lines(due)
 
     def take_held_back_events(self, error: object) -> list[tuple[News, str]]:
         """Returns the events that were held back, unless the run ends with an error that names their cause."""
-        return [] if isinstance(error, RayGossipError) else self._pair_with_lines(self._held_back_events)
+        return [] if isinstance(error, RayGossipError) else self._pair_events_with_lines(self._held_back_events)
 
-    def _pair_with_lines(self, events: list[News]) -> list[tuple[News, str]]:
+    def _pair_events_with_lines(self, events: list[News]) -> list[tuple[News, str]]:
         lines = format_events(events, previous=self._previous)
         self._previous = events[-1] if events else self._previous
         return list(zip(events, lines, strict=True))
@@ -224,7 +224,7 @@ def peer_table(state: SwarmState) -> Table:
     peers = [peer for _, peer in sorted(state.peers.items())]
     shown = peers if len(peers) <= _MAX_ROWS else peers[: _MAX_ROWS - 1]
     grid = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), expand=False)
-    shown_measures = metric_columns(state)
+    shown_measures = metric_columns_to_show(state)
     step = "step" if state.final_step is None else f"step/{state.final_step}"
     metrics = [Text(shorten(measure.name, _NAME_WIDTH)) for measure in shown_measures]
     headers: list[str | Text] = ["peer", "state", "device", step, *metrics, "samples/s"]

@@ -84,12 +84,12 @@ def custom_scalars_layout(config: Config) -> Any:
     }
     shown = {title: charts for title, charts in categories.items() if charts}
     layout = Layout(category=[Category(title=title, chart=charts) for title, charts in shown.items()])
-    return _summary_value("custom_scalars__config__", "custom_scalars", layout.SerializeToString())
+    return _tensorboard_summary_value("custom_scalars__config__", "custom_scalars", layout.SerializeToString())
 
 
 def config_text_panel(config: Config) -> Any:
     """Returns the config as a `Summary.Value`."""
-    return _summary_value("config", "text", f"```yaml\n{dump(config)}```".encode())
+    return _tensorboard_summary_value("config", "text", f"```yaml\n{dump(config)}```".encode())
 
 
 def summary_text_panel(summary: Mapping[str, Any]) -> Any:
@@ -105,7 +105,7 @@ def summary_text_panel(summary: Mapping[str, Any]) -> Any:
     for warning in summary["troubles"]:
         suffix = " (resolved)" if warning["is_over"] else ""
         warnings.append(f"\n**warning**: {_format_cell(warning['text'])}{suffix}")
-    return _summary_value(
+    return _tensorboard_summary_value(
         "summary", "text", "\n".join(["| | |", "|---|---|", *rows, *warnings]).encode(errors="replace")
     )
 
@@ -139,7 +139,7 @@ def _line_chart(title: str, *tags: str) -> Any:
     return Chart(title=title, multiline=MultilineChartContent(tag=tags))
 
 
-def _summary_value(tag: str, plugin: str, content: bytes) -> Any:
+def _tensorboard_summary_value(tag: str, plugin: str, content: bytes) -> Any:
     from tensorboard.compat.proto.summary_pb2 import Summary, SummaryMetadata
     from tensorboard.compat.proto.tensor_pb2 import TensorProto
     from tensorboard.compat.proto.types_pb2 import DT_STRING
@@ -174,14 +174,16 @@ class CurveBuilder:
         self._num_warnings = 0
 
     def points_for_record(self, record: Record) -> Iterator[ScalarPoint]:
-        if isinstance(record, (Progress, Evaluation, Reported, RoundReport, Usage)) and self._should_plot(record):
-            for tag, value in _peer_values(record).items():
+        if isinstance(record, (Progress, Evaluation, Reported, RoundReport, Usage)) and self._should_plot_record(
+            record
+        ):
+            for tag, value in _peer_scalars_by_tag(record).items():
                 yield ScalarPoint(f"peer-{record.peer_index:02d}", tag, value, record.local_step, record.wall_time)
-        values, step = self._swarm_values(record)
+        values, step = self._swarm_scalars_and_step(record)
         for tag, value in values.items():
             yield ScalarPoint("swarm", tag, value, step, record.wall_time)
 
-    def _swarm_values(self, record: Record) -> tuple[dict[str, float], int]:
+    def _swarm_scalars_and_step(self, record: Record) -> tuple[dict[str, float], int]:
         match record:
             case PeerStarted() | PeerLost() | PeerLeft():
                 live = self._state.live_peers()
@@ -196,13 +198,15 @@ class CurveBuilder:
             case Progress() | Evaluation() | Reported():
                 kind = _record_kind(record)
                 latest = self._collect_latest_records(kind, record)
-                values = _aggregate_over_peers(latest) | (self._swarm_totals() if latest and kind == "train" else {})
+                values = _aggregate_over_peers(latest) | (
+                    self._swarm_totals_by_tag() if latest and kind == "train" else {}
+                )
                 return values, self._advance_plot_step(kind, [each.local_step for each in latest])
             case PeerFinished() if not any(peer.is_unfinished for peer in self._initial_peers()):
-                return self._final_values(), self._advance_plot_step(
+                return self._final_scalars_by_tag(), self._advance_plot_step(
                     "train", [max(peer.local_step for peer in self._state.peers.values())]
                 )
-            case SwarmRound() if self._should_plot(record):
+            case SwarmRound() if self._should_plot_record(record):
                 values = {
                     "swarm/consensus_distance_before": record.consensus_distance_before,
                     "swarm/consensus_distance": record.consensus_distance,
@@ -212,7 +216,7 @@ class CurveBuilder:
                 return values, self._advance_plot_step("rounds", [record.local_step])
         return {}, 0
 
-    def _should_plot(self, record: Record) -> bool:
+    def _should_plot_record(self, record: Record) -> bool:
         """Returns whether to plot a record. Only successful rounds of a long run are thinned out."""
         went_well = isinstance(record, RoundReport) and (
             record.outcome == "averaged" or Code.SCHEDULED_ALONE in cause_codes(record.causes)
@@ -245,7 +249,7 @@ class CurveBuilder:
         """Returns the initial peers. External peers may send their last record late, or never."""
         return [self._state.peers[index] for index in self._state.initial_peers]
 
-    def _final_values(self) -> dict[str, float]:
+    def _final_scalars_by_tag(self) -> dict[str, float]:
         """Returns the last points: the totals, the final consensus distance, and the peers' final metrics."""
         finished = [(peer, peer.finished) for peer in self._state.peers.values() if peer.finished]
         ended: list[_Measure] = [peer.evaluation for peer, _ in finished if peer.evaluation]
@@ -261,13 +265,13 @@ class CurveBuilder:
         ]
         distance = self._state.final_consensus_distance
         last = {} if distance is None else {"swarm/consensus_distance": distance}
-        return _aggregate_over_peers(ended) | self._swarm_totals() | last
+        return _aggregate_over_peers(ended) | self._swarm_totals_by_tag() | last
 
     def _update_warning_count(self) -> dict[str, float]:
         self._num_warnings = len(self._state.active_warnings())
         return {"swarm/trouble": self._num_warnings}
 
-    def _swarm_totals(self) -> dict[str, float]:
+    def _swarm_totals_by_tag(self) -> dict[str, float]:
         state = self._state
         return {
             "swarm/peers": len(state.live_peers()),
@@ -295,14 +299,14 @@ def _with_zero_speed(record: _Measure) -> _Measure:
     return replace(record, samples_per_s=0.0) if isinstance(record, Progress) else record
 
 
-def _peer_values(record: _Measure | RoundReport | Usage) -> dict[str, float]:
+def _peer_scalars_by_tag(record: _Measure | RoundReport | Usage) -> dict[str, float]:
     if isinstance(record, Progress):
         known = {"train/loss": record.loss, "train/lr": record.lr, "train/samples_per_s": record.samples_per_s}
         return {tag: value for tag, value in known.items() if value is not None}
     if isinstance(record, Reported):
-        return {_reported_tag(name): value for name, value in record.metrics.items()}
+        return {_tag_for_reported_metric(name): value for name, value in record.metrics.items()}
     if isinstance(record, Usage):
-        return _usage_values(record)
+        return _usage_scalars_by_tag(record)
     if isinstance(record, Evaluation):
         kind = _record_kind(record)
         accuracy = {} if record.accuracy is None else {"accuracy": record.accuracy}
@@ -321,11 +325,11 @@ def _peer_values(record: _Measure | RoundReport | Usage) -> dict[str, float]:
     }
 
 
-def _reported_tag(name: str) -> str:
+def _tag_for_reported_metric(name: str) -> str:
     return f"{_REPORTED}/{name}" if name in _OWN_TAGS or name.startswith(_OWN_GROUPS) else name
 
 
-def _usage_values(usage: Usage) -> dict[str, float]:
+def _usage_scalars_by_tag(usage: Usage) -> dict[str, float]:
     num_bytes = {
         "trainer": usage.trainer_bytes,
         "network": usage.network_bytes,
@@ -346,7 +350,7 @@ def _overlap_fraction(record: RoundReport) -> float:
 def _aggregate_over_peers(records: Iterable[_Measure]) -> dict[str, float]:
     by_tag: dict[str, list[float]] = defaultdict(list)
     for record in records:
-        for tag, value in _peer_values(record).items():
+        for tag, value in _peer_scalars_by_tag(record).items():
             if math.isfinite(value):
                 by_tag[tag].append(value)
     by_tag.pop("train/lr", None)

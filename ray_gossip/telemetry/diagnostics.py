@@ -19,7 +19,7 @@ from ray_gossip.events.causes import (
     Code,
     cause_codes,
     has_expected_cause,
-    main_code,
+    main_cause_code,
     peer_indices_in_causes,
 )
 from ray_gossip.events.records import (
@@ -235,7 +235,7 @@ class FailedRoundsDetector(RoundDetector):
         return None if is_explained or is_last or has_expected_cause(report.causes) else True
 
     def consecutive_rounds_threshold(self, report: RoundReport) -> int:
-        return SHORT_WINDOW if report.causes and main_code(report.causes).info.is_lasting else IN_A_ROW
+        return SHORT_WINDOW if report.causes and main_cause_code(report.causes).info.is_lasting else IN_A_ROW
 
     def warning_text(self) -> str:
         return (
@@ -254,17 +254,17 @@ class FailedRoundsDetector(RoundDetector):
     def check_run_end(self, *, is_saved: bool) -> None:
         """Counts all rounds: a short run may end before the tally has seen enough."""
         total, bad = self._total, [*self._total.latest_bad_reports]
-        if self.warning is None and not (total.num_bad >= _MIN_ROUNDS and total.is_mostly_bad):
+        if self.warning is None and not (total.num_bad >= _MIN_ROUNDS and total.are_most_rounds_bad):
             return
         text = f"{total.warning_prefix}: {advice_for_failed_rounds(bad, self.gossip)}"
         if self.warning is None:
             self.warn(text, first_round=total.first_bad_round, is_over=not total.has_mostly_bad_last_rounds)
         warning = self.state.warnings[self.kind]
-        code = _most_common_code([report.causes for report in bad])
+        code = _most_common_cause_code([report.causes for report in bad])
         warning.text = text
         warning.count = total.num_bad
         failed_ends = [end for _, end in _finished_initial_peers(self.state) if end.final_outcome != "averaged"]
-        if code is not Code.OTHER and any(main_code(end.final_causes) is code for end in failed_ends):
+        if code is not Code.OTHER and any(main_cause_code(end.final_causes) is code for end in failed_ends):
             warning.is_over = False
 
 
@@ -290,8 +290,8 @@ class LateRoundsDetector(RoundDetector):
 
     def warning_text(self) -> str:
         gossip = self.gossip
-        every = f"{_interval_key(gossip)}={gossip.seconds or gossip.interval_steps_or_default:g}"
-        duration = _describe_duration(self.tally.bad_rounds[-1])
+        every = f"{_interval_config_key(gossip)}={gossip.seconds or gossip.interval_steps_or_default:g}"
+        duration = _describe_round_duration(self.tally.bad_rounds[-1])
         return (
             f"{self.tally.warning_prefix} began later than every {every}: {duration}; {_cheaper_rounds_advice(gossip)}"
         )
@@ -311,7 +311,7 @@ class StalledStepsDetector(RoundDetector):
     def warning_text(self) -> str:
         fix = ("" if self.gossip.overlap else "set gossip.overlap=true, or ") + _cheaper_rounds_advice(self.gossip)
         problem = "held up local steps for more than a quarter of the time"
-        return f"{self.tally.warning_prefix} {problem}: {_describe_duration(self.tally.bad_rounds[-1])}; {fix}"
+        return f"{self.tally.warning_prefix} {problem}: {_describe_round_duration(self.tally.bad_rounds[-1])}; {fix}"
 
 
 class OutlierDetector(Detector):
@@ -380,7 +380,7 @@ class DriftDetector(Detector):
     def _suggest_fix(self) -> str:
         gossip = self.gossip
         keys = ["gossip.outer_lr or gossip.outer_momentum"] if gossip.outer != "none" else []
-        keys += ["optimizer.lr"] if gossip.has_auto_interval else ["optimizer.lr", _interval_key(gossip)]
+        keys += ["optimizer.lr"] if gossip.has_auto_interval else ["optimizer.lr", _interval_config_key(gossip)]
         return f"lower {', '.join(keys)}" + (f", or raise gossip.alpha={gossip.alpha:g}" if gossip.alpha < 1 else "")
 
 
@@ -544,13 +544,13 @@ class FinalDisagreementDetector(Detector):
 
     def check_run_end(self, *, is_saved: bool) -> None:
         finished = _finished_initial_peers(self.state)
-        if failed := [end for peer, end in finished if not self._has_agreed(peer, end)]:
+        if failed := [end for peer, end in finished if not self._has_agreed_in_final_round(peer, end)]:
             first = failed[0]
             peers = format_peers(end.peer_index for end in failed)
             cause = f" ({first.final_cause})" if first.final_cause else ""
             what = f"the final round was {first.final_outcome} for {peers}{cause}"
             fix = advice_for_final_round([end.final_causes for end in failed])
-        elif self._has_different_sketches([end.sketch for _, end in finished if end.sketch]):
+        elif self._has_different_final_sketches([end.sketch for _, end in finished if end.sketch]):
             what = "the swarm split into parts that averaged separately"
             fix = CHECK_NETWORK
         else:
@@ -558,7 +558,7 @@ class FinalDisagreementDetector(Detector):
         text = f"no agreement in the end: {what}; the saved model may be that of a single peer; {fix}"
         self.warn(text, count=len(failed) or 1)
 
-    def _has_agreed(self, peer: PeerState, end: PeerFinished) -> bool:
+    def _has_agreed_in_final_round(self, peer: PeerState, end: PeerFinished) -> bool:
         """A peer that ends alone has agreed with nobody, unless it was the only one."""
         state = self.state
         is_only_one = sum(each.peer_index in state.initial_peers for each in state.live_peers()) <= 1
@@ -566,7 +566,7 @@ class FinalDisagreementDetector(Detector):
         is_measured = peer.merged_evaluation is not None or is_lone_loop
         return end.final_outcome == "averaged" or (end.final_outcome == "alone" and is_only_one and is_measured)
 
-    def _has_different_sketches(self, sketches: Sequence[Sequence[float]]) -> bool:
+    def _has_different_final_sketches(self, sketches: Sequence[Sequence[float]]) -> bool:
         if len(sketches) < 2:
             return False
         norm = math.sqrt(math.fsum(x * x for sketch in sketches for x in sketch) / len(sketches))
@@ -587,7 +587,7 @@ class WorseAveragedModelDetector(Detector):
             return
         mean = math.fsum(accuracies) / len(accuracies)
         if merged.accuracy < mean - self.MAX_DROP:
-            key = "optimizer.lr" if self.gossip.has_auto_interval else _interval_key(self.gossip)
+            key = "optimizer.lr" if self.gossip.has_auto_interval else _interval_config_key(self.gossip)
             also = ", or raise train.recalibrate_samples" if merged.batch_norm != "none" else ""
             self.warn(
                 f"the averaged model is worse than the peers: accuracy {merged.accuracy:.3f}, their mean {mean:.3f}; "
@@ -620,8 +620,8 @@ DETECTORS: tuple[type[Detector], ...] = (
 
 def advice_for_failed_rounds(reports: Sequence[RoundReport], gossip: GossipConfig) -> str:
     """Returns the most common cause of these rounds, quoted from the latest round that has it, and its fix."""
-    code = _most_common_code([report.causes for report in reports])
-    latest = next(report for report in reversed(reports) if main_code(report.causes) is code)
+    code = _most_common_cause_code([report.causes for report in reports])
+    latest = next(report for report in reversed(reports) if main_cause_code(report.causes) is code)
     quoted = latest.cause if len(latest.cause) <= _MAX_QUOTE else f"{latest.cause[:_MAX_QUOTE]}..."
     advice = code.info.advice or "peers are out of step, or the network is slow: {interval}"
     if Code.NO_GROUP in cause_codes(latest.causes) and gossip.min_group_size > 2 and not code.info.is_lasting:
@@ -639,23 +639,23 @@ def advice_for_failed_rounds(reports: Sequence[RoundReport], gossip: GossipConfi
 
 def advice_for_final_round(final_causes: Sequence[Causes]) -> str:
     """Returns the fix for final rounds that did not average. More time helps only against temporary causes."""
-    code = _most_common_code(final_causes)
-    latest = next(causes for causes in reversed(final_causes) if main_code(causes) is code)
+    code = _most_common_cause_code(final_causes)
+    latest = next(causes for causes in reversed(final_causes) if main_cause_code(causes) is code)
     usual = code.info.advice if code.info.is_lasting else "raise swarm.final_s"
     return next((cause.code.info.final_advice for cause in latest if cause.code.info.final_advice), usual)
 
 
-def _most_common_code(rounds: Sequence[Causes]) -> Code:
-    return Counter(map(main_code, rounds)).most_common(1)[0][0]
+def _most_common_cause_code(rounds: Sequence[Causes]) -> Code:
+    return Counter(map(main_cause_code, rounds)).most_common(1)[0][0]
 
 
-def _interval_key(gossip: GossipConfig) -> str:
+def _interval_config_key(gossip: GossipConfig) -> str:
     return "gossip.steps" if gossip.seconds is None else "gossip.seconds"
 
 
 def _longer_interval_advice(gossip: GossipConfig) -> str:
     """Returns how to make rounds rarer."""
-    return "set gossip.steps to a number" if gossip.has_auto_interval else f"raise {_interval_key(gossip)}"
+    return "set gossip.steps to a number" if gossip.has_auto_interval else f"raise {_interval_config_key(gossip)}"
 
 
 def _cheaper_rounds_advice(gossip: GossipConfig) -> str:
@@ -667,7 +667,7 @@ def _cheaper_rounds_advice(gossip: GossipConfig) -> str:
     )
 
 
-def _describe_duration(report: RoundReport) -> str:
+def _describe_round_duration(report: RoundReport) -> str:
     return f"a round takes {report.matchmaking_s:.2g} s to meet and {report.allreduce_s:.2g} s to average"
 
 

@@ -191,9 +191,9 @@ def _incident_statistics(faults: Sequence[_Incident]) -> dict[str, Any]:
         "back": len(backs),
         "noticed_median_s": _median([each.time_to_detect_s for each in faults]),
         "back_median_s": _median(backs),
-        "back_p90_s": _p90(backs),
+        "back_p90_s": _percentile_90(backs),
         "mended_median_s": _median(repairs),  # counted from when the fault was noticed, if it was
-        "mended_p90_s": _p90(repairs),
+        "mended_p90_s": _percentile_90(repairs),
         "samples_lost": round(sum(each.samples_lost for each in faults)),
         "rounds_lost": sum(each.lost_rounds_by_peer.total() for each in faults),
     }
@@ -213,7 +213,7 @@ def _update_incident_from_round(each: _Incident, report: RoundReport) -> None:
         each.lost_rounds_by_peer[report.peer_index] += 1
 
 
-def _p90(ordered: Sequence[float]) -> float | None:
+def _percentile_90(ordered: Sequence[float]) -> float | None:
     """Returns the 90th percentile of sorted values, by nearest rank."""
     return ordered[math.ceil(0.9 * len(ordered)) - 1] if ordered else None
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from ray_gossip.config import dump
-from ray_gossip.errors import SwarmError, mask_text
+from ray_gossip.errors import SwarmError, mask_secrets_for_printing
 from ray_gossip.events.records import Notice, PeerLost, PeerStarted, Record, to_json
 from ray_gossip.system.storage import AppendOnlyFile, open_atomic
 from ray_gossip.telemetry.curves import (
@@ -299,7 +299,11 @@ class RunLog:
 
 def _without_secrets(record: Record) -> Record:
     """Masks the secrets in a record's sentences, which may quote a URI or an exception of user code."""
-    texts = {name: mask_text(text) for name in ("text", "cause", "final_cause") if (text := getattr(record, name, ""))}
+    texts = {
+        name: mask_secrets_for_printing(text)
+        for name in ("text", "cause", "final_cause")
+        if (text := getattr(record, name, ""))
+    }
     changes: dict[str, Any] = {name: text for name, text in texts.items() if text != getattr(record, name)}
     return dataclasses.replace(record, **changes) if changes else record
 

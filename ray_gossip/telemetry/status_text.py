@@ -71,7 +71,7 @@ def format_status_line(state: SwarmState, *, width: int = LINE_WIDTH) -> str:
     if all(peer.progress is None for peer in state.peers.values()):
         return _startup_status_line(state)
     for name_width in _NAME_WIDTHS:
-        parts = _progress_parts(state, name_width=name_width)
+        parts = _progress_status_parts(state, name_width=name_width)
         if _display_width("; ".join(parts)) <= width:
             break
     for detail in _optional_status_parts(state):
@@ -92,7 +92,7 @@ def _startup_status_line(state: SwarmState) -> str:
     return "waiting for the first step"
 
 
-def _progress_parts(state: SwarmState, *, name_width: int) -> list[str]:
+def _progress_status_parts(state: SwarmState, *, name_width: int) -> list[str]:
     live = state.live_peers()
     # A peer that is still starting would hold the step at 0.
     stepped = [peer for peer in live if peer.progress]
@@ -100,7 +100,7 @@ def _progress_parts(state: SwarmState, *, name_width: int) -> list[str]:
     parts = [f"step {step}" if state.final_step is None else f"step {step} of {state.final_step}"]
     if phase := describe_non_training_phase(state):
         parts.append(phase)
-    for measure in metric_columns(state):
+    for measure in metric_columns_to_show(state):
         if (value := mean_ignoring_none([measure.get_value(peer) for peer in live])) is not None:
             parts.append(f"{shorten(measure.name, name_width)} {format_metric(value)}")
     if speed := sum(peer.samples_per_s for peer in live):
@@ -151,7 +151,7 @@ def _mean_step_s(peer: PeerState) -> float | None:
     return (latest.wall_time - first.wall_time) / (latest.local_step - first.local_step)
 
 
-def _format_size(num_bytes: int) -> str:
+def _format_byte_size(num_bytes: int) -> str:
     if num_bytes < 1000:
         return format_count(num_bytes, "byte")
     return f"{num_bytes / 1e6:.3g} MB" if num_bytes < 999e6 else f"{num_bytes / 1e9:,.1f} GB"
@@ -172,7 +172,7 @@ class MetricColumn(NamedTuple):
     get_value: Callable[[PeerState], float | None]
 
 
-def metric_columns(state: SwarmState) -> Sequence[MetricColumn]:
+def metric_columns_to_show(state: SwarmState) -> Sequence[MetricColumn]:
     """Returns the metrics to show: training loss, and accuracy or else test loss.
 
     For a user's loop, returns a loss and an accuracy if it reports them, and else its first metrics.
@@ -202,14 +202,14 @@ def format_events(events: Sequence[News], *, previous: News | None = None) -> li
     """Returns a line for each event. Peers that are lost to the same error one after another do not repeat it."""
     lines = []
     for before, news in zip([previous, *events], events, strict=False):
-        if isinstance(news, PeerLost) and isinstance(before, PeerLost) and _has_same_cause(news, before):
+        if isinstance(news, PeerLost) and isinstance(before, PeerLost) and _has_same_loss_cause(news, before):
             lines.append(f"peer {news.peer_index} is lost for the same reason")
         else:
             lines.append(format_event(news))
     return lines
 
 
-def _has_same_cause(one: PeerLost, other: PeerLost) -> bool:
+def _has_same_loss_cause(one: PeerLost, other: PeerLost) -> bool:
     return (_abridge(one.cause), one.is_replaced) == (_abridge(other.cause), other.is_replaced)
 
 
@@ -221,7 +221,9 @@ def _describe_event(news: News) -> str:
                 return f"peer {news.peer_index} {verb} on {news.node}, at local step {news.local_step}"
             if not news.num_parameters:
                 return f"peer {news.peer_index} is up on {news.node}: {news.device}; starting its loop"
-            model = f"{format_count(news.num_parameters, 'parameter')}, {_format_size(news.averaged_bytes)} to average"
+            model = (
+                f"{format_count(news.num_parameters, 'parameter')}, {_format_byte_size(news.averaged_bytes)} to average"
+            )
             if not news.num_samples:  # a user's loop, which has called `join`
                 return f"peer {news.peer_index} has joined on {news.node}: {news.device}, {model}"
             samples = format_count(news.num_samples, "sample")
@@ -258,13 +260,13 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) 
         lines.append(("distance", f"consensus distance {summary['consensus_distance']:.3g} at the end"))
     if summary["averaged_tensors"]:
         tensors = format_count(summary["averaged_tensors"], "tensor")
-        lines.append(("size", f"{tensors}, {_format_size(summary['averaged_bytes'])}, in each average"))
+        lines.append(("size", f"{tensors}, {_format_byte_size(summary['averaged_bytes'])}, in each average"))
     speed = f"{format_rate(summary['samples_per_s'])} samples/s, " if summary["samples_per_s"] else ""
     all_runs = run_dir.parent if run_dir.parent.name == "runs" else run_dir
     lines += [
         ("speed", f"{speed}{summary['bytes_sent'] / 1e6:,.1f} MB sent, {summary['wall_s']:.1f} s in total"),
         *(("lost", text) for text in _lost_peer_lines(summary["peers_lost"])),
-        *(("faults", text) for text in _recovery_lines(summary.get("recovery"))),
+        *(("faults", text) for text in _fault_recovery_lines(summary.get("recovery"))),
         ("files", f"{run_dir}: summary.json, events.jsonl, config.yaml"),
         ("curves", shell_command(["tensorboard", "--logdir", str(all_runs)])),
     ]
@@ -292,7 +294,7 @@ def _result_lines(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
     return []
 
 
-def _recovery_lines(recovery: Mapping[str, Any] | None) -> list[str]:
+def _fault_recovery_lines(recovery: Mapping[str, Any] | None) -> list[str]:
     """Returns lines that describe how the run recovered from injected faults."""
     if recovery is None:
         return []

@@ -33,7 +33,7 @@ def summarize(
         recovery: the report on injected faults.
     """
     peers = [peer for _, peer in sorted(state.peers.items())]
-    merged = _merged_evaluation(peers)
+    merged = _averaged_model_evaluation(peers)
     is_over = not state.live_peers()  # then a peer that left still counts, because it may have been the only one
     gone = {peer.peer_index for peer in peers if peer.lost or (peer.left and not is_over)}
     averaged = [part for peer in peers if peer.started for part in peer.started.averaged]
@@ -68,7 +68,7 @@ def summarize(
             {
                 "peer_index": lost.peer_index,
                 "cause": lost.cause,
-                "is_replaced": _was_replaced(lost, state.events[number:]),
+                "is_replaced": _was_peer_replaced(lost, state.events[number:]),
             }
             for number, lost in enumerate(state.events)
             if isinstance(lost, PeerLost)
@@ -89,11 +89,11 @@ def mean_metrics(measures: Iterable[Mapping[str, float]]) -> dict[str, float]:
     return {name: sum(values) / len(values) for name, values in by_name.items()}
 
 
-def _was_replaced(lost: PeerLost, later: Iterable[News]) -> bool:
+def _was_peer_replaced(lost: PeerLost, later: Iterable[News]) -> bool:
     return any(isinstance(news, PeerStarted) and news.peer_index == lost.peer_index for news in later)
 
 
-def _merged_evaluation(peers: Sequence[PeerState]) -> Evaluation | None:
+def _averaged_model_evaluation(peers: Sequence[PeerState]) -> Evaluation | None:
     """Returns the evaluation of the averaged model, preferably from a peer whose final round averaged."""
     ends = [(peer.finished.final_outcome != "averaged", peer) for peer in peers if peer.finished]
     return min(ends, key=lambda end: end[0])[1].merged_evaluation if ends else None

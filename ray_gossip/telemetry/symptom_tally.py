@@ -61,7 +61,7 @@ class SymptomTally:
             self._swarm_window = self._swarm_window or self._failing_window_length()
             if len(history) >= in_a_row and all(each.is_bad for each in _recent_rounds(history, in_a_row)):
                 self._failing_peers.add(peer)
-        elif self._swarm_window and self._bad_fraction(SHORT_WINDOW) <= _RESOLVED_LIMIT:
+        elif self._swarm_window and self._bad_round_fraction(SHORT_WINDOW) <= _RESOLVED_LIMIT:
             self._swarm_window = 0
             self._by_peer.clear()  # otherwise the old rounds would trigger the warning again
             self._failing_peers.clear()  # a peer that still fails is found again by its next rounds
@@ -78,18 +78,18 @@ class SymptomTally:
     @property
     def bad_rounds(self) -> list[RoundReport]:
         """The latest rounds with the symptom, oldest first."""
-        reports = [each.report for each in self._affected_rounds() if each.is_bad]
+        reports = [each.report for each in self._rounds_of_failing_peers() if each.is_bad]
         return sorted(reports, key=lambda report: (report.wall_time, report.round))
 
     @property
     def warning_prefix(self) -> str:
         """The start of a warning, such as "8 of the last 8 rounds of peer 3"."""
-        history = self._affected_rounds()
+        history = self._rounds_of_failing_peers()
         num_bad = sum(each.is_bad for each in history)
         peers = format_peers({each.report.peer_index for each in history})
         return f"{num_bad} of the last {format_count(len(history), 'round')} of {peers}"
 
-    def _affected_rounds(self) -> list[_Round]:
+    def _rounds_of_failing_peers(self) -> list[_Round]:
         """Returns the latest rounds of the peers that have the problem."""
         peers = self._by_peer.keys() if self._swarm_window else self._failing_peers
         rounds = self._swarm_window or IN_A_ROW
@@ -97,11 +97,11 @@ class SymptomTally:
 
     def _failing_window_length(self) -> int:
         """Returns the length of the window in which the swarm has too many bad rounds, or 0."""
-        if self._bad_fraction(SHORT_WINDOW) > _SHORT_LIMIT:
+        if self._bad_round_fraction(SHORT_WINDOW) > _SHORT_LIMIT:
             return SHORT_WINDOW
-        return LONG_WINDOW if self._bad_fraction(LONG_WINDOW) > _LONG_LIMIT else 0
+        return LONG_WINDOW if self._bad_round_fraction(LONG_WINDOW) > _LONG_LIMIT else 0
 
-    def _bad_fraction(self, rounds: int) -> float:
+    def _bad_round_fraction(self, rounds: int) -> float:
         """Returns the fraction of bad rounds in a window, or a neutral value until most peers have filled it."""
         windows = [_recent_rounds(history, rounds) for history in self._by_peer.values() if len(history) >= rounds]
         if 2 * len(windows) <= len(self._by_peer):
@@ -136,7 +136,7 @@ class RoundTotals:
         return self._bad_by_peer.total()
 
     @property
-    def is_mostly_bad(self) -> bool:
+    def are_most_rounds_bad(self) -> bool:
         return 2 * self.num_bad > self._by_peer.total()
 
     @property

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TextIO
 
 from ray_gossip.errors import UserError
-from ray_gossip.system.linux import signal_on_parent_death
+from ray_gossip.system.linux import request_signal_on_parent_death
 
 _START_S = 60.0  # enough for a busy machine
 _END_S = 5.0
@@ -37,7 +37,7 @@ def serve_tensorboard(logdir: Path, stream: TextIO) -> Iterator[None]:
         stderr=subprocess.STDOUT,
         text=True,
         start_new_session=True,  # Ctrl-C stops only the run, so the curves stay available meanwhile
-        preexec_fn=lambda: signal_on_parent_death(signal.SIGTERM),
+        preexec_fn=lambda: request_signal_on_parent_death(signal.SIGTERM),
     ) as process:
         try:
             output = _OutputReader(process)

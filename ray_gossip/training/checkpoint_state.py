@@ -110,7 +110,7 @@ def load_snapshot(trainer: Trainer, snapshot: bytes) -> dict[str, Any]:
     return found
 
 
-def seed_random_numbers(*entropy: int, rank: int = 0) -> None:
+def seed_random_generators(*entropy: int, rank: int = 0) -> None:
     """Seeds the generators of torch, numpy and Python from these numbers, differently for each rank."""
     of_torch, of_numpy, of_python = np.random.SeedSequence(entropy).generate_state(3 * (rank + 1))[-3:]
     torch.manual_seed(int(of_torch))

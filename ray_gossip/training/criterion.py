@@ -43,9 +43,9 @@ class Criterion:
             raise ConfigError("train.loss=cross_entropy is for classes, but the labels are numbers: set train.loss=mse")
         if train.loss == "mse" and dataset.num_classes is not None:
             raise ConfigError("train.loss=mse is for labels that are numbers (float32), but the data set has classes")
-        self._custom_loss = _import_function("train.loss", train.loss) if ":" in train.loss else None
+        self._custom_loss = _import_loss_or_metric("train.loss", train.loss) if ":" in train.loss else None
         self._metrics: Mapping[str, tuple[str, Function]] = {
-            name: (path, _import_function(f"train.metrics.{name}", path)) for name, path in train.metrics.items()
+            name: (path, _import_loss_or_metric(f"train.metrics.{name}", path)) for name, path in train.metrics.items()
         }
         self._failed_metrics: set[str] = set()  # already reported
 
@@ -59,7 +59,7 @@ class Criterion:
         Raises:
             ConfigError: the outputs do not suit the loss. Some models return other outputs in training mode.
         """
-        outputs = self._prepare_outputs(outputs, labels)
+        outputs = self._outputs_to_float32(outputs, labels)
         if self._custom_loss is not None:
             return self._call_custom_loss(self._custom_loss, outputs, labels)
         if problem := self._describe_shape_mismatch(outputs, labels):
@@ -76,12 +76,12 @@ class Criterion:
         return F.mse_loss(outputs, labels)
 
     @torch.no_grad()
-    def batch_sums(self, outputs: Any, labels: Tensor) -> dict[str, BatchSum]:
+    def batch_loss_and_accuracy_sums(self, outputs: Any, labels: Tensor) -> dict[str, BatchSum]:
         """Returns a batch's sums of the loss and, for logits, of the accuracy, over labels that are not IGNORED."""
-        outputs = self._prepare_outputs(outputs, labels)
+        outputs = self._outputs_to_float32(outputs, labels)
         count = (labels != IGNORED).sum() if self._dataset.num_classes is not None else _batch_size_tensor(labels)
         sums: dict[str, BatchSum] = {}
-        if self.has_accuracy(outputs, labels):
+        if self.can_compute_accuracy(outputs, labels):
             logits, classes = _flatten_labels(outputs, labels)
             sums["accuracy"] = BatchSum((logits.argmax(dim=1) == classes).sum(), count)
         if self._name == "cross_entropy":
@@ -105,7 +105,7 @@ class Criterion:
             outputs, labels: of the whole test split, because a mean over batches would be wrong for F1 or AUC.
             notices: if given, a failing metric is NaN and is reported here once. Otherwise it raises ConfigError.
         """
-        outputs = self._prepare_outputs(outputs, labels)
+        outputs = self._outputs_to_float32(outputs, labels)
         values = {}
         for name, (path, metric) in self._metrics.items():
             key = f"train.metrics.{name}"
@@ -123,7 +123,7 @@ class Criterion:
                 self._failed_metrics.add(name)
         return values
 
-    def has_accuracy(self, outputs: Any, labels: Tensor) -> bool:
+    def can_compute_accuracy(self, outputs: Any, labels: Tensor) -> bool:
         return isinstance(outputs, Tensor) and outputs.shape == (*labels.shape, self._dataset.num_classes)
 
     def check_outputs(self, outputs: Any, labels: Tensor, *, in_shape: list[int], model: str) -> None:
@@ -136,11 +136,11 @@ class Criterion:
         if self._custom_loss is not None:
             if not self.loss(outputs, labels).requires_grad:
                 raise ConfigError(f"train.loss={self._name} has no gradient: compute it from the model's outputs")
-        elif problem := self._describe_shape_mismatch(self._prepare_outputs(outputs, labels), labels):
+        elif problem := self._describe_shape_mismatch(self._outputs_to_float32(outputs, labels), labels):
             raise ConfigError(f"{model}: for inputs {in_shape} {problem}")
-        self.batch_sums(outputs, labels)
+        self.batch_loss_and_accuracy_sums(outputs, labels)
 
-    def _prepare_outputs(self, outputs: Any, labels: Tensor) -> Any:
+    def _outputs_to_float32(self, outputs: Any, labels: Tensor) -> Any:
         """Converts a float tensor from its autocast dtype to float32. Other outputs are left to custom functions."""
         if not isinstance(outputs, Tensor) or not outputs.is_floating_point():
             return outputs
@@ -200,7 +200,7 @@ def _batch_size_tensor(labels: Tensor) -> Tensor:
     return torch.tensor(len(labels), device=labels.device)
 
 
-def _import_function(key: str, path: str) -> Function:
+def _import_loss_or_metric(key: str, path: str) -> Function:
     """Imports a custom loss or metric. Swaps the arguments if the first is `y_true`, as in scikit-learn and Keras."""
     function = import_checked_function(key, path, takes=CALLED_WITH)
     with contextlib.suppress(TypeError, ValueError):  # some functions written in C have no signature

@@ -139,7 +139,7 @@ _LOAD = 2**26  # elements, 256 MB
 _MOST_PINNED = 2**28  # elements, 1 GB
 
 
-def transfer_buckets(sizes: Sequence[int]) -> Iterator[tuple[slice, slice]]:
+def tensor_buckets_for_transfer(sizes: Sequence[int]) -> Iterator[tuple[slice, slice]]:
     """Yields the tensors that are copied together, and their range in the flat vector.
 
     Many small tensors take one transfer. A large model takes several, so that the device needs no second copy of it.

@@ -80,7 +80,7 @@ class DriftCheck:
         changed: list[tuple[str, _Fix]] = []
         for found, is_registered in self._watched_tensors():
             before = self._fingerprints.get(found.name)
-            now = self._fingerprints[found.name] = _fingerprint(found.tensor)
+            now = self._fingerprints[found.name] = _tensor_fingerprint(found.tensor)
             if before is None or before.shape != now.shape:
                 has_changed = found.is_persistent  # a tensor outside the state_dict that appears or grows is a cache
             else:
@@ -135,7 +135,7 @@ def _is_derived_tensor(found: NamedTensor) -> bool:
 
 
 @torch.no_grad()
-def _fingerprint(tensor: Tensor) -> _Fingerprint:
+def _tensor_fingerprint(tensor: Tensor) -> _Fingerprint:
     """Reads all values on their device. Of a large tensor only the sums of its rows and columns go to the host."""
     digest = hashlib.blake2b(digest_size=8)
     values = narrow_expanded_dims(tensor.detach())

@@ -107,7 +107,7 @@ class EvaluationSplit:
             ):
                 with torch.no_grad(), precision():
                     outputs = model(inputs)
-                for name, batch_sum in criterion.batch_sums(outputs, labels.clone()).items():
+                for name, batch_sum in criterion.batch_loss_and_accuracy_sums(outputs, labels.clone()).items():
                     sums[name].append(batch_sum)
                 if criterion.has_metrics:
                     kept.append(map_tensors(partial(self._subsample, size=len(labels)), outputs))
@@ -137,7 +137,8 @@ class EvaluationSplit:
         """
         bytes_per_sample: list[int] = []
         map_tensors(
-            lambda each: bytes_per_sample.append(each.nbytes // size) if _is_per_sample(each, size) else None, outputs
+            lambda each: bytes_per_sample.append(each.nbytes // size) if _has_batch_dimension(each, size) else None,
+            outputs,
         )
         num_bytes = sum(bytes_per_sample) * len(self._labels)
         self._stride = max(1, math.ceil(num_bytes / _MAX_OUTPUT_BYTES))
@@ -145,7 +146,7 @@ class EvaluationSplit:
         indices = torch.arange(len(labels), device="cpu") % size
 
         def repeat_for_all_samples(tensor: Tensor) -> Tensor:
-            return tensor.detach().cpu()[indices] if _is_per_sample(tensor, size) else tensor.detach().cpu()
+            return tensor.detach().cpu()[indices] if _has_batch_dimension(tensor, size) else tensor.detach().cpu()
 
         criterion.compute_metrics(map_tensors(repeat_for_all_samples, outputs), labels)
         if self._stride == 1:
@@ -156,7 +157,7 @@ class EvaluationSplit:
         ]
 
     def _subsample(self, tensor: Tensor, *, size: int) -> Tensor:
-        return (tensor[:: self._stride] if _is_per_sample(tensor, size) else tensor).cpu()
+        return (tensor[:: self._stride] if _has_batch_dimension(tensor, size) else tensor).cpu()
 
     def _concatenate_outputs(self, outputs: Sequence[Any]) -> Any:
         """Joins the outputs of all batches, as if the model had processed the split at once."""
@@ -184,6 +185,6 @@ def _evenly_spaced_indices(num_samples: int, num_chosen: int | None) -> Tensor |
     return torch.arange(num_chosen, device="cpu") * num_samples // num_chosen
 
 
-def _is_per_sample(tensor: Tensor, size: int) -> bool:
+def _has_batch_dimension(tensor: Tensor, size: int) -> bool:
     """Returns whether the first dimension is the batch of `size` samples."""
     return tensor.dim() > 0 and len(tensor) == size

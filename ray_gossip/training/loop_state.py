@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ray_gossip.system.tensor_memory import is_plain, join_sparse, split_sparse
+from ray_gossip.system.tensor_memory import is_plain, join_sparse_tensors, split_sparse_tensors
 from ray_gossip.training.device import synchronize
 from ray_gossip.training.eval_mode import optimizer_eval_mode
 from ray_gossip.training.model_state import ModelState
@@ -61,7 +61,7 @@ class LoopState:
         self._own_optimizer = optimizer
         self._num_counted = 0
         self._has_taken_rest = False  # until the other ranks have it
-        self.ranks.on_notification = self._broadcast
+        self.ranks.on_notification = self._broadcast_averaged_tensors
 
     @property
     def samples(self) -> int:
@@ -80,17 +80,17 @@ class LoopState:
 
     def read_state(self, out: Tensor) -> None:
         with self.optimizer_eval_mode():
-            self.averaged.read_flat(out)
+            self.averaged.read_flat_state(out)
 
     def add_to_state(self, delta: Tensor) -> None:
         with self.optimizer_eval_mode():
-            self.averaged.add_flat(delta)
-        self._broadcast_to_ranks(_Changed())
+            self.averaged.add_flat_delta(delta)
+        self._broadcast_change_to_ranks(_Changed())
 
     def write_state(self, flat: Tensor) -> None:
         with self.optimizer_eval_mode():
-            self.averaged.write_flat(flat)
-        self._broadcast_to_ranks(
+            self.averaged.write_flat_state(flat)
+        self._broadcast_change_to_ranks(
             _Changed(rest=self._has_taken_rest, optimizer=True)
         )  # a state transfer sets these two first
         self._has_taken_rest = False
@@ -100,19 +100,19 @@ class LoopState:
 
     def load_unaveraged_tensors(self, rest: Mapping[str, Tensor]) -> list[str]:
         self._has_taken_rest = True
-        return self._load_rest(rest)
+        return self._load_unaveraged_in_this_rank(rest)
 
     def digest(self) -> str:
         return self.averaged.digest()
 
     def copy_from_rank(self, source: int) -> None:
         """Gives all ranks the averaged tensors and the optimizer's state of one. A collective call."""
-        self._broadcast(_Changed(optimizer=True), source)
+        self._broadcast_averaged_tensors(_Changed(optimizer=True), source)
 
-    def _load_rest(self, rest: Mapping[str, Tensor]) -> list[str]:
+    def _load_unaveraged_in_this_rank(self, rest: Mapping[str, Tensor]) -> list[str]:
         own = self.averaged.unaveraged_tensors_by_name()
-        unsent = {name: tensor for name, tensor in split_sparse(own).items() if not is_plain(tensor)}
-        given = join_sparse(rest, like=own)
+        unsent = {name: tensor for name, tensor in split_sparse_tensors(own).items() if not is_plain(tensor)}
+        given = join_sparse_tensors(rest, like=own)
         for found in iter_named_tensors(self.model):
             new, old = given.get(found.name), found.tensor
             is_compressed = old.layout not in (torch.strided, torch.sparse_coo) and not isinstance(old, nn.Parameter)
@@ -120,51 +120,57 @@ class LoopState:
                 setattr(found.module, found.name.rpartition(".")[2], new.to(old.device))
         return self.averaged.load_unaveraged_tensors(given | unsent)
 
-    def _broadcast_to_ranks(self, changed: _Changed) -> None:
+    def _broadcast_change_to_ranks(self, changed: _Changed) -> None:
         """Sends the changed tensors themselves, not the change, so that all ranks hold the same bits."""
         if self.ranks.is_connected:
             self.ranks.notify_other_ranks(changed)
-            self._broadcast(changed)
+            self._broadcast_averaged_tensors(changed)
 
-    def _broadcast(self, changed: _Changed, source: int = 0) -> None:
+    def _broadcast_averaged_tensors(self, changed: _Changed, source: int = 0) -> None:
         if changed.rest:
-            self._broadcast_rest(source)
+            self._broadcast_unaveraged_tensors(source)
         if changed.optimizer:
-            self._broadcast_optimizer(source)
+            self._broadcast_optimizer_state(source)
         self.ranks.broadcast(self.averaged.current_tensors(), source=source)
 
-    def _broadcast_rest(self, source: int) -> None:
+    def _broadcast_unaveraged_tensors(self, source: int) -> None:
         """Receives each tensor in place, unless it has another shape here, as a cache or a sparse tensor may."""
-        own = {name: tensor for name, tensor in split_sparse(self.unaveraged_tensors()).items() if is_plain(tensor)}
-        outlines = self.ranks.value_of(source, {name: _Outline.of(tensor) for name, tensor in own.items()})
+        own = {
+            name: tensor for name, tensor in split_sparse_tensors(self.unaveraged_tensors()).items() if is_plain(tensor)
+        }
+        outlines = self.ranks.broadcast_value_from_rank(
+            source, {name: _Outline.of(tensor) for name, tensor in own.items()}
+        )
         live, rest = self.unaveraged_tensors(), {}
         for name, outline in outlines.items():
             fits = name in live and (live[name].shape, live[name].dtype) == (outline.shape, outline.dtype)
-            rest[name] = own[name] if fits or self.ranks.rank == source else self._empty(outline)
+            rest[name] = own[name] if fits or self.ranks.rank == source else self._allocate_empty_tensor(outline)
         self.ranks.broadcast([*rest.values()], source=source)
         if self.ranks.rank != source:
-            self._load_rest(rest)
+            self._load_unaveraged_in_this_rank(rest)
 
-    def _broadcast_optimizer(self, source: int) -> None:
+    def _broadcast_optimizer_state(self, source: int) -> None:
         """A state that cannot be sent, such as a sharded one, stays in each rank unless `source` has reset its own."""
         optimizer = self._own_optimizer
         is_source = self.ranks.rank == source
         description, tensors = "", list[Tensor]()
         if is_source and optimizer is not None:
-            with contextlib.suppress(Exception):  # a user's optimizer may raise anything; `load_transfer` has said why
+            with contextlib.suppress(
+                Exception
+            ):  # a user's optimizer may raise anything; `load_transferred_model` has said why
                 description, tensors = flatten_optimizer_state(optimizer)
         is_reset = optimizer is not None and not has_state(optimizer)
-        description, outlines, is_reset = self.ranks.value_of(
+        description, outlines, is_reset = self.ranks.broadcast_value_from_rank(
             source, (description, [*map(_Outline.of, tensors)], is_reset)
         )
         if not is_source:
             if optimizer is not None and (description or is_reset):
                 reset_optimizer_state(optimizer)  # first, so that the device never holds two states
-            tensors = [*map(self._empty, outlines)]
+            tensors = [*map(self._allocate_empty_tensor, outlines)]
         self.ranks.broadcast(tensors, source=source)
         if optimizer is not None and description:  # also in `source`, because flattening coalesces sparse tensors
             load_flattened_state(optimizer, description, tensors)
 
-    def _empty(self, outline: _Outline) -> Tensor:
+    def _allocate_empty_tensor(self, outline: _Outline) -> Tensor:
         device = "cpu" if outline.is_cpu else next(self.model.parameters()).device
         return torch.empty(outline.shape, dtype=outline.dtype, device=device)

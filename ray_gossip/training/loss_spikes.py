@@ -27,7 +27,7 @@ class LossSpikeDetector:
         self._losses: deque[float] = deque(maxlen=_WINDOW)
         self._num_high = 0  # in a row
 
-    def check_loss(self, loss: float) -> str:
+    def describe_divergence(self, loss: float) -> str:
         """Returns why the peer has diverged, or "" if it has not. Resets itself after a divergence."""
         if not math.isfinite(loss):
             self.reset()

@@ -35,8 +35,8 @@ from torch.optim import Optimizer
 from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import AveragedTensor, Kind
-from ray_gossip.system.tensor_memory import MemoryRegion, first_overlap, narrow_expanded_dims, tensor_to_bytes
-from ray_gossip.training.device import HostToDeviceCopier, copy_to_host, transfer_buckets
+from ray_gossip.system.tensor_memory import MemoryRegion, first_overlapping_pair, narrow_expanded_dims, tensor_to_bytes
+from ray_gossip.training.device import HostToDeviceCopier, copy_to_host, tensor_buckets_for_transfer
 from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors, unwrap_model
 
 HOW_TO_ADD = "name it or its module in join(extra_tensors=[...]) or in gossip.extra_tensors"
@@ -97,7 +97,7 @@ class ModelState:
         self._specs = [*parts.values(), *self._momentum_specs()]
         self._sizes = [part.shape.numel() for part in self._specs]
         self.size = sum(self._sizes)
-        self._chunks = [*transfer_buckets(self._sizes)]
+        self._chunks = [*tensor_buckets_for_transfer(self._sizes)]
         self.num_parameters = sum(part.shape.numel() for part in self._specs if part.kind == "parameter")
         self._upload: HostToDeviceCopier | None = None
         self._checked_identities: list[Any] = []  # the identities of the model's tensors at the last check
@@ -122,14 +122,14 @@ class ModelState:
         return [*(part.name for part in self._specs if part.kind != "momentum"), *self._tied]
 
     @torch.no_grad()
-    def read_flat(self, out: Tensor) -> None:
+    def read_flat_state(self, out: Tensor) -> None:
         """Copies the state into `out`, [size] float32 on the CPU. Waits for queued GPU work."""
         tensors = self.current_tensors()
         for indices, span in self._chunks:
             copy_to_host(tensors[indices], out[span])
 
     @torch.no_grad()
-    def add_flat(self, delta: Tensor) -> None:
+    def add_flat_delta(self, delta: Tensor) -> None:
         """Adds `delta`, [size] float32 on the CPU, to the state.
 
         A running variance that would become negative keeps its value, because the layer would return NaN. That happens
@@ -138,16 +138,16 @@ class ModelState:
         tensors = self.current_tensors()
         variances = [tensor for part, tensor in zip(self._specs, tensors, strict=True) if part.is_variance]
         before = [tensor.clone() for tensor in variances]
-        for own, pieces in self._upload_chunks(delta, tensors):
+        for own, pieces in self._copy_chunks_to_device(delta, tensors):
             torch._foreach_add_(own, pieces)
         for tensor, old in zip(variances, before, strict=True):
             tensor.copy_(torch.where(tensor < 0, old, tensor))
 
     @torch.no_grad()
-    def write_flat(self, flat: Tensor) -> None:
+    def write_flat_state(self, flat: Tensor) -> None:
         """Overwrites the state with `flat`, [size] float32 on the CPU."""
         tensors = self.current_tensors()
-        for own, pieces in self._upload_chunks(flat, tensors):
+        for own, pieces in self._copy_chunks_to_device(flat, tensors):
             torch._foreach_copy_(own, pieces)
 
     def unaveraged_tensors_by_name(self) -> dict[str, Tensor]:
@@ -228,16 +228,16 @@ class ModelState:
                 )
             tensors.append(tensor)
         memories = [MemoryRegion.from_tensor(tensor) for tensor in tensors]
-        self._check_no_shared_memory(memories)
+        self._check_no_overlapping_tensors(memories)
         self._check_no_new_tensors(set(memories))
         return tensors
 
-    def _check_no_shared_memory(self, memories: list[MemoryRegion]) -> None:
+    def _check_no_overlapping_tensors(self, memories: list[MemoryRegion]) -> None:
         """Raises UserError if two parts, or two elements of one, share memory: a delta would be added twice."""
         for part, memory in zip(self._specs, memories, strict=True):
             if memory.has_internal_overlap:
                 raise UserError(f"elements of {part} share memory, so it cannot be averaged: copy it with .clone()")
-        if overlap := first_overlap(memories):
+        if overlap := first_overlapping_pair(memories):
             first, second = (self._specs[index] for index in overlap)
             raise UserError(
                 f"{first} and {second} overlap in memory: tie them fully, {second} = {first}, or not at all"
@@ -297,7 +297,9 @@ class ModelState:
         state["momentum_buffer"] = buffer
         return buffer
 
-    def _upload_chunks(self, flat: Tensor, tensors: list[Tensor]) -> Iterator[tuple[list[Tensor], list[Tensor]]]:
+    def _copy_chunks_to_device(
+        self, flat: Tensor, tensors: list[Tensor]
+    ) -> Iterator[tuple[list[Tensor], list[Tensor]]]:
         """Yields groups of `tensors` with the matching pieces of `flat`, on their device and in their shapes.
 
         The pieces stay float32, so that a sum is rounded only once. Each group has one dtype and one device: up to

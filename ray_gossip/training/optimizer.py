@@ -37,10 +37,10 @@ def avoid_dynamo_import() -> None:
         if isinstance(optimizer_class, type) and issubclass(optimizer_class, Optimizer):
             step: Any = vars(optimizer_class).get("step")
             if getattr(getattr(step, "__code__", None), "co_name", "") == _STEP_WRAPPER:
-                optimizer_class.step = _wrap_step(step.__wrapped__)  # type: ignore[method-assign]
+                optimizer_class.step = _wrap_step_without_dynamo(step.__wrapped__)  # type: ignore[method-assign]
 
 
-def _wrap_step(plain: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_step_without_dynamo(plain: Callable[..., Any]) -> Callable[..., Any]:
     """Wraps a step as torch does, but without the calls into the compiler."""
 
     @functools.wraps(plain)

@@ -41,16 +41,16 @@ def flatten_optimizer_state(optimizer: Optimizer) -> tuple[str, list[Tensor]]:
     Raises:
         NotTransferable: the state is sharded, hidden, or holds other objects than tensors, numbers and containers.
     """
-    _check_transferable(optimizer)
+    _check_state_transferable(optimizer)
     tensors = list[Tensor]()
     optimizers = [
         {
             "signature": optimizer_signature(each),
-            "options": _state_options(each),
-            "state": _encode(_state_by_index(each), tensors),
-            "counters": _encode(param_group_counters(each), tensors),
+            "options": _options_that_shape_state(each),
+            "state": _encode_value_for_json(_state_by_parameter_index(each), tensors),
+            "counters": _encode_value_for_json(param_group_counters(each), tensors),
         }
-        for each in _with_wrapped(optimizer)
+        for each in _optimizer_and_wrapped_optimizers(optimizer)
     ]
     return json.dumps({"optimizers": optimizers}), tensors
 
@@ -67,10 +67,10 @@ def load_flattened_state(optimizer: Optimizer, description: str, tensors: Sequen
     given = json.loads(description)
     if "reason" in given:
         raise NotTransferable(given["reason"])
-    _check_transferable(optimizer)
+    _check_state_transferable(optimizer)
     loaded = [
         (each, *_decode_state(each, theirs, tensors))
-        for each, theirs in zip(_with_wrapped(optimizer), given["optimizers"], strict=True)
+        for each, theirs in zip(_optimizer_and_wrapped_optimizers(optimizer), given["optimizers"], strict=True)
     ]
     for each, state, counters in loaded:
         each.state.clear()
@@ -82,12 +82,14 @@ def load_flattened_state(optimizer: Optimizer, description: str, tensors: Sequen
 def export_optimizer_state(optimizer: Optimizer) -> dict[str, Tensor]:
     """Returns a copy of the state on the CPU, for another peer. Raises NotTransferable."""
     description, tensors = flatten_optimizer_state(optimizer)
-    return _exported(description) | {_TENSOR.format(number): cpu_copy(each) for number, each in enumerate(tensors)}
+    return _pack_exported_state(description) | {
+        _TENSOR.format(number): cpu_copy(each) for number, each in enumerate(tensors)
+    }
 
 
-def export_no_state(reason: str) -> dict[str, Tensor]:
+def export_untransferable_marker(reason: str) -> dict[str, Tensor]:
     """Returns an exported state whose import raises NotTransferable with this reason."""
-    return _exported(json.dumps({"reason": reason}))
+    return _pack_exported_state(json.dumps({"reason": reason}))
 
 
 def import_optimizer_state(optimizer: Optimizer, exported: Mapping[str, Tensor]) -> None:
@@ -111,14 +113,14 @@ def optimizer_state_bytes(optimizer: Optimizer) -> int:
 
 def has_state(optimizer: Optimizer) -> bool:
     """Returns whether the optimizer, or one that it wraps, holds any state in this process."""
-    return any(each.state for each in _with_wrapped(optimizer))
+    return any(each.state for each in _optimizer_and_wrapped_optimizers(optimizer))
 
 
-def _exported(description: str) -> dict[str, Tensor]:
+def _pack_exported_state(description: str) -> dict[str, Tensor]:
     return {_DESCRIPTION: torch.frombuffer(bytearray(description.encode()), dtype=torch.uint8)}
 
 
-def _with_wrapped(optimizer: Optimizer) -> list[Optimizer]:
+def _optimizer_and_wrapped_optimizers(optimizer: Optimizer) -> list[Optimizer]:
     """Returns the optimizer and those that it wraps, as SAM, Lookahead and ZeroRedundancyOptimizer do."""
     found = [optimizer]
     for outer in found:
@@ -129,14 +131,16 @@ def _with_wrapped(optimizer: Optimizer) -> list[Optimizer]:
     return found
 
 
-def _parameters_of(optimizer: Optimizer) -> Iterator[Tensor]:
+def _optimizer_parameters(optimizer: Optimizer) -> Iterator[Tensor]:
     return (parameter for group in optimizer.param_groups for parameter in group["params"])
 
 
-def _check_transferable(optimizer: Optimizer) -> None:
+def _check_state_transferable(optimizer: Optimizer) -> None:
     name = type(optimizer).__name__
-    wrapped = _with_wrapped(optimizer)[1:]
-    if wrapped and {*_parameters_of(optimizer)} != {each for inner in wrapped for each in _parameters_of(inner)}:
+    wrapped = _optimizer_and_wrapped_optimizers(optimizer)[1:]
+    if wrapped and {*_optimizer_parameters(optimizer)} != {
+        each for inner in wrapped for each in _optimizer_parameters(inner)
+    }:
         raise NotTransferable(f"{name} shards its state, or keeps it for copies of the parameters")
     has_own_format = type(optimizer).state_dict is not Optimizer.state_dict
     is_copy = optimizer.state is not optimizer.state  # a property that builds it
@@ -153,35 +157,40 @@ def _holds_tensors(optimizer: Optimizer) -> bool:
     return False
 
 
-def _state_options(optimizer: Optimizer) -> list[list[str]]:
+def _options_that_shape_state(optimizer: Optimizer) -> list[list[str]]:
     """Returns for each parameter the options that decide which state it has."""
     groups = optimizer.param_groups
     return [[name for name in _STATE_OPTIONS if group.get(name)] for group in groups for _ in group["params"]]
 
 
-def _state_by_index(optimizer: Optimizer) -> dict[int | str, Any]:
+def _state_by_parameter_index(optimizer: Optimizer) -> dict[int | str, Any]:
     """Returns the state with numbers in place of parameters. Some optimizers also keep global values by name."""
-    indices = {parameter: index for index, parameter in enumerate(_parameters_of(optimizer))}
+    indices = {parameter: index for index, parameter in enumerate(_optimizer_parameters(optimizer))}
     if not all(isinstance(key, str) or key in indices for key in optimizer.state):
         raise NotTransferable(f"{type(optimizer).__name__} keeps state for other objects than its parameters")
     return {key if isinstance(key, str) else indices[key]: value for key, value in optimizer.state.items()}
 
 
-def _encode(value: Any, tensors: list[Tensor]) -> Any:
+def _encode_value_for_json(value: Any, tensors: list[Tensor]) -> Any:
     """Returns a value as JSON can hold it, and appends its tensors to `tensors`."""
     if isinstance(value, np.generic):
         value = value.item()
     if value is None or type(value) in (bool, int, float, str):
         return value
     if type(value) in (list, tuple):
-        return {type(value).__name__: [_encode(each, tensors) for each in value]}
+        return {type(value).__name__: [_encode_value_for_json(each, tensors) for each in value]}
     if type(value) is dict:
-        return {"dict": [[_encode(key, tensors), _encode(each, tensors)] for key, each in value.items()]}
+        return {
+            "dict": [
+                [_encode_value_for_json(key, tensors), _encode_value_for_json(each, tensors)]
+                for key, each in value.items()
+            ]
+        }
     if type(value) in (Tensor, Parameter) and is_plain(value):
         tensors.append(value.detach())
         return {"tensor": len(tensors) - 1}
     if type(value) is Tensor and value.is_sparse:
-        return {"sparse": _encode([*sparse_parts(value).values()], tensors), "shape": [*value.shape]}
+        return {"sparse": _encode_value_for_json([*sparse_parts(value).values()], tensors), "shape": [*value.shape]}
     raise NotTransferable(f"the donor's holds a {type(value).__name__}, which cannot be sent")
 
 
@@ -210,7 +219,7 @@ def _decode_state(
         raise NotTransferable(f"the donor's optimizer is {their_name}, and this one is {name}")
     if given["signature"] != optimizer_signature(optimizer):
         raise NotTransferable(f"the donor's {name} has other parameters in its groups, or has them in another order")
-    for own, theirs in zip(_state_options(optimizer), given["options"], strict=True):
+    for own, theirs in zip(_options_that_shape_state(optimizer), given["options"], strict=True):
         if differing := {*own} ^ {*theirs}:
             raise NotTransferable(f"the donor's {name} differs from this one in {', '.join(sorted(differing))}")
     counters = _decode(given["counters"], tensors)
@@ -224,25 +233,25 @@ def _decode_state(
             state[key] = value
         else:
             parameter, group = places[key]
-            state[parameter] = _placed(value, parameter, group)
-    initial = _initial_counters(optimizer)
+            state[parameter] = _to_expected_device_and_dtype(value, parameter, group)
+    initial = _initial_param_group_counters(optimizer)
     return state, [{**initial, **own} for own in (counters if any(counters) else [{}] * num_groups)]
 
 
-def _placed(value: Any, parameter: Tensor, group: Mapping[str, Any], name: str = "") -> Any:
+def _to_expected_device_and_dtype(value: Any, parameter: Tensor, group: Mapping[str, Any], name: str = "") -> Any:
     """Returns a part of a parameter's state on the device that torch expects, with its dtype unchanged."""
     if type(value) is dict:
-        return {key: _placed(each, parameter, group, key) for key, each in value.items()}
+        return {key: _to_expected_device_and_dtype(each, parameter, group, key) for key, each in value.items()}
     if type(value) in (list, tuple):
-        return type(value)(_placed(each, parameter, group) for each in value)
+        return type(value)(_to_expected_device_and_dtype(each, parameter, group) for each in value)
     if not isinstance(value, Tensor):
         return value
     if name == "step" and not (group.get("capturable") or group.get("fused")):
         return value
-    return _with_strides_of(parameter, value.to(parameter.device))
+    return _with_parameter_strides(parameter, value.to(parameter.device))
 
 
-def _with_strides_of(parameter: Tensor, value: Tensor) -> Tensor:
+def _with_parameter_strides(parameter: Tensor, value: Tensor) -> Tensor:
     if is_plain(value) and value.shape == parameter.shape and value.stride() != parameter.stride():
         return torch.empty_like(parameter, dtype=value.dtype).copy_(value)
     return value
@@ -253,7 +262,7 @@ def param_group_counters(optimizer: Optimizer) -> list[dict[str, Any]]:
 
     Schedule-free optimizers and Prodigy keep counters there, such as the number of steps.
     """
-    initial = _initial_counters(optimizer)
+    initial = _initial_param_group_counters(optimizer)
     return [
         {name: group[name] for name, value in initial.items() if group[name] != value}
         for group in optimizer.param_groups
@@ -263,12 +272,17 @@ def param_group_counters(optimizer: Optimizer) -> list[dict[str, Any]]:
 def param_groups_with_counters(optimizer: Optimizer, counters: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Returns parameter groups for `load_state_dict`, with the given counters and the current hyperparameters."""
     groups: list[dict[str, Any]] = optimizer.state_dict()["param_groups"]
-    return [{**group, **_initial_counters(optimizer), **own} for group, own in zip(groups, counters, strict=True)]
+    return [
+        {**group, **_initial_param_group_counters(optimizer), **own}
+        for group, own in zip(groups, counters, strict=True)
+    ]
 
 
-def _initial_counters(optimizer: Optimizer) -> dict[str, Any]:
+def _initial_param_group_counters(optimizer: Optimizer) -> dict[str, Any]:
     arguments = inspect.signature(type(optimizer)).parameters
-    if "params" not in arguments or _with_wrapped(optimizer)[1:]:  # a wrapper's defaults are the other's arguments
+    if (
+        "params" not in arguments or _optimizer_and_wrapped_optimizers(optimizer)[1:]
+    ):  # a wrapper's defaults are the other's arguments
         return {}
     return {name: value for name, value in getattr(optimizer, "defaults", {}).items() if name not in arguments}
 
@@ -279,21 +293,24 @@ def match_parameter_strides(optimizer: Optimizer) -> None:
         if isinstance(parameter, Tensor) and isinstance(state, dict):  # some optimizers keep global values there
             for name, value in state.items():
                 if isinstance(value, Tensor):
-                    state[name] = _with_strides_of(parameter, value)
+                    state[name] = _with_parameter_strides(parameter, value)
 
 
 def reset_optimizer_state(optimizer: Optimizer) -> None:
     """Resets the optimizer to its initial state, for use after the model was replaced."""
-    for each in _with_wrapped(optimizer):
-        _reset(each)
+    for each in _optimizer_and_wrapped_optimizers(optimizer):
+        _reset_one_optimizer(each)
 
 
-def _reset(optimizer: Optimizer) -> None:
+def _reset_one_optimizer(optimizer: Optimizer) -> None:
     if not isinstance(optimizer, Adagrad):
         optimizer.state.clear()
         for group in optimizer.param_groups:
             group.update(
-                {**_initial_counters(optimizer), **{name: group[name] for name in group.keys() & {"train_mode"}}}
+                {
+                    **_initial_param_group_counters(optimizer),
+                    **{name: group[name] for name in group.keys() & {"train_mode"}},
+                }
             )
         return
     for state in optimizer.state.values():  # Adagrad creates its state only in its constructor
@@ -303,16 +320,16 @@ def _reset(optimizer: Optimizer) -> None:
 
 def move_state_to_parameter_device(optimizer: Optimizer) -> None:
     """Moves the state to the device of the parameters, in case the model was moved after the state was loaded."""
-    for each in _with_wrapped(optimizer):
+    for each in _optimizer_and_wrapped_optimizers(optimizer):
         for group in each.param_groups:
             for parameter in group["params"]:
                 state = each.state.get(parameter)
                 values = state.values() if type(state) is dict else ()
                 if any(isinstance(v, Tensor) and v.dim() and v.device != parameter.device for v in values):
-                    each.state[parameter] = _placed(state, parameter, group)
+                    each.state[parameter] = _to_expected_device_and_dtype(state, parameter, group)
 
 
 def optimizer_signature(optimizer: Optimizer) -> str:
     """Returns an identifier of the optimizer's class and the shapes of its parameters."""
-    shapes = [list(parameter.shape) for parameter in _parameters_of(optimizer)]
+    shapes = [list(parameter.shape) for parameter in _optimizer_parameters(optimizer)]
     return f"{type(optimizer).__name__}.{hashlib.blake2b(str(shapes).encode(), digest_size=8).hexdigest()}"

@@ -70,11 +70,11 @@ class RankGroup:
                 "iterate the sampler to its end in every rank, or use a sampler of your own"
             )
         if target is None:
-            result: _Result = self._receive()
+            result: _Result = self._receive_from_rank_zero()
             return result
         with self.broadcast_errors():
             result = action(target)
-        self._send("result", result)
+        self._send_to_other_ranks("result", result)
         return result
 
     @contextlib.contextmanager
@@ -85,12 +85,12 @@ class RankGroup:
         except BaseException as error:
             summary = SwarmError(to_safe_line(f"rank 0 of this peer raised {type(error).__name__}: {error}"))
             with contextlib.suppress(RuntimeError):  # the other ranks are gone, which may be the cause
-                self._send("error", error if isinstance(error, RayGossipError) else summary)
+                self._send_to_other_ranks("error", error if isinstance(error, RayGossipError) else summary)
             raise
 
     def notify_other_ranks(self, value: Any) -> None:
         """Runs `on_notification(value)` in the other ranks, during their current or next call. For rank 0."""
-        self._send("notification", value)
+        self._send_to_other_ranks("notification", value)
 
     @torch.no_grad()
     def broadcast(self, tensors: Sequence[Tensor], *, source: int = 0) -> None:
@@ -102,21 +102,21 @@ class RankGroup:
         distributed.all_reduce(on_device, distributed.ReduceOp.MIN, group=self._message_group)
         alike: dict[tuple[torch.dtype, bool], list[Tensor]] = {}
         for tensor, is_on_device in zip(tensors, on_device.tolist(), strict=True):
-            alike.setdefault((tensor.dtype, is_on_device), []).extend(_pieces(tensor))
+            alike.setdefault((tensor.dtype, is_on_device), []).extend(_split_tensor_into_pieces(tensor))
         for (_, is_on_device), pieces in alike.items():
-            for bucket in _buckets(pieces):
+            for bucket in _group_tensors_into_buckets(pieces):
                 if is_on_device:
                     self._broadcast_bucket(bucket, source, bucket[0].device, self.group)
                 else:
                     self._broadcast_bucket(bucket, source, torch.device("cpu"), self._message_group)
 
-    def value_of(self, source: int, value: _Result) -> _Result:
+    def broadcast_value_from_rank(self, source: int, value: _Result) -> _Result:
         """Returns the value that the rank `source` passes. It is pickled, so it must be small."""
         message = [value]
         distributed.broadcast_object_list(message, self._members[source], group=self._message_group)
         return message[0]
 
-    def start_gather(self, *numbers: int) -> Callable[[], list[list[int]]]:
+    def start_all_gather(self, *numbers: int) -> Callable[[], list[list[int]]]:
         """Starts to exchange a few numbers. Returns a function that waits for those of all ranks."""
         table = torch.zeros(self.size, len(numbers), dtype=torch.int64, device="cpu")
         table[self.rank] = torch.tensor(numbers, device="cpu")
@@ -152,13 +152,13 @@ class RankGroup:
             received = [narrow_expanded_dims(piece.view(own.shape), like=own) for piece, own in pairs]
             torch._foreach_copy_([*map(narrow_expanded_dims, bucket)], received)
 
-    def _send(self, kind: Literal["result", "error", "notification"], value: Any) -> None:
+    def _send_to_other_ranks(self, kind: Literal["result", "error", "notification"], value: Any) -> None:
         if self._message_group is not None:
-            self.value_of(0, (kind, value))
+            self.broadcast_value_from_rank(0, (kind, value))
 
-    def _receive(self) -> Any:
+    def _receive_from_rank_zero(self) -> Any:
         while True:
-            message: Any = self.value_of(0, None)
+            message: Any = self.broadcast_value_from_rank(0, None)
             kind, value = message
             if kind == "result":
                 return value
@@ -168,17 +168,17 @@ class RankGroup:
             self.on_notification(value)
 
 
-def _pieces(tensor: Tensor) -> Iterator[Tensor]:
+def _split_tensor_into_pieces(tensor: Tensor) -> Iterator[Tensor]:
     """Yields views of at most `_PIECE_BYTES` that cover a tensor. They depend on its shape, but not on its strides."""
     num_bytes = tensor.numel() * tensor.element_size()
     if num_bytes > _PIECE_BYTES:
         for rows in torch.split(tensor, max(1, _PIECE_BYTES // (num_bytes // len(tensor)))):
-            yield from _pieces(rows.squeeze(0))
+            yield from _split_tensor_into_pieces(rows.squeeze(0))
     elif num_bytes:
         yield tensor
 
 
-def _buckets(pieces: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+def _group_tensors_into_buckets(pieces: Sequence[Tensor]) -> Iterator[list[Tensor]]:
     """Yields lists of at most `_PIECE_BYTES`, so that many small tensors travel as one."""
     bucket, num_bytes = list[Tensor](), 0
     for piece in pieces:

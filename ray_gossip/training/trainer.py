@@ -114,10 +114,10 @@ class Trainer(LoopState):
             dataset, num_samples=config.train.eval_samples, device=device, layout=self._layout
         )
         if config.model.factory is not None or config.train.loss != "cross_entropy" or config.train.metrics:
-            self._check_output()
+            self._check_model_output()
         self._check_inputs_finite("train")
         self._check_inputs_finite("test")
-        self._calibration = self._calibration_inputs(config, dataset)
+        self._calibration = self._batch_norm_calibration_inputs(config, dataset)
         self._loss_sum = torch.zeros((), device=device)  # since the last `take_progress`
         self._taken_step = 0
         self._taken_samples = 0
@@ -304,10 +304,10 @@ class Trainer(LoopState):
         """Returns the context for a forward pass. The loss and the parameters stay float32."""
         return torch.autocast(self.device.type, dtype=self._autocast) if self._autocast else contextlib.nullcontext()
 
-    def _check_output(self) -> None:
+    def _check_model_output(self) -> None:
         """Raises ConfigError unless the loss, its gradients and the metrics can be computed from the model's output."""
         inputs, labels = self._test_split.first_samples(2)
-        key, name = self._model_config_entry
+        key, name = self._model_config_key_and_value
         outputs = self._eval_forward(inputs)
         self._criterion.check_outputs(outputs, labels, in_shape=list(inputs.shape), model=f"{key}={name}")
         self.notices += self._test_split.check_metrics(self._criterion, outputs, size=len(inputs))
@@ -332,7 +332,7 @@ class Trainer(LoopState):
             raise DataError(f"data.factory={self._config.data.factory}: {describe_not_finite(name, counts)}")
 
     @property
-    def _model_config_entry(self) -> tuple[str, str]:
+    def _model_config_key_and_value(self) -> tuple[str, str]:
         """The key of the config that names the model, and its value."""
         model = self._config.model
         return ("model.factory", model.factory) if model.factory is not None else ("model.name", str(model.name))
@@ -341,10 +341,10 @@ class Trainer(LoopState):
         """Returns the model's output for a few inputs, in evaluation mode. Raises ConfigError if the model raises."""
         with eval_mode(self.model), self._autocast_context():
             return call_user_function(
-                *self._model_config_entry, self.model, next(self._test_split.normalised_batches(inputs))
+                *self._model_config_key_and_value, self.model, next(self._test_split.normalised_batches(inputs))
             )
 
-    def _calibration_inputs(self, config: Config, dataset: Dataset) -> Tensor | None:
+    def _batch_norm_calibration_inputs(self, config: Config, dataset: Dataset) -> Tensor | None:
         """Returns [num_samples, *in_shape] on the device, or None if BatchNorm is not recalibrated."""
         num_samples = config.train.recalibrate_samples
         is_default = num_samples == TrainConfig.model_fields["recalibrate_samples"].default

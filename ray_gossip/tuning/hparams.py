@@ -30,7 +30,7 @@ _RESULT = "trial/"  # the prefix of the tags of results
 _EventFile = RewritableEventFile  # the name under which stored sweeps have pickled it
 
 
-def write_columns(folder: Path, sweep: Sweep, points: Sequence[Point]) -> None:
+def write_hparams_columns(folder: Path, sweep: Sweep, points: Sequence[Point]) -> None:
     """Writes the columns of the HParams table: its hyperparameters and metrics."""
     values: dict[str, list[Any]] = {key: [] for key in sweep.space}
     if sweep.settings.tune.baselines:

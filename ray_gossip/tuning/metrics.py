@@ -65,7 +65,7 @@ METRICS = (
 )
 
 
-def reported_names(result: Iterable[str]) -> list[str]:
+def user_metric_names(result: Iterable[str]) -> list[str]:
     """Returns the keys of a result that are the user's own metrics."""
     others = {*METRICS, *RESERVED_BY_TUNE, HOPELESS, "rounds_partial", "rounds_alone", "samples_per_s", "live_peers"}
     return sorted(name for name in result if name.partition("/")[0] not in others)
@@ -102,7 +102,7 @@ class Scores:
         # train_s and bytes_sent at the target
         self._reached = tuple(self._before.get(key, math.nan) for key in ("seconds_to_target", "bytes_to_target"))
 
-    def evaluated_step(self) -> int:
+    def latest_step_evaluated_by_all(self) -> int:
         """Returns the local step up to which every live peer has been evaluated or has reported, or 0."""
         return min((peer.measured_step for peer in self._state.live_peers()), default=0)
 

@@ -16,7 +16,7 @@ from ray.tune.experiment import Trial
 from ray_gossip.errors import to_safe_line
 from ray_gossip.telemetry.status_text import LINE_WIDTH, shorten
 from ray_gossip.text import format_count
-from ray_gossip.tuning.metrics import reported_names
+from ray_gossip.tuning.metrics import user_metric_names
 from ray_gossip.tuning.settings import Objective, is_user_metric, objective_metric_name
 
 LOG = logging.getLogger("ray_gossip.sweep")  # Tune pickles its callbacks, so they cannot hold a stream
@@ -73,7 +73,7 @@ class Progress(Callback):
     def _describe_quality(self, result: Mapping[str, Any], whose: str) -> str:
         """Formats the reported objective, or else the accuracy, or else the loss."""
         if missing := [name for name in self._reported if name not in result]:
-            others = ", ".join(reported_names(result))
+            others = ", ".join(user_metric_names(result))
             return f"{missing[0]} not reported so far" + (f", only {others}" if others else "")
         prefix = "averaged model's " if whose == "merged" else ""
         names = {name: name for name in self._reported} | {

@@ -12,7 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from ray_gossip import config as configs
-from ray_gossip.errors import mask_text, to_safe_line
+from ray_gossip.errors import mask_secrets_for_printing, to_safe_line
 from ray_gossip.system import storage
 from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry import dump_json
@@ -35,14 +35,16 @@ def write_report(sweep: Sweep, *, place: str, folder: Path) -> Report:
     """Reads the trials' results from `place`, writes the report into `folder`, and returns it."""
     objectives = sweep.settings.tune.objectives
     # Sweeps of earlier versions have stored their points with the secrets.
-    outcomes = [replace(each, point=sweep.mask_point(each.point)) for each in read_outcomes(place, objectives)]
+    outcomes = [
+        replace(each, point=sweep.mask_secrets_in_point(each.point)) for each in read_outcomes(place, objectives)
+    ]
     sweep = sweep.with_masked_secrets()
     ranked = rank_trials(outcomes, objectives[0])
     best = next((each for each in ranked if each.has_trained), None)
     front = pareto_front(outcomes, objectives) if len(objectives) > 1 else []
     text = dump_json(
         {
-            "run_dir": mask_text(place),
+            "run_dir": mask_secrets_for_printing(place),
             "objectives": objectives,
             "trials": {end: sum(outcome.end == end for outcome in outcomes) for end in ENDS},
             "best": _outcome_as_json(best) if best else None,
@@ -54,14 +56,14 @@ def write_report(sweep: Sweep, *, place: str, folder: Path) -> Report:
     )
     write_atomically(folder / "report.json", f"{text}\n".encode(errors="backslashreplace"))
     if best is not None:
-        write_atomically(folder / "best.yaml", _best_yaml(sweep, best).encode())
+        write_atomically(folder / "best.yaml", _best_config_yaml(sweep, best).encode())
     for name, png in draw_plots(sweep, outcomes, best=best, front=front).items():
         write_atomically(folder / name, png)
     report: Report = json.loads(text)
     return report
 
 
-def _best_yaml(sweep: Sweep, best: Outcome) -> str:
+def _best_config_yaml(sweep: Sweep, best: Outcome) -> str:
     heading = (
         f"# ray-gossip train best.yaml (from {to_safe_line(str(Path.cwd()))} "
         "if this config names your own modules)\n#\n"

@@ -25,14 +25,14 @@ from ray.tune.schedulers import TrialScheduler
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.driver.cluster import connect_or_start_ray, live_node_resources
 from ray_gossip.driver.node_checks import check_storage
-from ray_gossip.driver.preflight import check_capacity, raise_on_error
+from ray_gossip.driver.preflight import check_cluster_capacity, raise_first_fatal_finding
 from ray_gossip.driver.resources import num_swarms_that_fit
-from ray_gossip.errors import ConfigError, mask_text, to_safe_line
+from ray_gossip.errors import ConfigError, mask_secrets_for_printing, to_safe_line
 from ray_gossip.system import storage
 from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.text import format_count
 from ray_gossip.tuning.earlier import EarlierResults
-from ray_gossip.tuning.hparams import HParamsLogger, write_columns
+from ray_gossip.tuning.hparams import HParamsLogger, write_hparams_columns
 from ray_gossip.tuning.progress import LOG, Progress
 from ray_gossip.tuning.progress_csv import ProgressCsv
 from ray_gossip.tuning.report import Report, print_report, write_report
@@ -72,7 +72,7 @@ def run_sweep(
         connect_or_start_ray(address),
         contextlib.ExitStack() as stack,
     ):
-        raise_on_error(check_capacity(sweep.distinct_swarm_configs(points)))
+        raise_first_fatal_finding(check_cluster_capacity(sweep.distinct_swarm_configs(points)))
         if not storage.is_uri(place):
             stack.enter_context(lock_run_dir(folder))
         check_storage(place)
@@ -80,17 +80,21 @@ def run_sweep(
             sweep, place
         )  # only the trials get the secrets: Tune saves all else that it is given
         masked = sweep.with_masked_secrets()
-        points = [sweep.mask_point(point) for point in points]
+        points = [sweep.mask_secrets_in_point(point) for point in points]
         if resume:
             check_saved_state(place)
             tuner = _restore_tuner(trainable, masked, points, place)
         else:
             storage.write(place, SWEEP_FILE, sweep.dump().encode())
-            write_columns(folder, masked, points)
+            write_hparams_columns(folder, masked, points)
             tuner = _build_tuner(trainable, masked, points, place)
         for notice in notices:
             LOG.info(notice)
-        LOG.info("%s; tensorboard --logdir %s", _describe_capacity(sweep, points), shlex.quote(mask_text(place)))
+        LOG.info(
+            "%s; tensorboard --logdir %s",
+            _describe_capacity(sweep, points),
+            shlex.quote(mask_secrets_for_printing(place)),
+        )
         interrupt = _GracefulInterrupt()
         with interrupt, warnings.catch_warnings():
             # advice for scheduler=pbt: it does not apply, because starting the swarm dominates
@@ -98,7 +102,7 @@ def run_sweep(
             tuner.fit()
         report = write_report(sweep, place=place, folder=folder)
     print_report(report, stream=stream)
-    interrupt.reraise()
+    interrupt.reraise_signal()
     return report
 
 
@@ -170,7 +174,7 @@ def _restore_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str
 
 def _build_sweep_scheduler(sweep: Sweep, points: list[Point], place: str) -> TrialScheduler:
     num_at_once = min(_concurrent_trial_counts(sweep, points))
-    return build_scheduler(sweep, max_steps=_max_steps(sweep, points), num_at_once=num_at_once, place=place)
+    return build_scheduler(sweep, max_steps=_max_local_steps(sweep, points), num_at_once=num_at_once, place=place)
 
 
 def _build_callbacks(sweep: Sweep, place: str) -> list[tune.Callback]:
@@ -223,7 +227,7 @@ def _name(trial: Trial) -> str:
     return f"trial-{int(trial.experiment_tag.partition('_')[0]):03d}"
 
 
-def _max_steps(sweep: Sweep, points: list[Point]) -> int:
+def _max_local_steps(sweep: Sweep, points: list[Point]) -> int:
     if sweep.base.train.loop is not None:
         return UNLIMITED  # the length of a user's loop is unknown
     varied = sweep.space.get("train.local_steps")
@@ -252,7 +256,7 @@ class _GracefulInterrupt:
         for number, handler in self._old_handlers.items():
             signal.signal(number, handler)
 
-    def reraise(self) -> None:
+    def reraise_signal(self) -> None:
         """Raises the signal again, if there was one. Call it after the report is written."""
         if self._number is not None:
             signal.raise_signal(self._number)

@@ -48,7 +48,7 @@ class Choice:
         values = []
         for number, value in enumerate(self.values, start=1):
             safe = configs.mask_secrets(value, key)
-            if safe != value or configs.masked_keys({key: value}):
+            if safe != value or configs.keys_with_masked_secrets({key: value}):
                 safe = list_to_tuple(json.loads(json.dumps(safe).replace(MASK, f"{MASK}{number}")))
             values.append(safe)
         return Choice(tuple(values), each=self.each)

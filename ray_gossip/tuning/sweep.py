@@ -149,14 +149,17 @@ class Sweep:
         }
         return Sweep(configs.masked_config(self.settings), configs.masked_config(self.base), space)
 
-    def mask_point(self, point: Point) -> Point:
+    def mask_secrets_in_point(self, point: Point) -> Point:
         """Returns the same point of the masked sweep."""
         return point | {key: masked for key, real, masked in self._secrets if key in point and point[key] == real}
 
     def check_no_masked_secrets(self) -> None:
         """Raises ConfigError if a trial would get a mask in place of a secret."""
         choices = {key: each.values for key, each in self.space.items() if isinstance(each, Choice)}
-        keys = [*configs.masked_keys(self.base), *(f"space.{key}" for key in configs.masked_keys(choices))]
+        keys = [
+            *configs.keys_with_masked_secrets(self.base),
+            *(f"space.{key}" for key in configs.keys_with_masked_secrets(choices)),
+        ]
         if keys:
             raise ConfigError(
                 f"this sweep lacks the secrets in {', '.join(keys)}, because they are not saved: give a config that "
@@ -224,7 +227,7 @@ class Sweep:
         errors: list[str] = []
         seen: set[str] = set()
         num_useful = num_failed = 0
-        for draw, combinations in self._generate_draws():
+        for draw, combinations in self._generate_random_draws():
             num_before = len(found)
             identity = json.dumps(draw, default=str)
             for combination in combinations if identity not in seen else ():
@@ -256,10 +259,10 @@ class Sweep:
         }
         return [
             f"space.{key} is {value} in all {len(found)} trials: raise tune.num_samples"
-            for key, value in self.mask_point(same).items()
+            for key, value in self.mask_secrets_in_point(same).items()
         ]
 
-    def _generate_draws(self) -> Iterator[tuple[Point, list[Point]]]:
+    def _generate_random_draws(self) -> Iterator[tuple[Point, list[Point]]]:
         """Yields draws of the random keys forever, each with all combinations of the grid keys.
 
         Without random keys, yields one empty draw.
@@ -317,7 +320,7 @@ def load(path: Path | None, overrides: Sequence[str]) -> Sweep:
     Raises:
         ConfigError: one line that names the key and the fix.
     """
-    sweep = _parse(configs.load_tree(path, overrides))
+    sweep = _parse_sweep(configs.load_unvalidated_tree(path, overrides))
     pinned = {override.partition("=")[0] for override in overrides}
     pinned |= {f"{section}.{other}" for section, one, other in EXCLUSIVE_KEYS if f"{section}.{one}" in pinned} - {
         key for key in sweep.space if any(_is_space_override(override, key) for override in overrides)
@@ -361,7 +364,7 @@ def _resolve_scheduler(sweep: Sweep) -> Sweep:
     return with_scheduler("none")
 
 
-def _parse(tree: Any) -> Sweep:
+def _parse_sweep(tree: Any) -> Sweep:
     space_tree = tree.pop("space", {})
     settings = configs.parse_with_schema(SweepConfig, tree)
     base = configs.parse({key: value for key, value in tree.items() if key != "tune"})
@@ -379,10 +382,10 @@ def load_saved_sweep(place: str | None) -> Sweep:
         content = storage.read(place, SWEEP_FILE)
     except OSError:
         raise ConfigError(f"--resume: --run-dir {place} holds no sweep ({SWEEP_FILE}); omit --resume") from None
-    return _parse(configs.parse_text(content, called=f"{place}/{SWEEP_FILE}"))
+    return _parse_sweep(configs.parse_config_text(content, called=f"{place}/{SWEEP_FILE}"))
 
 
-def has_no_sweep(place: str) -> bool:
+def is_certainly_without_sweep(place: str) -> bool:
     """Returns whether `place` certainly holds no sweep; an unreachable store may hold one. Raises ConfigError."""
     if storage.is_uri(place):
         storage.check_uri(place)

@@ -94,7 +94,7 @@ class SwarmTrial(tune.Trainable):
         run = self._run or self._start_run()
         report_by = time.monotonic() + _result_interval_s(time.monotonic() - self._began_at)
         for _ in self._records:
-            step = self._scores.evaluated_step()
+            step = self._scores.latest_step_evaluated_by_all()
             # the last evaluation goes into the last result, so that no scheduler stops a finished trial
             is_new = self._local_step < step < (run.state.total_steps or math.inf)
             if is_new:
@@ -110,7 +110,7 @@ class SwarmTrial(tune.Trainable):
                     shutil.copyfileobj(source, target)
                 model.unlink()
                 storage.upload(self._run_dir, self._destination)
-        step = max(self._local_step, self._scores.evaluated_step())
+        step = max(self._local_step, self._scores.latest_step_evaluated_by_all())
         return {**self._scores.metrics(local_step=step, summary=summary), "done": True}
 
     def cleanup(self) -> None:
@@ -140,7 +140,7 @@ class SwarmTrial(tune.Trainable):
         self._start = None
         self._began_at = time.monotonic()
         if before.manifest is not None:
-            self._metrics = _earlier_metrics(str(self._run_dir.parent), self._run_dir.name)
+            self._metrics = _metrics_of_earlier_attempt(str(self._run_dir.parent), self._run_dir.name)
         self._local_step = int(self._metrics.get("local_step", 0))
         self._scores = Scores(
             run.state,
@@ -172,7 +172,7 @@ def _result_interval_s(age_s: float) -> float:
     return min(_MAX_INTERVAL_S, max(_MIN_INTERVAL_S, age_s / 100))
 
 
-def _earlier_metrics(place: str, trial: str) -> Metrics:
+def _metrics_of_earlier_attempt(place: str, trial: str) -> Metrics:
     """Returns the metrics of an earlier attempt's last evaluation that the run's own records do not contain."""
     for result in reversed([*earlier.read_trial_results(place, trial)]):
         numbers = {key: result.get(key) for key in _RESTORED_METRICS}

@@ -33,7 +33,7 @@ def get(link: str) -> Any:
         return json.load(answer)
 
 
-def test_tensorboard_prints_address_serves_curves_and_stops_with_run(tmp_path: Path) -> None:
+def test_tensorboard_serves_curves_at_printed_address_and_stops_with_run(tmp_path: Path) -> None:
     with RunLog(tmp_path / "run", Observer(Config()), run_id="a"):
         pass
     before, output = set(psutil.Process().children()), io.StringIO()

@@ -187,7 +187,7 @@ def events(folder: Path, kind: str) -> list[dict[str, object]]:
     return [record for record in records if record["event"] == kind]
 
 
-def test_sweep_runs_alongside_training_job_and_stops_gracefully_on_ray_job_stop(head: Head, tmp_path: Path) -> None:
+def test_sweep_shares_cluster_with_training_job_and_stops_gracefully(head: Head, tmp_path: Path) -> None:
     sweep, run = tmp_path / "sweep", tmp_path / "run"
     endless = (*PACED, "swarm.num_peers=2", "train.local_steps=1000000", "train.eval_every=20", "space.seed.grid=[0]")
     words = ("--submission-id=sweep", "--no-wait", "--", "python", "jobs/tune.py", *endless, f"--run-dir={sweep}")

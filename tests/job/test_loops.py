@@ -105,7 +105,7 @@ def test_replacement_peer_resumes_custom_loop_at_swarm_step(ray: str, folder: Pa
 
 
 @pytest.mark.slow
-def test_tuner_trials_calling_fit_log_hparams_and_peer_curves(ray: str, folder: Path) -> None:
+def test_trainer_inside_ray_tuner_logs_hparams_and_peer_curves(ray: str, folder: Path) -> None:
     command = [sys.executable, "loops/tuner.py", str(folder / "out")]
     done = finish_in(folder, command, environment={"RAY_ADDRESS": ray, "PYTHONPATH": f"{folder}:{ROOT}"})
     assert done.returncode == 0, done

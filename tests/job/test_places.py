@@ -32,7 +32,7 @@ for module, name in ((os, "memfd_create"), (os, "pidfd_open"), (signal, "pidfd_s
 """
 
 
-def test_train_succeeds_without_home_with_unusual_paths_and_closed_stdout(tmp_path: Path) -> None:
+def test_train_command_succeeds_in_restricted_environment_with_unusual_paths(tmp_path: Path) -> None:
     """Below a TMPDIR of 150 characters, without HOME, on an ASCII terminal that is closed after one line, by a Python
     that lacks what conda's lacks."""
     folder = tmp_path / "größe 1"
@@ -91,7 +91,7 @@ with tempfile.TemporaryDirectory(prefix="rg-", dir="/tmp", ignore_cleanup_errors
 
 
 @pytest.mark.parametrize(("too_many", "answer"), [(0, "it runs"), (1, "is too long for Ray's sockets: name a folder")])
-def test_ray_tmpdir_is_accepted_only_up_to_socket_path_limit(too_many: int, answer: str) -> None:
+def test_ray_tmpdir_exceeding_socket_path_limit_is_rejected(too_many: int, answer: str) -> None:
     done = finish_in(ROOT, [sys.executable, "-c", IN_A_FOLDER_OF, str(too_many)])
     assert (done.returncode == 0) == (too_many == 0), done
     assert answer in done.stdout + done.stderr

@@ -78,7 +78,7 @@ def test_peer_on_drained_node_leaves_promptly_and_is_replaced(elastic: Run) -> N
     assert all(each["wall_time"] > left["wall_time"] for each in elastic.events("PeerLost")), "its node could go"
 
 
-def test_draining_node_loses_no_samples_and_blocks_no_other_peer(elastic: Run) -> None:
+def test_node_drain_loses_no_samples_and_does_not_block_peers(elastic: Run) -> None:
     (left,) = elastic.events("PeerLeft")
     index, back = left["peer_index"], elastic.events("PeerStarted")[3]
     last = [each for each in progress(elastic, index) if each["wall_time"] <= left["wall_time"]][-1]

@@ -47,7 +47,7 @@ def uninterrupted(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
     return train(folder, *ONE_PEER, "model.args.step_s=0", "--resume", address=ray)
 
 
-def test_single_peer_trains_from_scratch_when_resuming_in_empty_folder(uninterrupted: Run) -> None:
+def test_resume_in_empty_folder_trains_single_peer_from_scratch(uninterrupted: Run) -> None:
     assert uninterrupted.summary["merged_accuracy"] > 0.9
     assert {kind for kind, count in uninterrupted.summary["rounds"].items() if count} == {"alone"}
     assert uninterrupted.summary["troubles"] == []
@@ -147,7 +147,7 @@ def test_resume_with_different_peer_count_counts_each_sample_once(ray: str, tmp_
     assert run.summary["num_peers"] == 1
 
 
-def test_checkpoints_include_finished_peer_waiting_for_slower_peer(ray: str, tmp_path: Path) -> None:
+def test_checkpoint_includes_finished_peer_while_slower_peer_still_trains(ray: str, tmp_path: Path) -> None:
     """Both are saved by time and at the stop. Each resumes at its own step, and they end with one model."""
     words = (
         *("model.factory=tests.job.networks:Unlike", f"model.args.order={tmp_path / 'order'}", "swarm.num_peers=2"),
@@ -199,7 +199,7 @@ def test_swarm_restarts_from_checkpoint_after_losing_all_peers(ray: str, tmp_pat
         assert steps == sorted(set(steps)), "lost steps must not be plotted twice"
 
 
-def test_runs_of_the_same_name_share_a_checkpoint_place(ray: str, tmp_path: Path) -> None:
+def test_same_named_runs_keep_separate_checkpoints_under_shared_root(ray: str, tmp_path: Path) -> None:
     def first_step(run_dir: Path, steps: int) -> int:
         words = ("swarm.num_peers=1", f"train.local_steps={steps}", f"checkpoint.place=file://{tmp_path}/place")
         run = train(run_dir, *words, "checkpoint.every_steps=20", "--resume", address=ray)

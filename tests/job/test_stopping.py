@@ -52,7 +52,7 @@ def test_sigterm_stops_run_gracefully_and_leaves_readable_files(ray: str, tmp_pa
 
 
 @pytest.mark.slow
-def test_ctrl_c_while_ray_starts_leaves_no_process(tmp_path: Path) -> None:
+def test_ctrl_c_during_ray_startup_leaves_no_process(tmp_path: Path) -> None:
     with Run(tmp_path / "run", *ENDLESS) as run:
         run.wait_for_process("gcs_server")
         run.press_ctrl_c()
@@ -64,7 +64,7 @@ def test_ctrl_c_while_ray_starts_leaves_no_process(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_ctrl_c_while_peers_start_leaves_no_process(tmp_path: Path) -> None:
+def test_ctrl_c_during_peer_startup_leaves_no_process(tmp_path: Path) -> None:
     with Run(tmp_path / "run", *ENDLESS) as run:
         run.wait_for_process("p2pd")
         run.press_ctrl_c()

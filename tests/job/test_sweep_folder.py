@@ -69,7 +69,7 @@ def assert_has_no_secret(run: Run, folder: Path) -> None:
 
 
 @pytest.mark.usefixtures("private_umask")
-def test_sweep_at_a_uri_uploads_no_secret(tmp_path: Path) -> None:
+def test_sweep_stored_at_uri_uploads_no_secrets(tmp_path: Path) -> None:
     config = write_sweep(tmp_path)
     (tmp_path / "stop").touch()
     with Run(f"file://{tmp_path}/sweep", config, command="tune") as run:  # type: ignore[arg-type]
@@ -78,7 +78,7 @@ def test_sweep_at_a_uri_uploads_no_secret(tmp_path: Path) -> None:
     assert_has_no_secret(run, tmp_path / "sweep")
 
 
-def test_copy_of_a_sweep_resumes_with_its_secrets_and_leaves_the_original(tmp_path: Path) -> None:
+def test_copied_sweep_resumes_without_leaking_secrets_or_modifying_original(tmp_path: Path) -> None:
     config, original, copy = write_sweep(tmp_path), tmp_path / "original", tmp_path / "copy"
     with Run(original, config, command="tune") as run:
         run.wait_for("Saved", trial="trial-001")

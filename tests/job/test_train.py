@@ -132,7 +132,7 @@ def test_six_peers_train_in_groups_of_up_to_four(ray: str, tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_skewed_shards_are_plotted_and_averaged_model_beats_mean_peer_accuracy(ray: str, tmp_path: Path) -> None:
+def test_averaged_model_beats_mean_peer_accuracy_on_skewed_shards(ray: str, tmp_path: Path) -> None:
     """After 90 steps without a round, each peer knows little beyond its own classes, but their mean knows all.
 
     There is only one round, because a later one shortly before a slow peer's end would make the peers alike.

@@ -107,14 +107,14 @@ def add_firewall(folder: Path, peer_index: int) -> None:
     connections.dial = dial_through_firewall  # type: ignore[attr-defined,assignment]
 
 
-def test_first_connection_is_direct_when_daemons_are_not_connected(tmp_path: Path) -> None:
+def test_first_round_uses_direct_connection_without_prior_libp2p_connection(tmp_path: Path) -> None:
     with start_swarm(blocking(2, PATIENT), SIZE, build=partial(PatchedPeer, disconnect_daemons, tmp_path)) as peers:
         assert average(peers) == [(), ()]
         assert peers.call_all(connections_of) == [1, 1]
 
 
 @pytest.mark.slow
-def test_peers_average_over_libp2p_until_a_port_is_free() -> None:
+def test_peers_fall_back_to_libp2p_until_direct_port_is_free() -> None:
     first, last = free_ports(4)
     with (
         socket.create_server(("127.0.0.1", last)) as last_port,
@@ -127,7 +127,7 @@ def test_peers_average_over_libp2p_until_a_port_is_free() -> None:
         average_until_direct(peers)
 
 
-def test_connection_becomes_direct_when_only_the_other_peer_can_dial(tmp_path: Path) -> None:
+def test_direct_connection_is_established_despite_one_way_firewall(tmp_path: Path) -> None:
     with start_swarm(blocking(2, PATIENT), SIZE, build=partial(PatchedPeer, add_firewall, tmp_path)) as peers:
         peer_ids = peers.call_all(PatchedPeer.peer_id)
         (tmp_path / f"blocked-{peer_ids.index(min(peer_ids))}").touch()  # the peer that opens the connection
@@ -136,7 +136,7 @@ def test_connection_becomes_direct_when_only_the_other_peer_can_dial(tmp_path: P
 
 
 @pytest.mark.slow
-def test_rounds_do_not_wait_for_retries(tmp_path: Path) -> None:
+def test_rounds_do_not_wait_for_direct_connection_retries(tmp_path: Path) -> None:
     with start_swarm(blocking(2, PATIENT), SIZE, build=partial(PatchedPeer, add_firewall, tmp_path)) as peers:
         for index in range(2):
             (tmp_path / f"blocked-{index}").touch()

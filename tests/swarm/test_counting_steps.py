@@ -13,7 +13,7 @@ from ray_gossip.loop.stderr_reporter import NO_STEPS
 
 
 @pytest.mark.parametrize("passes_optimizer", [True, False])
-def test_compiler_does_not_trace_into_peer(passes_optimizer):
+def test_torch_compile_does_not_trace_ray_gossip_code(passes_optimizer):
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 
@@ -34,7 +34,7 @@ def test_compiler_does_not_trace_into_peer(passes_optimizer):
     assert not [path for path in traced if path.is_relative_to(Path(ray_gossip.__file__).parent)]
 
 
-def test_loop_without_counted_steps_is_warned_while_running_and_at_leave(capsys, monkeypatch):
+def test_peer_warns_during_training_and_on_leave_if_no_steps_counted(capsys, monkeypatch):
     monkeypatch.setattr(uncounted_steps, "_FIRST_STEP_S", 0.01)
     with ray_gossip.join(nn.Linear(2, 1)):
         deadline = time.monotonic() + 60
@@ -44,7 +44,7 @@ def test_loop_without_counted_steps_is_warned_while_running_and_at_leave(capsys,
     assert NO_STEPS in capsys.readouterr().err
 
 
-def test_other_optimizer_that_trains_model_is_reported_once(capsys):
+def test_peer_warns_once_when_different_optimizer_trains_model(capsys):
     model = nn.Linear(2, 1)
     given, other, elsewhere = (
         torch.optim.SGD(parameters, lr=0.1) for parameters in (model.parameters(), [model.bias], [nn.Parameter()])

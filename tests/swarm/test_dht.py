@@ -140,7 +140,7 @@ def test_dht_answers_command_larger_than_pipe_buffer() -> None:
         assert second.call(Node.read) == {first.call(Node.name): {"round": 3}}
 
 
-def test_record_flood_uses_bounded_memory_and_does_not_block_renewal() -> None:
+def test_dht_bounds_memory_and_accepts_renewals_during_record_flood() -> None:
     with nodes(None, None) as (first, second):
         before = first.call(Node.megabytes)
         stored = second.call(Node.flood, 3000)

@@ -123,7 +123,7 @@ def test_folder_cleanup_succeeds_despite_concurrent_writes(tmp_path: Path) -> No
         writer.start()
         leftovers = fork_server.FolderCleanup()
         leftovers.add(str(folder))
-        leftovers.remove_all()
+        leftovers.remove_all_with_retries()
         assert not folder.exists()
         ends_at = time.monotonic()
         writer.join()

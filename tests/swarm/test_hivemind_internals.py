@@ -26,7 +26,7 @@ from hivemind.utils import MPFuture
 
 from ray_gossip.hive.dht import ForkStartMixin
 from ray_gossip.hive.hivemind_engine import _InstrumentedAverager
-from ray_gossip.hive.reconnect import _full_address, listening_addresses
+from ray_gossip.hive.reconnect import _dialable_multiaddr, listening_addresses
 from ray_gossip.hive.rpc_endpoints import GossipAverager
 from tests.swarm.swarms import start_daemon
 
@@ -97,7 +97,7 @@ def test_averager_is_process_with_overridable_start_method() -> None:
     assert issubclass(hivemind.DHT, BaseProcess)
 
 
-def test_rpc_handlers_are_collected_per_class() -> None:
+def test_gossip_rpc_handlers_do_not_leak_into_hivemind_base_class() -> None:
     GossipAverager._collect_rpc_handlers()
     handlers: Any = GossipAverager._rpc_handlers
     names = {handler.method_name for handler in handlers}
@@ -152,8 +152,8 @@ def test_libp2p_daemon_relays_only_when_relay_is_enabled(is_relay: bool) -> None
 )
 def test_undialable_announced_address_is_dropped(address: bytes) -> None:
     """A member may announce anything."""
-    assert _full_address(address, PEER) == ""
-    assert _full_address(bytes([4, 8, 8, 8, 8, 6, 0, 9]), PEER) == f"/ip4/8.8.8.8/tcp/9/p2p/{PEER}"
+    assert _dialable_multiaddr(address, PEER) == ""
+    assert _dialable_multiaddr(bytes([4, 8, 8, 8, 8, 6, 0, 9]), PEER) == f"/ip4/8.8.8.8/tcp/9/p2p/{PEER}"
 
 
 @pytest.mark.filterwarnings("ignore:path is deprecated:DeprecationWarning")

@@ -113,7 +113,7 @@ def exact_swarm() -> Iterator[RemotePeerGroup]:
         yield peers
 
 
-def test_broken_connection_in_second_stage_keeps_the_mean(exact_swarm: RemotePeerGroup) -> None:
+def test_connection_loss_in_second_stage_preserves_swarm_mean(exact_swarm: RemotePeerGroup) -> None:
     set_values(exact_swarm, VALUES)
     exact_swarm[0].call(BreakingPeer.break_in, 2)
     reports = run_round(exact_swarm)
@@ -129,7 +129,7 @@ def test_broken_connection_in_second_stage_keeps_the_mean(exact_swarm: RemotePee
     assert get_values(exact_swarm) == [300] * 4
 
 
-def test_second_stage_that_does_not_meet_keeps_the_first(exact_swarm: RemotePeerGroup) -> None:
+def test_first_stage_result_is_kept_when_second_stage_matchmaking_fails(exact_swarm: RemotePeerGroup) -> None:
     set_values(exact_swarm, VALUES)
     exact_swarm[0].call(BreakingPeer.break_in, 1)
     reports = run_round(exact_swarm)
@@ -138,7 +138,7 @@ def test_second_stage_that_does_not_meet_keeps_the_first(exact_swarm: RemotePeer
     assert Code.NO_GROUP in cause_codes(reports[1].causes)
 
 
-def test_overflow_in_first_stage_does_not_reach_the_second(exact_swarm: RemotePeerGroup) -> None:
+def test_first_stage_overflow_does_not_spread_to_second_stage(exact_swarm: RemotePeerGroup) -> None:
     states = [torch.full((SIZE,), value) for value in VALUES]
     states[0][0] = states[2][0] = 2e38  # their sum exceeds float32
     exact_swarm.call_with_per_peer_argument(GossipPeer.set_values, states)
@@ -149,7 +149,7 @@ def test_overflow_in_first_stage_does_not_reach_the_second(exact_swarm: RemotePe
 
 
 @pytest.mark.slow
-def test_exact_round_of_three_stages_keeps_the_mean() -> None:
+def test_three_stage_exact_round_preserves_mean_when_any_stage_fails() -> None:
     with swarm_of(8, "gossip.exact_every=1") as peers:
         for stage, completed in {
             1: [0, 2, 1, 2, 0, 2, 1, 2],
@@ -166,7 +166,7 @@ def test_exact_round_of_three_stages_keeps_the_mean() -> None:
 
 
 @pytest.mark.slow
-def test_outer_momentum_continues_from_the_completed_stages() -> None:
+def test_outer_momentum_preserves_swarm_mean_after_incomplete_exact_round() -> None:
     """Without local steps, the pseudo-gradients of the swarm sum to zero, so an outer step keeps the mean."""
     with swarm_of(4, "gossip.exact_every=2", "gossip.outer=nesterov") as peers:
         run_round(peers)
@@ -179,7 +179,7 @@ def test_outer_momentum_continues_from_the_completed_stages() -> None:
 
 
 @pytest.mark.slow
-def test_int8_falls_back_on_float16_until_an_exact_round_completes() -> None:
+def test_int8_falls_back_to_fp16_until_exact_round_completes() -> None:
     with swarm_of(4, "gossip.exact_every=2", "gossip.compression=int8") as peers:
         int8_bytes = run_round(peers)[0].bytes_sent
         set_values(peers, VALUES)
@@ -199,7 +199,7 @@ def test_int8_falls_back_on_float16_until_an_exact_round_completes() -> None:
         pytest.param(4, 0.5, [0, 1], [0, 100, 250, 600], marks=pytest.mark.slow),
     ],
 )
-def test_split_round_moves_the_mean_within_its_bound(
+def test_partially_applied_round_shifts_swarm_mean_by_bounded_amount(
     group_size: int, alpha: float, failing: list[int], expected: list[float]
 ) -> None:
     with swarm_of(4, f"gossip.group_size={group_size}", f"gossip.alpha={alpha}") as peers:

@@ -137,7 +137,7 @@ def test_killed_training_process_leaves_no_processes_or_folders(
     assert not re.search("Traceback", program.errors), program.errors
 
 
-def test_network_process_exits_with_parent_despite_forked_child_and_dead_fork_server(
+def test_network_process_exits_with_parent_even_if_forked_child_survives(
     tmp_path: Path, programs: list[Program]
 ) -> None:
     """The child has all sockets of its parent open, so that only the parent's end tells the sidecar of it."""

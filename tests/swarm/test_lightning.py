@@ -38,7 +38,7 @@ trainer.fit(importlib.import_module(f"{package}.demos.boring_classes").BoringMod
 @pytest.mark.parametrize(
     ("package", "missing"), [("lightning.pytorch", "pytorch_lightning"), ("pytorch_lightning", "lightning")]
 )
-def test_either_package_of_lightning_is_enough(package: str, missing: str, tmp_path: Path) -> None:
+def test_callback_works_with_only_one_lightning_package_installed(package: str, missing: str, tmp_path: Path) -> None:
     command = [sys.executable, "-c", WITH_ONE_PACKAGE, package, missing]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert done.returncode == 0, done.stderr
@@ -46,7 +46,7 @@ def test_either_package_of_lightning_is_enough(package: str, missing: str, tmp_p
 
 
 @pytest.mark.parametrize("package", ["lightning.pytorch", "pytorch_lightning"])
-def test_callback_belongs_to_both_packages(package: str) -> None:
+def test_gossip_callback_subclasses_callback_of_both_lightning_packages(package: str) -> None:
     from ray_gossip.integrations.lightning import GossipCallback
 
     assert isinstance(GossipCallback(), pytest.importorskip(package).Callback)
@@ -120,7 +120,7 @@ def floats(state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
         ("StochasticWeightAveraging", {"swa_lrs": 0.01, "swa_epoch_start": 1}),
     ],
 )
-def test_peers_with_weight_averaging_end_with_one_model_and_save_it(
+def test_peers_using_weight_averaging_callback_finish_and_save_same_model(
     name: str, arguments: dict[str, Any], fit_two_peers: Callable[..., list[Any]], tmp_path: Path
 ) -> None:
     averaging = getattr(pytest.importorskip("lightning.pytorch.callbacks"), name)
@@ -134,7 +134,7 @@ def test_peers_with_weight_averaging_end_with_one_model_and_save_it(
 
 
 @pytest.mark.parametrize(("package", "is_first"), [("lightning.pytorch", True), ("pytorch_lightning", False)])
-def test_backbone_finetuning_needs_no_option(
+def test_backbone_finetuning_callback_works_without_extra_configuration(
     package: str, is_first: bool, fit_two_peers: Callable[..., list[Any]]
 ) -> None:
     def callbacks(gossip: Any) -> list[Any]:
@@ -144,7 +144,7 @@ def test_backbone_finetuning_needs_no_option(
     check_finetuned(fit_two_peers(callbacks, package))
 
 
-def test_finetuning_that_switches_batch_norm_needs_no_option(fit_two_peers: Callable[..., list[Any]]) -> None:
+def test_finetuning_callback_can_unfreeze_batch_norm_during_training(fit_two_peers: Callable[..., list[Any]]) -> None:
     class Finetuning(pytest.importorskip("lightning.pytorch.callbacks").BaseFinetuning):  # type: ignore[misc]
         def freeze_before_training(self, pl_module: Any) -> None:
             self.freeze(pl_module.backbone, train_bn=False)
@@ -167,7 +167,7 @@ def check_finetuned(trainers: list[Any]) -> None:
     torch.testing.assert_close(*(floats(trainer.lightning_module.state_dict()) for trainer in trainers))
 
 
-def test_ranks_on_gpus_average_when_training_resumes_at_its_end(tmp_path: Path) -> None:
+def test_gpu_ranks_average_after_resuming_from_final_checkpoint(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     command += ["--nproc-per-node=2", "-m", "tests.swarm.anywhere.lightning_on_device"]
     environment = simulated_device.environment() | {"GLOO_SOCKET_IFNAME": "lo"}

@@ -306,7 +306,7 @@ def test_joining_peer_warns_about_overwritten_frozen_parameters(start: Start) ->
 
 
 @pytest.mark.slow
-def test_joining_trained_swarm_before_first_round_gives_no_mismatch_warning(
+def test_peer_joining_before_first_round_gets_no_model_mismatch_warning(
     start: Start,
 ) -> None:
     first = start(1.0, steps=100_000)

@@ -40,9 +40,9 @@ def paced_rounds(peer: GossipPeer, until_round: int, step_s: float) -> list[Roun
     return reports
 
 
-def join_running(peer: GossipPeer) -> torch.Tensor:
+def join_running_swarm(peer: GossipPeer) -> torch.Tensor:
     """Joins the running swarm, and returns the parameters with which this peer starts."""
-    peer.engine.join_running()
+    peer.engine.join_running_swarm()
     return peer.get_values()
 
 
@@ -73,7 +73,7 @@ def test_new_peer_loads_swarm_state_then_averages_and_leaves(clock: str) -> None
             joining_peer.receive(START_S)
             for starter in starters:
                 starter.send(paced_rounds, 40, 0.05)
-            started_from = joining_peer.call(join_running)
+            started_from = joining_peer.call(join_running_swarm)
             torch.testing.assert_close(started_from, state)
             joining_peer.send(paced_rounds, 40, 0.05)
             of_joining_peer = joining_peer.receive(DEADLINE_S)
@@ -102,7 +102,7 @@ def test_joining_peer_receives_int8_compression_reference() -> None:
             joining_peer.receive(START_S)
             for starter in starters:
                 starter.send(paced_rounds, 40, 0.02)
-            joining_peer.call(join_running)
+            joining_peer.call(join_running_swarm)
             averaged = [each for each in joining_peer.call(paced_rounds, 40, 0.02) if each.outcome == "averaged"]
             # The reducer of the only part ends its round before its answer is sent, which the next round then counts.
             of_a_round = min(each.bytes_sent for each in before[0] if each.bytes_sent)
@@ -317,7 +317,7 @@ def test_large_record_from_external_peer_reaches_driver() -> None:
         external = RemotePeer(GossipPeer, options, 1, SIZE, starters[0].call(GossipPeer.multiaddrs))
         with RemotePeerGroup([external]):
             external.receive(START_S)
-            external.call(join_running)
+            external.call(join_running_swarm)
             external.call(tell_of_many_classes)
             wait_until(lambda: starters[0].call(heard_of_classes) == 8000)
             assert external.call(num_members) == 2  # its network process is still alive
@@ -359,7 +359,7 @@ def test_peers_with_different_datasets_are_rejected() -> None:
 
 
 @pytest.mark.slow
-def test_final_round_alone_counts_as_agreement_only_without_other_members() -> None:
+def test_lone_peer_reports_agreement_only_after_other_members_leave() -> None:
     with start_swarm(settings("swarm.num_peers=2", "swarm.final_s=1"), SIZE) as peers:
         assert peers[0].call(finish) == ("alone", False)
         peers[1].call(GossipPeer.shutdown)

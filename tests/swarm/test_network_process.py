@@ -36,7 +36,7 @@ from tests.swarm.swarms import (
     notices,
     start_daemon,
 )
-from tests.swarm.test_membership import join_running
+from tests.swarm.test_membership import join_running_swarm
 
 pytestmark = pytest.mark.slow
 
@@ -151,7 +151,7 @@ def test_killed_network_dht_or_libp2p_process_is_replaced_on_same_ports(kind: st
             assert torch.equal(found, state)  # identical peers that average stay so, bit for bit
 
 
-def test_network_process_killed_while_training_waits_is_replaced() -> None:
+def test_killed_network_process_is_replaced_while_training_is_blocked() -> None:
     with start_swarm(settings("gossip.steps=1"), SIZE) as peers:
         disturb(peers, peers[1], "network process", signal.SIGKILL, step_s=0.001)
         (notified,) = peers[1].call(notices)
@@ -297,9 +297,9 @@ class FrailPeer(GossipPeer):
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
         if peer_index == 1:
-            fail_in("join_dht", "open", "share_state", "declare", "read_members", by=die)
+            fail_in("join_dht", "open", "enable_model_downloads", "declare", "read_members", by=die)
         elif peer_index == 2:
-            fail_in("join_dht", "open", "read_members", "download", "share_state", "declare", by=die)
+            fail_in("join_dht", "open", "read_members", "download", "enable_model_downloads", "declare", by=die)
         super().__init__(config, peer_index, size, initial_peers)
 
 
@@ -321,7 +321,7 @@ def test_network_process_dying_at_any_stage_of_join_is_replaced(tmp_path: Path) 
             joining_peer.receive(START_S)
             for starter in starters:
                 starter.send(paced_until, tmp_path / "enough")
-            torch.testing.assert_close(joining_peer.call(join_running), state)
+            torch.testing.assert_close(joining_peer.call(join_running_swarm), state)
             of_joining_peer, _ = joining_peer.call(paced, 5.0, 0.05)
             (tmp_path / "enough").touch()
             of_starters = [starter.receive() for starter in starters]
@@ -353,7 +353,7 @@ def finish_later(peer: GossipPeer) -> FinalResult:
     ends_at = time.monotonic() + 4.0
     while time.monotonic() < ends_at:
         time.sleep(0.05)
-        peer.engine.network.check_health()
+        peer.engine.network.restart_if_dead_or_hung()
     return finish(peer)
 
 

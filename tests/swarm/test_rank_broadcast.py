@@ -5,7 +5,7 @@ import torch
 from torch import distributed, nn
 
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
-from ray_gossip.system.tensor_memory import cpu_copy, split_sparse, tensor_to_bytes
+from ray_gossip.system.tensor_memory import cpu_copy, split_sparse_tensors, tensor_to_bytes
 from ray_gossip.training import ranks as ranks_module
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState
@@ -66,11 +66,12 @@ def take_over_in_every_rank():
         local_step=3,
         state=torch.empty(of_donor.size),
         unaveraged_tensors={
-            name: cpu_copy(tensor) for name, tensor in split_sparse(of_donor.unaveraged_tensors_by_name()).items()
+            name: cpu_copy(tensor)
+            for name, tensor in split_sparse_tensors(of_donor.unaveraged_tensors_by_name()).items()
         },
         optimizer_state=export_optimizer_state(donors_optimizer),
     )
-    of_donor.read_flat(transfer.state)
+    of_donor.read_flat_state(transfer.state)
     model, optimizer = trained(ranks.rank)
     state, snapshot = LoopState(model, ModelState(model), optimizer, ranks), None
     if ranks.rank == 0:
@@ -78,14 +79,14 @@ def take_over_in_every_rank():
         snapshot.attach(state)
 
     found = {"donor": bits(donor, donors_optimizer)}
-    ranks.call_on_rank_zero(snapshot, lambda snapshot: snapshot.load_transfer(transfer))
+    ranks.call_on_rank_zero(snapshot, lambda snapshot: snapshot.load_transferred_model(transfer))
     found["joined"] = bits(model, optimizer)
     found["devices"] = {name: value.device.type for name, value in optimizer.state[model.full].items()}
     found["sizes"] = {name: [*values] for name, values in sizes.items()}
 
     def restore(snapshot):
         reset_optimizer_state(optimizer)
-        snapshot.load_transfer(StateTransfer(local_step=3, state=transfer.state, unaveraged_tensors=None))
+        snapshot.load_transferred_model(StateTransfer(local_step=3, state=transfer.state, unaveraged_tensors=None))
 
     ranks.call_on_rank_zero(snapshot, restore)
     found["num_states_after_restore"] = len(optimizer.state)
@@ -104,24 +105,24 @@ def ranks():
     return run_ranks(take_over_in_every_rank, 2, environment=simulated_device.environment())[0]
 
 
-def test_all_ranks_of_a_joining_peer_hold_the_bits_of_the_donor(ranks):
+def test_all_ranks_of_joining_peer_match_donor_bitwise(ranks):
     for found in ranks:
         assert [name for name, value in found["donor"].items() if found["joined"][name] != value] == []
         assert found["devices"] == {"step": "cpu", "exp_avg": "sim", "exp_avg_sq": "sim"}
 
 
-def test_tensors_are_broadcast_in_pieces_and_not_pickled(ranks):
+def test_tensors_are_broadcast_in_chunks_without_pickling(ranks):
     sizes = ranks[0]["sizes"]
     assert 0 < sum(sizes["pickled"]) < 3000
     assert sum(sizes["sent"]) > 4 * 4 * WIDTH**2
     assert max(sizes["sent"]) <= PIECE_BYTES
 
 
-def test_restore_without_optimizer_state_resets_every_rank(ranks):
+def test_restore_without_optimizer_state_resets_optimizer_on_every_rank(ranks):
     assert [found["num_states_after_restore"] for found in ranks] == [0, 0]
 
 
-def test_round_reaches_models_that_were_moved_to_the_cpu(ranks):
+def test_averaging_updates_all_ranks_after_model_moves_to_cpu(ranks):
     first, second = (found["on_cpu"] for found in ranks)
     assert torch.equal(first, second)
     torch.testing.assert_close(first, torch.full_like(first, 2.0))

@@ -109,7 +109,7 @@ def start_swarm(start: Start, number: int) -> list[RemotePeer]:
     return [first, *others]
 
 
-def test_every_sample_is_seen_once_per_epoch_while_peers_join_and_leave(start: Start, tmp_path: Path) -> None:
+def test_each_epoch_covers_every_sample_once_despite_membership_changes(start: Start, tmp_path: Path) -> None:
     loops = start_swarm(start, 3)
     for loop in loops:
         loop.call(wait_for_samples, 20)

@@ -38,13 +38,13 @@ def on_device():
 
 def plant_fault(_):
     """Leaves the result of each round on the CPU, in this process."""
-    upload_chunks = ModelState._upload_chunks
+    upload_chunks = ModelState._copy_chunks_to_device
 
     def leave_on_cpu(*arguments):
         for tensors, pieces in upload_chunks(*arguments):
             yield tensors, [piece.cpu() for piece in pieces]
 
-    ModelState._upload_chunks = leave_on_cpu
+    ModelState._copy_chunks_to_device = leave_on_cpu
 
 
 def make_classifier():
@@ -191,13 +191,13 @@ RUNS = [check_builtin_loop, check_late_peer, check_two_ranks]
 
 
 @pytest.mark.parametrize("check", RUNS)
-def test_peers_train_and_average_on_device(on_device, check, tmp_path):
+def test_peers_train_and_average_on_simulated_gpu(on_device, check, tmp_path):
     on_device(check, tmp_path, False)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("check", RUNS)
-def test_tensor_left_on_cpu_fails_run(on_device, check, tmp_path):
+def test_tensor_left_on_cpu_raises_device_mismatch_error(on_device, check, tmp_path):
     with pytest.raises(AssertionError, match="Expected all tensors to be on the same device"):
         on_device(check, tmp_path, True)
 
@@ -222,8 +222,8 @@ def check_round_takes_one_transfer_each_way():
     state = make_trainer().averaged
     vector = torch.empty(state.size)
     torch.sim.counts.clear()
-    state.read_flat(vector)
-    state.add_flat(vector)
+    state.read_flat_state(vector)
+    state.add_flat_delta(vector)
     counts = torch.sim.counts
     assert (counts["transfers"], counts["waits"]) == (2, 1)
     assert counts["bytes_to_host"] == counts["bytes_to_device"] == 4 * state.size
@@ -233,8 +233,8 @@ def check_mixed_dtypes_are_written():
     model = nn.Sequential(nn.Linear(2, 2, dtype=torch.bfloat16), nn.Linear(2, 2), nn.BatchNorm1d(2)).to("sim")
     state = ModelState(model)
     values, found = torch.arange(float(state.size)), torch.empty(state.size)
-    state.write_flat(values)
-    state.read_flat(found)
+    state.write_flat_state(values)
+    state.read_flat_state(found)
     assert found.equal(values)
 
 
@@ -277,5 +277,5 @@ def check_step_in_graph_capture_is_rejected():
         check_step_in_graph_capture_is_rejected,
     ],
 )
-def test_on_device(on_device, check):
+def test_device_specific_checks_pass_on_simulated_gpu(on_device, check):
     on_device(check)

@@ -82,7 +82,7 @@ def train(folder: Path, sizes: Sequence[int], *words: str, places: Sequence[Any]
     return seen
 
 
-def test_two_machines_of_two_processes_are_two_peers(tmp_path: Path) -> None:
+def test_two_machines_with_two_processes_each_form_two_peers(tmp_path: Path) -> None:
     seen = train(tmp_path, [2, 2], "--peer-per=machine")
     assert seen["peer"] == [0, 0, 1, 1]
     assert seen["num_peers"] == [2] * 4
@@ -90,25 +90,25 @@ def test_two_machines_of_two_processes_are_two_peers(tmp_path: Path) -> None:
     assert seen["num_batches"] == [6] * 4
 
 
-def test_machines_may_have_different_numbers_of_processes(tmp_path: Path) -> None:
+def test_machines_with_different_process_counts_each_form_one_peer(tmp_path: Path) -> None:
     seen = train(tmp_path, [1, 2], "--peer-per=machine", "--init")
     assert seen["peer"] == [0, 1, 1]
     assert seen["gradient"] == [0.0, 1.5, 1.5]
 
 
-def test_each_process_can_be_a_peer(tmp_path: Path) -> None:
+def test_peer_per_process_option_makes_each_process_separate_peer(tmp_path: Path) -> None:
     seen = train(tmp_path, [2, 1], "--peer-per=process")
     assert seen["peer"] == [0, 1, 2]
     assert seen["gradient"] == [0.0, 1.0, 2.0]
     assert seen["num_batches"] == [8] * 3
 
 
-def test_machines_with_gpus_are_peers(tmp_path: Path) -> None:
+def test_gpu_ranks_of_each_machine_form_one_peer(tmp_path: Path) -> None:
     seen = train(tmp_path, [2, 1], "--peer-per=machine", "--device=sim")
     assert seen["gradient"] == [0.5, 0.5, 2.0]
 
 
-def test_peers_listen_where_other_machines_reach_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_peers_listen_on_address_reachable_from_other_machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(ROOT / "benchmarks"))
     from support.links import Link, Links, why_not
 
@@ -120,20 +120,20 @@ def test_peers_listen_where_other_machines_reach_them(tmp_path: Path, monkeypatc
         assert f"initial_peers: /ip4/{place.ip_address}/" in (tmp_path / f"machine-{index}.log").read_text()
 
 
-def test_error_of_the_first_peer_ends_the_other_machines(tmp_path: Path) -> None:
+def test_first_peer_startup_error_propagates_to_other_machines(tmp_path: Path) -> None:
     broken = ["--options", json.dumps({"secret_file": "missing"})]
     _, second = launch(tmp_path, (1, [SCRIPT, *broken]), (1, [SCRIPT]))
     assert "peer 0 could not start the swarm: cannot read secret_file missing" in second.output
     assert second.returncode != 0
 
 
-def test_machine_with_another_config_is_refused(tmp_path: Path) -> None:
+def test_machine_with_mismatched_config_is_rejected(tmp_path: Path) -> None:
     configs = [{"gossip": {"steps": 5}}, {"gossip": {"steps": 6}}]
     _, second = launch(tmp_path, *[(1, [SCRIPT, "--options", json.dumps({"config": each})]) for each in configs])
     assert "this peer has gossip.steps=6, but the swarm that it joins has other values" in second.output
 
 
-def test_join_says_once_that_one_ddp_over_several_machines_is_one_peer(tmp_path: Path) -> None:
+def test_join_suggests_join_torchrun_once_for_multi_node_ddp(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(ONE_DDP)
     launchers = launch(tmp_path, (1, ["script.py"]), (1, ["script.py"]))
     assert [launcher.returncode for launcher in launchers] == [0, 0], launchers

@@ -88,25 +88,25 @@ def alone():
 
 
 @pytest.mark.parametrize("counted_by", ["step", "optimizer"])
-def test_ranks_agree_after_each_uneven_epoch(alone, counted_by):
+def test_ranks_stay_in_sync_after_each_epoch_with_uneven_inputs(alone, counted_by):
     first, *others = (found[counted_by]["epochs"] for found in alone[0])
     assert others == [first, first]
     assert [local_step for local_step, _, _ in first] == [13, 26, 30, 35]
     assert [samples for _, samples, _ in first] == [8 * 34, 8 * 67, 8 * 79, 8 * 86]
 
 
-def test_step_returns_every_round_in_every_rank(alone):
+def test_step_method_returns_every_round_report_on_every_rank(alone):
     for found in alone[0]:
         assert found["step"]["num_reports"] == found["step"]["num_rounds"] >= 14
 
 
-def test_pause_of_the_rounds_is_reported_once_for_each_peer(alone):
+def test_rank_running_out_of_batches_is_reported_once_per_peer(alone):
     assert alone[1].count("a rank ran out of batches after local step 10, and others went on to 13") == 2
     assert alone[1].count("ran out of batches") == 2
 
 
 @pytest.mark.parametrize(("case", "num_steps"), [("accumulated", 4), ("stopped", 2)])
-def test_ranks_agree_after_accumulation_and_early_termination(alone, case, num_steps):
+def test_ranks_stay_in_sync_with_gradient_accumulation_or_early_termination(alone, case, num_steps):
     first, *others = (found[case] for found in alone[0])
     assert others == [first, first]
     assert first[0] == num_steps
@@ -152,7 +152,7 @@ def two_sharded_peers():
 
 
 @pytest.mark.slow
-def test_peer_with_sharded_optimizer_and_uneven_inputs_joins_another():
+def test_peers_average_with_sharded_optimizer_and_uneven_inputs():
     ranks, errors = run_ranks(two_sharded_peers, 4)
     assert [found["outcome"] for found in ranks] == ["averaged"] * 4
     for first, second in (ranks[:2], ranks[2:]):

@@ -217,7 +217,7 @@ class Refuses:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("interval", ["gossip.steps=10", "gossip.seconds=5"])
-def test_rounds_average_despite_dht_node_rejecting_declarations(tmp_path: Path, interval: str) -> None:
+def test_averaging_continues_when_one_dht_node_rejects_declarations(tmp_path: Path, interval: str) -> None:
     """hivemind reports only the answer of the last node. Earlier declarations expire after three seconds here."""
     options = config.load(None, ["gossip.group_size=2", "swarm.num_peers=2", interval])
     with start_swarm(options, SIZE, build=ShortTTLPeer) as peers:

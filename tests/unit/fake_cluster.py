@@ -183,7 +183,7 @@ class Cluster:
     def is_single_node(self):
         return False
 
-    def node_of(self, index):
+    def node_id_of_peer(self, index):
         return self.nodes[index]
 
     def draining_nodes(self):

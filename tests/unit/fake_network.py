@@ -27,7 +27,7 @@ class FakeNetwork(NetworkClient):
         super().__init__(parse({"gossip": gossip}), listen=ListenOptions(), initial_peers=[])
         self.open(StateShape(size=size, num_parameters=size))
 
-    def check_health(self):
+    def restart_if_dead_or_hung(self):
         self.num_checks += 1
 
     def _start_first_process(self, place, shared):

@@ -20,11 +20,11 @@ from ray_gossip.text import format_count, shell_command
         (2, "batch", "2 batches"),
     ],
 )
-def test_plural(count, noun, text):
+def test_format_count_uses_correct_singular_or_plural_noun(count, noun, text):
     assert format_count(count, noun) == text
 
 
-def test_shell_receives_the_arguments_of_a_printed_command():
+def test_printed_command_arguments_round_trip_through_shell():
     arguments = ["a b", "it's", "$HOME", "loss[val]*", "", "精度", "a\nb'\\n", "\x1b[31m1", os.fsdecode(b"\xff")]
     command = shell_command(["printf", "%s\\0", *arguments])
     assert command.isprintable()

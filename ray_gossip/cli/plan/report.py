@@ -86,7 +86,10 @@ def compare_run_with_plan(run_dir: Path, *, bytes_per_s: float, peers_per_node: 
     cost = f"{lost:.1f} ± {deviation:.1f}"
     rows = {
         "spread left after a round": (_format_contraction(planned), left),
-        "MB sent per round": (_format_amount(planned.sent_bytes / 1e6), _format_amount(actual.sent_bytes / 1e6)),
+        "MB sent per round": (
+            _format_rounded_number(planned.sent_bytes / 1e6),
+            _format_rounded_number(actual.sent_bytes / 1e6),
+        ),
         "seconds per round": (f"{planned.round_s:.2f}", f"{actual.round_s:.2f}"),
         "seconds between rounds": (f"{planned.interval_s:.2f}", f"{actual.interval_s:.2f}"),
         f"rounds aborted by {format_count(actual.num_lost, 'lost peer')}": (cost, str(actual.rounds_lost)),
@@ -166,11 +169,11 @@ def _print_predictions(yours: Prediction, others: Sequence[Prediction], conditio
         if math.isinf(conditions.lifetime_s)
         else f"a peer lasts {conditions.lifetime_s / 3600:g} h"
     )
-    bandwidth = _format_amount(8 * conditions.bytes_per_s / 1e6)
+    bandwidth = _format_rounded_number(8 * conditions.bytes_per_s / 1e6)
     stream.write(
-        f"{conditions.num_peers:,} peers that average {_format_amount(conditions.state_bytes / 1e6)} "
+        f"{conditions.num_peers:,} peers that average {_format_rounded_number(conditions.state_bytes / 1e6)} "
         "MB; a local step takes "
-        f"{_format_amount(1000 * conditions.step_s)} ms, a link carries {bandwidth} Mbit/s, {lifetime}\n\n"
+        f"{_format_rounded_number(1000 * conditions.step_s)} ms, a link carries {bandwidth} Mbit/s, {lifetime}\n\n"
     )
     columns = sorted([yours, *others], key=lambda each: each.group_size)
     rows = {
@@ -179,7 +182,7 @@ def _print_predictions(yours: Prediction, others: Sequence[Prediction], conditio
         "rounds to consensus": [_format_rounds_to_consensus(each) for each in columns],
         "spread left after a round": [_format_contraction(each) for each in columns],
         "distance, in local steps": [_format_distance(each) for each in columns],
-        "MB sent per round": [_format_amount(each.sent_bytes / 1e6) for each in columns],
+        "MB sent per round": [_format_rounded_number(each.sent_bytes / 1e6) for each in columns],
         "seconds per round": [f"{each.round_s:,.2f}" for each in columns],
         "seconds between rounds": [f"{each.interval_s:,.2f}" for each in columns],
         "local steps between rounds": [f"{each.steps_between:,.0f}" for each in columns],
@@ -219,7 +222,7 @@ def _format_contraction(each: Prediction) -> str:
     return _format_range(*each.mixing.contraction, digits=3)
 
 
-def _format_amount(value: float) -> str:
+def _format_rounded_number(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
@@ -237,7 +240,9 @@ def _save_plot(path: Path, columns: Sequence[Prediction], yours: Prediction, con
         "rounds lost per lost peer": lambda each: each.rounds_lost,
     }
     figure = _new_figure()
-    figure.suptitle(f"{conditions.num_peers:,} peers that average {_format_amount(conditions.state_bytes / 1e6)} MB")
+    figure.suptitle(
+        f"{conditions.num_peers:,} peers that average {_format_rounded_number(conditions.state_bytes / 1e6)} MB"
+    )
     for axes, (name, measure) in zip(figure.subplots(1, len(measures)), measures.items(), strict=True):
         if name.startswith("distance"):
             axes.fill_between(sizes, *zip(*(each.distance for each in columns), strict=True), alpha=0.2)

@@ -113,7 +113,7 @@ def test_unsupported_ray_train_options_are_rejected_with_one_line_error(argument
     assert "\n" not in str(error.value)
 
 
-def test_errors_raised_by_ray_train_calls_are_recognized() -> None:
+def test_exceptions_from_ray_train_are_distinguished_from_other_errors() -> None:
     for call, is_of_theirs in ((lambda: ray.train.report({"loss": 1.0}), True), (lambda: 1 / 0, False)):
         with pytest.raises((RuntimeError, ZeroDivisionError)) as error:
             call()
@@ -181,7 +181,7 @@ def test_fit_rejects_ray_client_connection(monkeypatch: pytest.MonkeyPatch) -> N
         GossipTrainer(verbose=False).fit()
 
 
-def test_run_config_without_name_or_storage_path_specifies_no_folder() -> None:
+def test_run_config_without_name_or_path_uses_default_run_dir() -> None:
     assert has_default_run_dir(None)
     assert has_default_run_dir(RunConfig(failure_config=FailureConfig(max_failures=3)))
     assert not has_default_run_dir(RunConfig(name="a"))

@@ -6,7 +6,7 @@ import math
 import pytest
 
 from ray_gossip.api import launch as drivers
-from ray_gossip.checkpoints.best import check_best_by, conventional_objective
+from ray_gossip.checkpoints.best import check_best_by, objective_with_usual_direction
 from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep as sweeps
@@ -21,28 +21,28 @@ def save_with(place, best_by, measurements):
     return sorted(driver.steps()), notices
 
 
-def test_typo_keeps_all_checkpoints_and_lists_the_names_once(tmp_path):
+def test_misspelled_metric_keeps_all_checkpoints_and_lists_available_metrics_once(tmp_path):
     steps, (notice,) = save_with(tmp_path, "max:acuracy", [{"accuracy": each, "loss": 1} for each in (0.1, 0.9, 0.5)])
     assert steps == [100, 200, 300]
     assert "acuracy has not been reported so far, only accuracy, loss" in notice
 
 
-def test_metric_that_is_always_nan_keeps_all_checkpoints(tmp_path):
+def test_all_checkpoints_are_kept_if_metric_is_always_nan(tmp_path):
     steps, (notice,) = save_with(tmp_path, "min:loss", [{"loss": math.nan}] * 3)
     assert steps == [100, 200, 300]
     assert "loss is nan" in notice
 
 
-def test_nan_does_not_displace_the_best(tmp_path):
+def test_nan_metric_does_not_replace_best_checkpoint(tmp_path):
     assert save_with(tmp_path, "min:loss", [{"loss": each} for each in (3, 1, math.nan, math.nan)]) == ([200, 400], [])
 
 
-def test_rare_metric_keeps_the_first_checkpoint_after_its_best_value(tmp_path):
+def test_infrequent_metric_selects_first_checkpoint_after_best_value(tmp_path):
     steps, _ = save_with(tmp_path, "min:val", [{}, {}, *({"val": each} for each in (2, 2, 1, 1, 3, 3))])
     assert steps == [500, 800]
 
 
-def test_unusual_direction_keeps_both_ends(tmp_path):
+def test_maximizing_loss_warns_and_keeps_both_min_and_max_checkpoints(tmp_path):
     steps, (notice,) = save_with(tmp_path, "max:val_loss", [{"val_loss": each} for each in (9, 5, 1, 2, 3)])
     assert steps == [100, 300, 500]
     assert "did you mean min:val_loss?" in notice
@@ -51,23 +51,23 @@ def test_unusual_direction_keeps_both_ends(tmp_path):
 @pytest.mark.parametrize(
     "objective", ["max:neg_loss", "max:glossary", "min:loss", "min:accuracy_error", "max:top1_acc"]
 )
-def test_plausible_direction_is_not_questioned(objective):
-    assert conventional_objective(objective) == objective
+def test_plausible_min_or_max_objective_is_left_unchanged(objective):
+    assert objective_with_usual_direction(objective) == objective
 
 
-def test_train_rejects_unknown_metric_before_it_starts(tmp_path):
+def test_train_command_rejects_unknown_checkpoint_metric_before_start(tmp_path):
     config = parse({"checkpoint": {"best_by": "max:acuracy"}, "train": {"metrics": {"f1": "a:b"}}})
     with pytest.raises(ConfigError, match="no metric acuracy; name one of accuracy, loss, f1"):
         drivers.train(config, address=None, run_dir=tmp_path / "run", stream=io.StringIO())
     assert not (tmp_path / "run").exists()
 
 
-def test_tune_rejects_unknown_metric_before_it_starts(tmp_path):
+def test_tune_command_rejects_unknown_checkpoint_metric_before_start(tmp_path):
     sweep = sweeps.load(None, ["checkpoint.best_by=min:los", "space.seed.grid=[1, 2]"])
     with pytest.raises(ConfigError, match="no metric los"):
         drivers.tune(sweep, address=None, place=str(tmp_path), resume=False, stream=io.StringIO())
 
 
-def test_regression_has_no_accuracy():
+def test_accuracy_is_rejected_as_checkpoint_metric_for_regression():
     with pytest.raises(ConfigError, match=r"name one of loss$"):
         check_best_by(parse({"checkpoint": {"best_by": "max:accuracy"}, "train": {"loss": "mse"}}))

@@ -6,7 +6,7 @@ import pytest
 
 from ray_gossip.checkpoints import manifest as manifests
 from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
-from ray_gossip.checkpoints.manifest import describe_damage, list_manifests
+from ray_gossip.checkpoints.manifest import describe_checkpoint_damage, list_manifests
 from ray_gossip.config import parse
 from ray_gossip.events.records import Saved
 from ray_gossip.system import storage
@@ -65,7 +65,7 @@ def test_checkpoint_is_committed_once_every_live_peer_has_saved(driver):
     assert driver.saves(100, peers=[1]) == []
     (manifest,) = list_manifests(str(driver.place))
     assert ([peer.peer_index for peer in manifest.peers], manifest.metrics) == ([0, 1], {"accuracy": 0.5})
-    assert describe_damage(str(driver.place), manifest) == ""
+    assert describe_checkpoint_damage(str(driver.place), manifest) == ""
     driver.saves(50)
     assert driver.steps() == [100], "an earlier checkpoint that completes late does not count"
 
@@ -79,7 +79,7 @@ def test_checkpoint_is_not_committed_if_driver_cannot_see_peer_file(driver):
     assert driver.steps() == []
 
 
-def test_checkpoint_does_not_wait_for_lost_external_or_late_peers(driver):
+def test_checkpoint_ignores_lost_peers_external_peers_and_late_joiners(driver):
     driver.send(replace(started(7), peer_index=7))
     driver.saves(100, peers=[0])
     assert driver.steps() == []
@@ -194,7 +194,7 @@ def test_timed_checkpoint_waits_bounded_time_for_busy_peer(tmp_path):
     assert driver.steps() == [10, 4]
 
 
-def test_timed_checkpoint_does_not_wait_for_peer_joining_meanwhile(tmp_path):
+def test_timed_checkpoint_does_not_wait_for_newly_joined_peer(tmp_path):
     driver = Driver(tmp_path, num_peers=3, every_s=60)
     driver.send(progress(0, 500), progress(1, 490), progress(2, 400))
     driver.look(60.0)
@@ -260,7 +260,7 @@ def test_incomplete_checkpoints_are_reported_once(driver, steps_by_peer, message
     assert driver.steps() == []
 
 
-def test_checkpoints_skipped_by_busy_writer_are_reported_once_then_counted(tmp_path):
+def test_skipped_checkpoints_are_reported_once_and_totaled_on_close(tmp_path):
     driver = Driver(tmp_path, num_peers=1)
     assert len(driver.saves(1, 2, 4, peers=[0], cause=manifests.BUSY) + driver.saves(5, peers=[0])) == 1
     (count,) = driver.coordinator.close()

@@ -22,8 +22,8 @@ from ray_gossip.checkpoints.manifest import (
     BUSY,
     Manifest,
     PeerFile,
-    assign_files,
-    describe_damage,
+    assign_files_to_peers,
+    describe_checkpoint_damage,
     latest_intact_manifest,
     list_manifests,
     prune_checkpoints,
@@ -63,7 +63,7 @@ class TestManifest:
         (tmp_path / "²").mkdir()  # a digit to str.isdigit, but not to int
         assert list_manifests(str(tmp_path)) == [second, first]
         assert list_manifests(str(tmp_path / "nowhere")) == []
-        assert describe_damage(str(tmp_path), second) == ""
+        assert describe_checkpoint_damage(str(tmp_path), second) == ""
         assert load_peer_file(str(tmp_path), 1000, second.peers[1].name)["samples"] == 10001
 
     @pytest.mark.parametrize(
@@ -155,7 +155,7 @@ def test_file_assignment_preserves_sample_count_for_any_number_of_peers(samples,
     manifest = Manifest(
         mark=5, run_id="", wall_time=0.0, model={}, num_peers=before, peers=files, other_samples=17 * lost
     )
-    assignments = assign_files(manifest, num_peers=num_peers)
+    assignments = assign_files_to_peers(manifest, num_peers=num_peers)
     assert len(assignments) == num_peers
     assert sum(assignment.samples for assignment in assignments) == sum(samples) + 17 * lost
     assert {assignment.file.peer_index for assignment in assignments} == set(range(min(len(samples), num_peers)))
@@ -345,7 +345,7 @@ def test_serialization_error_propagates_to_caller():
         list(serialize_in_chunks({"weight": torch.ones(3), "lines": (line for line in "ab")}))
 
 
-def test_finished_run_with_a_token_has_nothing_to_resume(tmp_path):
+def test_finished_run_is_recognized_despite_masked_secret_in_config(tmp_path):
     config = parse({"data": {"factory": "a:b", "args": {"token": "hunter2-finished"}}})
     with RunLog(tmp_path, Observer(config), run_id="a") as log:
         log.write_summary(model=log.save_file("model.pt", b"a model"))

@@ -68,7 +68,7 @@ def second(tmp_path):
 
 
 @pytest.mark.parametrize("resume", [True, False])
-def test_new_run_with_the_same_name_starts_from_scratch(runs, first, second, resume):
+def test_new_run_with_same_name_starts_from_scratch(runs, first, second, resume):
     runs.run(first, 100)
     assert runs.run(second, 200, 300, resume=resume) is None
     assert (runs.run(first), runs.run(second)) == (100, 300)
@@ -80,7 +80,7 @@ def test_resumed_run_deletes_its_older_checkpoints(runs, first, tmp_path):
     assert [path.name for path in tmp_path.glob("place/*/*")] == ["000000200"]
 
 
-def test_renamed_run_resumes(runs, first, tmp_path):
+def test_run_resumes_after_run_dir_is_renamed(runs, first, tmp_path):
     runs.run(first, 100)
     moved = first.rename(tmp_path / "other name?#%41")
     assert cli.main(["checkpoints", str(moved)]) == 0
@@ -89,14 +89,14 @@ def test_renamed_run_resumes(runs, first, tmp_path):
     assert runs.run(moved) == 200
 
 
-def test_new_run_at_the_path_of_a_moved_run_deletes_nothing_of_it(runs, first, second):
+def test_new_run_reusing_path_keeps_checkpoints_of_moved_run(runs, first, second):
     runs.run(first, 100)
     first.rename(second)
     runs.run(first, 200, 300)
     assert runs.run(second) == 100
 
 
-def test_copy_and_original_go_separate_ways(runs, first, second):
+def test_copied_run_and_original_keep_separate_checkpoints(runs, first, second):
     runs.run(first, 100)
     shutil.copytree(first, second)
     assert runs.run(second, 200, 300) == 100
@@ -104,7 +104,7 @@ def test_copy_and_original_go_separate_ways(runs, first, second):
     assert (runs.steps(first), runs.steps(second)) == ([150], [300])
 
 
-def test_copy_does_not_resume_from_what_the_original_saved_later(runs, first, second):
+def test_copied_run_rejects_later_checkpoint_saved_by_original(runs, first, second):
     runs.run(first, 100)
     shutil.copytree(first, second)
     runs.run(first, 200)
@@ -112,7 +112,7 @@ def test_copy_does_not_resume_from_what_the_original_saved_later(runs, first, se
         runs.run(second)
 
 
-def test_lost_run_resumes_each_time(runs, first, second):
+def test_run_resumes_after_each_deletion_of_run_dir(runs, first, second):
     runs.run(first, 100)
     runs.run(second, 900)
     for saves, expected in (((), 100), ((200,), 100), ((), 200)):
@@ -124,32 +124,32 @@ def test_lost_run_resumes_each_time(runs, first, second):
 @pytest.mark.parametrize(
     ("terms", "text"), [(COMMAND_LINE, "--resume, .* --run-dir"), (PYTHON, "resume=True, .* run_dir")]
 )
-def test_lost_run_without_resume_is_refused_in_the_callers_terms(runs, first, terms, text):
+def test_existing_checkpoints_without_resume_raise_error_with_resume_hint(runs, first, terms, text):
     runs.run(first, 100)
     shutil.rmtree(first)
     with pytest.raises(ConfigError, match=f"already holds checkpoints: continue with {text}"):
         runs.run(first, resume=False, terms=terms)
 
 
-def test_gossip_trainer_is_told_to_resume_in_its_own_terms(runs, first):
+def test_gossip_trainer_suggests_resume_argument_for_used_run_dir(runs, first):
     runs.run(first, 100)
     with pytest.raises(ConfigError, match=r"^run_dir .* already holds a run: add resume=True"):
         GossipTrainer(run_dir=first, verbose=False).fit()
 
 
-def test_instructions_to_resume_are_in_the_callers_terms():
+def test_resume_instructions_use_cli_or_python_syntax_to_match_caller():
     assert COMMAND_LINE.resume_instructions(Path("my run")).endswith("--run-dir 'my run' --resume")
     assert PYTHON.resume_instructions(Path("it's")) == """give GossipTrainer run_dir="it's" and resume=True"""
 
 
-def test_trial_is_known_by_its_path_in_tunes_storage(runs, first, second, tmp_path):
+def test_trial_checkpoints_are_identified_by_tune_storage_path(runs, first, second, tmp_path):
     runs.run(first, 100, trial_path="bucket/a/trial")
     assert runs.run(second, trial_path="bucket/a/trial") == 100
     assert runs.run(tmp_path / "b" / "run", trial_path="bucket/b/trial") is None
     assert runs.run(tmp_path / "c" / "run", trial_path="bucket/a/trial", resume=False) is None
 
 
-def test_relative_run_dir_resumes_in_the_next_ray_job(runs, tmp_path, monkeypatch):
+def test_run_with_relative_run_dir_resumes_in_next_ray_job(runs, tmp_path, monkeypatch):
     monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
     for job, expected in (("a", None), ("b", 100)):
         (tmp_path / job).mkdir()
@@ -158,7 +158,7 @@ def test_relative_run_dir_resumes_in_the_next_ray_job(runs, tmp_path, monkeypatc
 
 
 @pytest.mark.parametrize("fate", ["unchanged", "renamed", "lost"])
-def test_run_of_the_old_version_resumes(runs, first, tmp_path, fate):
+def test_run_resumes_from_legacy_checkpoint_folder(runs, first, tmp_path, fate):
     folder = runs.run_old_version(first, 100)
     (tmp_path / "place" / "notes.txt").touch()
     run_dir = first.rename(tmp_path / "renamed") if fate == "renamed" else first
@@ -169,31 +169,31 @@ def test_run_of_the_old_version_resumes(runs, first, tmp_path, fate):
     assert checkpoint_steps(folder) == [100]
 
 
-def test_new_run_ignores_old_checkpoints_that_their_run_has_recognized(runs, first, second):
+def test_new_run_ignores_legacy_checkpoints_claimed_by_another_run(runs, first, second):
     runs.run_old_version(first, 100)
     assert runs.run(first) == 100
     assert runs.run(second) is None
 
 
-def test_new_run_without_resume_starts_beside_old_checkpoints(runs, first, second):
+def test_new_run_without_resume_leaves_legacy_checkpoints_intact(runs, first, second):
     runs.run_old_version(first, 100)
     assert runs.run(second, 200, resume=False) is None
     assert runs.run(first) == 100
 
 
-def test_run_of_the_old_version_skips_checkpoints_of_its_namesake(runs, first, second):
+def test_legacy_run_ignores_checkpoints_of_other_run_with_same_name(runs, first, second):
     runs.run_old_version(first, 100)
     runs.run_old_version(second, 200)
     assert (runs.run(first), runs.run(second)) == (100, 200)
 
 
-def test_resume_with_another_place_is_refused(runs, first, tmp_path):
+def test_resume_with_different_checkpoint_location_is_rejected(runs, first, tmp_path):
     runs.run(first, 100)
     with pytest.raises(ConfigError, match=r"give the same checkpoint\.place"):
         Runs(str(tmp_path / "elsewhere")).run(first)
 
 
-def test_password_in_the_place_is_neither_saved_nor_needed_from_the_run_folder(first, second, tmp_path):
+def test_run_resumes_without_storing_password_from_checkpoint_uri(first, second, tmp_path):
     runs = Runs(f"file://{tmp_path}/place?password=hunter2-place")
     runs.run(first, 100)
     first.rename(second)

@@ -160,7 +160,7 @@ def test_run_measurement_uses_latest_model_size_and_excludes_blocked_time(tmp_pa
     assert found.there.step_s == pytest.approx(0.1)
 
 
-def test_only_rounds_missing_dead_peer_count_as_lost():
+def test_lost_round_count_includes_only_failures_caused_by_dead_peer():
     def failed(peer, at, cause, outcome="failed"):
         return because(replace(report(peer, 5, outcome=outcome), wall_time=at), cause)
 

@@ -74,7 +74,7 @@ def dashboard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Dashb
         ("POST /api/jobs", "ray job list"),
     ],
 )
-def test_silent_dashboard_prints_one_line_error(stage: str, fix: str, dashboard: Dashboard) -> None:
+def test_unresponsive_dashboard_raises_one_line_error_on_submit(stage: str, fix: str, dashboard: Dashboard) -> None:
     dashboard.silent_at = stage
     with pytest.raises(UserError, match=rf"^cannot submit to {dashboard.address}: no answer within \d s; .*{fix}"):
         submission.submit([], address=dashboard.address, job_id=None, wait=True, stream=io.StringIO(), answer_s=1.0)
@@ -82,14 +82,14 @@ def test_silent_dashboard_prints_one_line_error(stage: str, fix: str, dashboard:
 
 
 @pytest.mark.filterwarnings("ignore:ssl=None is deprecated")  # in Ray's call of aiohttp
-def test_following_gives_up_on_silent_dashboard(dashboard: Dashboard) -> None:
+def test_follow_job_times_out_on_unresponsive_dashboard(dashboard: Dashboard) -> None:
     dashboard.silent_at = "GET /api/jobs"
     client = JobSubmissionClient(dashboard.address)
     with pytest.raises(SwarmError, match="the cluster has not answered"):
         submission.follow_job(client, "a", io.StringIO(), retry_s=0.01, idle_s=0.1, answer_s=0.1, give_up_s=0.1)
 
 
-def test_printed_commands_are_quoted_and_masked(dashboard: Dashboard) -> None:
+def test_printed_stop_command_quotes_arguments_and_masks_password(dashboard: Dashboard) -> None:
     stream = io.StringIO()
     address = dashboard.address.replace("//", "//me:abc@")
     assert submission.submit([], address=address, job_id="my job", wait=False, stream=stream) == 0

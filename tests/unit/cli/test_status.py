@@ -61,7 +61,7 @@ def run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Command:
     return command
 
 
-def test_status_and_why_summarize_healthy_running_run(tmp_path: Path, run: Command) -> None:
+def test_status_and_why_commands_summarize_healthy_active_run(tmp_path: Path, run: Command) -> None:
     write(tmp_path, training(), ends=False)
     status, why = run("status"), run("why")
     assert " ".join(status.splitlines()[3].split()) == "2 training cpu 20 1.000 - 100 2 averaged 3"
@@ -72,7 +72,7 @@ def test_status_and_why_summarize_healthy_running_run(tmp_path: Path, run: Comma
     assert ["".join(line.split()) for line in why.splitlines()[-5:]] == ["0123", "0.3..", "13...", "2...3", "3..3."]
 
 
-def test_status_shows_latest_of_several_runs(tmp_path: Path, run: Command) -> None:
+def test_status_command_shows_latest_of_several_runs(tmp_path: Path, run: Command) -> None:
     write(tmp_path / "first", training(), ends=False)
     write(tmp_path / "last", [*training(), *the_end()], ends=True)
     os.utime(tmp_path / "first" / "events.jsonl", (0, 0))
@@ -83,7 +83,7 @@ def test_status_shows_latest_of_several_runs(tmp_path: Path, run: Command) -> No
     assert "has ended" in run("status", "--watch")
 
 
-def test_status_and_why_report_lost_peer(tmp_path: Path, run: Command) -> None:
+def test_status_and_why_commands_report_lost_peer(tmp_path: Path, run: Command) -> None:
     write(tmp_path, [*training(), lost(2), alone(3, 3, "peer-02 could not be reached")], ends=False)
     status, why = run("status", code=3), run("why", code=3)
     assert status.splitlines()[3].split()[:2] == ["2", "lost"]
@@ -93,7 +93,7 @@ def test_status_and_why_report_lost_peer(tmp_path: Path, run: Command) -> None:
     assert "\nround 3, peer 3: alone after 0.75 s: peer-02 could not be reached\n" in why
 
 
-def test_status_and_summary_name_the_pairs_without_a_direct_connection(tmp_path: Path, run: Command) -> None:
+def test_status_and_summary_list_peer_pairs_without_direct_connection(tmp_path: Path, run: Command) -> None:
     indirect = [(0, 3, (1,)), (0, 4, (2,)), (2, 4, (0, 3))]  # peer 0 has reached peer 1 directly by round 4
     rounds = [replace(report(peer, number), indirect_peers=others) for peer, number, others in indirect]
     write(tmp_path, [*training(), *rounds, *the_end()], ends=True)
@@ -102,7 +102,7 @@ def test_status_and_summary_name_the_pairs_without_a_direct_connection(tmp_path:
     assert json.loads((tmp_path / "summary.json").read_text())["indirect_connections"] == [[0, 2], [2, 3]]
 
 
-def test_status_and_why_warn_when_no_round_averages(tmp_path: Path, run: Command) -> None:
+def test_status_and_why_commands_warn_when_all_rounds_skip_averaging(tmp_path: Path, run: Command) -> None:
     rounds = [alone(peer, number, f"peer-0{peer ^ 1} {Code.BUSY}") for number in range(8) for peer in PEERS]
     write(tmp_path, [*training(0), *rounds, *(progress(peer, 30) for peer in PEERS)], ends=False)
     (warning,) = replay_run(tmp_path).state.active_warnings()
@@ -113,7 +113,7 @@ def test_status_and_why_warn_when_no_round_averages(tmp_path: Path, run: Command
     assert "peer 2: alone" not in why
 
 
-def test_why_shows_selected_round_and_labels_rounds_before_resume(tmp_path: Path, run: Command) -> None:
+def test_why_command_shows_selected_round_and_labels_pre_resume_rounds(tmp_path: Path, run: Command) -> None:
     resumed = RunResumed(peer_index=-1, wall_time=1500.0, local_step=20, num_peers=4)
     write(tmp_path, [*training(), resumed, *(replace(report(peer, 1), wall_time=1600.0) for peer in PEERS)], ends=False)
     assert run("why", "--round", "1", "--peer", "2").splitlines()[-3:] == [
@@ -124,20 +124,22 @@ def test_why_shows_selected_round_and_labels_rounds_before_resume(tmp_path: Path
     assert run("why", "--round", "1").count("\nround 1, peer ") == 8
 
 
-def test_why_rejects_unknown_round_or_peer(tmp_path: Path, run: Command) -> None:
+def test_why_command_rejects_unknown_round_or_peer(tmp_path: Path, run: Command) -> None:
     write(tmp_path, training(), ends=False)
     assert run("why", "--round", "500", code=2) == "ray-gossip: --round 500: no such round\n"
     assert run("why", "--round", "500", "--peer", "1", code=2).endswith("no such round for peer 1\n")
     assert run("why", "--peer", "9", code=2) == "ray-gossip: --peer 9: no such peer; the run has 0, 1, 2, 3\n"
 
 
-def test_why_reports_that_run_has_no_rounds_yet(tmp_path: Path, run: Command) -> None:
+def test_why_command_reports_run_without_rounds(tmp_path: Path, run: Command) -> None:
     write(tmp_path, map(started, PEERS), ends=False)
     assert "there has been no round so far" in run("why")
 
 
 @pytest.mark.parametrize(("value", "code"), [(1.0, 0), (math.nan, 3)])
-def test_why_prints_nothing_to_fix_only_without_warnings(value: float, code: int, tmp_path: Path, run: Command) -> None:
+def test_why_command_reports_no_problems_only_without_warnings(
+    value: float, code: int, tmp_path: Path, run: Command
+) -> None:
     ends = [finished(peer, sketch=(value,)) for peer in PEERS]
     write(tmp_path, [*training(), alone(0, 3, f"no group of 2: peer-01 {Code.IS_DONE}"), *ends], ends=True)
     why = run("why", code=code)
@@ -145,7 +147,9 @@ def test_why_prints_nothing_to_fix_only_without_warnings(value: float, code: int
     assert ("warning: the saved model is not finite" in why) == (code == 3)
 
 
-def test_status_and_why_report_killed_driver(tmp_path: Path, run: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_and_why_commands_report_killed_driver(
+    tmp_path: Path, run: Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
     write(tmp_path, training(), ends=False)
     with (tmp_path / "events.jsonl").open("a") as file:
         file.write('{"event": "Progress", "peer_in')  # a line that was being written
@@ -166,7 +170,7 @@ def test_heartbeat_keeps_idle_driver_from_counting_as_dead(tmp_path: Path, monke
         assert not replay_run(tmp_path).is_abandoned
 
 
-def test_status_reports_interrupted_run_as_ended_without_model(tmp_path: Path, run: Command) -> None:
+def test_status_command_reports_interrupted_run_as_ended_without_model(tmp_path: Path, run: Command) -> None:
     write(tmp_path, training(), ends=True, is_saved=False)
     status = run("status", code=3)
     assert "has ended without a model" in status
@@ -174,7 +178,7 @@ def test_status_reports_interrupted_run_as_ended_without_model(tmp_path: Path, r
 
 
 @pytest.mark.parametrize("command", ["status", "why"])
-def test_status_and_why_reject_folder_without_run(command: str, tmp_path: Path, run: Command) -> None:
+def test_status_and_why_commands_reject_folder_without_run(command: str, tmp_path: Path, run: Command) -> None:
     expected = f"ray-gossip: {tmp_path} holds no run: no events.jsonl in it or its subfolders; name RUN_DIR\n"
     assert run(command, code=2) == expected
     tmp_path.rmdir()

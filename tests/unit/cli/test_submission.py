@@ -109,7 +109,7 @@ def test_job_stop_timeout_exceeds_run_stop_timeout(
     assert submitted["runtime_env"]["env_vars"]["RAY_JOB_STOP_WAIT_TIME_S"] == str(killed_s)
 
 
-def test_secrets_in_the_log_of_a_job_are_masked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_secrets_are_masked_in_job_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class EchoingCluster(Cluster):
         def submit_job(self, *, entrypoint: str, **_: Any) -> str:
             self._entrypoint = entrypoint

@@ -10,7 +10,7 @@ from ray_gossip.cli.standalone import single_peer_config
 from ray_gossip.config import DataConfig, dump, flags_by_key, load, parse, unused_setting_notices
 from ray_gossip.config.key_reference import describe_keys
 from ray_gossip.config.loading import MAX_BYTES, YamlError, read_yaml, write_yaml
-from ray_gossip.driver.preflight import check_configs, raise_on_error
+from ray_gossip.driver.preflight import check_configs, raise_first_fatal_finding
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.tuning.settings import SweepConfig
 
@@ -146,10 +146,10 @@ def test_batch_size_larger_than_dataset_is_rejected():
 def test_missing_local_data_is_reported_before_run_starts(tmp_path):
     config = load(None, ["data.name=cifar10", f"data.root={tmp_path}"])
     with pytest.raises(DataError, match=f"there is no {tmp_path}/cifar-10-batches-py"):
-        raise_on_error(check_configs([config], address=None))
-    raise_on_error(check_configs([config], address="127.0.0.1:6379"))  # a cluster's nodes may have the data
+        raise_first_fatal_finding(check_configs([config], address=None))
+    raise_first_fatal_finding(check_configs([config], address="127.0.0.1:6379"))  # a cluster's nodes may have the data
     (tmp_path / "cifar-10-batches-py").mkdir()
-    raise_on_error(check_configs([config], address=None))
+    raise_first_fatal_finding(check_configs([config], address=None))
 
 
 def test_relative_data_root_is_resolved_but_tilde_is_kept():
@@ -194,7 +194,7 @@ def test_keys_command_filters_by_prefix(capsys, monkeypatch):
     assert "did you mean gossip?" in capsys.readouterr().err
 
 
-def test_keys_page_matches_output_of_keys_command(monkeypatch):
+def test_config_reference_page_matches_keys_command_output(monkeypatch):
     """To update docs/keys.md, paste the output of `COLUMNS=100 ray-gossip keys` into its text block."""
     monkeypatch.setenv("COLUMNS", "100")
     text = (Path(__file__).parents[3] / "docs" / "keys.md").read_text()

@@ -10,7 +10,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from ray_gossip.cli.arguments import parse_arguments
-from ray_gossip.config import Config, dump, load, parse, parse_text, read_yaml, replace_values, write_yaml
+from ray_gossip.config import Config, dump, load, parse, parse_config_text, read_yaml, replace_values, write_yaml
 from ray_gossip.errors import ConfigError
 from ray_gossip.telemetry.curves import config_text_panel
 
@@ -21,14 +21,14 @@ def load_text(folder: Path, text: str, *overrides: str) -> Config:
 
 
 @pytest.mark.parametrize("text", [".5.5", "-.5.", ".5.e3", "1.2.3", "1e", "1e999", "0x", "0,5", "5%", ".nan", "."])
-def test_malformed_number_names_its_key(text: str) -> None:
+def test_malformed_number_raises_error_naming_config_key(text: str) -> None:
     with pytest.raises(ConfigError, match=r"^optimizer\.lr=.* should be "):
         load(None, [f"optimizer.lr={text}"])
 
 
 @settings(deadline=None, database=None)
 @given(st.text("0123456789._eExob+-", max_size=6))
-def test_text_that_resembles_a_number_is_read_without_error(text: str) -> None:
+def test_number_like_text_is_parsed_without_error(text: str) -> None:
     assert isinstance(read_yaml(f"a: 1{text}\nb: .{text}")["b"], (str, float))
 
 
@@ -43,11 +43,11 @@ def test_text_that_resembles_a_number_is_read_without_error(text: str) -> None:
         ("{'<<': 1, x: <<}", {"<<": 1, "x": "<<"}),
     ],
 )
-def test_merge_key_is_merged(text: str, expected: dict[str, object]) -> None:
+def test_yaml_merge_key_combines_anchored_mappings(text: str, expected: dict[str, object]) -> None:
     assert read_yaml(f"a: &a {{x: 1, y: 2}}\nb: &b {{y: 3, z: 4}}\nc: {text}")["c"] == expected
 
 
-def test_top_level_key_may_hold_an_anchor(tmp_path: Path) -> None:
+def test_extra_top_level_key_is_allowed_only_as_used_anchor(tmp_path: Path) -> None:
     config = load_text(tmp_path, "base: &base {steps: 3}\nseed: &n 4\ngossip: {<<: *base, group_size: *n}")
     assert (config.seed, config.gossip.steps, config.gossip.group_size) == (4, 3, 4)
     with pytest.raises(ConfigError, match="unknown key gosip"):
@@ -63,7 +63,7 @@ def test_top_level_key_may_hold_an_anchor(tmp_path: Path) -> None:
     ],
     ids=["scalar", "recursive", "exponential"],
 )
-def test_invalid_merge_is_refused(text: str, message: str, tmp_path: Path) -> None:
+def test_invalid_yaml_merge_key_is_rejected(text: str, message: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=message):
         load_text(tmp_path, text)
 
@@ -79,7 +79,7 @@ def test_invalid_merge_is_refused(text: str, message: str, tmp_path: Path) -> No
         ("data: {shards: by_size, shard_sizes: [1, 2]}", "data.shards", "iid", "shard_sizes", ()),
     ],
 )
-def test_override_replaces_the_keys_that_contradict_it(
+def test_override_resets_conflicting_keys_from_config_file(
     text: str, key: str, value: object, replaced: str, expected: object, tmp_path: Path
 ) -> None:
     config = load_text(tmp_path, text, f"{key}={value}")
@@ -89,7 +89,7 @@ def test_override_replaces_the_keys_that_contradict_it(
     assert replace_values(load_text(tmp_path, text), {key: value}) == config
 
 
-def test_section_with_only_comments_is_empty(tmp_path: Path) -> None:
+def test_section_with_only_comments_is_parsed_as_empty(tmp_path: Path) -> None:
     text = "gossip:\n  # steps: 3\ntrain:\n  loop_args:\n    # a: 1\n  metrics:\nfaults:\n  plan:\n"
     assert load_text(tmp_path, text) == Config()
     config = load_text(tmp_path, text, "gossip.steps=4", "train.loop_args.a=2")
@@ -113,36 +113,38 @@ def test_section_with_only_comments_is_empty(tmp_path: Path) -> None:
         ("\n```yaml\nseed: 3\n```\n", "code fence"),
     ],
 )
-def test_invisible_or_typographic_character_is_named_with_its_line(text: str, named: str, tmp_path: Path) -> None:
+def test_invisible_or_typographic_character_raises_error_with_line_number(
+    text: str, named: str, tmp_path: Path
+) -> None:
     with pytest.raises(ConfigError, match="line 2") as raised:
         load_text(tmp_path, text)
     assert named in str(raised.value)
 
 
-def test_special_characters_in_comments_and_text_are_kept(tmp_path: Path) -> None:
+def test_special_characters_are_allowed_in_comments_and_string_values(tmp_path: Path) -> None:
     text = "train:  # “a”\xa0b\n  loop_args:\n    a: 'x\xa0y'\n    b: 質問：何\u3000です\n    c: it’s – fine\n"
     assert load_text(tmp_path, text).train.loop_args == {"a": "x\xa0y", "b": "質問：何\u3000です", "c": "it’s – fine"}
 
 
-def test_missing_space_after_colon_is_explained(tmp_path: Path) -> None:
+def test_missing_space_after_colon_raises_error_with_fix(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="'key: value', with the space"):
         load_text(tmp_path, "gossip:\n  steps:3\n")
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
-def test_encoding_and_line_ends_make_no_difference(encoding: str, newline: str) -> None:
+def test_config_parses_identically_across_encodings_and_line_endings(encoding: str, newline: str) -> None:
     content = "seed: 3\ncheckpoint:\n  place: /é\n".replace("\n", newline).encode(encoding)
-    assert parse_text(content, called="a") == {"seed": 3, "checkpoint": {"place": "/é"}}
+    assert parse_config_text(content, called="a") == {"seed": 3, "checkpoint": {"place": "/é"}}
 
 
 @pytest.mark.parametrize("text", ["#ff0000", "issue #3"])
-def test_override_has_no_comments(text: str) -> None:
+def test_hash_sign_in_override_does_not_start_comment(text: str) -> None:
     assert load(None, [f"train.loop_args.a={text}"]).train.loop_args == {"a": text}
 
 
 @pytest.mark.parametrize(("text", "count"), [("1,500", 1500), ("1.5k", 1500), ("1e6", 10**6), (".5M", 500_000)])
-def test_count_option_is_parsed(text: str, count: int) -> None:
+def test_peers_option_parses_formatted_numbers_as_integers(text: str, count: int) -> None:
     assert parse_arguments(["plan", "--peers", text]).peers == count
 
 
@@ -154,7 +156,9 @@ def test_count_option_is_parsed(text: str, count: int) -> None:
         (["train", "—run-dir", "a"], "type --run-dir"),
     ],
 )
-def test_mistyped_option_is_refused(arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_mistyped_command_line_option_is_rejected(
+    arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     with pytest.raises(SystemExit):
         parse_arguments(arguments)
     assert message in capsys.readouterr().err
@@ -164,9 +168,9 @@ def test_mistyped_option_is_refused(arguments: list[str], message: str, capsys: 
 @given(st.text() | st.text("<-.5e#:'\" \n\xa0\x85\u2028\ufeff“−：", max_size=5))
 @example("<<")
 @example(".5.5")
-def test_any_string_survives_writing_and_reading(text: str) -> None:
+def test_any_string_round_trips_through_yaml(text: str) -> None:
     tree = {"train": {text: [text]}}
-    assert parse_text(write_yaml(tree).encode(), called="a") == tree
+    assert parse_config_text(write_yaml(tree).encode(), called="a") == tree
 
 
 @pytest.mark.filterwarnings("ignore:html5lib's sanitizer is deprecated")

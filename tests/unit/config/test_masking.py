@@ -17,14 +17,14 @@ from ray_gossip.config import (
     Config,
     check_no_masked_secrets,
     dump,
+    keys_with_masked_secrets,
     load,
     mask_override,
     mask_secrets,
     masked_config,
-    masked_keys,
     parse,
 )
-from ray_gossip.errors import ConfigError, SwarmError, mask_secrets_in
+from ray_gossip.errors import ConfigError, SwarmError, mask_secret_patterns
 from ray_gossip.events.records import Notice
 from ray_gossip.telemetry import Observer, RunLog
 from ray_gossip.tuning import sweep as sweeps
@@ -82,16 +82,16 @@ def test_value_of_secret_key_is_masked(name: str) -> None:
         "api_key_env",
     ],
 )
-def test_value_of_other_key_is_kept(name: str) -> None:
+def test_value_of_non_secret_key_is_not_masked(name: str) -> None:
     assert mask_secrets({name: "abc"}) == {name: "abc"}
 
 
 @pytest.mark.parametrize("value", [True, None, "", 50256, "<|im_start|>", "[MASK]"])
-def test_token_that_is_no_secret_is_kept(value: Any) -> None:
+def test_non_secret_value_under_token_key_is_not_masked(value: Any) -> None:
     assert mask_secrets({"token": value}) == {"token": value}
 
 
-def test_numbers_lists_and_options_are_masked() -> None:
+def test_secrets_are_masked_in_numbers_lists_and_command_line_options() -> None:
     tree = {"password": 1234, "api_keys": ["a", "b"], "secrets": {"db": "c"}, "argv": ["--token", "d", "--lr", "1"]}
     assert mask_secrets(tree) == {
         "password": "***",
@@ -118,8 +118,8 @@ def test_numbers_lists_and_options_are_masked() -> None:
     ],
 )
 def test_secret_in_text_is_masked(text: str, expected: str) -> None:
-    assert mask_secrets_in(text) == expected
-    assert mask_secrets_in(expected) == expected
+    assert mask_secret_patterns(text) == expected
+    assert mask_secret_patterns(expected) == expected
 
 
 @pytest.mark.parametrize(
@@ -134,23 +134,23 @@ def test_secret_in_text_is_masked(text: str, expected: str) -> None:
         "max_tokens=5 eos_token=end key=image",
     ],
 )
-def test_text_without_secret_is_kept(text: str) -> None:
-    assert mask_secrets_in(text) == text
+def test_text_without_secret_is_left_unchanged(text: str) -> None:
+    assert mask_secret_patterns(text) == text
 
 
-def test_saved_config_is_masked_and_names_the_keys_to_set(tmp_path: Path) -> None:
+def test_saved_config_masks_secrets_and_overrides_restore_them(tmp_path: Path) -> None:
     config = config_with(hub={"token": "first"}, mirrors=["ftp://me:second@host"], rule="***")
     (file := tmp_path / "config.yaml").write_text(dump(config))
     assert config.train.loop_args["hub"] == {"token": "first"}
     assert load(file).train.loop_args == {"hub": {"token": "***"}, "mirrors": ["ftp://me:***@host"], "rule": "***"}
     assert load(file) == masked_config(config)
-    assert masked_keys(load(file)) == ["train.loop_args.hub.token", "train.loop_args.mirrors"]
+    assert keys_with_masked_secrets(load(file)) == ["train.loop_args.hub.token", "train.loop_args.mirrors"]
     restored = load(file, ["train.loop_args.hub.token=first", "train.loop_args.mirrors=['ftp://me:second@host']"])
     check_no_masked_secrets(restored)
     assert restored == config
 
 
-def test_metric_and_resource_may_be_called_token() -> None:
+def test_metric_and_resource_with_secret_like_names_are_not_masked() -> None:
     config = parse({"train": {"metrics": {"token": "a:b"}}, "swarm": {"resources_per_peer": {"license_key": 1}}})
     assert masked_config(config) == config
 
@@ -178,10 +178,10 @@ def test_run_from_masked_config_prints_one_line_error(
         ("config.yaml", "config.yaml"),
     ],
 )
-def test_printed_override_is_masked(argument: str, expected: str) -> None:
+def test_secret_in_printed_override_is_masked(argument: str, expected: str) -> None:
     assert mask_override(argument) == expected
     if argument != expected:
-        assert masked_keys(load(None, ["data.factory=a:b", expected]))
+        assert keys_with_masked_secrets(load(None, ["data.factory=a:b", expected]))
 
 
 @pytest.mark.parametrize(
@@ -204,12 +204,12 @@ def test_error_does_not_echo_secret(override: str) -> None:
     assert "XYZ" not in repr(raised.value)
 
 
-def test_secret_of_config_is_masked_in_any_message() -> None:
+def test_config_secret_is_masked_in_error_messages() -> None:
     config_with(token="hf_0123456789")
     assert str(SwarmError("401: hf_0123456789 has expired")) == "401: *** has expired"
 
 
-def test_secret_of_unpickled_config_is_masked_in_any_message() -> None:
+def test_config_secret_is_masked_in_messages_after_unpickling() -> None:
     code = (
         "import pickle, sys, ray_gossip.errors as e; pickle.load(sys.stdin.buffer); print(e.to_safe_line(sys.argv[1]))"
     )
@@ -218,7 +218,7 @@ def test_secret_of_unpickled_config_is_masked_in_any_message() -> None:
     assert subprocess.check_output(command, input=pickled, timeout=120) == b"*** is wrong\n"
 
 
-def test_no_file_of_run_log_holds_secret(tmp_path: Path) -> None:
+def test_run_log_files_contain_no_secrets(tmp_path: Path) -> None:
     config = config_with(token="hf_9876543210")
     with RunLog(tmp_path, Observer(config), run_id="a") as log:
         log.write(Notice.create("hf_9876543210 cannot read s3://key:XYZ@bucket"))
@@ -228,7 +228,9 @@ def test_no_file_of_run_log_holds_secret(tmp_path: Path) -> None:
     assert b"hf_9876543210" not in content
 
 
-def test_sweep_resumes_with_config_that_has_its_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resumed_sweep_takes_secrets_from_command_line_overrides(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     resumed: list[sweeps.Sweep] = []
 
     def tune_without_ray(sweep: sweeps.Sweep, **_: Any) -> dict[str, Any]:

@@ -76,7 +76,7 @@ def test_batch_order_depends_only_on_seed():
 
 
 @pytest.mark.parametrize("batch_size", [4, 10, 13, 30])
-def test_skipping_batches_matches_iterating_in_constant_time(batch_size):
+def test_batch_skipping_takes_constant_time_and_matches_iteration(batch_size):
     all_of_them, skipped = (numbered(10, batch_size=batch_size) for _ in range(2))
     for _ in range(20):
         next(all_of_them)
@@ -178,7 +178,7 @@ def test_impossible_sharding_is_rejected(labels, config, line):
         data.deal(labels, 4, config=config, seed=0)
 
 
-def test_regression_targets_have_iid_shards_and_no_class_counts():
+def test_regression_targets_are_sharded_without_class_counts():
     labels = torch.rand(150)
     assert data.class_counts(labels, num_classes=None) == ()
     assert sorted(torch.cat(data.deal(labels, 2, seed=0)).tolist()) == [*range(150)]

@@ -123,7 +123,7 @@ def test_corrupt_or_missing_cifar10_file_is_named_in_error(cifar10, name):
     assert f"{file} is missing; fetch https://" in load_error(cifar10)
 
 
-def test_cifar10_is_downloaded_only_on_request(cifar10, tmp_path, monkeypatch, capfd):
+def test_cifar10_is_downloaded_only_if_download_is_enabled(cifar10, tmp_path, monkeypatch, capfd):
     archive = tmp_path / "cifar-10-python.tar.gz"
     with tarfile.open(archive, "w:gz") as tar:
         tar.add(cifar10.root / "cifar-10-batches-py", "cifar-10-batches-py")

@@ -157,7 +157,7 @@ class TestRecoveryReport:
         assert found["samples_lost"] == 0
         assert found["throughput"] == pytest.approx(1.0)
 
-    def test_recovery_from_temporary_slowdown_ends_at_next_averaged_round(self):
+    def test_slowdown_recovery_time_is_measured_until_next_averaged_round(self):
         rounds = [replace(report(2, n), wall_time=at) for n, at in enumerate((1009.0, 1012.0, 1016.0))]
         found = recovery(*training(2, until=1040), fault("slow", 1010.0, for_s=5.0), *rounds)
         assert found["noticed_median_s"] is None

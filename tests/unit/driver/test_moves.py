@@ -36,7 +36,7 @@ def test_last_peer_leaves_drained_node_only_after_another_peer_returns():
 
 
 @given(st.lists(st.sampled_from("abc"), min_size=1, max_size=8), st.sets(st.sampled_from("abc")))
-def test_draining_moves_all_peers_but_never_all_at_once(nodes, draining):
+def test_peers_never_all_leave_draining_nodes_at_once(nodes, draining):
     with training_cluster(num_peers=len(nodes)) as cluster:
         cluster.nodes, cluster.draining, cluster.spare_node = dict(enumerate(nodes)), draining, None
         for _ in range(2 * len(nodes)):

@@ -30,10 +30,10 @@ def test_invalid_min_peers_setting_is_rejected(swarm, says):
 class NoLaunchers:
     def __init__(self, **_): ...
 
-    def prefetch_commands(self, nodes): ...
+    def prefetch_launcher_commands(self, nodes): ...
 
 
-def test_external_placement_group_is_kept_and_has_no_room_on_dead_node(monkeypatch):
+def test_external_placement_group_is_kept_and_dead_node_bundle_is_unplaced(monkeypatch):
     places = Placement(parse({}).swarm, object())
     monkeypatch.setattr(placement, "WorkerLaunchers", NoLaunchers)
     monkeypatch.setattr(
@@ -41,7 +41,7 @@ def test_external_placement_group_is_kept_and_has_no_room_on_dead_node(monkeypat
         lambda group: {"state": "RESCHEDULING", "bundles_to_node_id": {0: "", 1: "there"}},
     )
     places.move_bundle(1)
-    assert places.node_of(1) is None
+    assert places.node_id_of_peer(1) is None
     assert places.is_placed(1)
     assert not places.is_placed(0)
 
@@ -106,7 +106,7 @@ class Group:
         return True
 
 
-def test_reservation_is_retried_in_full_when_competing_job_takes_resources(monkeypatch):
+def test_all_resources_are_reserved_again_after_race_with_competing_job(monkeypatch):
     """Never a part: two runs would wait for each other."""
     cluster = Cluster(3, others=iter([0.5]))
     monkeypatch.setattr(placement, "placement_group", cluster.placement_group)
@@ -149,14 +149,14 @@ def test_fit_check_counts_only_gpus_of_requested_accelerator_type():
     ("share", "gpus_by_node", "num_fit"),
     [(0.4, [2], 4), (0.6, [8], 8), (0.3, [3, 1], 12), (0.5, [2], 4), (0.1, [3], 30), (2, [3, 3], 2)],
 )
-def test_peer_spans_neither_gpus_nor_nodes(share, gpus_by_node, num_fit):
+def test_fit_check_never_splits_peer_across_gpus_or_nodes(share, gpus_by_node, num_fit):
     nodes = [{"CPU": 64.0, "GPU": float(gpus)} for gpus in gpus_by_node]
     check_swarm_fits(swarm(gpus_per_peer=share, num_peers=num_fit).swarm, nodes)
     assert num_swarms_that_fit(swarm(gpus_per_peer=share, num_peers=1).swarm, nodes) == num_fit
     assert "lower swarm.num_peers" in complaint(swarm(gpus_per_peer=share, num_peers=num_fit + 1), *nodes)
 
 
-def test_error_says_what_a_peer_cannot_span():
+def test_fit_error_explains_that_peer_cannot_span_gpus_or_nodes():
     node = {"CPU": 8.0, "GPU": 2.0}
     assert complaint(swarm(gpus_per_peer=0.4, num_peers=5), node) == (
         "swarm.num_peers=5 but the cluster has room for only 4 peers, because each needs 1 CPU and 0.4 GPUs and "
@@ -167,7 +167,7 @@ def test_error_says_what_a_peer_cannot_span():
     )
 
 
-def test_swarm_that_fits_exactly_is_not_refused_by_rounding():
+def test_exactly_fitting_swarm_is_accepted_despite_float_rounding():
     check_swarm_fits(swarm(cpus_per_peer=0.07, num_peers=100).swarm, [{"CPU": 7.0, "GPU": 0.0}])
 
 

@@ -18,7 +18,7 @@ from ray_gossip.driver.preflight import (
     check_gossip_settings,
     check_run_dir,
     check_standalone_peer,
-    raise_on_error,
+    raise_first_fatal_finding,
 )
 from ray_gossip.driver.resume import PYTHON
 from ray_gossip.errors import ConfigError, DataError, ResourceError
@@ -48,7 +48,7 @@ def test_gossip_settings_check_handles_any_valid_config(schedule, engine, num_pe
 
 
 @given(num_peers=st.integers(17, 300), least=st.integers(2, 300), schedule=st.sampled_from(SCHEDULES))
-def test_suggested_fix_for_all_reduce_finding_is_valid_config(num_peers, least, schedule):
+def test_all_reduce_warning_suggests_valid_config(num_peers, least, schedule):
     words = [f"swarm.num_peers={num_peers}", f"gossip.schedule={schedule}"]
     words += [f"gossip.group_size={max(num_peers, least)}", f"gossip.min_group_size={least}"]
     for finding in check_gossip_settings(load(None, words)):
@@ -85,31 +85,31 @@ def test_bundled_configs_pass_gossip_settings_check(path):
     assert not [*check_gossip_settings(load(path, []))]
 
 
-def test_config_check_lists_all_findings_and_run_raises_first(tmp_path):
+def test_preflight_lists_all_errors_and_raises_first_one(tmp_path):
     overrides = ["swarm.num_peers=900", "swarm.cpus_per_peer=64", "data.name=cifar10", f"data.root={tmp_path}"]
     config = load(None, [*overrides, "model.weights=nowhere.pt"])
     errors = [type(finding.error) for finding in check_configs([config], address=None)]
     assert errors == [ResourceError, DataError, ConfigError]
     with pytest.raises(ResourceError, match=r"swarm\.num_peers=900"):
-        raise_on_error(check_configs([config], address=None))
+        raise_first_fatal_finding(check_configs([config], address=None))
 
 
-def test_gossip_settings_findings_do_not_raise():
+def test_gossip_settings_problems_are_reported_without_raising():
     config = load(None, ["swarm.num_peers=2", "gossip.group_size=4", "gossip.min_group_size=3"])
-    (finding,) = raise_on_error(check_gossip_settings(config))
+    (finding,) = raise_first_fatal_finding(check_gossip_settings(config))
     assert finding.as_json() == {"where": "config", "what": finding.problem, "mend": finding.fix, "is_fatal": True}
 
 
 def test_used_run_dir_raises_for_new_run_but_only_warns_in_doctor(tmp_path):
     (tmp_path / "events.jsonl").touch()
     with pytest.raises(ConfigError, match="already holds a run"):
-        raise_on_error(check_run_dir(tmp_path))
+        raise_first_fatal_finding(check_run_dir(tmp_path))
     assert not [*check_run_dir(tmp_path, resume=True)]
-    (warning,) = raise_on_error(check_run_dir(tmp_path, must_be_unused=False))
+    (warning,) = raise_first_fatal_finding(check_run_dir(tmp_path, must_be_unused=False))
     assert not warning.is_fatal
 
 
-def test_used_folder_is_refused_in_the_terms_of_the_caller(tmp_path):
+def test_used_run_dir_error_matches_python_or_cli_syntax(tmp_path):
     (tmp_path / "events.jsonl").touch()
     (in_python,) = check_run_dir(tmp_path, terms=PYTHON)
     assert in_python.problem == f"run_dir {tmp_path} already holds a run: add resume=True, or name a new folder"
@@ -159,7 +159,7 @@ def test_each_node_problem_yields_one_finding_with_fix(examined, problem, is_fat
     assert finding.fix
 
 
-def test_doctor_names_the_nodes_whose_gpus_lack_bfloat16():
+def test_doctor_reports_nodes_without_bfloat16_support():
     old = node(gpus_without_bfloat16=["cuda:0 (Tesla T4)"])
     nodes = {"old": old, "new": replace(node(), resources={**RESOURCES, "accelerator_type:A100": 1.0})}
     overrides = ["swarm.gpus_per_peer=1", "train.precision=bf16"]
@@ -171,7 +171,7 @@ def test_doctor_names_the_nodes_whose_gpus_lack_bfloat16():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_bfloat16", [False, True])
-def test_local_run_is_refused_if_no_gpu_has_bfloat16(has_bfloat16, tmp_path, monkeypatch):
+def test_local_bf16_run_is_rejected_without_gpu_support(has_bfloat16, tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text(f"import torch\ntorch.sim.has_bfloat16 = {has_bfloat16}\n")
     (tmp_path / "nvidia-smi").touch(mode=0o755)  # so the machine may have GPUs
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)

@@ -13,7 +13,7 @@ from ray_gossip.errors import DataError
 from ray_gossip.events.causes import Code
 from ray_gossip.events.records import Notice, PeerLost, PeerStarted
 from ray_gossip.gossip.members import Member
-from ray_gossip.hive.membership import build_view
+from ray_gossip.hive.membership import build_membership_view
 from tests.unit.fake_cluster import training_cluster
 from tests.unit.telemetry.test_diagnostics import Watched, rounds_of
 from tests.unit.telemetry_records import progress, started
@@ -94,7 +94,7 @@ def test_stop_cancels_pending_replacements():
     assert [actor.incarnation for actor in cluster.actors.values()] == [0, 0, 0]
 
 
-def test_replacement_without_model_is_killed_when_last_training_peer_dies():
+def test_joining_replacement_is_killed_when_last_training_peer_dies():
     with training_cluster(num_peers=2) as cluster:
         cluster.replacements_join = False
         for index in (0, 1):
@@ -128,15 +128,18 @@ def member(name, index, incarnation=0):
 
 def test_declared_replacement_supersedes_predecessor_in_member_list():
     dead, replacement, other = member("A", 0), member("B", 0, 1), member("C", 1)
-    assert build_view([(dead, 9.0), (other, 9.0)], other).members == (dead, other)
+    assert build_membership_view([(dead, 9.0), (other, 9.0)], other).members == (dead, other)
     for own in (other, replacement):
-        assert build_view([(dead, 9.0), (replacement, 9.0), (other, 9.0)], own).members == (replacement, other)
-    assert set(build_view([(replacement, 9.0)], dead).members) == {dead, replacement}, (
+        assert build_membership_view([(dead, 9.0), (replacement, 9.0), (other, 9.0)], own).members == (
+            replacement,
+            other,
+        )
+    assert set(build_membership_view([(replacement, 9.0)], dead).members) == {dead, replacement}, (
         "who was taken for dead sees itself"
     )
 
 
-def test_rounds_alone_right_after_replacement_cause_no_warning():
+def test_solo_rounds_right_after_replacement_cause_no_warning():
     for seconds, told in ((0.2, False), (5.0, True)):
         swarm = Watched(2)
         swarm.see([replace(started(1, wall_time=1010.0), incarnation=1), progress(1, 5, wall_time=1010.1)])

@@ -23,7 +23,7 @@ def test_first_peer_startup_error_is_raised_and_kills_all_peers():
     assert cluster.supervisor.has_permanent_error
 
 
-def test_cause_of_a_loss_hides_the_secrets_of_the_loop_config():
+def test_peer_loss_message_masks_secrets_from_loop_config():
     GossipTrainer(lambda config: None, train_loop_config={"hf_token": "hf_0123456789", "not_plain": object()})
     with fake_cluster(num_peers=2, max_replacements=0) as cluster:
         cluster.start_failures[1] = PeerFailure("ValueError", "ValueError: hf_0123456789 is expired", None, False)
@@ -67,7 +67,7 @@ def test_unresponsive_peer_is_reported_lost_after_timeout(status, after_s, cause
     assert cause in lost.cause
 
 
-def test_stop_saves_at_furthest_step_and_kills_starting_peers():
+def test_stop_checkpoints_at_highest_step_and_kills_starting_peers():
     with training_cluster(num_peers=3) as cluster:
         cluster.slow_starts = {2}
         cluster.actors[2].die()

@@ -11,7 +11,7 @@ from ray_gossip.events.causes import (
     cause_codes,
     causes_with_peer_indices,
     describe_causes,
-    main_code,
+    main_cause_code,
     parse_causes,
 )
 from ray_gossip.events.records import to_json
@@ -35,7 +35,7 @@ def test_causes_are_formatted_as_one_line():
 
 
 def test_main_cause_code_does_not_depend_on_order():
-    assert main_code(CAUSES) is main_code(reversed(CAUSES)) is Code.UNREACHABLE
+    assert main_cause_code(CAUSES) is main_cause_code(reversed(CAUSES)) is Code.UNREACHABLE
 
 
 def test_peer_cannot_attribute_its_cause_to_another_peer():

@@ -92,7 +92,7 @@ def test_peer_is_not_stale_after_whole_swarm_paused():
 
 
 @pytest.mark.parametrize(("peer_index", "is_stale"), [(3, False), (4, True)])
-def test_only_external_peers_become_stale_under_driver(peer_index, is_stale):
+def test_driver_managed_peers_never_become_stale_unlike_external_peers(peer_index, is_stale):
     peer = Peer(peer_index=peer_index, has_driver=True)
     peer.now += HOUR
     assert peer.comes_to(1000) == is_stale

@@ -11,7 +11,7 @@ from ray_gossip.gossip.consensus_control import (
     ConsensusControl,
     ConsensusDistance,
     parameter_summary,
-    relative_distance,
+    relative_consensus_distance,
 )
 from ray_gossip.gossip.members import Member, MembershipView
 from ray_gossip.gossip.round_timing import MAX_INTERVAL_MULTIPLIER
@@ -181,13 +181,13 @@ def summaries(values):
 
 def test_distance_can_be_estimated_from_half_of_peers():
     declared = summaries(states(16))
-    assert relative_distance(declared, num_peers=16) == pytest.approx(0.01, rel=0.15)
-    assert relative_distance(declared[::2], num_peers=16) == pytest.approx(0.01, rel=0.2)
+    assert relative_consensus_distance(declared, num_peers=16) == pytest.approx(0.01, rel=0.15)
+    assert relative_consensus_distance(declared[::2], num_peers=16) == pytest.approx(0.01, rel=0.2)
 
 
 @pytest.mark.parametrize("state", [states(1), np.zeros((1, 10), dtype=np.float32)])
 def test_identical_peers_have_zero_distance(state):
-    assert relative_distance(summaries(np.tile(state, (4, 1))), num_peers=4) == 0.0
+    assert relative_consensus_distance(summaries(np.tile(state, (4, 1))), num_peers=4) == 0.0
 
 
 @pytest.mark.parametrize("value", [math.nan, 3e38])
@@ -208,10 +208,10 @@ def test_distance_uses_latest_round_reported_by_half_of_members():
     declared = summaries(states(5))
     early = [member(index, 7, declared[index]) for index in range(3)]
     assert MembershipView((*early, member(3, 8, declared[3]))).consensus_distance == ConsensusDistance(
-        7, relative_distance(declared[:3], num_peers=4)
+        7, relative_consensus_distance(declared[:3], num_peers=4)
     )
     both = MembershipView((*early[:2], member(2, 8, declared[2]), member(3, 8, declared[3])))
-    assert both.consensus_distance == ConsensusDistance(8, relative_distance(declared[2:4], num_peers=4))
+    assert both.consensus_distance == ConsensusDistance(8, relative_consensus_distance(declared[2:4], num_peers=4))
 
 
 def test_distance_is_unknown_with_too_few_summaries():
@@ -228,4 +228,4 @@ def test_distance_ignores_joining_and_departed_peers():
     new = Member(peer_id="8", peer_index=8, round=19, from_round=20)
     gone = [replace(member(index, 9, b""), left=True) for index in (5, 6, 7)]
     view = MembershipView((member(0, 9, declared[0]), member(1, 9, declared[1]), new, *gone))
-    assert view.consensus_distance == ConsensusDistance(9, relative_distance(declared, num_peers=2))
+    assert view.consensus_distance == ConsensusDistance(9, relative_consensus_distance(declared, num_peers=2))

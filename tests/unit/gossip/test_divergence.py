@@ -16,8 +16,8 @@ USUAL = [2.0] * 20
 @pytest.mark.parametrize("loss", [math.nan, math.inf, -math.inf])
 def test_non_finite_loss_is_reported_immediately(factor, loss):
     guard = LossSpikeDetector(factor)
-    assert guard.check_loss(loss)
-    assert not guard.check_loss(2.0)
+    assert guard.describe_divergence(loss)
+    assert not guard.describe_divergence(2.0)
 
 
 @pytest.mark.parametrize(
@@ -34,17 +34,17 @@ def test_non_finite_loss_is_reported_immediately(factor, loss):
 )
 def test_three_consecutive_loss_spikes_are_reported_once(factor, losses, num_told):
     guard = LossSpikeDetector(factor)
-    assert sum(guard.check_loss(loss) != "" for loss in losses) == num_told
+    assert sum(guard.describe_divergence(loss) != "" for loss in losses) == num_told
 
 
 def test_spike_guard_learns_new_baseline_after_reset():
     guard = LossSpikeDetector(3.0)
-    assert not any(guard.check_loss(loss) for loss in USUAL)
+    assert not any(guard.describe_divergence(loss) for loss in USUAL)
     guard.reset()
-    assert not any(guard.check_loss(9.1) for _ in range(200))
+    assert not any(guard.describe_divergence(9.1) for _ in range(200))
 
 
-def test_restore_limit_resets_after_one_hour_of_healthy_training():
+def test_max_restores_count_resets_after_one_healthy_hour():
     now, notices = [0.0], []
     guard = DivergenceGuard(lambda: "peer-01", most=2, notices=notices, clock=lambda: now[0])
     for _ in range(10):

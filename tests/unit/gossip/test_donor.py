@@ -59,7 +59,7 @@ class Peer:
 
     def join(self, donor):
         """Takes over the donor's model, and returns the warnings."""
-        warnings = self.snapshot.load_transfer(self.download(donor))
+        warnings = self.snapshot.load_transferred_model(self.download(donor))
         assert torch.equal(self.model.weight, donor.model.weight)
         return warnings
 
@@ -133,7 +133,7 @@ class Quantized(torch.Tensor):
     ],
     ids=["sparse momentum", "SparseAdam", "LBFGS", "uint8", "no state_dict", "wrapper"],
 )
-def test_joining_peer_continues_like_its_donor(make_optimizer, is_sparse):
+def test_joining_peer_trains_like_donor_after_loading_optimizer_state(make_optimizer, is_sparse):
     torch.manual_seed(0)
     donor, joining, stateless = (Peer(make_optimizer, nn.Embedding(6, 4, sparse=is_sparse)) for _ in range(3))
     assert joining.join(donor.train()) == []
@@ -158,7 +158,7 @@ def holding_itself():
         (lambda: torch.tensor(torch.nan), "the donor's is not finite"),
     ],
 )
-def test_joining_peer_says_why_the_donor_sent_no_state(make_value, reason):
+def test_joining_peer_warns_with_reason_when_optimizer_state_is_untransferable(make_value, reason):
     donor, joining = Peer(Adam).train(), Peer(Adam)
     donor.optimizer.state[donor.model.weight]["extra"] = make_value()
     (warning,) = joining.join(donor)
@@ -180,18 +180,18 @@ def with_extra_parameter(parameters):
         (lambda parameters: Adam(parameters, amsgrad=True), "the donor's Adam differs from this one in amsgrad"),
     ],
 )
-def test_joining_peer_with_another_optimizer_names_the_difference(make_optimizer, reason):
+def test_joining_peer_warns_when_optimizer_differs_from_donor(make_optimizer, reason):
     joining = Peer(make_optimizer)
     assert joining.join(Peer(Adam).train()) == [NO_STATE + reason]
     assert not joining.optimizer.state
     joining.train()
 
 
-def test_donor_without_optimizer_is_named():
+def test_joining_peer_warns_when_donor_has_no_optimizer():
     assert Peer(Adam).join(Peer(None)) == [NO_STATE + "the donor did not pass its optimizer to join"]
 
 
-def test_optimizer_that_keeps_its_state_in_attributes_is_named():
+def test_joining_peer_warns_when_optimizer_stores_state_in_attributes():
     class Hiding(SGD):
         def state_dict(self):
             return {"history": self.history}
@@ -201,13 +201,13 @@ def test_optimizer_that_keeps_its_state_in_attributes_is_named():
     assert Peer(Hiding).join(donor) == [NO_STATE + "Hiding keeps its state outside of optimizer.state"]
 
 
-def test_donor_without_memory_for_the_optimizer_sends_the_model(monkeypatch):
+def test_low_memory_donor_sends_model_without_optimizer_state(monkeypatch):
     donor = Peer(Adam).train()
     monkeypatch.setattr(usage, "free_and_total_memory", lambda: (4 * donor.model.weight.nbytes + 50, 10**9))
     assert Peer(Adam).join(donor) == [NO_STATE + "the donor's machine has no memory left for a copy of it"]
 
 
-def test_failed_copy_reaches_the_request_and_not_the_training_thread():
+def test_donor_copy_error_fails_request_without_crashing_training_thread():
     donor = Peer(Adam).train()
     weight, donor.model.weight = donor.model.weight, nn.Parameter(torch.zeros(1))
     assert "weight is [1]" in str(donor.request().exception())
@@ -232,17 +232,19 @@ def with_description(memory, description):
     ],
     ids=["missing tensor", "index out of range", "wrong structure", "control characters", "unknown keys"],
 )
-def test_malformed_state_does_not_end_the_joining_peer(damage):
+def test_joining_peer_warns_and_continues_after_malformed_optimizer_state(damage):
     donor, joining = (Peer(momentum, nn.Embedding(6, 4, sparse=True)) for _ in range(2))
     arrived = joining.download(donor.train())
-    (warning,) = joining.snapshot.load_transfer(replace(arrived, optimizer_state=damage(arrived.optimizer_state)))
+    (warning,) = joining.snapshot.load_transferred_model(
+        replace(arrived, optimizer_state=damage(arrived.optimizer_state))
+    )
     assert warning.startswith(NO_STATE)
     assert warning.isprintable()
     assert not joining.optimizer.state
     joining.train()
 
 
-def test_missing_state_is_reported_once():
+def test_missing_optimizer_state_is_reported_only_once():
     own = Peer(Adam)
     answers = [MembershipView((member("B", 1),)), own.download(Peer(None)), "done"]
     network = ScriptedNetwork(*answers, *answers)
@@ -260,7 +262,7 @@ def with_buffer(buffer):
 
 @pytest.mark.filterwarnings("ignore:Sparse")
 @pytest.mark.parametrize("layout", [torch.sparse_coo, torch.sparse_csr, torch.sparse_csc])
-def test_sparse_buffer_arrives(layout):
+def test_joining_peer_receives_sparse_buffer_from_donor(layout):
     tables = [torch.ones(3, 3).triu(), torch.eye(3)]
     donor, joining = (Peer(Adam, with_buffer(table.to_sparse(layout=layout))) for table in tables)
     assert joining.join(donor) == []
@@ -268,7 +270,7 @@ def test_sparse_buffer_arrives(layout):
     assert torch.equal(joining.model.table.to_dense(), tables[0])
 
 
-def test_sparse_buffer_is_never_made_dense():
+def test_sparse_buffer_is_transferred_without_dense_conversion():
     graphs = [torch.sparse_coo_tensor([[n], [7]], [1.0], (10**7, 10**7), check_invariants=True) for n in (1, 2)]
     donor, joining = (Peer(Adam, with_buffer(graph)) for graph in graphs)
     assert joining.join(donor) == []
@@ -281,7 +283,7 @@ def test_sparse_buffer_is_never_made_dense():
     [lambda values: Quantized(values.byte()), lambda values: torch.quantize_per_tensor(values, 1.0, 0, torch.quint8)],
     ids=["subclass", "quint8"],
 )
-def test_quantized_buffer_is_named_only_if_it_differs(quantize):
+def test_joining_peer_warns_only_if_quantized_buffer_differs_from_donor(quantize):
     donor, same, other = (Peer(Adam, with_buffer(quantize(torch.full([3], value)))) for value in (1.0, 1.0, 2.0))
     assert same.join(donor) == []
     assert other.join(donor) == ["quantized tensors and tensor subclasses keep this peer's own values: table"]

@@ -23,7 +23,7 @@ from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.final_round import PeerFinisher
 from ray_gossip.gossip.identity import ListenOptions, PeerIdentity, PeerSlot, SwarmSettings
 from ray_gossip.gossip.members import MembershipView, Roster
-from ray_gossip.gossip.network_client import CallInterruptedError, interrupted_future
+from ray_gossip.gossip.network_client import CallInterruptedError, future_with_interrupted_error
 from ray_gossip.gossip.round_types import RoundResult
 from tests.unit.dictionary_dht import member
 from tests.unit.fake_network import FakeNetwork, answered
@@ -55,7 +55,7 @@ class KilledInItsAllReduce(Rounds):
         if method == "gossip_round":
             if arguments["round"] > 0:
                 return Future()
-            self.signals.set_reducing(begins=True)
+            self.signals.set_in_allreduce(begins=True)
         return super().call(method, **arguments)
 
 
@@ -120,7 +120,7 @@ class DyingNetwork(FakeNetwork):
         time.sleep(0.02)
 
     def call(self, method, **arguments):
-        return interrupted_future("it died")
+        return future_with_interrupted_error("it died")
 
 
 class DiesOnce(FakeNetwork):
@@ -132,7 +132,7 @@ class DiesOnce(FakeNetwork):
 
     def call(self, method, **arguments):
         self.asked.append((method, arguments))
-        return interrupted_future("it died") if len(self.asked) == 1 else answered("done")
+        return future_with_interrupted_error("it died") if len(self.asked) == 1 else answered("done")
 
 
 def place(peer_index, *, has_driver=True):
@@ -175,7 +175,7 @@ class EndlessAllReduce(Rounds):
     def call(self, method, **arguments):
         if method != "gossip_round":
             return super().call(method, **arguments)
-        self.signals.set_reducing(begins=True)
+        self.signals.set_in_allreduce(begins=True)
         return answered(None)
 
 

@@ -61,7 +61,7 @@ class Models:
     def capture(self, local_step):
         pass
 
-    def load_transfer(self, state_transfer):
+    def load_transferred_model(self, state_transfer):
         self.num_taken += 1
         return []
 
@@ -109,14 +109,14 @@ def test_peer_joining_with_own_model_resumes_at_latest_step():
     for declared, goes_on_at in ((0, 70), (90, 90)):
         others = MembershipView((member("B", 1, local_step=declared),))
         coming = entry(ScriptedNetwork(others, "shared", others, others), Models())
-        assert coming.join_running(own_step=70).local_step == goes_on_at
+        assert coming.join_running_swarm(own_step=70).local_step == goes_on_at
 
 
-def test_joining_peer_picks_first_round_from_declared_rates_without_waiting(monkeypatch):
+def test_joining_peer_computes_first_round_from_published_round_rates(monkeypatch):
     monkeypatch.setattr(time, "sleep", lambda _: pytest.fail("it waits"))
     rates = {"B": 5.0, "C": 5.0, "D": 100.0, "E": 0.0}  # one exaggerates, and one has just joined
     others = MembershipView(tuple(member(name, ord(name), round=30, rounds_per_s=rate) for name, rate in rates.items()))
-    joined = entry(ScriptedNetwork(others, "shared", others, others), Models()).join_running(own_step=0)
+    joined = entry(ScriptedNetwork(others, "shared", others, others), Models()).join_running_swarm(own_step=0)
     assert joined.from_round == 30 + 2 + 2 * REFRESH_S * 5
 
 
@@ -147,16 +147,16 @@ def test_restored_peer_discards_its_own_optimizer_state(gives_memory):
     [(1000, 99, True), (180, 17, False), (1000, 9, False)],
     ids=["stopped long before the others", "stopped a little earlier", "was slower"],
 )
-def test_peer_stopping_long_before_others_warns(others_step, others_round, warns):
+def test_peer_warns_when_stopping_long_before_other_peers(others_step, others_round, warns):
     own = member("A", 0, round=9, local_step=100, is_done=True)
     ending = entry(ScriptedNetwork(MembershipView((own, member("B", 1, round=others_round, local_step=others_step)))))
     ending.warn_if_stopped_early(100)
     assert any("1000" in notice.text for notice in ending._network.notices) == warns
 
 
-def test_joining_fails_if_no_other_peer_is_present():
+def test_join_fails_when_no_other_peer_is_present():
     with pytest.raises(SwarmError, match=r"^no running swarm was found"):
-        entry(ScriptedNetwork(*[MembershipView((member("A", 0),))] * 1000)).join_running()
+        entry(ScriptedNetwork(*[MembershipView((member("A", 0),))] * 1000)).join_running_swarm()
 
 
 def test_initial_peers_do_not_load_model_from_joining_peer():
@@ -172,7 +172,7 @@ def test_initial_peers_do_not_load_model_from_joining_peer():
 def test_late_initial_peer_joins_running_swarm(round, begins_at):
     late = entry(ScriptedNetwork(MembershipView((member("B", 1, round=round),)))).is_late
     engine = SimpleNamespace(
-        is_late=late, join=lambda **_: None, join_running=lambda: 70, notices=[], network=ScriptedNetwork()
+        is_late=late, join=lambda **_: None, join_running_swarm=lambda: 70, notices=[], network=ScriptedNetwork()
     )
     new = SimpleNamespace(user_state=None, averaging_state=None, local_step=0)
     assert start_swarm(engine, new, num_initial_peers=2) == begins_at

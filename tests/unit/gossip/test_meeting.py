@@ -190,7 +190,7 @@ async def test_meeting_ends_at_shortest_member_timeout():
 
 
 @simulated
-async def test_early_peer_calls_other_members_only_when_round_is_due():
+async def test_early_peer_notifies_group_only_when_round_is_due():
     probe = Probe()
     meeting = GroupMeeting(GROUP, probe, NEVER)
     ahead = attending(meeting, "A", arrival=Arrival(due_in_s=0.8, wait_s=NEVER))

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from ray_gossip.gossip.consensus_control import SUMMARY_BYTES
 from ray_gossip.gossip.members import Member, MembershipView, Roster, rank_model_donors
-from ray_gossip.hive.membership import build_view, parse_declarations
+from ray_gossip.hive.membership import build_membership_view, parse_declarations
 from ray_gossip.mixing.schedule import groups_for_round
 from tests.unit.dictionary_dht import member, peer_id
 
@@ -52,7 +52,7 @@ def test_only_peers_without_own_data_get_shard():
 def test_view_prefers_own_current_state_over_stale_dht_entry():
     now = member("own", round=9)
     stale = ValueWithExpiration(member("own", round=3).to_wire(), 1.0)
-    view = build_view(parse_declarations(ValueWithExpiration({b"own": stale}, 1.0)), now)
+    view = build_membership_view(parse_declarations(ValueWithExpiration({b"own": stale}, 1.0)), now)
     assert view.members == (now,)
 
 
@@ -62,16 +62,16 @@ def test_member_declaring_impossible_round_is_excluded_from_view(key):
     for ahead in (101, 2**40, 2**53 - 1):
         # one peer can declare any number of members
         liars = [member(f"liar{i}", 10 + i, **{key: ahead}) for i in range(9)]
-        view = build_view([(each, 9.0) for each in (own, other, *liars)], own, max_round=100)
+        view = build_membership_view([(each, 9.0) for each in (own, other, *liars)], own, max_round=100)
         assert view.members == (own, other)
-    assert len(build_view([(member("C", 2, **{key: 100}), 9.0)], own, max_round=100).members) == 2
-    assert build_view([(member("C", 2, **{key: 2**53 - 1}), 9.0)], own, max_round=2**60).members == (own,)
+    assert len(build_membership_view([(member("C", 2, **{key: 100}), 9.0)], own, max_round=100).members) == 2
+    assert build_membership_view([(member("C", 2, **{key: 2**53 - 1}), 9.0)], own, max_round=2**60).members == (own,)
 
 
 def test_replacement_claims_are_ignored_without_driver():
     own, liar = member("A", 0), member("B", 0, incarnation=2**52)
-    assert build_view([(liar, 9.0)], own, has_driver=False).members == (own,)
-    assert len(build_view([(liar, 9.0)], own).members) == 2
+    assert build_membership_view([(liar, 9.0)], own, has_driver=False).members == (own,)
+    assert len(build_membership_view([(liar, 9.0)], own).members) == 2
 
 
 @given(st.permutations(["A", "B", "C", "D", "E"]), st.integers(0, 100), st.integers(1, 5))
@@ -80,7 +80,9 @@ def test_peers_with_same_view_compute_same_groups(names, round, group_size):
     declared = {name: member(name, peer_index) for peer_index, name in enumerate("ABCDE")}
     declared["E"] = member("E", 1)  # the replacement of B, which has not expired yet
     entries = {name.encode(): ValueWithExpiration(declared[name].to_wire(), 1.0) for name in names}
-    views = [build_view(parse_declarations(ValueWithExpiration(entries, 1.0)), own) for own in declared.values()]
+    views = [
+        build_membership_view(parse_declarations(ValueWithExpiration(entries, 1.0)), own) for own in declared.values()
+    ]
     assert len(set(views)) == 1
     members = views[0].members_in_round(round)
     met = groups_for_round("random", round=round, num_members=len(members), group_size=group_size)

@@ -24,7 +24,7 @@ SEARCH = settings(
 def beginnings(gossip, num_rounds):
     pace, position, found = RoundTimer(gossip, position=0.0), 0.0, []
     for _ in range(num_rounds):
-        position += pace.interval_before(pace.next_round)
+        position += pace.interval_before_round(pace.next_round)
         assert pace.is_due(position)
         pace.end_round(pace.begin_round(position, called=-1), interval_multiplier=1, position=position)
         found.append(position)
@@ -52,7 +52,7 @@ def test_rounds_are_due_at_configured_interval_with_warmup(gossip, positions):
         (1, {"position": 12, "is_early": True}, 32, 2),  # the others have not begun it
     ],
 )
-def test_next_round_due_time_accounts_for_multiplier_skips_and_early_rounds(round, ended, due, next_round):
+def test_next_round_timing_accounts_for_multiplier_and_skipped_or_early_rounds(round, ended, due, next_round):
     pace = RoundTimer(GossipConfig(steps=10), position=0.0)
     assert pace.begin_round(10, called=-1) == 0
     pace.end_round(round, **({"interval_multiplier": 1} | ended))
@@ -62,7 +62,7 @@ def test_next_round_due_time_accounts_for_multiplier_skips_and_early_rounds(roun
 
 
 @pytest.mark.parametrize(("steps", "warmup_rounds"), [(20, 0), (20, 3), (1, 0)])
-def test_resumed_pace_counts_earlier_rounds_as_done(steps, warmup_rounds):
+def test_resumed_round_timer_skips_earlier_rounds(steps, warmup_rounds):
     gossip = GossipConfig(steps=steps, warmup_rounds=warmup_rounds)
     begun = beginnings(gossip, 130)
     for local_step in range(130):
@@ -72,7 +72,7 @@ def test_resumed_pace_counts_earlier_rounds_as_done(steps, warmup_rounds):
         assert pace.is_due(begun[pace.next_round])
 
 
-def test_wait_time_is_one_interval_but_at_least_min_wait_s():
+def test_group_wait_time_equals_round_interval_with_lower_bound():
     pace = RoundTimer(GossipConfig(steps=10), position=0.0)
     for step_s in (0.5, 0.5, 9.0, 0.5):  # one evaluation does not count
         pace.record_step_duration(step_s)
@@ -162,7 +162,7 @@ def _away(index, event):
 @example((GossipConfig(steps=10, group_size=2), [0.03, 0.03, 0.03]), 0)  # alone by schedule in every third round
 @given(swarms(), st.integers(0, 7))
 @pytest.mark.slow
-def test_peer_invisible_to_others_does_not_increase_round_rate(swarm, hidden):
+def test_peer_hidden_from_others_does_not_increase_round_rate(swarm, hidden):
     """It sees the others and calls them, but finds every round over, because they meet without it."""
     gossip, step_s = swarm
     interval_s = (gossip.steps or 1) * min(step_s)
@@ -260,7 +260,7 @@ def test_training_waits_for_result_of_fast_round(monkeypatch):
     waiting = RoundWaitPolicy()
     for _ in range(50):
         result = mean_after(0.002)
-        waiting.wait_while_cheap(result, usual_step_s=0.5)
+        waiting.wait_for_round_while_cheap(result, usual_step_s=0.5)
         assert result.done()
 
 
@@ -268,16 +268,16 @@ def test_training_stops_waiting_for_rounds_when_cost_is_too_high(monkeypatch):
     monkeypatch.setattr("ray_gossip.gossip.round_timing._cpu_idle_s", time.monotonic)
     waiting, never, lost = RoundWaitPolicy(), Future(), []
     for _ in range(200):
-        lost.append(waiting.wait_while_cheap(never, usual_step_s=0.01) > 0.0)
+        lost.append(waiting.wait_for_round_while_cheap(never, usual_step_s=0.01) > 0.0)
     assert lost == [True] * 16 + [False] * 64 + [True] * 16 + [False] * 104
 
 
-def test_waiting_for_round_counts_no_cost_on_saturated_machine(monkeypatch):
+def test_round_wait_cost_is_zero_when_cpu_is_saturated(monkeypatch):
     monkeypatch.setattr("ray_gossip.gossip.round_timing._cpu_idle_s", lambda: 0.0)
     waiting = RoundWaitPolicy()
     for _ in range(20):
         result = mean_after(0.005)
-        assert waiting.wait_while_cheap(result, usual_step_s=0.02) == 0.0
+        assert waiting.wait_for_round_while_cheap(result, usual_step_s=0.02) == 0.0
         assert result.done()
 
 
@@ -296,9 +296,9 @@ def test_automatic_interval_counts_from_resumed_step():
     assert round_timer_at_step(GossipConfig(), 100).is_due(101.0)
 
 
-def test_outer_momentum_defaults_to_fixed_interval():
+def test_round_interval_defaults_to_fixed_steps_with_outer_momentum():
     """It is designed for many local steps between two rounds."""
-    assert RoundTimer(GossipConfig(outer="nesterov"), position=0.0).interval_before(0) == 20
+    assert RoundTimer(GossipConfig(outer="nesterov"), position=0.0).interval_before_round(0) == 20
 
 
 @pytest.mark.parametrize("steps", ["often", 0, 2.5])

@@ -18,7 +18,7 @@ from ray_gossip.gossip.secret_file import (
     TEXT,
     delete_secret_file,
     secret_for_swarm,
-    share_with_local_peers,
+    share_secret_with_local_peers,
     store_secret,
 )
 
@@ -54,7 +54,7 @@ def test_secret_falls_back_to_temp_folder_when_home_is_full(
 
 
 @pytest.mark.parametrize("umask", [0o000, 0o022, 0o027, 0o077])
-def test_secret_is_not_in_the_run_folder(folders: list[Path], tmp_path: Path, umask: int) -> None:
+def test_secret_file_is_private_and_stored_outside_run_dir(folders: list[Path], tmp_path: Path, umask: int) -> None:
     run, before = tmp_path / "run", os.umask(umask)
     try:
         run.mkdir()
@@ -66,18 +66,18 @@ def test_secret_is_not_in_the_run_folder(folders: list[Path], tmp_path: Path, um
     assert list(run.iterdir()) == []
 
 
-def test_state_folder_inside_the_run_folder_is_not_used(folders: list[Path], tmp_path: Path) -> None:
+def test_secret_storage_skips_state_folder_inside_run_dir(folders: list[Path], tmp_path: Path) -> None:
     assert store_secret(Secret.generate(), run_id="a", run_dir=tmp_path / "home") == folders[1] / "a.secret"
 
 
-def test_relative_state_folder_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relative_xdg_state_home_is_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", "state")
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     assert store_secret(Secret.generate(), run_id="a") == tmp_path / "home/.local/state/ray_gossip/a.secret"
 
 
-def test_secret_file_of_an_earlier_version_still_works(folders: list[Path], tmp_path: Path) -> None:
+def test_legacy_secret_file_in_run_dir_is_still_readable(folders: list[Path], tmp_path: Path) -> None:
     secret, run = Secret.generate(), tmp_path / "run"
     run.mkdir(mode=0o700)
     (run / "secret").write_text(f"{secret.to_hex()}\n")
@@ -92,8 +92,10 @@ def test_local_peer_of_same_user_finds_secret_by_address(monkeypatch: pytest.Mon
         before, folder = (
             Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=PEER_FOLDERS, dir="/tmp"))) for _ in range(2)
         )
-        share_with_local_peers(secret, folder=folder, peer_id="b")
-        share_with_local_peers(Secret.generate(), folder=before, peer_id="b")  # the same peer in an earlier swarm
+        share_secret_with_local_peers(secret, folder=folder, peer_id="b")
+        share_secret_with_local_peers(
+            Secret.generate(), folder=before, peer_id="b"
+        )  # the same peer in an earlier swarm
         os.utime(before / "b.secret", (0, 0))
         assert secret_for_swarm(SwarmConfig(), None, initial_peers=[stranger, neighbour]) == secret
         assert secret_for_swarm(SwarmConfig(), None, initial_peers=[stranger]) is None

@@ -70,7 +70,7 @@ def test_rate_limit_applies_to_each_caller_separately(asked):
     for pause_ms, caller in asked:
         clock.now += pause_ms / 1000
         try:
-            rates.admit(caller)
+            rates.admit_request(caller)
         except Refused:
             of_all = [at for at in let_in[caller] if at > clock.now - 3.0]
             assert len(of_all) >= 5, "refused below the limit"
@@ -175,14 +175,14 @@ def test_token_client_answers_only_requests_with_valid_token(monkeypatch):
 def test_large_messages_count_as_several_requests_toward_rate_limit():
     rates = RateLimiter(burst=10, per_s=1.0, clock=lambda: 0.0)
     for _ in range(5):
-        rates.admit(b"one", 32 * 1024)
+        rates.admit_request(b"one", 32 * 1024)
     with pytest.raises(Refused, match="more than"):
-        rates.admit(b"one")
-    rates.admit(b"other")
+        rates.admit_request(b"one")
+    rates.admit_request(b"other")
     rates.charge_bytes(b"other", 2**22)
     with pytest.raises(Refused):
-        rates.admit(b"other")
-    rates.admit(b"a third one")
+        rates.admit_request(b"other")
+    rates.admit_request(b"a third one")
 
 
 class Stream:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.members import MAX_PEER_INDEX
 from ray_gossip.hive import peer_indices
-from ray_gossip.hive.peer_indices import choose_index, next_index, reserved_index
+from ray_gossip.hive.peer_indices import choose_index, next_unclaimed_index, reserved_index
 
 
 def name(peer):
@@ -49,7 +49,7 @@ def claim_all(peers, start_with, *, first):
 
 @settings(deadline=None, max_examples=30)
 @given(st.lists(st.integers(0, 100), min_size=1, max_size=8, unique=True), st.integers(0, 5))
-def test_concurrent_claims_get_distinct_indices(peers, first):
+def test_concurrent_peers_claim_distinct_indices(peers, first):
     ended = claim_all(peers, {200: first + 3}, first=first)
     assert ended.keys() == set(peers)
     assert len({*ended.values(), first + 3}) == len(peers) + 1
@@ -57,7 +57,7 @@ def test_concurrent_claims_get_distinct_indices(peers, first):
 
 
 @given(st.lists(st.integers(0, 999), min_size=2, max_size=20, unique=True), st.integers(0, 5))
-def test_peer_copying_every_index_claim_cannot_block_others(peers, first):
+def test_malicious_peer_duplicating_index_claims_cannot_block_others(peers, first):
     copier, *honest = map(name, sorted(peers))  # it has the lowest id, so it wins every tie
     claimed = {}
 
@@ -92,7 +92,7 @@ def test_index_claim_times_out_if_no_index_is_free(monkeypatch):
 def test_claim_of_very_high_index_does_not_exhaust_indices():
     ended = claim_all([1, 2, 3], {8: 4, 9: MAX_PEER_INDEX - 1}, first=4)
     assert sorted(ended.values()) == [5, 6, 7]
-    assert next_index([4, 5, 900, 2000], first=4) == 901
+    assert next_unclaimed_index([4, 5, 900, 2000], first=4) == 901
 
 
 def test_returning_peer_keeps_index_and_new_peer_gets_next_index():

@@ -8,7 +8,7 @@ from hivemind.utils import ValueWithExpiration
 
 from ray_gossip.gossip.members import MAX_ROUNDS_AHEAD, REFRESH_S
 from ray_gossip.hive import membership
-from ray_gossip.hive.membership import members_key
+from ray_gossip.hive.membership import members_dht_key
 from tests.unit.dictionary_dht import (
     DEADLINE_S,
     DictionaryDHT,
@@ -63,7 +63,7 @@ async def test_members_see_each_other_after_resume_at_high_step():
 async def test_call_from_unknown_peer_refreshes_view():
     _, first, joining_peer = await joined("AB")
     assert len((await first.view_for_round(1, local_step=1)).present) == 1, "the view is still fresh"
-    first.invalidate_view_if_unknown(joining_peer.own.peer_id)
+    first.invalidate_view_if_peer_is_unknown(joining_peer.own.peer_id)
     assert len((await first.view_for_round(2, local_step=2)).present) == 2
 
 
@@ -75,7 +75,7 @@ async def test_declaration_with_latest_expiry_wins(holds_s):
     await second._store_declaration()
     assert {each.round for each in (await first.read_members()).present} == {-1, 7}
     old = member("B", 1, from_round=0, round=2).to_wire()
-    dht.records[members_key("test")][b"B"] = ValueWithExpiration(old, asyncio.get_running_loop().time() + holds_s)
+    dht.records[members_dht_key("test")][b"B"] = ValueWithExpiration(old, asyncio.get_running_loop().time() + holds_s)
     is_later = holds_s > 30.0
     assert {each.round for each in (await first.read_members()).present} == {-1, 2 if is_later else 7}
 
@@ -100,7 +100,7 @@ def forget_all(peer):
 
 
 @simulated
-async def test_peer_losing_several_members_at_once_is_isolated_until_they_return():
+async def test_peer_counts_as_isolated_after_several_members_vanish_at_once():
     dht, first, *others = await joined("ABC")
     await first.read_members()
     forget_all(first)
@@ -178,7 +178,7 @@ async def test_leaving_overrides_earlier_long_lived_declaration(monkeypatch):
     num_stores = dht.num_stores
     await asyncio.sleep(0.1)
     assert dht.num_stores == num_stores
-    assert dht.records[members_key("test")][b"A"].value == peer.own.to_wire()
+    assert dht.records[members_dht_key("test")][b"A"].value == peer.own.to_wire()
 
 
 @simulated
@@ -232,10 +232,10 @@ async def test_rejected_declaration_expires_unless_another_dht_node_stored_it(is
     for _ in range(6):
         await asyncio.sleep(membership.REDECLARE_S)
         await peer.read_members()
-    assert peer.has_expired != is_stored_elsewhere
+    assert peer.has_declaration_expired != is_stored_elsewhere
     del dht.store
     await asyncio.sleep(2 * membership.REDECLARE_S)
-    assert not peer.has_expired
+    assert not peer.has_declaration_expired
 
 
 # Restarts of the network process, and the limit on plausible rounds.
@@ -261,8 +261,8 @@ async def test_restarted_peer_rejoins_only_after_others_can_see_it(age_s, declar
     dead, other = enter(dht, "A", 0), enter(dht, "B", 1)
     await dead.join(declared_from)
     stop_renewing(dead)
-    value, expires_at = dht.records[members_key("test")][b"A"]
-    dht.records[members_key("test")][b"A"] = ValueWithExpiration(value, expires_at - age_s)
+    value, expires_at = dht.records[members_dht_key("test")][b"A"]
+    dht.records[members_dht_key("test")][b"A"] = ValueWithExpiration(value, expires_at - age_s)
     await other.join(0)
     await other.view_for_round(7, local_step=0)
     await other._store_declaration()
@@ -281,7 +281,7 @@ async def test_restarted_peer_overrides_its_old_long_lived_declaration():
     stop_renewing(slow)
     next_one = enter(dht, "A", 0)
     await next_one.rejoin_after_restart(called=4, began_as="")
-    assert not next_one.has_expired
+    assert not next_one.has_declaration_expired
     assert from_round_of_first(await enter(dht, "B", 1).read_members()) == 5
 
 
@@ -338,7 +338,7 @@ def test_peer_ignores_implausibly_high_round_numbers(clock):
 
 
 @pytest.mark.parametrize("began", range(0, 1200, 300))
-def test_swarm_follows_peer_at_highest_plausible_round_within_minutes(began, clock):
+def test_swarm_catches_up_with_peer_at_highest_plausible_round(began, clock):
     async def test():
         dht = DictionaryDHT()
         misled, other = enter(dht, "A", 0), enter(dht, "B", 1)
@@ -365,7 +365,7 @@ def test_swarm_follows_peer_at_highest_plausible_round_within_minutes(began, clo
 
 @pytest.mark.parametrize("interval_s", [0.05, 0.5, 10.0])
 @simulated
-async def test_members_declare_their_rounds_per_second(interval_s):
+async def test_members_publish_round_rate_to_other_peers(interval_s):
     _, first, second = await joined("AB")
     assert (await second.read_members()).rounds_per_s == 0
     for round in range(max(2, int(3 * REFRESH_S / interval_s))):

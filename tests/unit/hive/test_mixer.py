@@ -35,7 +35,7 @@ def through(codec, values):
 def changed(made, state, difference, **options):
     """Returns the update that the mixer makes of a difference."""
     change = difference.clone()
-    made.difference_to_update(state, change, **{"alpha": 1.0, "plain": False, **options})
+    made.convert_difference_to_update(state, change, **{"alpha": 1.0, "plain": False, **options})
     return change
 
 
@@ -65,12 +65,12 @@ def test_codec_range_check_applies_to_parameters_but_not_statistics(compression,
 def test_outer_step_restarts_from_new_reference_parameters():
     """After a download or an exact round, a peer must not move towards its previous parameters."""
     made = mixer(outer="nesterov")
-    made.set_reference(STATE)
+    made.set_reference_parameters(STATE)
     still = changed(made, STATE, torch.zeros_like(STATE))
     assert not still.any()
 
 
-def test_int8_keeps_zeros_exact():
+def test_int8_compression_preserves_zeros_exactly():
     """Examples are unused rows of an embedding, and values that torch's `orthogonal` reads as integers."""
     difference = 0.01 * torch.randn(NUM_PARAMETERS, generator=torch.Generator().manual_seed(0))
     difference[::3] = 0.0
@@ -160,7 +160,7 @@ def test_exact_round_is_lossless_and_becomes_next_reference():
     ((sent, codec),) = sent_by(mixing, exact=True)
     assert torch.equal(through(codec, sent), STATE)
     before = mixing.reference_id
-    mixing.set_reference(STATE)
+    mixing.set_reference_parameters(STATE)
     assert mixing.reference_id != before
     (later, _), _ = sent_by(mixing, STATE + 1)
     np.testing.assert_allclose(later, 1.0, rtol=1e-5)

@@ -331,9 +331,9 @@ def test_low_memory_donor_serves_only_peers_with_same_frozen_weights(monkeypatch
     monkeypatch.undo()
     for given in (whole, without):
         arrived = received(given, same)
-        assert same.load_transfer(arrived) == []
+        assert same.load_transferred_model(arrived) == []
     arrived = received(whole, another)
-    assert another.load_transfer(arrived) == [
+    assert another.load_transferred_model(arrived) == [
         "frozen parameters differed from the swarm's and were overwritten: 0.weight"
     ]
     with pytest.raises(BadTransferError, match="no memory left"):

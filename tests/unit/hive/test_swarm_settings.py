@@ -88,7 +88,7 @@ def test_conflicting_settings_copies_are_resolved_by_majority(lie):
 
 @pytest.mark.parametrize("num_members", [1, 64, 5000])
 @asynchronous
-async def test_only_subset_of_large_swarm_renews_settings_copies(num_members):
+async def test_only_some_peers_of_large_swarm_republish_settings(num_members):
     stored, agreed = set(), swarm_settings()
     random.seed(0)  # without a seed, fewer than 32 of 64 are drawn once in 250 runs
 

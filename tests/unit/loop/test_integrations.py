@@ -20,7 +20,12 @@ from ray_gossip.config import parse
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Notice
 from ray_gossip.integrations import trainer_peer as callback_module
-from ray_gossip.integrations.trainer_peer import TrainerPeer, check_processes, infer_batch_size, peer_folder_name
+from ray_gossip.integrations.trainer_peer import (
+    TrainerPeer,
+    check_single_process_or_ddp,
+    infer_batch_size,
+    peer_folder_name,
+)
 from ray_gossip.loop.session import Session, metrics_to_scalars, use_session
 
 
@@ -125,12 +130,12 @@ def test_each_peer_of_multi_peer_run_gets_own_output_folder() -> None:
 
 
 def test_multi_device_trainer_requires_ddp_and_matching_process_count() -> None:
-    check_processes(1, is_ddp=False, fix="how")
-    check_processes(2, is_ddp=True, fix="how")
+    check_single_process_or_ddp(1, is_ddp=False, fix="how")
+    check_single_process_or_ddp(2, is_ddp=True, fix="how")
     with pytest.raises(UserError, match="uses 2 devices without DistributedDataParallel: how"):
-        check_processes(2, is_ddp=False, fix="how")
+        check_single_process_or_ddp(2, is_ddp=False, fix="how")
     with use_session(session_of(0, 2)), pytest.raises(UserError, match=r"has 1: set swarm\.gpus_per_peer=2"):
-        check_processes(2, is_ddp=True, fix="how")
+        check_single_process_or_ddp(2, is_ddp=True, fix="how")
 
 
 def test_batch_size_is_inferred_from_first_tensor_without_consuming_iterators() -> None:
@@ -198,7 +203,7 @@ def test_overlong_metric_name_is_truncated_to_its_suffix(joined: list[Peer]) -> 
     assert [name[-20:] for name in joined[0].reported[0]] == [f"{15 * 'x'}_loss"]
 
 
-def test_metrics_outside_training_are_reported_only_afterwards_under_driver(
+def test_metrics_after_training_are_reported_only_under_driver(
     joined: list[Peer],
 ) -> None:
     assert TrainerPeer({}, how_to_shard="").report({"loss": 1.0}) == {}
@@ -218,7 +223,7 @@ def test_restarting_training_leaves_swarm_before_joining_again(joined: list[Peer
     assert [peer.left for peer in joined] == [[False], []]
 
 
-def test_peer_training_on_unsharded_data_in_swarm_warns(joined: list[Peer]) -> None:
+def test_peer_warns_when_training_on_unsharded_data_in_swarm(joined: list[Peer]) -> None:
     session = session_of(0, 2)
     with use_session(session):
         begun("shard_of(dataset)")
@@ -377,7 +382,7 @@ def test_hugging_face_trainer_resumes_from_latest_checkpoint_of_any_peer(joined:
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_both_trainers_pass_extra_tensors_to_join_under_a_driver(tmp_path: Path) -> None:
+def test_lightning_and_hugging_face_trainers_forward_extra_tensors_under_driver(tmp_path: Path) -> None:
     pytest.importorskip("lightning")
     pytest.importorskip("transformers")
     with use_session(session_of(0, 1)), pytest.raises(UserError, match="the model has no tensor or module 'lien'"):

@@ -27,7 +27,7 @@ def meet(store: distributed.Store, *, sends_secret: bool = True) -> list[Invitat
     return [Invitations(store, peer_index=index, num_peers=3, sends_secret=sends_secret) for index in range(3)]
 
 
-def test_each_peer_gets_its_invitation_and_the_secret_leaves_the_store() -> None:
+def test_peers_receive_join_details_and_secret_is_deleted_from_store() -> None:
     first, *others = meet(store := distributed.HashStore())
     first.send(FIRST)
     first.cancel("a later error")
@@ -36,13 +36,13 @@ def test_each_peer_gets_its_invitation_and_the_secret_leaves_the_store() -> None
     assert store.num_keys() == 0
 
 
-def test_secret_of_the_user_stays_out_of_the_store() -> None:
+def test_user_provided_secret_is_not_written_to_store() -> None:
     first, second, _ = meet(distributed.HashStore(), sends_secret=False)
     first.send(FIRST)
     assert second.receive().secret is None
 
 
-def test_silent_first_peer_is_a_one_line_error() -> None:
+def test_unresponsive_first_peer_raises_one_line_error() -> None:
     store = distributed.HashStore()
     store.set_timeout(datetime.timedelta(milliseconds=10))
     with pytest.raises(SwarmError, match=r"^peer 0 has sent no address: see the output of the machine with rank 0$"):
@@ -58,7 +58,7 @@ def test_silent_first_peer_is_a_one_line_error() -> None:
         ({"process_group": None}, "leave out process_group"),
     ],
 )
-def test_invalid_call_is_refused_before_anything_starts(options: dict[str, Any], named: str) -> None:
+def test_invalid_options_are_rejected_before_process_group_starts(options: dict[str, Any], named: str) -> None:
     with pytest.raises(UserError, match=named):
         ray_gossip.join_torchrun(nn.Linear(2, 2), **options)
     assert not distributed.is_initialized()
@@ -72,6 +72,6 @@ def default_group(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     distributed.destroy_process_group()
 
 
-def test_ddp_model_is_refused_with_the_fix(default_group: None) -> None:
+def test_ddp_wrapped_model_is_rejected_with_suggested_fix(default_group: None) -> None:
     with pytest.raises(UserError, match="pass the plain model, and the wrapper's arguments as ddp_kwargs"):
         ray_gossip.join_torchrun(DistributedDataParallel(nn.Linear(2, 2)))

@@ -169,7 +169,9 @@ def test_state_of_different_optimizer_type_is_rejected() -> None:
         ([["bias", "weight"]], "hold other parameters, or in another order"),
     ],
 )
-def test_other_parameter_groups_are_named(groups: list[list[str]], difference: str) -> None:
+def test_mismatched_parameter_groups_raise_error_describing_difference(
+    groups: list[list[str]], difference: str
+) -> None:
     model = torch.nn.Linear(3, 2)
     state = state_of(LoopCheckpointState(model, torch.optim.Adam(model.parameters())))
     optimizer = torch.optim.Adam([{"params": [*map(model.get_parameter, names)]} for names in groups])
@@ -299,7 +301,7 @@ class OfAModule(nn.Module):
         lambda model: nn.DataParallel(torch.compile(model, backend="eager")),
     ],
 )
-def test_wrapped_model_uses_plain_parameter_names_and_its_state_loads_unwrapped(build: Any, wrap: Any) -> None:
+def test_wrapped_model_state_matches_names_and_values_of_unwrapped_model(build: Any, wrap: Any) -> None:
     plain, wrapped = build(), wrap(build())
     names = [*plain.state_dict()]
     assert ModelState(wrapped).averaged_names() == names

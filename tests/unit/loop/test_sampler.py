@@ -22,7 +22,7 @@ from ray_gossip.data.sample_blocks import (
     EpochLayout,
     decode_progress,
     encode_progress,
-    encode_progress_with_limit,
+    encode_progress_within_max_bytes,
 )
 from ray_gossip.errors import SwarmError, UserError
 from ray_gossip.gossip.members import Member, MembershipView
@@ -189,7 +189,7 @@ def leave(world, index):
 
 
 @pytest.mark.parametrize("world", SEEDS, indirect=True)
-def test_every_sample_is_seen_once_per_epoch_while_peers_join_and_leave(world):
+def test_each_epoch_covers_every_sample_once_despite_membership_changes(world):
     num_epochs = 5
     num_initial_peers = start(world, num_epochs=num_epochs)
     for index in world.random.sample(range(num_initial_peers), world.random.randint(0, num_initial_peers - 1)):
@@ -277,7 +277,7 @@ def test_loaded_sampler_resumes_at_next_sample(num_samples, cut):
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-def test_prefetched_samples_are_yielded_after_resume_from_merged_states(is_first):
+def test_prefetched_samples_are_not_lost_when_merging_sampler_states(is_first):
     ahead, other, later = (alone(100) for _ in range(3))
     taken = list(islice(ahead, 10))
     other.load_state_dict(ahead.state_dict())
@@ -325,7 +325,7 @@ def test_resumed_sampler_waits_for_progress_of_other_peers():
     own = Member(peer_id="0", peer_index=0)
     before = BlockTracker(EpochLayout(100, num_initial_peers=2, seed=0), own=1, members=[0, 1])
     for number in range(0, 100, 3):
-        before.mark_begun((0, number))
+        before.mark_block_begun((0, number))
     notes = (b"", encode_progress([before.progress_to_publish()]))
     views = [Member(peer_id="1", peer_index=1, note=note) for note in notes]
 
@@ -458,7 +458,7 @@ def test_sample_order_does_not_depend_on_default_device():
 
 def test_malformed_or_mismatched_progress_is_ignored():
     ours, theirs = (BlockTracker(EpochLayout(num, num_initial_peers=2, seed=0), own=0) for num in (10, 11))
-    theirs.mark_begun((0, 3))
+    theirs.mark_block_begun((0, 3))
     ours.merge_progress(theirs.progress_to_publish())
     assert ours.next_block(last=0) == (0, 0)
     (progress,) = decode_progress(encode_progress([ours.progress_to_publish()]))
@@ -476,15 +476,15 @@ def test_published_progress_keeps_earliest_epochs_within_size_limit():
     ahead = BlockTracker(layout, own=0, members=[1])
     for epoch in range(300):
         for number in np.flatnonzero(layout.block_owners(epoch, [0, 1]) == 0):
-            ahead.mark_begun((epoch, int(number)))
-    few = encode_progress_with_limit([ahead, BlockTracker(layout, own=0)], max_bytes=4_000)
+            ahead.mark_block_begun((epoch, int(number)))
+    few = encode_progress_within_max_bytes([ahead, BlockTracker(layout, own=0)], max_bytes=4_000)
     assert 2_000 < len(few) <= 4_000
     published, other = decode_progress(few)
     assert 4 <= len(published.begun) == max(published.begun) + 1, "the earliest epochs, in which the others are"
     assert other == BlockTracker(layout, own=0).progress_to_publish()
     assert all(ahead.progress_to_publish().begun[epoch] == bits for epoch, bits in published.begun.items())
     with pytest.raises(UserError, match="too many to coordinate"):
-        encode_progress_with_limit([ahead], max_bytes=50)
+        encode_progress_within_max_bytes([ahead], max_bytes=50)
 
 
 class CountingTracker(BlockTracker):
@@ -509,11 +509,11 @@ def test_cost_per_block_stays_constant_when_peer_is_many_epochs_ahead():
     for epoch in range(200):
         before, num_begun = ahead.num_looked_at, 0
         while (block := ahead.next_block(last=epoch)) is not None:
-            ahead.mark_begun(block)
+            ahead.mark_block_begun(block)
             num_begun += 1
         looked_at.append((ahead.num_looked_at - before) // num_begun)
         ahead.num_published = 0
-        encode_progress_with_limit([ahead], max_bytes=2_000)
+        encode_progress_within_max_bytes([ahead], max_bytes=2_000)
         published.append(ahead.num_published)
     assert ahead.first_open_epoch == 0
     assert max(looked_at) == looked_at[0]

@@ -80,7 +80,7 @@ def test_random_groups_change_with_round_and_seed() -> None:
 
 
 @given(half=st.integers(1, 20), **MOMENTS)
-def test_left_over_member_rotates_through_odd_sized_swarm(half: int, round: int, seed: int) -> None:
+def test_unpaired_member_rotates_each_round_in_odd_sized_swarm(half: int, round: int, seed: int) -> None:
     alone = []
     for next_round in range(round, round + 2 * half + 1):
         met = groups_for_round("random", round=next_round, num_members=2 * half + 1, group_size=2, seed=seed)

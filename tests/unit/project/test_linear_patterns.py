@@ -11,7 +11,7 @@ import pytest
 from ray_gossip.config import read_yaml
 from ray_gossip.config.loading import YamlError
 from ray_gossip.config.section import check_function_path
-from ray_gossip.errors import ConfigError, is_secret_name, mask_text
+from ray_gossip.errors import ConfigError, is_secret_name, mask_secrets_for_printing
 from ray_gossip.system.addresses import check_multiaddr
 
 
@@ -31,20 +31,20 @@ def test_valid_host_name_is_accepted(host: str) -> None:
 @pytest.mark.parametrize(
     "host", ["a" * 60 + "!", "a" * 60 + "-", "a" * 64, "a..b", "ab--c", "-a", ".", "a." * 127 + "a"]
 )
-def test_invalid_host_name_is_refused(host: str) -> None:
+def test_invalid_host_name_is_rejected(host: str) -> None:
     with pytest.raises(ConfigError, match="is not a valid host name"):
         check_host(host)
 
 
-def test_host_name_with_underscore_is_refused_with_the_fix() -> None:
+def test_host_name_with_underscore_is_rejected_with_suggested_fix() -> None:
     with pytest.raises(ConfigError, match="accepts no _, so use its IP address"):
         check_host("raygossip-training-cluster-headnode_1")
 
 
 @pytest.mark.parametrize(
-    "function", [check_host, check_peer_id, check_function_path, read_yaml, mask_text, is_secret_name]
+    "function", [check_host, check_peer_id, check_function_path, read_yaml, mask_secrets_for_printing, is_secret_name]
 )
-def test_long_input_takes_linear_time(function: Callable[[str], object]) -> None:
+def test_text_parsers_run_in_linear_time_on_long_input(function: Callable[[str], object]) -> None:
     for unit in ("a", "A", "1", "a.", "://a:", "@", "token=", "token=,", "'"):
         for start in ("", "s3://a:", "token="):
             started_s = time.process_time()

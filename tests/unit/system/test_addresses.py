@@ -149,9 +149,9 @@ def test_invalid_port_range_is_rejected(ports):
 
 def test_restarted_peer_reuses_previous_ports():
     listen = ListenOptions(("/ip4/0.0.0.0/tcp/0", "/ip6/::/tcp/0", "/ip4/127.0.0.1/tcp/4011"))
-    again = listen.with_port_from(("/ip4/10.0.0.1/tcp/1/p2p/x", "/ip6/fd00::1/tcp/2/p2p/x"))
+    again = listen.with_port_from_multiaddrs(("/ip4/10.0.0.1/tcp/1/p2p/x", "/ip6/fd00::1/tcp/2/p2p/x"))
     assert again.host_maddrs == ("/ip4/0.0.0.0/tcp/1", "/ip6/::/tcp/2", "/ip4/127.0.0.1/tcp/4011")
-    assert listen.with_port_from(("/ip4/10.0.0.1/tcp/1/p2p/x", "/ip4/10.0.0.1/tcp/3/p2p/x")) == listen
+    assert listen.with_port_from_multiaddrs(("/ip4/10.0.0.1/tcp/1/p2p/x", "/ip4/10.0.0.1/tcp/3/p2p/x")) == listen
 
 
 def test_joining_peer_listens_on_interface_facing_initial_peers(monkeypatch):

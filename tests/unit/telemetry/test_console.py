@@ -13,7 +13,7 @@ from ray_gossip.config.section import UNLIMITED
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Evaluating, Notice, PeerDone
 from ray_gossip.telemetry import RunWarning, SwarmState
-from ray_gossip.telemetry.console import LiveView, PlainView, open_view, peer_table
+from ray_gossip.telemetry.console import LiveView, PlainView, open_progress_view, peer_table
 from ray_gossip.telemetry.status_text import format_duration, format_status_line, format_time_left, print_summary
 from tests.unit.telemetry_records import (
     TOTAL_STEPS,
@@ -166,10 +166,10 @@ class TestPlainView:
 
     def test_plain_view_is_used_for_pipes_and_dumb_terminals(self, monkeypatch):
         monkeypatch.setenv("TERM", "xterm-256color")
-        assert isinstance(open_view(Terminal()), LiveView)
-        assert isinstance(open_view(io.StringIO()), PlainView)
+        assert isinstance(open_progress_view(Terminal()), LiveView)
+        assert isinstance(open_progress_view(io.StringIO()), PlainView)
         monkeypatch.setenv("TERM", "dumb")
-        assert isinstance(open_view(Terminal()), PlainView)
+        assert isinstance(open_progress_view(Terminal()), PlainView)
 
 
 class TestStatusLine:
@@ -180,7 +180,7 @@ class TestStatusLine:
         view.update(state)
         return stream.getvalue().splitlines()[-1]
 
-    def test_large_swarm_with_warnings_fits_120_columns(self):
+    def test_status_line_fits_120_columns_for_large_swarm_with_warnings(self):
         state = SwarmState(peers=range(1000), total_steps=10_000_000)
         fold(state, map(started, range(1000)))
         for step, wall_time in ((1, 1000.0), (1_000_001, 101_000.0)):
@@ -193,7 +193,7 @@ class TestStatusLine:
         )
 
     @pytest.mark.parametrize("prefix", ["validation/" * 8, "検証" * 40, "e\u0301" * 40])
-    def test_loop_with_many_long_names_shows_loss_and_accuracy(self, prefix):
+    def test_status_line_shows_loss_and_accuracy_among_many_long_metrics(self, prefix):
         metrics = {f"{prefix}{number}": 7.0 for number in range(50)} | {f"{prefix}Acc": 0.75, f"{prefix}loss": 2e-5}
         state = SwarmState(peers=[0], total_steps=None)
         fold(state, [started(0), progress(0, 20), replace(reported(0, 20, 0.0), metrics=metrics)])
@@ -201,13 +201,13 @@ class TestStatusLine:
         assert max(len(line), cell_len(line)) <= 120
         assert re.fullmatch(r"   5.0 s  step 20; .+loss 2.00e-05; .+Acc 0.750; 100 samples/s", line)
 
-    def test_loop_that_counts_no_samples_shows_steps_per_second(self):
+    def test_status_line_shows_steps_per_second_without_sample_counts(self):
         state = SwarmState(peers=[0], total_steps=None)
         steps = [progress(0, 1, wall_time=1000.0), progress(0, 26, wall_time=1010.0)]
         fold(state, [started(0), *(replace(each, samples_per_s=0.0) for each in steps)])
         assert format_status_line(state) == "step 26; 2.5 steps/s"
 
-    def test_names_what_the_run_waits_for_before_the_first_step(self):
+    def test_status_line_shows_startup_phase_before_first_step(self):
         state = SwarmState(peers=range(2), total_steps=None)
         fold(state, [replace(started(0), num_parameters=0)])
         assert format_status_line(state) == "waiting for the peers to start: 1 of 2 up"
@@ -231,26 +231,26 @@ class TestPeersLostBeforeTraining:
         view.update(state)
         return view, state, stream, clock
 
-    def test_error_that_the_run_raises_is_not_printed(self, is_live):
+    def test_view_does_not_print_error_that_run_raises(self, is_live):
         view, _, stream, _ = self.start(is_live, 3)
         with pytest.raises(ConfigError), view:
             raise ConfigError("use float32")
         assert "float32" not in stream.getvalue()
 
-    def test_error_is_printed_once_when_another_peer_trains(self, is_live):
+    def test_startup_error_is_printed_once_when_another_peer_starts_training(self, is_live):
         view, state, stream, _ = self.start(is_live, 2)
         fold(state, [progress(2, 1)])
         view.update(state)
         assert stream.getvalue().count(self.CAUSE) == 1
         assert "peer 1 is lost for the same reason" in stream.getvalue()
 
-    def test_error_is_printed_during_a_long_start(self, is_live):
+    def test_startup_error_is_printed_when_startup_takes_long(self, is_live):
         view, state, stream, clock = self.start(is_live, 1)
         clock.now = 30.0
         view.update(state)
         assert stream.getvalue().count(self.CAUSE) == 1
 
-    def test_error_is_printed_after_an_interrupt(self, is_live):
+    def test_startup_error_is_printed_after_keyboard_interrupt(self, is_live):
         view, _, stream, _ = self.start(is_live, 1)
         with pytest.raises(KeyboardInterrupt), view:
             raise KeyboardInterrupt
@@ -292,15 +292,15 @@ class TestPrintedSummary:
         text = self.text(Path("runs/a-run"), **dict.fromkeys(unknown), peer_accuracy=[None], peer_loss=[None])
         assert [line.split()[0] for line in text.strip().splitlines()] == ["rounds", "speed", "lost", "files", "curves"]
 
-    def test_is_left_out_for_a_run_that_never_trained(self):
+    def test_summary_is_empty_if_run_never_trained(self):
         assert self.text(Path("runs/a-run"), model=None, time_to_first_step_s=None) == ""
 
     @pytest.mark.parametrize(("num_bytes", "size"), [(32, "32 bytes"), (264_192, "0.264 MB"), (52 * 10**8, "5.2 GB")])
-    def test_size_of_one_tensor(self, num_bytes, size):
+    def test_summary_formats_size_of_single_tensor_model(self, num_bytes, size):
         text = self.text(Path("runs/a-run"), averaged_tensors=1, averaged_bytes=num_bytes)
         assert f"\nsize      1 tensor, {size}, " in text
 
-    def test_names_each_cause_of_lost_peers_once(self):
+    def test_summary_groups_lost_peers_by_cause(self):
         losses = [{"peer_index": peer, "cause": "its process died"} for peer in (2, 0, 2)]
         text = self.text(Path("runs/a-run"), peers_lost=losses)
         assert "\nlost      peers 0, 2 (3 times): its process died\nfiles " in text

@@ -165,7 +165,7 @@ class TestFailedRounds:
         assert len(swarm.warnings) == 1
 
 
-def test_failure_count_restarts_for_peer_still_failing_after_swarm_recovers():
+def test_failure_count_restarts_for_failing_peer_after_swarm_recovers():
     tally = SymptomTally()
 
     def add_round(number, failing):
@@ -275,7 +275,7 @@ def swarm_with_distances(distances, **gossip):
     return swarm
 
 
-def test_growing_consensus_distance_warns_once_and_warning_clears_when_it_falls():
+def test_consensus_distance_warning_appears_on_growth_and_clears_on_decline():
     swarm = swarm_with_distances([1.05**number for number in range(60)], outer="heavy_ball")
     (text,) = swarm.warnings
     assert "gossip.outer_lr" in text
@@ -380,7 +380,7 @@ class TestEndOfRun:
         (text,) = self.ended(*self.own(0.9), *self.merged(0.865), *ends)
         assert "accuracy 0.865" in text
 
-    def test_different_initial_models_warn_without_leaving_active_warning(self):
+    def test_initial_model_mismatch_warning_does_not_stay_active(self):
         swarm = Watched()
         notice = Notice(peer_index=1, wall_time=1.0, text="it began apart: seed it", code="began_apart")
         assert len(swarm.see([notice])) == 1

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
-from ray_gossip.checkpoints.manifest import describe_damage, list_manifests
+from ray_gossip.checkpoints.manifest import describe_checkpoint_damage, list_manifests
 from ray_gossip.checkpoints.writer import CheckpointWriter
 from ray_gossip.config import Config
 from tests.unit.telemetry_records import progress, started
@@ -29,7 +29,7 @@ def save_twice(place):
         writer.write(mark, {"local_step": mark, "samples": mark, "values": torch.rand(1_000_000)})
         writer.wait()
         notices += [notice.text for notice in coordinator.observe(writer.records.get())]
-    valid = [manifest.mark for manifest in list_manifests(place) if not describe_damage(place, manifest)]
+    valid = [manifest.mark for manifest in list_manifests(place) if not describe_checkpoint_damage(place, manifest)]
     files = sorted(path.name for path in Path(place).rglob("000000200*"))
     print(json.dumps({"notices": notices, "valid": valid, "left_of_the_second": files}))
 

@@ -43,7 +43,7 @@ class Driver:
         return [record.text for record in self.written if isinstance(record, Notice)]
 
 
-def test_hung_peer_is_excluded_from_throughput_and_changes_time_left():
+def test_hung_peer_is_excluded_from_throughput_and_affects_eta():
     driver = Driver()
     driver.let_train(PEERS, seconds=5 * MINUTE_S)
     assert "; 400 samples/s; " in format_status_line(driver.state)
@@ -84,7 +84,7 @@ def test_status_from_run_dir_reports_hung_peer(tmp_path):
     assert found.state.peers[3].samples_per_s == 0
 
 
-def test_finished_peers_slow_peers_and_driver_pauses_cause_no_hang_warning():
+def test_hang_warning_ignores_finished_peers_slow_peers_and_driver_pauses():
     driver = Driver()
     driver.let_train(PEERS, seconds=MINUTE_S)
     driver.see([PeerDone(peer_index=3, wall_time=1060.0, local_step=driver.steps[3])])

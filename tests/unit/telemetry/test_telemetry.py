@@ -15,7 +15,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from tensorboard.plugins.custom_scalar.layout_pb2 import Layout
 
 from ray_gossip.config import load, parse
-from ray_gossip.driver.resume import check_no_checkpoints
+from ray_gossip.driver.resume import check_no_earlier_checkpoints
 from ray_gossip.events.records import PeerLeft, Record, RunResumed
 from ray_gossip.telemetry import Observer, RunLog, archive_earlier_attempt, has_untrained_run, remove_untrained_run
 from ray_gossip.telemetry.curves import CurveBuilder, custom_scalars_layout
@@ -413,7 +413,7 @@ def test_running_or_unreadable_run_is_not_cleared(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("events", [None, '{"event": "click"}\n', "[1]\n"])
-def test_archiving_attempt_moves_nothing_in_folder_without_run(tmp_path: Path, events: str | None) -> None:
+def test_archiving_does_nothing_in_folder_without_run(tmp_path: Path, events: str | None) -> None:
     for name in ("config.yaml", "model.pt", "swarm/honey.txt", "checkpoints/000000100/mine"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text("mine")
@@ -424,7 +424,7 @@ def test_archiving_attempt_moves_nothing_in_folder_without_run(tmp_path: Path, e
     assert sorted(tmp_path.rglob("*")) == before
 
 
-def test_archiving_attempt_moves_run_files_and_checkpoints_only(tmp_path: Path) -> None:
+def test_archiving_moves_only_run_files_and_checkpoints(tmp_path: Path) -> None:
     a_run(tmp_path, [started(0), progress(0, 1)])
     (tmp_path / "checkpoints" / "000000100").mkdir(parents=True)
     (tmp_path / "attempt-2").mkdir()
@@ -432,7 +432,7 @@ def test_archiving_attempt_moves_run_files_and_checkpoints_only(tmp_path: Path) 
         (tmp_path / name).write_text("mine")
     for _ in range(2):
         archive_earlier_attempt(tmp_path, with_checkpoints=True)
-    check_no_checkpoints(str(tmp_path / "checkpoints"))  # otherwise a retried trial would be refused
+    check_no_earlier_checkpoints(str(tmp_path / "checkpoints"))  # otherwise a retried trial would be refused
     left = {str(path.relative_to(tmp_path)) for path in tmp_path.rglob("*") if path.is_file()}
     assert {path for path in left if not path.startswith("attempt-1/")} == {"swarm/honey.txt", "result.json"}
     assert {"attempt-1/events.jsonl", "attempt-1/config.yaml", "attempt-1/summary.json"} < left

@@ -10,7 +10,7 @@ from rich.cells import cell_len
 
 from ray_gossip.cli import status
 from ray_gossip.config import parse
-from ray_gossip.driver.ray_metrics import label_of
+from ray_gossip.driver.ray_metrics import ascii_metric_label
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Notice, Reported
 from ray_gossip.loop.stderr_reporter import print_notice
@@ -53,7 +53,7 @@ def show(view, state):
 
 
 @pytest.mark.parametrize(("name", "shown"), NAMES.items())
-def test_text_is_shown_as_typed(name, shown, tmp_path, capsys):
+def test_user_text_appears_verbatim_in_all_console_outputs(name, shown, tmp_path, capsys):
     failed = because(report(0, 1, outcome="failed"), f"round {name}")
     notice = Notice(peer_index=0, wall_time=1003.0, text=f"notice {name}".partition("\n")[0])
     run_dir = tmp_path / name.replace("/", "")
@@ -78,7 +78,7 @@ def test_text_is_shown_as_typed(name, shown, tmp_path, capsys):
 
 @pytest.mark.filterwarnings("ignore:html5lib's sanitizer is deprecated")
 @pytest.mark.parametrize(("name", "shown"), NAMES.items())
-def test_tensorboard_renders_text_as_typed(name, shown):
+def test_tensorboard_renders_user_text_verbatim(name, shown):
     from tensorboard.plugin_util import markdown_to_safe_html
 
     panel = summary_text_panel({"reported": {name: 0.5}, "recovery": None, "troubles": []})
@@ -86,7 +86,7 @@ def test_tensorboard_renders_text_as_typed(name, shown):
     assert [html.unescape(cell) for cell in re.findall(r"<td>([^<]*)</td>", page)][:2] == ["reported", f"{shown} 0.5"]
 
 
-def test_checkpoints_behind_a_masked_password_give_one_line_error(tmp_path):
+def test_checkpoint_uri_with_masked_password_raises_one_line_error(tmp_path):
     config = parse({"checkpoint": {"place": "s3://KEY:the-password@bucket/x?endpoint_override=127.0.0.1:9"}})
     with RunLog(tmp_path, Observer(config), run_id="a") as log:
         log.write_summary()
@@ -95,14 +95,14 @@ def test_checkpoints_behind_a_masked_password_give_one_line_error(tmp_path):
     assert "has ended without a model" in printed(lambda stream: status.show_status(tmp_path, stream))
 
 
-def test_long_names_leave_room_for_the_other_columns(tmp_path):
+def test_long_metric_names_do_not_displace_other_table_columns(tmp_path):
     write_run(tmp_path, [metrics(0, {"validation/" * 8 + "loss": 0.5, "検証" * 40 + "acc": 0.25}), report(0, 1)])
     header, row, *_ = printed(lambda stream: status.show_status(tmp_path, stream)).splitlines()
     assert cell_len(header) <= 80
     assert row.split() == ["0", "stopped", "cpu", "5", "0.500", "0.250", "-", "1", "averaged", "1"]
 
 
-def test_each_reported_name_has_its_own_curve_and_band(tmp_path):
+def test_similar_metric_names_get_separate_tensorboard_curves(tmp_path):
     names = ["loss", "loss_max", "loss_max_mean", "a b", "a_b", "a[b]", "train/lr", "reported/train/lr", "bands/loss"]
     values = {name: float(number) for number, name in enumerate([*names, "swarm/peers", "round/outcome", "summary"])}
     log, _, _ = write_run(tmp_path, [metrics(0, values), metrics(1, values), report(0, 1)])
@@ -117,9 +117,9 @@ def test_each_reported_name_has_its_own_curve_and_band(tmp_path):
     assert curve(log, "peer-00", "a[b]") == [(5, values["a[b]"])]
 
 
-def test_each_name_has_its_own_valid_prometheus_label():
+def test_metric_names_map_to_distinct_valid_prometheus_labels():
     names = [*NAMES, "é", "\\xe9", "a\\nb", "精" * 99 + "a", "精" * 99 + "b"]
-    labels = [label_of(name) for name in names]
+    labels = [ascii_metric_label(name) for name in names]
     assert len(set(labels)) == len(names)
     assert all(re.fullmatch(r"[ -~]{1,255}", label) for label in labels)
-    assert label_of("loss[val]") == "loss[val]"
+    assert ascii_metric_label("loss[val]") == "loss[val]"

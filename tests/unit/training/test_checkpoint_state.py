@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from ray_gossip.checkpoints.writer import ResumeSource
-from ray_gossip.training.checkpoint_state import checkpoint_state, load_checkpoint, seed_random_numbers
+from ray_gossip.training.checkpoint_state import checkpoint_state, load_checkpoint, seed_random_generators
 from tests.unit.trainers import EVERYTHING, make_trainer
 
 KEPT = torch.arange(3.0)
@@ -54,7 +54,7 @@ def test_training_randomness_is_determined_by_seed():
     trained = []
     for numbers in ((0, 1), (0, 1), (0, 2), (1, 1)):
         stepping = trainer()
-        seed_random_numbers(*numbers)
+        seed_random_generators(*numbers)
         for _ in range(3):
             stepping.step()
         trained.append(torch.cat([each.flatten() for each in stepping.model_state_dict().values()]))

@@ -14,7 +14,7 @@ from torch.nn import functional as F
 
 from ray_gossip.config import parse
 from ray_gossip.data import Dataset
-from ray_gossip.driver.user_code_checks import check_source
+from ray_gossip.driver.user_code_checks import check_functions_in_source
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.training import evaluation
 from ray_gossip.training.trainer import Trainer
@@ -267,7 +267,7 @@ def test_missing_loss_or_metric_function_is_detected_without_import(
         ({"loss": "diabetes.regresion:huber"}, r"train\.loss=.*there is no module diabetes\.regresion"),
     ):
         with pytest.raises(ConfigError, match=line):
-            check_source(parse({"train": train}))
+            check_functions_in_source(parse({"train": train}))
     assert "diabetes.regression" not in sys.modules
 
 

@@ -45,7 +45,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize(("name", "fix", "change"), CHANGES.values(), ids=CHANGES)
-def test_changed_tensor_is_named_once_with_its_fix(name, fix, change):
+def test_changed_unaveraged_tensor_is_reported_once_with_fix(name, fix, change):
     model = make_model()
     drift = DriftCheck(ModelState(model))
     assert drift.find_drift() == []
@@ -58,7 +58,7 @@ def test_changed_tensor_is_named_once_with_its_fix(name, fix, change):
     assert drift.find_drift() == []
 
 
-def test_change_is_found_during_training_whenever_it_begins():
+def test_periodic_drift_check_detects_tensors_that_change_later():
     model = make_model()
     drift = DriftCheck(ModelState(model))
     assert drift.find_drift() == []
@@ -72,7 +72,7 @@ def test_change_is_found_during_training_whenever_it_begins():
     assert warnings[0].startswith("training changes queue, ema.0.weight, ema.0.bias, 2 more, which")
 
 
-def test_parameter_of_optimizer_outside_model_is_reported():
+def test_optimizer_parameter_missing_from_model_is_reported():
     model = nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     drift = DriftCheck(ModelState(model), optimizer)
@@ -112,7 +112,7 @@ def test_changed_pruning_mask_is_reported():
     assert drift.find_drift()[0].startswith("training changes weight_mask, ")
 
 
-def test_model_of_another_peer_is_not_reported_as_change():
+def test_loading_tensors_from_another_peer_is_not_reported_as_drift():
     state = ModelState(make_model())
     drift = DriftCheck(state)
     state.load_unaveraged_tensors(ModelState(make_model()).unaveraged_tensors_by_name())
@@ -128,22 +128,22 @@ def test_model_of_another_peer_is_not_reported_as_change():
         (["scale", "table"], {"scale", "table.weight"}),
     ],
 )
-def test_extra_tensors_are_averaged_and_not_reported(patterns, added):
+def test_extra_tensors_are_averaged_and_not_reported_as_drift(patterns, added):
     model = make_model()
     state = ModelState(model, extra_tensors=patterns)
     assert set(state.averaged_names()) - set(ModelState(model).averaged_names()) == added
     drift = DriftCheck(state)
-    state.write_flat(torch.full((state.size,), 2.0))
+    state.write_flat_state(torch.full((state.size,), 2.0))
     tensors = dict(model.named_parameters()) | dict(model.named_buffers())
     assert all(tensors[name].eq(2.0).all() for name in added)
     assert drift.find_drift() == []
 
 
-def test_peer_that_joins_after_unfreezing_has_same_layout():
+def test_state_layout_is_unchanged_by_unfreezing_extra_tensors():
     model = make_model()
     frozen = ModelState(model, extra_tensors=["ema"])
     model["ema"].requires_grad_(True).train()
-    frozen.read_flat(torch.empty(frozen.size))
+    frozen.read_flat_state(torch.empty(frozen.size))
     assert ModelState(model, extra_tensors=["ema"]).layout_digest == frozen.layout_digest
 
 
@@ -159,5 +159,5 @@ def test_unusable_extra_tensor_is_rejected(pattern, message):
 
 
 @pytest.mark.parametrize(("text", "names"), [("ema", ("ema",)), ("[0, head]", ("0", "head")), ("[]", ())])
-def test_config_takes_one_name_or_list(text, names):
+def test_extra_tensors_setting_accepts_single_name_or_list(text, names):
     assert config.load(overrides=[f"gossip.extra_tensors={text}"]).gossip.extra_tensors == names

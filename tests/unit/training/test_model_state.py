@@ -16,7 +16,7 @@ from ray_gossip.training.model_state import ModelState
 
 def vector(state):
     flat = torch.full((state.size,), torch.nan)
-    state.read_flat(flat)
+    state.read_flat_state(flat)
     return flat
 
 
@@ -26,7 +26,7 @@ def test_state_tracks_tensors_replaced_by_device_move():
     before = vector(state)
     model._apply(lambda tensor: tensor.detach() + 1)  # as model.cuda() does
     assert vector(state).equal(before + 1)
-    state.add_flat(torch.ones(state.size))
+    state.add_flat_delta(torch.ones(state.size))
     assert vector(state).equal(before + 1 + 1)
     assert all(parameter.requires_grad for parameter in model.parameters())
 
@@ -35,7 +35,7 @@ def test_bfloat16_models_hold_same_rounded_mean_after_round():
     states = [ModelState(nn.Linear(30, 30).bfloat16()) for _ in range(3)]
     mean = torch.stack([vector(state) for state in states]).mean(dim=0)
     for state in states:
-        state.add_flat(mean - vector(state))
+        state.add_flat_delta(mean - vector(state))
         assert (vector(state) == mean.bfloat16()).float().mean() > 0.99  # the others lie exactly between two values
 
 
@@ -49,10 +49,10 @@ def test_stale_update_never_makes_running_variance_negative():
     for _ in range(50):
         model(0.1 * torch.randn(64, 2))
     settled = norm.running_var.clone()
-    state.add_flat((snapshot + 2 * others) / 3 - snapshot)
+    state.add_flat_delta((snapshot + 2 * others) / 3 - snapshot)
     assert norm.running_var.equal(settled)
     assert model.eval()(torch.randn(4, 2)).isfinite().all()
-    state.add_flat(torch.full((state.size,), 0.5))
+    state.add_flat_delta(torch.full((state.size,), 0.5))
     assert norm.running_var.equal(settled + 0.5)
 
 
@@ -140,7 +140,7 @@ def test_model_changed_after_joining_is_rejected_and_left_unmodified(message):
     state = ModelState(model)
     CHANGES[message](model)
     before = {key: value.clone() for key, value in model.state_dict().items()}
-    for act in (state.read_flat, state.add_flat, state.write_flat):
+    for act in (state.read_flat_state, state.add_flat_delta, state.write_flat_state):
         with pytest.raises(UserError) as error:
             act(torch.ones(state.size))
         assert message in str(error.value)
@@ -153,7 +153,7 @@ def test_tensors_frozen_after_joining_are_still_averaged():
     before = vector(state)
     model[0].requires_grad_(False)
     model.eval()
-    state.add_flat(torch.ones(state.size))
+    state.add_flat_delta(torch.ones(state.size))
     assert vector(state).equal(before + 1)
 
 
@@ -226,9 +226,9 @@ def test_chunked_device_transfer_gives_same_state(most, monkeypatch):
     monkeypatch.setattr("ray_gossip.training.device._LOAD", most)
     state, delta = ModelState(model), torch.randn(len(whole))
     assert vector(state).equal(whole)
-    state.add_flat(delta)
+    state.add_flat_delta(delta)
     assert vector(state).equal(whole + delta)
-    state.write_flat(whole)
+    state.write_flat_state(whole)
     assert vector(state).equal(whole)
 
 
@@ -366,7 +366,7 @@ def average(states):
     snapshots = [vector(state) for state in states]
     mean = torch.stack(snapshots).mean(0)
     for state, snapshot in zip(states, snapshots, strict=True):
-        state.add_flat(mean - snapshot)
+        state.add_flat_delta(mean - snapshot)
     return mean
 
 
@@ -406,9 +406,9 @@ def test_averaging_gives_mean_and_leaves_unaveraged_tensors_unchanged(recipe):
 def test_state_reads_back_written_and_added_values(recipe, seed):
     state = ModelState(build(recipe, 0))
     written, added = torch.randn(2, state.size, generator=torch.Generator().manual_seed(seed))
-    state.write_flat(written)
+    state.write_flat_state(written)
     assert vector(state).equal(written)
-    state.add_flat(added)
+    state.add_flat_delta(added)
     is_variance = torch.cat(
         [torch.full((part.num_bytes // 4,), part.name.endswith("running_var")) for part in state.describe_tensors()]
     )
@@ -428,7 +428,7 @@ def test_momentum_is_averaged_for_every_trainable_parameter(recipe):
     before = vector(state)
     assert (before[plain.size :] == 1).all()
     assert state.size == plain.size + sum(parameter.numel() for parameter in trained)
-    state.add_flat(torch.ones(state.size))
+    state.add_flat_delta(torch.ones(state.size))
     assert vector(state).equal(before + 1)
     assert all((optimizer.state[parameter]["momentum_buffer"] == 2).all() for parameter in trained)
 
@@ -441,7 +441,7 @@ def test_joining_peer_receives_all_donor_tensors(recipe):
             module.register_buffer("cache", torch.ones(3), persistent=False)
     theirs, mine = ModelState(donor), ModelState(joining_peer)
     mine.load_unaveraged_tensors(theirs.unaveraged_tensors_by_name())
-    mine.write_flat(vector(theirs))
+    mine.write_flat_state(vector(theirs))
     assert mine.digest() == theirs.digest()
     here = values(joining_peer)
     rounded = {name for name, tensor in donor.named_buffers() if "running" in name and tensor.dtype == torch.float64}

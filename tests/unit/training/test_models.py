@@ -113,7 +113,7 @@ def test_group_norm_replaces_all_batch_norm_layers(name):
     assert not list(network.buffers())
 
 
-def test_resnet20_shortcuts_subsample_and_pad():
+def test_resnet20_shortcuts_subsample_input_and_zero_pad_channels():
     network = build("resnet20", in_shape=(3, 32, 32))
     shortcuts = [module for module in network.modules() if type(module).__name__ == "_Shortcut"]
     assert len(shortcuts) == 2

@@ -85,7 +85,7 @@ def test_trainer_keeps_user_set_eval_mode_of_layers():
     assert model.free.num_batches_tracked.item() == 3
 
 
-def test_recalibration_updates_only_layers_in_training_mode():
+def test_batch_norm_recalibration_updates_only_layers_in_training_mode():
     model = TwoNorms()
     trainer = trainer_of(model, seed=5)
     assert trainer.finalize_batch_norm() == "recalibrated"
@@ -119,14 +119,14 @@ def test_model_in_eval_mode_stays_in_eval_mode_and_warns():
     assert "evaluation mode" in trainer.notices[0]
 
 
-def test_statistics_stay_averaged_without_recalibration():
+def test_batch_norm_statistics_stay_averaged_when_recalibration_is_disabled():
     trainer = make_trainer(model=with_batch_norm(), train={"recalibrate_samples": 0})
     before = trainer.model_state_dict()
     assert trainer.finalize_batch_norm() == "averaged"
     assert all(map(torch.equal, before.values(), trainer.model_state_dict().values()))
 
 
-def test_recalibration_does_not_depend_on_shard():
+def test_batch_norm_recalibration_does_not_depend_on_shard():
     model = with_batch_norm()
     first, second = (
         make_trainer(model=copy.deepcopy(model), shard=shard, train={"recalibrate_samples": 100})

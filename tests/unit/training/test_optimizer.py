@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from ray_gossip.config import dump, load, parse, read_yaml
-from ray_gossip.driver.user_code_checks import check_in_process, check_source
+from ray_gossip.driver.user_code_checks import check_functions_in_source, check_user_code_in_process
 from ray_gossip.errors import ConfigError
 from ray_gossip.training.eval_mode import set_optimizer_train_mode
 from ray_gossip.training.optimizer import avoid_dynamo_import, build_optimizer, check_optimizer, lr_factor
@@ -61,7 +61,7 @@ ADAM = "optimizer.name=AdamW"
 
 def built(words):
     config = load(None, words)
-    check_source(config)
+    check_functions_in_source(config)
     check_optimizer(config.optimizer)
     return build_optimizer(config.optimizer, nn.Linear(2, 2))
 
@@ -98,7 +98,7 @@ def test_invalid_optimizer_config_is_rejected_with_key_and_fix(words, key, fix, 
 
 def test_custom_optimizer_receives_parameters_lr_and_args(own):
     config = load(None, [f"optimizer.factory={own}:Signs", "optimizer.lr=0.5", "optimizer.args={scale: 0.1}"])
-    check_in_process(config)
+    check_user_code_in_process(config)
     model = nn.Linear(2, 2)
     optimizer, notices = build_optimizer(config.optimizer, model)
     assert optimizer.param_groups[0]["lr"] == pytest.approx(0.05)
@@ -178,7 +178,7 @@ def test_lr_factor_follows_warmup_and_decay_schedule(schedule, local_steps, warm
     assert found == pytest.approx(expected)
 
 
-def test_average_momentum_doubles_averaged_state_without_changing_local_steps():
+def test_momentum_averaging_doubles_state_size_without_affecting_local_training():
     plain, averaging = make_trainer(), make_trainer(gossip={"average_momentum": True})
     for trainer in (plain, averaging):
         for _ in range(5):
@@ -278,7 +278,7 @@ def test_optimizer_state_moves_to_device_of_parameters():
 
 
 @pytest.mark.parametrize("kind", ["SGD", "AdamW"])
-def test_state_that_is_not_finite_is_not_imported(kind):
+def test_non_finite_optimizer_state_is_rejected_on_import(kind):
     (model, donor), (_, optimizer) = model_and_optimizer(kind, 0), model_and_optimizer(kind, 1)
     model(torch.full((2, 4), torch.nan)).sum().backward()
     donor.step()

@@ -99,7 +99,7 @@ def test_progress_before_first_step_has_nan_loss() -> None:
     assert (progress.local_step, progress.samples_per_s) == (0, 0.0)
 
 
-def test_evaluation_does_not_change_training() -> None:
+def test_evaluation_does_not_affect_training_results() -> None:
     evaluated, plain = make_trainer(), make_trainer()
     for _ in range(5):
         evaluated.step()
@@ -409,7 +409,7 @@ def test_training_does_not_depend_on_default_device() -> None:
         torch.set_default_device(None)
 
 
-def test_schedule_free_optimizer_uses_mean_iterate_for_evaluation_averaging_and_saving() -> None:
+def test_schedule_free_optimizer_evaluates_averages_and_saves_mean_iterate() -> None:
     def made() -> Trainer:
         return make_trainer(optimizer={"factory": "tests.unit.trainers:ScheduleFree", "schedule": "constant"})
 

@@ -18,7 +18,7 @@ from ray_gossip.tuning import plots
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.progress import Progress
 from ray_gossip.tuning.progress_csv import ProgressCsv
-from ray_gossip.tuning.report import _best_yaml, _outcome_as_json, print_report
+from ray_gossip.tuning.report import _best_config_yaml, _outcome_as_json, print_report
 from tests.unit.tuning.test_tuning import ATrial, an_outcome
 
 KEY = "train.loop_args.text"
@@ -41,27 +41,27 @@ def log_results(folder, *results):
         return list(csv.reader(file))
 
 
-def test_progress_csv_has_metrics_that_appear_late(tmp_path):
+def test_progress_csv_adds_columns_for_metrics_reported_later(tmp_path):
     name = 'löss, "val"\n2'
     rows = log_results(tmp_path, {"step": 1}, {"step": 2, name: 0.5}, {name: math.nan, "step": 3}, {"step": 4})
     assert rows == [["step", name], ["1", ""], ["2", "0.5"], ["3", "nan"], ["4", ""]]
 
 
-def test_progress_csv_keeps_its_columns_after_resume(tmp_path):
+def test_progress_csv_keeps_earlier_columns_after_resume(tmp_path):
     log_results(tmp_path, {"step": 1}, {"step": 2, "a": 0.5})
     (tmp_path / "progress.csv").write_text("step\n1\n2\n")  # as earlier versions wrote it
     rows = log_results(tmp_path, {"step": 3}, {"step": 4, "b": 7})
     assert rows == [["step", "a", "b"], ["1", "", ""], ["2", "0.5", ""], ["3", "", ""], ["4", "", "7"]]
 
 
-def test_status_lists_the_reported_names_while_the_objective_is_missing():
+def test_progress_line_lists_available_metrics_when_objective_is_missing():
     result = {"local_step": 5, "val_loss": 1.0, "live_peers": 2, "peer_loss": math.nan, "config/lr": 1, "done": False}
     assert (
         Progress(["min:val_los"])._describe_progress(result) == "at step 5, val_los not reported so far, only val_loss"
     )
 
 
-def test_unknown_objective_of_the_builtin_loop_lists_the_names():
+def test_unknown_objective_raises_error_listing_available_metrics():
     with pytest.raises(ConfigError, match=r"there is no fl .*merged_accuracy, .*max:f1"):
         sweeps.load(None, ["train.metrics.f1=a:b", "tune.objectives=max:fl", "space.seed.grid=[1, 2]"])
 
@@ -74,7 +74,7 @@ def outcome_with(name, value):
 
 
 @pytest.mark.parametrize("text", ["loss[val]", "tokens[/s]", ":smile:", "bytes_per_token", "[bold]a_b"])
-def test_table_shows_names_and_values_as_typed(text):
+def test_ranking_table_shows_names_and_values_verbatim(text):
     best = _outcome_as_json(outcome_with(text, text))
     report = {"run_dir": "/my runs/it's", "objectives": [f"min:{text}"], "trials": {"finished": 1}, "best": best}
     print_report({**report, "pareto": [], "importance": {}, "ranking": [best]}, stream=(stream := io.StringIO()))
@@ -86,7 +86,7 @@ def test_table_shows_names_and_values_as_typed(text):
     ]
 
 
-def test_plots_do_not_read_dollar_signs_as_formulas():
+def test_plots_do_not_parse_dollar_signs_as_math():
     text = r"$\nope_$"
     sweep = loop_sweep(f"space.{KEY}.grid={json.dumps([text, 'b'])}", objective=f"min:{text}")
     assert set(plots.draw_plots(sweep, [outcome_with(text, text)], best=None, front=[])) == set(sweeps.PLOT_FILES)
@@ -95,9 +95,9 @@ def test_plots_do_not_read_dollar_signs_as_formulas():
 @pytest.mark.parametrize(
     "value", ["no", "1e3", "a: b", "a\nseed: 7", "a\rb", "a\u2028b", "\x1b[0m", "# c", "", "null", "1_0"]
 )
-def test_best_yaml_and_sweep_yaml_restore_the_value(value, tmp_path):
+def test_swept_values_round_trip_through_best_and_sweep_yaml(value, tmp_path):
     sweep = loop_sweep(f"space.{KEY}.grid={json.dumps([value, 'b'])}")
-    (tmp_path / "best.yaml").write_text(_best_yaml(sweep, outcome_with("loss", value)))
+    (tmp_path / "best.yaml").write_text(_best_config_yaml(sweep, outcome_with("loss", value)))
     (tmp_path / "sweep.yaml").write_text(sweep.dump())
     assert configs.load(tmp_path / "best.yaml") == configs.replace_values(sweep.base, {KEY: value})
     assert sweeps.load_saved_sweep(str(tmp_path)) == sweep
@@ -112,10 +112,10 @@ def test_best_yaml_and_sweep_yaml_restore_the_value(value, tmp_path):
         "train.loop_args.login.grid=[{password: hunter2-one}, {password: hunter2-two}]",
     ],
 )
-def test_tune_gets_no_secret_and_trials_get_the_real_ones(space, tmp_path):
+def test_secrets_are_masked_for_tune_but_restored_in_trial_configs(space, tmp_path):
     sweep = loop_sweep("train.loop_args.token=hunter2-base", f"space.{space}", "tune.baselines=all")
     points = sweep.sample_points()[0]
-    masked_points = [sweep.mask_point(point) for point in points]
+    masked_points = [sweep.mask_secrets_in_point(point) for point in points]
     assert b"hunter2" not in pickle.dumps((sweep.with_masked_secrets(), masked_points, sweep.dump()))
     assert masked_points == sweep.with_masked_secrets().sample_points()[0]
     stored = json.loads(json.dumps(masked_points))
@@ -129,7 +129,7 @@ def test_tune_gets_no_secret_and_trials_get_the_real_ones(space, tmp_path):
         launch.tune(earlier, address=None, place=str(tmp_path), resume=True, stream=io.StringIO())
 
 
-def test_masked_value_in_the_space_names_its_key():
+def test_masked_secret_in_search_space_raises_error_naming_key():
     with pytest.raises(ConfigError, match=r"secrets in space\.train\.loop_args\.token,"):
         loop_sweep(
             "space.train.loop_args.token.grid=[hunter2-one, hunter2-two]"

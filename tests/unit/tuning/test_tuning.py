@@ -23,7 +23,7 @@ from ray_gossip.events.records import Reported
 from ray_gossip.telemetry import SwarmState
 from ray_gossip.tuning import plots
 from ray_gossip.tuning import sweep as sweeps
-from ray_gossip.tuning.hparams import HParamsLogger, write_columns
+from ray_gossip.tuning.hparams import HParamsLogger, write_hparams_columns
 from ray_gossip.tuning.metrics import HOPELESS, Scores, comparable_objective_value
 from ray_gossip.tuning.outcome import Outcome, _build_outcome, pareto_front, rank_trials
 from ray_gossip.tuning.plots import hyperparameter_importance
@@ -85,9 +85,9 @@ class TestTrialMetrics:
         state = a_swarm(3)
         scores = Scores(state, target_accuracy=None)
         fold(state, [started(0), started(1), started(2), evaluation(0, 50, 0.5), evaluation(1, 100, 0.7)])
-        assert scores.evaluated_step() == 0
+        assert scores.latest_step_evaluated_by_all() == 0
         fold(state, [lost(2)])
-        assert scores.evaluated_step() == 50
+        assert scores.latest_step_evaluated_by_all() == 50
         assert scores.metrics(local_step=50)["peer_accuracy"] == pytest.approx(0.6)
         assert scores.metrics(local_step=50)["lost_peers"] == 1
 
@@ -196,7 +196,7 @@ class TestStoredTrials:
 
 def test_hparams_columns_allow_baseline_with_unset_swept_key(tmp_path):
     sweep = a_sweep("space.train.clip_norm.loguniform=[0.1, 10]", "tune.baselines=all")
-    write_columns(tmp_path, sweep, sweep.sample_points()[0])
+    write_hparams_columns(tmp_path, sweep, sweep.sample_points()[0])
     assert list(tmp_path.iterdir())
 
 
@@ -427,7 +427,7 @@ def test_custom_loop_trial_is_not_stopped_before_reporting_objective(name):
     assert rule.on_trial_result(None, small, {"local_step": 780, "accuracy": 0.1}) == "STOP"
 
 
-def test_resumed_median_scheduler_replays_bad_trials_without_stopping_retry(tmp_path):
+def test_resumed_median_scheduler_does_not_stop_retried_trial(tmp_path):
     """Tune restores the latest trial first, so an early bad trial is compared with all the others."""
     sweep = a_sweep("space.seed.choice=[0]", "tune.scheduler=median", "tune.grace_steps=50")
     rule = build_scheduler(sweep, max_steps=400, num_at_once=1, place=str(tmp_path))
@@ -468,13 +468,13 @@ def reported_metrics(peer_index, step, **metrics):
     return Reported(peer_index=peer_index, wall_time=float(step), local_step=step, metrics=metrics)
 
 
-def test_reported_metrics_keep_names_unless_names_are_reserved():
+def test_reported_metrics_are_renamed_only_if_name_is_reserved():
     state = a_swarm(2)
     scores = Scores(state, target_accuracy=None)
     fold(state, [reported_metrics(0, 20, accuracy=0.5, train_loss=1.0, bytes_sent=-1.0, done=1.0)])
-    assert scores.evaluated_step() == 0
+    assert scores.latest_step_evaluated_by_all() == 0
     fold(state, [reported_metrics(1, 10, accuracy=0.7, train_loss=2.0, done=1.0)])
-    assert scores.evaluated_step() == 10
+    assert scores.latest_step_evaluated_by_all() == 10
     metrics = scores.metrics(local_step=10)
     assert metrics["accuracy"] == pytest.approx(0.6)
     assert metrics["train_loss"] == pytest.approx(1.5)  # a loop has no built-in value
