@@ -112,7 +112,7 @@ def plain_loop(config: Config, dataset: data.Dataset, device: torch.device) -> C
     network = torch.compile(model) if config.train.compile else model
     wanted = config.optimizer
     optimizer = torch.optim.SGD(
-        model.parameters(), lr=wanted.lr_argument["lr"], momentum=wanted.momentum, weight_decay=wanted.weight_decay
+        model.parameters(), lr=wanted.lr_kwargs["lr"], momentum=wanted.momentum, weight_decay=wanted.weight_decay
     )
     count = config.data.batch_size
     inputs = data.Normaliser(SCALE, device=device)(dataset.train_inputs[:count].to(device))

@@ -27,7 +27,7 @@ class UserError(RayGossipError):
     """An error that the user can fix. The message names the key and the fix, and is always one line."""
 
     def __str__(self) -> str:
-        return to_safe_line(super().__str__())
+        return to_masked_printable_line(super().__str__())
 
 
 class ConfigError(UserError):
@@ -57,7 +57,7 @@ class DivergedError(SwarmError):
 _MAX_LENGTH = 2000  # characters in a message, which may quote input of any length
 
 
-def to_safe_line(text: str) -> str:
+def to_masked_printable_line(text: str) -> str:
     """Masks secrets, escapes line breaks and other control characters, and cuts out the middle of a long text."""
     text = mask_secrets_for_printing(text)
     if len(text) > _MAX_LENGTH:
@@ -69,19 +69,19 @@ def first_line(error: BaseException) -> str:
     """Returns the first line of an error's message, or else its type. An OSError gives its reason without the path."""
     reason = error.strerror if isinstance(error, OSError) else None
     text = (reason or str(error)).strip()
-    return to_safe_line(text.splitlines()[0]) if text else type(error).__name__
+    return to_masked_printable_line(text.splitlines()[0]) if text else type(error).__name__
 
 
-def joined_lines(error: BaseException) -> str:
+def error_message_as_one_line(error: BaseException) -> str:
     """Returns all lines of an error's message as one line, or else its type."""
     text = str(error) or type(error).__name__
-    return to_safe_line("; ".join(line.strip() for line in text.splitlines()))
+    return to_masked_printable_line("; ".join(line.strip() for line in text.splitlines()))
 
 
 def last_traceback_line(error: BaseException) -> str:
     """Returns the last line of a traceback from another process, which names the error."""
     lines = [line.strip() for line in str(error).splitlines() if line.strip()] or [type(error).__name__]
-    return to_safe_line(lines[-1])
+    return to_masked_printable_line(lines[-1])
 
 
 # Secrets in text. `config/masking.py` applies these functions to a config.

@@ -15,14 +15,14 @@ def format_count(count: float, noun: str) -> str:
     return f"{number} {noun}" if count == 1 else f"{number} {noun}{ending}"
 
 
-def close_names(word: str, known: Iterable[str], *, limit: int = 1) -> list[str]:
+def most_similar_names(word: str, known: Iterable[str], *, limit: int = 1) -> list[str]:
     """Returns at most `limit` known names that resemble `word`, the closest first."""
     return difflib.get_close_matches(word, list(known), n=limit)
 
 
-def did_you_mean(word: str, known: Iterable[str]) -> str:
+def did_you_mean_suffix(word: str, known: Iterable[str]) -> str:
     """Returns a suffix for an error message that suggests the closest known name, or "" if none is close."""
-    close = close_names(word, known)
+    close = most_similar_names(word, known)
     return f"; did you mean {close[0]}?" if close else ""
 
 

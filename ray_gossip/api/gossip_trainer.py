@@ -26,7 +26,7 @@ from ray_gossip.config.masking import remember_secrets
 from ray_gossip.errors import ConfigError, ResourceError
 from ray_gossip.system.interrupts import exit_on_sigterm
 from ray_gossip.system.screen import failsafe_stream
-from ray_gossip.system.storage import is_uri, survives_ray_job
+from ray_gossip.system.storage import is_uri, path_outlives_ray_job
 
 if TYPE_CHECKING:
     from ray_gossip.tuning.trial import WithinTrial
@@ -131,7 +131,7 @@ class GossipTrainer:
             raise ConfigError("train_loop_config is for a train_loop_per_worker, but none was given")
         if loop is not None:
             argument = values["train"]["loop_args"] if train_loop_config is None else train_loop_config
-            values["train"] |= _train_keys_for_loop(loop, argument, others={"model": model, "data": data})
+            values["train"] |= _build_train_section_for_user_loop(loop, argument, others={"model": model, "data": data})
         swarm = {"num_peers": num_peers, "cpus_per_peer": cpus_per_peer, "gpus_per_peer": gpus_per_peer}
         values["swarm"] |= {key: value for key, value in swarm.items() if value is not None}
         for section, given in (("model", model), ("data", data)):
@@ -175,13 +175,13 @@ class GossipTrainer:
         with contextlib.ExitStack() as stack:
             stack.enter_context(exit_on_sigterm(within_s=self.config.swarm.stop_s + 4.0))
             if self._has_scaling_config:
-                stack.enter_context(_add_ray_train_names_to_errors())
+                stack.enter_context(_add_scaling_config_hint_to_errors())
             stream = failsafe_stream(sys.stdout) if self._verbose else stack.enter_context(Path(os.devnull).open("w"))
             if trial is not None and self._has_default_folder:
                 run_dir: Path | None = trial.run_dir
             else:
                 run_dir = self._resolve_run_dir(launch.new_run_id())
-            if trial is None and not survives_ray_job(run_dir):
+            if trial is None and not path_outlives_ray_job(run_dir):
                 stream.write("the results are in this job's working directory, which Ray deletes: give run_dir\n")
             summary = launch.train(
                 self.config,
@@ -211,7 +211,7 @@ class GossipTrainer:
 
 
 @contextlib.contextmanager
-def _add_ray_train_names_to_errors() -> Iterator[None]:
+def _add_scaling_config_hint_to_errors() -> Iterator[None]:
     """Adds the names of ScalingConfig's arguments to a ResourceError, which names config keys."""
     try:
         yield
@@ -229,7 +229,7 @@ def _current_trial(*, resume: bool) -> WithinTrial | None:
     return current_trial(resume=resume)
 
 
-def _train_keys_for_loop(loop: Factory, argument: Any, *, others: Mapping[str, Any]) -> dict[str, Any]:
+def _build_train_section_for_user_loop(loop: Factory, argument: Any, *, others: Mapping[str, Any]) -> dict[str, Any]:
     """Checks a loop and returns its keys for the `train` section. They include its argument if that is plain data."""
     if not _is_callable_but_not_module(loop):
         raise ConfigError(f"train_loop_per_worker is a {type(loop).__name__}, not a function that trains")

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
-from ray_gossip.checkpoints.best import check_best_by, objective_with_usual_direction
+from ray_gossip.checkpoints.best import check_best_by_metric_is_measured, objective_with_usual_direction
 from ray_gossip.config import Config, check_no_masked_secrets
 from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.driver import preflight
@@ -26,7 +26,7 @@ from ray_gossip.driver.resume import (
 )
 from ray_gossip.errors import ConfigError
 from ray_gossip.system.folders import lock_run_dir
-from ray_gossip.system.interrupts import raise_missed_interrupt
+from ray_gossip.system.interrupts import reraise_swallowed_keyboard_interrupt
 from ray_gossip.system.storage import is_uri
 from ray_gossip.telemetry import Summary
 from ray_gossip.telemetry.console import ProgressView, open_progress_view
@@ -90,7 +90,7 @@ def train(
         print_summary(summary, run_dir, stream=stream)
         return summary
     check_no_masked_secrets(config)
-    check_best_by(config)
+    check_best_by_metric_is_measured(config)
     raise_first_fatal_finding(preflight.check_run_dir(run_dir, resume=resume, terms=terms))
     raise_first_fatal_finding(preflight.check_configs([config], address=address, factories=factories))
     if resume and (run_dir / "events.jsonl").exists():
@@ -156,7 +156,7 @@ def _run_to_end(run: Run, view: ProgressView, trial: WithinTrial | None, duratio
 
     try:
         for _ in run.train_and_yield_records():
-            raise_missed_interrupt()
+            reraise_swallowed_keyboard_interrupt()
             show()
             if trial is not None:
                 trial.report_if_new_metrics(run.state)
@@ -207,7 +207,7 @@ def tune(sweep: Sweep, *, address: str | None, place: str | None, resume: bool, 
     configs = sweep.configs_to_validate(points)
     if not resume:  # the config of a sweep that has begun cannot be corrected
         for config in configs:
-            check_best_by(config)
+            check_best_by_metric_is_measured(config)
     raise_first_fatal_finding(
         preflight.check_configs(configs, address=address, swarms=sweep.distinct_swarm_configs(points))
     )

@@ -15,7 +15,7 @@ _USUAL_DIRECTIONS = {
 }
 
 
-def check_best_by(config: Config) -> None:
+def check_best_by_metric_is_measured(config: Config) -> None:
     """Raises ConfigError if the built-in loop does not measure the metric. A user's loop may report any."""
     best_by, train = config.checkpoint.best_by, config.train
     if best_by is None or train.loop is not None:
@@ -50,7 +50,9 @@ def best_checkpoint_candidates(best_by: str, manifests: Sequence[Manifest]) -> l
     return [choose(scored, key=lambda manifest: manifest.metrics[name]) for choose in choices]
 
 
-def describe_ambiguous_best(best_by: str, measured: Mapping[str, float], kept: Sequence[Manifest]) -> str:
+def explain_why_best_checkpoint_is_unknown(
+    best_by: str, measured: Mapping[str, float], kept: Sequence[Manifest]
+) -> str:
     """Returns why more than one checkpoint is kept as the best, or "" if the best is known."""
     name = best_by.partition(":")[2]
     if any(name in manifest.metrics for manifest in kept):

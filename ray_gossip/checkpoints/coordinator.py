@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
-from ray_gossip.checkpoints.best import best_checkpoint_candidates, describe_ambiguous_best
+from ray_gossip.checkpoints.best import best_checkpoint_candidates, explain_why_best_checkpoint_is_unknown
 from ray_gossip.checkpoints.manifest import (
     BUSY,
     Manifest,
@@ -111,7 +111,7 @@ class CheckpointCoordinator:
                 # checkpoint under a new step, once nobody is writing the old one.
                 peers = self._peers_by_repeated_step.setdefault(step, set())
                 peers.add(record.peer_index)
-                if peers.issuperset(self._expected_peers(step)):
+                if peers.issuperset(self._peers_expected_to_save(step)):
                     self._requested_step += 1
                     self._request_save(self._requested_step)
                 return
@@ -142,7 +142,7 @@ class CheckpointCoordinator:
         if every_s is None or since_s < every_s or self._local_steps == self._local_steps_at_request:
             return
         answered = self._pending.get(self._requested_step, {})
-        able_to_save = self._peers_that_saved.intersection(self._expected_peers(self._requested_step))
+        able_to_save = self._peers_that_saved.intersection(self._peers_expected_to_save(self._requested_step))
         if answered and able_to_save - answered.keys() and since_s < _MAX_WAIT_INTERVALS * every_s:
             return
         self._requested_at = self._clock()
@@ -172,7 +172,7 @@ class CheckpointCoordinator:
         )
 
     @property
-    def is_up_to_date(self) -> bool:
+    def is_requested_checkpoint_complete(self) -> bool:
         """Whether the last requested checkpoint is complete."""
         return self.latest_step >= self._requested_step
 
@@ -187,19 +187,19 @@ class CheckpointCoordinator:
             *earlier, last = incomplete
             verb = "is" if len(earlier) == 1 else "are"
             before = f" (and {len(earlier)} before it {verb} incomplete too)" if earlier else ""
-            peers = format_count(len(self._expected_peers(last)), "peer")
+            peers = format_count(len(self._peers_expected_to_save(last)), "peer")
             reason = f"{len(self._pending[last])} of {peers} have saved{before}"
             yield self._incomplete_checkpoint_notice(last, reason, continues=False)
         self._pending.clear()
 
-    def _expected_peers(self, step: int) -> list[int]:
+    def _peers_expected_to_save(self, step: int) -> list[int]:
         """Returns the live peers that started before this step. External peers keep their own checkpoints."""
         return [index for index, start in self._start_steps.items() if start < step and index < self._num_peers]
 
     def _commit_complete_checkpoints(self) -> Iterator[Notice]:
         for step in sorted(self._pending):
             saved = self._pending[step]
-            expected = self._expected_peers(step)
+            expected = self._peers_expected_to_save(step)
             if missing := [index for index in expected if index not in saved]:
                 yield from self._report_save_step_mismatch(step, missing)
                 continue
@@ -303,7 +303,7 @@ class CheckpointCoordinator:
         self._kept_steps = steps  # in case the removal fails
         kept = prune_checkpoints(self.place, steps, keep=self._settings.keep, best=best)
         self._kept_steps = [manifest.mark for manifest in kept]
-        doubt = "" if best_by is None else describe_ambiguous_best(best_by, self._metrics(), kept)
+        doubt = "" if best_by is None else explain_why_best_checkpoint_is_unknown(best_by, self._metrics(), kept)
         if doubt in ("", self._last_ambiguity_notice):
             return []
         self._last_ambiguity_notice = doubt

@@ -85,7 +85,7 @@ def save_manifest(place: str, manifest: Manifest) -> None:
     storage.write(checkpoint_folder(place, manifest.mark), _NAME, f"{text}\n".encode())
 
 
-def checkpoint_steps(place: str) -> list[int]:
+def list_checkpoint_folder_steps(place: str) -> list[int]:
     """Returns the steps of all checkpoint folders, complete or not, newest first. Raises OSError."""
     return sorted((int(name) for name in storage.list_entries(place) if _FOLDER.fullmatch(name)), reverse=True)
 
@@ -93,14 +93,15 @@ def checkpoint_steps(place: str) -> list[int]:
 def latest_committed_step(place: str) -> int | None:
     """Returns the step of the newest checkpoint that has a manifest, readable or not. Raises OSError."""
     return next(
-        (step for step in checkpoint_steps(place) if storage.exists(checkpoint_folder(place, step), _NAME)), None
+        (step for step in list_checkpoint_folder_steps(place) if storage.exists(checkpoint_folder(place, step), _NAME)),
+        None,
     )
 
 
 def list_manifests(place: str, *, notices: list[str] | None = None) -> list[Manifest]:
     """Returns the manifests, newest first. Appends a line to `notices` for each one that cannot be read."""
     found = []
-    for step in checkpoint_steps(place):
+    for step in list_checkpoint_folder_steps(place):
         try:
             found.append(_read_manifest(place, step))
         except FileNotFoundError:
@@ -197,7 +198,7 @@ def prune_checkpoints(
     kept = set(known[-keep:])
     if best is not None:
         kept.update(manifest.mark for manifest in best([manifests[step] for step in known]))
-    for step in checkpoint_steps(place):
+    for step in list_checkpoint_folder_steps(place):
         is_old = step in known and step not in kept
         is_abandoned = kept and step < min(kept) and not storage.exists(checkpoint_folder(place, step), _NAME)
         if is_old or is_abandoned:

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from ray_gossip.checkpoints.manifest import checkpoint_steps, list_manifests
+from ray_gossip.checkpoints.manifest import list_checkpoint_folder_steps, list_manifests
 from ray_gossip.system import storage
 
 _RECORD = "checkpoints.json"
@@ -41,7 +41,7 @@ class SharedCheckpointRoot:
         self.root = place if storage.is_uri(place) else str(Path(place).absolute())
         self._run_dir = run_dir
         if identity is None:
-            identity = str(run_dir.resolve() if storage.survives_ray_job(run_dir) else run_dir)
+            identity = str(run_dir.resolve() if storage.path_outlives_ray_job(run_dir) else run_dir)
         name = re.sub(r"[^\w.-]", "_", Path(identity).name, flags=re.ASCII)[:_MAX_NAME_LENGTH]
         self._prefix = f"{name}-{hashlib.blake2b(os.fsencode(identity), digest_size=6).hexdigest()}-"
 
@@ -59,7 +59,7 @@ class SharedCheckpointRoot:
             if name.startswith(self._prefix):
                 if list_manifests(folder, notices=(damaged := list[str]())) or damaged:
                     return folder, None
-            elif checkpoint_steps(folder):
+            elif list_checkpoint_folder_steps(folder):
                 return folder, run_ids
         return None
 
@@ -97,11 +97,15 @@ class SharedCheckpointRoot:
             return record
         if self._has_events_file:
             digests = self._logged_file_names_and_digests()
-            return self._find_run_ids(storage.list_folders(self.root), digests=digests) if digests else {}
+            return (
+                self._read_run_ids_from_manifests(storage.list_folders(self.root), digests=digests) if digests else {}
+            )
         names = [name for name in storage.list_folders(self.root) if name.startswith(self._prefix)]
-        return self._find_run_ids(names) or self._find_run_ids(self._unclaimed_legacy_folder())
+        return self._read_run_ids_from_manifests(names) or self._read_run_ids_from_manifests(
+            self._legacy_folder_name_if_available()
+        )
 
-    def _unclaimed_legacy_folder(self) -> list[str]:
+    def _legacy_folder_name_if_available(self) -> list[str]:
         """Returns the name under which version 0.1 saved this run, unless another run has recognized that folder."""
         name = self._run_dir.absolute().name
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
@@ -109,7 +113,7 @@ class SharedCheckpointRoot:
                 return []
         return [name]
 
-    def _find_run_ids(self, names: list[str], *, digests: set[str] | None = None) -> RunIds:
+    def _read_run_ids_from_manifests(self, names: list[str], *, digests: set[str] | None = None) -> RunIds:
         """Returns who wrote the checkpoints in these folders. With `digests`, only those with such a file count."""
         found = []
         for name in names:

@@ -18,11 +18,11 @@ from typing import Any, NoReturn
 
 from ray_gossip import __version__
 from ray_gossip.cli import commands
-from ray_gossip.errors import SwarmError, UserError, to_safe_line
+from ray_gossip.errors import SwarmError, UserError, to_masked_printable_line
 from ray_gossip.system.interrupts import GracefulStop
-from ray_gossip.system.screen import failsafe_stream, flush_or_discard
+from ray_gossip.system.screen import failsafe_stream, flush_or_redirect_to_devnull
 from ray_gossip.system.storage import is_uri
-from ray_gossip.text import did_you_mean
+from ray_gossip.text import did_you_mean_suffix
 
 _Subparsers = Any  # what `add_subparsers` returns; argparse has no public name for it
 
@@ -41,7 +41,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return _run_command(parse_arguments(arguments))
     finally:
         for stream in (sys.stdout, sys.stderr):
-            flush_or_discard(stream)
+            flush_or_redirect_to_devnull(stream)
 
 
 def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
@@ -67,7 +67,7 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     options, extra = parser.parse_known_args(arguments)
     if unknown := [argument for argument in extra if argument.startswith("-")]:
         known = re.findall(r"(?<!\w)--[a-z][\w-]*", subparsers.choices[options.command].format_help())
-        hint = did_you_mean(unknown[0].partition("=")[0], known)
+        hint = did_you_mean_suffix(unknown[0].partition("=")[0], known)
         parser.error(f"unknown option {unknown[0]}{hint}")
     for argument in [*getattr(options, "config", ()), *extra]:
         if argument.startswith(("–", "—", "−")):
@@ -104,7 +104,7 @@ class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         """Prints one line instead of the usage."""
         print(
-            to_safe_line(f"{self.prog}: {message}; see {self.prog} --help"),
+            to_masked_printable_line(f"{self.prog}: {message}; see {self.prog} --help"),
             file=failsafe_stream(sys.stderr),
             flush=True,
         )

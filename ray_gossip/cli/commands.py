@@ -24,7 +24,7 @@ from ray_gossip.errors import ConfigError
 from ray_gossip.system.environment import RAY, TUNE, set_default_env_vars
 from ray_gossip.system.interrupts import GracefulStop
 from ray_gossip.system.screen import failsafe_stream
-from ray_gossip.system.storage import is_uri, survives_ray_job, write_atomically
+from ray_gossip.system.storage import is_uri, path_outlives_ray_job, write_atomically
 from ray_gossip.text import format_count, shell_command
 
 FAULTS_PER_HOUR = 125.0  # the default of `chaos`, and the rate at which fault injection was benchmarked
@@ -82,7 +82,7 @@ def handle_tune(options: Namespace, stop: GracefulStop) -> int:
     place: str | None = options.run_dir
     _check_run_dir_outlives_ray_job(place)
     # A job that is retried repeats its command, so --resume with a config also starts a sweep.
-    resume = options.resume and not (options.config and place is not None and sweeps.is_certainly_without_sweep(place))
+    resume = options.resume and not (options.config and place is not None and sweeps.is_sweep_file_known_missing(place))
     sweep = sweeps.load_saved_sweep(place) if resume else None
     if sweep is None or options.config:
         requested = sweeps.load(file, overrides)
@@ -199,7 +199,9 @@ def handle_peer(options: Namespace, stop: GracefulStop) -> int:
         secret_file=options.secret_file,
         run_dir=options.run_dir,
         stream=_progress_stream(options),
-        join_command=shell_command(["ray-gossip", "peer", *map(configs.mask_override, arguments), "--initial_peer"]),
+        join_command=shell_command(
+            ["ray-gossip", "peer", *map(configs.mask_secrets_in_cli_argument, arguments), "--initial_peer"]
+        ),
     )
     _print_json_if_requested(options, summary)
     return 0
@@ -314,7 +316,7 @@ def _extend_module_path(file: Path | None) -> None:
 
 
 def _check_run_dir_outlives_ray_job(place: str | Path | None) -> None:
-    if not survives_ray_job(place):
+    if not path_outlives_ray_job(place):
         raise ConfigError("Ray deletes a job's working directory: name a folder that stays, as an absolute --run-dir")
 
 

@@ -16,7 +16,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, TextIO
 
-from ray_gossip.checkpoints.best import check_best_by
+from ray_gossip.checkpoints.best import check_best_by_metric_is_measured
 from ray_gossip.config import Config
 from ray_gossip.driver import preflight
 from ray_gossip.driver.cluster import connect_or_start_ray
@@ -53,10 +53,10 @@ def diagnose(config: Config, *, address: str | None, run_dir: Path, stream: Text
     preflight.raise_first_fatal_finding(preflight.check_ray_address(address))
     findings = [
         *preflight.check_gossip_settings(config),
-        *preflight.findings_from_check("config", check_best_by, config),
+        *preflight.run_check_and_yield_findings("config", check_best_by_metric_is_measured, config),
         *preflight.check_run_dir(run_dir, must_be_unused=False),  # the run may be resumed
         *preflight.check_user_source(config),
-        *preflight.findings_from_check("here", _require_secret, config),
+        *preflight.run_check_and_yield_findings("here", _require_valid_and_storable_secret, config),
     ]
     with connect_or_start_ray(address):
         findings += preflight.check_cluster_capacity([config.swarm])
@@ -97,7 +97,7 @@ def _problems_on_this_node(config: Config) -> list[str]:
     return [finding.problem for finding in preflight.check_node_has_files_and_modules(config)]
 
 
-def _require_secret(config: Config) -> None:
+def _require_valid_and_storable_secret(config: Config) -> None:
     """Raises UserError if the secret in the environment is invalid, or if a run could not store its own."""
     secret_for_swarm(config.swarm, None)
     if not config.swarm.open:

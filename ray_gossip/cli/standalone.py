@@ -17,7 +17,7 @@ from ray_gossip.api.launch import new_run_id
 from ray_gossip.config import Config
 from ray_gossip.config.faults import FaultsConfig
 from ray_gossip.driver.preflight import check_standalone_peer, raise_first_fatal_finding
-from ray_gossip.errors import ConfigError, DivergedError, SwarmError, to_safe_line
+from ray_gossip.errors import ConfigError, DivergedError, SwarmError, to_masked_printable_line
 from ray_gossip.events.records import PeerFinished, PeerLeft, PeerStarted, Record
 from ray_gossip.gossip.auth_tokens import OPEN, Secret
 from ray_gossip.gossip.secret_file import OPTION, secret_for_swarm, store_secret
@@ -112,7 +112,7 @@ def run_peer(
                     write(records)
                 summary = log.write_summary(model=log.save_file("model.pt", worker.serialized_model_chunks()))
             except BaseException as error:
-                has_model = _stop_worker(worker, error, write)
+                has_model = _stop_worker_and_decide_whether_to_save(worker, error, write)
                 summary = log.write_summary(
                     model=log.save_file("model.pt", worker.serialized_model_chunks()) if has_model else None
                 )
@@ -151,7 +151,9 @@ def _check_options(
         raise ConfigError(f"engine={config.engine} cannot be joined by single peers: give engine=gossip")
 
 
-def _stop_worker(worker: Worker, error: BaseException, write: Callable[[Iterable[Record]], None]) -> bool:
+def _stop_worker_and_decide_whether_to_save(
+    worker: Worker, error: BaseException, write: Callable[[Iterable[Record]], None]
+) -> bool:
     """Ends the loop after an error or Ctrl-C, and returns whether its model is worth saving."""
     session = worker.session
     worker.stop()
@@ -212,7 +214,7 @@ def _print_addresses(worker: Worker, join_command: str, stream: TextIO, *, hint:
         "",
         "",
     ]
-    stream.write("\n".join(map(to_safe_line, lines)))
+    stream.write("\n".join(map(to_masked_printable_line, lines)))
     stream.flush()
 
 

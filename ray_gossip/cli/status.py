@@ -18,13 +18,13 @@ from rich.table import Table
 from rich.text import Text
 
 from ray_gossip.checkpoints.manifest import (
-    checkpoint_steps,
     describe_checkpoint_damage,
     latest_committed_step,
+    list_checkpoint_folder_steps,
     list_manifests,
 )
 from ray_gossip.driver.resume import checkpoint_place
-from ray_gossip.errors import MASK, ConfigError, UserError, to_safe_line
+from ray_gossip.errors import MASK, ConfigError, UserError, to_masked_printable_line
 from ray_gossip.events.causes import has_expected_cause
 from ray_gossip.events.records import PeerLost, RoundReport, RunResumed
 from ray_gossip.system.storage import is_uri
@@ -84,7 +84,7 @@ def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
     """Prints a line for each checkpoint, latest first, and returns the exit code."""
     place = _checkpoint_place_or_raise(run_dir)
     notices: list[str] = []
-    with _explain_read_errors(place):
+    with _reraise_read_errors_as_user_error(place):
         # a newer one may appear while these are read
         latest = latest_committed_step(place) if place is not None else None
         manifests = list_manifests(place, notices=notices) if place is not None else []
@@ -99,12 +99,12 @@ def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
         measured = ", ".join(f"{name} {value:.4g}" for name, value in manifest.metrics.items())
         stream.write(
             f"{manifest.mark:>10}  {saved}  {len(manifest.peers):>5}  {manifest.samples:>13,}  "
-            f"{num_bytes / 1e6:>9,.1f}  {to_safe_line(problem or measured)}\n"
+            f"{num_bytes / 1e6:>9,.1f}  {to_masked_printable_line(problem or measured)}\n"
         )
         stream.flush()
     if not manifests:
         notices = notices or [f"{run_dir} has no checkpoint"]
-    stream.write("".join(f"{to_safe_line(notice)}\n" for notice in notices))
+    stream.write("".join(f"{to_masked_printable_line(notice)}\n" for notice in notices))
     is_valid = bool(manifests) and not problems[0] and manifests[0].mark >= (latest or 0)
     return HEALTHY if is_valid else UNHEALTHY
 
@@ -122,7 +122,7 @@ def export_checkpoint(run_dir: Path, path: Path, *, step: int | None, stream: Te
 
     check_export_path(path)
     place = _checkpoint_place_or_raise(run_dir)
-    with _explain_read_errors(place):
+    with _reraise_read_errors_as_user_error(place):
         manifests = list_manifests(place) if place is not None else []
     candidates = [each for each in manifests if step in (None, each.mark)]
     valid = next((each for each in candidates if not describe_checkpoint_damage(place or "", each)), None)
@@ -135,7 +135,7 @@ def export_checkpoint(run_dir: Path, path: Path, *, step: int | None, stream: Te
     except OSError as error:
         raise UserError(f"--export {path}: {error.strerror or error}") from error
     peers = format_count(len(valid.peers), "peer")
-    stream.write(f"{to_safe_line(str(path))}: the model of checkpoint {valid.mark}, the mean of {peers}\n")
+    stream.write(f"{to_masked_printable_line(str(path))}: the model of checkpoint {valid.mark}, the mean of {peers}\n")
     return HEALTHY
 
 
@@ -151,12 +151,12 @@ def _checkpoint_place_or_raise(run_dir: Path) -> str | None:
 
 
 @contextlib.contextmanager
-def _explain_read_errors(place: str | None) -> Iterator[None]:
+def _reraise_read_errors_as_user_error(place: str | None) -> Iterator[None]:
     """Turns an OSError into a UserError."""
     try:
         yield
     except OSError as error:
-        raise UserError(f"the checkpoints in {place} cannot be read: {to_safe_line(str(error))}") from None
+        raise UserError(f"the checkpoints in {place} cannot be read: {to_masked_printable_line(str(error))}") from None
 
 
 def status_exit_code(run: ReplayedRun) -> int:
@@ -235,7 +235,7 @@ def explain_rounds(run_dir: Path, stream: TextIO, *, peer: int | None, round: in
         else ["", _no_failed_rounds_message(peer, num_rounds=num_rounds)]
     )
     console = open_console(stream)
-    console.print("\n".join(map(to_safe_line, lines)), soft_wrap=True)
+    console.print("\n".join(map(to_masked_printable_line, lines)), soft_wrap=True)
     if peer is None and round is None and state.pair_counts:
         console.print("\nrounds averaged together", _pair_count_table(state), sep="\n")
     return status_exit_code(run)
@@ -261,7 +261,7 @@ def _render_status(run: ReplayedRun) -> Sequence[Table | Text]:
         *map(Text, indirect_connection_lines(state.indirect_connections())),
         *lost,
         *warning_lines(state),
-        Text(to_safe_line(f"{run.run_dir}: {_describe_status(run)}")),
+        Text(to_masked_printable_line(f"{run.run_dir}: {_describe_status(run)}")),
     ]
 
 
@@ -281,7 +281,7 @@ def _describe_status(run: ReplayedRun) -> str:
         how = "has ended without a model: it was interrupted, or failed"
     is_remote = is_uri(run.config.checkpoint.place or "")  # it may be slow, or need a secret that is not saved
     place = None if is_remote else checkpoint_place(run.config, run.run_dir)
-    can_resume = place is not None and checkpoint_steps(place)
+    can_resume = place is not None and list_checkpoint_folder_steps(place)
     return f"{how}; continue it with --resume" if can_resume else how
 
 

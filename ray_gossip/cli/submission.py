@@ -26,8 +26,8 @@ from ray.exceptions import RayError
 from ray.job_submission import JobStatus, JobSubmissionClient
 
 import ray_gossip
-from ray_gossip.config import mask_override
-from ray_gossip.errors import SwarmError, UserError, first_line, mask_secrets_for_printing, to_safe_line
+from ray_gossip.config import mask_secrets_in_cli_argument
+from ray_gossip.errors import SwarmError, UserError, first_line, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.text import format_count
 
 _DEFAULT_DASHBOARD = "http://127.0.0.1:8265"
@@ -82,7 +82,7 @@ def submit(
     entrypoint = shlex.join(["python", "-m", "ray_gossip", *arguments])
     client = None
     try:
-        upload_s = _upload_bytes_within_limit(Path.cwd()) / _MIN_UPLOAD_BYTES_PER_S
+        upload_s = _measure_upload_and_check_limit(Path.cwd()) / _MIN_UPLOAD_BYTES_PER_S
         client = _call_with_timeout(answer_s, partial(JobSubmissionClient, address))
         submit_job = partial(
             client.submit_job,
@@ -108,7 +108,7 @@ def submit(
             f"cannot submit to {address}: {reason}; give the address of its dashboard, such as http://HEAD:8265"
         ) from None
     except (OSError, RuntimeError, ValueError) as error:
-        raise UserError(f"cannot submit to {address}: {to_safe_line(str(error))}") from error
+        raise UserError(f"cannot submit to {address}: {to_masked_printable_line(str(error))}") from error
     shown = shlex.quote(mask_secrets_for_printing(address))
     job = shlex.quote(job_id)
     ray = f"RAY_ADDRESS={shown} RAY_API_SERVER_ADDRESS={shown} ray"  # both would override --address
@@ -117,7 +117,7 @@ def submit(
     stream.flush()
     if not wait:
         return 0
-    masked_entrypoint = shlex.join(["python", "-m", "ray_gossip", *map(mask_override, arguments)])
+    masked_entrypoint = shlex.join(["python", "-m", "ray_gossip", *map(mask_secrets_in_cli_argument, arguments)])
 
     def mask(text: str) -> str:
         return mask_secrets_for_printing(
@@ -170,7 +170,7 @@ def follow_job(
         try:
             job = _call_with_timeout(answer_s, partial(client.get_job_info, job_id))
         except (OSError, RuntimeError) as error:
-            reason = to_safe_line(str(error))
+            reason = to_masked_printable_line(str(error))
             if lost_at is None:
                 lost_at = time.monotonic()
                 print(f"no connection to the cluster, trying again: {reason}", file=sys.stderr)
@@ -186,7 +186,7 @@ def follow_job(
         return 0
     code: int | None = job.driver_exit_code
     if code is None:  # the job never started, or Ray does not know its exit code
-        stream.write(f"{to_safe_line(job.message or str(job.status))}\n")
+        stream.write(f"{to_masked_printable_line(job.message or str(job.status))}\n")
         return 1
     return 128 - code if code < 0 else code
 
@@ -219,7 +219,7 @@ def _runtime_env(stop_s: float) -> dict[str, Any]:
     return environment
 
 
-def _upload_bytes_within_limit(folder: Path) -> int:
+def _measure_upload_and_check_limit(folder: Path) -> int:
     """Returns the size of Ray's archive of this folder. Raises UserError if the dashboard would not accept it."""
     sizes = dict[str, int]()
 

@@ -30,7 +30,7 @@ class CheckpointConfig(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _unset_other_interval_key(cls, values: Any) -> Any:
+    def _unset_every_s_if_every_steps_set(cls, values: Any) -> Any:
         if isinstance(values, dict) and values.get("every_steps") is not None:
             if values.get("every_s") is not None:
                 raise ValueError("every_s and every_steps are both set; keep one of them")

@@ -13,8 +13,8 @@ from ray_gossip.config.section import (
     Meaning,
     Seconds,
     Section,
-    check_args_have_factory,
     check_factory,
+    reject_args_without_factory,
     unset_name_if_factory,
 )
 from ray_gossip.system.folders import is_valid_path
@@ -125,13 +125,13 @@ class DataConfig(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _select_name_or_factory(cls, values: Any) -> Any:
+    def _unset_default_name_if_factory_set(cls, values: Any) -> Any:
         return unset_name_if_factory(values)
 
     @model_validator(mode="after")
     def _check_consistent(self) -> DataConfig:
         check_factory(self.name, self.factory)
-        check_args_have_factory(self.factory, self.args)
+        reject_args_without_factory(self.factory, self.args)
         if self.is_downloadable and self.root is None:
             raise ValueError(f"name={self.name} is read from disk: set data.root to the folder that holds it")
         if (self.shards == "by_size") != bool(self.shard_sizes):

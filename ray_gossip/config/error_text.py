@@ -10,7 +10,7 @@ from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 
 from ray_gossip.config.masking import mask_secrets
-from ray_gossip.text import close_names
+from ray_gossip.text import most_similar_names
 
 
 def describe_validation_error(error: ValidationError, schema: type[BaseModel]) -> str:
@@ -70,7 +70,7 @@ def suggest_names(word: str, known: Iterable[str]) -> str:
     """Suggests the known names that are close to `word`, or lists all of them."""
     # Compared in lower case: to difflib, "sgd" and "SGD" have nothing in common.
     names = {name.lower(): name for name in known}
-    close = [names[match] for match in close_names(word.lower(), names, limit=3)]
+    close = [names[match] for match in most_similar_names(word.lower(), names, limit=3)]
     return f"did you mean {' or '.join(close)}?" if close else f"there are {', '.join(sorted(names.values()))}"
 
 
@@ -122,11 +122,11 @@ def _sibling_keys(location: Sequence[str], schema: type[BaseModel]) -> list[str]
 def _similar_keys(location: Sequence[str], schema: type[BaseModel]) -> list[str]:
     """Returns known keys that resemble an unknown one, preferably from its own section."""
     *section, name = location
-    here = close_names(name, _sibling_keys(location, schema))
+    here = most_similar_names(name, _sibling_keys(location, schema))
     if here:
         return [".".join([*section, *here])]
     last_names = {key: key.rpartition(".")[2] for key in dotted_keys(schema)}
-    anywhere = close_names(name, last_names.values())
+    anywhere = most_similar_names(name, last_names.values())
     return [key for key, last in last_names.items() if last in anywhere]
 
 

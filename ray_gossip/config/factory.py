@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ray_gossip.errors import ConfigError, UserError
-from ray_gossip.text import did_you_mean
+from ray_gossip.text import did_you_mean_suffix
 
 Factory = Callable[..., Any]
 
@@ -51,7 +51,9 @@ def import_callable(key: str, name: str) -> Factory:
         found: Any = importlib.import_module(module_name)
     for part in path.split("."):
         if not hasattr(found, part):
-            raise ConfigError(f"{key}={name}: there is no {part} in {module_name}{did_you_mean(part, dir(found))}")
+            raise ConfigError(
+                f"{key}={name}: there is no {part} in {module_name}{did_you_mean_suffix(part, dir(found))}"
+            )
         found = getattr(found, part)
     if not callable(found):
         raise ConfigError(f"{key}={name} cannot be called: it is of type {type(found).__name__}")

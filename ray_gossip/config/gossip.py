@@ -121,7 +121,7 @@ class GossipConfig(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _unset_other_interval_key(cls, values: Any) -> Any:
+    def _unset_steps_if_seconds_set(cls, values: Any) -> Any:
         if isinstance(values, dict) and values.get("seconds") is not None:
             if values.get("steps") not in (None, "auto"):
                 raise ValueError("steps and seconds are both set; keep one of them")

@@ -72,13 +72,13 @@ def _config_tree_with_values(config: Config, values: Mapping[str, Any]) -> dict[
         section = tree
         for part in sections:
             section = section[part]
-        for replaced in _names_displaced_by_override(key, value):
+        for replaced in _sibling_keys_conflicting_with_override(key, value):
             section.pop(replaced, None)
         section[name] = value
     return tree
 
 
-def _names_displaced_by_override(key: str, value: Any) -> list[str]:
+def _sibling_keys_conflicting_with_override(key: str, value: Any) -> list[str]:
     """Returns the names in the key's section that would contradict an override, and so give way to it."""
     if value is None:
         return []
@@ -162,7 +162,7 @@ def _check_yaml_syntax(text: str) -> None:
         line = text.count("\n", 0, unprintable.start()) + 1
         raise YamlError(f"the character U+{ord(unprintable.group()):04X} is not allowed", line)
     depth = 0
-    for event in _checked_yaml_events(text):
+    for event in _parse_yaml_rejecting_lookalikes(text):
         line = event.start_mark.line + 1
         depth += isinstance(event, yaml.CollectionStartEvent) - isinstance(event, yaml.CollectionEndEvent)
         if depth > _MAX_DEPTH:
@@ -171,7 +171,7 @@ def _check_yaml_syntax(text: str) -> None:
             raise YamlError(f"the tag {event.tag} is not supported; leave it out", line)
 
 
-def _checked_yaml_events(text: str) -> Iterator[Any]:
+def _parse_yaml_rejecting_lookalikes(text: str) -> Iterator[Any]:
     """Yields the parser's events. Raises YamlError for a character that only looks like a part of YAML's syntax."""
     lines, num_parsed = text.splitlines(), 0
     try:
@@ -255,7 +255,7 @@ def _expand_aliases(value: Any, *, nodes_left: list[int], depth: int = 0) -> Any
             for key, each in value.items():
                 expanded = _expand_aliases(each, nodes_left=nodes_left, depth=depth + 1)
                 if isinstance(key, _MergeKey):
-                    merged |= key.merge(expanded)
+                    merged |= key.entries_to_merge(expanded)
                 else:
                     own[_require_string_key(key)] = expanded
             return merged | own
@@ -286,7 +286,7 @@ class _MergeKey:
 
     line: int
 
-    def merge(self, value: Any) -> dict[str, Any]:
+    def entries_to_merge(self, value: Any) -> dict[str, Any]:
         """Returns the entries that this key adds. The first mapping of a list takes precedence."""
         mappings = [each for each in (value if isinstance(value, list) else [value]) if each is not None]
         if not all(isinstance(each, dict) for each in mappings):
@@ -352,7 +352,7 @@ def load_unvalidated_tree(path: Path | None = None, overrides: Sequence[str] = (
     for section, overridden in changes.items():
         if isinstance(overridden, dict) and isinstance(present := tree.get(section), dict):
             for name, value in overridden.items():
-                for replaced in _names_displaced_by_override(f"{section}.{name}", value):
+                for replaced in _sibling_keys_conflicting_with_override(f"{section}.{name}", value):
                     present.pop(replaced, None)  # for example, gossip.seconds=5 replaces the file's gossip.steps
     _merge_trees(tree, changes)
     return tree
@@ -374,7 +374,7 @@ def dump(config: Config) -> str:
     return write_yaml(mask_secrets(config.model_dump(mode="json")))
 
 
-def mask_override(argument: str) -> str:
+def mask_secrets_in_cli_argument(argument: str) -> str:
     """Returns an argument of a command line for printing, with the secrets in its value masked."""
     key, equals, text = argument.partition("=")
     if not equals or "/" in key:

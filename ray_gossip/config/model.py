@@ -11,8 +11,8 @@ from ray_gossip.config.section import (
     Args,
     Meaning,
     Section,
-    check_args_have_factory,
     check_factory,
+    reject_args_without_factory,
     unset_name_if_factory,
 )
 
@@ -38,11 +38,11 @@ class ModelConfig(Section):
 
     @model_validator(mode="before")
     @classmethod
-    def _select_name_or_factory(cls, values: Any) -> Any:
+    def _unset_default_name_if_factory_set(cls, values: Any) -> Any:
         return unset_name_if_factory(values)
 
     @model_validator(mode="after")
     def _check_consistent(self) -> ModelConfig:
         check_factory(self.name, self.factory)
-        check_args_have_factory(self.factory, self.args)
+        reject_args_without_factory(self.factory, self.args)
         return self

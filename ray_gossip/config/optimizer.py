@@ -35,14 +35,14 @@ class OptimizerConfig(Section):
     """Local steps of linear warmup, if the first steps diverge."""
 
     @property
-    def lr_argument(self) -> dict[str, float]:
+    def lr_kwargs(self) -> dict[str, float]:
         """The `lr` keyword argument; empty if the optimizer uses its own default."""
         lr = _DEFAULT_SGD_LR if self.lr is None and self.name == "SGD" else self.lr
         return {} if lr is None else {"lr": lr}
 
     @model_validator(mode="before")
     @classmethod
-    def _select_name_or_factory(cls, values: Any) -> Any:
+    def _unset_default_name_if_factory_set(cls, values: Any) -> Any:
         return unset_name_if_factory(values)
 
     @model_validator(mode="after")

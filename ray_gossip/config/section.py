@@ -60,7 +60,7 @@ class Section(BaseModel):
 
     @field_validator("*", mode="before")
     @classmethod
-    def _reject_bool_for_other_types(cls, value: Any, info: ValidationInfo) -> Any:
+    def _reject_bool_for_non_bool_field(cls, value: Any, info: ValidationInfo) -> Any:
         """Rejects booleans for other types: YAML reads yes and on as true, which Python would accept as 1."""
         if isinstance(value, bool) and cls.model_fields[info.field_name or ""].annotation is not bool:
             raise ValueError(f"this key does not take true or false, got {str(value).lower()}")
@@ -99,7 +99,7 @@ def check_function_path(path: str, *, called: str = "") -> None:
         raise ValueError(f"{called}{path} should be package.module:function")
 
 
-def check_args_have_factory(factory: str | None, args: Mapping[str, Any]) -> None:
+def reject_args_without_factory(factory: str | None, args: Mapping[str, Any]) -> None:
     """Raises ValueError if there are arguments but no factory."""
     if args and factory is None:
         raise ValueError(f"args={masked_repr(args)} are for a factory; set factory, or leave them out")

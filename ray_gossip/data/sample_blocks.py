@@ -186,7 +186,7 @@ class BlockTracker:
     def progress_to_publish(self, *, max_epochs: int | None = None) -> BlockProgress:
         """Returns the progress to publish, limited to the earliest `max_epochs` open epochs."""
         epochs = sorted(self._begun)[:max_epochs]
-        return self._pack_progress(self.first_open_epoch, {epoch: self._begun[epoch] for epoch in epochs})
+        return self._build_block_progress(self.first_open_epoch, {epoch: self._begun[epoch] for epoch in epochs})
 
     def progress_to_save(self, *, without: Iterable[Block], finished: Iterable[int] = ()) -> BlockProgress:
         """Returns the progress to save in a checkpoint.
@@ -214,7 +214,7 @@ class BlockTracker:
         }
         for epoch, number in without:
             begun[epoch][number] = False
-        return self._pack_progress(first_open_epoch, begun)
+        return self._build_block_progress(first_open_epoch, begun)
 
     def merge_progress(self, progress: BlockProgress, *, is_own: bool = False) -> None:
         """Adds the blocks that another peer knows to be begun, or with `is_own` those from this peer's checkpoint."""
@@ -225,7 +225,7 @@ class BlockTracker:
                 self._begun_block_flags(epoch)[:] |= begun * flag
         self._drop_finished_epochs(max(self.first_open_epoch, progress.first_open_epoch))
 
-    def _pack_progress(self, first_open_epoch: int, begun: Mapping[int, NDArray[Any]]) -> BlockProgress:
+    def _build_block_progress(self, first_open_epoch: int, begun: Mapping[int, NDArray[Any]]) -> BlockProgress:
         packed = {epoch: np.packbits(bits).tobytes().hex() for epoch, bits in begun.items()}
         return BlockProgress(self.layout, tuple(sorted(self.members)), first_open_epoch, packed)
 

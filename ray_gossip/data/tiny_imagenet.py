@@ -89,10 +89,10 @@ class _DatasetFolder:
 
     def labelled_files(self) -> Labelled:
         if not self._folder.is_dir():
-            raise self._data_error(f"there is no {self._folder}")
+            raise self._error_with_download_hint(f"there is no {self._folder}")
         wnids = sorted(self._read_lines("wnids.txt"))
         if len(set(wnids)) != NUM_CLASSES:
-            raise self._data_error(
+            raise self._error_with_download_hint(
                 f"{self._folder / 'wnids.txt'} names {len(set(wnids))} classes instead of {NUM_CLASSES}"
             )
         classes = {wnid: number for number, wnid in enumerate(wnids)}
@@ -121,7 +121,7 @@ class _DatasetFolder:
             folder = pattern.format(wnid=wnid)
             names = [name for name in self._list_folder(folder) if name.endswith(".JPEG")]
             if len(names) != NUM_VAL_PER_CLASS:
-                raise self._data_error(
+                raise self._error_with_download_hint(
                     f"{self._folder / folder} has {len(names)} images instead of {NUM_VAL_PER_CLASS}"
                 )
             files += [(self._folder / folder / name, number) for name in names]
@@ -131,11 +131,13 @@ class _DatasetFolder:
         annotations = self._folder / "val" / "val_annotations.txt"
         fields = [line.split("\t") for line in self._read_lines("val/val_annotations.txt")]
         if any(len(field) < 2 or field[1] not in classes for field in fields):
-            raise self._data_error(f"{annotations} has lines that are not 'image, class of wnids.txt, ...'")
+            raise self._error_with_download_hint(
+                f"{annotations} has lines that are not 'image, class of wnids.txt, ...'"
+            )
         counts = Counter(field[1] for field in fields)
         for wnid in classes:
             if counts[wnid] != NUM_VAL_PER_CLASS:
-                raise self._data_error(
+                raise self._error_with_download_hint(
                     f"{annotations} has {counts[wnid]} images of {wnid} instead of {NUM_VAL_PER_CLASS}"
                 )
         self._check_images_present({field[0] for field in fields}, self._list_folder("val/images"), "val/images")
@@ -145,24 +147,24 @@ class _DatasetFolder:
         try:
             lines = (self._folder / name).read_text().splitlines()
         except (OSError, UnicodeDecodeError):
-            raise self._data_error(f"{self._folder / name} is missing or not readable") from None
+            raise self._error_with_download_hint(f"{self._folder / name} is missing or not readable") from None
         return [line for line in lines if line.strip()]
 
     def _list_folder(self, name: str) -> set[str]:
         try:
             return set(os.listdir(self._folder / name))  # noqa: PTH208  (100,000 Path objects cost a second)
         except OSError:
-            raise self._data_error(f"{self._folder / name} is missing or not readable") from None
+            raise self._error_with_download_hint(f"{self._folder / name} is missing or not readable") from None
 
     def _check_images_present(self, listed: set[str], present: set[str], name: str) -> None:
         missing = listed - present
         if missing or not listed:
             example = min(missing, default="any at all")
-            raise self._data_error(
+            raise self._error_with_download_hint(
                 f"{self._folder / name} lacks {format_count(len(missing), 'listed image')}, such as {example}"
             )
 
-    def _data_error(self, problem: str) -> DataError:
+    def _error_with_download_hint(self, problem: str) -> DataError:
         return DataError(
             f"data.name=tiny_imagenet: {problem}; fetch {URL} and unpack it in data.root={self._root}, or set "
             "data.download=true"

@@ -23,7 +23,7 @@ from ray.util import get_node_ip_address
 from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories
 from ray_gossip.driver.fault_injection import apply_fault
-from ray_gossip.errors import DivergedError, RayGossipError, SwarmError, UserError, to_safe_line
+from ray_gossip.errors import DivergedError, RayGossipError, SwarmError, UserError, to_masked_printable_line
 from ray_gossip.events.records import PeerStarted, Record
 from ray_gossip.system.forking.workers import apply_thread_count
 from ray_gossip.system.interrupts import terminate_after_grace_period
@@ -45,7 +45,7 @@ class PeerFailure:
     @classmethod
     def from_exception(cls, error: Exception) -> PeerFailure:
         location = "" if isinstance(error, RayGossipError) else _user_code_location(error)
-        cause = to_safe_line(f"{type(error).__name__}: {error}".rstrip(": ") + location)
+        cause = to_masked_printable_line(f"{type(error).__name__}: {error}".rstrip(": ") + location)
         trace = "".join(traceback.format_exception(error)).rstrip()
         user_error = error if isinstance(error, UserError) else None
         return cls(cause, trace, user_error, would_recur=isinstance(error, (UserError, DivergedError)))

@@ -23,7 +23,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ray_gossip.driver.resources import Node, local_machine_resources
 from ray_gossip.errors import UserError, first_line
-from ray_gossip.system.environment import RAY, default_env_vars_context
+from ray_gossip.system.environment import RAY, temporary_default_env_vars
 from ray_gossip.system.forking import launcher
 
 _DIAL_TIMEOUT_S = 5.0
@@ -165,7 +165,7 @@ def local_ray() -> Iterator[None]:
     earlier_children = set(psutil.Process().children())
     with (
         _temporary_auth_token(),
-        default_env_vars_context(RAY),
+        temporary_default_env_vars(RAY),
     ):  # the command line has already set RAY, but a script has not
         try:
             with preserve_signal_handlers(hold_ctrl_c=True):
@@ -215,7 +215,7 @@ def _temporary_auth_token() -> Iterator[None]:
         yield
         return
     try:
-        with default_env_vars_context({"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}):
+        with temporary_default_env_vars({"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": secrets.token_hex(32)}):
             _reload_ray_auth_token()
             yield
     finally:

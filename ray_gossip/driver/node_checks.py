@@ -65,7 +65,9 @@ def check_storage(place: str, *, key: str = "--run-dir ") -> None:
             for node in (nodes if len(nodes) > 1 else ())
         }
         ready, late = ray.wait(list(hosts), num_returns=len(hosts), timeout=_CALL_TIMEOUT_S) if hosts else ([], [])
-        failures = [f"{hosts[probe]} ({reason})" for probe in ready if (reason := _wait_for_probe_error(probe))]
+        failures = [
+            f"{hosts[probe]} ({reason})" for probe in ready if (reason := _wait_for_probe_and_describe_error(probe))
+        ]
         failures += [f"{hosts[probe]} (no response within {_CALL_TIMEOUT_S:g} s)" for probe in late]
     finally:
         storage.remove(place, name)
@@ -89,7 +91,7 @@ def _probe_storage(place: str, name: str) -> str:
     return ""
 
 
-def _wait_for_probe_error(probe: Any) -> str:
+def _wait_for_probe_and_describe_error(probe: Any) -> str:
     try:
         return ray.get(probe)
     except (ray.exceptions.TaskUnschedulableError, ray.exceptions.NodeDiedError):
@@ -151,7 +153,7 @@ def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> di
             results[name].ray_error = "it did not respond in time" if is_late else last_traceback_line(error)
             ray.kill(actors.pop(name))
 
-    def call_all(call: Callable[[str], Any], *, timeout_s: float = _CALL_TIMEOUT_S) -> dict[str, Any]:
+    def call_on_all_nodes(call: Callable[[str], Any], *, timeout_s: float = _CALL_TIMEOUT_S) -> dict[str, Any]:
         replies = {}
         for name, reference in [(name, call(name)) for name in actors]:
             with drop_node_on_error(name):
@@ -159,25 +161,25 @@ def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> di
         return replies
 
     try:
-        ports = call_all(lambda name: actors[name].listen.remote(hosts[name], config.swarm.port_range))
+        ports = call_on_all_nodes(lambda name: actors[name].listen.remote(hosts[name], config.swarm.port_range))
         for name, port in ports.items():
             if isinstance(port, int):
                 results[name].address = (hosts[name], port)
             else:
                 results[name].listen_error = port
         addresses = {name: result.address for name, result in results.items() if result.address is not None}
-        for name, errors in call_all(lambda name: actors[name].dial.remote(addresses)).items():
+        for name, errors in call_on_all_nodes(lambda name: actors[name].dial.remote(addresses)).items():
             results[name].dial_errors = errors
         for name in list(actors):  # one at a time, because a busy network makes the measurement less exact
             with drop_node_on_error(name):
                 results[name].clock_offset_s = _clock_offset_s(actors[name])
-        all_facts = call_all(
+        all_facts = call_on_all_nodes(
             lambda name: actors[name].facts.remote(config, check, has_gpus=results[name].resources["GPU"] > 0),
             timeout_s=_FACTS_TIMEOUT_S,
         )
         for name, facts in all_facts.items():
             results[name].facts = facts
-        call_all(lambda name: actors[name].close.remote())
+        call_on_all_nodes(lambda name: actors[name].close.remote())
     finally:
         for actor in actors.values():
             ray.kill(actor)

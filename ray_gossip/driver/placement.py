@@ -61,7 +61,7 @@ class Placement:
         self._draining_polled_at = -math.inf
 
     @cached_property
-    def _launchers(self) -> WorkerLaunchers:
+    def _worker_launchers(self) -> WorkerLaunchers:
         return WorkerLaunchers(is_used=self._swarm.preload)
 
     def reserve(self, deadline: float) -> Iterator[Notice | None]:
@@ -98,7 +98,7 @@ class Placement:
         node = table["bundles_to_node_id"].get(bundle_index)
         is_placed = bool(node if self._shared_group is not None else table["state"] == "CREATED")
         self._no_room_until[index] = 0.0 if is_placed else time.monotonic() + _NO_ROOM_CACHE_S
-        self._launchers.prefetch_launcher_commands(
+        self._worker_launchers.prefetch_launcher_commands(
             [node] if is_placed and node else []
         )  # ask early, so that new nodes answer in parallel
         return is_placed
@@ -164,7 +164,7 @@ class Placement:
             try:
                 yield from self._wait_until(together.wait, deadline)
                 node_ids = placement_group_table(together)["bundles_to_node_id"]
-                self._launchers.prefetch_launcher_commands(node_ids.values())
+                self._worker_launchers.prefetch_launcher_commands(node_ids.values())
             finally:
                 remove_placement_group(together)
             self._groups = {index: self._new_placement_group(node_ids[index]) for index in range(swarm.num_peers)}
@@ -231,7 +231,7 @@ class Placement:
         node = placement_group_table(group)["bundles_to_node_id"][bundle_index]
         return {
             "scheduling_strategy": PlacementGroupSchedulingStrategy(group, bundle_index),
-            "runtime_env": self._launchers.runtime_env(node),
+            "runtime_env": self._worker_launchers.runtime_env(node),
         }
 
 

@@ -23,7 +23,7 @@ from ray_gossip.driver.user_code_checks import (
     check_user_code_in_process,
     check_user_code_in_subprocess,
 )
-from ray_gossip.errors import ConfigError, DataError, UserError, to_safe_line
+from ray_gossip.errors import ConfigError, DataError, UserError, to_masked_printable_line
 from ray_gossip.mixing import schedule
 from ray_gossip.system import storage
 from ray_gossip.system.folders import check_writable
@@ -56,7 +56,7 @@ class Finding:
     error: UserError | None = field(default=None, compare=False)
 
     def __str__(self) -> str:
-        return to_safe_line(f"{self.where}: {self.problem}" + (f"; {self.fix}" if self.fix else ""))
+        return to_masked_printable_line(f"{self.where}: {self.problem}" + (f"; {self.fix}" if self.fix else ""))
 
     def as_warning(self) -> Finding:
         """Returns the same finding as one that does not stop a run."""
@@ -77,7 +77,7 @@ def raise_first_fatal_finding(findings: Iterable[Finding]) -> list[Finding]:
     return warnings
 
 
-def findings_from_check(
+def run_check_and_yield_findings(
     where: str, check: Callable[_P, object], *args: _P.args, **kwargs: _P.kwargs
 ) -> Iterator[Finding]:
     """Calls `check` and yields a finding if it raises a UserError."""
@@ -105,10 +105,10 @@ def check_run_dir(
         can_resume: whether the caller has an option to resume, which a message may then suggest.
         terms: how messages name the caller's options.
     """
-    if unwritable := list(findings_from_check("here", check_writable, run_dir, terms.run_dir)):
+    if unwritable := list(run_check_and_yield_findings("here", check_writable, run_dir, terms.run_dir)):
         yield from unwritable
         return
-    for finding in findings_from_check(
+    for finding in run_check_and_yield_findings(
         "here", _require_unused_run_dir, run_dir, terms, resume=resume, can_resume=can_resume
     ):
         yield finding if must_be_unused else finding.as_warning()
@@ -117,11 +117,11 @@ def check_run_dir(
 def check_sweep_dir(place: str, *, resume: bool, sweep_file: str, report_files: Sequence[str]) -> Iterator[Finding]:
     """Checks the same for the folder or URI of a sweep, which writes `sweep_file` first and `report_files` last."""
     if storage.is_uri(place):
-        yield from findings_from_check("here", storage.check_uri, place)
+        yield from run_check_and_yield_findings("here", storage.check_uri, place)
     else:
-        yield from findings_from_check("here", check_writable, Path(place))
+        yield from run_check_and_yield_findings("here", check_writable, Path(place))
     if not resume:
-        yield from findings_from_check("here", _require_unused_sweep_dir, place, sweep_file, report_files)
+        yield from run_check_and_yield_findings("here", _require_unused_sweep_dir, place, sweep_file, report_files)
 
 
 def _require_unused_run_dir(run_dir: Path, terms: OptionNames, *, resume: bool, can_resume: bool) -> None:
@@ -165,12 +165,12 @@ def check_configs(
     if address is None:
         machine = local_machine_resources()
         for swarm in [*(config.swarm for config in configs), *swarms]:
-            yield from findings_from_check("here", check_swarm_fits, swarm, [machine])
+            yield from run_check_and_yield_findings("here", check_swarm_fits, swarm, [machine])
         for config in configs:
             yield from _check_input_files(config)
     for config in configs:
         yield from check_user_source(config, factories)
-    yield from findings_from_check(
+    yield from run_check_and_yield_findings(
         "here", check_user_code_in_subprocess, configs, factories=factories, import_modules=address is None
     )
     # On a cluster, or with GPUs of several kinds, it depends on where a peer is placed. The peer checks it there.
@@ -196,19 +196,19 @@ def check_standalone_peer(config: Config, run_dir: Path) -> Iterator[Finding]:
     """Checks a peer that runs in this process. Its last check imports torch and the user's modules here."""
     yield from check_run_dir(run_dir, can_resume=False)
     yield from check_user_source(config)
-    yield from findings_from_check("here", check_optimizer_name, config.optimizer.name)
-    yield from findings_from_check("here", check_user_code_in_process, config)
+    yield from run_check_and_yield_findings("here", check_optimizer_name, config.optimizer.name)
+    yield from run_check_and_yield_findings("here", check_user_code_in_process, config)
 
 
 def check_node_has_files_and_modules(config: Config) -> Iterator[Finding]:
     """Checks that the machine on which it is called has the files and modules that a peer needs."""
     yield from _check_input_files(config)
-    yield from findings_from_check("here", check_user_code_in_subprocess, [config], import_modules=True)
+    yield from run_check_and_yield_findings("here", check_user_code_in_subprocess, [config], import_modules=True)
 
 
 def check_user_source(config: Config, factories: Factories = NAMED) -> Iterator[Finding]:
     """Checks the functions that the config names by reading their source."""
-    yield from findings_from_check("here", check_functions_in_source, config, factories)
+    yield from run_check_and_yield_findings("here", check_functions_in_source, config, factories)
 
 
 def check_ray_address(address: str | None) -> Iterator[Finding]:
@@ -246,7 +246,7 @@ def check_cluster_capacity(swarms: Sequence[SwarmConfig]) -> Iterator[Finding]:
     from ray_gossip.driver.cluster import can_autoscale, live_node_resources
 
     for swarm in swarms:
-        for finding in findings_from_check("cluster", check_swarm_fits, swarm, live_node_resources()):
+        for finding in run_check_and_yield_findings("cluster", check_swarm_fits, swarm, live_node_resources()):
             yield replace(finding.as_warning(), fix="the autoscaler may add nodes") if can_autoscale() else finding
 
 
@@ -254,7 +254,7 @@ def check_checkpoint_place(config: Config, place: str) -> Iterator[Finding]:
     """Checks that all nodes share `place`. Unless `checkpoint.place` is set, a run starts without checkpoints."""
     from ray_gossip.driver.node_checks import check_storage
 
-    for finding in findings_from_check("cluster", check_storage, place, key="checkpoint.place="):
+    for finding in run_check_and_yield_findings("cluster", check_storage, place, key="checkpoint.place="):
         described = replace(finding, problem=f"cannot save checkpoints: {finding.problem}")
         yield described.as_warning() if config.checkpoint.place is None else described
 
@@ -278,7 +278,7 @@ def check_gossip_settings(config: Config) -> Iterator[Finding]:
         )
         yield Finding("config", problem, f"lower gossip.min_group_size to {largest} or less")
     is_robust = gossip.robust != "none" and gossip.schedule != "hivemind"
-    if is_robust and not gossip.exact_every and (num_parts := _num_components_of_robust_groups(config)) > 1:
+    if is_robust and not gossip.exact_every and (num_parts := _count_components_under_robust_mean(config)) > 1:
         problem = (
             f"gossip.robust={gossip.robust} skips groups of fewer than {MIN_ROBUST_GROUP}; without them, "
             f"gossip.schedule={gossip.schedule} with gossip.group_size={gossip.group_size} leaves {num_peers} peers "
@@ -325,7 +325,7 @@ def _largest_group_size(config: Config) -> int:
     return max(map(len, _scheduled_groups(config)))
 
 
-def _num_components_of_robust_groups(config: Config) -> int:
+def _count_components_under_robust_mean(config: Config) -> int:
     """Counts the connected components of the swarm if only groups large enough for a robust mean link peers."""
     parent = list(range(config.swarm.num_peers))  # union-find
 

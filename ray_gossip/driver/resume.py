@@ -14,9 +14,9 @@ from typing import Any
 from ray_gossip.checkpoints.manifest import (
     Manifest,
     assign_files_to_peers,
-    checkpoint_steps,
     latest_committed_step,
     latest_intact_manifest,
+    list_checkpoint_folder_steps,
 )
 from ray_gossip.checkpoints.shared_root import SharedCheckpointRoot
 from ray_gossip.config import Config, keys_with_masked_secrets, masked_config
@@ -71,7 +71,7 @@ def _is_checkpointing_enabled(config: Config) -> bool:
 
 def check_no_earlier_checkpoints(place: str, terms: OptionNames = COMMAND_LINE) -> None:
     """Raises ConfigError if `place` holds the checkpoints of an earlier run in the same run folder."""
-    if checkpoint_steps(place):
+    if list_checkpoint_folder_steps(place):
         raise ConfigError(
             f"{place} already holds checkpoints: continue with {terms.resume}, or name another {terms.run_dir} or "
             "checkpoint.place"
@@ -182,7 +182,9 @@ def prepare_starting_point(
     if not resume:
         remove_untrained_run(run_dir)
     source, _ = _find_resume_folder(config, run_dir, shared)
-    if resume and ((run_dir / "events.jsonl").exists() or (source is not None and checkpoint_steps(source))):
+    if resume and (
+        (run_dir / "events.jsonl").exists() or (source is not None and list_checkpoint_folder_steps(source))
+    ):
         start = find_resume_point(config, run_dir, terms, shared=shared)
     else:
         notice = f"{terms.resume}: {run_dir} holds no run, so a new one starts there"
@@ -233,10 +235,10 @@ def find_resume_point(
     if previous is not None and masked_config(previous).checkpoint.place != masked_config(config).checkpoint.place:
         if "checkpoint.place" in keys_with_masked_secrets(previous):  # it cannot be opened without its password
             earlier = previous.checkpoint.place
-            is_elsewhere = not checkpoint_steps(place)
+            is_elsewhere = not list_checkpoint_folder_steps(place)
         else:
             earlier = checkpoint_place(previous, run_dir)
-            is_elsewhere = earlier is not None and earlier != place and bool(checkpoint_steps(earlier))
+            is_elsewhere = earlier is not None and earlier != place and bool(list_checkpoint_folder_steps(earlier))
         if is_elsewhere:
             raise ConfigError(
                 f"{terms.resume}: the checkpoints of this run are in {earlier}, not in "

@@ -19,7 +19,7 @@ from ray_gossip.driver.preflight import check_gossip_settings
 from ray_gossip.driver.ray_metrics import RayMetrics
 from ray_gossip.driver.resume import COMMAND_LINE, OptionNames, ResumePoint
 from ray_gossip.driver.supervisor import Supervisor
-from ray_gossip.errors import SwarmError, to_safe_line
+from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.events.records import Fault, Notice, Record
 from ray_gossip.gossip.auth_tokens import OPEN, Secret
 from ray_gossip.gossip.secret_file import OPTION, delete_secret_file, store_secret
@@ -165,11 +165,11 @@ class Run:
             SwarmError: no peer is left to give its model, or the model cannot be written.
         """
         with self._log.open_atomic("model.pt") as file:
-            if not self._supervisor.write_model(file, on_wait=self._heartbeat):
+            if not self._supervisor.write_model(file, on_wait=self._report_driver_alive):
                 if self._supervisor.user_error is not None and self.state.first_step_time is None:
                     raise self._supervisor.user_error
                 causes = [peer.lost.cause.splitlines() for peer in self.state.peers.values() if peer.lost]
-                why = f": {to_safe_line(causes[0][0])}" if causes and causes[0] else ""
+                why = f": {to_masked_printable_line(causes[0][0])}" if causes and causes[0] else ""
                 raise SwarmError(f"every peer was lost{why}; more is in {self.run_dir / 'events.jsonl'}")
         self.summary = self._log.write_summary(model=self.run_dir / "model.pt")
         return self.summary
@@ -254,11 +254,15 @@ class Run:
         """Closes the coordinator after a stop, and tells the user which checkpoint the run can resume from."""
         yield from coordinator.close()
         if coordinator.latest_step >= 0:
-            status = "is saved" if coordinator.is_up_to_date else "is the latest, and what came after it is lost"
+            status = (
+                "is saved"
+                if coordinator.is_requested_checkpoint_complete
+                else "is the latest, and what came after it is lost"
+            )
             is_trial = self._placement_group is not None  # a sweep is resumed as a whole
             how = "" if is_trial else f"; to go on, {self._terms.resume_instructions(self.run_dir)}"
             yield Notice.create(f"checkpoint {coordinator.latest_step} {status}{how}")
-        elif not coordinator.is_up_to_date:
+        elif not coordinator.is_requested_checkpoint_complete:
             yield Notice.create("no checkpoint was saved before or during the stop: the run cannot be resumed")
 
     def _join_instructions(self) -> str:
@@ -284,14 +288,14 @@ class Run:
         for record in records:
             if record is not None:
                 self._log_record(record)
-            for repeated in self._silence_monitor.progress_for_silent_peers(self.state):
+            for repeated in self._silence_monitor.zero_throughput_records_for_silent_peers(self.state):
                 self._log_record(repeated)
-            self._heartbeat()
+            self._report_driver_alive()
             if self._coordinator is not None:
                 self._coordinator.poll()
             yield record
 
-    def _heartbeat(self) -> None:
+    def _report_driver_alive(self) -> None:
         """Shows that the driver is alive, in the run's folder and in Ray's metrics."""
         self._log.heartbeat()
         self._metrics.update_gauges(self.state)

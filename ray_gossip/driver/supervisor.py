@@ -232,7 +232,7 @@ class Supervisor:
             and first.state is not PeerLifecycle.LOST
             and time.monotonic() < deadline
         ):
-            ready = self._wait_for_peers_with_results()
+            ready = self._poll_ready_peers()
             for peer in ready:
                 yield self._handle_start_result(peer)
             if not ready:
@@ -353,12 +353,12 @@ class Supervisor:
         while time.monotonic() < deadline and any(peer.is_active for peer in self._peers):
             self._launch_waiting_peers()
             self._begin_final_round_if_all_are_done()
-            ready = self._wait_for_peers_with_results()
+            ready = self._poll_ready_peers()
             for peer in ready:
                 if peer.stream is not None:
                     yield from self._read_reports(peer)
                 elif peer.state is PeerLifecycle.STARTING:
-                    yield from self._let_replacement_join(peer)
+                    yield from self._run_replacement_if_started(peer)
             yield from self._kill_unresponsive_peers()
             if self._stop_deadline is None:
                 yield from self._evict_from_drained_nodes()
@@ -367,7 +367,7 @@ class Supervisor:
             if self._has_live_model_or_snapshot():
                 yield from self._kill_overdue_replacements()
             else:
-                yield from self._abandon_replacements()
+                yield from self._kill_peers_yet_to_join()
             if not ready:
                 yield None
 
@@ -379,7 +379,7 @@ class Supervisor:
         """Returns the peers whose streams are open. A peer that has left keeps its stream for a moment."""
         return [peer for peer in self._peers if peer.stream is not None]
 
-    def _wait_for_peers_with_results(self) -> list[SupervisedPeer]:
+    def _poll_ready_peers(self) -> list[SupervisedPeer]:
         """Waits for at most _POLL_S, and returns the peers that have reports or the result of their start ready."""
         peers = {peer.stream: peer for peer in self._peers_with_open_stream()}
         peers |= {peer.pending: peer for peer in self._peers_in_state(PeerLifecycle.STARTING)}
@@ -475,7 +475,7 @@ class Supervisor:
         peer.update(result)
         return result
 
-    def _let_replacement_join(self, peer: SupervisedPeer) -> Iterator[PeerLost]:
+    def _run_replacement_if_started(self, peer: SupervisedPeer) -> Iterator[PeerLost]:
         if isinstance(result := self._handle_start_result(peer), PeerLost):
             yield result
         else:  # it reports PeerStarted again when it has the swarm's model
@@ -639,7 +639,7 @@ class Supervisor:
             for peer in self._peers
         )
 
-    def _abandon_replacements(self) -> Iterator[Notice]:
+    def _kill_peers_yet_to_join(self) -> Iterator[Notice]:
         """Ends every peer that has yet to join, so that an untrained model never becomes the swarm's."""
         states = (PeerLifecycle.WAITING, PeerLifecycle.STARTING)
         abandoned = [peer for peer in self._peers if peer.stream is not None or peer.state in states]

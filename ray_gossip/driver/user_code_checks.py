@@ -37,7 +37,7 @@ from ray_gossip.config.factory import (
     signature_or_none,
 )
 from ray_gossip.errors import ConfigError, UserError
-from ray_gossip.text import did_you_mean
+from ray_gossip.text import did_you_mean_suffix
 
 _SignatureCheck = Callable[[str, str, inspect.Signature], object]  # called with key, name and signature
 
@@ -58,7 +58,9 @@ def check_functions_in_source(config: Config, factories: Factories = NAMED) -> N
         function = path.partition(".")[0]
         names = _defined_names(tree)
         if names is not None and function not in names:
-            raise ConfigError(f"{label}: there is no {function} in {module.origin}{did_you_mean(function, names)}")
+            raise ConfigError(
+                f"{label}: there is no {function} in {module.origin}{did_you_mean_suffix(function, names)}"
+            )
         for node in tree.body:
             if isinstance(node, ast.FunctionDef) and node.name == path and not node.decorator_list:
                 check_signature(key, name, _signature_from_ast(node.args))
@@ -103,7 +105,7 @@ def check_user_code_in_subprocess(
     """
     for name in {config.optimizer.name for config in configs}:
         check_optimizer_name(name)
-    reduced = (_sections_to_check(config, factories, import_modules=import_modules) for config in configs)
+    reduced = (_config_for_import_checks(config, factories, import_modules=import_modules) for config in configs)
     texts = dict.fromkeys(config.model_dump_json() for config in reduced if config != Config())
     if texts:
         _run_check_subprocess(list(texts), timeout_s=timeout_s)
@@ -121,7 +123,7 @@ def _functions_named_in_config(config: Config, factories: Factories) -> Iterator
     if data.factory is not None and factories.data is None:
         yield "data.factory", data.factory, partial(bind_factory_arguments, args=data.factory_args, offered={})
     if optimizer.factory is not None:
-        check = partial(bind_factory_arguments, args={**optimizer.args, "params": ()}, offered=optimizer.lr_argument)
+        check = partial(bind_factory_arguments, args={**optimizer.args, "params": ()}, offered=optimizer.lr_kwargs)
         yield "optimizer.factory", optimizer.factory, check
     if ":" in train.loss:
         yield "train.loss", train.loss, partial(check_positional_arguments, takes=CALLED_WITH)
@@ -175,7 +177,7 @@ def _run_check_subprocess(texts: Sequence[str], *, timeout_s: float) -> None:
         raise ConfigError(f"{last['importing']}: importing it ended the process with exit code {process.returncode}")
 
 
-def _sections_to_check(config: Config, factories: Factories, *, import_modules: bool) -> Config:
+def _config_for_import_checks(config: Config, factories: Factories, *, import_modules: bool) -> Config:
     """Returns the default config with those sections of `config` that only an import can check."""
     keys = [key for key, _, _ in _functions_named_in_config(config, factories)] if import_modules else []
     sections = {key.partition(".")[0] for key in keys}
@@ -197,7 +199,7 @@ def _find_module(label: str, module_name: str) -> ModuleSpec | None:
     *packages, _ = accumulate(module_name.split("."), "{}.{}".format)
     for package in packages:
         spec = _find_spec(label, package, path)
-        if _has_package_path_reference(_parse_module(label, spec)):
+        if _mentions_dunder_path(_parse_module(label, spec)):
             return None
         path = list(spec.submodule_search_locations or ())
     return _find_spec(label, module_name, path)
@@ -236,7 +238,7 @@ def _parse_source(source: str) -> ast.Module:
 
 
 @lru_cache(maxsize=64)
-def _has_package_path_reference(tree: ast.Module) -> bool:
+def _mentions_dunder_path(tree: ast.Module) -> bool:
     return any(isinstance(node, ast.Name) and node.id == "__path__" for node in ast.walk(tree))
 
 

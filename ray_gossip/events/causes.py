@@ -156,7 +156,7 @@ class Cause(NamedTuple):
 Causes = tuple[Cause, ...]
 
 
-def causes_with_peer_indices(causes: Mapping[str, Cause], indices: Mapping[str, int]) -> Causes:
+def attach_peer_indices_to_causes(causes: Mapping[str, Cause], indices: Mapping[str, int]) -> Causes:
     """Converts causes keyed by peer id into causes with peer indices, sorted by index."""
     named = [cause._replace(peer_index=indices.get(peer_id)) for peer_id, cause in causes.items()]
     return tuple(sorted(named, key=lambda cause: (cause.peer_index is None, cause.peer_index)))

@@ -25,8 +25,8 @@ from ray_gossip.gossip.round_timing import (
     RoundTimer,
     RoundWaitPolicy,
     Stopwatch,
+    clock_s_excluding_cpu_waits,
     round_timer_at_step,
-    time_without_cpu_waits,
 )
 from ray_gossip.gossip.round_types import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
@@ -112,7 +112,7 @@ class GossipEngine:
         self._finisher = PeerFinisher(network, self.snapshot, identity.slot, final_s=config.swarm.final_s)
         self.wait_for_driver_peers = self._finisher.wait_for_driver_peers
         self._joiner = SwarmJoiner(network, self.snapshot, swarm=config.swarm, peer_index=self.peer_index, data=data)
-        self.is_late = self._joiner.is_late
+        self.has_swarm_already_started = self._joiner.has_swarm_already_started
         self._divergence_guard = DivergenceGuard(
             self._joiner.restore_from_peer, most=config.train.max_restores, notices=self.notices
         )
@@ -155,7 +155,9 @@ class GossipEngine:
         """
         joined = self._joiner.join_running_swarm(own_step=own_step)
         self._is_external = True
-        pace = RoundTimer(self.gossip, position=self._round_timer_position(joined.local_step), round=joined.from_round)
+        pace = RoundTimer(
+            self.gossip, position=self._timer_position_in_steps_or_seconds(joined.local_step), round=joined.from_round
+        )
         self._start_round_timer(pace, joined.view)
         return joined.local_step
 
@@ -185,7 +187,7 @@ class GossipEngine:
             reports.append(self._complete_round(local_step))
         if self._pending_round is None and self._should_begin_round(local_step):
             self._begin_round(local_step)
-            if not self.gossip.overlap or self._wait_for_round_if_cheap():
+            if not self.gossip.overlap or self._wait_briefly_for_round_if_every_step():
                 reports.append(self._complete_round(local_step))
         self._step_stopwatch.lap()
         return reports
@@ -253,7 +255,7 @@ class GossipEngine:
         self._step_stopwatch.lap()
         self.network.signals.record_step(0.0)  # waiting for the others must not count as being busy
 
-    def _round_timer_position(self, local_step: int) -> float:
+    def _timer_position_in_steps_or_seconds(self, local_step: int) -> float:
         """Returns this peer's position on its clock: local steps or seconds."""
         return float(local_step) if self.pace.is_counting_steps else time.monotonic()
 
@@ -262,8 +264,8 @@ class GossipEngine:
         if self.gossip.group_size == 1:
             return False
         return (
-            self.pace.is_due(self._round_timer_position(local_step))
-            or self.network.signals.latest_round_called_to >= self.pace.next_round
+            self.pace.is_due(self._timer_position_in_steps_or_seconds(local_step))
+            or self.network.signals.latest_round_started_by_groupmate >= self.pace.next_round
         )
 
     def _wait_for_round_if_next_is_due(self, pending: _PendingRound, local_step: int) -> bool:
@@ -272,11 +274,11 @@ class GossipEngine:
         If the next round is already due, this waits for a running all-reduce, so that the interval stays H local steps
         on a slow network. It never waits for late groupmates.
         """
-        if self.gossip.has_auto_interval or not self.pace.is_due(self._round_timer_position(local_step)):
+        if self.gossip.has_auto_interval or not self.pace.is_due(self._timer_position_in_steps_or_seconds(local_step)):
             return bool(pending.result.done())
         while not pending.result.done() and pending.blocked_s < self._allreduce_wait.seconds:
             started = time.monotonic()
-            if not self.network.signals.is_reducing and started - pending.began_at_s > _LATE_AFTER_S:
+            if not self.network.signals.is_in_allreduce and started - pending.began_at_s > _LATE_AFTER_S:
                 pending.has_late_groupmates = True
             if pending.has_late_groupmates:
                 break
@@ -285,7 +287,7 @@ class GossipEngine:
             self.network.restart_if_dead_or_hung()
         return bool(pending.result.done())
 
-    def _wait_for_round_if_cheap(self) -> bool:
+    def _wait_briefly_for_round_if_every_step(self) -> bool:
         """Waits briefly for the new round if `gossip.steps=auto` has chosen every step. Returns whether it has ended.
 
         With a longer interval the peers drift apart for several steps anyway, and one more hardly matters.
@@ -293,19 +295,19 @@ class GossipEngine:
         assert self._pending_round is not None
         if not self.gossip.has_auto_interval or self.pace.interval_before_round(self.pace.next_round) > 1:
             return False
-        self._pending_round.waited_s = self._wait_policy.wait_for_round_while_cheap(
+        self._pending_round.waited_s = self._wait_policy.wait_for_round_within_budget(
             self._pending_round.result, usual_step_s=self.pace.usual_step_s
         )
         return self._pending_round.result.done()
 
     def _begin_round(self, local_step: int) -> None:
-        called = max(self.network.signals.latest_round_called_to, self.network.first_round)
-        round = self.pace.begin_round(self._round_timer_position(local_step), called=called)
+        called = max(self.network.signals.latest_round_started_by_groupmate, self.network.first_round)
+        round = self.pace.begin_round(self._timer_position_in_steps_or_seconds(local_step), called=called)
         self.network.signals.record_round_start(
             round
         )  # before the GPU wait, or the others would consider this peer busy
         self.snapshot.live_state.synchronize()
-        started = time_without_cpu_waits()
+        started = clock_s_excluding_cpu_waits()
         self.snapshot.capture(local_step)
         samples = self.snapshot.live_state.samples
         weight = float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0
@@ -318,7 +320,7 @@ class GossipEngine:
         )
         interval_steps = None if self._last_round_step is None else local_step - self._last_round_step
         self._pending_round = _PendingRound(
-            round, local_step, future, interval_steps, blocked_s=time_without_cpu_waits() - started
+            round, local_step, future, interval_steps, blocked_s=clock_s_excluding_cpu_waits() - started
         )
         self._last_round_step = local_step
         self._snapshot_samples = samples
@@ -327,7 +329,7 @@ class GossipEngine:
         """Waits for the round in flight and applies its result."""
         assert self._pending_round is not None
         pending = self._pending_round
-        started = time_without_cpu_waits()
+        started = clock_s_excluding_cpu_waits()
         try:
             result: RoundResult = self.network.wait(pending.result)
         except CallInterruptedError as died:
@@ -346,13 +348,13 @@ class GossipEngine:
         if result.allreduce_s and result.outcome == "averaged":  # a failed all-reduce says nothing about durations
             self._allreduce_wait.record(result.allreduce_s)
             self._divergence_guard.record_averaged_round()
-        position = self._round_timer_position(local_step)
+        position = self._timer_position_in_steps_or_seconds(local_step)
         self.pace.end_round(
             result.round, interval_multiplier=result.interval_multiplier, position=position, is_early=result.is_early
         )
         if result.roster.present:  # empty if the network process died
             self._update_roster(result)
-        blocked_s = pending.blocked_s + time_without_cpu_waits() - started
+        blocked_s = pending.blocked_s + clock_s_excluding_cpu_waits() - started
         self.pace.auto_interval.record_round_cost(
             blocked_s=blocked_s,
             processor_s=result.cpu_time_s,

@@ -90,7 +90,7 @@ class PeerFinisher:
             if result.outcome == "averaged":
                 self._snapshot.live_state.add_to_state(self._network.delta)
                 self._network.mark_round_applied(result)
-            if not result.should_repeat or time.monotonic() > deadline:
+            if not result.should_repeat_final_round or time.monotonic() > deadline:
                 break
             attempt += 1
             if Code.OTHER_VIEW in cause_codes(result.causes):

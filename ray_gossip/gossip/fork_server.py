@@ -25,8 +25,8 @@ from typing import Any
 from ray_gossip.gossip.auth_tokens import PEER_FOLDERS
 from ray_gossip.gossip.identity import network_process_name
 from ray_gossip.gossip.ipc import MessageSocket
-from ray_gossip.system.forking.launcher import code_modified_at, socket_peer_credentials
-from ray_gossip.system.forking.server import Child, ForkServer, bind_and_preload
+from ray_gossip.system.forking.launcher import latest_package_source_mtime_ns, socket_peer_credentials
+from ray_gossip.system.forking.server import Child, ForkServer, bind_socket_and_preload_modules
 from ray_gossip.system.linux import open_process_exit_fd, pid_namespace
 from ray_gossip.system.usage import raise_open_file_limit
 
@@ -44,7 +44,9 @@ def fork_server_address() -> str:
     package = Path(__file__).parents[1]
     share = Path("/proc/self/cgroup").read_text()
     files = Path("/proc/self/ns/mnt").stat().st_ino  # a container's files disappear with it
-    identity = f"{os.getuid()}:{pid_namespace()}:{files}:{share}:{sys.executable}:{package}:{code_modified_at()}"
+    identity = (
+        f"{os.getuid()}:{pid_namespace()}:{files}:{share}:{sys.executable}:{package}:{latest_package_source_mtime_ns()}"
+    )
     return f"\0ray_gossip.{hashlib.sha256(identity.encode()).hexdigest()[:24]}"
 
 
@@ -116,7 +118,7 @@ class NetworkForkServer(ForkServer):
         if folder is not None:
             self._folder_cleanup.add(folder)
 
-    def _housekeeping(self) -> float | None:
+    def _run_periodic_maintenance(self) -> float | None:
         return _AGAIN_S if self._folder_cleanup.try_remove_once() else None
 
 
@@ -136,10 +138,10 @@ def import_lazily(name: str) -> None:
 
 
 def main(name: str, report: int) -> None:
-    """Runs the fork server at the socket `name`. `bind_and_preload` reports the start to the descriptor `report`."""
+    """Runs the fork server at the socket `name`. It reports its start to the descriptor `report`."""
     raise_open_file_limit()  # each connection needs a descriptor
     import_lazily("scipy.optimize")  # a sixth of the import time; only hivemind's load balancing uses it
     # This imports hivemind and torch. Their OpenBLAS threads are recreated after a fork.
-    listener = bind_and_preload(name, report, [_SERVER], kind=socket.SOCK_STREAM, has_threads=True)
+    listener = bind_socket_and_preload_modules(name, report, [_SERVER], kind=socket.SOCK_STREAM, has_threads=True)
     if listener is not None:
         NetworkForkServer(listener, sys.modules[_SERVER].serve).serve()

@@ -14,7 +14,7 @@ import secrets
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 
-from ray_gossip.events.causes import Cause, Code, causes_with_peer_indices
+from ray_gossip.events.causes import Cause, Code, attach_peer_indices_to_causes
 from ray_gossip.gossip.round_types import BehindSwarm, RoundAborted, Stage
 
 PROBE_S = 0.25  # how often a meeting probes missing members, and so the cost of a dead groupmate
@@ -123,7 +123,7 @@ class GroupMeeting:
                     self.arrived.pop(peer_id, None)  # missing again, so it is probed
                 else:
                     self._set_attendance(peer_id, Cause(Code.DID_NOT_WAIT))
-                    self._end_if_abandoned()
+                    self._end_if_nobody_is_present()
             raise
 
     @property
@@ -160,7 +160,7 @@ class GroupMeeting:
                 )
             )
 
-    def _end_if_abandoned(self) -> None:
+    def _end_if_nobody_is_present(self) -> None:
         if not self.arrived:
             self.is_abandoned = True
             self._end(MeetingResult(b"", (), dict(self.absent)))
@@ -263,5 +263,5 @@ def check_quorum(result: MeetingResult, stage: Stage, *, own: str, smallest: int
         raise RoundAborted("alone", Cause(Code.MISSED_GROUP))
     if result.absent and len(result.present) < smallest:
         raise RoundAborted(
-            "alone", Cause(Code.NO_GROUP, str(smallest)), *causes_with_peer_indices(result.absent, indices)
+            "alone", Cause(Code.NO_GROUP, str(smallest)), *attach_peer_indices_to_causes(result.absent, indices)
         )

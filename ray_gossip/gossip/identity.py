@@ -97,7 +97,7 @@ class ListenOptions:
     def with_port_from_multiaddrs(self, multiaddrs: tuple[str, ...]) -> ListenOptions:
         """Returns a copy with port 0 replaced by the port in `multiaddrs`, which other peers may already know."""
 
-        def with_known_port(host: str) -> str:
+        def replace_zero_port_with_bound_port(host: str) -> str:
             kind = host.split("/")[1]  # ip4 or ip6
             addresses = [
                 each.split("/tcp/")[1] for each in multiaddrs if each.startswith(f"/{kind}/") and "/tcp/" in each
@@ -105,7 +105,7 @@ class ListenOptions:
             ports = {address.split("/")[0] for address in addresses}
             return f"{host.removesuffix('0')}{ports.pop()}" if host.endswith("/tcp/0") and len(ports) == 1 else host
 
-        return replace(self, host_maddrs=tuple(map(with_known_port, self.host_maddrs)))
+        return replace(self, host_maddrs=tuple(map(replace_zero_port_with_bound_port, self.host_maddrs)))
 
     def with_port_in_range(self, ports: PortReserver) -> ListenOptions:
         """Returns a copy with port 0 replaced by a free port of the range. Raises SwarmError if none is free."""
@@ -136,7 +136,7 @@ class InitialPeer:
     samples: int = 0  # seen by these predecessors
     restarts_swarm: bool = False  # no other peer is left, so this one restarts the swarm from the model that it brings
 
-    def to_slot(self, config: Config) -> PeerSlot:
+    def to_peer_slot(self, config: Config) -> PeerSlot:
         """Returns this peer's place in a swarm with this config."""
         swarm_settings = SwarmSettings.from_config(config, run_id=self.run_id, has_driver=self.has_driver)
         return PeerSlot(swarm_settings, self.peer_index, self.incarnation)

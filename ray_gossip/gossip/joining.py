@@ -61,7 +61,7 @@ class SwarmJoiner:
         Args:
             has_swarm_model: this peer already holds the swarm's model, so it skips the comparison with the first peer.
         """
-        deadline = self._start_deadline()
+        deadline = self._new_startup_deadline()
         self._snapshot.capture(local_step)
         self._call_with_retry(self._network.enable_model_downloads)
         began_as = self._snapshot.live_state.digest()
@@ -124,7 +124,7 @@ class SwarmJoiner:
         Raises:
             SwarmError: no peer answered or shared its model within `swarm.start_s`.
         """
-        deadline = self._start_deadline()
+        deadline = self._new_startup_deadline()
         view: MembershipView = self._call_with_retry(self._network.read_members)
         while not any(member.peer_index != self._peer_index for member in view.present):
             if time.monotonic() > deadline:
@@ -152,7 +152,7 @@ class SwarmJoiner:
         self._has_joined = True
         return JoinResult(view=declared, local_step=local_step, from_round=from_round)
 
-    def is_late(self) -> bool:
+    def has_swarm_already_started(self) -> bool:
         """Returns whether the others have started without this initial peer."""
         view: MembershipView = self._call_with_retry(self._network.read_members)
         return view.latest_round >= 0 or view.max_local_step > 0
@@ -160,7 +160,7 @@ class SwarmJoiner:
     def load_state_before_start(self) -> int | None:
         """Loads the model of a swarm that has not started yet and returns its local step. Returns None if it has."""
         view: MembershipView = self._call_with_retry(self._network.read_members)
-        return self._download_from_any_peer(self._start_deadline()) if view.latest_round < 0 else None
+        return self._download_from_any_peer(self._new_startup_deadline()) if view.latest_round < 0 else None
 
     def restore_from_peer(self) -> str:
         """Replaces this peer's model by that of the most advanced peer, and returns the name of that peer.
@@ -261,7 +261,7 @@ class SwarmJoiner:
     def _add_notice(self, text: str, *, code: NoticeCode | None = None) -> None:
         self._network.notices.append(Notice.create(text, code=code))
 
-    def _start_deadline(self) -> float:
+    def _new_startup_deadline(self) -> float:
         return time.monotonic() + self._swarm.start_s
 
     def _call_with_retry(self, command: Callable[[], Future[Any]], *, within_s: float | None = None) -> Any:
@@ -269,7 +269,7 @@ class SwarmJoiner:
 
         Each attempt may take `within_s`, by default `swarm.start_s`.
         """
-        deadline = self._start_deadline()
+        deadline = self._new_startup_deadline()
         within_s = self._swarm.start_s if within_s is None else within_s
         while True:
             try:

@@ -140,7 +140,7 @@ class NetworkClient:
         return self._process.pid
 
     @property
-    def latest_round(self) -> int:
+    def last_started_round(self) -> int:
         """The latest round that this peer has begun, including earlier parts of a resumed run; -1 if none."""
         return max(self.signals.last_started_round, self.first_round - 1)
 
@@ -356,7 +356,7 @@ class NetworkClient:
                 self.first_round = process.call_and_wait(
                     "declare_after_restart",
                     within_s=within_s,
-                    called=self.signals.latest_round_called_to,
+                    called=self.signals.latest_round_started_by_groupmate,
                     began_as=self._initial_model_digest,
                     kept_in=self._averaging_state_index,
                     before=self._members,

@@ -79,7 +79,7 @@ class RoundWaitPolicy:
         self._pause = 0
         self._next_pause = _PAUSE_ROUNDS
 
-    def wait_for_round_while_cheap(self, result: Future[Any], *, usual_step_s: float) -> float:
+    def wait_for_round_within_budget(self, result: Future[Any], *, usual_step_s: float) -> float:
         """Waits until the round has ended or waiting becomes too costly. Returns the seconds lost."""
         if self._pause:
             self._pause -= 1
@@ -104,7 +104,7 @@ def _cpu_idle_s() -> float:
     return float(psutil.cpu_times().idle) / (psutil.cpu_count() or 1)
 
 
-def time_without_cpu_waits() -> float:
+def clock_s_excluding_cpu_waits() -> float:
     """Returns seconds without this thread's waits for a core, which would delay a local step just as much."""
     _, waited_ns = _read_schedstat()
     return time.monotonic() - waited_ns / 1e9

@@ -74,7 +74,7 @@ class RoundResult:
         )
 
     @property
-    def should_repeat(self) -> bool:
+    def should_repeat_final_round(self) -> bool:
         """Whether to repeat this final round.
 
         A repeat helps if the round failed, if a groupmate had a different view (the declaration of a dead peer expires
@@ -174,6 +174,6 @@ class RoundState:
         self.due_in_s = interval_s
 
     @property
-    def is_early(self) -> bool:
+    def has_skipped_ahead_to_solo_round(self) -> bool:
         """Whether this peer skipped ahead to a round in which it is scheduled alone."""
         return self.due_in_s > 0 and self.is_scheduled_alone

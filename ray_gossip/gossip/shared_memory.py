@@ -82,12 +82,12 @@ class SharedSignals:
         self._values[_SignalIndex.BEGUN] = round
 
     @property
-    def latest_round_called_to(self) -> int:
+    def latest_round_started_by_groupmate(self) -> int:
         """The latest round to which this peer was called, or -1."""
         return int(self._values[_SignalIndex.CALLED])
 
     @property
-    def is_reducing(self) -> bool:
+    def is_in_allreduce(self) -> bool:
         """Whether the round in flight is in its all-reduce."""
         return bool(self._values[_SignalIndex.IS_REDUCING])
 
@@ -102,9 +102,9 @@ class SharedSignals:
         """Records a heartbeat."""
         self._values[_SignalIndex.TICKED_NS] = time.monotonic_ns()
 
-    def record_call_to_round(self, round: int) -> None:
+    def record_groupmate_round_start(self, round: int) -> None:
         """Records that a groupmate has begun this round."""
-        self._values[_SignalIndex.CALLED] = max(round, self.latest_round_called_to)
+        self._values[_SignalIndex.CALLED] = max(round, self.latest_round_started_by_groupmate)
 
     def set_in_allreduce(self, begins: bool) -> None:
         """Records the beginning or the end of an all-reduce."""
@@ -116,7 +116,7 @@ class SharedSignals:
         return int(self._values[_SignalIndex.BEGUN])
 
     @property
-    def busy_s(self) -> float:
+    def busy_since_last_step_s(self) -> float:
         """The seconds since the last local step if the trainer is busy, for example with evaluation. Otherwise 0."""
         silent_s = (time.monotonic_ns() - int(self._values[_SignalIndex.STEPPED_NS])) / 1e9
         return silent_s if silent_s > max(_BUSY_S, _BUSY_STEPS * self.usual_step_s) else 0.0

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Tensor
 
-from ray_gossip.errors import SwarmError, to_safe_line
+from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.gossip.protocols import TrainingState
 from ray_gossip.system import usage
 from ray_gossip.system.tensor_memory import cpu_copy, is_finite, is_plain, split_sparse_tensors, tensor_to_bytes
@@ -172,7 +172,7 @@ class Snapshot:
         warnings = (
             []
             if state_transfer.unaveraged_tensors is None
-            else self._load_unaveraged_with_warnings(state_transfer.unaveraged_tensors)
+            else self._load_unaveraged_and_list_warnings(state_transfer.unaveraged_tensors)
         )
         if self.live_state.optimizer is not None:
             try:
@@ -233,7 +233,7 @@ class Snapshot:
         """Returns the digest of this peer's non-averaged tensors."""
         return unaveraged_tensors_digest(split_sparse_tensors(self.live_state.unaveraged_tensors()))
 
-    def _load_unaveraged_with_warnings(self, rest: Mapping[str, Tensor]) -> list[str]:
+    def _load_unaveraged_and_list_warnings(self, rest: Mapping[str, Tensor]) -> list[str]:
         warnings = []
         if frozen := self.live_state.load_unaveraged_tensors(rest):
             warnings.append(
@@ -285,7 +285,9 @@ class Snapshot:
 
 
 def _describe_transfer_error(error: Exception) -> str:
-    return to_safe_line(str(error) if isinstance(error, NotTransferable) else f"{type(error).__name__}: {error}")
+    return to_masked_printable_line(
+        str(error) if isinstance(error, NotTransferable) else f"{type(error).__name__}: {error}"
+    )
 
 
 def _format_name_list(names: Sequence[str]) -> str:

@@ -37,7 +37,7 @@ def require_tokens(secret: Secret | None) -> None:
     With None, they do neither.
     """
 
-    async def ping_and_wrap_client(p2p: P2P) -> None:
+    async def ping_daemon_and_install_auth_client(p2p: P2P) -> None:
         await _original_ping(p2p)
         tokens = TokenAuthenticator(secret, own=p2p.peer_id.to_bytes()) if secret is not None else None
         p2p._client = OpenSwarmClient(p2p._client) if tokens is None else TokenClient(p2p._client, tokens)
@@ -45,10 +45,10 @@ def require_tokens(secret: Secret | None) -> None:
     global _refusals_in, _refusals_out
     if _refusals_in < 0:
         _refusals_in, _refusals_out = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    P2P._ping_daemon = ping_and_wrap_client
+    P2P._ping_daemon = ping_daemon_and_install_auth_client
 
 
-def take_refusals() -> tuple[str, ...]:
+def take_auth_refusal_messages() -> tuple[str, ...]:
     """Returns a message for each refusal by or of this peer since the last call, up to about a hundred."""
     content = b""
     with contextlib.suppress(BlockingIOError):

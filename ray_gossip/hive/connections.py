@@ -138,7 +138,7 @@ class ConnectionPool:
             stream, channel = channel, channel.successor
             stream.successor = None
             self._loop.call_later(_LINGER_S, stream.close)
-            self._track_connection_type(peer_id, channel)
+            self._start_or_stop_direct_retries(peer_id, channel)
         if peer_id in self._idle:
             self._pop_idle_channel(peer_id).close()
         self._idle[peer_id] = channel
@@ -203,7 +203,7 @@ class ConnectionPool:
         with contextlib.suppress(*_ERRORS):
             if self._own < peer_id:
                 channel = await asyncio.wait_for(self._open_channel(peer_id), _CONNECT_S)
-                self._track_connection_type(peer_id, channel)
+                self._start_or_stop_direct_retries(peer_id, channel)
                 return channel
             self._awaited[peer_id] = self._loop.create_future()
             try:
@@ -253,7 +253,7 @@ class ConnectionPool:
 
     # ---- from a stream to a direct connection ---------------------------------------------------------------------
 
-    def _track_connection_type(self, peer_id: str, channel: Channel) -> None:
+    def _start_or_stop_direct_retries(self, peer_id: str, channel: Channel) -> None:
         """Records a peer's new connection, and starts or stops the retries."""
         if not channel.is_direct:
             self._streams[peer_id] = channel
@@ -341,7 +341,7 @@ class ConnectionPool:
             )
 
     def _on_incoming_channel(self, peer_id: str, channel: Channel) -> None:
-        self._track_connection_type(peer_id, channel)
+        self._start_or_stop_direct_retries(peer_id, channel)
         awaited = self._awaited.get(peer_id)
         if awaited is not None and not awaited.done():
             awaited.set_result(channel)

@@ -36,7 +36,7 @@ from hivemind.utils.mpfuture import UpdateType
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import ListenOptions
-from ray_gossip.hive.auth import require_tokens, take_refusals
+from ray_gossip.hive.auth import require_tokens, take_auth_refusal_messages
 from ray_gossip.hive.dht_validators import FormatValidator, QuotaValidator, SignatureValidator
 from ray_gossip.system.linux import open_process_exit_fd, request_signal_on_parent_death
 
@@ -212,7 +212,7 @@ def set_batch_scheduling() -> None:
 
 
 @contextlib.contextmanager
-def batch_scheduling() -> Iterator[None]:
+def use_batch_scheduling() -> Iterator[None]:
     """Applies `set_batch_scheduling` to the threads and processes that start inside the block."""
     usual = os.sched_getscheduler(0)
     parameters = os.sched_getparam(0)
@@ -298,7 +298,7 @@ def start_dht(
         SwarmError: the node cannot listen, or no initial peer answers.
     """
     require_tokens(listen.secret)
-    take_refusals()  # discard those of an earlier attempt
+    take_auth_refusal_messages()  # discard those of an earlier attempt
     dht = LowOverheadDHT(
         initial_peers=list(initial_peers),
         host_maddrs=list(listen.host_maddrs),
@@ -320,7 +320,7 @@ def start_dht(
         ],
     )
     try:
-        with batch_scheduling():
+        with use_batch_scheduling():
             dht.run_in_background(await_ready=False)
         _wait_until_ready(dht, start_s)
     except (P2PDaemonError, OSError, FutureTimeoutError, ValidationError, RuntimeError) as error:
@@ -386,7 +386,7 @@ def _describe_start_error(error: Exception) -> str:
     text = str(error).strip() or type(error).__name__
     if "bootstrap" in text:  # no initial peer was reached, or none answered
         nobody = "nobody answers there: does that peer still run, and is its port open? 127.0.0.1 is this machine"
-        return next(iter(take_refusals()), nobody)
+        return next(iter(take_auth_refusal_messages()), nobody)
     clocks = _CLOCKS.search(text)
     if clocks is None:
         return text

@@ -32,7 +32,7 @@ from hivemind.proto.averaging_pb2 import JoinRequest
 from hivemind.utils.asyncio import switch_to_uvloop
 
 from ray_gossip.config import Config
-from ray_gossip.errors import SwarmError, to_safe_line
+from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.records import Record
 from ray_gossip.gossip.consensus_control import ConsensusControl
@@ -64,7 +64,7 @@ from ray_gossip.hive import (
     start_dht,
     stop_dht,
 )
-from ray_gossip.hive.auth import take_refusals
+from ray_gossip.hive.auth import take_auth_refusal_messages
 from ray_gossip.hive.connections import ConnectionPool
 from ray_gossip.hive.dht import DHTWatcher, reset_inherited_locks, set_batch_scheduling, set_temp_dir
 from ray_gossip.hive.dht_validators import write_new_identity
@@ -233,7 +233,7 @@ class NetworkServer:
     async def gossip_round(self, round: int, *, is_final: bool = False, **arguments: Any) -> RoundResult:
         """Runs one round on the snapshot; see `RoundRunner.run`."""
         result = await self._rounds.run(round, is_final=is_final, **arguments)
-        self._rendezvous.mark_round_ended(is_last=is_final and not result.should_repeat)
+        self._rendezvous.mark_round_ended(is_last=is_final and not result.should_repeat_final_round)
         if result.outcome == "averaged":
             self._averaging_state_index = 1 - self._averaging_state_index
             self._mixer.save_averaging_state(self._memory.averaging_states[self._averaging_state_index])
@@ -285,7 +285,7 @@ class NetworkServer:
             [donor] if donor else rank_model_donors(await self._membership.read_members(), self._membership.own.peer_id)
         )
         return await download_model(
-            asked, stub=self._stub, size=self._shape.size, layout=self._shape.layout, rest_id=rest_id
+            asked, stub=self._rpc_stub_for_peer, size=self._shape.size, layout=self._shape.layout, rest_id=rest_id
         )
 
     async def neighbours(self, known: tuple[str, ...]) -> Neighbours:
@@ -294,7 +294,7 @@ class NetworkServer:
         found = await listening_addresses(self._p2p, {member.peer_id for member in others})
         if not found and (there := await dial_peers(self._p2p, known)):
             await self._membership.reconnect(there)
-        return Neighbours(tuple(found), tuple(others), take_refusals())
+        return Neighbours(tuple(found), tuple(others), take_auth_refusal_messages())
 
     async def send_to_driver(self, record: bytes) -> None:
         """Sends a record of this external peer to one of the driver's peers. It is lost if none can be reached."""
@@ -305,7 +305,7 @@ class NetworkServer:
             for member in self._membership.view.present:
                 if records and member.peer_index < self._settings.num_peers:
                     with contextlib.suppress(*GONE, asyncio.TimeoutError):
-                        await self._stub(member.peer_id).rpc_tell(
+                        await self._rpc_stub_for_peer(member.peer_id).rpc_tell(
                             JoinRequest(gather=pack_record_batch(records)), timeout=ANSWER_S
                         )
                         return
@@ -346,7 +346,7 @@ class NetworkServer:
         self._connections = connections = ConnectionPool(
             self._p2p,
             name=f"{run_id}::rounds",
-            stub=self._stub,
+            stub=self._rpc_stub_for_peer,
             ports=config.swarm.port_range,
             threads=threads,
             hear=lambda peer_id, message: self._rendezvous.on_ready_message(peer_id, message),
@@ -355,9 +355,9 @@ class NetworkServer:
             peer_id=membership.own.peer_id,
             schema_hash=schema,
             cap_s=lambda stage: config.swarm.final_s if stage.is_final else gossip.matchmaking_s or _MAX_MEETING_S,
-            stub=self._stub,
+            stub=self._rpc_stub_for_peer,
             others=lambda: [member.peer_id for member in membership.view.present],
-            on_call=self._on_call_to_round,
+            on_call=self._on_groupmate_round_start,
             max_round=lambda: membership.max_round,
             is_connected=connections.has_idle_connection,
             retransmit_s=connections.retransmit_s,
@@ -422,7 +422,7 @@ class NetworkServer:
         except Exception as error:  # a daemon that has just died, or a bug
             why = f"{type(error).__name__}: {error}".rstrip(": ")
             self._exit_with_root_cause(
-                f"the network process of this peer failed: {to_safe_line(why)}", traceback.format_exc()
+                f"the network process of this peer failed: {to_masked_printable_line(why)}", traceback.format_exc()
             )
         if isinstance(reply.value, RoundResult):  # it is small, and a local step may be waiting for it
             self._send_reply(reply)
@@ -450,16 +450,16 @@ class NetworkServer:
             self._mixer.load_averaging_state(self._memory.averaging_states[kept_in])
         self._mixer.save_averaging_state(self._memory.averaging_states[self._averaging_state_index])
 
-    def _stub(self, peer_id: str) -> Any:
+    def _rpc_stub_for_peer(self, peer_id: str) -> Any:
         """Returns the RPC stub of another peer."""
         return GossipAverager.get_stub(self._p2p, _parse_peer_id(peer_id), namespace=self._settings.run_id)
 
-    def _on_call_to_round(self, stage: Stage) -> Cause | None:
+    def _on_groupmate_round_start(self, stage: Stage) -> Cause | None:
         """Passes a groupmate's call on to the training process. Returns a cause if this peer cannot come soon."""
         if stage.is_final or stage.round in (self._rendezvous.round, self._signals.last_started_round):
             return None
-        self._signals.record_call_to_round(stage.round)
-        busy_s = self._signals.busy_s if self._config.gossip.overlap else 0.0
+        self._signals.record_groupmate_round_start(stage.round)
+        busy_s = self._signals.busy_since_last_step_s if self._config.gossip.overlap else 0.0
         return Cause(Code.BUSY, f"{busy_s:.0f}") if busy_s else None
 
     # ---- this peer's model, for joining peers ---------------------------------------------------------------------

@@ -66,7 +66,7 @@ class ReadyCheck:
         try:
             for other in self._others:
                 self._send_ready(other, wanted)
-            self._end_wait_if_decided()
+            self._end_wait_if_all_ready_or_mismatched()
             is_complete = await asyncio.wait_for(self._ended, within_s)
         except asyncio.TimeoutError:
             pass
@@ -100,11 +100,11 @@ class ReadyCheck:
             is_coming = wanted is not None and message.group == wanted.group
         if is_coming:
             self._ready[peer] = message
-            self._end_wait_if_decided()
+            self._end_wait_if_all_ready_or_mismatched()
         else:
             self._send_ready(peer, message._replace(is_ready=False))
 
-    def _end_wait_if_decided(self) -> None:
+    def _end_wait_if_all_ready_or_mismatched(self) -> None:
         """Ends the wait if all groupmates are ready, or if one is ready for another stage or group."""
         if self._expected_message is None:
             return

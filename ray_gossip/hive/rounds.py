@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import COMPRESSION_RATIOS, MIN_ROBUST_GROUP
-from ray_gossip.events.causes import Cause, Causes, Code, cause_codes, causes_with_peer_indices
+from ray_gossip.events.causes import Cause, Causes, Code, attach_peer_indices_to_causes, cause_codes
 from ray_gossip.events.records import Outcome
 from ray_gossip.gossip.absence_detection import AbsenceDetector
 from ray_gossip.gossip.consensus_control import parameter_summary
@@ -148,7 +148,7 @@ class RoundRunner:
             sketch_before=tuple(before.tolist()),
             sketch_after=tuple(after.tolist()),
             interval_multiplier=self._membership.interval_multiplier,
-            is_early=run.is_early,
+            is_early=run.has_skipped_ahead_to_solo_round,
             is_isolated=self._membership.is_isolated,
             is_diverged=not np.isfinite(before).all(),
             roster=Roster.from_members(members),
@@ -254,7 +254,7 @@ class RoundRunner:
     ) -> None:
         """All-reduces one stage, and writes the group's mean minus `state` into `out`. Raises RoundAborted."""
         indices = {member.peer_id: member.peer_index for member in members}
-        absent = causes_with_peer_indices(result.absent, indices)
+        absent = attach_peer_indices_to_causes(result.absent, indices)
         if self._gossip.robust != "none" and len(result.present) < MIN_ROBUST_GROUP:
             raise RoundAborted(
                 "alone", Cause(Code.TOO_FEW, str(len(result.present))), *absent, *run.finished_peer_causes
@@ -316,7 +316,7 @@ class RoundRunner:
             if schedule == "hivemind":
                 return await self._find_group_with_hivemind(stage, excuse)
             return await self._form_scheduled_group(
-                stage, members, self._scheduled_group(members, schedule, turn), excuse, run
+                stage, members, self._scheduled_group_peer_ids(members, schedule, turn), excuse, run
             )
         finally:
             run.matchmaking_s += time.monotonic() - started
@@ -338,7 +338,7 @@ class RoundRunner:
         try:
             result = await self._rendezvous.form_group(stage, group, arrival)
         except MeetingFailed as error:
-            raise RoundAborted("failed", *causes_with_peer_indices(error.causes, indices)) from None
+            raise RoundAborted("failed", *attach_peer_indices_to_causes(error.causes, indices)) from None
         if excuse:
             raise RoundAborted("failed", Cause(Code.NOT_SENT), excuse)
         # An incomplete stage would weigh its members more than those of other groups: the mean would move.
@@ -346,7 +346,7 @@ class RoundRunner:
         check_quorum(result, stage, own=self._membership.own.peer_id, smallest=smallest, indices=indices)
         return result
 
-    def _scheduled_group(self, members: Sequence[Member], schedule: str, turn: int) -> list[str]:
+    def _scheduled_group_peer_ids(self, members: Sequence[Member], schedule: str, turn: int) -> list[str]:
         """Returns the peer ids of this stage's group, in the order in which they serve as its leader."""
         position = [member.peer_id for member in members].index(self._membership.own.peer_id)
         chosen = group_of_member(
@@ -437,8 +437,8 @@ class GroupAverager:
         took_s = time.monotonic() - started
         if allreduce.is_complete:
             self._deadline.record(took_s, num_bytes)
-            return causes_with_peer_indices(dict.fromkeys(allreduce.outliers, Cause(Code.FAR_OUT)), indices)
-        causes = causes_with_peer_indices(allreduce.failures, indices)
+            return attach_peer_indices_to_causes(dict.fromkeys(allreduce.outliers, Cause(Code.FAR_OUT)), indices)
+        causes = attach_peer_indices_to_causes(allreduce.failures, indices)
         if Code.NO_ANSWER in cause_codes(causes):
             self._deadline.reset()
             raise RoundAborted("failed", Cause(Code.TOOK_LONGER, f"{took_s:.1f}"), *causes)

@@ -161,7 +161,9 @@ async def receive_model(
         raise BadTransferError(
             "its machine has no memory left for a copy of its frozen tensors, which differ from this peer's"
         )
-    _check_memory([*offered.optimizer_state, *coming], more_bytes=4 * (size + offered.averaging_state_size))
+    _check_dtypes_and_free_memory(
+        [*offered.optimizer_state, *coming], more_bytes=4 * (size + offered.averaging_state_size)
+    )
     state, kept, memory, rest = (
         torch.empty(size),
         torch.empty(offered.averaging_state_size),
@@ -218,7 +220,7 @@ def _describe_tensors(tensors: Mapping[str, Tensor]) -> tuple[TensorInfo, ...]:
     )
 
 
-def _check_memory(described: Sequence[TensorInfo], *, more_bytes: int) -> None:
+def _check_dtypes_and_free_memory(described: Sequence[TensorInfo], *, more_bytes: int) -> None:
     """Raises BadTransferError if the announced tensors have unknown types or do not fit into memory."""
     num_bytes = more_bytes
     for each in described:

@@ -57,7 +57,7 @@ def read_swarm_settings(dht: hivemind.DHT, *, within_s: float) -> SwarmSettings:
     deadline = time.monotonic() + within_s
     while not (
         copies := list(
-            _stored_settings_copies(
+            _iter_plausible_stored_settings(
                 get_dht_record(dht, SWARM_SETTINGS_KEY, within_s=max(_POLL_S, deadline - time.monotonic()))
             )
         )
@@ -74,7 +74,7 @@ def read_swarm_settings(dht: hivemind.DHT, *, within_s: float) -> SwarmSettings:
     return swarm_settings
 
 
-def _stored_settings_copies(record: ValueWithExpiration[Any] | None) -> Iterator[str]:
+def _iter_plausible_stored_settings(record: ValueWithExpiration[Any] | None) -> Iterator[str]:
     """Yields the stored copies, except for those with an implausibly long lifetime."""
     latest = get_dht_time() + _TTL_S + MAX_DHT_TIME_DISCREPANCY_SECONDS
     values = record.value if record is not None and isinstance(record.value, dict) else {}

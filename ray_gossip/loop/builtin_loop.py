@@ -82,7 +82,7 @@ class BuiltinLoop:
         self._step_lock = _FairLock()
         self._spike_detector = LossSpikeDetector(config.train.loss_spike)
 
-    def prepare(self, session: Session) -> None:
+    def set_up_for_session(self, session: Session) -> None:
         """Moves the model to its device, restores its state and creates the peer. engine=hivemind forks here."""
         config = self._config
         dataset = self._dataset
@@ -136,7 +136,9 @@ class BuiltinLoop:
         assert self._session.network is not None
         with self._step_lock.hold():
             network = self._session.network
-            return serialize_snapshot(self.trainer, kept=network.averaging_state.clone(), round=network.latest_round)
+            return serialize_snapshot(
+                self.trainer, kept=network.averaging_state.clone(), round=network.last_started_round
+            )
 
     def _join_swarm(self) -> None:
         config = self._config
@@ -253,7 +255,7 @@ class BuiltinLoop:
         trainer = self.trainer
         session = self._session
         client = self._peer.swarm_client
-        if not trainer.has_progress:
+        if not trainer.has_unreported_progress:
             return []
         progress = Progress(peer_index=session.peer_index, wall_time=time.time(), **trainer.take_progress()._asdict())
         why = self._spike_detector.describe_divergence(progress.loss) if progress.loss is not None else ""
@@ -325,7 +327,7 @@ class BuiltinLoop:
     def _checkpoint_state(self) -> dict[str, Any]:
         network = self._session.network
         assert network is not None
-        own = {"dealt_to": list(self._sharded_among), "round": network.latest_round}
+        own = {"dealt_to": list(self._sharded_among), "round": network.last_started_round}
         return checkpoint_state(self.trainer, kept=network.averaging_state) | own
 
     def _restore_state(self) -> None:

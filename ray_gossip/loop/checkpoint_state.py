@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from ray_gossip.checkpoints.writer import ResumeSource, load_peer_file
-from ray_gossip.errors import ResourceError, UserError, joined_lines
+from ray_gossip.errors import ResourceError, UserError, error_message_as_one_line
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.checkpoint_state import random_states, set_random_states
 from ray_gossip.training.named_tensors import strip_wrapper_prefix
@@ -78,7 +78,7 @@ class LoopCheckpointState:
             return cls(model, optimizer, state=state, samplers=[state["samplers"]])
         except _MISFITS as error:
             raise UserError(
-                f"join(resumed=...) was saved from a different model or optimizer: {joined_lines(error)}"
+                f"join(resumed=...) was saved from a different model or optimizer: {error_message_as_one_line(error)}"
             ) from error
 
     @classmethod
@@ -103,7 +103,7 @@ class LoopCheckpointState:
         except _MISFITS as error:
             raise UserError(
                 f"checkpoint {resumed.checkpoint_step} was saved from a different "
-                f"model or optimizer: {joined_lines(error)}"
+                f"model or optimizer: {error_message_as_one_line(error)}"
             ) from error
 
     def restore_rng_and_hook_optimizer(self) -> None:
@@ -154,7 +154,9 @@ class LoopCheckpointState:
             "random": random_states(),
             "kept": copy_state_to_cpu(kept, check=self.check_memory),
             "averaged": [*averaged],
-            "samplers": [each.state_dict(seen=each.num_seen if is_exact else None) for each in self._samplers],
+            "samplers": [
+                each.state_dict(seen=each.num_trained_samples if is_exact else None) for each in self._samplers
+            ],
             "own": {
                 name: self._copy_serializable_state(value, f"checkpoint({name}=...)") for name, value in own.items()
             },
@@ -166,7 +168,7 @@ class LoopCheckpointState:
         except Exception as error:  # a user's model may raise anything
             if not may_skip:
                 raise
-            raise ResourceError(joined_lines(error)) from error
+            raise ResourceError(error_message_as_one_line(error)) from error
 
     def _optimizer_state(self, on_error: Callable[[str], None] | None) -> Any:
         if self._optimizer is None:
@@ -176,7 +178,7 @@ class LoopCheckpointState:
         except Exception as error:  # a user's optimizer may raise anything, as ZeroRedundancyOptimizer does
             if on_error is None or isinstance(error, ResourceError):
                 raise
-            on_error(joined_lines(error))
+            on_error(error_message_as_one_line(error))
             return None
 
     def _copy_serializable_state(self, value: Any, called: str) -> Any:

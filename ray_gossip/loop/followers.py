@@ -23,7 +23,7 @@ from torch import distributed
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from ray_gossip.config import Config
-from ray_gossip.errors import RayGossipError, SwarmError, UserError, to_safe_line
+from ray_gossip.errors import RayGossipError, SwarmError, UserError, to_masked_printable_line
 from ray_gossip.system.interrupts import terminate_after_grace_period
 from ray_gossip.system.linux import create_memfd, request_signal_on_parent_death
 from ray_gossip.training.device import collective_backend
@@ -253,4 +253,4 @@ def _to_picklable_error(error: Exception, rank: int) -> RayGossipError:
     if isinstance(error, UserError):
         return error
     traceback.print_exception(error)
-    return SwarmError(to_safe_line(f"rank {rank} of this peer raised {type(error).__name__}: {error}"))
+    return SwarmError(to_masked_printable_line(f"rank {rank} of this peer raised {type(error).__name__}: {error}"))

@@ -39,13 +39,13 @@ class Invitations:
     def send(self, identity: PeerIdentity) -> None:
         """Sends the address of the first peer to the others. Does nothing in those."""
         secret = identity.secret.to_hex() if identity.secret is not None and self._sends_secret else None
-        self._publish_once_from_first_peer(
+        self._publish_once_if_first_peer(
             {"settings": asdict(identity.swarm_settings), "multiaddrs": identity.multiaddrs, "secret": secret}
         )
 
     def cancel(self, reason: str) -> None:
         """Tells the others that the first peer has failed, unless it has invited them. Does nothing in those."""
-        self._publish_once_from_first_peer({"error": reason})
+        self._publish_once_if_first_peer({"error": reason})
 
     def receive(self) -> Invitation:
         """Returns what the first peer has sent to this one. Waits as long as the store's timeout.
@@ -65,7 +65,7 @@ class Invitations:
         secret = None if message["secret"] is None else Secret.parse(message["secret"])
         return Invitation(place, tuple(message["multiaddrs"]), secret)
 
-    def _publish_once_from_first_peer(self, message: dict[str, Any]) -> None:
+    def _publish_once_if_first_peer(self, message: dict[str, Any]) -> None:
         if self.peer_index > 0 or self._has_sent:
             return
         self._has_sent = True

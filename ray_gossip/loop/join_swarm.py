@@ -166,7 +166,7 @@ def join_without_driver(
     )
     client, greeting = None, list[str]()
     if state.ranks.rank == 0:
-        with state.ranks.broadcast_errors():
+        with state.ranks.forward_errors_to_other_ranks():
             place = None
             secret = None
             secret_hint = ""
@@ -217,7 +217,9 @@ def join_without_driver(
 
 def start_swarm(engine: GossipEngine, saved: LoopCheckpointState, *, num_initial_peers: int) -> int:
     """Starts a swarm with the other initial peers, or resumes one from their saved models. Returns the local step."""
-    if saved.user_state is None and engine.is_late():  # its untrained model would undo some of the others' training
+    if (
+        saved.user_state is None and engine.has_swarm_already_started()
+    ):  # its untrained model would undo some of the others' training
         local_step = engine.join_running_swarm()
         text = f"the other peers started without it, so it continues from their model at local step {local_step}"
         engine.notices.append(Notice.create(text))

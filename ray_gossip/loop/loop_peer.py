@@ -184,7 +184,7 @@ class LoopPeer:
         """
         if self.swarm_client is None:
             return RankSampler(None, self._ranks)
-        with self._ranks.broadcast_errors():
+        with self._ranks.forward_errors_to_other_ranks():
             sampler = self._new_sampler(self.swarm_client, dataset, shuffle=shuffle)
         return sampler if self._ranks.size == 1 else RankSampler(sampler, self._ranks)
 
@@ -249,7 +249,7 @@ class LoopPeer:
             kept=network.averaging_state,
             averaged=self.averaged.averaged_names(),
             on_optimizer_error=on_optimizer_error,
-        ) | {"round": network.latest_round}
+        ) | {"round": network.last_started_round}
 
     def report(self, metrics: Mapping[str, Any]) -> None:
         """Shows metrics as curves and in the live table. Does nothing without a driver, or in other ranks than 0.
@@ -291,7 +291,7 @@ class LoopPeer:
                 self.swarm_client.sampler_coordinator.publish_final_progress()
             if agree:
                 self.final = self.call_on_rank_zero(self._run_final_round)
-            elif self.swarm_client is not None and self._can_read_model():
+            elif self.swarm_client is not None and self._is_safe_to_read_model():
                 self.swarm_client.warn_of_drift()
         finally:
             self._ranks.disconnect()
@@ -346,7 +346,7 @@ class LoopPeer:
         """Includes the samples of this peer's earlier incarnations."""
         return self.samples + (self._session.earlier_samples if self._session is not None else 0)
 
-    def _can_read_model(self) -> bool:
+    def _is_safe_to_read_model(self) -> bool:
         """Returns whether the device surely answers: after an error it may be broken, or wait for a dead rank."""
         is_stopped = self._session is not None and self._session.stopping.is_set()
         has_crashed = sys.exc_info()[1] is not None or hasattr(sys, "last_value")  # the latter at exit
@@ -388,7 +388,7 @@ class LoopPeer:
             )
         self.has_stepped_or_left.set()
         self.local_step += 1
-        return self._advance_averaging_by_steps(1) if self._uneven.is_step_taken_by_all_ranks() else []
+        return self._report_steps_to_swarm_client(1) if self._uneven.is_step_taken_by_all_ranks() else []
 
     def _sync_ranks_after_uneven_steps(self, is_last_joiner: bool) -> None:
         """Counts the steps that only some ranks took, and gives all ranks the state of one that took them all."""
@@ -406,9 +406,9 @@ class LoopPeer:
                 f"a rank ran out of batches after local step {self._even_step}, and others went on to "
                 f"{self.local_step}: rounds pause from then until the join block ends"
             )
-        self._unreturned = self._advance_averaging_by_steps(num_steps)
+        self._unreturned = self._report_steps_to_swarm_client(num_steps)
 
-    def _advance_averaging_by_steps(self, num_steps: int) -> list[RoundReport]:
+    def _report_steps_to_swarm_client(self, num_steps: int) -> list[RoundReport]:
         self._state.count_samples(
             self._samples_seen - self._samples_at_last_step if self._counts_samples else num_steps
         )

@@ -79,7 +79,7 @@ class PeerSampler(Sampler[int]):
         Raises:
             UserError: the sampler was not iterated in an epoch.
         """
-        self._wait_until_seen_by_peers()
+        self._wait_until_peers_know_this_peer()
         while (epoch := self._earliest_unfinished_epoch()) < num_epochs:
             before = self._num_yielded
             self.set_epoch(epoch)
@@ -90,7 +90,7 @@ class PeerSampler(Sampler[int]):
                 self._coordinator.exchange_progress_now()  # a lost peer may have left blocks
 
     def __iter__(self) -> Iterator[int]:
-        self._wait_until_seen_by_peers()
+        self._wait_until_peers_know_this_peer()
         self._iteration_start = (self._num_yielded, self._coordinator.num_reported_samples())
         last = self.epoch
         while self._remaining or self._begin_block(last):
@@ -109,7 +109,7 @@ class PeerSampler(Sampler[int]):
         self._num_prefetched = num_samples
 
     @property
-    def num_seen(self) -> int | None:
+    def num_trained_samples(self) -> int | None:
         """The number of samples that the loop has trained on, or None if its reports do not match this sampler.
 
         Samples that an earlier iteration dropped, as with drop_last, count as seen.
@@ -171,9 +171,9 @@ class PeerSampler(Sampler[int]):
             self._tracker.mark_block_begun(block)
         self._offsets |= offsets
 
-    def _wait_until_seen_by_peers(self) -> None:
+    def _wait_until_peers_know_this_peer(self) -> None:
         if not self._is_seen_by_peers:
-            self._coordinator.wait_until_seen_by_peers(self._tracker)
+            self._coordinator.wait_until_peers_know_this_peer(self._tracker)
             self._is_seen_by_peers = True
 
     def _earliest_unfinished_epoch(self) -> int:
@@ -197,7 +197,7 @@ class PeerSampler(Sampler[int]):
         return True
 
 
-def _iterate_unsharded(stream: Iterable[Item]) -> Iterator[Item]:
+def _iterate_without_worker_sharding(stream: Iterable[Item]) -> Iterator[Item]:
     """Yields all items, even in a DataLoader worker, where many streams would otherwise shard themselves."""
     end, items = object(), None
     while True:
@@ -231,7 +231,7 @@ class PeerStream(IterableDataset[Item]):
     def __iter__(self) -> Iterator[Item]:
         worker = get_worker_info()
         worker_id, num_workers = (0, 1) if worker is None else (worker.id, worker.num_workers)
-        for position, item in enumerate(_iterate_unsharded(self._stream)):
+        for position, item in enumerate(_iterate_without_worker_sharding(self._stream)):
             members = sorted({self._own, *self._members()})
             turn, slot = divmod(position, len(members))
             if members[slot] == self._own and turn % num_workers == worker_id:

@@ -97,7 +97,7 @@ class SamplerCoordinator:
         while self.exchange_progress_now() is None and time.monotonic() < deadline:
             time.sleep(_POLL_S)
 
-    def wait_until_seen_by_peers(self, tracker: BlockTracker) -> None:
+    def wait_until_peers_know_this_peer(self, tracker: BlockTracker) -> None:
         """Waits, for at most 30 s, until the other peers count this one as a member and leave its blocks alone.
 
         They see a joining peer within seconds. Initial peers already know each other. They wait only after a resume,

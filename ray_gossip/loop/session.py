@@ -20,7 +20,7 @@ from torch import nn
 
 from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
 from ray_gossip.config import Config
-from ray_gossip.errors import to_safe_line
+from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.records import Notice, PeerStarted, Record, Reported, RoundReport
 from ray_gossip.gossip.identity import PeerIdentity
 from ray_gossip.gossip.members import Roster
@@ -287,7 +287,7 @@ def metrics_to_scalars(metrics: Any) -> tuple[dict[str, float], dict[str, str]]:
                 raise ValueError(_TOO_MANY)
             points |= of_value
         except Exception as error:  # the user's object may raise anything, and a curve is not worth a failed run
-            skipped[to_safe_line(repr(name))] = to_safe_line(str(error) or type(error).__name__)
+            skipped[to_masked_printable_line(repr(name))] = to_masked_printable_line(str(error) or type(error).__name__)
     return points, skipped
 
 

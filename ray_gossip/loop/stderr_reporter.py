@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from ray_gossip.config import Config
-from ray_gossip.errors import to_safe_line
+from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.causes import WHAT_ALONE_MEANS, Code, cause_codes
 from ray_gossip.events.records import OUTCOMES, Notice, Outcome, RoundReport
 from ray_gossip.gossip.members import Roster
@@ -23,7 +23,7 @@ NO_STEPS = (
 
 
 def print_notice(text: str) -> None:
-    print(f"ray_gossip: {to_safe_line(text)}", file=failsafe_stream(sys.stderr), flush=True)
+    print(f"ray_gossip: {to_masked_printable_line(text)}", file=failsafe_stream(sys.stderr), flush=True)
 
 
 class StderrReporter:

@@ -14,7 +14,7 @@ from torch.distributed import PrefixStore, Store, rendezvous  # type: ignore[att
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from ray_gossip.errors import UserError, to_safe_line
+from ray_gossip.errors import UserError, to_masked_printable_line
 from ray_gossip.gossip.secret_file import FILE, TEXT
 from ray_gossip.loop.invitations import Invitations
 from ray_gossip.loop.join_swarm import join_without_driver
@@ -98,7 +98,7 @@ def join_torchrun(
         return model, join_without_driver(model, optimizer=optimizer, invitations=invitations, **options)
     except Exception as error:
         if distributed.get_rank() == 0:
-            invitations.cancel(to_safe_line(str(error)))
+            invitations.cancel(to_masked_printable_line(str(error)))
         raise
 
 

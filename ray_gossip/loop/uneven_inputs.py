@@ -48,13 +48,13 @@ class UnevenInputs:
         self._pending: Callable[[], list[list[int]]] | None = None
         for model in models:
             _watchers[model] = self
-            vars(model)["join_hook"] = functools.partial(_watched_ddp_join_hook, model)
+            vars(model)["join_hook"] = functools.partial(_make_ddp_join_hook_with_watcher, model)
 
     def is_step_taken_by_all_ranks(self) -> bool:
         """Returns whether all ranks take this step. Call it in each rank that does."""
         if any(map(_allows_uneven_inputs, self._forward_hooks)):
             self.announce(_Event.STEP)
-            self._compare_events_of_ranks()
+            self._update_whether_ranks_are_uneven()
         return not self._ranks.are_uneven
 
     def close(self) -> None:
@@ -73,18 +73,18 @@ class UnevenInputs:
 
     def announce(self, event: _Event) -> None:
         """Does not wait for the answer: a rank in `Join` gives it only after a forward pass has begun."""
-        self._compare_events_of_ranks()
+        self._update_whether_ranks_are_uneven()
         if self._ranks.is_connected and not self._ranks.are_uneven:
             self._pending = self._ranks.start_all_gather(event)
 
     def end_join_block(self, *, is_last_joiner: bool) -> None:
         self.announce(_Event.END_OF_BLOCK)
-        self._compare_events_of_ranks()
+        self._update_whether_ranks_are_uneven()
         if self._ranks.are_uneven and self._ranks.is_connected:
             self._ranks.are_uneven = False
             self._catch_up(is_last_joiner)
 
-    def _compare_events_of_ranks(self) -> None:
+    def _update_whether_ranks_are_uneven(self) -> None:
         pending = self._pending
         self._pending = None
         if pending is not None:
@@ -107,7 +107,7 @@ class _Hook(JoinHook):
         self._watcher.end_join_block(is_last_joiner=is_last_joiner)
 
 
-def _watched_ddp_join_hook(model: DistributedDataParallel, **options: Any) -> JoinHook:
+def _make_ddp_join_hook_with_watcher(model: DistributedDataParallel, **options: Any) -> JoinHook:
     hook: JoinHook = type(model).join_hook(model, **options)  # type: ignore[no-untyped-call]
     if (watcher := _watchers.get(model)) is None:
         return hook

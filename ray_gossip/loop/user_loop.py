@@ -8,7 +8,7 @@ from typing import Any
 
 from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories, bind_loop_arguments, import_callable
-from ray_gossip.errors import UserError, to_safe_line
+from ray_gossip.errors import UserError, to_masked_printable_line
 from ray_gossip.loop.session import Session, StopRequested
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 
@@ -27,7 +27,7 @@ class UserLoop:
         self._function = factories.loop or import_callable("train.loop", self._name)
         self._argument = dict(config.train.loop_args) if factories.loop_config is None else factories.loop_config
 
-    def prepare(self, session: Session) -> None:
+    def set_up_for_session(self, session: Session) -> None:
         self._session = session
 
     def run(self) -> None:
@@ -48,7 +48,7 @@ class UserLoop:
             if session.peer is None or session.peer.final is None or session.ranks.rank > 0:
                 session.report_progress()
                 raise
-            raised = to_safe_line(f"{type(error).__name__}: {error}".rstrip(": "))
+            raised = to_masked_printable_line(f"{type(error).__name__}: {error}".rstrip(": "))
             session.notify(f"its training is done and its model is kept; after that its script raised {raised}")
         if session.peer is None:
             raise UserError("train.loop ended without ray_gossip.join(model): nothing was averaged")
@@ -75,7 +75,9 @@ class UserLoop:
                 raise UserError(f"the loop called sys.exit({end.code!r})") from end
         except Exception as error:
             if is_raised_by_ray_train(error):
-                raise UserError(f"{to_safe_line(str(error)).partition('. ')[0]}; {INSTEAD_OF_RAY_TRAIN}") from error
+                raise UserError(
+                    f"{to_masked_printable_line(str(error)).partition('. ')[0]}; {INSTEAD_OF_RAY_TRAIN}"
+                ) from error
             raise
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED
-from ray_gossip.errors import to_safe_line
+from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.causes import Cause, Code, describe_causes
 from ray_gossip.events.records import PeerFinished, PeerLeft, PeerStarted, Record
 from ray_gossip.gossip.identity import InitialPeer, ListenOptions
@@ -85,7 +85,7 @@ class Worker:
             self._followers = FollowerProcesses(config, assignment, main=follower_main)
             on_failure.callback(self._followers.kill)
             self._loop = assignment.build_loop()
-            place = role.to_slot(config) if role is not None else None
+            place = role.to_peer_slot(config) if role is not None else None
             self._network = network = NetworkClient(config, listen=listen, initial_peers=initial_peers(), place=place)
             on_failure.callback(network.shutdown)
             device = reserved_device(config)
@@ -106,7 +106,7 @@ class Worker:
                 checkpoint_saver=self._checkpoint_saver,
                 resume_source=assignment.resumed,
             )
-            self._loop.prepare(self.session)
+            self._loop.set_up_for_session(self.session)
             on_failure.pop_all()
         gpu_bytes = None if device.type == "cpu" else lambda: peak_memory_bytes(device)
         self._meter = UsageMeter(network_pid=lambda: network.pid, place=checkpoint_dir, device_bytes=gpu_bytes)
@@ -256,7 +256,9 @@ class Worker:
                 raise
             if not isinstance(error, StopRequested):
                 session.notify(
-                    to_safe_line(f"its loop raised while the peer was leaving: {type(error).__name__}: {error}")
+                    to_masked_printable_line(
+                        f"its loop raised while the peer was leaving: {type(error).__name__}: {error}"
+                    )
                 )
             self.shutdown()
             return [PeerLeft(peer_index=session.peer_index, wall_time=time.time(), local_step=self.local_step)]
@@ -282,7 +284,7 @@ def follower_main() -> None:
         ranks = follower.connect(assignment.config, device)
         identity = ranks.call_on_rank_zero(None, lambda network: network.identity)
         session = Session(assignment.config, identity, device, ranks=ranks, resume_source=assignment.resumed)
-        loop.prepare(session)
+        loop.set_up_for_session(session)
         with contextlib.suppress(StopRequested):
             _run_in_session(loop, session)
 

@@ -72,7 +72,7 @@ def forecast(
 
     nodes = [peer // peers_per_node for peer in range(min(num_peers, max(_MAX_WITHOUT_STEPS, 4 * group_size)))]
 
-    def swarm_of(most: int) -> tuple[NDArray[np.float64], Callable[..., Simulation]]:
+    def initial_values_and_simulator(most: int) -> tuple[NDArray[np.float64], Callable[..., Simulation]]:
         """Returns random initial values and a function that simulates rounds on them."""
         simulated = min(num_peers, max(most, 4 * group_size) if schedule != "all" else most)
         apart = np.random.default_rng(0).standard_normal((simulated, max(1, _VALUES // simulated)))
@@ -86,7 +86,7 @@ def forecast(
             cross_every=cross_every,
         )
 
-    apart, rounds = swarm_of(MOST_SIMULATED if outer is None else _MAX_WITH_OUTER)
+    apart, rounds = initial_values_and_simulator(MOST_SIMULATED if outer is None else _MAX_WITH_OUTER)
     simulated, size = apart.shape
     meet = partial(groups_for_round, schedule, group_size=group_size, nodes=nodes[:simulated], cross_every=cross_every)
     met = [
@@ -99,7 +99,9 @@ def forecast(
     num_groupmates = sum(size**2 for size in met) / sum(met) - 1
     with_others = [size for size in met if size > 1]
     with np.errstate(all="ignore"):  # a diverging swarm may overflow
-        num_rounds = _rounds_to_agree(*(swarm_of(_MAX_WITHOUT_STEPS) if outer is None else (apart, rounds)))
+        num_rounds = _count_rounds_until_peers_agree(
+            *(initial_values_and_simulator(_MAX_WITHOUT_STEPS) if outer is None else (apart, rounds))
+        )
         if num_rounds is not None and outer is None and schedule != "all":  # correct for peers that were not simulated
             # k rounds of groups of M leave 1 / M^k - 1 / N of the squared spread at least
             num_rounds = max(num_rounds, math.ceil(-math.log(_AGREED + 1 / num_peers, group_size)))
@@ -134,7 +136,7 @@ def forecast(
     )
 
 
-def _rounds_to_agree(apart: NDArray[np.float64], rounds: Callable[..., Simulation]) -> int | None:
+def _count_rounds_until_peers_agree(apart: NDArray[np.float64], rounds: Callable[..., Simulation]) -> int | None:
     for num_rounds in _ROUND_LIMITS:
         fading = rounds(apart, num_rounds=num_rounds)
         agreed = np.flatnonzero(fading.after <= _AGREED * fading.before[0])

@@ -120,7 +120,11 @@ def simulate(
         alive = rng.random(len(values)) >= failures.probability
         survived = _surviving_groups(met, alive, failures.mode, group_size, rng)
         sent = codec(snapshot)
-        means = _group_means_by_slice(sent, met, alive) if failures.mode == "slice" else _group_means(sent, survived)
+        means = (
+            _group_means_skipping_failed_reducers(sent, met, alive)
+            if failures.mode == "slice"
+            else _group_means(sent, survived)
+        )
         target = snapshot + codec(means - sent)
         if outers:
             for peer in itertools.chain.from_iterable(group for group in survived if len(group) > 1):
@@ -158,7 +162,7 @@ def _group_means(values: NDArray[Any], met: Groups) -> NDArray[Any]:
     return means
 
 
-def _group_means_by_slice(values: NDArray[Any], met: Groups, alive: NDArray[np.bool_]) -> NDArray[Any]:
+def _group_means_skipping_failed_reducers(values: NDArray[Any], met: Groups, alive: NDArray[np.bool_]) -> NDArray[Any]:
     """Returns the means over the survivors of each group. A slice whose reducer has failed stays unchanged."""
     means = values.copy()
     for group in met:

@@ -33,7 +33,7 @@ def set_default_env_vars(settings: Mapping[str, str]) -> None:
 
 
 @contextlib.contextmanager
-def default_env_vars_context(settings: Mapping[str, str]) -> Iterator[None]:
+def temporary_default_env_vars(settings: Mapping[str, str]) -> Iterator[None]:
     """Like `set_default_env_vars`, but only within the context."""
     added = settings.keys() - os.environ.keys()
     set_default_env_vars(settings)

@@ -61,7 +61,7 @@ class GracefulStop:
         raise KeyboardInterrupt  # not a subclass, because Ray's C++ code would replace it with a plain one
 
 
-def raise_missed_interrupt() -> None:
+def reraise_swallowed_keyboard_interrupt() -> None:
     """Raises KeyboardInterrupt again if an earlier one was swallowed. Call it only where no stop has begun.
 
     Python ignores exceptions in finalizers, and pydantic ignores those that are raised while it inspects a value.

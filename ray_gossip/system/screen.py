@@ -18,7 +18,7 @@ def failsafe_stream(stream: TextIO | None) -> TextIO:
     return cast(TextIO, _FailsafeStream(stream))
 
 
-def flush_or_discard(stream: TextIO | None) -> None:
+def flush_or_redirect_to_devnull(stream: TextIO | None) -> None:
     """Flushes a standard stream before the process exits, or redirects it to /dev/null if that fails.
 
     Otherwise Python would print an error and exit with code 120; see the note on SIGPIPE in its documentation.

@@ -54,7 +54,7 @@ def is_uri(place: str | Path) -> bool:
     return _SCHEME.match(str(place)) is not None
 
 
-def survives_ray_job(place: str | Path | None) -> bool:
+def path_outlives_ray_job(place: str | Path | None) -> bool:
     """Returns False for a relative or unset path inside a Ray job, whose working directory is deleted at its end."""
     is_job = "RAY_JOB_CONFIG_JSON_ENV_VAR" in os.environ
     return not is_job or (bool(place) and (is_uri(str(place)) or Path(str(place)).is_absolute()))

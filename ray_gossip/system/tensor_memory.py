@@ -65,9 +65,9 @@ class MemoryRegion(NamedTuple):
         """Returns whether the two share an address."""
         if self.device != other.device or self.end <= other.start or other.end <= self.start:
             return False
-        return bool(torch.isin(self._addresses(), other._addresses()).any())
+        return bool(torch.isin(self._element_addresses(), other._element_addresses()).any())
 
-    def _addresses(self) -> Tensor:
+    def _element_addresses(self) -> Tensor:
         offsets = torch.zeros(1, dtype=torch.int64, device="cpu")
         for stride, size in self.strides_and_sizes:
             offsets = (offsets[:, None] + torch.arange(size, device="cpu") * stride).flatten()

@@ -18,7 +18,7 @@ from rich.progress import (
 from rich.table import Table
 from rich.text import Text
 
-from ray_gossip.errors import RayGossipError, to_safe_line
+from ray_gossip.errors import RayGossipError, to_masked_printable_line
 from ray_gossip.events.records import PeerLost, PeerStarted
 from ray_gossip.telemetry import News, PeerState, SwarmState
 from ray_gossip.telemetry.status_text import (
@@ -202,7 +202,7 @@ class LiveView:
     def _draw(self, state: SwarmState) -> None:
         # rich repaints from its own thread, so it gets finished tables and never the mutable state
         peers = [peer for peer in state.peers.values() if not (peer.lost or peer.left)]
-        phase = _swarm_phase(peers)
+        phase = _swarm_phase_label(peers)
         self._bar.update(
             self._task,
             description=describe_non_training_phase(state) or phase,
@@ -216,7 +216,9 @@ class LiveView:
 
 def warning_lines(state: SwarmState) -> list[Text]:
     """Returns a line for each active warning."""
-    return [Text(to_safe_line(f"warning: {each.text}"), style="bold red") for each in state.active_warnings()]
+    return [
+        Text(to_masked_printable_line(f"warning: {each.text}"), style="bold red") for each in state.active_warnings()
+    ]
 
 
 def peer_table(state: SwarmState) -> Table:
@@ -240,7 +242,7 @@ def peer_table(state: SwarmState) -> Table:
     return grid
 
 
-def _swarm_phase(peers: Sequence[PeerState]) -> str:
+def _swarm_phase_label(peers: Sequence[PeerState]) -> str:
     statuses = {peer.status for peer in peers}
     phases = ("training", "training"), ("final", "final rounds"), ("finished", "finished")
     return next((phase for status, phase in phases if status in statuses), "starting")
@@ -250,7 +252,7 @@ def _peer_row_cells(peer: PeerState, shown: Sequence[MetricColumn]) -> list[str 
     return [
         str(peer.peer_index),
         peer.status,
-        Text(to_safe_line(peer.device.split(" ")[0])),  # without the GPU's name, which is too wide
+        Text(to_masked_printable_line(peer.device.split(" ")[0])),  # without the GPU's name, which is too wide
         str(peer.local_step),
         *(format_metric(measure.get_value(peer)) for measure in shown),
         format_rate(peer.samples_per_s or None),

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from ray_gossip.config import Config, dump
-from ray_gossip.errors import to_safe_line
+from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.events.records import (
     OUTCOMES,
@@ -57,7 +57,7 @@ def custom_scalars_layout(config: Config) -> Any:
         measures |= {"eval/loss": "loss on the test split", "train/loss": "training loss"}
         measures |= {f"eval/{name}": f"{name} on the test split" for name in config.train.metrics}
     learning = [
-        _margin_chart(f"{title}: mean, lowest and highest of the peers", tag) for tag, title in measures.items()
+        _mean_min_max_chart(f"{title}: mean, lowest and highest of the peers", tag) for tag, title in measures.items()
     ]
     mixing = [
         _line_chart("consensus distance, before and after a round", "swarm/consensus_distance.*"),
@@ -121,11 +121,11 @@ def _format_cell(value: Any) -> str:
         case list():
             return ", ".join(map(_format_cell, value)) or "-"
     # TensorBoard renders Markdown and HTML. An underscore inside a word is no markup.
-    text = html.escape(to_safe_line(str(value)), quote=False)
+    text = html.escape(to_masked_printable_line(str(value)), quote=False)
     return re.sub(r"[\\`*\[\]|]|(?<![^\W_])_|_(?![^\W_])", lambda found: f"&#{ord(found[0])};", text)
 
 
-def _margin_chart(title: str, tag: str) -> Any:
+def _mean_min_max_chart(title: str, tag: str) -> Any:
     from tensorboard.plugins.custom_scalar.layout_pb2 import Chart, MarginChartContent
 
     mean, lower, upper = mean_min_max_tags(tag)
@@ -196,7 +196,7 @@ class CurveBuilder:
                 # immediately, because there may be no further report
                 return self._update_warning_count(), self._advance_plot_step("train", [])
             case Progress() | Evaluation() | Reported():
-                kind = _record_kind(record)
+                kind = _curve_group_of_record(record)
                 latest = self._collect_latest_records(kind, record)
                 values = _aggregate_over_peers(latest) | (
                     self._swarm_totals_by_tag() if latest and kind == "train" else {}
@@ -243,7 +243,7 @@ class CurveBuilder:
             return ()
         del self._updated[kind]
         live = [peer.peer_index for peer in peers if peer.is_live and peer.peer_index in latest]
-        return [latest[index] if index in updated else _with_zero_speed(latest[index]) for index in live]
+        return [latest[index] if index in updated else _with_zero_throughput(latest[index]) for index in live]
 
     def _initial_peers(self) -> list[PeerState]:
         """Returns the initial peers. External peers may send their last record late, or never."""
@@ -286,7 +286,7 @@ class CurveBuilder:
         return self._last_step[kind]
 
 
-def _record_kind(record: _Measure) -> str:
+def _curve_group_of_record(record: _Measure) -> str:
     if isinstance(record, Progress):
         return "train"
     if isinstance(record, Reported):
@@ -294,7 +294,7 @@ def _record_kind(record: _Measure) -> str:
     return "eval" if record.model == "peer" else "merged"
 
 
-def _with_zero_speed(record: _Measure) -> _Measure:
+def _with_zero_throughput(record: _Measure) -> _Measure:
     """Returns the record of a peer that has stopped training, with a speed of 0."""
     return replace(record, samples_per_s=0.0) if isinstance(record, Progress) else record
 
@@ -308,7 +308,7 @@ def _peer_scalars_by_tag(record: _Measure | RoundReport | Usage) -> dict[str, fl
     if isinstance(record, Usage):
         return _usage_scalars_by_tag(record)
     if isinstance(record, Evaluation):
-        kind = _record_kind(record)
+        kind = _curve_group_of_record(record)
         accuracy = {} if record.accuracy is None else {"accuracy": record.accuracy}
         return {f"{kind}/{name}": value for name, value in {**accuracy, "loss": record.loss, **record.metrics}.items()}
     known = {"round/moved": record.moved, "round/interval_steps": record.interval_steps}

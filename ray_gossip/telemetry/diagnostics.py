@@ -35,7 +35,7 @@ from ray_gossip.events.records import (
     RunResumed,
     Usage,
 )
-from ray_gossip.telemetry.state import PeerState, RunWarning, SwarmRound, SwarmState, distance_of_sketches
+from ray_gossip.telemetry.state import PeerState, RunWarning, SwarmRound, SwarmState, consensus_distance_from_sketches
 from ray_gossip.telemetry.symptom_tally import IN_A_ROW, SHORT_WINDOW, RoundTotals, SymptomTally, format_peers
 
 _MIN_ROUNDS = 3  # rounds
@@ -58,7 +58,7 @@ class Diagnostics:
             elif isinstance(record, RunResumed):
                 detector.forget_all_peers()
             detector.observe(record)
-        return self._take_notices()
+        return self._pop_pending_notices()
 
     def check_run_end(self, *, is_saved: bool = False) -> list[Notice]:
         """Returns the new warnings about the end of the run.
@@ -68,9 +68,9 @@ class Diagnostics:
         """
         for detector in self._detectors:
             detector.check_run_end(is_saved=is_saved)
-        return self._take_notices()
+        return self._pop_pending_notices()
 
-    def _take_notices(self) -> list[Notice]:
+    def _pop_pending_notices(self) -> list[Notice]:
         notices, self._notices[:] = [*self._notices], []
         return notices
 
@@ -154,13 +154,13 @@ class RoundDetector(Detector):
             self.previous_reports[record.peer_index] = record
 
     def count_round(self, report: RoundReport, *, is_bad: bool) -> None:
-        tally, had_problem = self.tally, self.tally.has_problem
+        tally, had_problem = self.tally, self.tally.has_too_many_bad_rounds
         tally.add(report, is_bad=is_bad, in_a_row=self.consecutive_rounds_threshold(report))
-        if tally.has_problem and not had_problem:
+        if tally.has_too_many_bad_rounds and not had_problem:
             self.warn(self.warning_text(), first_round=tally.bad_rounds[0].round, count=len(tally.bad_rounds))
         elif self.warning is not None:
-            self.warning.count += is_bad and tally.has_problem
-            self.warning.is_over = not tally.has_problem
+            self.warning.count += is_bad and tally.has_too_many_bad_rounds
+            self.warning.is_over = not tally.has_too_many_bad_rounds
 
     def forget_peer(self, peer_index: int) -> None:
         self.previous_reports.pop(peer_index, None)
@@ -254,7 +254,7 @@ class FailedRoundsDetector(RoundDetector):
     def check_run_end(self, *, is_saved: bool) -> None:
         """Counts all rounds: a short run may end before the tally has seen enough."""
         total, bad = self._total, [*self._total.latest_bad_reports]
-        if self.warning is None and not (total.num_bad >= _MIN_ROUNDS and total.are_most_rounds_bad):
+        if self.warning is None and not (total.num_bad_rounds >= _MIN_ROUNDS and total.are_most_rounds_bad):
             return
         text = f"{total.warning_prefix}: {advice_for_failed_rounds(bad, self.gossip)}"
         if self.warning is None:
@@ -262,7 +262,7 @@ class FailedRoundsDetector(RoundDetector):
         warning = self.state.warnings[self.kind]
         code = _most_common_cause_code([report.causes for report in bad])
         warning.text = text
-        warning.count = total.num_bad
+        warning.count = total.num_bad_rounds
         failed_ends = [end for _, end in _finished_initial_peers(self.state) if end.final_outcome != "averaged"]
         if code is not Code.OTHER and any(main_cause_code(end.final_causes) is code for end in failed_ends):
             warning.is_over = False
@@ -544,7 +544,7 @@ class FinalDisagreementDetector(Detector):
 
     def check_run_end(self, *, is_saved: bool) -> None:
         finished = _finished_initial_peers(self.state)
-        if failed := [end for peer, end in finished if not self._has_agreed_in_final_round(peer, end)]:
+        if failed := [end for peer, end in finished if not self._has_completed_final_averaging(peer, end)]:
             first = failed[0]
             peers = format_peers(end.peer_index for end in failed)
             cause = f" ({first.final_cause})" if first.final_cause else ""
@@ -558,7 +558,7 @@ class FinalDisagreementDetector(Detector):
         text = f"no agreement in the end: {what}; the saved model may be that of a single peer; {fix}"
         self.warn(text, count=len(failed) or 1)
 
-    def _has_agreed_in_final_round(self, peer: PeerState, end: PeerFinished) -> bool:
+    def _has_completed_final_averaging(self, peer: PeerState, end: PeerFinished) -> bool:
         """A peer that ends alone has agreed with nobody, unless it was the only one."""
         state = self.state
         is_only_one = sum(each.peer_index in state.initial_peers for each in state.live_peers()) <= 1
@@ -570,7 +570,7 @@ class FinalDisagreementDetector(Detector):
         if len(sketches) < 2:
             return False
         norm = math.sqrt(math.fsum(x * x for sketch in sketches for x in sketch) / len(sketches))
-        return distance_of_sketches(sketches) > self.ROUNDING * norm
+        return consensus_distance_from_sketches(sketches) > self.ROUNDING * norm
 
 
 class WorseAveragedModelDetector(Detector):

@@ -93,7 +93,7 @@ class SilenceMonitor:
         self._now_s = 0.0  # excludes the time in which the driver was suspended
         self._last_steps: dict[int, _LastStep] = {}
 
-    def progress_for_silent_peers(self, state: SwarmState) -> list[Progress]:
+    def zero_throughput_records_for_silent_peers(self, state: SwarmState) -> list[Progress]:
         """Returns a Progress with speed 0 for each peer that has been silent for too long. Call it regularly."""
         passed_s = self._clock() - self._checked_at
         if passed_s < _CHECK_EVERY_S:

@@ -138,7 +138,9 @@ class RecoveryTracker:
         counted: dict[int, float] = {}  # by peer: the time up to which losses are counted
         for each in self.incidents:
             index = each.fault.peer_index
-            counts = self._sample_counts_until_now(index) if each.recovered_at is None else self._sample_counts[index]
+            counts = (
+                self._sample_counts_extended_to_now(index) if each.recovered_at is None else self._sample_counts[index]
+            )
             begin = each.fault.wall_time
             end = each.recovered_at or math.inf
             inside = [
@@ -152,7 +154,7 @@ class RecoveryTracker:
             if inside:
                 counted[index] = inside[-1][1].at
 
-    def _sample_counts_until_now(self, index: int) -> list[_SampleCount]:
+    def _sample_counts_extended_to_now(self, index: int) -> list[_SampleCount]:
         """Returns a peer's progress, extended to the present if it has stopped reporting without finishing."""
         counts = self._sample_counts[index]
         is_done = index in self._finished_peers or not counts
@@ -175,7 +177,9 @@ class RecoveryTracker:
 
     def _relative_throughput(self) -> float | None:
         """Returns the samples seen, as a fraction of what the peers would have seen without faults."""
-        counts = {index: self._sample_counts_until_now(index) for index, each in self._sample_counts.items() if each}
+        counts = {
+            index: self._sample_counts_extended_to_now(index) for index, each in self._sample_counts.items() if each
+        }
         seen = sum(each[-1].samples - each[0].samples for each in counts.values())
         expected = sum(self._speeds[index] * (each[-1].at - each[0].at) for index, each in counts.items())
         return seen / expected if expected else None

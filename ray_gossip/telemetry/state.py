@@ -45,16 +45,16 @@ class SwarmRound(Record):
     contraction: float | None  # (after / before)^2, the factor of the squared spread; None when there was no spread
 
 
-def distance_of_sketches(sketches: Sequence[Sequence[float]]) -> float:
+def consensus_distance_from_sketches(sketches: Sequence[Sequence[float]]) -> float:
     """Returns the consensus distance of peers from their sketches, [num_peers, sketch_size]."""
     with np.errstate(invalid="ignore", over="ignore"):  # a diverged peer correctly makes it nan
         return math.sqrt(spread_of_sketches(sketches))
 
 
 def summarize_round(reports: Sequence[RoundReport], *, wall_time: float) -> SwarmRound:
-    before = distance_of_sketches([report.sketch_before for report in reports])
+    before = consensus_distance_from_sketches([report.sketch_before for report in reports])
     # a round that did not average leaves the parameters unchanged, and has no second sketch
-    after = distance_of_sketches([report.sketch_after or report.sketch_before for report in reports])
+    after = consensus_distance_from_sketches([report.sketch_after or report.sketch_before for report in reports])
     return SwarmRound(
         peer_index=-1,
         wall_time=wall_time,
@@ -123,7 +123,7 @@ class PeerState:
             return "final"
         return "training" if self.progress else "starting"
 
-    def count_measurement(self, record: Evaluation | Reported) -> None:
+    def count_metrics_record(self, record: Evaluation | Reported) -> None:
         self.measured_step = record.local_step
         self.num_measured += 1
 
@@ -258,12 +258,12 @@ class SwarmState:
                     self.first_step_time = min(record.wall_time, self.first_step_time or record.wall_time)
             case Evaluation(model="peer"):
                 peer.evaluation = record
-                peer.count_measurement(record)
+                peer.count_metrics_record(record)
             case Evaluation(model="merged"):
                 peer.merged_evaluation = record
             case Reported():
                 peer.reported |= record.metrics
-                peer.count_measurement(record)
+                peer.count_metrics_record(record)
             case RoundReport():
                 peer.last_round_report = record
                 self.rounds[record.outcome] += 1
@@ -335,7 +335,7 @@ class SwarmState:
         ends = self._final_records()
         sketches = [end.sketch for end in ends if end and end.sketch]
         is_complete = len(sketches) == len(ends) and (len(sketches) > 1 or len(self.peers) > 1)
-        return distance_of_sketches(sketches) if sketches and is_complete else None
+        return consensus_distance_from_sketches(sketches) if sketches and is_complete else None
 
     def _final_records(self) -> list[PeerFinished | None]:
         """Returns the final record of each live peer, or None.

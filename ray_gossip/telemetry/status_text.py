@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, TextIO
 
 from rich.cells import cell_len
 
-from ray_gossip.errors import to_safe_line
+from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.causes import WHAT_ALONE_MEANS
 from ray_gossip.events.records import Fault, Notice, PeerLeft, PeerLost, PeerStarted
 from ray_gossip.telemetry import News, PeerState, SwarmState, format_peers
@@ -195,7 +195,7 @@ def _reported_metric(name: str, peer: PeerState) -> float | None:
 
 def format_event(news: News) -> str:
     """Returns an event as one printable line."""
-    return to_safe_line(_describe_event(news))
+    return to_masked_printable_line(_describe_event(news))
 
 
 def format_events(events: Sequence[News], *, previous: News | None = None) -> list[str]:
@@ -210,7 +210,10 @@ def format_events(events: Sequence[News], *, previous: News | None = None) -> li
 
 
 def _has_same_loss_cause(one: PeerLost, other: PeerLost) -> bool:
-    return (_abridge(one.cause), one.is_replaced) == (_abridge(other.cause), other.is_replaced)
+    return (_abridge_to_first_line(one.cause), one.is_replaced) == (
+        _abridge_to_first_line(other.cause),
+        other.is_replaced,
+    )
 
 
 def _describe_event(news: News) -> str:
@@ -230,7 +233,7 @@ def _describe_event(news: News) -> str:
             return f"peer {news.peer_index} is up on {news.node}: {news.device}, {model}, {samples}"
         case PeerLost():
             suffix = "; it will be replaced" if news.is_replaced else ""
-            return f"peer {news.peer_index} is lost: {_abridge(news.cause)}{suffix}"
+            return f"peer {news.peer_index} is lost: {_abridge_to_first_line(news.cause)}{suffix}"
         case PeerLeft():
             suffix = "; it continues on another node" if news.is_replaced else ""
             return f"peer {news.peer_index} has left at local step {news.local_step}{suffix}"
@@ -239,7 +242,7 @@ def _describe_event(news: News) -> str:
             return f"peer {news.peer_index}: injected fault: {_FAULTS[news.kind]}{lasts}"
         case Notice():
             who = f"peer {news.peer_index}: " if news.peer_index >= 0 else ""
-            return who + _abridge(news.text)
+            return who + _abridge_to_first_line(news.text)
 
 
 def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) -> None:
@@ -272,7 +275,7 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) 
     ]
     if summary["model"]:
         lines.append(("model", f"torch.load({json.dumps(summary['model'], ensure_ascii=False)}, weights_only=True)"))
-    stream.write("\n" + "".join(f"{name:<9} {to_safe_line(text)}\n" for name, text in lines))
+    stream.write("\n" + "".join(f"{name:<9} {to_masked_printable_line(text)}\n" for name, text in lines))
     stream.flush()
 
 
@@ -347,7 +350,7 @@ def format_rate(speed: float | None) -> str:
 
 def shorten(text: str, width: int) -> str:
     """Returns the text as one printable line of at most `width` columns, without its middle if it is wider."""
-    text = to_safe_line(text)
+    text = to_masked_printable_line(text)
     shortened, num_kept = text, min(len(text), width)
     while _display_width(shortened) > width:
         num_kept -= 1
@@ -364,7 +367,7 @@ def _lost_peer_lines(losses: Sequence[Mapping[str, Any]]) -> list[str]:
     """Returns one line for each cause."""
     peers_by_cause: dict[str, list[int]] = {}
     for lost in losses:
-        cause = _abridge(lost["cause"]) + ("; replaced" if lost.get("is_replaced") else "")
+        cause = _abridge_to_first_line(lost["cause"]) + ("; replaced" if lost.get("is_replaced") else "")
         peers_by_cause.setdefault(cause, []).append(lost["peer_index"])
     return [
         f"{format_peers({*peers})}{f' ({len(peers)} times)' if len(peers) > len({*peers}) else ''}: {cause}"
@@ -372,6 +375,6 @@ def _lost_peer_lines(losses: Sequence[Mapping[str, Any]]) -> list[str]:
     ]
 
 
-def _abridge(text: str) -> str:
+def _abridge_to_first_line(text: str) -> str:
     first, *more = text.strip().splitlines() or [""]
     return f"{first} (the full text is in events.jsonl)" if more else first

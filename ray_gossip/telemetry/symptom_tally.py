@@ -58,7 +58,7 @@ class SymptomTally:
         if now - self._first_at < _MIN_WINDOW_S:
             return
         if is_bad:
-            self._swarm_window = self._swarm_window or self._failing_window_length()
+            self._swarm_window = self._swarm_window or self._window_length_over_bad_round_limit()
             if len(history) >= in_a_row and all(each.is_bad for each in _recent_rounds(history, in_a_row)):
                 self._failing_peers.add(peer)
         elif self._swarm_window and self._bad_round_fraction(SHORT_WINDOW) <= _RESOLVED_LIMIT:
@@ -72,7 +72,7 @@ class SymptomTally:
         self._failing_peers.discard(peer_index)
 
     @property
-    def has_problem(self) -> bool:
+    def has_too_many_bad_rounds(self) -> bool:
         return self._swarm_window > 0 or bool(self._failing_peers)
 
     @property
@@ -95,7 +95,7 @@ class SymptomTally:
         rounds = self._swarm_window or IN_A_ROW
         return [each for peer in peers for each in _recent_rounds(self._by_peer[peer], rounds)]
 
-    def _failing_window_length(self) -> int:
+    def _window_length_over_bad_round_limit(self) -> int:
         """Returns the length of the window in which the swarm has too many bad rounds, or 0."""
         if self._bad_round_fraction(SHORT_WINDOW) > _SHORT_LIMIT:
             return SHORT_WINDOW
@@ -132,12 +132,12 @@ class RoundTotals:
         self._is_last_round_bad.pop(peer_index, None)
 
     @property
-    def num_bad(self) -> int:
+    def num_bad_rounds(self) -> int:
         return self._bad_by_peer.total()
 
     @property
     def are_most_rounds_bad(self) -> bool:
-        return 2 * self.num_bad > self._by_peer.total()
+        return 2 * self.num_bad_rounds > self._by_peer.total()
 
     @property
     def has_mostly_bad_last_rounds(self) -> bool:
@@ -149,10 +149,11 @@ class RoundTotals:
         """The start of a warning: how many rounds did not average, and the peers that account for most of them."""
         failing = [peer for peer, num_bad in self._bad_by_peer.items() if 2 * num_bad > self._by_peer[peer]]
         is_theirs = (
-            len(failing) < len(self._by_peer) and 2 * sum(self._bad_by_peer[peer] for peer in failing) > self.num_bad
+            len(failing) < len(self._by_peer)
+            and 2 * sum(self._bad_by_peer[peer] for peer in failing) > self.num_bad_rounds
         )
         whose = f", most of them of {format_peers(failing)}" if is_theirs else ""
-        return f"{self.num_bad} of the {self._by_peer.total()} rounds that should have averaged did not{whose}"
+        return f"{self.num_bad_rounds} of the {self._by_peer.total()} rounds that should have averaged did not{whose}"
 
 
 def _recent_rounds(history: deque[_Round], rounds: int) -> list[_Round]:

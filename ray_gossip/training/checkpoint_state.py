@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from ray_gossip.checkpoints.writer import ResumeSource
-from ray_gossip.errors import ConfigError, joined_lines
+from ray_gossip.errors import ConfigError, error_message_as_one_line
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.system.usage import check_memory_for_copy
 from ray_gossip.training.device import gpu_random_states, set_gpu_random_states
@@ -91,7 +91,8 @@ def load_checkpoint(
             set_random_states(state["random"])
     except (RuntimeError, ValueError, KeyError, TypeError) as error:
         raise ConfigError(
-            f"checkpoint {resumed.checkpoint_step} was saved from a different model or optimizer: {joined_lines(error)}"
+            f"checkpoint {resumed.checkpoint_step} was saved from a different model or optimizer: "
+            f"{error_message_as_one_line(error)}"
         ) from error
 
 

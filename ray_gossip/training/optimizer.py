@@ -74,7 +74,7 @@ def build_optimizer(config: OptimizerConfig, model: nn.Module) -> tuple[Optimize
         return _build_torch_optimizer(config, trained)
     args = {**config.args, "params": trained}
     optimizer: Optimizer = call_factory(
-        "optimizer.factory", config.factory, None, returns=Optimizer, args=args, offered=config.lr_argument
+        "optimizer.factory", config.factory, None, returns=Optimizer, args=args, offered=config.lr_kwargs
     )
     return optimizer, _skipped_option_notices(config, (), owner="a call of optimizer.factory")
 
@@ -90,7 +90,7 @@ def _build_torch_optimizer(config: OptimizerConfig, parameters: Iterable[nn.Para
             )
     options = {key: getattr(config, key) for key in _OPTIONS if key in known}
     try:
-        optimizer = optimizer_class(parameters, **config.lr_argument, **options, **config.args)
+        optimizer = optimizer_class(parameters, **config.lr_kwargs, **options, **config.args)
     except (ValueError, TypeError, RuntimeError) as error:
         raise ConfigError(
             f"optimizer.args={masked_repr(config.args)}: torch.optim.{config.name} says: {error}"

@@ -46,7 +46,7 @@ def flatten_optimizer_state(optimizer: Optimizer) -> tuple[str, list[Tensor]]:
     optimizers = [
         {
             "signature": optimizer_signature(each),
-            "options": _options_that_shape_state(each),
+            "options": _state_affecting_options(each),
             "state": _encode_value_for_json(_state_by_parameter_index(each), tensors),
             "counters": _encode_value_for_json(param_group_counters(each), tensors),
         }
@@ -157,7 +157,7 @@ def _holds_tensors(optimizer: Optimizer) -> bool:
     return False
 
 
-def _options_that_shape_state(optimizer: Optimizer) -> list[list[str]]:
+def _state_affecting_options(optimizer: Optimizer) -> list[list[str]]:
     """Returns for each parameter the options that decide which state it has."""
     groups = optimizer.param_groups
     return [[name for name in _STATE_OPTIONS if group.get(name)] for group in groups for _ in group["params"]]
@@ -219,7 +219,7 @@ def _decode_state(
         raise NotTransferable(f"the donor's optimizer is {their_name}, and this one is {name}")
     if given["signature"] != optimizer_signature(optimizer):
         raise NotTransferable(f"the donor's {name} has other parameters in its groups, or has them in another order")
-    for own, theirs in zip(_options_that_shape_state(optimizer), given["options"], strict=True):
+    for own, theirs in zip(_state_affecting_options(optimizer), given["options"], strict=True):
         if differing := {*own} ^ {*theirs}:
             raise NotTransferable(f"the donor's {name} differs from this one in {', '.join(sorted(differing))}")
     counters = _decode(given["counters"], tensors)

@@ -10,7 +10,7 @@ from typing import Any, Literal, TypeVar
 import torch
 from torch import Tensor, distributed
 
-from ray_gossip.errors import RayGossipError, SwarmError, UserError, to_safe_line
+from ray_gossip.errors import RayGossipError, SwarmError, UserError, to_masked_printable_line
 from ray_gossip.system.tensor_memory import narrow_expanded_dims
 
 _Target = TypeVar("_Target")
@@ -72,18 +72,20 @@ class RankGroup:
         if target is None:
             result: _Result = self._receive_from_rank_zero()
             return result
-        with self.broadcast_errors():
+        with self.forward_errors_to_other_ranks():
             result = action(target)
         self._send_to_other_ranks("result", result)
         return result
 
     @contextlib.contextmanager
-    def broadcast_errors(self) -> Iterator[None]:
+    def forward_errors_to_other_ranks(self) -> Iterator[None]:
         """Makes the other ranks raise an error of this block from their current or next call. For rank 0."""
         try:
             yield
         except BaseException as error:
-            summary = SwarmError(to_safe_line(f"rank 0 of this peer raised {type(error).__name__}: {error}"))
+            summary = SwarmError(
+                to_masked_printable_line(f"rank 0 of this peer raised {type(error).__name__}: {error}")
+            )
             with contextlib.suppress(RuntimeError):  # the other ranks are gone, which may be the cause
                 self._send_to_other_ranks("error", error if isinstance(error, RayGossipError) else summary)
             raise

@@ -194,7 +194,7 @@ class Trainer(LoopState):
         return loss.detach()
 
     @property
-    def has_progress(self) -> bool:
+    def has_unreported_progress(self) -> bool:
         """Whether there was a local step since the last `take_progress`."""
         return self.local_step > self._taken_step
 

@@ -106,7 +106,7 @@ class Scores:
         """Returns the local step up to which every live peer has been evaluated or has reported, or 0."""
         return min((peer.measured_step for peer in self._state.live_peers()), default=0)
 
-    def metrics(self, *, local_step: int, summary: Summary | None = None) -> Metrics:
+    def compute_trial_metrics(self, *, local_step: int, summary: Summary | None = None) -> Metrics:
         """Returns the current metrics.
 
         Args:

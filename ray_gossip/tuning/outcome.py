@@ -38,7 +38,7 @@ class Outcome:
         return None if name == NO_BASELINE else str(name)
 
     @property
-    def has_trained(self) -> bool:
+    def has_trained_without_failing(self) -> bool:
         """Whether the trial has a result and did not fail."""
         return self.end != "failed" and bool(self.metrics.get("local_step"))
 
@@ -67,14 +67,14 @@ def rank_trials(outcomes: Sequence[Outcome], objective: Objective) -> list[Outco
     def key(each: Outcome) -> tuple[int, bool, float]:
         value = each.metrics.get(objective_metric_name(objective))
         is_missing = each.end == "finished" and (value is None or not math.isfinite(value))
-        return order[each.end], is_missing, _objective_as_loss(each, objective)
+        return order[each.end], is_missing, _objective_value_to_minimize(each, objective)
 
     return sorted(outcomes, key=key)
 
 
 def pareto_front(outcomes: Sequence[Outcome], objectives: Sequence[Objective]) -> list[Outcome]:
     """Returns the finished trials on the Pareto front. Trials that lack an objective are left out."""
-    losses = [(outcome, [_objective_as_loss(outcome, each) for each in objectives]) for outcome in outcomes]
+    losses = [(outcome, [_objective_value_to_minimize(outcome, each) for each in objectives]) for outcome in outcomes]
     complete = [(outcome, at) for outcome, at in losses if outcome.end == "finished" and all(map(math.isfinite, at))]
 
     def is_dominated(mine: list[float]) -> bool:
@@ -83,7 +83,7 @@ def pareto_front(outcomes: Sequence[Outcome], objectives: Sequence[Objective]) -
     return [outcome for outcome, mine in complete if not is_dominated(mine)]
 
 
-def _objective_as_loss(outcome: Outcome, objective: Objective) -> float:
+def _objective_value_to_minimize(outcome: Outcome, objective: Objective) -> float:
     value = comparable_objective_value(objective, outcome.metrics)
     return -value if is_maximized(objective) else value
 

@@ -9,7 +9,7 @@ from importlib.util import find_spec
 from itertools import count
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from ray_gossip.errors import to_safe_line
+from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.telemetry.run_log import figure_to_png
 from ray_gossip.tuning.metrics import comparable_objective_value
 from ray_gossip.tuning.outcome import Outcome
@@ -181,7 +181,7 @@ def _plot_parallel_coordinates(sweep: Sweep, outcomes: Sequence[Outcome]) -> Fig
     for position, key in enumerate(sweep.space):
         axes.axvline(position, color="0.3", linewidth=1.0)
         for height, text in _axis_ticks(sweep, key):
-            _annotate(axes, position, height, text)
+            _draw_text_label(axes, position, height, text)
     axes.axvline(len(sweep.space), color="0.3", linewidth=1.0)
     axes.set_xticks(range(len(sweep.space) + 1), [*sweep.space, objective], fontsize=9)
     axes.set_yticks([])
@@ -211,7 +211,10 @@ def _axis_ticks(sweep: Sweep, key: str) -> list[tuple[float, str]]:
     distribution = sweep.space[key]
     if isinstance(distribution, Range):
         return [(0.0, f"{distribution.low:g}"), (1.0, f"{distribution.high:g}")]
-    return [(_axis_position(sweep, key, value), to_safe_line(str(value))) for value in _sorted_choices(distribution)]
+    return [
+        (_axis_position(sweep, key, value), to_masked_printable_line(str(value)))
+        for value in _sorted_choices(distribution)
+    ]
 
 
 def _sorted_choices(choice: Choice) -> list[Any]:
@@ -221,7 +224,7 @@ def _sorted_choices(choice: Choice) -> list[Any]:
         return list(choice.values)
 
 
-def _annotate(axes: Axes, position: float, height: float, text: str) -> None:
+def _draw_text_label(axes: Axes, position: float, height: float, text: str) -> None:
     axes.annotate(
         text,
         (position, height),

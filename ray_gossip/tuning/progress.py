@@ -13,7 +13,7 @@ from typing import Any
 from ray.tune import Callback
 from ray.tune.experiment import Trial
 
-from ray_gossip.errors import to_safe_line
+from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.telemetry.status_text import LINE_WIDTH, shorten
 from ray_gossip.text import format_count
 from ray_gossip.tuning.metrics import user_metric_names
@@ -100,7 +100,10 @@ def format_sweep_status(num_ended: int, running: Sequence[str]) -> str:
 
 def format_point(point: Mapping[str, Any]) -> str:
     """Returns a point of the space as one line."""
-    return to_safe_line(", ".join(f"{key}={_format_value(value)}" for key, value in point.items())) or "the base config"
+    return (
+        to_masked_printable_line(", ".join(f"{key}={_format_value(value)}" for key, value in point.items()))
+        or "the base config"
+    )
 
 
 def trial_failure_cause(trial: Trial) -> str:
@@ -108,7 +111,7 @@ def trial_failure_cause(trial: Trial) -> str:
     files = [Path(trial.local_path) / "error.txt"] if trial.local_path else []
     texts = [file.read_text() for file in files if file.is_file()] or [trial.get_error() or ""]
     lines = [line.strip() for line in texts[-1].splitlines() if re.match(r"[\w.]+(Error|Exception|Exit)\b", line)]
-    return to_safe_line(re.sub(r"^[\w.]*\.(?=\w+(: |$))", "", lines[-1])) if lines else "its process died"
+    return to_masked_printable_line(re.sub(r"^[\w.]*\.(?=\w+(: |$))", "", lines[-1])) if lines else "its process died"
 
 
 def _format_value(value: Any) -> str:

@@ -12,7 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from ray_gossip import config as configs
-from ray_gossip.errors import mask_secrets_for_printing, to_safe_line
+from ray_gossip.errors import mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.system import storage
 from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry import dump_json
@@ -40,7 +40,7 @@ def write_report(sweep: Sweep, *, place: str, folder: Path) -> Report:
     ]
     sweep = sweep.with_masked_secrets()
     ranked = rank_trials(outcomes, objectives[0])
-    best = next((each for each in ranked if each.has_trained), None)
+    best = next((each for each in ranked if each.has_trained_without_failing), None)
     front = pareto_front(outcomes, objectives) if len(objectives) > 1 else []
     text = dump_json(
         {
@@ -65,7 +65,7 @@ def write_report(sweep: Sweep, *, place: str, folder: Path) -> Report:
 
 def _best_config_yaml(sweep: Sweep, best: Outcome) -> str:
     heading = (
-        f"# ray-gossip train best.yaml (from {to_safe_line(str(Path.cwd()))} "
+        f"# ray-gossip train best.yaml (from {to_masked_printable_line(str(Path.cwd()))} "
         "if this config names your own modules)\n#\n"
         f"# {best.name} of the sweep: {format_point(best.point)}\n"
     )
@@ -83,7 +83,9 @@ def print_report(report: Report, *, stream: TextIO) -> None:
         legend += "; + on the Pareto front"
     lines = [("trials", f"{counts or 'none'}{legend}")]
     if report["importance"]:
-        shares = ", ".join(f"{to_safe_line(key)} {share:.0%}" for key, share in report["importance"].items())
+        shares = ", ".join(
+            f"{to_masked_printable_line(key)} {share:.0%}" for key, share in report["importance"].items()
+        )
         lines.append(("impact", f"{shares} of the variance of {report['objectives'][0]}"))
     lines += [("failed", f"{each['trial']}: {each['cause']}") for each in report["ranking"] if each["cause"]]
     folder = report["run_dir"]
@@ -127,7 +129,7 @@ def _ranking_table(report: Report) -> Table:
 
 def _plain_text_cell(text: str) -> Text:
     """Returns a cell in which rich reads no markup."""
-    return Text(to_safe_line(text))
+    return Text(to_masked_printable_line(text))
 
 
 def _format_end_state(each: dict[str, Any]) -> str:

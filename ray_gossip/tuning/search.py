@@ -149,15 +149,15 @@ class _Sparing:
         )  # that is no reason to stop a loop
         if _is_baseline(trial) or not result["local_step"] or is_pending:
             return TrialScheduler.CONTINUE
-        return super().on_trial_result(controller, trial, self._comparable_result(result))  # type: ignore[misc]
+        return super().on_trial_result(controller, trial, self._with_bounded_objective(result))  # type: ignore[misc]
 
     def on_trial_complete(self, controller: Any, trial: Trial, result: dict[str, Any]) -> None:
         if _is_baseline(trial):
             super().on_trial_remove(controller, trial)  # type: ignore[misc]
         else:
-            super().on_trial_complete(controller, trial, self._comparable_result(result))  # type: ignore[misc]
+            super().on_trial_complete(controller, trial, self._with_bounded_objective(result))  # type: ignore[misc]
 
-    def _comparable_result(self, result: dict[str, Any]) -> dict[str, Any]:
+    def _with_bounded_objective(self, result: dict[str, Any]) -> dict[str, Any]:
         metric: Objective = self._metric  # type: ignore[attr-defined]
         return {**result, metric: _softsign(comparable_objective_value(metric, result))}
 

@@ -27,7 +27,7 @@ from ray_gossip.driver.cluster import connect_or_start_ray, live_node_resources
 from ray_gossip.driver.node_checks import check_storage
 from ray_gossip.driver.preflight import check_cluster_capacity, raise_first_fatal_finding
 from ray_gossip.driver.resources import num_swarms_that_fit
-from ray_gossip.errors import ConfigError, mask_secrets_for_printing, to_safe_line
+from ray_gossip.errors import ConfigError, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.system import storage
 from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.text import format_count
@@ -68,7 +68,7 @@ def run_sweep(
     """
     with (
         _redirect_sweep_log(stream),
-        _local_folder(place) as folder,
+        _local_or_upload_staging_folder(place) as folder,
         connect_or_start_ray(address),
         contextlib.ExitStack() as stack,
     ):
@@ -120,7 +120,7 @@ def check_saved_state(place: str) -> None:
 
 
 @contextlib.contextmanager
-def _local_folder(place: str) -> Iterator[Path]:
+def _local_or_upload_staging_folder(place: str) -> Iterator[Path]:
     """Yields the folder that the driver writes to. For a URI, it is a temporary folder that is uploaded on exit."""
     if not storage.is_uri(place):
         yield Path(place)
@@ -278,7 +278,7 @@ def _redirect_sweep_log(stream: TextIO) -> Iterator[None]:
     handler = logging.StreamHandler(stream)
 
     def format_line(record: logging.LogRecord) -> str:
-        return f"{time.monotonic() - started:6.1f} s  {to_safe_line(record.getMessage())}"
+        return f"{time.monotonic() - started:6.1f} s  {to_masked_printable_line(record.getMessage())}"
 
     handler.format = format_line  # type: ignore[method-assign]
     LOG.addHandler(handler)

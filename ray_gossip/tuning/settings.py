@@ -8,7 +8,7 @@ from pydantic import Field, field_validator, model_validator
 
 from ray_gossip.config import Config, Section
 from ray_gossip.config.section import Count, Positive
-from ray_gossip.text import did_you_mean
+from ray_gossip.text import did_you_mean_suffix
 
 Objective = str  # one of OBJECTIVES, or max:NAME or min:NAME of a reported metric
 OBJECTIVES: tuple[Objective, ...] = (
@@ -110,7 +110,7 @@ class TuneConfig(Section):
             if name in RESERVED_BY_TUNE:
                 raise ValueError(f"{value}: Tune reserves the name {name}; report the metric under another name")
             if value not in OBJECTIVES and not (direction in _DIRECTIONS and name.strip()):
-                hint = did_you_mean(value, OBJECTIVES)
+                hint = did_you_mean_suffix(value, OBJECTIVES)
                 raise ValueError(f"{value} is not one of {', '.join(OBJECTIVES)}, max:NAME or min:NAME{hint}")
         return values
 
@@ -153,7 +153,7 @@ class SweepConfig(Config):
     tune: TuneConfig = TuneConfig()
 
     @model_validator(mode="after")
-    def _check_evaluates_early(self) -> SweepConfig:
+    def _check_evaluates_during_training(self) -> SweepConfig:
         is_compared = self.train.loop is None and self.tune.scheduler not in UNDECIDED
         if is_compared and self.train.eval_every >= self.train.local_steps:
             raise ValueError(
@@ -166,7 +166,7 @@ class SweepConfig(Config):
     @model_validator(mode="after")
     def _check_objectives_available(self) -> SweepConfig:
         if self.train.loop is not None:
-            return self._check_loop()
+            return self._check_user_loop_compatible()
         for objective in filter(is_user_metric, self.tune.objectives):
             if objective_metric_name(objective) not in self.train.metrics:
                 known = [*OBJECTIVES, *(f"{objective[:3]}:{name}" for name in self.train.metrics)]
@@ -183,7 +183,7 @@ class SweepConfig(Config):
             )
         return self
 
-    def _check_loop(self) -> SweepConfig:
+    def _check_user_loop_compatible(self) -> SweepConfig:
         """Raises ValueError for settings that need built-in evaluation or a known length, which a user's loop lacks."""
         scheduler = self.tune.scheduler
         objectives = self.tune.objectives
@@ -208,7 +208,7 @@ class SweepConfig(Config):
         return self
 
     @model_validator(mode="after")
-    def _check_intervals(self) -> SweepConfig:
+    def _check_scheduler_steps_fit_run(self) -> SweepConfig:
         for key in ("grace_steps", "perturb_steps"):
             steps: int | None = getattr(self.tune, key)
             if self.train.loop is None and steps is not None and steps > self.train.local_steps:

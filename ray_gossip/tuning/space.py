@@ -21,7 +21,7 @@ from ray_gossip import config as configs
 from ray_gossip.config import Config
 from ray_gossip.config.loading import EXCLUSIVE_KEYS
 from ray_gossip.errors import MASK, ConfigError
-from ray_gossip.text import did_you_mean
+from ray_gossip.text import did_you_mean_suffix
 
 Space = Mapping[str, "Distribution"]
 
@@ -117,9 +117,9 @@ def parse(tree: Any, base: Config) -> dict[str, Distribution]:
         raise ConfigError(f"space={tree!r} must hold keys such as gossip.group_size: {{choice: [2, 4]}}")
     leaves = _flatten(tree)
     space = {key: _parse_distribution(key, leaf) for key, leaf in leaves}
-    _check_keys([key for key, _ in leaves])
+    _check_swept_keys([key for key, _ in leaves])
     for key, distribution in space.items():
-        _check_values(key, distribution, base)
+        _check_distribution_values(key, distribution, base)
     return space
 
 
@@ -139,7 +139,7 @@ def _parse_distribution(key: str, leaf: Any) -> Distribution:
     if not isinstance(leaf, Mapping):
         choices = leaf if isinstance(leaf, list) else [leaf]
         kind = key.rpartition(".")[2]
-        hint = did_you_mean(kind, _KINDS) if kind not in _KINDS else ""
+        hint = did_you_mean_suffix(kind, _KINDS) if kind not in _KINDS else ""
         fix = hint or f"; write {{choice: {choices}}}, or {', '.join(_KINDS[1:])}"
         raise ConfigError(f"space.{key}={leaf!r} is not a distribution{fix}")
     if len(leaf) != 1:
@@ -176,7 +176,7 @@ def _parse_range(key: str, kind: Literal["uniform", "loguniform", "randint"], va
     return Range(kind, low, high)
 
 
-def _check_keys(keys: Sequence[str]) -> None:
+def _check_swept_keys(keys: Sequence[str]) -> None:
     for key in keys:
         if keys.count(key) > 1:
             raise ConfigError(f"space.{key} appears twice, once dotted and once in a section; keep one of them")
@@ -189,7 +189,7 @@ def _check_keys(keys: Sequence[str]) -> None:
             raise ConfigError(f"space.{section}.{one} and {other} are both swept, but a run uses only one; keep one")
 
 
-def _check_values(key: str, distribution: Distribution, base: Config) -> None:
+def _check_distribution_values(key: str, distribution: Distribution, base: Config) -> None:
     try:
         for value in distribution.values_to_validate():
             configs.check_value(base, key, value)

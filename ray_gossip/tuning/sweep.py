@@ -137,7 +137,7 @@ class Sweep:
     def config(self, point: Mapping[str, Any]) -> Config:
         """Returns the config at a point, which may be masked. Raises ConfigError if its values are invalid together."""
         values = {key: value for key, value in point.items() if key != BASELINE}
-        for key, real, masked in self._secrets:
+        for key, real, masked in self._real_and_masked_secrets:
             if key in point and list_to_tuple(point[key]) == masked:
                 values[key] = real
         return configs.replace_values(self.base, values)
@@ -151,7 +151,9 @@ class Sweep:
 
     def mask_secrets_in_point(self, point: Point) -> Point:
         """Returns the same point of the masked sweep."""
-        return point | {key: masked for key, real, masked in self._secrets if key in point and point[key] == real}
+        return point | {
+            key: masked for key, real, masked in self._real_and_masked_secrets if key in point and point[key] == real
+        }
 
     def check_no_masked_secrets(self) -> None:
         """Raises ConfigError if a trial would get a mask in place of a secret."""
@@ -167,9 +169,11 @@ class Sweep:
             )
 
     @cached_property
-    def _secrets(self) -> list[tuple[str, Any, Any]]:
+    def _real_and_masked_secrets(self) -> list[tuple[str, Any, Any]]:
         """The key, the real value and the masked one, for each value with a secret that a point may have."""
-        found = [(key, value, configs.mask_secrets(value, key)) for key, value in self._base_point().items()]
+        found = [
+            (key, value, configs.mask_secrets(value, key)) for key, value in self._point_from_base_config().items()
+        ]
         for key, each in self.space.items():
             if isinstance(each, Choice):
                 found += [(key, *pair) for pair in zip(each.values, each.with_masked_secrets(key).values, strict=True)]
@@ -177,11 +181,14 @@ class Sweep:
 
     def baseline_points(self) -> list[Point]:
         """Returns a point for each baseline: the base config's values of the swept keys, plus the baseline's own."""
-        return [self._base_point() | _BASELINES[name] | {BASELINE: name} for name in self.settings.tune.baselines]
+        return [
+            self._point_from_base_config() | _BASELINES[name] | {BASELINE: name}
+            for name in self.settings.tune.baselines
+        ]
 
-    def _base_point(self) -> Point:
+    def _point_from_base_config(self) -> Point:
         tree = self.base.model_dump(mode="json")
-        tree["optimizer"] |= self.base.optimizer.lr_argument  # the effective value, if optimizer.lr is unset
+        tree["optimizer"] |= self.base.optimizer.lr_kwargs  # the effective value, if optimizer.lr is unset
         return {key: value for key in self.space if (value := _get_dotted_key(tree, key)) is not _UNSET}
 
     def sample_points(self) -> tuple[list[Point], list[str]]:
@@ -196,9 +203,9 @@ class Sweep:
         if tune.searcher == "optuna":
             return self.baseline_points(), []
         found, notices = self._sample_valid_points(tune.num_samples)
-        points = [*self.baseline_points(), *map(self._with_baseline_key, found)]
+        points = [*self.baseline_points(), *map(self._mark_as_non_baseline, found)]
         if tune.scheduler == "pbt":
-            self._check_population(len(found), num_trials=len(points))
+            self._require_valid_pbt_population(len(found), num_trials=len(points))
         return points, notices
 
     def configs_to_validate(self, points: Sequence[Point]) -> list[Config]:
@@ -246,9 +253,9 @@ class Sweep:
         if errors and not found:
             raise ConfigError(f"space: none of its points is a valid config: {errors[0]}")
         skipped = [f"space: skipping {format_count(len(errors), 'invalid point')}: {errors[0]}"] if errors else []
-        return found, [*skipped, *self._constant_key_notices(found)]
+        return found, [*skipped, *self._notices_for_unvaried_keys(found)]
 
-    def _constant_key_notices(self, found: Sequence[Point]) -> list[str]:
+    def _notices_for_unvaried_keys(self, found: Sequence[Point]) -> list[str]:
         """Returns a notice for each key that has several values in the space but only one in these points."""
         same = {
             key: found[0][key]
@@ -281,7 +288,7 @@ class Sweep:
         """Returns whether every value of `choice` is tried, instead of a random one."""
         return choice.each or self.settings.tune.searcher == "grid"
 
-    def _check_population(self, num: int, *, num_trials: int) -> None:
+    def _require_valid_pbt_population(self, num: int, *, num_trials: int) -> None:
         """Raises ConfigError unless the population has at least two trials and all may run from the start."""
         limit = self.settings.tune.max_concurrent
         if num < 2:
@@ -310,7 +317,7 @@ class Sweep:
         space = {key: distribution.to_dict() for key, distribution in masked.space.items()}
         return configs.write_yaml({**masked.settings.model_dump(mode="json"), "space": space})
 
-    def _with_baseline_key(self, point: Point) -> Point:
+    def _mark_as_non_baseline(self, point: Point) -> Point:
         return point | ({BASELINE: NO_BASELINE} if self.settings.tune.baselines else {})
 
 
@@ -385,7 +392,7 @@ def load_saved_sweep(place: str | None) -> Sweep:
     return _parse_sweep(configs.parse_config_text(content, called=f"{place}/{SWEEP_FILE}"))
 
 
-def is_certainly_without_sweep(place: str) -> bool:
+def is_sweep_file_known_missing(place: str) -> bool:
     """Returns whether `place` certainly holds no sweep; an unreachable store may hold one. Raises ConfigError."""
     if storage.is_uri(place):
         storage.check_uri(place)

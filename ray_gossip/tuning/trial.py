@@ -88,7 +88,7 @@ class SwarmTrial(tune.Trainable):
             if self._run is None or not (self._run.has_permanent_error or "OutOfMemoryError" in str(error)):
                 raise
             self._error = error  # Tune does not tell the searcher why a trial failed, so a last result does
-            return {**(self._metrics or self._scores.metrics(local_step=0)), HOPELESS: 1}
+            return {**(self._metrics or self._scores.compute_trial_metrics(local_step=0)), HOPELESS: 1}
 
     def _train_until_next_result(self) -> dict[str, Any]:
         run = self._run or self._start_run()
@@ -100,7 +100,7 @@ class SwarmTrial(tune.Trainable):
             if is_new:
                 self._local_step = step
             if is_new or time.monotonic() >= report_by:
-                self._metrics = self._scores.metrics(local_step=self._local_step)
+                self._metrics = self._scores.compute_trial_metrics(local_step=self._local_step)
                 return dict(self._metrics)  # a copy, because Tune adds keys
         summary = run.finish()
         if self._destination:  # upload now, because Tune gives `cleanup` only a few seconds
@@ -111,7 +111,7 @@ class SwarmTrial(tune.Trainable):
                 model.unlink()
                 storage.upload(self._run_dir, self._destination)
         step = max(self._local_step, self._scores.latest_step_evaluated_by_all())
-        return {**self._scores.metrics(local_step=step, summary=summary), "done": True}
+        return {**self._scores.compute_trial_metrics(local_step=step, summary=summary), "done": True}
 
     def cleanup(self) -> None:
         if self._run is None:
@@ -273,7 +273,7 @@ class WithinTrial:
     def _metrics(self, state: SwarmState, summary: Summary | None = None) -> dict[str, Any]:
         self._scores = self._scores or Scores(state, target_accuracy=None)
         step = min((peer.local_step for peer in state.live_peers()), default=0)
-        metrics = self._scores.metrics(local_step=step, summary=summary)
+        metrics = self._scores.compute_trial_metrics(local_step=step, summary=summary)
         # Drop the built-in metrics that a loop lacks. Keep its own even if nan: Tune aborts if its metric is missing.
         is_loop = state.total_steps is None
         own = {name for peer in state.live_peers() for name in peer.reported}

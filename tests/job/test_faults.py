@@ -49,7 +49,7 @@ def test_chaos_run_saves_checkpoint_and_stops_at_time_limit(chaos: Run) -> None:
     assert "faults    kill: 1 of 1 back" in chaos.stderr
 
 
-def test_no_round_averages_during_network_outage(ray: str, tmp_path: Path) -> None:
+def test_averaging_stops_during_network_outage_and_resumes_afterwards(ray: str, tmp_path: Path) -> None:
     words = ("faults.plan=[{kind: drop, peer: 0, at_round: 3, for_s: 8}]", "--minutes", "0.4", *PACED)
     overrides = ("train.local_steps=1000000", "swarm.num_peers=2", "gossip.steps=2")
     with Run(tmp_path / "run", *words, *overrides, command="chaos", address=ray) as run:

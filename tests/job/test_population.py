@@ -77,7 +77,7 @@ def test_bad_trial_copies_good_trial_and_reaches_high_accuracy(population: Run) 
     assert any((taker[0], giver[0]) == ("2", "1") for taker, giver, *_ in map(json.loads, lines))
 
 
-def test_paused_trial_resumes_at_saved_step_and_keeps_few_checkpoints(population: Run) -> None:
+def test_paused_trial_resumes_at_saved_step_and_keeps_at_most_four_checkpoints(population: Run) -> None:
     for trial in (GOOD, HOPELESS):
         started = [peer["local_step"] for peer in population.events("PeerStarted", trial=trial)]
         assert started[::2] == started[1::2], "peers of a swarm start alike"

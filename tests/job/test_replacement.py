@@ -79,7 +79,7 @@ def test_replacements_resume_at_swarm_step_and_keep_sample_count(with_losses: Ru
         assert started["samples"] == lost, "what was seen is counted once"
 
 
-def test_replacement_averages_in_most_rounds(with_losses: Run) -> None:
+def test_replacement_peer_averages_successfully_in_most_rounds(with_losses: Run) -> None:
     for started in (
         each for each in with_losses.events("PeerStarted") if each["incarnation"] and each["peer_index"] == 0
     ):
@@ -98,7 +98,7 @@ def test_all_peers_finish_with_same_model_after_replacements(with_losses: Run) -
     assert summary["merged_accuracy"] > 0.9
 
 
-def test_losing_all_peers_at_once_fails_run_without_replacements(ray: str, tmp_path: Path) -> None:
+def test_losing_all_peers_at_once_fails_run_and_starts_no_replacements(ray: str, tmp_path: Path) -> None:
     words = (*PACED, "swarm.num_peers=2", "train.local_steps=100000")
     with Run(tmp_path / "run", *words, address=ray) as run:
         run.wait_until_training()

@@ -65,7 +65,7 @@ def test_terminal_shows_no_ray_or_hivemind_logs(quickstart: Run) -> None:
     assert strange == []
 
 
-def test_planned_traffic_and_contraction_match_measured_run(quickstart: Run) -> None:
+def test_plan_command_predicts_traffic_and_convergence_rate_of_real_run(quickstart: Run) -> None:
     result = json.loads(finish("plan", "--run", str(quickstart.run_dir), "--json").stdout.splitlines()[-1])
     planned, measured = result["planned"], result["measured"]
     assert measured["sent_bytes"] == pytest.approx(planned["sent_bytes"], rel=0.05)

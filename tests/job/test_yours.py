@@ -67,7 +67,7 @@ def test_dataset_error_detected_by_peers_prints_one_line_error(ray: str, folder:
 
 
 @pytest.mark.slow
-def test_script_reuses_existing_ray_cluster_and_runs_loops_in_actors(
+def test_user_script_trains_on_its_own_ray_cluster_and_averages_in_its_own_actors(
     folder: Path,
 ) -> None:
     shutil.copy(ROOT / "tests" / "yours" / "script.py", folder)

@@ -76,7 +76,7 @@ def restored_and_kept(peer: GossipPeer) -> tuple[torch.Tensor, torch.Tensor, tor
 
 
 @pytest.mark.slow
-def test_restore_resets_outer_momentum_and_keeps_compression_reference() -> None:
+def test_restoring_peer_resets_outer_momentum_but_keeps_int8_compression_baseline() -> None:
     """Otherwise momentum would pull the peer back to where it diverged."""
     config = blocking(2, "gossip.outer=nesterov", "gossip.compression=int8")
     with start_swarm(config, SIZE) as swarm:

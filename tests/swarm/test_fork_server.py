@@ -72,7 +72,7 @@ def test_network_process_inherits_cpu_affinity_of_training_process(tmp_path: Pat
         os.close(descriptor)
 
 
-def test_fork_server_forks_when_disk_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fork_server_starts_child_without_temp_folder_when_disk_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     def full(**_: object) -> str:
         raise OSError(28, "No space left on device")
 

@@ -80,7 +80,7 @@ def test_protobuf_messages_have_required_fields_and_codes() -> None:
     assert {"AVERAGED_PART", "INTERNAL_ERROR", "BEGIN_ALLREDUCE", "NO_CODE"} <= set(codes)
 
 
-def test_hivemind_averager_still_waits_for_pending_groups() -> None:
+def test_hivemind_source_still_waits_for_group_registration_before_aggregating() -> None:
     text = source(DecentralizedAverager.rpc_aggregate_part)
     assert "self._running_groups" in text
     assert "await self._pending_groups_registered.wait()" in text

@@ -40,7 +40,9 @@ def test_second_join_with_same_model_replaces_first_peer(
         assert (first.has_left, first.local_step, again.local_step) == (True, 0, 1)
 
 
-def test_second_join_with_different_model_keeps_first_peer(first: LoopPeer, capsys: pytest.CaptureFixture[str]) -> None:
+def test_joining_again_with_different_model_warns_and_leaves_first_peer_in_swarm(
+    first: LoopPeer, capsys: pytest.CaptureFixture[str]
+) -> None:
     with ray_gossip.join(nn.Linear(2, 1), config=CONFIG) as peer:
         assert "peer 0 of this process is still a member, with another model" in capsys.readouterr().err
         assert not first.has_left

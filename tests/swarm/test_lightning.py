@@ -167,7 +167,7 @@ def check_finetuned(trainers: list[Any]) -> None:
     torch.testing.assert_close(*(floats(trainer.lightning_module.state_dict()) for trainer in trainers))
 
 
-def test_gpu_ranks_average_after_resuming_from_final_checkpoint(tmp_path: Path) -> None:
+def test_fit_resumed_from_final_checkpoint_gives_every_gpu_rank_averaged_model(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     command += ["--nproc-per-node=2", "-m", "tests.swarm.anywhere.lightning_on_device"]
     environment = simulated_device.environment() | {"GLOO_SOCKET_IFNAME": "lo"}

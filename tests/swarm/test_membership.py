@@ -291,7 +291,7 @@ def test_initial_peer_with_different_parameters_loads_model_of_first_peer() -> N
 
 
 @pytest.mark.slow
-def test_loading_model_of_first_peer_resets_outer_optimizer() -> None:
+def test_outer_momentum_does_not_move_peers_after_they_load_shared_initial_model() -> None:
     options = settings("swarm.num_peers=3", "gossip.steps=1", "gossip.overlap=false", "gossip.outer=nesterov")
     with start_swarm(options, SIZE, build=DifferentStartPeer) as peers:
         for _ in range(3):
@@ -359,7 +359,7 @@ def test_peers_with_different_datasets_are_rejected() -> None:
 
 
 @pytest.mark.slow
-def test_lone_peer_reports_agreement_only_after_other_members_leave() -> None:
+def test_peer_alone_in_final_round_reports_consensus_only_if_others_have_left() -> None:
     with start_swarm(settings("swarm.num_peers=2", "swarm.final_s=1"), SIZE) as peers:
         assert peers[0].call(finish) == ("alone", False)
         peers[1].call(GossipPeer.shutdown)

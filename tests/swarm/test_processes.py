@@ -95,7 +95,7 @@ def test_peer_leaving_during_round_does_not_block_group() -> None:
 
 
 def called_to(peer: GossipPeer) -> int:
-    return peer.engine.network.signals.latest_round_called_to
+    return peer.engine.network.signals.latest_round_started_by_groupmate
 
 
 @pytest.mark.slow

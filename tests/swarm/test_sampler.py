@@ -125,7 +125,7 @@ def test_each_epoch_covers_every_sample_once_despite_membership_changes(start: S
 
 
 @pytest.mark.slow
-def test_only_last_samples_of_killed_peer_are_repeated(start: Start, tmp_path: Path) -> None:
+def test_killing_peer_repeats_only_its_recently_seen_samples(start: Start, tmp_path: Path) -> None:
     loops = start_swarm(start, 3)
     for loop in loops:
         loop.call(wait_for_samples, 20)

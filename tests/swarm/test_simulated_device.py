@@ -277,5 +277,5 @@ def check_step_in_graph_capture_is_rejected():
         check_step_in_graph_capture_is_rejected,
     ],
 )
-def test_device_specific_checks_pass_on_simulated_gpu(on_device, check):
+def test_device_dependent_code_works_on_simulated_gpu(on_device, check):
     on_device(check)

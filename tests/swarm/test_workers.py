@@ -140,7 +140,7 @@ def test_worker_starts_directly_when_fork_server_cannot_start(folder: Path) -> N
 def test_fork_server_skips_abandoned_requests_and_is_killed_when_hung(monkeypatch: pytest.MonkeyPatch) -> None:
     name = "\0ray_gossip.workers.test that hangs"
     assert not launcher.start_server("ray_gossip.system.forking.workers", name, python=sys.executable, within_s=60.0)
-    monkeypatch.setattr(launcher, "server_name", lambda *_: name)
+    monkeypatch.setattr(launcher, "fork_server_socket_name", lambda *_: name)
     first = launcher._connect_to_ready_server(sys.executable)
     server = psutil.Process(launcher.socket_peer_credentials(first)[0])
     server.suspend()

@@ -201,7 +201,12 @@ class SimulatedPeer:
         except RoundAborted as ended:
             outcome, cause = ended.outcome, str(ended)
         return Ended(
-            at_s=self._now(), round=run.round, outcome=outcome, group=group, cause=cause, is_early=run.is_early
+            at_s=self._now(),
+            round=run.round,
+            outcome=outcome,
+            group=group,
+            cause=cause,
+            is_early=run.has_skipped_ahead_to_solo_round,
         )
 
     async def _meet(self, run: RoundState) -> tuple[int, ...]:

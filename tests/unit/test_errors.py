@@ -4,7 +4,7 @@ import errno
 
 import pytest
 
-from ray_gossip.errors import first_line, joined_lines
+from ray_gossip.errors import error_message_as_one_line, first_line
 
 
 @pytest.mark.parametrize(
@@ -16,9 +16,9 @@ from ray_gossip.errors import first_line, joined_lines
         (OSError("one\ntwo"), "one"),
     ],
 )
-def test_first_line_is_never_empty_and_leaves_out_the_rest(error: Exception, line: str) -> None:
+def test_error_is_shortened_to_its_first_line_and_result_is_never_empty(error: Exception, line: str) -> None:
     assert first_line(error) == line
 
 
-def test_joined_lines_keeps_all_lines() -> None:
-    assert joined_lines(RuntimeError("one\n\ttwo")) == "one; two"
+def test_multi_line_error_is_joined_into_one_line_with_semicolons() -> None:
+    assert error_message_as_one_line(RuntimeError("one\n\ttwo")) == "one; two"

@@ -13,7 +13,7 @@ from ray_gossip.cli.plan.measurement import measure_run
 from ray_gossip.cli.plan.prediction import MIN_ROUND_S, SENT_BYTE_S, Conditions, Prediction, final_round_s, predict
 from ray_gossip.config import Config
 from ray_gossip.driver.preflight import check_gossip_settings
-from ray_gossip.errors import ConfigError, to_safe_line
+from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.mixing import MOST_SIMULATED, schedule
 from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry import read_run_config
@@ -59,7 +59,7 @@ def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, str
     for line in advice:
         stream.write(f"{line}\n")
     if plot is not None:
-        stream.write(f"saved the plot to {to_safe_line(str(plot))}\n")
+        stream.write(f"saved the plot to {to_masked_printable_line(str(plot))}\n")
     return {
         "conditions": dataclasses.asdict(conditions),
         "yours": dataclasses.asdict(yours),

@@ -36,7 +36,7 @@ _PREFIXES = ("PYTHON", "PYTORCH", "LD_", "PATH", "TORCH", "CUDA", "MKL", "KMP", 
 _PER_WORKER_VARIABLES = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS")  # Ray sets these for each worker
 
 
-def server_name(python: str, environment: Mapping[str, str]) -> str:
+def fork_server_socket_name(python: str, environment: Mapping[str, str]) -> str:
     """Returns the abstract socket name of the server for this Python, environment and version of the code."""
     variables = [
         name for name in sorted(environment) if name.startswith(_PREFIXES) and name not in _PER_WORKER_VARIABLES
@@ -49,12 +49,12 @@ def server_name(python: str, environment: Mapping[str, str]) -> str:
         [(proc_self / "cgroup").read_text(), (proc_self / "limits").read_text()],
         [sorted(os.sched_getaffinity(0)), os.getpriority(os.PRIO_PROCESS, 0)],
         # A change of the code needs a new server.
-        [str(_PACKAGE), code_modified_at()],
+        [str(_PACKAGE), latest_package_source_mtime_ns()],
     ]
     return f"\0ray_gossip.workers.{hashlib.sha256(json.dumps(identity).encode()).hexdigest()[:24]}"
 
 
-def code_modified_at() -> int:
+def latest_package_source_mtime_ns() -> int:
     """Returns the latest modification time of this package's code, in nanoseconds."""
     return max(path.stat().st_mtime_ns for path in _PACKAGE.rglob("*.py"))
 
@@ -121,7 +121,7 @@ def _connect_to_ready_server(python: str) -> socket.socket:
 
     A hung server is killed, which does not affect its workers. Raises OSError or ValueError.
     """
-    name = server_name(python, os.environ)
+    name = fork_server_socket_name(python, os.environ)
     connection = _connect(name)
     if connection is None:
         problem = start_server("ray_gossip.system.forking.workers", name, python=python, within_s=_START_S)

@@ -51,7 +51,7 @@ class ForkServer(ABC):
         """Serves requests until the server has been idle for `idle_s`."""
         last_used = time.monotonic()
         while True:
-            next_poll_s = self._housekeeping()
+            next_poll_s = self._run_periodic_maintenance()
             if not self._children and next_poll_s is None and time.monotonic() - last_used >= self._idle_s:
                 return
             wait_s = next_poll_s if next_poll_s is not None else None if self._children else self._idle_s
@@ -88,7 +88,7 @@ class ForkServer(ABC):
     def _on_child_exit(self, child: Child, code: int) -> None:
         """Called when a child has ended, with its exit code or the negative number of the signal."""
 
-    def _housekeeping(self) -> float | None:
+    def _run_periodic_maintenance(self) -> float | None:
         """Does periodic work. Returns the seconds until it should be called again, or None if nothing is left."""
         return None
 
@@ -109,7 +109,7 @@ class ForkServer(ABC):
             os.close(ended)
 
 
-def bind_and_preload(
+def bind_socket_and_preload_modules(
     name: str, report: int, modules: Sequence[str], *, kind: socket.SocketKind, has_threads: bool
 ) -> socket.socket | None:
     """Binds the socket and imports `modules`. Returns None if the name is taken or an import fails.

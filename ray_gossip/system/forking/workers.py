@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from ray_gossip.system.forking.launcher import MAX_MESSAGE_BYTES, READY, socket_peer_credentials
-from ray_gossip.system.forking.server import Child, ForkServer, bind_and_preload
+from ray_gossip.system.forking.server import Child, ForkServer, bind_socket_and_preload_modules
 from ray_gossip.system.linux import open_pidfd
 
 IDLE_S = 60.0  # the server exits after this long without workers, or when the node's Ray does
@@ -121,6 +121,6 @@ def apply_thread_count() -> None:
 def main(name: str, report: int, *, idle_s: float = IDLE_S) -> None:
     """Runs the server. `report` is a descriptor that gets one line when it is ready or has failed."""
     os.environ.update(_WITHOUT_THREADS)
-    listener = bind_and_preload(name, report, _MODULES, kind=socket.SOCK_SEQPACKET, has_threads=False)
+    listener = bind_socket_and_preload_modules(name, report, _MODULES, kind=socket.SOCK_SEQPACKET, has_threads=False)
     if listener is not None:
         _WorkerForkServer(listener, idle_s=idle_s).serve()

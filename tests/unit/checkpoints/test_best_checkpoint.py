@@ -6,7 +6,7 @@ import math
 import pytest
 
 from ray_gossip.api import launch as drivers
-from ray_gossip.checkpoints.best import check_best_by, objective_with_usual_direction
+from ray_gossip.checkpoints.best import check_best_by_metric_is_measured, objective_with_usual_direction
 from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep as sweeps
@@ -37,7 +37,7 @@ def test_nan_metric_does_not_replace_best_checkpoint(tmp_path):
     assert save_with(tmp_path, "min:loss", [{"loss": each} for each in (3, 1, math.nan, math.nan)]) == ([200, 400], [])
 
 
-def test_infrequent_metric_selects_first_checkpoint_after_best_value(tmp_path):
+def test_best_checkpoint_is_first_one_saved_after_rarely_reported_metric_is_best(tmp_path):
     steps, _ = save_with(tmp_path, "min:val", [{}, {}, *({"val": each} for each in (2, 2, 1, 1, 3, 3))])
     assert steps == [500, 800]
 
@@ -51,7 +51,7 @@ def test_maximizing_loss_warns_and_keeps_both_min_and_max_checkpoints(tmp_path):
 @pytest.mark.parametrize(
     "objective", ["max:neg_loss", "max:glossary", "min:loss", "min:accuracy_error", "max:top1_acc"]
 )
-def test_plausible_min_or_max_objective_is_left_unchanged(objective):
+def test_objective_direction_is_kept_unless_metric_name_suggests_opposite(objective):
     assert objective_with_usual_direction(objective) == objective
 
 
@@ -70,4 +70,4 @@ def test_tune_command_rejects_unknown_checkpoint_metric_before_start(tmp_path):
 
 def test_accuracy_is_rejected_as_checkpoint_metric_for_regression():
     with pytest.raises(ConfigError, match=r"name one of loss$"):
-        check_best_by(parse({"checkpoint": {"best_by": "max:accuracy"}, "train": {"loss": "mse"}}))
+        check_best_by_metric_is_measured(parse({"checkpoint": {"best_by": "max:accuracy"}, "train": {"loss": "mse"}}))

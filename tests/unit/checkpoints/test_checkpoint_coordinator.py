@@ -151,7 +151,7 @@ def test_pruning_after_rollback_keeps_resumed_checkpoint(tmp_path):
     assert driver.steps() == [300, 250, 200], "300 is damaged, and is not pruned"
 
 
-def test_lagging_peer_triggers_new_checkpoint_after_resume(tmp_path):
+def test_save_by_lagging_peer_after_resume_requests_checkpoint_beyond_resumed_step(tmp_path):
     Driver(tmp_path, every_steps=50).saves(401)
     later = Driver(tmp_path, every_steps=50)
     later.coordinator.reset_to_manifest(list_manifests(str(tmp_path))[0])
@@ -217,9 +217,9 @@ def test_final_checkpoint_step_exceeds_all_periodic_checkpoint_steps(driver, rea
     step = driver.coordinator.checkpoint_step_for_stop(reached)
     assert step == max(reached, latest) + 1
     for peer in (0, 1):
-        assert not driver.coordinator.is_up_to_date
+        assert not driver.coordinator.is_requested_checkpoint_complete
         driver.saves(step, peers=[peer])
-    assert driver.coordinator.is_up_to_date
+    assert driver.coordinator.is_requested_checkpoint_complete
     assert max(driver.steps()) == step
 
 

@@ -105,7 +105,7 @@ class TestManifest:
             str(tmp_path), [100, 200, 300, 400], keep=2, best=partial(best_checkpoint_candidates, "max:accuracy")
         )
         assert [each.mark for each in own] == [200, 300, 400]
-        assert manifests.checkpoint_steps(str(tmp_path)) == [500, 400, 300, 200]
+        assert manifests.list_checkpoint_folder_steps(str(tmp_path)) == [500, 400, 300, 200]
 
     def test_prune_deletes_only_own_checkpoints(self, tmp_path):
         """Such as those that `--resume` skipped: they may be damaged, and must not displace intact ones."""
@@ -113,7 +113,7 @@ class TestManifest:
             write_checkpoint(tmp_path, step)
         (tmp_path / "2023").mkdir()
         assert [each.mark for each in prune_checkpoints(str(tmp_path), [150], keep=1)] == [150]
-        assert manifests.checkpoint_steps(str(tmp_path)) == [300, 200, 150, 100]
+        assert manifests.list_checkpoint_folder_steps(str(tmp_path)) == [300, 200, 150, 100]
         assert (tmp_path / "2023").is_dir()
 
     @pytest.mark.parametrize(
@@ -146,7 +146,7 @@ class TestManifest:
     num_peers=st.integers(1, 12),
     lost=st.integers(0, 2),
 )
-def test_file_assignment_preserves_sample_count_for_any_number_of_peers(samples, num_peers, lost):
+def test_assigning_checkpoint_files_to_any_number_of_peers_keeps_total_sample_count(samples, num_peers, lost):
     files = tuple(
         PeerFile(peer_index=index, name=f"{index}", num_bytes=0, digest="", local_step=5, samples=count)
         for index, count in enumerate(samples)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from ray_gossip import GossipTrainer, cli
-from ray_gossip.checkpoints.manifest import checkpoint_steps, list_manifests, prune_checkpoints
+from ray_gossip.checkpoints.manifest import list_checkpoint_folder_steps, list_manifests, prune_checkpoints
 from ray_gossip.config import parse
 from ray_gossip.driver.resume import COMMAND_LINE, PYTHON, checkpoint_place, prepare_starting_point
 from ray_gossip.errors import ConfigError
@@ -35,7 +35,7 @@ class Runs:
         with RunLog(run_dir, Observer(self.config), run_id=run_id):
             for step in steps:
                 write_checkpoint(folder, step, model=self._model, run_id=run_id)
-        prune_checkpoints(folder, sorted(checkpoint_steps(folder)), keep=1)
+        prune_checkpoints(folder, sorted(list_checkpoint_folder_steps(folder)), keep=1)
         return start.manifest and start.manifest.mark
 
     def run_old_version(self, run_dir, step):
@@ -166,7 +166,7 @@ def test_run_resumes_from_legacy_checkpoint_folder(runs, first, tmp_path, fate):
         shutil.rmtree(first)
     assert runs.run(run_dir, 200, 300) == 100
     assert runs.run(run_dir) == 300
-    assert checkpoint_steps(folder) == [100]
+    assert list_checkpoint_folder_steps(folder) == [100]
 
 
 def test_new_run_ignores_legacy_checkpoints_claimed_by_another_run(runs, first, second):

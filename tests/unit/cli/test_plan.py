@@ -41,7 +41,7 @@ def test_random_schedule_forecast_matches_closed_form(num_peers, group_size):
     assert found.part_sent == 2 * (1 - 1 / group_size)
 
 
-def test_grid_contraction_range_covers_measured_values():
+def test_forecast_convergence_range_for_grid_schedule_includes_measured_rates():
     """Eight peers in groups of four measured 0.096 to 0.124 on the digits. Random groups do not depend on the data."""
     least, most = forecast(schedule="grid", num_peers=8, group_size=4).contraction
     assert 0.04 < least < 0.08
@@ -153,7 +153,7 @@ def a_run(run_dir, *, averaged_bytes):
     return run_dir
 
 
-def test_run_measurement_uses_latest_model_size_and_excludes_blocked_time(tmp_path):
+def test_measuring_run_uses_latest_model_size_and_omits_waiting_from_step_time(tmp_path):
     found = measure_run(a_run(tmp_path / "run", averaged_bytes=(0, 20_000)), bytes_per_s=1e9, peers_per_node=1)
     assert found.there.state_bytes == 20_000
     assert found.interval_s == 2.0

@@ -131,13 +131,13 @@ def test_why_command_rejects_unknown_round_or_peer(tmp_path: Path, run: Command)
     assert run("why", "--peer", "9", code=2) == "ray-gossip: --peer 9: no such peer; the run has 0, 1, 2, 3\n"
 
 
-def test_why_command_reports_run_without_rounds(tmp_path: Path, run: Command) -> None:
+def test_why_command_says_when_no_round_has_happened_yet(tmp_path: Path, run: Command) -> None:
     write(tmp_path, map(started, PEERS), ends=False)
     assert "there has been no round so far" in run("why")
 
 
 @pytest.mark.parametrize(("value", "code"), [(1.0, 0), (math.nan, 3)])
-def test_why_command_reports_no_problems_only_without_warnings(
+def test_why_command_prints_nothing_to_fix_only_if_run_has_no_warnings(
     value: float, code: int, tmp_path: Path, run: Command
 ) -> None:
     ends = [finished(peer, sketch=(value,)) for peer in PEERS]

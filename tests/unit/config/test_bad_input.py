@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from ray_gossip import cli
 from ray_gossip.config import dump, load, parse, parse_config_text
 from ray_gossip.config.error_text import dotted_keys
-from ray_gossip.errors import ConfigError, to_safe_line
+from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.tuning.settings import SweepConfig
 
 EXAMPLES = int(os.environ.get("BAD_INPUT_EXAMPLES", "40"))
@@ -140,7 +140,7 @@ overrides = (assigned | assigned | st.tuples(misspelt, values)).map("=".join)
 def test_any_override_is_accepted_or_rejected_in_one_line_naming_its_key(folder, override):
     line = check(folder, "train", override)
     section = override.partition("=")[0].partition(".")[0]
-    assert not line or to_safe_line(section)[:9] in line, (override, line)
+    assert not line or to_masked_printable_line(section)[:9] in line, (override, line)
 
 
 shipped = st.sampled_from([path.read_text() for path in sorted(CONFIGS.glob("*.yaml"))])

@@ -79,7 +79,7 @@ def test_invalid_yaml_merge_key_is_rejected(text: str, message: str, tmp_path: P
         ("data: {shards: by_size, shard_sizes: [1, 2]}", "data.shards", "iid", "shard_sizes", ()),
     ],
 )
-def test_override_resets_conflicting_keys_from_config_file(
+def test_override_discards_config_file_values_that_conflict_with_it(
     text: str, key: str, value: object, replaced: str, expected: object, tmp_path: Path
 ) -> None:
     config = load_text(tmp_path, text, f"{key}={value}")

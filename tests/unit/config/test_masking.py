@@ -19,8 +19,8 @@ from ray_gossip.config import (
     dump,
     keys_with_masked_secrets,
     load,
-    mask_override,
     mask_secrets,
+    mask_secrets_in_cli_argument,
     masked_config,
     parse,
 )
@@ -179,7 +179,7 @@ def test_run_from_masked_config_prints_one_line_error(
     ],
 )
 def test_secret_in_printed_override_is_masked(argument: str, expected: str) -> None:
-    assert mask_override(argument) == expected
+    assert mask_secrets_in_cli_argument(argument) == expected
     if argument != expected:
         assert keys_with_masked_secrets(load(None, ["data.factory=a:b", expected]))
 
@@ -210,9 +210,8 @@ def test_config_secret_is_masked_in_error_messages() -> None:
 
 
 def test_config_secret_is_masked_in_messages_after_unpickling() -> None:
-    code = (
-        "import pickle, sys, ray_gossip.errors as e; pickle.load(sys.stdin.buffer); print(e.to_safe_line(sys.argv[1]))"
-    )
+    code = "import pickle, sys, ray_gossip.errors as e; pickle.load(sys.stdin.buffer); "
+    code += "print(e.to_masked_printable_line(sys.argv[1]))"
     pickled = pickle.dumps(config_with(url="ftp://me:open-sesame@host"))
     command = [sys.executable, "-c", code, "open-sesame is wrong"]
     assert subprocess.check_output(command, input=pickled, timeout=120) == b"*** is wrong\n"

@@ -71,7 +71,7 @@ def test_peer_copying_model_for_round_is_not_reported_busy(monkeypatch: pytest.M
         _signals=signals,
         _config=Config(),
         _rendezvous=SimpleNamespace(round=6),
-        _on_call=NetworkServer._on_call_to_round,
+        _on_call=NetworkServer._on_groupmate_round_start,
     )
     assert peer._on_call(peer, Stage(is_final=False, round=7)) is None
     assert peer._on_call(peer, Stage(is_final=False, round=8)) == Cause(Code.BUSY, "10")

@@ -26,7 +26,7 @@ def test_peers_on_drained_node_are_asked_once_to_leave():
     assert [actor.calls.count("leave") for actor in cluster.actors.values()] == [0, 1, 1, 0]
 
 
-def test_last_peer_leaves_drained_node_only_after_another_peer_returns():
+def test_last_peer_stays_on_draining_node_until_another_peer_restarts_elsewhere():
     with training_cluster(num_peers=2) as cluster:
         cluster.draining, cluster.spare_node = {"a"}, None
         assert evicted(cluster.run_for()) == [1]
@@ -36,7 +36,7 @@ def test_last_peer_leaves_drained_node_only_after_another_peer_returns():
 
 
 @given(st.lists(st.sampled_from("abc"), min_size=1, max_size=8), st.sets(st.sampled_from("abc")))
-def test_peers_never_all_leave_draining_nodes_at_once(nodes, draining):
+def test_at_least_one_peer_keeps_training_while_others_move_off_draining_nodes(nodes, draining):
     with training_cluster(num_peers=len(nodes)) as cluster:
         cluster.nodes, cluster.draining, cluster.spare_node = dict(enumerate(nodes)), draining, None
         for _ in range(2 * len(nodes)):
@@ -49,7 +49,7 @@ def test_peers_never_all_leave_draining_nodes_at_once(nodes, draining):
     assert cluster.reported(PeerLost) == []
 
 
-def test_old_snapshot_is_used_only_if_no_peer_is_training():
+def test_moved_peer_restores_stale_snapshot_only_if_no_peer_is_training():
     with training_cluster(num_peers=2) as cluster:
         cluster.actors[0].report_left()
         cluster.run_for()

@@ -33,7 +33,7 @@ class NoLaunchers:
     def prefetch_launcher_commands(self, nodes): ...
 
 
-def test_external_placement_group_is_kept_and_dead_node_bundle_is_unplaced(monkeypatch):
+def test_given_placement_group_never_moves_bundles_and_reports_lost_ones_as_unplaced(monkeypatch):
     places = Placement(parse({}).swarm, object())
     monkeypatch.setattr(placement, "WorkerLaunchers", NoLaunchers)
     monkeypatch.setattr(
@@ -46,7 +46,7 @@ def test_external_placement_group_is_kept_and_dead_node_bundle_is_unplaced(monke
     assert not places.is_placed(0)
 
 
-def test_draining_driver_node_raises_keyboard_interrupt_once(monkeypatch):
+def test_driver_is_interrupted_once_when_its_own_node_is_draining(monkeypatch):
     now, status = [0.0], GetClusterStatusReply()
     nodes = status.cluster_resource_state.node_states
     places = Placement(parse({}).swarm, None)

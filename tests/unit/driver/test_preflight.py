@@ -182,7 +182,7 @@ def test_local_bf16_run_is_rejected_without_gpu_support(has_bfloat16, tmp_path, 
     assert all(re.fullmatch(r"train.precision=bf16, but sim:0 .+ has no bfloat16: use fp16", each) for each in errors)
 
 
-def test_unreachable_node_is_reported_once_with_all_failed_callers():
+def test_unreachable_node_is_reported_once_listing_nodes_that_cannot_reach_it():
     addresses = {"a": ("10.0.0.1", 4001), "b": ("10.0.0.2", 4002), "c": ("10.0.0.3", 4003)}
     links = {who: {"a": "", "b": "", "c": "timed out" if who != "c" else ""} for who in "abc"}
     nodes = {who: NodeReport(RESOURCES, address=addresses[who], dial_errors=links[who]) for who in "abc"}

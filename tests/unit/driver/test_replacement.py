@@ -126,7 +126,7 @@ def member(name, index, incarnation=0):
     return Member(peer_id=name, peer_index=index, incarnation=incarnation)
 
 
-def test_declared_replacement_supersedes_predecessor_in_member_list():
+def test_replaced_peer_drops_out_of_member_list_once_replacement_announces_itself():
     dead, replacement, other = member("A", 0), member("B", 0, 1), member("C", 1)
     assert build_membership_view([(dead, 9.0), (other, 9.0)], other).members == (dead, other)
     for own in (other, replacement):

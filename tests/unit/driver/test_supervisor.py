@@ -67,7 +67,7 @@ def test_unresponsive_peer_is_reported_lost_after_timeout(status, after_s, cause
     assert cause in lost.cause
 
 
-def test_stop_checkpoints_at_highest_step_and_kills_starting_peers():
+def test_stopping_requests_checkpoint_at_highest_step_and_kills_peers_still_starting():
     with training_cluster(num_peers=3) as cluster:
         cluster.slow_starts = {2}
         cluster.actors[2].die()
@@ -135,13 +135,13 @@ def caught(error):
         return pickle.loads(pickle.dumps(PeerFailure.from_exception(raised)))
 
 
-def test_failure_preserves_user_error_type_and_message():
+def test_wrapped_user_error_keeps_its_type_and_message():
     failure = caught(ConfigError("gossip.alpha=2: raise it"))
     assert type(failure.user_error) is ConfigError
     assert str(failure.user_error) == "gossip.alpha=2: raise it"
 
 
-def test_failure_formats_other_exceptions_with_location_and_traceback():
+def test_wrapped_non_user_error_is_formatted_with_location_and_traceback():
     class Unpicklable(Exception):
         pass
 

@@ -8,8 +8,8 @@ import pytest
 from ray_gossip.events.causes import (
     Cause,
     Code,
+    attach_peer_indices_to_causes,
     cause_codes,
-    causes_with_peer_indices,
     describe_causes,
     main_cause_code,
     parse_causes,
@@ -34,13 +34,13 @@ def test_causes_are_formatted_as_one_line():
     assert describe_causes([Cause(Code.OTHER, "{0} {x}")]) == "{0} {x}"
 
 
-def test_main_cause_code_does_not_depend_on_order():
+def test_same_main_cause_is_chosen_regardless_of_order_of_causes():
     assert main_cause_code(CAUSES) is main_cause_code(reversed(CAUSES)) is Code.UNREACHABLE
 
 
-def test_peer_cannot_attribute_its_cause_to_another_peer():
+def test_failure_cause_names_peer_that_sent_it_not_peer_index_it_claims():
     claimed = {"B": Cause(Code.BUSY, peer_index=0), "A": Cause(Code.LOST), "unknown": Cause(Code.LOST, peer_index=0)}
-    assert [cause.peer_index for cause in causes_with_peer_indices(claimed, {"A": 1, "B": 2})] == [1, 2, None]
+    assert [cause.peer_index for cause in attach_peer_indices_to_causes(claimed, {"A": 1, "B": 2})] == [1, 2, None]
 
 
 def test_causes_round_trip_through_event_log_and_wire_format(tmp_path):

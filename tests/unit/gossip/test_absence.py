@@ -69,7 +69,7 @@ def test_peer_reconnecting_one_minute_after_long_suspend_is_stale():
     assert peer.comes_to(14_430)
 
 
-def test_peer_catching_up_in_several_jumps_is_stale():
+def test_waking_peer_is_stale_even_if_it_learns_of_missed_rounds_gradually():
     """It receives old calls and old declarations first."""
     peer = Peer()
     peer.now += HOUR

@@ -150,7 +150,7 @@ def test_interval_multiplier_doubles_at_low_distance_and_halves_above_target(dis
 
 
 @pytest.mark.parametrize("nothing", [None, ConsensusDistance(39, 0.2), ConsensusDistance(99, math.nan)])
-def test_interval_multiplier_resets_after_several_rounds_without_distance(nothing):
+def test_interval_multiplier_resets_if_consensus_distance_is_unknown_for_several_rounds(nothing):
     control = ConsensusControl(1.0)
     proposals(control, CALM)
     seen = []
@@ -191,11 +191,11 @@ def test_identical_peers_have_zero_distance(state):
 
 
 @pytest.mark.parametrize("value", [math.nan, 3e38])
-def test_non_finite_state_has_empty_summary(value):
+def test_sketch_summary_is_empty_if_parameters_are_not_finite(value):
     assert summaries(np.full((1, 100), value, dtype=np.float32)) == [b""]
 
 
-def test_folded_sketch_equals_sketch_of_smaller_dimension():
+def test_shrinking_sketch_gives_same_result_as_computing_smaller_sketch_directly():
     values = np.random.default_rng(0).standard_normal(70_000)
     np.testing.assert_allclose(folded(Sketch(70_000)(values), 32), Sketch(70_000, dim=32)(values), atol=1e-9)
 

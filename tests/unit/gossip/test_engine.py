@@ -98,7 +98,7 @@ def test_local_steps_do_not_block_after_network_process_dies_in_allreduce() -> N
     assert time.monotonic() - started < 2.0
 
 
-def test_membership_changes_only_after_two_consecutive_matching_views() -> None:
+def test_peers_sharing_data_change_only_after_two_rounds_report_same_members() -> None:
     engine = engine_on(Rounds((0,), (), (0, 1), (0,), (0,)), "gossip.overlap=false")
     counted = []
     for local_step in range(1, 6):
@@ -158,7 +158,7 @@ def test_external_and_standalone_peers_do_not_idle_after_finishing():
         assert [*resting(DiesOnce(), at, threading.Event())] == []
 
 
-def test_peer_reports_no_agreement_if_all_final_rounds_fail():
+def test_peer_does_not_claim_consensus_if_all_final_rounds_fail():
     """It cannot know whether other peers were present."""
     snapshot = SimpleNamespace(capture=lambda local_step: None, state=None)
     leaving = PeerFinisher(DyingNetwork(), snapshot, place(0), final_s=FINAL_S)
@@ -196,7 +196,7 @@ def test_local_steps_wait_for_allreduce_unless_peer_is_leaving(is_leaving):
 # The client of the network process.
 
 
-def test_averaging_state_changes_only_when_round_is_applied():
+def test_averaging_state_stays_unchanged_until_result_of_finished_round_is_applied():
     """A checkpoint between the end of a round and its application must get the earlier state."""
     network = FakeNetwork(2, compression="int8")
     network._memory.averaging_states[1][:] = 1.0  # as the network process does at the end of a round

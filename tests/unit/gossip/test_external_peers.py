@@ -49,7 +49,7 @@ def test_long_notice_text_is_truncated_or_rejected():
         unpack_record(pack_record(notice(70_000)))
 
 
-def test_buffer_returns_each_record_once():
+def test_buffered_records_of_external_peer_are_returned_only_once():
     buffer = ExternalRecordBuffer(num_peers=4)
     buffer.add_records("A", [progress(4), notice()])
     assert buffer.take_records(view("A")) == [progress(4), notice()]

@@ -67,7 +67,7 @@ class Models:
 
 
 @pytest.mark.parametrize("others", [[], [member("B", 1, began_as="b")]], ids=["itself", "another"])
-def test_initial_peer_uses_model_of_next_peer_if_first_peer_dies(others):
+def test_initial_model_comes_from_next_peer_if_donor_dies(others):
     first, own = member("A", 0, began_as="a"), member("C", 2, began_as="own")
     given = StateTransfer(local_step=0, state=torch.zeros(0))
     answers = [
@@ -112,7 +112,7 @@ def test_peer_joining_with_own_model_resumes_at_latest_step():
         assert coming.join_running_swarm(own_step=70).local_step == goes_on_at
 
 
-def test_joining_peer_computes_first_round_from_published_round_rates(monkeypatch):
+def test_joining_peer_picks_its_first_round_from_how_fast_other_peers_run_rounds(monkeypatch):
     monkeypatch.setattr(time, "sleep", lambda _: pytest.fail("it waits"))
     rates = {"B": 5.0, "C": 5.0, "D": 100.0, "E": 0.0}  # one exaggerates, and one has just joined
     others = MembershipView(tuple(member(name, ord(name), round=30, rounds_per_s=rate) for name, rate in rates.items()))
@@ -159,7 +159,7 @@ def test_join_fails_when_no_other_peer_is_present():
         entry(ScriptedNetwork(*[MembershipView((member("A", 0),))] * 1000)).join_running_swarm()
 
 
-def test_initial_peers_do_not_load_model_from_joining_peer():
+def test_peer_starting_swarm_does_not_load_model_from_peer_that_is_still_joining():
     joining_peer, own = member("A", 0, began_as=""), member("C", 2, began_as="own")
     models = Models()
     entry(ScriptedNetwork("done", MembershipView((joining_peer, own))), models, peer_index=2).start_swarm(
@@ -170,9 +170,13 @@ def test_initial_peers_do_not_load_model_from_joining_peer():
 
 @pytest.mark.parametrize(("round", "begins_at"), [(-1, 0), (3, 70)], ids=["they wait", "they have begun"])
 def test_late_initial_peer_joins_running_swarm(round, begins_at):
-    late = entry(ScriptedNetwork(MembershipView((member("B", 1, round=round),)))).is_late
+    late = entry(ScriptedNetwork(MembershipView((member("B", 1, round=round),)))).has_swarm_already_started
     engine = SimpleNamespace(
-        is_late=late, join=lambda **_: None, join_running_swarm=lambda: 70, notices=[], network=ScriptedNetwork()
+        has_swarm_already_started=late,
+        join=lambda **_: None,
+        join_running_swarm=lambda: 70,
+        notices=[],
+        network=ScriptedNetwork(),
     )
     new = SimpleNamespace(user_state=None, averaging_state=None, local_step=0)
     assert start_swarm(engine, new, num_initial_peers=2) == begins_at

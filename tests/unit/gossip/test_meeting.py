@@ -123,7 +123,7 @@ async def test_final_meeting_waits_for_restarting_members():
 
 
 @simulated
-async def test_member_arriving_during_its_probe_counts_as_present():
+async def test_member_arriving_while_its_reachability_is_checked_counts_as_present():
     async def slow(peer_id, calls):
         arrival = asyncio.create_task(meeting.attend("C", PATIENT))
         await asyncio.sleep(0.05)
@@ -190,7 +190,7 @@ async def test_meeting_ends_at_shortest_member_timeout():
 
 
 @simulated
-async def test_early_peer_notifies_group_only_when_round_is_due():
+async def test_peer_arriving_early_does_not_summon_group_until_round_is_due():
     probe = Probe()
     meeting = GroupMeeting(GROUP, probe, NEVER)
     ahead = attending(meeting, "A", arrival=Arrival(due_in_s=0.8, wait_s=NEVER))

@@ -68,7 +68,7 @@ def test_member_declaring_impossible_round_is_excluded_from_view(key):
     assert build_membership_view([(member("C", 2, **{key: 2**53 - 1}), 9.0)], own, max_round=2**60).members == (own,)
 
 
-def test_replacement_claims_are_ignored_without_driver():
+def test_peer_claiming_to_replace_another_is_ignored_if_swarm_has_no_driver():
     own, liar = member("A", 0), member("B", 0, incarnation=2**52)
     assert build_membership_view([(liar, 9.0)], own, has_driver=False).members == (own,)
     assert len(build_membership_view([(liar, 9.0)], own).members) == 2

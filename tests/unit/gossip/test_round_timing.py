@@ -52,7 +52,7 @@ def test_rounds_are_due_at_configured_interval_with_warmup(gossip, positions):
         (1, {"position": 12, "is_early": True}, 32, 2),  # the others have not begun it
     ],
 )
-def test_next_round_timing_accounts_for_multiplier_and_skipped_or_early_rounds(round, ended, due, next_round):
+def test_next_round_is_rescheduled_after_interval_change_or_skipped_or_early_round(round, ended, due, next_round):
     pace = RoundTimer(GossipConfig(steps=10), position=0.0)
     assert pace.begin_round(10, called=-1) == 0
     pace.end_round(round, **({"interval_multiplier": 1} | ended))
@@ -162,7 +162,7 @@ def _away(index, event):
 @example((GossipConfig(steps=10, group_size=2), [0.03, 0.03, 0.03]), 0)  # alone by schedule in every third round
 @given(swarms(), st.integers(0, 7))
 @pytest.mark.slow
-def test_peer_hidden_from_others_does_not_increase_round_rate(swarm, hidden):
+def test_peer_that_others_cannot_see_does_not_make_rounds_more_frequent(swarm, hidden):
     """It sees the others and calls them, but finds every round over, because they meet without it."""
     gossip, step_s = swarm
     interval_s = (gossip.steps or 1) * min(step_s)
@@ -191,7 +191,7 @@ def test_averaging_recovers_after_stall_with_long_intervals(gossip, step_s, at_s
 
 
 @pytest.mark.parametrize("step_s", [1.0, 20.0])
-def test_late_peer_without_overlap_keeps_training_until_next_round(step_s):
+def test_peer_that_misses_round_trains_until_next_one_even_if_overlap_is_disabled(step_s):
     """Regression test: it used to block for the rest of the interval.
 
     A caller must wait for the end of its local step, however long that is, or the two keep missing each other.
@@ -260,28 +260,28 @@ def test_training_waits_for_result_of_fast_round(monkeypatch):
     waiting = RoundWaitPolicy()
     for _ in range(50):
         result = mean_after(0.002)
-        waiting.wait_for_round_while_cheap(result, usual_step_s=0.5)
+        waiting.wait_for_round_within_budget(result, usual_step_s=0.5)
         assert result.done()
 
 
-def test_training_stops_waiting_for_rounds_when_cost_is_too_high(monkeypatch):
+def test_training_stops_waiting_for_rounds_when_waiting_wastes_too_much_time(monkeypatch):
     monkeypatch.setattr("ray_gossip.gossip.round_timing._cpu_idle_s", time.monotonic)
     waiting, never, lost = RoundWaitPolicy(), Future(), []
     for _ in range(200):
-        lost.append(waiting.wait_for_round_while_cheap(never, usual_step_s=0.01) > 0.0)
+        lost.append(waiting.wait_for_round_within_budget(never, usual_step_s=0.01) > 0.0)
     assert lost == [True] * 16 + [False] * 64 + [True] * 16 + [False] * 104
 
 
-def test_round_wait_cost_is_zero_when_cpu_is_saturated(monkeypatch):
+def test_waiting_for_round_counts_no_lost_time_when_cpu_is_saturated(monkeypatch):
     monkeypatch.setattr("ray_gossip.gossip.round_timing._cpu_idle_s", lambda: 0.0)
     waiting = RoundWaitPolicy()
     for _ in range(20):
         result = mean_after(0.005)
-        assert waiting.wait_for_round_while_cheap(result, usual_step_s=0.02) == 0.0
+        assert waiting.wait_for_round_within_budget(result, usual_step_s=0.02) == 0.0
         assert result.done()
 
 
-def test_measured_cost_changes_automatic_but_not_fixed_interval():
+def test_automatically_tuned_interval_applies_only_if_gossip_steps_is_unset():
     pace = RoundTimer(GossipConfig(), position=0.0)
     assert pace.is_due(1.0)
     pace.auto_interval.interval = 7

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from ray_gossip.errors import UserError
 from ray_gossip.gossip.auth_tokens import TOKEN_BYTES, WINDOW_S, RateLimiter, Refused, Secret, TokenAuthenticator
-from ray_gossip.hive.auth import TokenClient, require_tokens, take_refusals
+from ray_gossip.hive.auth import TokenClient, require_tokens, take_auth_refusal_messages
 from tests.unit.simulated_swarm import asynchronous
 
 SECRET, OTHER = Secret(bytes(32)), Secret(bytes(31) + b"\x01")
@@ -147,7 +147,7 @@ class Wires:
         return await self.handlers[proto](content, PeerName(b"caller"))
 
 
-def test_token_client_answers_only_requests_with_valid_token(monkeypatch):
+def test_rpc_handler_answers_only_requests_with_valid_token(monkeypatch):
     monkeypatch.setattr(P2P, "_ping_daemon", P2P._ping_daemon)
     require_tokens(SECRET)
     wires = Wires()
@@ -169,7 +169,7 @@ def test_token_client_answers_only_requests_with_valid_token(monkeypatch):
             await client(b"caller", OTHER).call_unary_handler(callee, ENDPOINT, b"hello")
 
     asyncio.run(talk())
-    assert [each.partition(": ")[0] for each in take_refusals()] == ["peer caller was refused"] * 3
+    assert [each.partition(": ")[0] for each in take_auth_refusal_messages()] == ["peer caller was refused"] * 3
 
 
 def test_large_messages_count_as_several_requests_toward_rate_limit():

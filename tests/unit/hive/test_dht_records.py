@@ -60,7 +60,7 @@ def test_growing_record_counts_against_quota_at_current_size(clock):
     assert not records.validate(record(0, kilobytes=60, expires=NOW + 3.0))
 
 
-def test_outdated_record_update_frees_no_quota(clock):
+def test_smaller_but_older_version_of_stored_record_frees_no_quota(clock):
     records = QuotaValidator(max_short_lived_bytes=1000 * KB)
     names = range(100)
     assert num_taken(records, names, expires=NOW + 500.0) == 100

@@ -219,7 +219,7 @@ async def test_round_uses_previous_view_if_dht_hangs(monkeypatch):
 
 @pytest.mark.parametrize("is_stored_elsewhere", [True, False])
 @simulated
-async def test_rejected_declaration_expires_unless_another_dht_node_stored_it(is_stored_elsewhere):
+async def test_membership_record_refused_by_one_dht_node_expires_unless_another_stored_it(is_stored_elsewhere):
     """hivemind reports only the answer of the last node."""
     dht, peer = await joined("A")
 
@@ -338,7 +338,7 @@ def test_peer_ignores_implausibly_high_round_numbers(clock):
 
 
 @pytest.mark.parametrize("began", range(0, 1200, 300))
-def test_swarm_catches_up_with_peer_at_highest_plausible_round(began, clock):
+def test_peer_eventually_accepts_highest_round_number_that_another_peer_accepted(began, clock):
     async def test():
         dht = DictionaryDHT()
         misled, other = enter(dht, "A", 0), enter(dht, "B", 1)

@@ -62,7 +62,7 @@ def test_codec_range_check_applies_to_parameters_but_not_statistics(compression,
     assert (made.fp16_overflow_cause(state) is not None) == refuses
 
 
-def test_outer_step_restarts_from_new_reference_parameters():
+def test_outer_momentum_does_not_pull_reloaded_parameters_toward_old_values():
     """After a download or an exact round, a peer must not move towards its previous parameters."""
     made = mixer(outer="nesterov")
     made.set_reference_parameters(STATE)
@@ -137,7 +137,7 @@ def test_outer_step_on_fragments_matches_step_on_whole_state(cuts):
         assert np.concatenate(pieces) == pytest.approx(change)
 
 
-def test_reference_id_ignores_rounding_differences():
+def test_parameters_differing_only_by_rounding_usually_get_same_reference_id():
     """After an exact round no two peers hold the same bits: each computes x + (mean - x) with another x."""
     generator, shared, distinct = torch.Generator().manual_seed(0), 0, set()
     for _ in range(100):
@@ -155,7 +155,7 @@ def test_reference_id_ignores_rounding_differences():
     assert len(distinct) == 100
 
 
-def test_exact_round_is_lossless_and_becomes_next_reference():
+def test_exact_round_is_lossless_and_later_deltas_are_relative_to_its_result():
     mixing = mixer(compression="int8")
     ((sent, codec),) = sent_by(mixing, exact=True)
     assert torch.equal(through(codec, sent), STATE)

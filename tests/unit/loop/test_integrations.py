@@ -96,14 +96,14 @@ def test_worker_aware_iterable_dataset_items_belong_to_exactly_one_shard(stream:
     assert sorted(items) == list(range(10))
 
 
-def test_shard_of_returns_whole_dataset_without_driver_or_other_peers() -> None:
+def test_sharding_returns_whole_dataset_if_there_is_no_driver_or_no_other_peer() -> None:
     samples = [1, 2, 3]
     assert ray_gossip.shard_of(samples) is samples
     with use_session(session_of(0, 1)):
         assert ray_gossip.shard_of(samples) is samples
 
 
-def test_extra_peer_reuses_shard_of_initial_peer() -> None:
+def test_peer_beyond_initial_peer_count_gets_same_shard_as_an_initial_peer() -> None:
     with use_session(session_of(5, 2)):
         assert list(ray_gossip.shard_of([0, 1, 2, 3])) == [1, 3]
 
@@ -115,7 +115,7 @@ def test_extra_peer_reuses_shard_of_initial_peer() -> None:
         ([1], "shard_of(dataset): it has 1 sample, and there are 2 peers"),
     ],
 )
-def test_shard_of_rejects_non_dataset_or_too_few_samples(dataset: Any, line: str) -> None:
+def test_sharding_rejects_non_dataset_and_dataset_with_too_few_samples(dataset: Any, line: str) -> None:
     with use_session(session_of(0, 2)), pytest.raises(UserError) as error:
         ray_gossip.shard_of(dataset)
     assert str(error.value) == line
@@ -203,7 +203,7 @@ def test_overlong_metric_name_is_truncated_to_its_suffix(joined: list[Peer]) -> 
     assert [name[-20:] for name in joined[0].reported[0]] == [f"{15 * 'x'}_loss"]
 
 
-def test_metrics_after_training_are_reported_only_under_driver(
+def test_metrics_logged_after_leaving_swarm_are_reported_only_if_run_has_driver(
     joined: list[Peer],
 ) -> None:
     assert TrainerPeer({}, how_to_shard="").report({"loss": 1.0}) == {}
@@ -382,7 +382,7 @@ def test_hugging_face_trainer_resumes_from_latest_checkpoint_of_any_peer(joined:
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_lightning_and_hugging_face_trainers_forward_extra_tensors_under_driver(tmp_path: Path) -> None:
+def test_lightning_and_hugging_face_reject_unknown_extra_tensors_in_run_with_driver(tmp_path: Path) -> None:
     pytest.importorskip("lightning")
     pytest.importorskip("transformers")
     with use_session(session_of(0, 1)), pytest.raises(UserError, match="the model has no tensor or module 'lien'"):

@@ -195,7 +195,7 @@ def test_mismatched_saved_state_raises_one_line_error(state: dict[str, Any]) -> 
         LoopCheckpointState.from_state_dict(*stepped(0), state)
 
 
-def test_repeated_request_does_not_overwrite_saved_checkpoint(tmp_path: Path) -> None:
+def test_repeated_save_request_for_same_step_does_not_overwrite_checkpoint(tmp_path: Path) -> None:
     """The driver may have counted it among the files of a checkpoint meanwhile."""
     saving = CheckpointSaver(str(tmp_path), every_steps=20, peer_index=0)
     for step in (20, 21):
@@ -220,7 +220,7 @@ def test_checkpoint_skipped_for_low_memory_is_reported_and_next_succeeds(
     assert (whole.mark, whole.cause) == (40, "")
 
 
-def test_stop_during_checkpoint_still_saves_final_checkpoint(tmp_path: Path) -> None:
+def test_stop_requested_during_earlier_save_still_saves_final_checkpoint(tmp_path: Path) -> None:
     saving = CheckpointSaver(str(tmp_path), every_steps=None, peer_index=0)
     session = Session(Config(), SimpleNamespace(peer_index=0), torch.device("cpu"), checkpoint_saver=saving)
     state = {"local_step": 2, "samples": 2}
@@ -311,7 +311,7 @@ def test_wrapped_model_state_matches_names_and_values_of_unwrapped_model(build: 
     assert all(torch.equal(own, other) for own, other in zip(plain.parameters(), wrapped.parameters(), strict=True))
 
 
-def test_state_that_raises_skips_checkpoint_but_user_error_propagates(tmp_path: Path) -> None:
+def test_error_while_collecting_state_skips_checkpoint_but_user_error_is_raised(tmp_path: Path) -> None:
     def fail(error: Exception) -> dict[str, Any]:
         raise error
 

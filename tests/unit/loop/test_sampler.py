@@ -204,7 +204,7 @@ def test_each_epoch_covers_every_sample_once_despite_membership_changes(world):
 
 
 @pytest.mark.parametrize("world", SEEDS, indirect=True)
-def test_only_last_samples_of_killed_peer_are_repeated(world):
+def test_killing_peer_repeats_only_its_recently_seen_samples(world):
     num_epochs, again = 5, 0
     num_initial_peers = start(world, num_epochs=num_epochs)
 
@@ -502,7 +502,7 @@ class CountingTracker(BlockTracker):
         return progress
 
 
-def test_cost_per_block_stays_constant_when_peer_is_many_epochs_ahead():
+def test_finding_next_sample_block_does_not_slow_down_when_peer_is_many_epochs_ahead():
     """The other peer has not begun anything."""
     ahead = CountingTracker(EpochLayout(1_000, num_initial_peers=3, seed=0), own=0, members=[1])
     looked_at, published = [], []

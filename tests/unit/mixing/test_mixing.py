@@ -132,7 +132,7 @@ def test_simulated_steady_state_matches_prediction_with_and_without_overlap(grou
     assert serial.after[20:].mean() == pytest.approx(steady.before, rel=0.04)
 
 
-def test_pipelined_rounds_barely_contract_at_alpha_one():
+def test_pipelined_rounds_barely_reduce_spread_between_peers_when_alpha_is_one():
     factors = [mixing.pipelined_contraction(16, 16 / group_size) for group_size in (2, 4, 8, 16)]
     assert factors == pytest.approx([0.855, 0.934, 0.978, 1.0], abs=5e-4)
     # In a large swarm one run shows the expectation. Other modes of the recursion have died out by round 20.

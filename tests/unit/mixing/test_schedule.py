@@ -123,7 +123,7 @@ def test_full_grid_reaches_exact_mean_after_one_round_per_axis() -> None:
             assert _spread_left("grid", num_members, group_size, rounds) < 1e-25
 
 
-def test_grid_merges_groups_along_axis_shorter_than_half_group_size() -> None:
+def test_grid_schedule_merges_groups_smaller_than_half_of_configured_group_size() -> None:
     assert grid_shape(14, 13) == (7, 2)
     sizes = [
         [len(group) for group in groups_for_round("grid", round=round, num_members=14, group_size=13)]

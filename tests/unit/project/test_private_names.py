@@ -126,13 +126,13 @@ def taken_over():
 
 
 @pytest.mark.slow
-def test_list_matches_private_names_in_use():
+def test_private_third_party_names_used_in_code_match_declared_list():
     listed = {name for use in USES for name in use.names.split()}
     used = used_of_others() | taken_over()
     assert used - listed == set(), "used, but not listed"
     assert listed - used == set(), "listed, but not used"
 
 
-def test_listed_tests_exist():
+def test_files_cited_in_list_of_private_names_exist():
     paths = {path for use in USES for path in use.noticed_by.split()}
     assert {path for path in paths if not (TESTS / path).exists()} == set()

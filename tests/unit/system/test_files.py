@@ -17,7 +17,7 @@ from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.events.records import Notice
 from ray_gossip.system import storage
-from ray_gossip.system.screen import failsafe_stream, flush_or_discard
+from ray_gossip.system.screen import failsafe_stream, flush_or_redirect_to_devnull
 from ray_gossip.system.storage import AppendOnlyFile
 from ray_gossip.telemetry import Observer, RunLog
 from tests.unit.telemetry_records import progress, started
@@ -105,7 +105,7 @@ def test_writing_to_closed_pipe_does_not_raise():
     for _ in range(3):
         print("unseen", file=stream, flush=True)
     assert not stream.isatty()
-    flush_or_discard(pipe)
+    flush_or_redirect_to_devnull(pipe)
     pipe.close()
 
 

@@ -11,7 +11,7 @@ import ray
 
 from ray_gossip.driver.cluster import local_ray, preserve_signal_handlers
 from ray_gossip.system import interrupts
-from ray_gossip.system.interrupts import GracefulStop, raise_missed_interrupt
+from ray_gossip.system.interrupts import GracefulStop, reraise_swallowed_keyboard_interrupt
 
 
 @pytest.fixture(autouse=True)
@@ -78,16 +78,16 @@ def test_failed_ray_startup_kills_only_its_own_processes(monkeypatch):
 
 def test_swallowed_keyboard_interrupt_is_reraised_once():
     with GracefulStop():
-        raise_missed_interrupt()
+        reraise_swallowed_keyboard_interrupt()
         with contextlib.suppress(KeyboardInterrupt):  # as in a finalizer
             signal.raise_signal(signal.SIGINT)
-        raise_missed_interrupt()  # the interrupt may still be propagating
+        reraise_swallowed_keyboard_interrupt()  # the interrupt may still be propagating
         time.sleep(interrupts._MISSED_AFTER_S)
         with pytest.raises(KeyboardInterrupt):
-            raise_missed_interrupt()
-        raise_missed_interrupt()
+            reraise_swallowed_keyboard_interrupt()
+        reraise_swallowed_keyboard_interrupt()
     with contextlib.suppress(KeyboardInterrupt), GracefulStop():
         signal.raise_signal(signal.SIGINT)
     time.sleep(interrupts._MISSED_AFTER_S)
     with GracefulStop():
-        raise_missed_interrupt()  # another command in the same process
+        reraise_swallowed_keyboard_interrupt()  # another command in the same process

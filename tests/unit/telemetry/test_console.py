@@ -231,7 +231,7 @@ class TestPeersLostBeforeTraining:
         view.update(state)
         return view, state, stream, clock
 
-    def test_view_does_not_print_error_that_run_raises(self, is_live):
+    def test_console_view_does_not_print_exception_that_propagates_to_caller(self, is_live):
         view, _, stream, _ = self.start(is_live, 3)
         with pytest.raises(ConfigError), view:
             raise ConfigError("use float32")

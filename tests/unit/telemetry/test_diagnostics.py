@@ -165,7 +165,7 @@ class TestFailedRounds:
         assert len(swarm.warnings) == 1
 
 
-def test_failure_count_restarts_for_failing_peer_after_swarm_recovers():
+def test_failures_of_one_peer_are_counted_from_zero_after_rest_of_swarm_recovers():
     tally = SymptomTally()
 
     def add_round(number, failing):
@@ -178,7 +178,7 @@ def test_failure_count_restarts_for_failing_peer_after_swarm_recovers():
     for number in range(10, 15):
         add_round(number, failing=[3])
     assert tally.bad_rounds == []  # raised KeyError: peer 3 counted as failing, but its rounds had been dropped
-    assert not tally.has_problem
+    assert not tally.has_too_many_bad_rounds
     for number in range(15, 23):
         add_round(number, failing=[3])
     assert tally.warning_prefix == "8 of the last 8 rounds of peer 3"
@@ -445,7 +445,7 @@ class TestDivergedModel:
             == num_warnings
         )
 
-    def test_divergence_warning_applies_only_to_saved_model(self):
+    def test_diverged_peer_triggers_warning_only_if_its_model_is_the_one_saved(self):
         diverged, healthy = finished(0, sketch=(math.nan,), outcome="failed"), finished(1, sketch=(1.0,))
         assert self.warnings(diverged, healthy) == []
         assert self.warnings(replace(diverged, final_outcome="averaged"), healthy) != []

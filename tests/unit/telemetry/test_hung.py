@@ -37,7 +37,7 @@ class Driver:
             for peer in peers if self.now % every_s == 0 else ():
                 self.steps[peer] += 1
                 self.see([progress(peer, self.steps[peer], wall_time=1000.0 + self.now)])
-            self.see(self.silence.progress_for_silent_peers(self.state))
+            self.see(self.silence.zero_throughput_records_for_silent_peers(self.state))
 
     def told(self):
         return [record.text for record in self.written if isinstance(record, Notice)]
@@ -56,7 +56,7 @@ def test_hung_peer_is_excluded_from_throughput_and_affects_eta():
 
 
 @pytest.mark.parametrize("last", [progress(3, 1000, wall_time=9000.0), lost(3)])
-def test_hung_peer_warning_names_process_and_clears_on_progress_or_loss(last):
+def test_hung_peer_warning_shows_pid_and_clears_when_peer_advances_or_is_lost(last):
     driver = Driver()
     driver.let_train(PEERS, seconds=MINUTE_S)
     driver.let_train(EVERYBODY_ELSE, seconds=14 * MINUTE_S)

@@ -311,7 +311,7 @@ class TestSummary:
             log.write(replace(resumed, wall_time=now))
             assert 900 <= log.write_summary()["wall_s"] < 960
 
-    def test_summary_takes_merged_accuracy_from_peer_with_successful_final_round(self, tmp_path):
+    def test_summary_takes_averaged_model_accuracy_from_peer_whose_final_round_succeeded(self, tmp_path):
         merged = [evaluation(0, 40, 0.5, merged=True), evaluation(1, 40, 0.9, merged=True)]
         with RunLog(tmp_path, Observer(a_config()), run_id="a-run") as log:
             for record in [started(0), started(1), *merged, finished(0, outcome="failed"), finished(1)]:
@@ -342,7 +342,7 @@ class TestLongRunDownsampling:
             for point in curves.points_for_record(each)
         ]
 
-    def test_long_run_curves_downsample_only_averaged_rounds(self):
+    def test_curves_of_long_run_thin_out_successful_rounds_but_keep_all_failed_rounds(self):
         x, y = sketches(2, seed=1)
 
         def rounds(begin):

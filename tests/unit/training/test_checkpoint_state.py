@@ -93,7 +93,7 @@ def test_resume_after_resharding_matches_uninterrupted_run_bitwise():
     assert all(map(torch.equal, replacement.model_state_dict().values(), origin.model_state_dict().values()))
 
 
-def test_resume_on_different_shard_restarts_batches_and_uses_given_sample_count():
+def test_resuming_on_different_shard_resets_data_position_but_continues_sample_count():
     state, _ = saved_at(7, then=0)
     replacement = trainer()
     replacement.set_shard(EVERYTHING[::3])

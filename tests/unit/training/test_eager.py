@@ -43,7 +43,7 @@ def names():
 
 
 @pytest.mark.slow
-def test_optimizers_take_identical_steps_without_importing_dynamo(names):
+def test_optimizer_steps_are_identical_with_and_without_dynamo_import(names):
     """A model that is compiled later also trains the same."""
     results = {}
     for kind in ("with", "without"):

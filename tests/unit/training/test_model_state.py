@@ -403,7 +403,7 @@ def test_averaging_gives_mean_and_leaves_unaveraged_tensors_unchanged(recipe):
 
 
 @given(RECIPES, st.integers(0, 100))
-def test_state_reads_back_written_and_added_values(recipe, seed):
+def test_reading_flat_state_reflects_earlier_write_and_added_delta(recipe, seed):
     state = ModelState(build(recipe, 0))
     written, added = torch.randn(2, state.size, generator=torch.Generator().manual_seed(seed))
     state.write_flat_state(written)

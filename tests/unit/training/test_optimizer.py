@@ -122,7 +122,7 @@ def test_default_learning_rate_depends_on_optimizer(own, words, lr):
     assert optimizer.param_groups[0]["lr"] == lr
 
 
-def test_weight_decay_is_reported_as_skipped_for_optimizer_factory(own):
+def test_weight_decay_setting_is_ignored_with_notice_when_factory_builds_optimizer(own):
     words = [f"optimizer.factory={own}:by_dimension", "optimizer.args={decay: 0.3}", "optimizer.weight_decay=0.2"]
     optimizer, notices = build_optimizer(load(None, words).optimizer, nn.Linear(2, 2))
     assert [group["weight_decay"] for group in optimizer.param_groups] == [0.3, 0.01]

@@ -95,7 +95,7 @@ def test_progress_reports_counters_and_mean_loss_since_last_report() -> None:
 def test_progress_before_first_step_has_nan_loss() -> None:
     progress = make_trainer().take_progress()
     assert math.isnan(progress.loss)
-    assert not make_trainer().has_progress
+    assert not make_trainer().has_unreported_progress
     assert (progress.local_step, progress.samples_per_s) == (0, 0.0)
 
 
@@ -355,7 +355,7 @@ def test_model_state_includes_non_tensor_extra_state() -> None:
     trainer.model.load_state_dict(torch.load(io.BytesIO(buffer.getvalue()), weights_only=True))
 
 
-def test_reassigned_shard_starts_with_different_samples() -> None:
+def test_returning_to_earlier_shard_does_not_repeat_its_first_batch() -> None:
     trainer = make_trainer()
     seen = [next(trainer.batches)[0] for _ in range(3)]
     trainer.set_shard(EVERYTHING[::2])
@@ -384,7 +384,7 @@ def test_write_state_discards_accumulated_training_loss() -> None:
     trainer.write_state(torch.full_like(state, torch.nan))
     trainer.step()
     trainer.write_state(state)
-    assert not trainer.has_progress
+    assert not trainer.has_unreported_progress
     trainer.optimizer.state.clear()
     trainer.step()
     assert math.isfinite(trainer.take_progress().loss)
@@ -409,7 +409,7 @@ def test_training_does_not_depend_on_default_device() -> None:
         torch.set_default_device(None)
 
 
-def test_schedule_free_optimizer_evaluates_averages_and_saves_mean_iterate() -> None:
+def test_schedule_free_mean_weights_are_used_for_evaluation_averaging_and_saving() -> None:
     def made() -> Trainer:
         return make_trainer(optimizer={"factory": "tests.unit.trainers:ScheduleFree", "schedule": "constant"})
 

@@ -81,40 +81,40 @@ def an_outcome(name, end, accuracy, megabytes=1.0, *, lr=0.1):
 
 
 class TestTrialMetrics:
-    def test_trial_metrics_advance_once_all_live_peers_have_evaluated(self):
+    def test_trial_metrics_use_latest_step_that_all_live_peers_have_evaluated(self):
         state = a_swarm(3)
         scores = Scores(state, target_accuracy=None)
         fold(state, [started(0), started(1), started(2), evaluation(0, 50, 0.5), evaluation(1, 100, 0.7)])
         assert scores.latest_step_evaluated_by_all() == 0
         fold(state, [lost(2)])
         assert scores.latest_step_evaluated_by_all() == 50
-        assert scores.metrics(local_step=50)["peer_accuracy"] == pytest.approx(0.6)
-        assert scores.metrics(local_step=50)["lost_peers"] == 1
+        assert scores.compute_trial_metrics(local_step=50)["peer_accuracy"] == pytest.approx(0.6)
+        assert scores.compute_trial_metrics(local_step=50)["lost_peers"] == 1
 
-    def test_cost_to_target_is_recorded_when_accuracy_first_reaches_target(self):
+    def test_time_and_bytes_spent_are_recorded_when_accuracy_first_reaches_target(self):
         state = a_swarm(1)
         scores = Scores(state, target_accuracy=0.8)
         fold(state, [started(0), progress(0, 10, wall_time=1000.0), report(0, 1), evaluation(0, 50, 0.7)])
-        assert math.isnan(scores.metrics(local_step=50)["bytes_to_target"])
+        assert math.isnan(scores.compute_trial_metrics(local_step=50)["bytes_to_target"])
         fold(state, [progress(0, 90, wall_time=1030.0), report(0, 2), evaluation(0, 100, 0.8)])
-        reached = scores.metrics(local_step=100)
+        reached = scores.compute_trial_metrics(local_step=100)
         assert (reached["seconds_to_target"], reached["bytes_to_target"]) == (30.0, 2_000_000)
         fold(state, [report(0, 3)])
-        assert scores.metrics(local_step=150)["bytes_to_target"] == 2_000_000
+        assert scores.compute_trial_metrics(local_step=150)["bytes_to_target"] == 2_000_000
 
     def test_trial_metrics_resume_from_checkpoint_values(self):
         first, second = a_swarm(1), a_swarm(1)
         fold(first, [started(0), progress(0, 10, wall_time=1000.0), report(0, 1), evaluation(0, 50, 0.7)])
         fold(first, [progress(0, 60, wall_time=1020.0)])
-        before = Scores(first, target_accuracy=0.6).metrics(local_step=50)
+        before = Scores(first, target_accuracy=0.6).compute_trial_metrics(local_step=50)
         scores = Scores(second, target_accuracy=0.6, before=before)
-        assert scores.metrics(local_step=50) | {"live_peers": 1} == pytest.approx(
+        assert scores.compute_trial_metrics(local_step=50) | {"live_peers": 1} == pytest.approx(
             before | {"samples_per_s": 0, "share_done": 0, "train_loss": math.nan, "consensus_distance": math.nan},
             nan_ok=True,
         )
         fold(second, [started(0), progress(0, 70, wall_time=2000.0), report(0, 7), evaluation(0, 100, 0.8)])
         fold(second, [progress(0, 110, wall_time=2005.0)])
-        after = scores.metrics(local_step=100)
+        after = scores.compute_trial_metrics(local_step=100)
         assert (after["train_s"], after["bytes_sent"], after["rounds_averaged"]) == (25.0, 2_000_000, 2)
         assert (after["peer_accuracy"], after["seconds_to_target"]) == (0.8, 20.0)
 
@@ -175,7 +175,7 @@ def a_trial(point):
 
 class TestStoredTrials:
     @pytest.mark.parametrize("values", ["betas.grid=[[0.9, 0.98], [0.9, 0.999]]", "grid=[{eps: 1e-8}, {eps: 1e-7}]"])
-    def test_list_and_dict_values_from_stored_trials_match_search_space(self, values):
+    def test_importance_and_plots_handle_list_and_dict_valued_hyperparameters(self, values):
         sweep = a_sweep("optimizer.name=Adam", f"space.optimizer.args.{values}", "space.seed.grid=[1, 2, 3, 4]")
         outcomes = [_build_outcome(a_trial(point), None, []) for point in sweep.sample_points()[0]]
         for number, outcome in enumerate(outcomes):
@@ -194,7 +194,7 @@ class TestStoredTrials:
         assert not folder.exists()
 
 
-def test_hparams_columns_allow_baseline_with_unset_swept_key(tmp_path):
+def test_tensorboard_hparams_are_written_when_baseline_has_no_value_for_swept_key(tmp_path):
     sweep = a_sweep("space.train.clip_norm.loguniform=[0.1, 10]", "tune.baselines=all")
     write_hparams_columns(tmp_path, sweep, sweep.sample_points()[0])
     assert list(tmp_path.iterdir())
@@ -475,7 +475,7 @@ def test_reported_metrics_are_renamed_only_if_name_is_reserved():
     assert scores.latest_step_evaluated_by_all() == 0
     fold(state, [reported_metrics(1, 10, accuracy=0.7, train_loss=2.0, done=1.0)])
     assert scores.latest_step_evaluated_by_all() == 10
-    metrics = scores.metrics(local_step=10)
+    metrics = scores.compute_trial_metrics(local_step=10)
     assert metrics["accuracy"] == pytest.approx(0.6)
     assert metrics["train_loss"] == pytest.approx(1.5)  # a loop has no built-in value
     assert metrics["bytes_sent"] == 0  # the built-in value wins
@@ -521,10 +521,10 @@ def test_never_reported_objective_raises_at_end_of_trial():
     state = a_swarm(1)
     scores = Scores(state, target_accuracy=None, objectives=["max:acuracy"])
     fold(state, [reported_metrics(0, 10, accuracy=0.5)])
-    scores.metrics(local_step=10)  # it may still be reported
+    scores.compute_trial_metrics(local_step=10)  # it may still be reported
     summary = {"merged_accuracy": None, "merged_loss": None, "consensus_distance": 0.0}
     with pytest.raises(ConfigError, match=r"max:acuracy .*did you mean accuracy\?"):
-        scores.metrics(local_step=10, summary=summary)
+        scores.compute_trial_metrics(local_step=10, summary=summary)
 
 
 def test_ranking_respects_min_or_max_direction_of_objective():
@@ -544,5 +544,5 @@ def test_asha_stops_custom_loop_trial_by_reported_metric():
         asha.on_trial_add(None, trial)
         assert asha.on_trial_result(None, trial, {"local_step": 60, "a": value}) == decision
     seen = SimpleNamespace(_metric=None, _scheduler_alg=asha, _search_alg=build_searcher(sweep, []))
-    before = Scores(a_swarm(2), target_accuracy=None).metrics(local_step=0)
+    before = Scores(a_swarm(2), target_accuracy=None).compute_trial_metrics(local_step=0)
     TuneController._validate_result_metrics(seen, before)  # Tune must accept a result before the first report
