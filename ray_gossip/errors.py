@@ -96,17 +96,20 @@ _WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 _SECRET_NAME = re.compile(  # the end of a name, in lower case and with _ before each word
     r"(pass(word|wd|phrase)s?|secrets?|token|credentials?|authorization|_(auth|pwd|cookie)|_(db|user|smtp)_pass"
     r"|(api|access|secret|private|account|auth|app|client|license|encryption|signing|subscription|wandb|openai)_?keys?"
-    r"|(api|access|auth|hf)_?tokens)\Z"
+    r"|(api|access|auth|hf)_?tokens|_(hf|kaggle)_key|_(creds|bearer|github_pat|token_hf|secret_value)"
+    r"|_(api_key|password|hf_token)_(?!file|path|dir|env|var|name|id|len|min|max)[a-z]{1,20})\Z"
 )
 _VOCABULARY_NAME = re.compile(
     r"_(eos|bos|eot|eod|sos|pad|padding|unk|unknown|oov|sep|cls|class|mask|blank|start|end|stop|special|prefix|suffix"
-    r"|delimiter|image|video|audio|placeholder|per|by|next|first|last)_?token\Z"
+    r"|delimiter|image|video|audio|placeholder|per|by|next|first|last|drop|instance|initializer|think)_?token\Z"
 )
 _SECRET_PARAMETERS = ("key", "sig", "signature", "x-amz-signature", "x-goog-signature")  # only in the query of a URI
-# These two match even without an @, so that no part of a text is scanned twice.
-_PASSWORD = re.compile(  # a password may contain / and @; Path collapses the two slashes; digits are a port
-    r"(://?[^\s/:@\[]*:)(?![0-9]{1,5}[/?,])([^\s@]*(?:@[^\s@/?]*(?=@))*)(@?)"
+# These match even without an @, so that no part of a text is scanned twice.
+_PASSWORD = re.compile(  # a password may hold / and @; Path collapses //; digits are a port; :: chains URLs
+    r"(://?[^\s/:@\[]*:)(?![0-9]{1,5}[/?,]|:)([^\s@]*(?:@[^\s@/?]*(?=@))*)(@?)"
 )
+_PASSWORD_AFTER_EMAIL = re.compile(r"(://[^\s/:@]*@[^\s/:@]*:)([^\s/]*(?=@))?(@?)")
+_BEARER = re.compile(r"(?<=Bearer )[\w.~+/=-]{16,}")
 _TOKEN_AS_USER = re.compile(r"(https?://)([^\s/:@?]*)(@?)")
 _NAME = re.compile(r"""(?<![\w.-])([\w.-]+)(?:=|["']: ?(?=["']))""")
 _VALUE = re.compile(r"""'([^']+)|"([^"]+)|([^\s&'"]*[^\s&'",;:)}])""")
@@ -134,12 +137,17 @@ def mask_secret_patterns(text: str, *, on_secret: Callable[[str], object] = lamb
 
     def mask_uri_user_info(match: re.Match[str]) -> str:
         before, secret, at_sign = match.groups()
-        if not (secret and at_sign):
+        is_image_digest = match.string.startswith("sha256:", match.end())
+        if not (secret and at_sign) or is_image_digest:
             return match.group()
         on_secret(secret)
         return f"{before}{MASK}@"
 
-    text = _TOKEN_AS_USER.sub(mask_uri_user_info, _PASSWORD.sub(mask_uri_user_info, text))
+    for pattern in (_PASSWORD_AFTER_EMAIL, _PASSWORD, _TOKEN_AS_USER):
+        text = pattern.sub(mask_uri_user_info, text)
+    for token in _BEARER.findall(text):
+        on_secret(token)
+    text = _BEARER.sub(MASK, text)
     parts = []
     copied = 0
     position = 0

@@ -85,7 +85,8 @@ def _map_leaves(
         return value
     if depth > _MAX_DEPTH:
         return "..."
-    if is_secret_name(name := key.rpartition(".")[2].removesuffix("[]")):
+    parent, _, name = key.removesuffix("[]").rpartition(".")
+    if is_secret_name(name) or (name == "key" and is_secret_name(f"{parent}_key")):  # as in fs.s3a.secret.key
         secret_name = name
     if isinstance(value, Mapping):
         prefix = f"{key}." if key else ""

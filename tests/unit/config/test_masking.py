@@ -243,3 +243,30 @@ def test_resumed_sweep_takes_secrets_from_command_line_overrides(
     (tmp_path / "sweep.yaml").write_text(sweeps.load(None, overrides).dump())
     assert cli.main(["tune", *overrides, "--run-dir", str(tmp_path), "--resume"]) == 0
     assert resumed[0].base.data.args == {"token": "abc"}
+
+
+@pytest.mark.parametrize(
+    "args",
+    [
+        {"url": "https://me@uni.invalid:Zq9xSECRETv8w7abcd@host/repo"},
+        {"url": "postgresql://admin@server:Zq9xSECRETv8w7abcd@host/db"},
+        {"url": "zip://a.csv::s3://key:Zq9xSECRETv8w7abcd@bucket/d.zip"},
+        {"header": "Authorization: Bearer Zq9xSECRETv8w7abcd"},
+        *({key: "Zq9xSECRETv8w7abcd"} for key in ("fs.s3a.secret.key", "hf_token_read", "api_key_prod", "KAGGLE_KEY")),
+    ],
+)
+def test_secret_in_less_common_form_is_masked(args):
+    assert "SECRET" not in str(mask_secrets({"data": {"args": args}}))
+
+
+@pytest.mark.parametrize(
+    "args",
+    [
+        {"url": "zip://a.csv::hf://datasets/a/b@main/d.zip"},
+        {"url": "ssh://git@host:org/repo@main"},
+        {"image": "docker://ubuntu:22.04@sha256:abc"},
+        {"instance_token": "sks", "drop_token": 0.1, "api_key_file": "key.txt", "sort": {"key": "name"}},
+    ],
+)
+def test_harmless_value_that_resembles_secret_is_not_masked(args):
+    assert mask_secrets({"data": {"args": args}}) == {"data": {"args": args}}
