@@ -190,6 +190,7 @@ def status_as_json(run: ReplayedRun) -> dict[str, Any]:
                 "loss": peer.loss,
                 "accuracy": peer.accuracy,
                 "samples_per_s": peer.samples_per_s,
+                "reported": dict(peer.reported),
             }
             for _, peer in sorted(state.peers.items())
         ],

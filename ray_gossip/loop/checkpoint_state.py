@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+import torch
 from torch import Tensor, distributed, nn
 from torch.optim import Optimizer
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -111,7 +112,7 @@ class LoopCheckpointState:
         if self._random is not None:
             set_random_states(self._random)
         if self._optimizer is not None:
-            self._optimizer.register_step_pre_hook(_make_hook_to_move_optimizer_state())
+            self._optimizer.register_step_pre_hook(torch.compiler.disable(_make_hook_to_move_optimizer_state()))
 
     def register_sampler(self, sampler: PeerSampler) -> None:
         """Registers the loop's next sampler, and restores its position. Samplers are matched by their order."""

@@ -180,6 +180,8 @@ def join_without_driver(
                 secret, secret_hint = _resolve_secret(settings, secret_file, initial_peers, place)
             earlier = _end_earlier_peer_of_same_model(model)  # only now that the arguments are known to be valid
             client = _start_swarm_client(settings, state, replace(listen, secret=secret), initial_peers, place)
+            if invitations is not None:  # the job's peers get the secret with their invitation
+                secret_hint = secret_hint if secret is None else ""
             greeting = _startup_messages(
                 client, settings, secret_hint, num_awaited=0 if initial_peers else founders - 1
             )

@@ -194,7 +194,10 @@ def tensor_to_bytes(tensor: Tensor) -> bytes:
         return b"".join(tensor_to_bytes(getattr(tensor, name)) for name in tensor.__tensor_flatten__()[0])
     plain = tensor.detach().to("cpu")
     plain = plain.dequantize() if plain.is_quantized else plain.to_dense()
-    return plain.resolve_conj().resolve_neg().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
+    # Always a copy: `numpy()` would forbid resizing the user's tensor, which quantization observers do.
+    flat = torch.empty(plain.numel(), dtype=plain.dtype, device="cpu")
+    flat.view(plain.shape).copy_(plain)
+    return flat.view(torch.uint8).numpy().tobytes()
 
 
 def is_finite(values: Tensor) -> bool:

@@ -18,14 +18,14 @@ from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors
 _TIME_SHARE = 0.002  # of training, for checks: each reads all frozen tensors, and waits for the device
 _MIN_INTERVAL_S = 1.0
 _ROW_WORDS = 1024
-_MAX_NAMES = 3
+_MAX_NAMES = 8
 
 _Fix = Literal["name", "register", "convert", "join"]
 _FIXES: dict[_Fix, str] = {
-    "name": f"to average it, {HOW_TO_ADD}",
-    "register": f"to average it, make it a buffer with register_buffer, and {HOW_TO_ADD}",
-    "convert": f"only dense floating-point tensors can be: if peers must share it, make it one, and {HOW_TO_ADD}",
-    "join": "to average it, make it part of the model, as in join(nn.ModuleList([model, other]))",
+    "name": f"to average one, {HOW_TO_ADD}",
+    "register": f"to average one, make it a buffer with register_buffer, and {HOW_TO_ADD}",
+    "convert": f"to average one, make it a dense floating-point tensor, and {HOW_TO_ADD}",
+    "join": "to average one, make it part of the model, as in join(nn.ModuleList([model, other]))",
 }
 
 
@@ -64,8 +64,8 @@ class DriftCheck:
                 self._reported.add(name)
                 changed.setdefault(fix, []).append(name)
         return [
-            f"training changes {_abbreviate_names(names)}, which is not averaged, "
-            f"so each peer has its own; {_FIXES[fix]}"
+            f"tensors that change in training are not averaged, so each peer has its own: {_abbreviate_names(names)}; "
+            f"{_FIXES[fix]}"
             for fix, names in changed.items()
         ]
 
@@ -83,8 +83,10 @@ class DriftCheck:
             now = self._fingerprints[found.name] = _tensor_fingerprint(found.tensor)
             if before is None or before.shape != now.shape:
                 has_changed = found.is_persistent  # a tensor outside the state_dict that appears or grows is a cache
+            elif before.dtype != now.dtype:  # an update promotes a buffer's dtype; any other change of it is a cast
+                has_changed = not isinstance(found.tensor, nn.Parameter) and now.dtype.itemsize > before.dtype.itemsize
             else:
-                has_changed = before.dtype == now.dtype and before.digest != now.digest
+                has_changed = before.digest != now.digest
             if has_changed:
                 fix: _Fix = "name" if found.can_be_averaged else "convert"
                 changed.append((found.name, fix if is_registered else "register"))
@@ -141,7 +143,7 @@ def _tensor_fingerprint(tensor: Tensor) -> _Fingerprint:
     values = narrow_expanded_dims(tensor.detach())
     is_plain = type(values) is Tensor and values.layout is torch.strided and not values.is_quantized
     if is_plain and not values.is_complex() and values.numel() > 4 * _ROW_WORDS:
-        raw = values.reshape(-1).view(torch.uint8)
+        raw = values.resolve_neg().contiguous().view(-1).view(torch.uint8)
         raw = raw.clone() if raw.storage_offset() % 4 else raw  # an int32 must be aligned
         end = len(raw) - len(raw) % (4 * _ROW_WORDS)
         rows = raw[:end].view(torch.int32).view(-1, _ROW_WORDS)

@@ -352,6 +352,8 @@ def _select_extra_tensors(model: nn.Module, patterns: Sequence[str]) -> set[str]
                 f"extra_tensors: {pattern!r} matches no dense floating-point tensor of the state_dict: leave it out"
             )
         for found in usable:
+            if found.tensor.is_inference():
+                raise UserError(f"extra_tensors: {found.name} cannot change: create it outside of inference_mode")
             if not is_lazy(found.tensor) and not found.tensor.isfinite().all():  # it would count as divergence
                 raise UserError(f"extra_tensors: {found.name} is not finite, so it cannot be averaged: leave it out")
         selected |= {found.name for found in usable}

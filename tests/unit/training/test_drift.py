@@ -37,6 +37,7 @@ CHANGES = {
     "rolled rows": ("queue", "name it", lambda model: model.queue.copy_(model.queue.roll(1, 0))),
     "grown buffer": ("queue", "name it", lambda model: setattr(model, "queue", torch.zeros(65, 1024))),
     "new buffer": ("late", "name it", lambda model: model.register_buffer("late", torch.ones(2))),
+    "promoted dtype": ("scale", "name it", lambda model: setattr(model, "scale", model.scale.double() + 1)),
     "integers": ("usage", "floating-point", lambda model: model.usage[3].add_(1)),
     "booleans": ("mask", "floating-point", lambda model: model.mask[3].zero_()),
     "non-persistent buffer": ("scale", "name it", lambda model: model.scale.mul_(2)),
@@ -51,7 +52,7 @@ def test_changed_unaveraged_tensor_is_reported_once_with_fix(name, fix, change):
     assert drift.find_drift() == []
     change(model)
     (warning,) = drift.find_drift()
-    assert warning.startswith(f"training changes {name}, which is not averaged")
+    assert f"has its own: {name};" in warning
     assert fix in warning
     assert "extra_tensors" in warning
     change(model)
@@ -69,7 +70,7 @@ def test_periodic_drift_check_detects_tensors_that_change_later():
     deadline = time.monotonic() + 120
     while not (warnings := drift.find_drift_if_due()) and time.monotonic() < deadline:
         time.sleep(0.05)
-    assert warnings[0].startswith("training changes queue, ema.0.weight, ema.0.bias, 2 more, which")
+    assert "its own: queue, ema.0.weight, ema.0.bias, ema.1.weight, ema.1.bias;" in warnings[0]
 
 
 def test_optimizer_parameter_missing_from_model_is_reported():
@@ -109,7 +110,7 @@ def test_changed_pruning_mask_is_reported():
     model = prune.l1_unstructured(nn.Linear(4, 4), "weight", 0.5)
     drift = DriftCheck(ModelState(model))
     prune.l1_unstructured(model, "weight", 0.5)
-    assert drift.find_drift()[0].startswith("training changes weight_mask, ")
+    assert "its own: weight_mask;" in drift.find_drift()[0]
 
 
 def test_loading_tensors_from_another_peer_is_not_reported_as_drift():
@@ -161,3 +162,33 @@ def test_unusable_extra_tensor_is_rejected(pattern, message):
 @pytest.mark.parametrize(("text", "names"), [("ema", ("ema",)), ("[0, head]", ("0", "head")), ("[]", ())])
 def test_extra_tensors_setting_accepts_single_name_or_list(text, names):
     assert config.load(overrides=[f"gossip.extra_tensors={text}"]).gossip.extra_tensors == names
+
+
+@pytest.mark.parametrize(
+    "buffer",
+    [torch.randn(10_000)[::2], torch.ones(1).expand(100, 100), torch.randn(1, 3)[:, 0], torch.empty(0)],
+    ids=["strided", "expanded", "one strided element", "empty"],
+)
+def test_buffer_with_unusual_strides_is_read(buffer):
+    model = nn.Linear(2, 2)
+    model.register_buffer("unusual", buffer)
+    state = ModelState(model)
+    assert state.digest() == ModelState(copy.deepcopy(model)).digest()
+    assert DriftCheck(state).find_drift() == []
+
+
+def test_buffer_stays_resizable_for_quantization_observers():
+    model = nn.Linear(2, 2)
+    model.register_buffer("min_val", torch.zeros(1))
+    state = ModelState(model)
+    state.digest()
+    DriftCheck(state)
+    assert model.min_val.resize_(10).shape == (10,)
+
+
+def test_inference_tensor_is_rejected_as_extra_tensor():
+    model = nn.Linear(2, 2)
+    with torch.inference_mode():
+        model.register_buffer("center", torch.ones(2))
+    with pytest.raises(UserError, match="outside of inference_mode"):
+        ModelState(model, extra_tensors=["center"])
