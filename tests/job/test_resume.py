@@ -191,8 +191,11 @@ def test_swarm_restarts_from_checkpoint_after_losing_all_peers(ray: str, tmp_pat
     (notice,) = (each["text"] for each in run.events("Notice") if "every peer was lost" in each["text"])
     step = int(notice.removeprefix("every peer was lost: restarting from checkpoint "))
     assert step >= 100
-    assert [peer["local_step"] for peer in run.events("PeerStarted")[2:]] == [step, step]
-    assert samples(run) == {0: 600 * BATCH, 1: 600 * BATCH}
+    restarted = run.events("PeerStarted")[2:]
+    assert [peer["local_step"] for peer in restarted] == [step, step]
+    # A slower peer may be killed before it reaches the checkpoint, which the other one then completes alone.
+    assert (step + 100) * BATCH <= sum(peer["samples"] for peer in restarted) <= 2 * step * BATCH
+    assert sum(samples(run).values()) == sum(peer["samples"] for peer in restarted) + 2 * (600 - step) * BATCH
     assert run.summary["final_outcome"] == ["averaged", "averaged"]
     for folder in ("peer-00", "swarm"):
         steps = [point.step for point in EventAccumulator(str(run.run_dir / folder)).Reload().Scalars("train/loss")]
