@@ -118,7 +118,7 @@ class ResumePoint:
         mean = round(sum(file.local_step for file in files) / len(files))
         return {"swarm": mean, **{f"peer-{file.peer_index:02d}": file.local_step for file in files}}
 
-    def notice_records(self) -> Iterator[Notice]:
+    def notices_as_records(self) -> Iterator[Notice]:
         """Yields the notices as records."""
         for text in self.notices:
             yield Notice.create(mask_secrets_for_printing(text))

@@ -123,7 +123,7 @@ class Run:
         """
         yield from self._log_and_yield_records(self._resumption.initial_records(self.config.swarm.num_peers))
         remarks = [*unused_setting_notices(self.config), *map(str, check_gossip_settings(self.config))]
-        yield from self._log_and_yield_records([*self._resumption.notice_records(), *map(Notice.create, remarks)])
+        yield from self._log_and_yield_records([*self._resumption.notices_as_records(), *map(Notice.create, remarks)])
         while True:
             yield from self._log_and_yield_records(self._supervisor.start())
             if self.config.engine == "gossip":
@@ -136,7 +136,7 @@ class Run:
             )
             if (restart := self._restart_if_all_peers_were_lost()) is None:
                 break
-            yield from self._log_and_yield_records(restart.notice_records())
+            yield from self._log_and_yield_records(restart.notices_as_records())
         if num_left := self._faults.num_pending_planned_faults:
             text = f"{num_left} of {format_count(len(self.config.faults.plan), 'fault')} of faults.plan did not happen"
             yield from self._log_and_yield_records([Notice.create(text)])

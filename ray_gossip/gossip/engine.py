@@ -118,7 +118,7 @@ class GossipEngine:
         )
 
     @property
-    def data_peer_indices(self) -> tuple[int, ...] | None:
+    def peer_indices_with_shard(self) -> tuple[int, ...] | None:
         """The indices of the peers that get a shard of the data."""
         return None if self.roster is None else self.roster.with_shard
 

@@ -198,7 +198,7 @@ class NetworkClient:
     def call(self, command: str, **arguments: Any) -> Future[Any]:
         """Calls a method of `NetworkServer`. The future fails with `CallInterruptedError` if the process dies first."""
         if self._is_restarting.is_set():
-            return future_with_interrupted_error("the network process of this peer is restarting")
+            return make_interrupted_future("the network process of this peer is restarting")
         return self._process.call(command, **arguments)
 
     def wait(self, future: Future[Result], *, within_s: float = math.inf) -> Result:
@@ -405,7 +405,7 @@ class NetworkClient:
             self._neighbours = self.call("neighbours", known=self._addresses)
 
 
-def future_with_interrupted_error(why: str) -> Future[Any]:
+def make_interrupted_future(why: str) -> Future[Any]:
     """Returns a future that has failed with `CallInterruptedError`."""
     future = Future[Any]()
     future.set_exception(CallInterruptedError(why))
@@ -431,7 +431,7 @@ class NetworkProcess:
         number, future = next(self._request_ids), Future[Any]()
         with self._lock:
             if self.exit_reason:
-                return future_with_interrupted_error(self.exit_reason)
+                return make_interrupted_future(self.exit_reason)
             self._futures[number] = future
         with contextlib.suppress(OSError):  # the receiving thread notices the closed socket
             self._wire.send(Request(number, command, arguments), file=file)

@@ -91,7 +91,7 @@ class Engine(Protocol):
     notices: list[Notice]  # for the user; the caller removes those that it has shown
 
     @property
-    def data_peer_indices(self) -> tuple[int, ...] | None:
+    def peer_indices_with_shard(self) -> tuple[int, ...] | None:
         """The indices of the peers that currently get a shard of the data, or None if unknown."""
 
     def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> object:

@@ -187,7 +187,7 @@ class HivemindEngine:
         self._gossip_engine = gossip_engine
         self._identity = identity
         self.peer_index = identity.peer_index
-        self.data_peer_indices: tuple[int, ...] | None = None  # hivemind does not expose them
+        self.peer_indices_with_shard: tuple[int, ...] | None = None  # hivemind does not expose them
         install_fork_hooks()
         silence_hivemind_logs()
         self._ports = PortReserver(config.swarm.port_range)

@@ -179,8 +179,8 @@ def _finetuned_tensor_names(trainer: Trainer, pl_module: LightningModule) -> lis
 def _is_trainable_tensor(found: NamedTensor) -> bool:
     """Returns False for constants such as masks, and for quantized weights."""
     is_parameter = isinstance(found.tensor, torch.nn.Parameter)
-    is_statistic = found.is_persistent and found.attribute_name in ("running_mean", "running_var")
-    return (is_parameter or is_statistic) and found.can_be_averaged
+    is_active_running_statistic = found.is_persistent and found.attribute_name in ("running_mean", "running_var")
+    return (is_parameter or is_active_running_statistic) and found.can_be_averaged
 
 
 def _move_model_and_optimizers(trainer: Trainer, pl_module: LightningModule, device: torch.device) -> None:

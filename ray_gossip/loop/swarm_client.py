@@ -26,7 +26,9 @@ class SwarmStatus(NamedTuple):
     """What every rank of a peer knows about its swarm."""
 
     present: tuple[int, ...]  # indices of the peers that were there in the latest rounds
-    data_peer_indices: tuple[int, ...] | None  # indices of the peers that shard the swarm's data set; None: not known
+    peer_indices_with_shard: (
+        tuple[int, ...] | None
+    )  # indices of the peers that shard the swarm's data set; None: not known
     rounds: Counter[Outcome]  # that have ended
     bytes_sent: int
     num_sampled: int  # indices that the peer's samplers have yielded
@@ -71,7 +73,7 @@ class SwarmClient:
         roster = self.gossip_engine.roster
         return SwarmStatus(
             present=roster.present if roster is not None else (self.gossip_engine.peer_index,),
-            data_peer_indices=self.engine.data_peer_indices,
+            peer_indices_with_shard=self.engine.peer_indices_with_shard,
             rounds=self._rounds,
             bytes_sent=self._bytes_sent,
             num_sampled=self.sampler_coordinator.num_yielded if self.sampler_coordinator is not None else 0,

@@ -189,7 +189,7 @@ class RunLog:
             with self._tolerate_full_disk():
                 self._events.write(f"{dump_json(to_json(each))}\n".encode(errors=_ESCAPED))
                 for point in points:
-                    self._add_point(point)
+                    self._add_tensorboard_scalar(point)
 
     def write_summary(self, *, model: Path | None = None) -> Summary:
         """Logs the warnings about the end of the run, writes `summary.json`, and returns its content.
@@ -254,7 +254,7 @@ class RunLog:
             for value in values:
                 self._add_value("swarm", value, step=step, wall_time=time.time())
 
-    def _add_point(self, point: ScalarPoint) -> None:
+    def _add_tensorboard_scalar(self, point: ScalarPoint) -> None:
         from tensorboard.compat.proto.summary_pb2 import Summary
 
         value = Summary.Value(tag=point.tag, simple_value=point.value)

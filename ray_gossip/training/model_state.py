@@ -377,6 +377,6 @@ def _averaged_tensors(model: nn.Module, extra_names: set[str]) -> Iterator[tuple
                 raise UserError(f"{name} is {tensor.dtype}, but only float32 and bfloat16 can be averaged: {fix}")
             if tensor.requires_grad or name in extra_names:
                 yield "parameter", name, tensor
-        elif found.is_statistic or name in extra_names:
+        elif found.is_active_running_statistic or name in extra_names:
             statistics.append(("statistic", name, tensor))
     yield from statistics

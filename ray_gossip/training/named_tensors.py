@@ -30,7 +30,7 @@ class NamedTensor(NamedTuple):
     is_persistent: bool  # it is in the state_dict
 
     @property
-    def is_statistic(self) -> bool:
+    def is_active_running_statistic(self) -> bool:
         """Whether it is a running statistic that a forward pass updates in the current mode."""
         is_running = self.is_persistent and self.tensor.is_floating_point() and self.attribute_name in _STATISTICS
         return is_running and self._is_tracking_statistics

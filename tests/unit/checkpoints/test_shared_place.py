@@ -199,7 +199,7 @@ def test_run_resumes_without_storing_password_from_checkpoint_uri(first, second,
     first.rename(second)
     _, start = prepare_starting_point(runs.config, second, run_id="b", resume=True)
     assert start.manifest.mark == 100
-    assert "hunter2" not in " ".join(notice.text for notice in start.notice_records())
+    assert "hunter2" not in " ".join(notice.text for notice in start.notices_as_records())
     assert not any(b"hunter2" in path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
     with pytest.raises(ConfigError, match=r"password=\*\*\*.*give the same checkpoint\.place"):
         Runs(str(tmp_path / "elsewhere")).run(second)

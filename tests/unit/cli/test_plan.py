@@ -41,7 +41,7 @@ def test_random_schedule_forecast_matches_closed_form(num_peers, group_size):
     assert found.part_sent == 2 * (1 - 1 / group_size)
 
 
-def test_forecast_convergence_range_for_grid_schedule_includes_measured_rates():
+def test_grid_forecast_brackets_measured_contraction_rates():
     """Eight peers in groups of four measured 0.096 to 0.124 on the digits. Random groups do not depend on the data."""
     least, most = forecast(schedule="grid", num_peers=8, group_size=4).contraction
     assert 0.04 < least < 0.08

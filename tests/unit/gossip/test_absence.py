@@ -62,7 +62,7 @@ def test_peer_is_stale_even_after_completing_old_round_on_waking():
     assert peer.comes_to(1800)
 
 
-def test_peer_reconnecting_one_minute_after_long_suspend_is_stale():
+def test_suspended_peer_is_still_stale_after_training_alone_for_a_minute():
     peer = Peer()
     peer.now += 8 * HOUR
     peer.trains_alone(60.0)

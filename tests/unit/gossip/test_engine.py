@@ -23,7 +23,7 @@ from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.final_round import PeerFinisher
 from ray_gossip.gossip.identity import ListenOptions, PeerIdentity, PeerSlot, SwarmSettings
 from ray_gossip.gossip.members import MembershipView, Roster
-from ray_gossip.gossip.network_client import CallInterruptedError, future_with_interrupted_error
+from ray_gossip.gossip.network_client import CallInterruptedError, make_interrupted_future
 from ray_gossip.gossip.round_types import RoundResult
 from tests.unit.dictionary_dht import member
 from tests.unit.fake_network import FakeNetwork, answered
@@ -103,7 +103,7 @@ def test_peers_sharing_data_change_only_after_two_rounds_report_same_members() -
     counted = []
     for local_step in range(1, 6):
         engine.after_step(local_step)
-        counted.append(engine.data_peer_indices)
+        counted.append(engine.peer_indices_with_shard)
     assert counted == [(0, 1)] * 4 + [(0,)]
 
 
@@ -120,7 +120,7 @@ class DyingNetwork(FakeNetwork):
         time.sleep(0.02)
 
     def call(self, method, **arguments):
-        return future_with_interrupted_error("it died")
+        return make_interrupted_future("it died")
 
 
 class DiesOnce(FakeNetwork):
@@ -132,7 +132,7 @@ class DiesOnce(FakeNetwork):
 
     def call(self, method, **arguments):
         self.asked.append((method, arguments))
-        return future_with_interrupted_error("it died") if len(self.asked) == 1 else answered("done")
+        return make_interrupted_future("it died") if len(self.asked) == 1 else answered("done")
 
 
 def place(peer_index, *, has_driver=True):

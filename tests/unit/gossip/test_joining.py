@@ -121,7 +121,7 @@ def test_joining_peer_picks_its_first_round_from_how_fast_other_peers_run_rounds
 
 
 @pytest.mark.parametrize("gives_memory", [True, False])
-def test_restored_peer_discards_its_own_optimizer_state(gives_memory):
+def test_peer_restored_from_donor_discards_own_optimizer_state(gives_memory):
     """A stalled donor sends no optimizer state, and finite moments can bring the divergence back."""
     sick, donor = (make_trainer(optimizer={"name": "Adam"}) for _ in range(2))
     for trainer in (sick, donor):
@@ -169,7 +169,7 @@ def test_peer_starting_swarm_does_not_load_model_from_peer_that_is_still_joining
 
 
 @pytest.mark.parametrize(("round", "begins_at"), [(-1, 0), (3, 70)], ids=["they wait", "they have begun"])
-def test_late_initial_peer_joins_running_swarm(round, begins_at):
+def test_initial_peer_that_misses_start_joins_running_swarm(round, begins_at):
     late = entry(ScriptedNetwork(MembershipView((member("B", 1, round=round),)))).has_swarm_already_started
     engine = SimpleNamespace(
         has_swarm_already_started=late,

@@ -57,7 +57,7 @@ def test_view_prefers_own_current_state_over_stale_dht_entry():
 
 
 @pytest.mark.parametrize("key", ["round", "from_round"])
-def test_member_declaring_impossible_round_is_excluded_from_view(key):
+def test_member_claiming_round_above_max_round_is_excluded_from_view(key):
     own, other = member("A", 0, round=70), member("B", 1, round=71)
     for ahead in (101, 2**40, 2**53 - 1):
         # one peer can declare any number of members

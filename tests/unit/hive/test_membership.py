@@ -219,7 +219,7 @@ async def test_round_uses_previous_view_if_dht_hangs(monkeypatch):
 
 @pytest.mark.parametrize("is_stored_elsewhere", [True, False])
 @simulated
-async def test_membership_record_refused_by_one_dht_node_expires_unless_another_stored_it(is_stored_elsewhere):
+async def test_membership_expires_only_if_no_dht_node_stores_record(is_stored_elsewhere):
     """hivemind reports only the answer of the last node."""
     dht, peer = await joined("A")
 

@@ -470,7 +470,7 @@ def test_malformed_or_mismatched_progress_is_ignored():
     assert decode_progress(zlib.compress(b" " * (sample_blocks._MAX_BYTES + 1))) == []
 
 
-def test_published_progress_keeps_earliest_epochs_within_size_limit():
+def test_oversized_progress_is_truncated_to_earliest_epochs():
     """One initial peer is missing, so its blocks are assigned at random and compress badly."""
     layout = EpochLayout(10_000, num_initial_peers=3, seed=0)
     ahead = BlockTracker(layout, own=0, members=[1])

@@ -157,7 +157,7 @@ class TestFailedRounds:
             swarm.see(rounds_of(range(3), number, interval_s=0.5, outcome="failed", cause="no groupmate was reached"))
         assert swarm.warnings == []
 
-    def test_fast_failing_rounds_warn_only_after_three_seconds(self):
+    def test_burst_of_failed_rounds_warns_only_after_three_seconds(self):
         swarm = Watched()
         swarm.rounds(range(25), interval_s=0.1, outcome="alone", cause=BUSY)
         assert swarm.warnings == []

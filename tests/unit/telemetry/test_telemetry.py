@@ -381,7 +381,7 @@ def a_run(folder: Path, records: Sequence[Record], *, has_ended: bool = True) ->
             log.write_summary()
 
 
-def test_clearing_untrained_run_keeps_user_files(tmp_path: Path) -> None:
+def test_removing_run_that_never_trained_keeps_user_files(tmp_path: Path) -> None:
     a_run(tmp_path, [started(0), lost(0)])
     for name in ("notes.txt", "peer-review/comments.txt", "swarm/honey.txt"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
