@@ -166,7 +166,9 @@ class TestFinalCurvePoints:
 
 
 def test_curves_rewind_to_checkpoint_when_swarm_restarts(tmp_path, monkeypatch):
-    monkeypatch.setattr("ray_gossip.telemetry.run_log._NUMBERS", itertools.count(8))  # file 10 must sort after file 9
+    monkeypatch.setattr(
+        "ray_gossip.telemetry.event_file._NUMBERS", itertools.count(8)
+    )  # file 10 must sort after file 9
     with RunLog(tmp_path / "run", Observer(a_config(1)), run_id="a") as log:
         for record in (started(0), progress(0, 10), progress(0, 30), lost(0)):
             log.write(record)
