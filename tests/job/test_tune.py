@@ -138,7 +138,7 @@ def test_interrupted_sweep_resumes_unfinished_trial_from_checkpoint(ray: str, tm
     words = (
         "swarm.num_peers=1",
         *PACED,
-        "train.local_steps=600",
+        "train.local_steps=1500",  # 20 s: the first result and the interrupt together can take 8 s
         "checkpoint.every_steps=50",
         "space.gossip.steps.grid=[10, 20]",
         "tune.scheduler=none",
@@ -166,7 +166,7 @@ def test_interrupted_sweep_resumes_unfinished_trial_from_checkpoint(ray: str, tm
     began = [peer["local_step"] for peer in again.events("PeerStarted", trial="trial-002")]
     saved = [each["local_step"] for each in again.events("Saved", trial="trial-002")]
     assert began[0] == 0 < 50 <= began[1] <= max(saved), "it resumes from its checkpoint"
-    assert [end["samples"] for end in again.events("PeerFinished", trial="trial-002")] == [600 * 32]
+    assert [end["samples"] for end in again.events("PeerFinished", trial="trial-002")] == [1500 * 32]
     assert not list(run.run_dir.glob("trial-*/checkpoints")), "finished trials keep no checkpoints"
 
 
