@@ -42,6 +42,13 @@ class ExitMessage(NamedTuple):
     why: str
 
 
+class Note(NamedTuple):
+    """The server delivers a message from the training process of another peer."""
+
+    sender: str  # peer id
+    payload: bytes
+
+
 class ModelRequest(NamedTuple):
     """The server asks for this peer's model, for a joining peer."""
 

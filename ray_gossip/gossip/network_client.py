@@ -37,6 +37,7 @@ from ray_gossip.gossip.ipc import (
     ModelCopyStarted,
     ModelReply,
     ModelRequest,
+    Note,
     Reply,
     Request,
     load_from_memfd,
@@ -108,6 +109,9 @@ class NetworkClient:
         )
         self.lost_initial_peers: frozenset[int] = frozenset()  # indices of initial peers that will not come
         self.is_leaving = False  # if set, local steps wait for no round, unless `gossip.overlap` is off
+        self.view = MembershipView()  # the network process keeps it current
+        # Gets the peer id of the sender and the payload, in a thread that must not block.
+        self.on_note: Callable[[str, bytes], None] = lambda sender, payload: None
 
         self._config = config
         self._listen = listen.with_absolute_path()
@@ -216,6 +220,16 @@ class NetworkClient:
                 if time.monotonic() > deadline:
                     raise SwarmError(f"the network process of this peer has not answered for {within_s:g} s") from None
 
+    def send_note(self, peer_id: str, payload: bytes) -> None:
+        """Sends bytes to `on_note` of another peer. They may be lost or overtaken. Safe in any thread."""
+        self.call("send_note", peer_id=peer_id, payload=payload)
+
+    def _on_event(self, event: Note | MembershipView) -> None:
+        if isinstance(event, Note):
+            self.on_note(*event)
+        else:
+            self.view = event
+
     # These commands change what the next process must know, so the client records them.
 
     def declare(self, from_round: int, *, is_initial_peer: bool, began_as: str = "") -> Future[MembershipView]:
@@ -240,7 +254,8 @@ class NetworkClient:
     def _cache_result_for_restart(self, future: Future[Result]) -> Future[Result]:
         def record(done: Future[Result]) -> None:
             match None if done.exception() else done.result():
-                case MembershipView(present=present):
+                case MembershipView(present=present) as view:
+                    self.view = view
                     self._members = tuple(each for each in present if each.peer_id != self.identity.peer_id)
                 case RoundResult(averaging_state_index=kept_in):
                     self._averaging_state_index = kept_in
@@ -283,7 +298,7 @@ class NetworkClient:
         deadline = time.monotonic() + start_s
         for pause_s in _PAUSES_S[:_FIRST_ATTEMPTS]:
             time.sleep(pause_s)
-            process = NetworkProcess()
+            process = NetworkProcess(self._on_event)
             try:
                 return process, self._join_dht(process, self._addresses, place=place, shared=shared, start_s=start_s)
             except SwarmError as error:  # also when the DHT process or the daemon dies
@@ -341,7 +356,7 @@ class NetworkClient:
 
     def _start_replacement_process(self, initial_peers: Sequence[str]) -> tuple[NetworkProcess, PeerIdentity]:
         """Starts a process with the peer id, port and index of the previous one, and restores its state."""
-        process = NetworkProcess()
+        process = NetworkProcess(self._on_event)
         within_s = self._config.swarm.start_s
         try:
             process.copy_for_transfer = self._copy_for_transfer
@@ -415,7 +430,8 @@ def make_interrupted_future(why: str) -> Future[Any]:
 class NetworkProcess:
     """The connection to one network process, from its start to its end."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_event: Callable[[Note | MembershipView], None]) -> None:
+        self._on_event = on_event
         self._request_ids = itertools.count()
         self._futures = dict[int, Future[Any]]()
         self._lock = threading.Lock()  # guards `_futures`, `exit_reason` and `_pidfd`
@@ -475,6 +491,8 @@ class NetworkProcess:
                         self._resolve_future(reply, file)
                     case ModelRequest(number), _:
                         threading.Thread(target=self._send_model, args=[number], daemon=True).start()
+                    case (Note() | MembershipView()) as event, _:
+                        self._on_event(event)
                     case ExitMessage() as message, _:
                         why = message.why
         except EOFError:

@@ -338,6 +338,7 @@ class Membership:
             self._reconnector.ping_some_vanished_peers()
             if monotonic() - self._declared_at > REDECLARE_S / 2:  # otherwise a round has just declared it
                 await self._store_declaration()
+                await self.read_members()
             if turn % _SETTINGS_TURNS == 0:
                 every_s = _SETTINGS_TURNS * REDECLARE_S
                 num_members = len(self.view.present)

@@ -44,6 +44,7 @@ from ray_gossip.gossip.ipc import (
     ModelCopyStarted,
     ModelReply,
     ModelRequest,
+    Note,
     Reply,
     Request,
     load_from_memfd,
@@ -310,6 +311,11 @@ class NetworkServer:
                         )
                         return
 
+    async def send_note(self, peer_id: str, payload: bytes) -> None:
+        """Sends bytes to the training process of another peer, if it can be reached."""
+        with contextlib.suppress(*GONE, asyncio.TimeoutError):
+            await self._rpc_stub_for_peer(peer_id).rpc_note(JoinRequest(gather=payload), timeout=ANSWER_S)
+
     async def take_external_records(self) -> list[Record]:
         """Returns the records that external peers have sent for the driver since the last call."""
         return self._external_records.take_records(self._membership.view)
@@ -402,6 +408,7 @@ class NetworkServer:
             external=self._external_records,
             layout=self._shape.layout,
             request_model=self._request_model,
+            on_note=lambda sender, payload: self._wire.send(Note(sender, payload)),
         )
         await self._averager.add_p2p_handlers(self._p2p, namespace=run_id)
         await connections.start()
@@ -487,8 +494,12 @@ class NetworkServer:
     # ---- health ---------------------------------------------------------------------------------------------------
 
     async def _heartbeat_loop(self) -> None:
+        sent = self._membership.view
         while True:
             self._signals.record_heartbeat()
+            if self._membership.view is not sent:
+                sent = self._membership.view
+                self._wire.send(sent)
             await asyncio.sleep(_TICK_S)
 
     async def _exit_if_child_hangs(self) -> None:

@@ -36,7 +36,9 @@ class GossipAverager(ServicerBase):
         external: ExternalRecordBuffer,
         layout: str,
         request_model: Callable[[], Future[StateTransfer]],
+        on_note: Callable[[str, bytes], None],
     ) -> None:
+        self._on_note = on_note
         self._membership = membership
         self._rendezvous = rendezvous
         self._connections = connections
@@ -69,6 +71,11 @@ class GossipAverager(ServicerBase):
         if self.shares_state:
             async for message in stream_model(self._request_model(), layout=self._layout):
                 yield message
+
+    async def rpc_note(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
+        """Passes a note on to the training process."""
+        self._on_note(context.remote_id.to_base58(), request.gather)
+        return MessageFromLeader(code=NO_CODE)
 
     async def rpc_tell(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
         """Accepts records of an external peer for the driver."""
