@@ -18,6 +18,7 @@ from torch.utils.data._utils import worker as torch_worker
 
 from ray_gossip.errors import UserError
 from ray_gossip.gossip.network_client import NetworkClient
+from ray_gossip.text import format_count
 
 Item = TypeVar("Item")
 
@@ -61,20 +62,22 @@ def _stages(stage: Any) -> Iterator[Any]:
 
 
 def split_ray_dataset(dataset: Any, *, index: int, num_parts: int) -> Any:
-    """Returns one of several ranges of rows of a Ray Dataset, whose sizes differ by at most one row.
+    """Returns a part of the blocks of a Ray Dataset. To split a block, Ray would wait for a CPU that no peer holds.
 
     Raises:
-        UserError: it is not materialized.
+        UserError: it is not materialized, or has too few blocks.
     """
     if not is_instance_of(dataset, "ray.data", "MaterializedDataset"):
         raise UserError(
             "shard_of(dataset): each peer would compute this whole Ray Dataset, in its own order: put "
             "dataset.materialize() into train_loop_config"
         )
-    if num_parts == 1:
-        return dataset
-    num_rows = dataset.count()
-    return dataset.split_at_indices([num_rows * part // num_parts for part in range(1, num_parts)])[index]
+    if dataset.num_blocks() < num_parts:
+        raise UserError(
+            f"shard_of(dataset): this Ray Dataset has {format_count(dataset.num_blocks(), 'block')}, and there are "
+            f"{num_parts} peers: put dataset.repartition({num_parts}).materialize() into train_loop_config"
+        )
+    return dataset.split(num_parts)[index]
 
 
 class StreamOrder:
