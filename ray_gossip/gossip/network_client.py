@@ -430,7 +430,7 @@ def make_interrupted_future(why: str) -> Future[Any]:
 class NetworkProcess:
     """The connection to one network process, from its start to its end."""
 
-    def __init__(self, on_event: Callable[[Note | MembershipView], None]) -> None:
+    def __init__(self, on_event: Callable[[Note | MembershipView], None] = lambda event: None) -> None:
         self._on_event = on_event
         self._request_ids = itertools.count()
         self._futures = dict[int, Future[Any]]()
