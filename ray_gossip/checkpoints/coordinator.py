@@ -60,6 +60,7 @@ class CheckpointCoordinator:
         self._num_peers = config.swarm.num_peers
         self._requested_at = clock()
         self._samples: dict[int, int] = {}  # by peer, including its earlier incarnations
+        self._shares_work = False  # then slow peers take fewer steps, and never reach those of the fast ones
         self._last_ambiguity_notice = ""  # about checkpoint.best_by
         self.reset_to_manifest(None)
 
@@ -102,6 +103,7 @@ class CheckpointCoordinator:
             case Progress():
                 self._samples[record.peer_index] = record.samples
                 self._local_steps[record.peer_index] = record.local_step
+                self._shares_work |= record.share_done is not None
                 return
             case PeerLost() | PeerLeft():
                 self._start_steps.pop(record.peer_index, None)
@@ -126,6 +128,9 @@ class CheckpointCoordinator:
                 # A requested checkpoint does not show at which steps the peer saves periodically.
                 if record.mark != self._requested_step:
                     self._last_periodic_steps[record.peer_index] = record.mark
+                if self._shares_work and record.mark > self._requested_step:  # the fastest peer sets the time
+                    self._requested_step = self._last_timed_step = record.mark
+                    self._request_save(record.mark)
             case _:
                 return
         yield from self._commit_complete_checkpoints()
@@ -167,9 +172,8 @@ class CheckpointCoordinator:
         """
         every_steps = self._settings.every_steps
         reached = max(self._local_steps.values(), default=0)
-        return (
-            None if every_steps is not None and reached % every_steps == 0 else self.checkpoint_step_for_stop(reached)
-        )
+        is_saved_anyway = every_steps is not None and reached % every_steps == 0 and not self._shares_work
+        return None if is_saved_anyway else self.checkpoint_step_for_stop(reached)
 
     @property
     def is_requested_checkpoint_complete(self) -> bool:

@@ -156,7 +156,12 @@ def size_and_digest(chunks: Iterator[bytes]) -> tuple[int, str]:
 
 
 def latest_intact_manifest(
-    place: str, *, model: dict[str, Any], notices: list[str], run_ids: Collection[str] | None = None
+    place: str,
+    *,
+    model: dict[str, Any],
+    notices: list[str],
+    run_ids: Collection[str] | None = None,
+    describe_damage: Callable[[str, Manifest], str] = describe_checkpoint_damage,
 ) -> Manifest | None:
     """Returns the newest intact checkpoint of this model. Appends a line to `notices` for each one that it skips.
 
@@ -169,7 +174,7 @@ def latest_intact_manifest(
         elif other := {key for key in _MODEL_KEYS if manifest.model.get(key) != model.get(key)}:
             values = ", ".join(f"model.{key}={manifest.model.get(key)}" for key in sorted(other))
             notices.append(f"skipping checkpoint {manifest.mark}: it was saved from a different model: {values}")
-        elif damage := describe_checkpoint_damage(place, manifest):
+        elif damage := describe_damage(place, manifest):
             notices.append(f"skipping checkpoint {manifest.mark}: {damage}")
         else:
             return manifest

@@ -7,6 +7,7 @@ import io
 import secrets
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -163,7 +164,7 @@ class CheckpointSaver:
     def __init__(self, place: str | None, *, every_steps: int | None, peer_index: int) -> None:
         self._writer = CheckpointWriter(place, peer_index=peer_index) if place is not None else None
         self._every_steps = every_steps
-        self._last_saved_step: int | None = None  # never written twice, because the file may be part of a checkpoint
+        self._saved_steps = deque[int](maxlen=100)  # never written twice, because the file may be part of a checkpoint
         self._previous_local_step: int | None = None  # of the previous call of `after_step`
         self._lock = threading.Lock()
         self._requested_step: int | None = None  # a checkpoint step
@@ -192,7 +193,8 @@ class CheckpointSaver:
         self._previous_local_step = local_step
         if step is None and self._every_steps is not None:
             periodic = local_step - local_step % self._every_steps
-            step = periodic if periodic > (local_step - 1 if before is None else before) else None
+            is_new = periodic > (local_step - 1 if before is None else before)
+            step = periodic if is_new and periodic > max(self._saved_steps, default=-1) else None
         if step is not None:
             self._save(step, state)
 
@@ -222,9 +224,9 @@ class CheckpointSaver:
         return records
 
     def _save(self, step: int, state: Callable[[], dict[str, Any]]) -> None:
-        if step == self._last_saved_step or self._writer is None:
+        if step in self._saved_steps or self._writer is None:
             return
-        self._last_saved_step = step
+        self._saved_steps.append(step)
         if self._writer.is_busy:  # checked first, so that two copies are never in memory
             self._writer.report_not_saved(step, BUSY)
             return

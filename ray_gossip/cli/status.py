@@ -7,6 +7,7 @@ ended without a model; 4 if its driver stopped writing before the run ended.
 from __future__ import annotations
 
 import contextlib
+import re
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -26,15 +27,17 @@ from ray_gossip.checkpoints.manifest import (
 from ray_gossip.driver.resume import checkpoint_place
 from ray_gossip.errors import MASK, ConfigError, UserError, to_masked_printable_line
 from ray_gossip.events.causes import has_expected_cause
-from ray_gossip.events.records import PeerLost, RoundReport, RunResumed
+from ray_gossip.events.records import PeerLost, RoundReport, RoundSummary, RunResumed
 from ray_gossip.system.storage import is_uri
 from ray_gossip.telemetry import ReplayedRun, Replayer, SwarmState, read_run_config, replay_run
 from ray_gossip.telemetry.console import open_console, peer_table, warning_lines
 from ray_gossip.telemetry.diagnostics import advice_for_failed_rounds
+from ray_gossip.telemetry.replay import read_records_backwards
 from ray_gossip.telemetry.status_text import (
     format_consensus_distance,
     format_events,
     format_round_outcomes,
+    format_time_left,
     indirect_connection_lines,
 )
 from ray_gossip.text import format_count, shell_command
@@ -44,6 +47,9 @@ UNHEALTHY = 3
 ABANDONED = 4
 _REFRESH_S = 1.0  # how often a watched run is read
 _MAX_PEERS = 16  # in the table of who averaged with whom
+_MAX_LOST = 16  # peers that get a line each
+_MAX_READ_ROUNDS = 2000  # the latest ones, from which `why` takes its advice
+_ROUND_NUMBERS = re.compile(rb'(?:"first_round": *(\d+), *)?"round": *(\d+)')
 
 
 def latest_run_dir(folder: Path) -> Path:
@@ -176,6 +182,7 @@ def status_as_json(run: ReplayedRun) -> dict[str, Any]:
         "is_well": status_exit_code(run) == HEALTHY,
         "silent_s": run.silent_s,
         "num_unread": run.num_unreadable_lines,
+        "share_done": state.share_done,
         "rounds": dict(state.rounds),
         "causes": dict(state.causes.most_common()),
         "consensus_distance": run.summary["consensus_distance"] if run.summary else state.consensus_distance,
@@ -208,14 +215,12 @@ def explain_rounds(run_dir: Path, stream: TextIO, *, peer: int | None, round: in
     run = replay_run(run_dir)
     state = run.state
     if peer is not None and peer not in state.peers:
-        raise ConfigError(f"--peer {peer}: no such peer; the run has {', '.join(map(str, sorted(state.peers)))}")
-    chosen = [
-        report
-        for report in run.rounds
-        if (peer is None or report.peer_index == peer)
-        and (report.round == round if round is not None else report.outcome != "averaged" or report.cause)
-    ]
-    num_rounds = sum(peer is None or report.peer_index == peer for report in run.rounds)
+        indices = [*map(str, sorted(state.peers))]
+        listed = indices if len(indices) <= _MAX_PEERS else [indices[0], "...", indices[-1]]
+        raise ConfigError(f"--peer {peer}: no such peer; the run has {', '.join(listed)}")
+    is_flawless = not state.causes and state.rounds["averaged"] == sum(state.rounds.values())
+    chosen, resumptions = ([], []) if is_flawless and round is None else _find_rounds(run_dir, peer=peer, round=round)
+    has_rounds = any(state.rounds.values()) if peer is None else state.peers[peer].round >= 0
     if round is not None and not chosen:
         raise ConfigError(f"--round {round}: no such round{f' for peer {peer}' if peer is not None else ''}")
     lines = [format_round_outcomes(state)]
@@ -223,7 +228,7 @@ def explain_rounds(run_dir: Path, stream: TextIO, *, peer: int | None, round: in
     for warning in state.warnings.values():
         suffix = "; resolved" if warning.is_over else ""
         lines.append(f"warning: {warning.text}{suffix}")
-    lines += format_events(_lost_peers(state))
+    lines += _lost_peer_lines(state)
     lines += indirect_connection_lines(state.indirect_connections())
     lines += _unreadable_events_warning(run)
     if run.is_abandoned or (run.summary is not None and run.summary["model"] is None):
@@ -231,15 +236,46 @@ def explain_rounds(run_dir: Path, stream: TextIO, *, peer: int | None, round: in
     if round is None:
         lines += _advice_lines([report for report in chosen if report.outcome != "averaged"], run)
     lines += (
-        ["", *(_describe_round(report, run.resumptions) for report in chosen[-max_rounds:])]
+        ["", *(_describe_round(report, resumptions) for report in chosen[-max_rounds:])]
         if chosen
-        else ["", _no_failed_rounds_message(peer, num_rounds=num_rounds)]
+        else ["", _no_failed_rounds_message(peer, has_rounds=has_rounds)]
     )
     console = open_console(stream)
     console.print("\n".join(map(to_masked_printable_line, lines)), soft_wrap=True)
     if peer is None and round is None and state.pair_counts:
         console.print("\nrounds averaged together", _pair_count_table(state), sep="\n")
     return status_exit_code(run)
+
+
+def _find_rounds(run_dir: Path, *, peer: int | None, round: int | None) -> tuple[list[RoundReport], list[RunResumed]]:
+    """Returns the latest reports of a round, or else of incomplete rounds, and the resumptions since; oldest first."""
+    of_peer = b"" if peer is None else b'"peer_index": %d,' % peer
+
+    def is_wanted(line: bytes) -> bool:  # parsing every line of a long run would take ten times as long
+        if b'"Round' not in line or of_peer not in line:
+            return b'"RunResumed"' in line
+        if round is None:
+            return b'"incomplete"' in line or b'"RoundReport"' in line
+        numbers = _ROUND_NUMBERS.search(line)
+        return numbers is not None and int(numbers[1] or numbers[2]) <= round <= int(numbers[2])
+
+    found: list[RoundReport] = []
+    resumptions: list[RunResumed] = []
+    for record in read_records_backwards(run_dir, is_wanted=is_wanted):
+        if isinstance(record, RunResumed):
+            resumptions.insert(0, record)
+        elif isinstance(record, RoundSummary):
+            reports = [report for report in record.incomplete_rounds() if round in (None, report.round)]
+            reports = reports or ([] if round is None else [record.report_of(round)])
+            found += sorted(reports, key=lambda report: -report.round)
+        elif isinstance(record, RoundReport) and (round is not None or record.outcome != "averaged" or record.cause):
+            last = found[-1] if found else None
+            if last and not last.group and (last.peer_index, last.round) == (record.peer_index, record.round):
+                found.pop()  # the summary that follows this report only spans its round
+            found.append(record)
+        if len(found) >= _MAX_READ_ROUNDS:
+            break
+    return found[::-1], resumptions
 
 
 def _advice_lines(unaveraged: Sequence[RoundReport], run: ReplayedRun) -> list[str]:
@@ -253,7 +289,7 @@ def _advice_lines(unaveraged: Sequence[RoundReport], run: ReplayedRun) -> list[s
 
 def _render_status(run: ReplayedRun) -> Sequence[Table | Text]:
     state = run.state
-    lost = [Text(line, style="red") for line in format_events(_lost_peers(state))]
+    lost = [Text(line, style="red") for line in _lost_peer_lines(state)]
     lines = Text(f"{format_round_outcomes(state)}\n{format_consensus_distance(state)}")
     return [
         peer_table(state),
@@ -273,7 +309,9 @@ def _unreadable_events_warning(run: ReplayedRun) -> list[str]:
 
 def _describe_status(run: ReplayedRun) -> str:
     if run.summary is None and not run.is_abandoned:
-        return f"is running; last update {run.silent_s:.0f} s ago"
+        share = run.state.share_done
+        progress = [] if share is None else [f"{int(100 * share)}% done", *format_time_left(run.state)]
+        return "; ".join(["is running", *progress, f"last update {run.silent_s:.0f} s ago"])
     if run.summary is None:
         how = f"has not ended; no sign of the driver for {run.silent_s:.0f} s: it crashed or was suspended"
     elif run.summary["model"]:
@@ -294,14 +332,16 @@ def _describe_round(report: RoundReport, resumptions: Sequence[RunResumed]) -> s
     resumed = next((each for each in resumptions if each.wall_time > report.wall_time), None)
     when = f", before the run was resumed from local step {resumed.local_step}" if resumed else ""
     what = f"{report.outcome}{with_whom} after {took_s:.2f} s"
+    if not report.group and not took_s:  # from a summary
+        what = report.outcome if report.outcome != "averaged" or cause else "averaged, unless the peer skipped it"
     return f"round {report.round}, peer {report.peer_index}{when}: {what}{cause}"
 
 
-def _no_failed_rounds_message(peer: int | None, *, num_rounds: int) -> str:
+def _no_failed_rounds_message(peer: int | None, *, has_rounds: bool) -> str:
     whose = "" if peer is None else f" of peer {peer}"
     return (
         f"all rounds{whose} have averaged with a full group so far"
-        if num_rounds
+        if has_rounds
         else f"there has been no round{whose} so far"
     )
 
@@ -316,8 +356,14 @@ def _pair_count_table(state: SwarmState) -> Table:
     for row in shown:
         grid.add_row(str(row), *(str(state.pair_counts[row, column] or ".") for column in shown))
     if len(shown) < len(peers):
-        grid.caption = f"and {format_count(len(peers) - len(shown), 'more peer')}"
+        grid.caption = f"and {format_count(len(state.peers) - len(shown), 'more peer')}"
     return grid
+
+
+def _lost_peer_lines(state: SwarmState) -> list[str]:
+    lost = _lost_peers(state)
+    more = [f"and {format_count(len(lost) - _MAX_LOST, 'more lost peer')}"] if len(lost) > _MAX_LOST else []
+    return [*format_events(lost[:_MAX_LOST]), *more]
 
 
 def _lost_peers(state: SwarmState) -> Sequence[PeerLost]:

@@ -12,6 +12,7 @@ import socket
 import sys
 import threading
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from typing import Any
 
 import psutil
@@ -21,6 +22,7 @@ from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply
 from ray.experimental.internal_kv import _internal_kv_get
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from ray_gossip.checkpoints.manifest import Manifest, describe_checkpoint_damage
 from ray_gossip.driver.resources import Node, local_machine_resources
 from ray_gossip.errors import UserError, first_line
 from ray_gossip.system.environment import RAY, temporary_default_env_vars
@@ -35,6 +37,10 @@ _MAX_SOCKET_PATH_BYTES = 107  # on Linux
 _STATUS_KEY = "__autoscaling_status"  # ray_constants.DEBUG_AUTOSCALING_STATUS, written by autoscaler v1
 _READONLY_NODE_TYPE = "node_"  # prefix of the node types of an autoscaler that cannot add nodes
 _STATUS_TIMEOUT_S = 10
+
+_BYTES_PER_TASK = 2**28  # of a checkpoint; reading less takes no longer than starting a worker
+_TASKS_PER_NODE = 4
+_SLOW_READ_BYTES_PER_S = 1e6
 
 _LAUNCHER_TIMEOUT_S = 20.0  # after which a node's workers start without the launcher
 # With one of these in the job's runtime environment, workers need their own Python, so Ray must start them.
@@ -93,6 +99,28 @@ def _autoscaler_node_types() -> Iterator[str]:
     reply = cluster_status(client, within_s=_STATUS_TIMEOUT_S)
     if reply.HasField("autoscaling_state"):
         yield from (node.ray_node_type_name for node in reply.cluster_resource_state.node_states)
+
+
+def describe_damage_using_nodes(place: str, manifest: Manifest) -> str:
+    """Does what `describe_checkpoint_damage` does, but divides the files of a large checkpoint among the nodes."""
+    num_bytes = sum(peer.num_bytes for peer in manifest.peers)
+    if num_bytes < 2 * _BYTES_PER_TASK or not ray.is_initialized():
+        return describe_checkpoint_damage(place, manifest)
+    nodes = [node["NodeID"] for node in ray.nodes() if node["Alive"]] * _TASKS_PER_NODE
+    nodes = nodes[: min(len(manifest.peers), num_bytes // _BYTES_PER_TASK)]
+    shares = [replace(manifest, peers=manifest.peers[number :: len(nodes)]) for number in range(len(nodes))]
+    describe = ray.remote(num_cpus=0, max_retries=0)(describe_checkpoint_damage)
+    answers = [
+        describe.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False)).remote(place, share)
+        for node, share in zip(nodes, shares, strict=True)
+    ]
+    for share, answer in zip(shares, answers, strict=True):
+        with contextlib.suppress(ray.exceptions.RayError):
+            if not ray.get(answer, timeout=num_bytes / len(shares) / _SLOW_READ_BYTES_PER_S):
+                continue
+        if damage := describe_checkpoint_damage(place, share):  # that node may be gone, or not share the folder
+            return damage
+    return ""
 
 
 # Starting workers

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from ray_gossip.driver.placement import Placement
 from ray_gossip.events.records import PeerStarted
 
 _PING_EVERY_S = 1.0
+_MAX_PINGS_PER_S = 50  # to all peers together
 _MAX_TICK_S = 1.0  # a longer gap between two checks means that the driver itself was suspended
 _STOPPED_TIMEOUT_S = 5.0  # whoever stopped a process may be about to resume it
 _FIRST_INSPECTION_S = 3.0  # of silence, until the driver asks the peer's node for the status of its process
@@ -33,7 +35,7 @@ class _Ping:
 
 
 class HeartbeatMonitor:
-    """Pings the process of every peer, with at most one ping in flight for each.
+    """Pings the processes that have sent nothing for a while, with at most one ping in flight for each.
 
     Args:
         timeout_s: a process that does not answer for this long counts as hung.
@@ -43,7 +45,12 @@ class HeartbeatMonitor:
         self._timeout_s = timeout_s
         self._placement = placement
         self._pings: dict[int, _Ping] = {}  # by peer index
-        self._pinged_at = self._checked_at = time.monotonic()
+        self._heard_at: dict[int, float] = {}  # by peer index: when it last reported or was pinged
+        self._checked_at = time.monotonic()
+
+    def note_sign_of_life(self, index: int) -> None:
+        """Puts off the next ping of a peer whose report has arrived."""
+        self._heard_at[index] = time.monotonic()
 
     def find_unresponsive_peers(self, peers: Mapping[int, tuple[Any, PeerStarted]]) -> dict[int, str]:
         """Returns the cause for each peer that has been silent for too long. Does not block; call it regularly.
@@ -60,11 +67,12 @@ class HeartbeatMonitor:
             ping.silent_s += tick_s
             if ping.answer in answered or index not in peers or peers[index][0] is not ping.actor:
                 del self._pings[index]
-        if now - self._pinged_at >= min(_PING_EVERY_S, self._timeout_s / 10):
-            self._pinged_at = now
-            for index, (actor, started) in peers.items():
-                if index not in self._pings:
-                    self._pings[index] = _Ping(actor, started, actor.ping.remote())
+        every_s = max(min(_PING_EVERY_S, self._timeout_s / 10), len(peers) / _MAX_PINGS_PER_S)
+        due = [index for index in peers.keys() - self._pings if now - self._heard_at.setdefault(index, now) >= every_s]
+        for index in sorted(due, key=self._heard_at.__getitem__)[: math.ceil(_MAX_PINGS_PER_S * tick_s)]:
+            actor, started = peers[index]
+            self._heard_at[index] = now
+            self._pings[index] = _Ping(actor, started, actor.ping.remote())
         return {
             index: cause for index, ping in self._pings.items() if (cause := self._loss_cause_if_unresponsive(ping))
         }

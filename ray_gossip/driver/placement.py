@@ -37,6 +37,7 @@ _RETAKE_TIMEOUT_S = 5  # for a bundle whose resources were released a moment ago
 _STATUS_TIMEOUT_S = 1
 
 _NO_ROOM_CACHE_S = 0.3  # asking Ray about every waiting peer in every iteration would slow the driver down
+_MAX_NO_ROOM_CALLS_PER_S = 50  # for all waiting peers together
 _LATE_BUNDLES_S = 1.0  # once there are enough bundles, the wait for more: nodes tend to arrive together
 _NOTICE_AFTER_S = 3.0  # a cluster that has room answers sooner
 _DRAIN_POLL_S = 1.0
@@ -54,7 +55,8 @@ class Placement:
         self._swarm = swarm
         self._shared_group = group
         self._groups: dict[int, PlacementGroup] = {}  # by peer index
-        self._no_room_until: dict[int, float] = {}
+        self._no_room_until: dict[int, float] = {}  # by waiting peer
+        self._actor_nodes: dict[int, str] = {}  # by peer index: the node id of its latest actor
         self._gcs: Any = None
         self._driver_node: str | None = None
         self._draining: frozenset[str] = frozenset()
@@ -85,6 +87,7 @@ class Placement:
     def move_bundle(self, index: int) -> None:
         """Swaps this peer's bundle for a new one, wherever Ray has room now or later. Keeps one of a shared group."""
         if self._shared_group is None:
+            self._actor_nodes.pop(index, None)
             remove_placement_group(self._groups[index])
             self._groups[index] = self._new_placement_group()
 
@@ -97,7 +100,10 @@ class Placement:
         table = placement_group_table(group)
         node = table["bundles_to_node_id"].get(bundle_index)
         is_placed = bool(node if self._shared_group is not None else table["state"] == "CREATED")
-        self._no_room_until[index] = 0.0 if is_placed else time.monotonic() + _NO_ROOM_CACHE_S
+        self._no_room_until.pop(index, None)
+        if not is_placed:
+            cache_s = max(_NO_ROOM_CACHE_S, len(self._no_room_until) / _MAX_NO_ROOM_CALLS_PER_S)
+            self._no_room_until[index] = time.monotonic() + cache_s
         self._worker_launchers.prefetch_launcher_commands(
             [node] if is_placed and node else []
         )  # ask early, so that new nodes answer in parallel
@@ -114,7 +120,7 @@ class Placement:
         """Returns the id of this peer's node, or None if the peer has no node or cannot move."""
         if (group := self._groups.get(index)) is None:
             return None
-        node: str | None = placement_group_table(group)["bundles_to_node_id"].get(0)
+        node = self._actor_nodes.get(index) or placement_group_table(group)["bundles_to_node_id"].get(0)
         return node or None
 
     def draining_nodes(self) -> frozenset[str]:
@@ -141,6 +147,8 @@ class Placement:
 
     def create_actor(self, index: int, *, name: str, **arguments: Any) -> Any:
         """Creates a PeerActor in this peer's bundle, which must have room."""
+        self._actor_nodes.pop(index, None)  # Ray moves a bundle whose node has died
+        self._actor_nodes[index] = self.node_id_of_peer(index) or ""
         resources = {"num_cpus": self._swarm.cpus_per_peer, "num_gpus": self._swarm.gpus_per_peer}
         actor_class = PeerActor.options(name=name, **resources, **self._scheduling_options(index))  # type: ignore[attr-defined]
         return actor_class.remote(**arguments)

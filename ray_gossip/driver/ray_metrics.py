@@ -9,10 +9,10 @@ from typing import TypeVar
 
 from ray.util.metrics import Counter, Gauge, Histogram, Metric
 
-from ray_gossip.events.records import PeerLost, Record, RoundReport
+from ray_gossip.events.records import PeerLost, Record, RoundReport, RoundSummary
 from ray_gossip.telemetry import PeerState, SwarmState, mean_metrics
 
-_EVERY_S = 1.0  # computing the gauges takes a while in a large swarm
+_EVERY_S = 2.0  # computing the gauges takes a while in a large swarm
 _MAX_LABEL = 255  # characters that Ray's exporter accepts
 _ROUND_BUCKETS_S = [0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 60.0]
 
@@ -49,13 +49,21 @@ class RayMetrics:
             self._rounds.inc(tags={"outcome": record.outcome})
             if record.outcome == "averaged":
                 self._round_s.observe(record.matchmaking_s + record.allreduce_s)
-            if record.bytes_sent:
-                self._bytes.inc(record.bytes_sent)
+        elif isinstance(record, RoundSummary):
+            counts = [
+                ("averaged", record.num_complete),
+                *((each.outcome, len(each.rounds)) for each in record.incomplete),
+            ]
+            for outcome, count in counts:
+                if count > 0:  # Ray refuses anything else
+                    self._rounds.inc(count, tags={"outcome": outcome})
         elif isinstance(record, PeerLost):
             self._lost.inc(tags={"replaced": str(record.is_replaced).lower()})
+        if isinstance(record, (RoundReport, RoundSummary)) and record.bytes_sent > 0:
+            self._bytes.inc(record.bytes_sent)
 
     def update_gauges(self, state: SwarmState) -> None:
-        """Sets the gauges from the current state, at most once a second."""
+        """Sets the gauges from the current state, at most every two seconds."""
         if time.monotonic() - self._updated_at < _EVERY_S:
             return
         self._updated_at = time.monotonic()

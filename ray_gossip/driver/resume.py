@@ -22,7 +22,7 @@ from ray_gossip.checkpoints.shared_root import SharedCheckpointRoot
 from ray_gossip.config import Config, keys_with_masked_secrets, masked_config
 from ray_gossip.errors import ConfigError, mask_secrets_for_printing
 from ray_gossip.events.records import Notice, Record, RunResumed
-from ray_gossip.telemetry import LazyRecords, Summary, archive_earlier_attempt, read_run_config, remove_untrained_run
+from ray_gossip.telemetry import Summary, archive_earlier_attempt, read_run_config, remove_untrained_run
 from ray_gossip.text import format_count, shell_command
 
 CHECKPOINTS = "checkpoints"  # subfolder of the run, unless checkpoint.place is set
@@ -84,7 +84,7 @@ class ResumePoint:
 
     manifest: Manifest | None = None
     place: str | None = None
-    records: LazyRecords | tuple[Record, ...] = ()  # of the run so far
+    log_dir: Path | None = None  # the folder with the records of the run so far, if there are any
     notices: list[str] = field(default_factory=list)
 
     def peer_resume_sources(self, num_peers: int) -> list[dict[str, Any]]:
@@ -106,7 +106,7 @@ class ResumePoint:
 
     def initial_records(self, num_peers: int) -> Iterator[Record]:
         """Yields the records that a resumed run logs first."""
-        if self.manifest is not None and self.records:
+        if self.manifest is not None and self.log_dir is not None:
             at = self.manifest.local_step
             yield RunResumed(peer_index=-1, wall_time=time.time(), local_step=at, num_peers=num_peers)
 
@@ -244,9 +244,7 @@ def find_resume_point(
                 f"{terms.resume}: the checkpoints of this run are in {earlier}, not in "
                 f"{place if shared is None else shared.root}: give the same checkpoint.place"
             )
-    manifest = latest_intact_manifest(
-        place, model=config.model.model_dump(mode="json"), notices=notices, run_ids=run_ids
-    )
+    manifest = latest_usable_manifest(config, place, notices=notices, run_ids=run_ids)
     if manifest is None and notices:
         raise ConfigError(
             f"{terms.resume}: no checkpoint in {place} can be used: {'; '.join(notices)}; name a new {terms.run_dir}"
@@ -265,8 +263,20 @@ def find_resume_point(
         f"resuming from checkpoint {manifest.mark} of {format_count(len(manifest.peers), 'peer')} with "
         f"{format_count(num_peers, 'peer')}: local step {local_step}, {format_count(manifest.samples, 'sample')}"
     )
-    records = LazyRecords(run_dir) if has_events else ()
-    return ResumePoint(manifest=manifest, place=place, records=records, notices=[*notices, text])
+    log_dir = run_dir if has_events and (run_dir / "events.jsonl").stat().st_size else None
+    return ResumePoint(manifest=manifest, place=place, log_dir=log_dir, notices=[*notices, text])
+
+
+def latest_usable_manifest(
+    config: Config, place: str, *, notices: list[str], run_ids: list[str] | None = None
+) -> Manifest | None:
+    """Returns what `latest_intact_manifest` does, but lets the cluster's nodes read the files."""
+    from ray_gossip.driver.cluster import describe_damage_using_nodes  # imports Ray, which `status` must not
+
+    model = config.model.model_dump(mode="json")
+    return latest_intact_manifest(
+        place, model=model, notices=notices, run_ids=run_ids, describe_damage=describe_damage_using_nodes
+    )
 
 
 def _previous_config(run_dir: Path) -> Config | None:

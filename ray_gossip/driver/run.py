@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from itertools import chain
@@ -10,23 +12,24 @@ from pathlib import Path
 from ray.util.placement_group import PlacementGroup
 
 from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
-from ray_gossip.checkpoints.manifest import latest_intact_manifest
 from ray_gossip.config import Config, keys_with_masked_secrets, masked_config, unused_setting_notices
 from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.driver.fault_injection import FaultInjector
 from ray_gossip.driver.placement import Placement
 from ray_gossip.driver.preflight import check_gossip_settings
 from ray_gossip.driver.ray_metrics import RayMetrics
-from ray_gossip.driver.resume import COMMAND_LINE, OptionNames, ResumePoint
+from ray_gossip.driver.resume import COMMAND_LINE, OptionNames, ResumePoint, latest_usable_manifest
 from ray_gossip.driver.supervisor import Supervisor
 from ray_gossip.errors import SwarmError, to_masked_printable_line
-from ray_gossip.events.records import Fault, Notice, Record
+from ray_gossip.events.records import Notice, Progress, Record, RoundReport, RoundSummary, Usage
 from ray_gossip.gossip.auth_tokens import OPEN, Secret
 from ray_gossip.gossip.secret_file import OPTION, delete_secret_file, store_secret
-from ray_gossip.telemetry import Observer, RunLog, SilenceMonitor, Summary, SwarmState, mean_metrics
+from ray_gossip.telemetry import Observer, RunLog, SilenceMonitor, Summary, SwarmState, mean_metrics, restore_observer
 from ray_gossip.text import format_count, shell_command
 
 _NEW_RUN = ResumePoint()
+_ROUTINE_RECORDS = (Progress, RoundReport, RoundSummary, Usage)
+_TICK_S = 0.1  # between two turns of the work that looks at every peer
 
 
 class Run:
@@ -66,8 +69,8 @@ class Run:
         self._checkpoint_dir = checkpoints
         self._observer = Observer(config)
         self._resumption = resumption
-        for record in resumption.records:
-            self._observer.observe(record)
+        if resumption.log_dir is not None:
+            restore_observer(self._observer, resumption.log_dir)
         self._log = RunLog(
             run_dir,
             self._observer,
@@ -75,14 +78,14 @@ class Run:
             started_at=started_at,
             kept_until=resumption.last_tensorboard_steps(),
         )
-        happened = [record for record in resumption.records if isinstance(record, Fault)]
         self._faults = FaultInjector(
-            config.faults, num_peers=config.swarm.num_peers, seed=config.seed, happened=happened
+            config.faults, num_peers=config.swarm.num_peers, seed=config.seed, happened=self.state.faults
         )
         self._secret = None if config.swarm.open else Secret.generate()
         self._supervisor = self._new_supervisor(resumption, snapshot=start)
         self._metrics = RayMetrics(run_id)
         self._silence_monitor = SilenceMonitor(report_s=config.train.report_s)
+        self._ticked_at = -math.inf
         self._restart_step = -1  # the checkpoint of the last restart
         self._num_restarts = 0  # from that checkpoint
         self._coordinator: CheckpointCoordinator | None = None
@@ -119,7 +122,8 @@ class Run:
     def train_and_yield_records(self) -> Iterator[Record | None]:
         """Starts the peers and lets them train until each has finished or is lost.
 
-        Yields each record after it is logged, and None when nothing has happened for a moment.
+        Yields records after they are logged, and None when nothing has happened for a moment. Of the records that
+        peers send all the time, it yields only a few each second.
         """
         yield from self._log_and_yield_records(self._resumption.initial_records(self.config.swarm.num_peers))
         remarks = [*unused_setting_notices(self.config), *map(str, check_gossip_settings(self.config))]
@@ -165,12 +169,16 @@ class Run:
             SwarmError: no peer is left to give its model, or the model cannot be written.
         """
         with self._log.open_atomic("model.pt") as file:
-            if not self._supervisor.write_model(file, on_wait=self._report_driver_alive):
+            if (source := self._supervisor.write_model(file, on_wait=self._report_driver_alive)) is None:
                 if self._supervisor.user_error is not None and self.state.first_step_time is None:
                     raise self._supervisor.user_error
                 causes = [peer.lost.cause.splitlines() for peer in self.state.peers.values() if peer.lost]
                 why = f": {to_masked_printable_line(causes[0][0])}" if causes and causes[0] else ""
                 raise SwarmError(f"every peer was lost{why}; more is in {self.run_dir / 'events.jsonl'}")
+        preferred = self.state.final_models()[0]
+        if preferred[0].sketch and all(end.peer_index != source.peer_index for end in preferred):
+            text = "the saved model is this peer's, because the peers with the most common one did not deliver it"
+            self._log.write(Notice.create(text, peer_index=source.peer_index))
         self.summary = self._log.write_summary(model=self.run_dir / "model.pt")
         return self.summary
 
@@ -228,9 +236,7 @@ class Run:
             return None
         notices: list[str] = []
         place: str | None = coordinator.place
-        manifest = latest_intact_manifest(
-            coordinator.place, model=self.config.model.model_dump(mode="json"), notices=notices
-        )
+        manifest = latest_usable_manifest(self.config, coordinator.place, notices=notices)
         if manifest is None and self._resumption.place != place:  # it has saved nothing since its folder was moved
             manifest = self._resumption.manifest
             place = self._resumption.place
@@ -284,10 +290,13 @@ class Run:
         return f"optional: add a peer from another shell with: {shell_command(command)}"
 
     def _log_and_yield_records(self, records: Iterable[Record | None]) -> Iterator[Record | None]:
-        """Logs and yields each record, and does the driver's periodic work between them."""
+        """Logs and yields records, and does the driver's periodic work between them."""
         for record in records:
             if record is not None:
                 self._log_record(record)
+            if isinstance(record, _ROUTINE_RECORDS) and time.monotonic() - self._ticked_at < _TICK_S:
+                continue
+            self._ticked_at = time.monotonic()
             for repeated in self._silence_monitor.zero_throughput_records_for_silent_peers(self.state):
                 self._log_record(repeated)
             self._report_driver_alive()

@@ -17,6 +17,7 @@ import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import IO, Any
 
 import ray
@@ -45,8 +46,10 @@ from ray_gossip.events.records import (
     Progress,
     Record,
     RoundReport,
+    RoundSummary,
 )
 from ray_gossip.gossip.auth_tokens import Secret
+from ray_gossip.telemetry.state import group_by_final_model
 
 STABLE_S = 60.0  # training for this long resets a peer's count of consecutive replacements
 _FREE_REPLACEMENT_S = 3600.0  # after training for this long, a loss does not count against the budget of the run
@@ -57,6 +60,8 @@ _SNAPSHOT_FRESH_S = 60.0  # an older snapshot would set back the peers that kept
 _MODEL_TIMEOUT_S = 300.0  # for a peer to serialize the final model, or swarm.final_s if that is longer
 _CHECKPOINT_BYTES_PER_S = 100e6  # of a slow file server
 _POLL_S = 0.2  # short enough to answer Ctrl-C at once
+_PASS_S_PER_PEER = 2e-4  # a pass looks at every peer, so a large swarm gets fewer passes, which read more reports
+_NUM_CONTACTS = 16  # peers whose addresses a replacement gets
 
 
 class PeerLifecycle(enum.Enum):
@@ -125,8 +130,8 @@ class SupervisedPeer:
                 self.is_done = self.may_finish = False
             case Progress():
                 self.samples = record.samples
-            case RoundReport():
-                self.round = record.round
+            case RoundReport() | RoundSummary():
+                self.round = max(self.round, record.round)
             case PeerDone():
                 self.is_done = True
             case PeerFinished():
@@ -192,6 +197,7 @@ class Supervisor:
         ]
         self._first_peer: SupervisedPeer | None = None  # the initial peer through which the other initial peers join
         self._loopback = False
+        self._polled_at = -math.inf
         self._heartbeat = HeartbeatMonitor(config.swarm.silent_s, placement)
         self._replacements_left = config.swarm.max_replacements_per_run
         self._may_replace = True
@@ -281,14 +287,14 @@ class Supervisor:
                     return snapshot
         return None
 
-    def write_model(self, file: IO[bytes], *, on_wait: Callable[[], None]) -> bool:
-        """Writes the model of a finished peer in `torch.save`'s format, and returns whether any peer delivered one.
+    def write_model(self, file: IO[bytes], *, on_wait: Callable[[], None]) -> PeerFinished | None:
+        """Writes the model of a finished peer in `torch.save`'s format, and returns that peer's record, or None.
 
-        Prefers peers whose final round averaged. Calls `on_wait` every second while it waits.
+        Prefers the model that most peers hold. Calls `on_wait` every second while it waits.
         """
         timeout_s = max(_MODEL_TIMEOUT_S, self._config.swarm.final_s)
         reports = [peer.finished_record for peer in self._peers if peer.finished_record and peer.actor is not None]
-        for report in sorted(reports, key=lambda report: report.final_outcome != "averaged"):
+        for report in chain.from_iterable(group_by_final_model(reports)):
             next_piece = self._peers[report.peer_index].actor.next_model_chunk.remote
             with contextlib.suppress(ray.exceptions.RayError):
                 file.seek(0)
@@ -298,8 +304,8 @@ class Supervisor:
                 ):
                     file.write(piece)
                 if piece is not None:  # None is a timeout; the end of the file is b""
-                    return True
-        return False
+                    return report
+        return None
 
     def stop(self, last_checkpoint_step: Callable[[int], int] | None = None) -> Iterator[Record | None]:
         """Asks all peers to stop, and yields their last records for at most half of `swarm.stop_s`.
@@ -381,6 +387,9 @@ class Supervisor:
 
     def _poll_ready_peers(self) -> list[SupervisedPeer]:
         """Waits for at most _POLL_S, and returns the peers that have reports or the result of their start ready."""
+        if (pause_s := self._polled_at + min(_POLL_S, _PASS_S_PER_PEER * len(self._peers)) - time.monotonic()) > 0:
+            time.sleep(pause_s)
+        self._polled_at = time.monotonic()
         peers = {peer.stream: peer for peer in self._peers_with_open_stream()}
         peers |= {peer.pending: peer for peer in self._peers_in_state(PeerLifecycle.STARTING)}
         if not peers:
@@ -422,9 +431,9 @@ class Supervisor:
             waiting = [] if is_restarting else [peer for peer in waiting if peer.snapshot is not None][:1]
         for peer in waiting:
             if peer.start_at <= time.monotonic() and self._placement.is_placed(peer.index):
-                multiaddrs = [
-                    address for other in training if other.started_record for address in other.started_record.multiaddrs
-                ]
+                nearest = sorted(training, key=lambda other: (other.index - peer.index) % len(self._peers))
+                contacts = [other.started_record for other in nearest[:_NUM_CONTACTS] if other.started_record]
+                multiaddrs = [address for contact in contacts for address in contact.multiaddrs]
                 snapshot = peer.snapshot if peer.has_fresh_snapshot or not training else None
                 peer.incarnation += 1
                 peer.snapshot = None
@@ -498,6 +507,7 @@ class Supervisor:
             peer.user_error = reports.user_error or peer.user_error
             yield self._handle_peer_loss(peer, f"it raised {reports}", would_recur=reports.would_recur)
             return
+        self._heartbeat.note_sign_of_life(peer.index)
         for record in reports:
             if record.peer_index == peer.index:  # it also forwards the records of external peers
                 peer.update(record)

@@ -9,13 +9,13 @@ from __future__ import annotations
 import dataclasses
 import functools
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
 from pydantic import TypeAdapter
 
-from ray_gossip.events.causes import Causes
+from ray_gossip.events.causes import Causes, describe_causes
 
 T = TypeVar("T")
 Outcome = Literal["averaged", "partial", "alone", "failed"]
@@ -81,6 +81,7 @@ class Progress(Record):
     loss: float | None = None  # mean training loss since the last report; None for a user's loop
     lr: float | None = None  # None if unknown
     samples_per_s: float
+    share_done: float | None = None  # of the swarm's work, 0..1; None if each peer has its own amount
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -135,6 +136,55 @@ class RoundReport(Record):
     moved: float | None = None  # L2 norm of the change to this peer's parameters; None if not measured
     sketch_before: tuple[float, ...] = ()  # projection of the snapshot (mixing.Sketch); empty when not taken
     sketch_after: tuple[float, ...] = ()  # projection of the parameters after the round
+
+
+NUM_DETAILED_PEERS = 64  # the peers with lower indices have curves of their own, and count who averaged with whom
+
+
+class SimilarRounds(NamedTuple):
+    """Rounds whose outcome and causes differ only in the peers that they name."""
+
+    outcome: Outcome
+    causes: Causes  # with 0 for each peer index
+    rounds: tuple[tuple[int, tuple[int, ...]], ...]  # the number of each round, and its peer indices
+
+
+@dataclass(frozen=True, kw_only=True)
+class RoundSummary(Record):
+    """The rounds since a peer's previous report that have no `RoundReport`. See `loop/round_sampling.py`."""
+
+    first_round: int
+    round: int  # the last one
+    num_complete: int  # they averaged with a full group
+    bytes_sent: int
+    incomplete: tuple[SimilarRounds, ...] = ()  # all others
+    groupmates: tuple[tuple[int, int], ...] = ()  # peer index, and rounds averaged together
+
+    def incomplete_rounds(self) -> Iterator[RoundReport]:
+        """Yields a report with the outcome and the causes of each round that is not complete."""
+        for outcome, causes, rounds in self.incomplete:
+            for number, named in rounds:
+                peers = iter(named)
+                own = (each if each.peer_index is None else each._replace(peer_index=next(peers, 0)) for each in causes)
+                yield self.report_of(number, outcome, tuple(own))
+
+    def report_of(self, number: int, outcome: Outcome = "averaged", causes: Causes = ()) -> RoundReport:
+        """Returns a report of one of these rounds. Its group is empty, and its measurements are 0."""
+        return RoundReport(
+            peer_index=self.peer_index,
+            wall_time=self.wall_time,
+            round=number,
+            outcome=outcome,
+            cause=describe_causes(causes),
+            causes=causes,
+            group=(),
+            local_step=0,
+            staleness_steps=0,
+            matchmaking_s=0.0,
+            allreduce_s=0.0,
+            blocked_s=0.0,
+            bytes_sent=0,
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -243,9 +293,12 @@ KINDS: dict[str, type[Record]] = {
     kind.__name__: kind
     for kind in (
         *(PeerStarted, Progress, Evaluating, Evaluation, Reported, RoundReport, PeerDone, PeerFinished, Saved),
-        *(PeerLost, PeerLeft, Fault, RunResumed, Notice, Usage),
+        *(PeerLost, PeerLeft, Fault, RunResumed, Notice, Usage, RoundSummary),
     )
 }
+
+
+_OMITTED_IF_EMPTY = ("causes", "final_causes", "indirect_peers", "incomplete", "groupmates")
 
 
 def to_json(record: Record, *, with_sketches: bool = False) -> dict[str, Any]:
@@ -254,16 +307,13 @@ def to_json(record: Record, *, with_sketches: bool = False) -> dict[str, Any]:
     Sketches are left out by default, because only the driver's memory needs them. Optional fields that are None are
     left out too, because null stands for a number that is not finite.
     """
-    unknown = {
-        field.name for field in dataclasses.fields(record) if field.default is getattr(record, field.name) is None
-    }
-    unknown |= {name for name in ("causes", "final_causes", "indirect_peers") if not getattr(record, name, None)}
-    fields = {
-        name: value
-        for name, value in dataclasses.asdict(record).items()
-        if name not in unknown and (with_sketches or not name.startswith("sketch"))
-    }
-    return {"event": type(record).__name__, **fields}
+    fields: dict[str, Any] = {"event": type(record).__name__}
+    for each in dataclasses.fields(record):  # `dataclasses.asdict` would copy every number of a sketch
+        name, value = each.name, getattr(record, each.name)
+        is_unknown = each.default is value is None or (name in _OMITTED_IF_EMPTY and not value)
+        if not is_unknown and (with_sketches or not name.startswith("sketch")):
+            fields[name] = tuple(map(dataclasses.asdict, value)) if name == "averaged" else value
+    return fields
 
 
 def from_json(fields: Mapping[str, Any]) -> Record:

@@ -21,11 +21,12 @@ from torch import nn
 from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.errors import to_masked_printable_line
-from ray_gossip.events.records import Notice, PeerStarted, Record, Reported, RoundReport
+from ray_gossip.events.records import Evaluating, Notice, PeerStarted, Record, Reported, RoundReport
 from ray_gossip.gossip.identity import PeerIdentity
 from ray_gossip.gossip.members import Roster
 from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.gossip.protocols import FinalResult
+from ray_gossip.loop.round_sampling import report_interval_s
 from ray_gossip.system.linux import pid_namespace
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.device import describe_device
@@ -35,7 +36,7 @@ from ray_gossip.training.ranks import RankGroup
 LONGEST_NAME = 100  # of a metric
 MOST_ELEMENTS = 200  # of one metric: each becomes a curve for every peer
 _TOO_MANY = f"it has more than {MOST_ELEMENTS} elements"
-_CAN_WAIT = (RoundReport, Reported, Notice)  # these may come with every step, so they travel with the next record
+_CAN_WAIT = (RoundReport, Reported, Notice, Evaluating)  # these may come often, so they travel with the next record
 _current: Session | None = None
 
 
@@ -158,8 +159,12 @@ class Session:
         )
 
     @property
+    def age_s(self) -> float:
+        return time.monotonic() - self._began_at
+
+    @property
     def report_every_s(self) -> float:
-        return self.config.report_every_s(time.monotonic() - self._began_at)
+        return report_interval_s(self.config, num_peers=self.identity.swarm_settings.num_peers, age_s=self.age_s)
 
     def is_report_due(self) -> bool:
         return time.monotonic() - self._reported_at >= self.report_every_s

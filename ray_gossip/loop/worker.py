@@ -15,12 +15,13 @@ from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED
 from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.causes import Cause, Code, describe_causes
-from ray_gossip.events.records import PeerFinished, PeerLeft, PeerStarted, Record
+from ray_gossip.events.records import Evaluating, PeerFinished, PeerLeft, PeerStarted, Record
 from ray_gossip.gossip.identity import InitialPeer, ListenOptions
 from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.loop.builtin_loop import BuiltinLoop
 from ray_gossip.loop.followers import FollowerProcesses, follower_context
 from ray_gossip.loop.loop_peer import LoopPeer
+from ray_gossip.loop.round_sampling import RoundSampler
 from ray_gossip.loop.session import Session, StopRequested, use_session
 from ray_gossip.loop.user_loop import UserLoop
 from ray_gossip.system.usage import UsageMeter
@@ -110,6 +111,9 @@ class Worker:
             on_failure.pop_all()
         gpu_bytes = None if device.type == "cpu" else lambda: peak_memory_bytes(device)
         self._meter = UsageMeter(network_pid=lambda: network.pid, place=checkpoint_dir, device_bytes=gpu_bytes)
+        self._round_sampler = RoundSampler(
+            config, peer_index=index, num_peers=network.identity.swarm_settings.num_peers
+        )
         self._thread = threading.Thread(target=self._run_loop, name="train loop", daemon=True)
         self._error: BaseException | None = None
         self._final_records: list[Record] = []
@@ -269,6 +273,10 @@ class Worker:
         session = self.session
         session.flush_requested.clear()
         records = [session.records.get_nowait() for _ in range(session.records.qsize())]
+        records = [each for each in records[:-1] if not isinstance(each, Evaluating)] + records[
+            -1:
+        ]  # the rest is stale
+        records = self._round_sampler.condense(records, age_s=session.age_s)
         if session.peer is not None and session.peer.has_begun and not session.peer.has_left:
             records += self._meter.measure_if_due(peer_index=session.peer_index, local_step=self.local_step)
         return records

@@ -33,7 +33,7 @@ class AppendOnlyFile:
 
     def __init__(self, path: Path) -> None:
         self._file = path.open("ab", buffering=0)  # unbuffered: a record is one system call
-        self._num_bytes = self._file.tell()  # tracked here, because asking NFS for the size would flush all writes
+        self.num_bytes = self._file.tell()  # tracked here, because asking NFS for the size would flush all writes
 
     def write(self, record: bytes) -> None:
         """Appends a record. On OSError, such as a full disk, nothing is appended."""
@@ -42,9 +42,9 @@ class AppendOnlyFile:
             while remaining:
                 remaining = remaining[self._file.write(remaining) :]  # a nearly full disk accepts only a part
         except OSError:
-            self._file.truncate(self._num_bytes)
+            self._file.truncate(self.num_bytes)
             raise
-        self._num_bytes += len(record)
+        self.num_bytes += len(record)
 
     def close(self) -> None:
         self._file.close()

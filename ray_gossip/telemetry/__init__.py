@@ -5,7 +5,8 @@ It runs in the driver.
     <run_dir>/
       config.yaml       the resolved config
       events.jsonl      every record, one JSON object a line, in the order of arrival
-      peer-00/ ...      TensorBoard, a run per peer: `curves` lists the tags
+      state.json        the state of a long run, so that readers can skip most of its events
+      peer-00/ ...      TensorBoard, a run for each of the first peers: `curves` lists the tags
       swarm/            TensorBoard, the swarm: means and extremes under the peers' tags, consensus distance
       summary.json      the results, written at the end
 
@@ -15,7 +16,14 @@ It runs in the driver.
 
 from ray_gossip.telemetry.earlier_runs import archive_earlier_attempt, has_untrained_run, remove_untrained_run
 from ray_gossip.telemetry.observer import Observer, SilenceMonitor
-from ray_gossip.telemetry.replay import LazyRecords, ReplayedRun, Replayer, read_records, read_run_config, replay_run
+from ray_gossip.telemetry.replay import (
+    ReplayedRun,
+    Replayer,
+    read_records,
+    read_run_config,
+    replay_run,
+    restore_observer,
+)
 from ray_gossip.telemetry.run_log import RUN_FILES, RunLog, dump_json
 from ray_gossip.telemetry.state import News, PeerState, RunWarning, Status, SwarmRound, SwarmState
 from ray_gossip.telemetry.summary import Summary, mean_metrics
@@ -23,7 +31,6 @@ from ray_gossip.telemetry.symptom_tally import format_peers
 
 __all__ = [
     "RUN_FILES",
-    "LazyRecords",
     "News",
     "Observer",
     "PeerState",
@@ -45,4 +52,5 @@ __all__ = [
     "read_run_config",
     "remove_untrained_run",
     "replay_run",
+    "restore_observer",
 ]

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import math
+import statistics
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Protocol, TextIO
 
@@ -19,6 +22,7 @@ from rich.table import Table
 from rich.text import Text
 
 from ray_gossip.errors import RayGossipError, to_masked_printable_line
+from ray_gossip.events.causes import has_expected_cause
 from ray_gossip.events.records import PeerLost, PeerStarted
 from ray_gossip.telemetry import News, PeerState, SwarmState
 from ray_gossip.telemetry.status_text import (
@@ -91,14 +95,15 @@ class _EventFeed:
         if has_trained or self._clock() >= self._held_until:
             due = self._held_back_events
             self._held_back_events = []
-        for news in state.events[max(self._num_seen, state.num_events_before_resume) :]:
+        num_new = min(state.num_events - self._num_seen, len(state.events))
+        for news in (state.events[position] for position in range(-num_new, 0)):
             if isinstance(news, PeerLost) and not news.is_replaced and not has_trained:
                 if not self._held_back_events:
                     self._held_until = self._clock() + _HOLD_BACK_S
                 self._held_back_events.append(news)
             else:
                 due.append(news)
-        self._num_seen = len(state.events)
+        self._num_seen = state.num_events
         return self._pair_events_with_lines(due)
 
     def take_held_back_events(self, error: object) -> list[tuple[News, str]]:
@@ -203,11 +208,15 @@ class LiveView:
         # rich repaints from its own thread, so it gets finished tables and never the mutable state
         peers = [peer for peer in state.peers.values() if not (peer.lost or peer.left)]
         phase = _swarm_phase_label(peers)
+        completed: float = sum(peer.local_step for peer in peers)
+        total = None if phase == "starting" or state.final_step is None else len(peers) * state.final_step
+        if state.share_done is not None:
+            completed, total = state.share_done, 1
         self._bar.update(
             self._task,
             description=describe_non_training_phase(state) or phase,
-            completed=sum(peer.local_step for peer in peers),
-            total=None if phase == "starting" or state.final_step is None else len(peers) * state.final_step,
+            completed=completed,
+            total=total,
             left="".join(format_time_left(state)),
         )
         lines = Text(f"{format_round_outcomes(state)}\n{format_consensus_distance(state)}")
@@ -222,9 +231,10 @@ def warning_lines(state: SwarmState) -> list[Text]:
 
 
 def peer_table(state: SwarmState) -> Table:
-    """Returns a table with one row per peer, which fits 80 columns."""
+    """Returns a table of the peers, which fits 80 columns. Of many peers, it shows those that need attention."""
     peers = [peer for _, peer in sorted(state.peers.items())]
-    shown = peers if len(peers) <= _MAX_ROWS else peers[: _MAX_ROWS - 1]
+    ranked = peers if len(peers) <= _MAX_ROWS else _sort_by_need_of_attention(peers)
+    shown = ranked if len(peers) <= _MAX_ROWS else ranked[: _MAX_ROWS - 1]
     grid = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), expand=False)
     shown_measures = metric_columns_to_show(state)
     step = "step" if state.final_step is None else f"step/{state.final_step}"
@@ -238,8 +248,29 @@ def peer_table(state: SwarmState) -> Table:
     for peer in shown:
         grid.add_row(*_peer_row_cells(peer, shown_measures), style=styles.get(peer.status))
     if len(shown) < len(peers):
-        grid.add_row(*_summary_row_cells(peers[len(shown) :], shown_measures), style="dim")
+        grid.add_row(*_summary_row_cells(ranked[len(shown) :], shown_measures), style="dim")
+        counts = ", ".join(f"{count} {name}" for name, count in Counter(peer.status for peer in peers).most_common())
+        grid.caption = f"{len(peers)} peers: {counts}"
+        grid.caption_justify = "left"
     return grid
+
+
+def _sort_by_need_of_attention(peers: Sequence[PeerState]) -> list[PeerState]:
+    """Puts first the peers that are lost, have diverged, stand still, fail rounds, are slow or start, in this order."""
+    usual_speed = statistics.median([peer.samples_per_s for peer in peers if peer.status == "training"] or [0.0])
+
+    def symptoms(peer: PeerState) -> tuple[bool, ...]:
+        last, is_training = peer.last_round_report, peer.status == "training"
+        return (
+            peer.lost is not None,
+            not math.isfinite(peer.loss or 0.0),
+            peer.idle_s > 0,
+            is_training and last is not None and last.outcome != "averaged" and not has_expected_cause(last.causes),
+            is_training and peer.samples_per_s < usual_speed / 2,
+            peer.status == "starting",
+        )
+
+    return sorted(peers, key=symptoms, reverse=True)
 
 
 def _swarm_phase_label(peers: Sequence[PeerState]) -> str:

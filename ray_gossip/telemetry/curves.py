@@ -14,6 +14,7 @@ from ray_gossip.config import Config, dump
 from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.events.records import (
+    NUM_DETAILED_PEERS,
     OUTCOMES,
     Evaluation,
     Fault,
@@ -153,12 +154,12 @@ _OUTCOME: dict[Outcome, int] = {"averaged": 1, "alone": 0, "partial": -1, "faile
 _MAX_GAP_S = 10.0  # the longest gap between two plotted rounds, reached in long runs
 
 
-class ScalarPoint(NamedTuple):
+class ScalarPoints(NamedTuple):
+    """One point of each of several curves."""
+
     run: str  # a subfolder of the run's folder
-    tag: str
-    value: float
+    values: Mapping[str, float]  # by tag
     step: int
-    wall_time: float  # Unix time
 
 
 class CurveBuilder:
@@ -173,15 +174,13 @@ class CurveBuilder:
         self._last_step: dict[str, int] = defaultdict(int)
         self._num_warnings = 0
 
-    def points_for_record(self, record: Record) -> Iterator[ScalarPoint]:
-        if isinstance(record, (Progress, Evaluation, Reported, RoundReport, Usage)) and self._should_plot_record(
-            record
-        ):
-            for tag, value in _peer_scalars_by_tag(record).items():
-                yield ScalarPoint(f"peer-{record.peer_index:02d}", tag, value, record.local_step, record.wall_time)
+    def points_for_record(self, record: Record) -> Iterator[ScalarPoints]:
+        has_curves = record.peer_index < NUM_DETAILED_PEERS or len(self._state.peers) == 1
+        if has_curves and isinstance(record, (_Measure, RoundReport, Usage)) and self._should_plot_record(record):
+            yield ScalarPoints(f"peer-{record.peer_index:02d}", _peer_scalars_by_tag(record), record.local_step)
         values, step = self._swarm_scalars_and_step(record)
-        for tag, value in values.items():
-            yield ScalarPoint("swarm", tag, value, step, record.wall_time)
+        if values:
+            yield ScalarPoints("swarm", values, step)
 
     def _swarm_scalars_and_step(self, record: Record) -> tuple[dict[str, float], int]:
         match record:
@@ -190,7 +189,7 @@ class CurveBuilder:
                 return {"swarm/peers": len(live)}, self._advance_plot_step("train", [peer.local_step for peer in live])
             case Fault():
                 live = self._state.live_peers()
-                count = sum(isinstance(each, Fault) for each in self._state.events)
+                count = len(self._state.faults)
                 return {"swarm/faults": count}, self._advance_plot_step("train", [peer.local_step for peer in live])
             case RoundReport() | Notice() if len(self._state.active_warnings()) != self._num_warnings:
                 # immediately, because there may be no further report
@@ -202,7 +201,7 @@ class CurveBuilder:
                     self._swarm_totals_by_tag() if latest and kind == "train" else {}
                 )
                 return values, self._advance_plot_step(kind, [each.local_step for each in latest])
-            case PeerFinished() if not any(peer.is_unfinished for peer in self._initial_peers()):
+            case PeerFinished() if not self._state.any_peer("unfinished", self._is_unfinished_initial_peer):
                 return self._final_scalars_by_tag(), self._advance_plot_step(
                     "train", [max(peer.local_step for peer in self._state.peers.values())]
                 )
@@ -236,18 +235,20 @@ class CurveBuilder:
         latest, updated = self._latest[kind], self._updated[kind]
         latest[record.peer_index] = record
         updated.add(record.peer_index)
-        peers = self._state.peers.values()
-        unfinished = [peer for peer in self._initial_peers() if peer.is_unfinished]
-        awaited = unfinished if kind == "merged" else [peer for peer in peers if peer.is_training]
-        if any(peer.peer_index not in updated for peer in awaited):
+
+        def is_awaited(peer: PeerState) -> bool:
+            is_expected = self._is_unfinished_initial_peer(peer) if kind == "merged" else peer.is_training
+            return is_expected and peer.peer_index not in updated
+
+        if self._state.any_peer(f"awaited for {kind}", is_awaited):
             return ()
         del self._updated[kind]
-        live = [peer.peer_index for peer in peers if peer.is_live and peer.peer_index in latest]
+        live = [peer.peer_index for peer in self._state.live_peers() if peer.peer_index in latest]
         return [latest[index] if index in updated else _with_zero_throughput(latest[index]) for index in live]
 
-    def _initial_peers(self) -> list[PeerState]:
-        """Returns the initial peers. External peers may send their last record late, or never."""
-        return [self._state.peers[index] for index in self._state.initial_peers]
+    def _is_unfinished_initial_peer(self, peer: PeerState) -> bool:
+        """External peers do not count: they may send their last record late, or never."""
+        return peer.is_unfinished and peer.peer_index in self._state.initial_peers
 
     def _final_scalars_by_tag(self) -> dict[str, float]:
         """Returns the last points: the totals, the final consensus distance, and the peers' final metrics."""

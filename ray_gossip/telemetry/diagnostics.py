@@ -32,11 +32,12 @@ from ray_gossip.events.records import (
     Progress,
     Record,
     RoundReport,
+    RoundSummary,
     RunResumed,
     Usage,
 )
-from ray_gossip.telemetry.state import PeerState, RunWarning, SwarmRound, SwarmState, consensus_distance_from_sketches
-from ray_gossip.telemetry.symptom_tally import IN_A_ROW, SHORT_WINDOW, RoundTotals, SymptomTally, format_peers
+from ray_gossip.telemetry.state import PeerState, RunWarning, SwarmRound, SwarmState, without_sketches
+from ray_gossip.telemetry.symptom_tally import IN_A_ROW, SHORT_WINDOW, SymptomTally, format_peers
 
 _MIN_ROUNDS = 3  # rounds
 _MAX_QUOTE = 100  # characters of a cause in a warning
@@ -52,6 +53,7 @@ class Diagnostics:
 
     def observe(self, record: Record) -> list[Notice]:
         """Returns the new warnings that a record leads to. The state must have folded the record before."""
+        record = without_sketches(record) if isinstance(record, RoundReport) else record
         for detector in self._detectors:
             if isinstance(record, (PeerStarted, PeerLost, PeerLeft)):
                 detector.forget_peer(record.peer_index)
@@ -170,9 +172,9 @@ class RoundDetector(Detector):
         for peer_index in [*self.previous_reports]:
             self.forget_peer(peer_index)
 
-    def other_training_peers(self, report: RoundReport) -> list[PeerState]:
-        """Returns the other peers that still train."""
-        return [peer for peer in self.state.live_peers() if peer.is_training and peer.peer_index != report.peer_index]
+    def num_rounds_since(self, previous: RoundReport, report: RoundReport) -> int:
+        """Returns how many rounds the time between two reports of a peer is divided among."""
+        return max(1, report.round - previous.round) if self.state.has_summaries else 1
 
 
 class IsolatedPeerDetector(RoundDetector):
@@ -202,10 +204,13 @@ class IsolatedPeerDetector(RoundDetector):
         )
 
     def _has_other_training_peers(self, report: RoundReport) -> bool:
-        starts = [
-            peer.started for peer in self.other_training_peers(report) if peer.status == "training" and peer.started
-        ]
-        return any(not start.incarnation or report.wall_time - start.wall_time >= self.JOINING_S for start in starts)
+        def is_other_member(peer: PeerState) -> bool:
+            if peer.started is None or peer.peer_index == report.peer_index:
+                return False
+            has_joined = not peer.started.incarnation or report.wall_time - peer.started.wall_time >= self.JOINING_S
+            return has_joined and peer.is_training and peer.status == "training"
+
+        return self.state.any_peer("other member", is_other_member)
 
 
 class FailedRoundsDetector(RoundDetector):
@@ -216,23 +221,30 @@ class FailedRoundsDetector(RoundDetector):
 
     def setup(self) -> None:
         super().setup()
-        self._total = RoundTotals()
         self._lost_at = -math.inf
 
     def observe(self, record: Record) -> None:
         if isinstance(record, PeerLost):
             self._lost_at = record.wall_time
+        elif isinstance(record, RoundSummary) and self.gossip.group_size > 1:
+            self.state.round_totals.by_peer[record.peer_index] += record.num_complete
+            for report in record.incomplete_rounds():
+                if (is_bad := self.has_symptom(report)) is not None:
+                    self.state.round_totals.add(report, is_bad=is_bad)
         super().observe(record)
 
     def has_symptom(self, report: RoundReport) -> bool | None:
         if report.outcome == "averaged":
             return False
+        state, own = self.state, report.peer_index
         if named := peer_indices_in_causes(report.causes):
-            is_explained = any(peer.lost or peer.left for peer in self.state.peers.values() if peer.peer_index in named)
+            is_explained = any(peer and (peer.lost or peer.left) for peer in map(state.peers.get, named))
         else:
             is_explained = report.wall_time - self._lost_at < self.MEMBERSHIP_S
-        is_last = len(self.state.initial_peers) > 1 and not self.other_training_peers(report)
-        return None if is_explained or is_last or has_expected_cause(report.causes) else True
+        if is_explained or has_expected_cause(report.causes):
+            return None
+        has_others = state.any_peer("other training", lambda peer: peer.is_training and peer.peer_index != own)
+        return True if has_others or len(state.initial_peers) <= 1 else None
 
     def consecutive_rounds_threshold(self, report: RoundReport) -> int:
         return SHORT_WINDOW if report.causes and main_cause_code(report.causes).info.is_lasting else IN_A_ROW
@@ -245,15 +257,17 @@ class FailedRoundsDetector(RoundDetector):
 
     def count_round(self, report: RoundReport, *, is_bad: bool) -> None:
         super().count_round(report, is_bad=is_bad)
-        self._total.add(report, is_bad=is_bad)
+        self.state.round_totals.add(report, is_bad=is_bad)
+        self.state.round_totals.is_last_round_bad[report.peer_index] = is_bad
 
     def forget_peer(self, peer_index: int) -> None:
         super().forget_peer(peer_index)
-        self._total.forget_last_outcome(peer_index)
+        self.state.round_totals.is_last_round_bad.pop(peer_index, None)
 
     def check_run_end(self, *, is_saved: bool) -> None:
         """Counts all rounds: a short run may end before the tally has seen enough."""
-        total, bad = self._total, [*self._total.latest_bad_reports]
+        total = self.state.round_totals
+        bad = total.latest_bad_reports
         if self.warning is None and not (total.num_bad_rounds >= _MIN_ROUNDS and total.are_most_rounds_bad):
             return
         text = f"{total.warning_prefix}: {advice_for_failed_rounds(bad, self.gossip)}"
@@ -284,9 +298,11 @@ class LateRoundsDetector(RoundDetector):
             or previous.outcome != "averaged"
         ):
             return None  # the interval is not fixed, or a failed round has taken its time
+        num_rounds = self.num_rounds_since(previous, report)
         if gossip.seconds is None:
-            return report.local_step - previous.local_step > self.LATE * gossip.interval_steps_or_default + 1
-        return report.wall_time - previous.wall_time > self.LATE * gossip.seconds
+            steps = (report.local_step - previous.local_step) / num_rounds
+            return steps > self.LATE * gossip.interval_steps_or_default + 1
+        return (report.wall_time - previous.wall_time) / num_rounds > self.LATE * gossip.seconds
 
     def warning_text(self) -> str:
         gossip = self.gossip
@@ -306,7 +322,9 @@ class StalledStepsDetector(RoundDetector):
         previous = self.previous_reports.get(report.peer_index)
         if previous is None or report.outcome != "averaged":
             return None
-        return report.blocked_s > 0.25 * (report.wall_time - previous.wall_time)
+        return report.blocked_s > 0.25 * (report.wall_time - previous.wall_time) / self.num_rounds_since(
+            previous, report
+        )
 
     def warning_text(self) -> str:
         fix = ("" if self.gossip.overlap else "set gossip.overlap=true, or ") + _cheaper_rounds_advice(self.gossip)
@@ -322,6 +340,7 @@ class OutlierDetector(Detector):
 
     def setup(self) -> None:
         self._is_far: dict[int, dict[int, bool]] = {}  # by peer index and round: several peers report the same round
+        self._far_peers: set[int] = set()
 
     def observe(self, record: Record) -> None:
         if not isinstance(record, RoundReport) or self.gossip.robust == "none":
@@ -332,7 +351,10 @@ class OutlierDetector(Detector):
             rounds[record.round] = rounds.get(record.round, False) or index in named
             if len(rounds) > self.WINDOW:
                 del rounds[min(rounds)]
-        far = [index for index, rounds in self._is_far.items() if 2 * sum(rounds.values()) >= self.WINDOW]
+            self._far_peers.discard(index)
+            if 2 * sum(rounds.values()) >= self.WINDOW:
+                self._far_peers.add(index)
+        far = self._far_peers
         text = (
             f"{format_peers(far)} sent parameters far from the others' and got less weight: check the GPU, the "
             "packages and the data there; if the data are meant to differ that much, set gossip.robust=none"
@@ -341,9 +363,10 @@ class OutlierDetector(Detector):
 
     def forget_peer(self, peer_index: int) -> None:
         self._is_far.pop(peer_index, None)
+        self._far_peers.discard(peer_index)
 
     def forget_all_peers(self) -> None:
-        self._is_far.clear()
+        self.setup()
 
 
 class DriftDetector(Detector):
@@ -522,10 +545,10 @@ class DivergedModelDetector(Detector):
     kind = "diverged"
 
     def check_run_end(self, *, is_saved: bool) -> None:
-        if not is_saved or not (finished := _finished_initial_peers(self.state)):
+        if not is_saved or not (models := self.state.final_models()):
             return
-        # The run saves the model of the first peer that took part in the final rounds.
-        peer, end = min(finished, key=lambda each: (each[1].final_outcome != "averaged", each[1].peer_index))
+        end = models[0][0]
+        peer = self.state.peers[end.peer_index]
         evaluation = peer.merged_evaluation or peer.evaluation
         if not all(map(math.isfinite, end.sketch)):
             what = "its parameters have become nan or infinite"
@@ -540,37 +563,36 @@ class FinalDisagreementDetector(Detector):
     """The peers end with different models."""
 
     kind = "agreement"
-    ROUNDING = 1e-5  # relative to the norm; peers with the same mean differ by 2e-8 at most
 
     def check_run_end(self, *, is_saved: bool) -> None:
         finished = _finished_initial_peers(self.state)
+        models = [group for group in self.state.final_models() if group[0].sketch]
         if failed := [end for peer, end in finished if not self._has_completed_final_averaging(peer, end)]:
             first = failed[0]
             peers = format_peers(end.peer_index for end in failed)
             cause = f" ({first.final_cause})" if first.final_cause else ""
             what = f"the final round was {first.final_outcome} for {peers}{cause}"
             fix = advice_for_final_round([end.final_causes for end in failed])
-        elif self._has_different_final_sketches([end.sketch for _, end in finished if end.sketch]):
+        elif len(models) > 1:
             what = "the swarm split into parts that averaged separately"
             fix = CHECK_NETWORK
         else:
             return
-        text = f"no agreement in the end: {what}; the saved model may be that of a single peer; {fix}"
-        self.warn(text, count=len(failed) or 1)
+        saved = "the saved model may be that of a single peer"
+        if len(models) > 1:
+            holders = format_peers(end.peer_index for end in models[0])
+            saved = (
+                f"the {len(finished)} peers hold {len(models)} different models, and the run saves that of {holders}"
+            )
+        self.warn(f"no agreement in the end: {what}; {saved}; {fix}", count=len(failed) or 1)
 
     def _has_completed_final_averaging(self, peer: PeerState, end: PeerFinished) -> bool:
         """A peer that ends alone has agreed with nobody, unless it was the only one."""
         state = self.state
         is_only_one = sum(each.peer_index in state.initial_peers for each in state.live_peers()) <= 1
-        is_lone_loop = state.total_steps is None and Code.NO_OTHERS in cause_codes(end.final_causes)
+        is_lone_loop = state.is_user_loop and Code.NO_OTHERS in cause_codes(end.final_causes)
         is_measured = peer.merged_evaluation is not None or is_lone_loop
         return end.final_outcome == "averaged" or (end.final_outcome == "alone" and is_only_one and is_measured)
-
-    def _has_different_final_sketches(self, sketches: Sequence[Sequence[float]]) -> bool:
-        if len(sketches) < 2:
-            return False
-        norm = math.sqrt(math.fsum(x * x for sketch in sketches for x in sketch) / len(sketches))
-        return consensus_distance_from_sketches(sketches) > self.ROUNDING * norm
 
 
 class WorseAveragedModelDetector(Detector):
@@ -581,7 +603,7 @@ class WorseAveragedModelDetector(Detector):
 
     def check_run_end(self, *, is_saved: bool) -> None:
         peers = [peer for peer, _ in _finished_initial_peers(self.state)]
-        merged = next((peer.merged_evaluation for peer in peers if peer.merged_evaluation), None)
+        merged = self.state.saved_model_evaluation()
         accuracies = [peer.accuracy for peer in peers if peer.accuracy is not None]
         if merged is None or merged.accuracy is None or len(accuracies) < 2:
             return

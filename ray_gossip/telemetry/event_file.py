@@ -38,8 +38,8 @@ class EventFile:
             session = SessionLog(status=SessionLog.START)
             self._header.append(Event(wall_time=now, step=kept_until + 1, session_log=session))
 
-    def add(self, value: Any, *, step: int, wall_time: float) -> None:
-        """Appends a `Summary.Value`. If it raises OSError, nothing of the value was written."""
+    def add(self, *values: Any, step: int, wall_time: float) -> None:
+        """Appends an event with each `Summary.Value`. If it raises OSError, none of them was written."""
         from tensorboard.compat.proto.event_pb2 import Event
         from tensorboard.compat.proto.summary_pb2 import Summary
 
@@ -47,7 +47,7 @@ class EventFile:
             for header in self._header:
                 self._records.write(header.SerializeToString())
             self._has_header = True
-        event = Event(wall_time=wall_time, step=step, summary=Summary(value=[value]))
+        event = Event(wall_time=wall_time, step=step, summary=Summary(value=values))
         self._records.write(event.SerializeToString())
 
     def close(self) -> None:

@@ -25,7 +25,7 @@ class Observer:
         self.config = config
         indices = range(config.swarm.num_peers) if peers is None else peers
         total_steps = config.train.local_steps if config.train.loop is None else None
-        self.state = SwarmState(peers=indices, total_steps=total_steps)
+        self.state = SwarmState(peers=indices, total_steps=total_steps, is_user_loop=config.train.loop is not None)
         self._recovery = RecoveryTracker() if config.faults.is_enabled else None
         self._diagnostics = Diagnostics(self.state, config.gossip)
 

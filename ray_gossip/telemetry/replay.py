@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
+import functools
 import json
 import math
 import os
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
@@ -16,9 +18,12 @@ from typing import IO, Any
 from ray_gossip.config import Config, load
 from ray_gossip.errors import ConfigError
 from ray_gossip.events import causes
-from ray_gossip.events.records import KINDS, Notice, PeerStarted, Record, RoundReport, RunResumed, validate_dataclass
+from ray_gossip.events.records import KINDS, Notice, PeerStarted, Record, validate_dataclass
 from ray_gossip.telemetry.observer import Observer
+from ray_gossip.telemetry.saved_state import STATE_FILE, load_state
 from ray_gossip.telemetry.state import RunWarning, SwarmRound, SwarmState
+
+_BLOCK_BYTES = 2**20
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,8 +33,6 @@ class ReplayedRun:
     run_dir: Path
     config: Config
     state: SwarmState
-    rounds: list[RoundReport]  # all of them, without sketches, in the order of arrival
-    resumptions: list[RunResumed]  # round numbers may repeat after each of these
     summary: dict[str, Any] | None  # once it has ended
     silent_s: float  # since its driver last wrote
     num_unreadable_lines: int = 0  # lines of events.jsonl that are damaged or come from another version
@@ -41,7 +44,7 @@ class ReplayedRun:
 
 
 class Replayer:
-    """Reads the folder of a running or finished run. Each `read` parses only the new events.
+    """Reads the folder of a running or finished run. It parses only the events after the latest saved state.
 
     Raises:
         ConfigError: there is no run, or its config or summary cannot be read.
@@ -56,29 +59,36 @@ class Replayer:
 
     def _reset(self) -> None:
         self._config = config = read_run_config(self._run_dir)
-        self._inode = self._events.stat().st_ino
-        self._position = 0
-        first = next(
-            (each.peer_index for each in _read_events_file(self._events) if isinstance(each, PeerStarted)), None
-        )
+        self._version = self._files_version()
+        first = next((each.peer_index for each in read_records(self._run_dir) if isinstance(each, PeerStarted)), None)
         self._has_peer = first is not None
         alone = [first or 0] if config.swarm.num_peers == 1 else None  # a peer that has joined a swarm has any index
         self._observer = Observer(config, peers=alone)
         self._num_unreadable_lines = 0
-        self._rounds = list[RoundReport]()
-        self._resumptions = list[RunResumed]()
+        self._position = load_state(self._run_dir, self._observer.state)
+        # The detectors lack the earlier rounds, so only the driver knows the warnings.
+        self._saved_warnings = copy.deepcopy(self._observer.state.warnings) if self._position else None
+
+    def _files_version(self) -> tuple[int, int]:
+        """Returns a value that changes when the run restarts or saves its state."""
+        saved = self._run_dir / STATE_FILE
+        return self._events.stat().st_ino, saved.stat().st_mtime_ns if saved.exists() else 0
 
     def read(self) -> ReplayedRun:
         """Returns the current state. It shares its mutable state and lists with earlier results."""
-        # a new inode means that the run has restarted
-        if not self._has_peer or self._events.stat().st_ino != self._inode:
+        if not self._has_peer or self._files_version() != self._version:
             self._reset()
         with self._events.open("rb") as file:
             file.seek(self._position)
             for record in _parse_complete_lines(file):
-                self._apply_record(record)
+                if record is None:
+                    self._num_unreadable_lines += 1
+                else:
+                    self._observer.observe(record)
             self._position = file.tell()
         state = self._observer.state
+        if self._saved_warnings is not None:
+            state.warnings = copy.deepcopy(self._saved_warnings)
         ended = _read_summary(self._run_dir / "summary.json")
         if ended is not None:
             state.warnings = {each["kind"]: RunWarning(**each) for each in ended["troubles"]}
@@ -88,22 +98,10 @@ class Replayer:
             run_dir=self._run_dir,
             config=self._config,
             state=state,
-            rounds=self._rounds,
-            resumptions=self._resumptions,
             summary=ended,
             silent_s=max(0.0, time.time() - self._events.stat().st_mtime),
             num_unreadable_lines=self._num_unreadable_lines,
         )
-
-    def _apply_record(self, record: Record | None) -> None:
-        if record is None:
-            self._num_unreadable_lines += 1
-            return
-        self._observer.observe(record)
-        if isinstance(record, RoundReport):
-            self._rounds.append(record)
-        elif isinstance(record, RunResumed):
-            self._resumptions.append(record)
 
 
 def replay_run(run_dir: Path) -> ReplayedRun:
@@ -111,22 +109,28 @@ def replay_run(run_dir: Path) -> ReplayedRun:
     return Replayer(run_dir).read()
 
 
-@dataclass(frozen=True)
-class LazyRecords:
-    """The records of a run, read from disk on each iteration, because a run of days would need gigabytes."""
-
-    run_dir: Path
-
-    def __iter__(self) -> Iterator[Record]:
-        return (record for record in _read_events_file(self.run_dir / "events.jsonl") if record is not None)
-
-    def __bool__(self) -> bool:
-        return any(True for _ in self)
+def restore_observer(observer: Observer, run_dir: Path) -> None:
+    """Brings a new observer to the end of a run's log."""
+    for record in read_records(run_dir, position=load_state(run_dir, observer.state)):
+        observer.observe(record)
 
 
-def read_records(run_dir: Path) -> list[Record]:
-    """Returns all records that a run has written so far, without sketches."""
-    return list(LazyRecords(run_dir))
+def read_records(run_dir: Path, *, position: int = 0) -> Iterator[Record]:
+    """Yields the records that a run has written so far, without sketches, from this byte on."""
+    with (run_dir / "events.jsonl").open("rb") as file:
+        file.seek(position)
+        yield from filter(None, _parse_complete_lines(file))
+
+
+def read_records_backwards(run_dir: Path, *, is_wanted: Callable[[bytes], bool]) -> Iterator[Record]:
+    """Yields the records of a run, the latest first. Parses only the lines that are wanted."""
+    with (run_dir / "events.jsonl").open("rb") as file:
+        rest = b""  # the end of a line that begins in an earlier block
+        for start in reversed(range(0, file.seek(0, os.SEEK_END), _BLOCK_BYTES)):
+            file.seek(start)
+            lines = (file.read(_BLOCK_BYTES) + rest).split(b"\n")
+            rest = lines.pop(0) if start else b""
+            yield from filter(None, map(_parse_record, filter(is_wanted, reversed(lines))))
 
 
 def read_run_config(run_dir: Path) -> Config:
@@ -153,11 +157,6 @@ def _read_summary(file: Path) -> dict[str, Any] | None:
     return summary
 
 
-def _read_events_file(events: Path) -> Iterator[Record | None]:
-    with events.open("rb") as file:
-        yield from _parse_complete_lines(file)
-
-
 def _parse_complete_lines(file: IO[bytes]) -> Iterator[Record | None]:
     """Yields the record of each line, or None if it is unreadable. Stops before a line that is still being written.
 
@@ -177,11 +176,16 @@ def _parse_record(line: bytes) -> Record | None:
     try:
         values = _upgrade_legacy_event(json.loads(line))
         kind = _KINDS[values["event"]]
-        known = {field.name: field for field in dataclasses.fields(kind)}
+        known = _fields_by_name(kind)
         taken = {name: _null_to_nan(value, known[name]) for name, value in values.items() if name in known}
         return validate_dataclass(kind, {**({"sketch": ()} if "sketch" in known else {}), **taken})
     except (ValueError, TypeError, KeyError, AttributeError):
         return None
+
+
+@functools.cache
+def _fields_by_name(kind: Any) -> dict[str, dataclasses.Field[Any]]:
+    return {field.name: field for field in dataclasses.fields(kind)}
 
 
 def _upgrade_legacy_event(values: dict[str, Any]) -> dict[str, Any]:

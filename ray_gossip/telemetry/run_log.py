@@ -21,13 +21,14 @@ from ray_gossip.events.records import Notice, PeerLost, PeerStarted, Record, to_
 from ray_gossip.system.storage import AppendOnlyFile, open_atomic
 from ray_gossip.telemetry.curves import (
     CurveBuilder,
-    ScalarPoint,
+    ScalarPoints,
     config_text_panel,
     custom_scalars_layout,
     summary_text_panel,
 )
 from ray_gossip.telemetry.event_file import EventFile
 from ray_gossip.telemetry.observer import Observer
+from ray_gossip.telemetry.saved_state import STATE_FILE, save_state
 from ray_gossip.telemetry.summary import Summary, summarize
 
 if TYPE_CHECKING:
@@ -98,10 +99,11 @@ def figure_to_png(figure: Figure) -> bytes:
 
 
 # The files that a run overwrites in its folder.
-RUN_FILES = ("events.jsonl", "config.yaml", "summary.json", "model.pt")
+RUN_FILES = ("events.jsonl", "config.yaml", "summary.json", "model.pt", STATE_FILE)
 
 _KEEP_ALL: Mapping[str, int] = {}
 _BEAT_S = 5.0
+_STATE_EVERY_BYTES = 1_000_000  # of events.jsonl; a reader replays that much in a fraction of a second
 _PICTURE_S = 30.0  # the minimum time between two images of who met whom; each takes 0.1 s and 15 KB
 _PICTURE_SHARE = 0.05  # the same, as a fraction of the run's duration so far
 
@@ -142,6 +144,9 @@ class RunLog:
         self._files = ExitStack()
         self._events: AppendOnlyFile
         self._has_warned_of_disk = self._is_closed = False
+        self._saved_position = 0  # in events.jsonl, when the state was last saved
+        self._saved_warnings: list[str] = []  # the kinds of those that were active then
+        self._warnings_checked_at = self._opened_at
 
     def __enter__(self) -> RunLog:
         with _reraise_as_swarm_error(self.run_dir):
@@ -167,6 +172,21 @@ class RunLog:
             self._add_pair_count_image()
         if isinstance(record, (PeerStarted, PeerLost)) and not self._has_class_count_image:
             self._add_class_count_image()
+        self._save_state_if_due(now)
+
+    def _save_state_if_due(self, now: float) -> None:
+        """Saves the state when the log has grown, and from then on also when warnings change: readers take those."""
+        position = self._events.num_bytes
+        is_due = position - self._saved_position > _STATE_EVERY_BYTES
+        if not is_due and (not self._saved_position or now - self._warnings_checked_at < _BEAT_S):
+            return
+        self._warnings_checked_at = now
+        warnings = [warning.kind for warning in self._state.active_warnings()]
+        if is_due or warnings != self._saved_warnings:
+            self._saved_position = position
+            self._saved_warnings = warnings
+            with self._tolerate_full_disk():
+                save_state(self.run_dir, self._state, position=position)
 
     def heartbeat(self) -> None:
         """Touches `events.jsonl`, so that `ray-gossip status` can tell an idle driver from a dead one."""
@@ -188,8 +208,8 @@ class RunLog:
             points = list(self._curves.points_for_record(each))
             with self._tolerate_full_disk():
                 self._events.write(f"{dump_json(to_json(each))}\n".encode(errors=_ESCAPED))
-                for point in points:
-                    self._add_tensorboard_scalar(point)
+                for of_run in points:
+                    self._add_scalars(of_run, wall_time=each.wall_time)
 
     def write_summary(self, *, model: Path | None = None) -> Summary:
         """Logs the warnings about the end of the run, writes `summary.json`, and returns its content.
@@ -251,14 +271,13 @@ class RunLog:
         """Adds text or layout values to the swarm's TensorBoard run."""
         step = self._state.last_round.local_step if self._state.last_round else 0
         with self._tolerate_full_disk():
-            for value in values:
-                self._add_value("swarm", value, step=step, wall_time=time.time())
+            self._add_values("swarm", *values, step=step, wall_time=time.time())
 
-    def _add_tensorboard_scalar(self, point: ScalarPoint) -> None:
+    def _add_scalars(self, points: ScalarPoints, *, wall_time: float) -> None:
         from tensorboard.compat.proto.summary_pb2 import Summary
 
-        value = Summary.Value(tag=point.tag, simple_value=point.value)
-        self._add_value(point.run, value, step=point.step, wall_time=point.wall_time)
+        values = [Summary.Value(tag=tag, simple_value=value) for tag, value in points.values.items()]
+        self._add_values(points.run, *values, step=points.step, wall_time=wall_time)
 
     def _add_pair_count_image(self) -> None:
         """Adds an image of who has averaged with whom so far."""
@@ -288,13 +307,13 @@ class RunLog:
         width, height = struct.unpack(">II", png[16:24])  # from the PNG header
         image = Summary.Image(height=height, width=width, colorspace=4, encoded_image_string=png)
         with self._tolerate_full_disk():
-            self._add_value("swarm", Summary.Value(tag=tag, image=image), step=step, wall_time=time.time())
+            self._add_values("swarm", Summary.Value(tag=tag, image=image), step=step, wall_time=time.time())
 
-    def _add_value(self, run: str, value: Any, *, step: int, wall_time: float) -> None:
+    def _add_values(self, run: str, *values: Any, step: int, wall_time: float) -> None:
         if run not in self._event_files:
             self._event_files[run] = EventFile(self.run_dir / run, kept_until=self._last_valid_steps.get(run))
             self._files.callback(self._event_files[run].close)
-        self._event_files[run].add(value, step=step, wall_time=wall_time)
+        self._event_files[run].add(*values, step=step, wall_time=wall_time)
 
 
 def _without_secrets(record: Record) -> Record:
@@ -321,7 +340,10 @@ def _reraise_as_swarm_error(path: Path) -> Iterator[None]:
 
 def dump_json(value: Any, *, indent: int | None = None) -> str:
     """Returns strictly valid JSON, in which nan and infinity become null."""
-    return json.dumps(_replace_non_finite(value), indent=indent, allow_nan=False, ensure_ascii=False)
+    try:
+        return json.dumps(value, indent=indent, allow_nan=False, ensure_ascii=False)
+    except ValueError:
+        return json.dumps(_replace_non_finite(value), indent=indent, allow_nan=False, ensure_ascii=False)
 
 
 def _replace_non_finite(value: Any) -> Any:

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 import numpy as np
 
 from ray_gossip.config.section import UNLIMITED
-from ray_gossip.events.causes import cause_codes
+from ray_gossip.events.causes import Causes, cause_codes
 from ray_gossip.events.records import (
+    NUM_DETAILED_PEERS,
     OUTCOMES,
     Evaluating,
     Evaluation,
@@ -28,9 +29,11 @@ from ray_gossip.events.records import (
     Record,
     Reported,
     RoundReport,
+    RoundSummary,
     RunResumed,
 )
 from ray_gossip.mixing import spread_of_sketches
+from ray_gossip.telemetry.symptom_tally import RoundTotals
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,11 +70,46 @@ def summarize_round(reports: Sequence[RoundReport], *, wall_time: float) -> Swar
     )
 
 
+def without_sketches(report: RoundReport) -> RoundReport:
+    """Returns a report that is cheap to keep: sketches take 16 KB."""
+    return replace(report, sketch_before=(), sketch_after=()) if report.sketch_before else report
+
+
+def group_by_final_model(ends: Iterable[PeerFinished]) -> list[list[PeerFinished]]:
+    """Groups finished peers by the model that they hold. A run saves the model of the first group.
+
+    The largest group comes first. Among equals, peers whose final round averaged come first, then lower indices.
+    """
+    groups: list[list[PeerFinished]] = []
+    for end in sorted(ends, key=lambda end: (end.final_outcome != "averaged", end.peer_index)):
+        tolerance = _ROUNDING * math.hypot(*end.sketch)
+        for group in groups:
+            other = group[0].sketch
+            if len(other) == len(end.sketch) > 0 and math.dist(other, end.sketch) <= tolerance < math.inf:
+                group.append(end)
+                break
+        else:
+            groups.append([end])
+    return sorted(groups, key=len, reverse=True)
+
+
 News = PeerStarted | PeerLost | PeerLeft | Fault | Notice
 Status = Literal["starting", "training", "final", "finished", "stopped", "left", "lost"]
 
-# Limits the memory for sketches, 16 KB per report, if a peer stops reporting rounds.
+_ROUNDING = 1e-5  # of a sketch, relative to its norm; peers with the same mean differ by 2e-8 at most
+_MAX_EVENTS = 10_000  # that wait to be shown
+# These limit the memory for sketches if a peer stops reporting rounds.
 _MAX_OPEN_ROUNDS = 64
+_MAX_OPEN_REPORTS = 4096  # or four for each peer
+
+
+@dataclass(kw_only=True)
+class Loss:
+    """A lost peer. `summary.json` stores these fields under `peers_lost`."""
+
+    peer_index: int
+    cause: str
+    is_replaced: bool = False  # its replacement has started
 
 
 @dataclass(kw_only=True)
@@ -99,6 +137,7 @@ class PeerState:
     merged_evaluation: Evaluation | None = None  # of the averaged model
     evaluating: Evaluating | None = None  # the evaluation in progress
     last_round_report: RoundReport | None = None
+    round: int = -1  # the latest that it has reported or summed up
     finished: PeerFinished | None = None
     is_done: bool = False  # with its local steps
     lost: PeerLost | None = None
@@ -119,7 +158,7 @@ class PeerState:
             return "finished"
         if self.run_has_ended:
             return "stopped"
-        if self.total_steps is not None and self.local_step >= self.total_steps:
+        if self.is_done or (self.total_steps is not None and self.local_step >= self.total_steps):
             return "final"
         return "training" if self.progress else "starting"
 
@@ -195,33 +234,69 @@ class SwarmState:
 
     Args:
         peers: the indices of the initial peers. More may join later.
-        total_steps: the local steps of each peer, or None for a user's loop.
+        total_steps: the local steps of each peer, or None for a user's loop and for a swarm that shares its work.
+        is_user_loop: default: `total_steps` is None.
     """
 
-    def __init__(self, *, peers: Iterable[int], total_steps: int | None) -> None:
+    # `state.json` stores the attributes that are declared here, and `pair_counts`.
+    peers: dict[int, PeerState]
+    initial_peers: frozenset[int]
+    rounds: dict[Outcome, int]  # peer-rounds: a group of M counts M times
+    causes: Counter[str]  # by the name of the code, counted as `rounds` are
+    round_totals: RoundTotals  # `diagnostics` writes them
+    has_summaries: bool  # peers report only a sample of their rounds in full
+    bytes_sent: int
+    samples: int  # since each peer's first report, or since the run was resumed
+    wall_s_before_resume: float  # the duration of the run before it was last resumed
+    last_round: SwarmRound | None
+    warnings: dict[str, RunWarning]  # by kind, oldest first; `diagnostics` writes them
+    losses: list[Loss]
+    faults: list[Fault]
+    first_step_time: float | None  # the Unix time of the first local step of an initial peer
+    share_done: float | None  # of the swarm's work; None if each peer has its own amount
+    first_share: Progress | None  # the first record with a share, since the run was last resumed
+    _first_record_at: float  # of initial peers, since the run was last resumed
+    _last_record_at: float
+
+    def __init__(self, *, peers: Iterable[int], total_steps: int | None, is_user_loop: bool | None = None) -> None:
         self.total_steps = total_steps
+        self.is_user_loop = total_steps is None if is_user_loop is None else is_user_loop
         self.peers = {index: self._new_peer(index) for index in peers}
         self.initial_peers = frozenset(self.peers)
-        self.rounds: dict[Outcome, int] = dict.fromkeys(OUTCOMES, 0)  # peer-rounds: a group of M counts M times
-        self.causes: Counter[str] = Counter()  # by the name of the code, counted as `rounds` are
+        self.rounds = dict.fromkeys(OUTCOMES, 0)
+        self.causes = Counter()
+        self.round_totals = RoundTotals()
+        self.has_summaries = False
         self.bytes_sent = 0
-        self.samples = 0  # since each peer's first report, or since the run was resumed
-        self.wall_s_before_resume = 0.0  # the duration of the run before it was last resumed
+        self.samples = 0
+        self.wall_s_before_resume = 0.0
         self.pair_counts: Counter[tuple[int, int]] = Counter()  # (peer, groupmate) -> rounds averaged together
-        self.last_round: SwarmRound | None = None
-        self.warnings: dict[str, RunWarning] = {}  # by kind, oldest first; `diagnostics` writes them
-        self.events: list[News] = []  # the events to show to the user, in order
-        self.num_events_before_resume = 0  # how many of them were shown before the run was resumed
-        self.first_step_time: float | None = None  # the Unix time of the first local step of an initial peer
-        # first and last record of initial peers since the resume
+        self.last_round = None
+        self.warnings = {}
+        self.losses = []
+        self.faults = []
+        self.events = deque[News](maxlen=_MAX_EVENTS)  # the latest events to show to the user, in order
+        self.num_events = 0  # including those that `events` has dropped
+        self.first_step_time = None
+        self.share_done = None
+        self.first_share = None
         self._first_record_at = math.inf
         self._last_record_at = -math.inf
         self._open_rounds: dict[int, dict[int, RoundReport]] = {}  # round -> peer_index -> report
+        self._matching_peers: dict[str, list[int]] = {}  # see `any_peer`
 
     @property
     def final_step(self) -> int | None:
         """The step at which each peer finishes. None for a user's loop and for a run of fixed duration."""
         return None if self.total_steps == UNLIMITED else self.total_steps
+
+    @property
+    def shared_work_left_s(self) -> float | None:
+        """The time until the swarm has done its shared work at its speed so far, or None if that is unknown."""
+        first, share = self.first_share, self.share_done
+        if first is None or share is None or (gained := share - (first.share_done or 0.0)) <= 0:
+            return None
+        return (1 - share) / gained * (self._last_record_at - first.wall_time)
 
     def apply_record(self, record: Record) -> list[SwarmRound]:
         """Updates the state with a record, and returns the rounds that it completes."""
@@ -236,8 +311,13 @@ class SwarmState:
             self._last_record_at = max(self._last_record_at, record.wall_time)
         if isinstance(record, News):
             self.events.append(record)
-        if not isinstance(record, (Notice, Fault)):
-            self._apply_peer_record(record, self.peers.setdefault(record.peer_index, self._new_peer(record.peer_index)))
+            self.num_events += 1
+        if isinstance(record, Fault):
+            self.faults.append(record)
+        elif not isinstance(record, Notice):
+            if record.peer_index not in self.peers:
+                self.peers[record.peer_index] = self._new_peer(record.peer_index)
+            self._apply_peer_record(record, self.peers[record.peer_index])
         return self._pop_complete_rounds(wall_time=record.wall_time)
 
     def _apply_peer_record(self, record: Record, peer: PeerState) -> None:
@@ -245,8 +325,10 @@ class SwarmState:
             peer.evaluating = record if isinstance(record, Evaluating) else None
         match record:
             case PeerStarted():
-                # all peers restart from an earlier round
-                self.last_round = self.last_round if self.live_peers() else None
+                if not self.any_peer("live", lambda each: each.is_live):  # all peers restart from a checkpoint
+                    self.last_round = self.share_done = self.first_share = None
+                for loss in self.losses if peer.started is None or peer.lost else ():
+                    loss.is_replaced |= loss.peer_index == peer.peer_index
                 self.peers[peer.peer_index] = self._new_peer(peer.peer_index, started=record)
             case Progress():
                 self.samples += record.samples - peer.progress.samples if peer.progress else 0
@@ -254,6 +336,9 @@ class SwarmState:
                     peer.last_step_at = record.wall_time
                 peer.progress = record
                 peer.first_progress = peer.first_progress or record
+                if record.share_done is not None and record.peer_index in self.initial_peers:
+                    self.share_done = max(record.share_done, self.share_done or 0.0)
+                    self.first_share = self.first_share or record
                 if record.local_step > 0 and record.peer_index in self.initial_peers:
                     self.first_step_time = min(record.wall_time, self.first_step_time or record.wall_time)
             case Evaluation(model="peer"):
@@ -265,14 +350,22 @@ class SwarmState:
                 peer.reported |= record.metrics
                 peer.count_metrics_record(record)
             case RoundReport():
-                peer.last_round_report = record
-                self.rounds[record.outcome] += 1
-                self.causes.update(sorted(code.value for code in cause_codes(record.causes) if code.info.is_counted))
+                peer.last_round_report = without_sketches(record)
+                peer.round = record.round
+                self._count_rounds(record.outcome, record.causes, 1)
                 if record.outcome == "averaged":
-                    self.pair_counts.update((record.peer_index, mate) for mate in peer.groupmates)
+                    self._count_pairs(peer, ((mate, 1) for mate in peer.groupmates))
                 self._update_bytes_sent(peer, peer.bytes_sent + record.bytes_sent)
                 if self.last_round is None or record.round > self.last_round.round:
                     self._open_rounds.setdefault(record.round, {})[record.peer_index] = record
+            case RoundSummary():
+                self.has_summaries = True
+                peer.round = max(peer.round, record.round)
+                self.rounds["averaged"] += record.num_complete
+                for outcome, causes, rounds in record.incomplete:
+                    self._count_rounds(outcome, causes, len(rounds))
+                self._count_pairs(peer, record.groupmates)
+                self._update_bytes_sent(peer, peer.bytes_sent + record.bytes_sent)
             case PeerDone():
                 peer.is_done = True
                 peer.total_steps = record.local_step
@@ -282,10 +375,47 @@ class SwarmState:
             case PeerLost() | PeerLeft():
                 if isinstance(record, PeerLost):
                     peer.lost = record
+                    self.losses.append(Loss(peer_index=record.peer_index, cause=record.cause))
                 else:
                     peer.left = record
                 for reports in self._open_rounds.values():
                     reports.pop(record.peer_index, None)
+
+    def _count_rounds(self, outcome: Outcome, causes: Causes, num_rounds: int) -> None:
+        self.rounds[outcome] += num_rounds
+        for name in sorted(code.value for code in cause_codes(causes) if code.info.is_counted):
+            self.causes[name] += num_rounds
+
+    def _count_pairs(self, peer: PeerState, groupmates: Iterable[tuple[int, int]]) -> None:
+        for mate, num_rounds in groupmates:
+            if peer.peer_index < NUM_DETAILED_PEERS and 0 <= mate < NUM_DETAILED_PEERS:
+                self.pair_counts[peer.peer_index, mate] += num_rounds
+
+    def any_peer(self, question: str, predicate: Callable[[PeerState], bool]) -> bool:
+        """Returns whether a peer matches. Looks at all peers only when none is left of those that matched before.
+
+        Args:
+            question: names the predicate.
+        """
+        matching = self._matching_peers.setdefault(question, [])
+        while matching and not predicate(self.peers[matching[-1]]):
+            matching.pop()
+        if not matching:
+            matching += [index for index, peer in self.peers.items() if predicate(peer)]
+        return bool(matching)
+
+    def final_models(self) -> list[list[PeerFinished]]:
+        """Returns the final records of the driver's peers, as `group_by_final_model` groups them.
+
+        External peers are left out: they may finish early, and therefore alone.
+        """
+        own = [peer for index, peer in self.peers.items() if index in self.initial_peers and not peer.lost]
+        return group_by_final_model(peer.finished for peer in own if peer.finished)
+
+    def saved_model_evaluation(self) -> Evaluation | None:
+        """Returns an evaluation of the averaged model by a peer that holds the model that the run saves."""
+        holders = [self.peers[end.peer_index] for group in self.final_models()[:1] for end in group]
+        return next((peer.merged_evaluation for peer in holders if peer.merged_evaluation), None)
 
     def _reset_for_resume(self, num_peers: int) -> None:
         """Resets the peers for a resumed run. Their last evaluations stay until there are new ones."""
@@ -295,12 +425,13 @@ class SwarmState:
         for index in before.keys() & self.peers.keys():
             self.peers[index].evaluation = before[index].evaluation
             self.peers[index].reported = before[index].reported
-        self.num_events_before_resume = len(self.events)
+        self.events.clear()
+        self._matching_peers.clear()
         self.wall_s_before_resume += max(0.0, self._last_record_at - self._first_record_at)
         self._first_record_at = math.inf
         self._last_record_at = -math.inf
         self.samples = 0
-        self.first_step_time = self.last_round = None
+        self.first_step_time = self.last_round = self.share_done = self.first_share = None
         self._open_rounds.clear()
 
     def has_left_gracefully(self, peer_index: int) -> bool:
@@ -354,18 +485,23 @@ class SwarmState:
     def _pop_complete_rounds(self, *, wall_time: float) -> list[SwarmRound]:
         """Returns the rounds that every training peer has reported or skipped."""
         complete = []
-        for number in sorted(self._open_rounds):
-            awaited = any(
-                p.last_round_report is None or p.last_round_report.round < number
-                for p in self.peers.values()
-                if p.is_training
-            )
-            if awaited and len(self._open_rounds) <= _MAX_OPEN_ROUNDS:
-                break
+        while self._open_rounds and not self._should_wait_for_round(number := min(self._open_rounds)):
             reports = [report for report in self._open_rounds.pop(number).values() if report.sketch_before]
-            # a single sketch gives a distance only if the swarm has no other peer, not even one that reports elsewhere
-            is_lone = len(self.live_peers()) <= 1 and all(report.outcome == "alone" for report in reports)
-            if len(reports) >= (1 if is_lone else 2):
+            if self._are_representative(reports):
                 self.last_round = summarize_round(reports, wall_time=wall_time)
                 complete.append(self.last_round)
         return complete
+
+    def _should_wait_for_round(self, number: int) -> bool:
+        num_reports = sum(map(len, self._open_rounds.values()))
+        if len(self._open_rounds) > _MAX_OPEN_ROUNDS or num_reports > max(_MAX_OPEN_REPORTS, 4 * len(self.peers)):
+            return False
+        return self.any_peer("before round", lambda peer: peer.round < number and peer.is_training)
+
+    def _are_representative(self, reports: Sequence[RoundReport]) -> bool:
+        """Returns whether the sketches of these reports give the swarm's consensus distance."""
+        if len(reports) == 1:  # only if the swarm has no other peer, not even one that reports elsewhere
+            return reports[0].outcome == "alone" and len(self.live_peers()) <= 1
+        # A few peers may sample a round that the others sum up.
+        num_expected = sum(peer.is_training for peer in self.peers.values()) if self.has_summaries else 0
+        return 2 * len(reports) > num_expected

@@ -98,6 +98,8 @@ def _progress_status_parts(state: SwarmState, *, name_width: int) -> list[str]:
     stepped = [peer for peer in live if peer.progress]
     step = min(peer.local_step for peer in stepped) if stepped else max(p.local_step for p in state.peers.values())
     parts = [f"step {step}" if state.final_step is None else f"step {step} of {state.final_step}"]
+    if state.share_done is not None:
+        parts.insert(0, f"{int(100 * state.share_done)}% done")
     if phase := describe_non_training_phase(state):
         parts.append(phase)
     for measure in metric_columns_to_show(state):
@@ -135,8 +137,8 @@ def describe_non_training_phase(state: SwarmState) -> str:
 
 
 def format_time_left(state: SwarmState) -> list[str]:
-    """Returns the time until the slowest peer finishes at its speed so far, or an empty list if that is unknown."""
-    left = [0.0]
+    """Returns the time until the work is done at the speed so far, or an empty list if that is unknown."""
+    left = [state.shared_work_left_s or 0.0]
     for peer in state.live_peers():
         if state.total_steps is not None and (step_s := _mean_step_s(peer)) is not None:
             left.append(step_s * (state.total_steps - peer.local_step))
@@ -178,7 +180,7 @@ def metric_columns_to_show(state: SwarmState) -> Sequence[MetricColumn]:
     For a user's loop, returns a loss and an accuracy if it reports them, and else its first metrics.
     """
     peers = [peer for _, peer in sorted(state.peers.items())]
-    if state.total_steps is None:
+    if state.is_user_loop:
         names = dict.fromkeys(name for peer in peers for name in peer.reported)
         preferred = [name for word in ("loss", "acc") for name in [n for n in names if word in n.lower()][:1]]
         shown = [*dict.fromkeys([*preferred, *names])][:_MAX_COLUMNS]

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from ray_gossip.events.records import Evaluation, PeerLost, PeerStarted
-from ray_gossip.telemetry.state import News, PeerState, SwarmState
+from ray_gossip.telemetry.state import SwarmState
 
 Summary = dict[str, Any]
 
@@ -33,7 +32,7 @@ def summarize(
         recovery: the report on injected faults.
     """
     peers = [peer for _, peer in sorted(state.peers.items())]
-    merged = _averaged_model_evaluation(peers)
+    merged = state.saved_model_evaluation()
     is_over = not state.live_peers()  # then a peer that left still counts, because it may have been the only one
     gone = {peer.peer_index for peer in peers if peer.lost or (peer.left and not is_over)}
     averaged = [part for peer in peers if peer.started for part in peer.started.averaged]
@@ -64,15 +63,7 @@ def summarize(
         "averaged": [dataclasses.asdict(part) | {"shape": list(part.shape)} for part in averaged],
         "wall_s": state.wall_s_before_resume + ended_at - started_at,
         "time_to_first_step_s": None if state.first_step_time is None else state.first_step_time - started_at,
-        "peers_lost": [
-            {
-                "peer_index": lost.peer_index,
-                "cause": lost.cause,
-                "is_replaced": _was_peer_replaced(lost, state.events[number:]),
-            }
-            for number, lost in enumerate(state.events)
-            if isinstance(lost, PeerLost)
-        ],
+        "peers_lost": [dataclasses.asdict(loss) for loss in state.losses],
         "peers_joined": sum(peer.peer_index not in state.initial_peers for peer in peers),
         "recovery": recovery,
         "run_dir": str(run_dir),
@@ -87,16 +78,6 @@ def mean_metrics(measures: Iterable[Mapping[str, float]]) -> dict[str, float]:
         for name, value in measure.items():
             by_name.setdefault(name, []).append(value)
     return {name: sum(values) / len(values) for name, values in by_name.items()}
-
-
-def _was_peer_replaced(lost: PeerLost, later: Iterable[News]) -> bool:
-    return any(isinstance(news, PeerStarted) and news.peer_index == lost.peer_index for news in later)
-
-
-def _averaged_model_evaluation(peers: Sequence[PeerState]) -> Evaluation | None:
-    """Returns the evaluation of the averaged model, preferably from a peer whose final round averaged."""
-    ends = [(peer.finished.final_outcome != "averaged", peer) for peer in peers if peer.finished]
-    return min(ends, key=lambda end: end[0])[1].merged_evaluation if ends else None
 
 
 def _samples_per_s(state: SwarmState) -> float:

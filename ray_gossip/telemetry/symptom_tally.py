@@ -5,14 +5,14 @@ last 20. It is resolved when at most 20 % of the last 5 do, and counting then st
 when all of its last 8 rounds show the symptom, or 5 if the cause is permanent.
 
 If one round in five is unlucky, a pair of peers gets a false warning once in some thousand rounds, a single peer once
-in 400,000, and larger swarms almost never.
+in 400,000, and larger swarms almost never. In a long run, these are the rounds that peers report in full.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Iterable
-from statistics import fmean
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ray_gossip.events.records import RoundReport
@@ -31,11 +31,35 @@ class _Round(NamedTuple):
     is_bad: bool
 
 
+@dataclass
+class _Window:
+    """The rounds and the bad rounds among the last `length` of each peer that has so many, and their sums."""
+
+    length: int
+    counts: dict[int, tuple[int, int]] = field(default_factory=dict)  # by peer index
+    outdated_peers: set[int] = field(default_factory=set)
+    num_rounds: int = 0
+    num_bad: int = 0
+
+    def refresh(self, histories: dict[int, deque[_Round]]) -> None:
+        while self.outdated_peers:
+            peer = self.outdated_peers.pop()
+            old_rounds, old_bad = self.counts.pop(peer, (0, 0))
+            history = histories.get(peer, deque())
+            recent = _recent_rounds(history, self.length) if len(history) >= self.length else []
+            num_bad = sum(each.is_bad for each in recent)
+            self.num_rounds += len(recent) - old_rounds
+            self.num_bad += num_bad - old_bad
+            if recent:
+                self.counts[peer] = (len(recent), num_bad)
+
+
 class SymptomTally:
     """The latest rounds of each peer, and whether each had a given symptom."""
 
     def __init__(self) -> None:
         self._by_peer: dict[int, deque[_Round]] = {}
+        self._windows = {length: _Window(length) for length in (SHORT_WINDOW, LONG_WINDOW)}
         self._first_at: float | None = None  # when the first round was reported
         self._failing_peers: set[int] = set()
         self._swarm_window = 0  # the window in which the whole swarm showed the problem; 0 if it has none
@@ -51,6 +75,7 @@ class SymptomTally:
         self._first_at = now if self._first_at is None else self._first_at
         history = self._by_peer.setdefault(peer, deque())
         history.append(_Round(report, is_bad))
+        self._mark_outdated(peer)
         while len(history) > LONG_WINDOW and now - history[0].report.wall_time > _MIN_LONG_WINDOW_S:
             history.popleft()
         if not is_bad:
@@ -63,13 +88,19 @@ class SymptomTally:
                 self._failing_peers.add(peer)
         elif self._swarm_window and self._bad_round_fraction(SHORT_WINDOW) <= _RESOLVED_LIMIT:
             self._swarm_window = 0
-            self._by_peer.clear()  # otherwise the old rounds would trigger the warning again
-            self._failing_peers.clear()  # a peer that still fails is found again by its next rounds
+            # The old rounds would trigger the warning again. A peer that still fails is found by its next rounds.
+            for index in [*self._by_peer]:
+                self.forget_peer(index)
 
     def forget_peer(self, peer_index: int) -> None:
         """Drops the rounds of a peer that is gone or has restarted."""
         self._by_peer.pop(peer_index, None)
         self._failing_peers.discard(peer_index)
+        self._mark_outdated(peer_index)
+
+    def _mark_outdated(self, peer_index: int) -> None:
+        for window in self._windows.values():
+            window.outdated_peers.add(peer_index)
 
     @property
     def has_too_many_bad_rounds(self) -> bool:
@@ -103,57 +134,52 @@ class SymptomTally:
 
     def _bad_round_fraction(self, rounds: int) -> float:
         """Returns the fraction of bad rounds in a window, or a neutral value until most peers have filled it."""
-        windows = [_recent_rounds(history, rounds) for history in self._by_peer.values() if len(history) >= rounds]
-        if 2 * len(windows) <= len(self._by_peer):
+        window = self._windows[rounds]
+        window.refresh(self._by_peer)
+        if 2 * len(window.counts) <= len(self._by_peer):
             return 0.0 if rounds > SHORT_WINDOW else 0.5
-        return fmean(each.is_bad for window in windows for each in window)
+        return window.num_bad / window.num_rounds
 
 
+@dataclass
 class RoundTotals:
     """All rounds of a run that should have averaged, counted for each peer."""
 
-    def __init__(self) -> None:
-        self._by_peer: Counter[int] = Counter()
-        self._bad_by_peer: Counter[int] = Counter()
-        self._is_last_round_bad: dict[int, bool] = {}  # for each live peer, whether its last round did not average
-        self.first_bad_round = -1  # number of the first round that did not average
-        self.latest_bad_reports = deque[RoundReport](maxlen=_NUM_LATEST)
+    by_peer: Counter[int] = field(default_factory=Counter)
+    bad_by_peer: Counter[int] = field(default_factory=Counter)
+    is_last_round_bad: dict[int, bool] = field(default_factory=dict)  # by live peer
+    first_bad_round: int = -1  # number of the first round that did not average
+    latest_bad_reports: list[RoundReport] = field(default_factory=list)
 
     def add(self, report: RoundReport, *, is_bad: bool) -> None:
-        self._by_peer[report.peer_index] += 1
-        self._is_last_round_bad[report.peer_index] = is_bad
+        self.by_peer[report.peer_index] += 1
         if is_bad:
-            self.first_bad_round = self.first_bad_round if self._bad_by_peer else report.round
-            self._bad_by_peer[report.peer_index] += 1
+            self.first_bad_round = self.first_bad_round if self.bad_by_peer else report.round
+            self.bad_by_peer[report.peer_index] += 1
             self.latest_bad_reports.append(report)
-
-    def forget_last_outcome(self, peer_index: int) -> None:
-        """Drops the last outcome of a peer that is gone or has restarted. Its rounds still count."""
-        self._is_last_round_bad.pop(peer_index, None)
+            del self.latest_bad_reports[:-_NUM_LATEST]
 
     @property
     def num_bad_rounds(self) -> int:
-        return self._bad_by_peer.total()
+        return self.bad_by_peer.total()
 
     @property
     def are_most_rounds_bad(self) -> bool:
-        return 2 * self.num_bad_rounds > self._by_peer.total()
+        return 2 * self.num_bad_rounds > self.by_peer.total()
 
     @property
     def has_mostly_bad_last_rounds(self) -> bool:
         """Whether the last round of most peers did not average."""
-        return 2 * sum(self._is_last_round_bad.values()) > len(self._is_last_round_bad)
+        return 2 * sum(self.is_last_round_bad.values()) > len(self.is_last_round_bad)
 
     @property
     def warning_prefix(self) -> str:
         """The start of a warning: how many rounds did not average, and the peers that account for most of them."""
-        failing = [peer for peer, num_bad in self._bad_by_peer.items() if 2 * num_bad > self._by_peer[peer]]
-        is_theirs = (
-            len(failing) < len(self._by_peer)
-            and 2 * sum(self._bad_by_peer[peer] for peer in failing) > self.num_bad_rounds
-        )
+        failing = [peer for peer, num_bad in self.bad_by_peer.items() if 2 * num_bad > self.by_peer[peer]]
+        num_theirs = sum(self.bad_by_peer[peer] for peer in failing)
+        is_theirs = len(failing) < len(self.by_peer) and 2 * num_theirs > self.num_bad_rounds
         whose = f", most of them of {format_peers(failing)}" if is_theirs else ""
-        return f"{self.num_bad_rounds} of the {self._by_peer.total()} rounds that should have averaged did not{whose}"
+        return f"{self.num_bad_rounds} of the {self.by_peer.total()} rounds that should have averaged did not{whose}"
 
 
 def _recent_rounds(history: deque[_Round], rounds: int) -> list[_Round]:

@@ -51,7 +51,7 @@ class Actor:
         self.calls, self.stream = [], Stream()
         self.is_killed = self.is_hung = False
         self.model_stalls_at = math.inf  # bytes
-        self.final_outcome = "averaged"
+        self.final_outcome, self.final_sketch = "averaged", ()
         self._cluster, self._position = cluster, 0
         self._started = replace(started(index), incarnation=self.incarnation)
         self._failure, self._joins = cluster.start_failures.get(index), cluster.replacements_join
@@ -86,7 +86,7 @@ class Actor:
             case "leave":
                 self.report_left()
             case "begin_final_round":
-                self.report(finished(self.index, outcome=self.final_outcome))
+                self.report(finished(self.index, outcome=self.final_outcome, sketch=self.final_sketch))
                 self.stream.is_closed = True
             case "stop":
                 self.stream.is_closed = True

@@ -13,7 +13,7 @@ from statistics import mean, median, stdev
 from ray_gossip.cli.plan.prediction import Conditions
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.causes import peer_indices_in_causes
-from ray_gossip.events.records import Outcome, PeerLost, PeerStarted, Progress, Record, RoundReport
+from ray_gossip.events.records import Outcome, PeerLost, PeerStarted, Progress, Record, RoundReport, RoundSummary
 from ray_gossip.telemetry import SwarmRound, read_records
 
 _NUM_SKIPPED_ROUNDS = 3  # skipped, because peers start with the same model and have little to mix at first
@@ -40,7 +40,8 @@ def measure_run(run_dir: Path, *, bytes_per_s: float, peers_per_node: int) -> Ru
     Raises:
         ConfigError: the folder holds no run, or the run has too few rounds.
     """
-    records = read_records(run_dir)
+    # Later records have only a sample of the rounds.
+    records = [*itertools.takewhile(lambda record: not isinstance(record, RoundSummary), read_records(run_dir))]
     rounds = [each for each in records if isinstance(each, SwarmRound) and each.round >= _NUM_SKIPPED_ROUNDS]
     reports = [each for each in records if isinstance(each, RoundReport) and each.round >= _NUM_SKIPPED_ROUNDS]
     averaged = [report for report in reports if report.outcome == "averaged"]

@@ -59,6 +59,14 @@ def driver(tmp_path):
     return Driver(tmp_path)
 
 
+def test_fastest_peer_triggers_periodic_checkpoint_if_peers_share_the_work(tmp_path):
+    driver = Driver(tmp_path, every_steps=100)
+    driver.send(replace(progress(0, 100), share_done=0.5), replace(progress(1, 10), share_done=0.5))
+    driver.saves(100)
+    assert (driver.requested, driver.steps()) == ([100], [100])
+    assert driver.coordinator.checkpoint_step_for_finish() == 101
+
+
 def test_checkpoint_is_committed_once_every_live_peer_has_saved(driver):
     assert driver.saves(100, peers=[0]) == []
     assert driver.steps() == []

@@ -1,6 +1,7 @@
 """How the supervisor starts and stops peers, and what it fetches from them: models, snapshots and exceptions."""
 
 import io
+import math
 import pickle
 
 import pytest
@@ -10,6 +11,7 @@ from ray_gossip.driver.actor import PeerFailure
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.events.records import PeerFinished, PeerLost, PeerStarted
 from tests.unit.fake_cluster import MODEL, fake_cluster, training_cluster
+from tests.unit.telemetry_records import progress
 
 
 def test_first_peer_startup_error_is_raised_and_kills_all_peers():
@@ -88,7 +90,7 @@ def test_model_download_falls_back_to_next_peer_when_sender_stalls(stalls_at, is
             actor.model_stalls_at = num_bytes
             actor.report_done()
         cluster.run_for()
-        assert cluster.supervisor.write_model(file, on_wait=lambda: None) == is_written
+        assert bool(cluster.supervisor.write_model(file, on_wait=lambda: None)) == is_written
     assert file.getvalue() == MODEL or not is_written
 
 
@@ -100,6 +102,31 @@ def test_model_is_downloaded_from_peer_with_successful_final_round():
         cluster.run_for()
         assert cluster.supervisor.write_model(io.BytesIO(), on_wait=lambda: None)
     assert ["next_model_chunk" in actor.calls for actor in cluster.actors.values()] == [False, True, False]
+
+
+def test_model_is_downloaded_from_largest_group_with_same_model():
+    with training_cluster(num_peers=5) as cluster:
+        for actor, value in zip(cluster.actors.values(), [1.0, math.inf, 2.0, 3.0, 2.0], strict=True):
+            actor.final_sketch = (value,)
+            actor.report_done()
+        cluster.run_for()
+        assert cluster.supervisor.write_model(io.BytesIO(), on_wait=lambda: None).peer_index == 2
+
+
+def test_peers_that_report_are_not_pinged():
+    with training_cluster(num_peers=2) as cluster:
+        for step in range(20):
+            cluster.actors[0].report(progress(0, step))
+            cluster.run_for()
+    assert ["ping" in actor.calls for actor in cluster.actors.values()] == [False, True]
+
+
+def test_large_swarm_gets_few_pings_and_still_loses_silent_peer():
+    with training_cluster(num_peers=500, max_replacements=0) as cluster:
+        cluster.actors[499].is_hung = True
+        (lost,) = cluster.run_for(85.0)
+    assert lost.peer_index == 499
+    assert sum(actor.calls.count("ping") for actor in cluster.actors.values()) <= 55 * 85
 
 
 def test_snapshot_comes_from_training_peer_not_joining_replacement():

@@ -25,7 +25,7 @@ TEXT = "no group of 3: peer-01 could not be reached; peer-102 did not come withi
 
 def read_back(folder, *events):
     (folder / "events.jsonl").write_text("".join(f"{json.dumps(event)}\n" for event in events))
-    return read_records(folder)
+    return list(read_records(folder))
 
 
 def test_causes_are_formatted_as_one_line():

@@ -338,10 +338,11 @@ class TestLongRunDownsampling:
         state = a_swarm(2)
         curves = CurveBuilder(state)
         return [
-            point
+            (points.run, tag, value)
             for record in [progress(0, 1, wall_time=1000.0), *records]
             for each in (record, *state.apply_record(record))
-            for point in curves.points_for_record(each)
+            for points in curves.points_for_record(each)
+            for tag, value in points.values.items()
         ]
 
     def test_curves_of_long_run_thin_out_successful_rounds_but_keep_all_failed_rounds(self):
@@ -360,10 +361,9 @@ class TestLongRunDownsampling:
 
         for begin, num_drawn in ((1000.0, 100), (1000.0 + 24 * 3600, 10)):
             found = self.points(rounds(begin))
-            outcomes = [point for point in found if point.tag == "round/outcome"]
-            assert sum(point.run == "peer-00" for point in outcomes) == num_drawn
-            assert sum(point.value == -2 for point in outcomes) == 50
-            assert sum(point.tag == "swarm/consensus_distance" for point in found) == num_drawn
+            assert sum((run, tag) == ("peer-00", "round/outcome") for run, tag, _ in found) == num_drawn
+            assert found.count(("peer-01", "round/outcome", -2)) == 50
+            assert sum(tag == "swarm/consensus_distance" for _, tag, _ in found) == num_drawn
 
     def test_long_run_logs_tensorboard_images_infrequently(self, tmp_path, monkeypatch):
         clock = Clock()

@@ -1,0 +1,99 @@
+"""Keeps a peer's records independent of its number of rounds: it reports a sample of them, and sums up the others.
+
+Round r is in the sample if the fractional part of r times the golden ratio is below a threshold. These rounds are
+evenly spread, and favor no stage of a periodic schedule. Peers choose the same ones without a message, because their
+thresholds are nearly equal, so the driver can compare their sketches.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+
+from ray_gossip.config import Config
+from ray_gossip.events.causes import Causes
+from ray_gossip.events.records import (
+    NUM_DETAILED_PEERS,
+    Outcome,
+    Record,
+    RoundReport,
+    RoundSummary,
+    SimilarRounds,
+)
+
+_GOLDEN_RATIO = (5**0.5 - 1) / 2
+_SHORT_RUN_S = 600.0  # for this long, the peers of a small swarm report every round
+_SMALL_SWARM = 100  # peers
+_LONG_RUN_REPORTS_PER_S = 20.0  # of all peers together
+_SMOOTHING = 0.02  # the weight of the latest interval between two rounds
+
+
+def report_interval_s(config: Config, *, num_peers: int, age_s: float) -> float:
+    """Returns the time between two reports of a peer that has run for `age_s`."""
+    return max(config.report_every_s(age_s), min(age_s / 1000, num_peers / _LONG_RUN_REPORTS_PER_S))
+
+
+class RoundSampler:
+    """Reduces the rounds of one peer to about one `RoundReport` and one `RoundSummary` for each of its reports.
+
+    Args:
+        num_peers: of the swarm. The config of an external peer does not know them.
+    """
+
+    def __init__(self, config: Config, *, peer_index: int, num_peers: int) -> None:
+        self._config = config
+        self._peer_index = peer_index
+        self._num_peers = num_peers
+        self._last_round_at: float | None = None
+        self._num_intervals = 0
+        self._round_interval_s = 0.0  # a moving average
+
+    def condense(self, records: Sequence[Record], *, age_s: float) -> list[Record]:
+        """Returns the records with a summary in place of this peer's rounds that are not in the sample."""
+        is_short = age_s < _SHORT_RUN_S and self._num_peers <= _SMALL_SWARM
+        if is_short or self._config.faults.is_enabled:  # the report on injected faults needs the time of each round
+            return list(records)
+        interval_s = report_interval_s(self._config, num_peers=self._num_peers, age_s=age_s)
+        kept: list[Record] = []
+        summed: list[RoundReport] = []
+        for record in records:
+            is_own = record.peer_index == self._peer_index  # an external peer has condensed its own
+            if isinstance(record, RoundReport) and is_own and not self._sample(record, interval_s):
+                summed.append(record)
+            else:
+                kept.append(record)
+        return [*kept, _sum_up(summed)] if summed else kept
+
+    def _sample(self, report: RoundReport, report_interval_s: float) -> bool:
+        """Updates the usual time between rounds, and returns whether this round is in the sample."""
+        previous_at = self._last_round_at
+        self._last_round_at = report.wall_time
+        if previous_at is None:
+            return True
+        self._num_intervals += 1
+        weight = max(_SMOOTHING, 1 / self._num_intervals)
+        self._round_interval_s += weight * (max(0.0, report.wall_time - previous_at) - self._round_interval_s)
+        return report.round * _GOLDEN_RATIO % 1 < self._round_interval_s / report_interval_s
+
+
+def _sum_up(reports: Sequence[RoundReport]) -> RoundSummary:
+    own = reports[0].peer_index
+    similar: dict[tuple[Outcome, Causes], list[tuple[int, tuple[int, ...]]]] = defaultdict(list)
+    groupmates = Counter[int]()
+    for report in reports:
+        if report.outcome == "averaged" and own < NUM_DETAILED_PEERS:
+            groupmates.update(mate for mate in report.group if own != mate < NUM_DETAILED_PEERS)
+        if report.outcome != "averaged" or report.causes:
+            named = tuple(cause.peer_index for cause in report.causes if cause.peer_index is not None)
+            causes = tuple(each if each.peer_index is None else each._replace(peer_index=0) for each in report.causes)
+            similar[report.outcome, causes].append((report.round, named))
+    return RoundSummary(
+        peer_index=own,
+        wall_time=reports[-1].wall_time,
+        first_round=reports[0].round,
+        round=reports[-1].round,
+        num_complete=len(reports) - sum(map(len, similar.values())),
+        bytes_sent=sum(report.bytes_sent for report in reports),
+        incomplete=tuple(SimilarRounds(*key, tuple(rounds)) for key, rounds in similar.items()),
+        groupmates=tuple(groupmates.items()),
+    )
