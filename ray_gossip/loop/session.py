@@ -27,6 +27,7 @@ from ray_gossip.gossip.members import Roster
 from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.gossip.protocols import FinalResult
 from ray_gossip.loop.round_sampling import report_interval_s
+from ray_gossip.loop.streams import StreamOrders
 from ray_gossip.system.linux import pid_namespace
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.device import describe_device
@@ -78,6 +79,7 @@ class Session:
     shard_size: int = 0  # known for the built-in loop
     class_counts: tuple[int, ...] = ()  # the same
     is_sharded: bool = False  # the loop has called `shard_of`
+    stream_orders: StreamOrders = field(default_factory=StreamOrders)  # it may split streams before it joins
     get_checkpoint_state: Callable[[], dict[str, Any]] | None = None  # returns a copy; None: the loop saves none
     state_step: int = -1  # the local step for which `state` is valid
     last_step: int | None = None  # once the loop waits for the other peers
