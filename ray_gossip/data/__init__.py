@@ -10,7 +10,7 @@ There is no DataLoader: a peer keeps its shard on its device as one tensor, and 
     shards.py         splits the training samples among peers
     augment.py        crops, flips, masks and normalises whole batches
     batches.py        endless batches from one shard
-    sample_blocks.py         assigns the blocks of an epoch to peers, for `peer.sampler`
+    sample_blocks.py  cuts epochs into the blocks that peers share
 
 Nothing here touches a GPU before `Batches` is built.
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor, distributed, nn
@@ -13,6 +13,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from ray_gossip.checkpoints.writer import ResumeSource, load_peer_file
 from ray_gossip.errors import ResourceError, UserError, error_message_as_one_line
+from ray_gossip.loop.sampler import PeerSampler, parse_position
+from ray_gossip.loop.work_sharing import WorkSharing
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.checkpoint_state import random_states, set_random_states
 from ray_gossip.training.named_tensors import strip_wrapper_prefix
@@ -21,9 +23,6 @@ from ray_gossip.training.optimizer_state import (
     move_state_to_parameter_device,
     optimizer_signature,
 )
-
-if TYPE_CHECKING:
-    from ray_gossip.loop.sampler import PeerSampler
 
 _PLAIN = (bool, int, float, str, bytes, type(None))
 _MISFITS = (RuntimeError, ValueError, KeyError, TypeError, AttributeError)  # raised by loading another model's state
@@ -55,7 +54,7 @@ class LoopCheckpointState:
         self._model = model
         self._optimizer = optimizer
         self._sampler_states = samplers
-        self._samplers = list["PeerSampler"]()
+        self._samplers = list[PeerSampler]()
         self.local_step = 0
         self.round = -1
         self.user_state: dict[str, Any] | None = None
@@ -113,6 +112,12 @@ class LoopCheckpointState:
             set_random_states(self._random)
         if self._optimizer is not None:
             self._optimizer.register_step_pre_hook(torch.compiler.disable(_make_hook_to_move_optimizer_state()))
+
+    def publish_sampler_positions(self, sharing: WorkSharing) -> None:
+        """Tells the other peers which blocks were begun. They cannot wait until the loop creates its samplers."""
+        for states in self._sampler_states:
+            for number, state in enumerate(states):
+                sharing.load(number, *parse_position(state))
 
     def register_sampler(self, sampler: PeerSampler) -> None:
         """Registers the loop's next sampler, and restores its position. Samplers are matched by their order."""

@@ -210,7 +210,7 @@ def join_without_driver(
     try:
         if peer.call_on_rank_zero(lambda _: saved.local_step) != saved.local_step:
             raise UserError("join(resumed=...) differs from that of rank 0: pass the same state in every rank")
-        _enter_swarm_and_start_peer(peer, optimizer, enter)
+        _enter_swarm_and_start_peer(peer, optimizer, enter, founders=founders, num_ranks=state.ranks.size)
     except BaseException:
         peer.leave(agree=False)
         raise
@@ -236,13 +236,27 @@ def start_swarm(engine: GossipEngine, saved: LoopCheckpointState, *, num_initial
 
 
 def _enter_swarm_and_start_peer(
-    peer: LoopPeer, optimizer: Optimizer | None, enter: Callable[[SwarmClient], int]
+    peer: LoopPeer,
+    optimizer: Optimizer | None,
+    enter: Callable[[SwarmClient], int],
+    *,
+    founders: int = 1,
+    num_ranks: int = 1,
 ) -> None:
     for name in ("step", "saw", "report", "checkpoint"):  # a compiled training step may call them
         setattr(peer, name, torch.compiler.disable(getattr(peer, name)))  # not as decorators: it imports the compiler
-    peer.begin_at(peer.call_on_rank_zero(enter))
-    if peer.swarm_client is not None:
-        warn_of_uncounted_steps(peer, optimizer, peer.swarm_client.output.notify)
+    local_step = peer.call_on_rank_zero(enter)
+    if peer.swarm_client is None:
+        peer.begin_at(local_step)
+        return
+    slot = peer.swarm_client.network.identity.slot
+    num_peers = max(slot.swarm_settings.num_peers, founders)
+    is_first_start = slot.peer_index < num_peers and not slot.incarnation and not local_step and peer.resumed is None
+    if num_peers == 1 and not slot.swarm_settings.has_driver:  # under torchrun, the first to join is not alone for long
+        num_processes = distributed.get_world_size() if distributed.is_initialized() else 1
+        num_peers = max(num_processes // num_ranks, peer.world_size)
+    peer.begin_at(local_step, num_peers=num_peers, is_first_start=is_first_start)
+    warn_of_uncounted_steps(peer, optimizer, peer.swarm_client.output.notify)
 
 
 # Under a driver

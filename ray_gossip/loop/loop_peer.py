@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Outcome, Progress, Record, RoundReport
@@ -21,7 +22,7 @@ from ray_gossip.gossip.protocols import FinalResult
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.rank_shards import RankSampler, RankStream
 from ray_gossip.loop.sampler import Item, PeerSampler, PeerStream, epoch_layout
-from ray_gossip.loop.sampler_coordinator import SamplerCoordinator
+from ray_gossip.loop.schedule_follower import ScheduleFollower
 from ray_gossip.loop.session import Session
 from ray_gossip.loop.stderr_reporter import NO_STEPS, exit_messages
 from ray_gossip.loop.swarm_client import SwarmClient
@@ -89,6 +90,8 @@ class LoopPeer:
         self._samples_seen = self._samples_at_last_step = 0
         self._began_at = self._stepped_at = self._reported_at = time.monotonic()
         self._reported_step = self._reported_samples = 0
+        self._num_peers = 1  # at its start
+        self._unfollowed_step: int | None = None  # at which it joined a running swarm, until a scheduler is checked
         self.peer_index, self.multiaddrs = self.call_on_rank_zero(self._attach_engine)
         self._uneven = UnevenInputs(
             ddp_models if self._ranks.size > 1 else (), self._ranks, catch_up=self._sync_ranks_after_uneven_steps
@@ -128,9 +131,24 @@ class LoopPeer:
         """What the loop passed to `checkpoint` or `state_dict` before it was interrupted. None for a new run."""
         return self._checkpoint_state.user_state
 
-    def begin_at(self, local_step: int) -> None:
-        """Starts counting at this local step. `join` calls it when the peer has entered the swarm."""
+    @property
+    def swarm_progress(self) -> float | None:
+        """The share of `sampler.epochs(n)` that the swarm has done, from 0 to 1. None before that loop has begun."""
+        if self._ranks.size == 1 and self.swarm_client is not None:
+            return self.swarm_client.swarm_progress
+        return self.status.progress  # the same in all ranks
+
+    def begin_at(self, local_step: int, *, num_peers: int = 1, is_first_start: bool = False) -> None:
+        """Starts counting at this local step. `join` calls it when the peer has entered the swarm.
+
+        Args:
+            num_peers: the number of peers that it starts with.
+            is_first_start: it is an initial peer, and has no saved position that the others lack.
+        """
         self.has_begun = True
+        self._num_peers = num_peers
+        if local_step > self._checkpoint_state.local_step:
+            self._unfollowed_step = local_step
         self.local_step = local_step
         self._reported_step = local_step
         self._even_step = local_step
@@ -138,6 +156,8 @@ class LoopPeer:
         if self.swarm_client is not None:
             self.swarm_client.forward_reports()
             self.swarm_client.drift_check = DriftCheck(self.averaged, self._optimizer)
+            self.swarm_client.start_sharing(is_first_start=is_first_start)
+            self._checkpoint_state.publish_sampler_positions(self.swarm_client.sharing)
         self._checkpoint_state.restore_rng_and_hook_optimizer()
 
     def step(self, *, samples: int | None = None) -> list[RoundReport]:
@@ -173,8 +193,8 @@ class LoopPeer:
     def sampler(self, dataset: Sized, *, shuffle: bool = True) -> PeerSampler | RankSampler:
         """Returns a sampler for this process's share of a map-style data set: `DataLoader(dataset, sampler=...)`.
 
-        All peers pass the same data set. The shares change when peers join or leave. A loop with several samplers
-        creates them in the same order in every peer.
+        All peers pass the same data set. A fast peer gets more samples of an epoch than a slow one. A loop with several
+        samplers creates them in the same order in every peer.
 
         Args:
             shuffle: use a new order in each epoch, determined by the swarm's `seed`.
@@ -183,10 +203,32 @@ class LoopPeer:
             UserError: the data set is empty.
         """
         if self.swarm_client is None:
-            return RankSampler(None, self._ranks)
+            return RankSampler(None, self._ranks, on_epoch=self._refresh_status)
         with self._ranks.forward_errors_to_other_ranks():
             sampler = self._new_sampler(self.swarm_client, dataset, shuffle=shuffle)
-        return sampler if self._ranks.size == 1 else RankSampler(sampler, self._ranks)
+        return sampler if self._ranks.size == 1 else RankSampler(sampler, self._ranks, on_epoch=self._refresh_status)
+
+    def follow_progress(self, scheduler: LRScheduler, *, total_steps: int | None = None) -> ScheduleFollower:
+        """Makes a scheduler follow the swarm: `scheduler = peer.follow_progress(scheduler)`.
+
+        The schedule spans the work of `sampler.epochs(n)`, however many steps this peer takes. A loop without that
+        follows `local_step`. So a peer that is slow, joins late or resumes has the learning rate of the others, and the
+        scheduler need not be saved.
+
+        Args:
+            total_steps: the number of the scheduler's steps that span the training, such as the number of epochs for
+                milestones in epochs. None: that of a OneCycleLR or CosineAnnealingLR.
+
+        Returns:
+            A stand-in for the scheduler, whose `step` is optional.
+
+        Raises:
+            UserError: the scheduler does not count steps, or its length is unknown.
+        """
+        self._unfollowed_step = None
+        return ScheduleFollower(
+            scheduler, total_steps, progress=lambda: self.swarm_progress, local_step=lambda: self.local_step
+        )
 
     def shard_of(self, stream: Iterable[Item]) -> PeerStream[Item]:
         """Returns this process's share of an iterable data set that is the same in every peer: every n-th item.
@@ -287,8 +329,8 @@ class LoopPeer:
             if self.swarm_client is not None:
                 self.swarm_client.output.notify("leave() skips the final round, because an exception is being handled")
         try:
-            if self.swarm_client is not None and self.swarm_client.sampler_coordinator is not None:
-                self.swarm_client.sampler_coordinator.publish_final_progress()
+            if self.swarm_client is not None:
+                self.swarm_client.stop_sampling()
             if agree:
                 self.final = self.call_on_rank_zero(self._run_final_round)
             elif self.swarm_client is not None and self._is_safe_to_read_model():
@@ -296,7 +338,7 @@ class LoopPeer:
         finally:
             self._ranks.disconnect()
             if self.swarm_client is not None:
-                self.swarm_client.engine.shutdown()
+                self.swarm_client.shutdown()
         if agree and self._session is not None and self.swarm_client is not None:
             with self._state.optimizer_eval_mode():  # only now, because the network process has released its memory
                 self._session.store_final_model(self.model, self.status.present)
@@ -321,6 +363,7 @@ class LoopPeer:
                 data_epoch=math.nan,
                 lr=float(groups[0]["lr"]) if groups else None,
                 samples_per_s=samples_per_s,
+                share_done=self.swarm_progress,
             )
         ]
 
@@ -357,19 +400,20 @@ class LoopPeer:
         return client.network.identity.peer_index, client.network.identity.multiaddrs
 
     def _new_sampler(self, client: SwarmClient, dataset: Sized, *, shuffle: bool) -> PeerSampler:
-        num_initial_peers = client.network.identity.swarm_settings.num_peers
-        layout = epoch_layout(dataset, num_initial_peers=num_initial_peers, seed=self._seed, shuffle=shuffle)
-        if client.sampler_coordinator is None:
-            client.sampler_coordinator = SamplerCoordinator(
-                lambda note: client.network.update_declaration(note=note),
-                own=self.peer_index,
-                present=self.status.present,
-                goes_on=self.resumed is not None,
-                num_told=lambda: self._samples_seen,
-            )
-        sampler = PeerSampler(layout, client.sampler_coordinator)
+        sampler = PeerSampler(
+            epoch_layout(dataset, seed=self._seed, shuffle=shuffle),
+            client.sharing,
+            number=len(client.samplers),
+            num_peers=self._num_peers,
+            num_reported=lambda: self._samples_seen,
+            on_wait=lambda: client.serve_while_waiting(self.local_step),
+        )
+        client.samplers.append(sampler)
         self._checkpoint_state.register_sampler(sampler)
         return sampler
+
+    def _refresh_status(self) -> None:
+        self.call_on_rank_zero(lambda _: None)
 
     def _on_optimizer_step(self, optimizer: Optimizer, *_: Any) -> None:
         if not getattr(optimizer, "found_inf", None):  # a fused optimizer skips the step by itself after an overflow
@@ -413,12 +457,28 @@ class LoopPeer:
             self._samples_seen - self._samples_at_last_step if self._counts_samples else num_steps
         )
         self._samples_at_last_step = self._samples_seen
+        if self.swarm_client is not None:
+            samplers = self.swarm_client.samplers
+            for sampler in samplers:  # a count does not say which sampler it is for
+                sampler.count_step(is_reported=self._counts_samples and len(samplers) == 1)
+            self._warn_of_restarted_schedule(self.swarm_client)
         self.local_step, reports = self.call_on_rank_zero(lambda client: client.after_step(self.local_step))
         self._even_step = self.local_step
         self._stepped_at = time.monotonic()
         reports = [*self._unreturned, *reports]
         self._unreturned = []
         return reports
+
+    def _warn_of_restarted_schedule(self, client: SwarmClient) -> None:
+        joined_at = self._unfollowed_step
+        self._unfollowed_step = None
+        if joined_at is None or self._optimizer is None:
+            return
+        if any("initial_lr" in group for group in self._optimizer.param_groups):  # every scheduler of torch adds it
+            client.output.notify(
+                f"it joined at local step {joined_at}, but its scheduler does not know that, so its learning rate may "
+                "differ from the swarm's: add scheduler = peer.follow_progress(scheduler)"
+            )
 
     def _warn_of_step_after_leaving(self) -> None:
         if self._session is not None:

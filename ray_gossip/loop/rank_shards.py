@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, TypeVar
 
-from torch.utils.data import Sampler
+from torch.utils.data import DistributedSampler
 
 from ray_gossip.errors import UserError
 from ray_gossip.loop.sampler import PeerSampler
@@ -16,22 +16,24 @@ _Item = TypeVar("_Item")
 _CHUNK = 128  # indices for each rank in one message, so that a step needs at most about one
 
 
-class RankSampler(Sampler[int]):
+class RankSampler(DistributedSampler[int]):
     """Yields every k-th index of a `PeerSampler` in each of k ranks. Repeats a few at the end of an epoch to fill up.
 
     Creating it, `set_epoch`, `epochs` and iterating are collective calls.
 
     Args:
         sampler: the peer's sampler in rank 0, and None in the other ranks.
+        on_epoch: is called in all ranks before each epoch of `epochs`, and after the last.
 
     Attributes:
         epoch: the epoch of the next iteration, 0 for the first.
     """
 
-    def __init__(self, sampler: PeerSampler | None, ranks: RankGroup) -> None:
+    def __init__(self, sampler: PeerSampler | None, ranks: RankGroup, *, on_epoch: Callable[[], None]) -> None:
         self._sampler = sampler
         self._ranks = ranks
-        self._call_on_rank_zero(lambda _: None)
+        self._on_epoch = on_epoch
+        self.shuffle = self._call_on_rank_zero(lambda sampler: sampler.shuffle)
 
     def set_epoch(self, epoch: int) -> None:
         """See `PeerSampler.set_epoch`."""
@@ -41,7 +43,9 @@ class RankSampler(Sampler[int]):
         """See `PeerSampler.epochs`."""
         epochs = iter(()) if self._sampler is None else self._sampler.epochs(num_epochs)
         while (epoch := self._call_on_rank_zero(lambda _: next(epochs, None))) is not None:
+            self._on_epoch()
             yield epoch
+        self._on_epoch()
 
     def state_dict(self, *, seen: int | None = None) -> dict[str, Any]:
         """See `PeerSampler.state_dict`. Call it in rank 0, with the number of samples that this rank has seen."""

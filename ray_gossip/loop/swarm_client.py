@@ -15,9 +15,11 @@ from ray_gossip.gossip.absence_detection import rejoin_if_absent
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.gossip.protocols import Engine, FinalResult, StateShape
-from ray_gossip.loop.sampler_coordinator import SamplerCoordinator
+from ray_gossip.loop.sampler import PeerSampler
 from ray_gossip.loop.session import Session
+from ray_gossip.loop.sharing_thread import SharingThread
 from ray_gossip.loop.stderr_reporter import StderrReporter
+from ray_gossip.loop.work_sharing import WorkSharing
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.model_state import ModelState
 
@@ -32,6 +34,7 @@ class SwarmStatus(NamedTuple):
     rounds: Counter[Outcome]  # that have ended
     bytes_sent: int
     num_sampled: int  # indices that the peer's samplers have yielded
+    progress: float | None  # of the swarm's work, 0..1; None unless a sampler is in `epochs`
 
 
 class SwarmClient:
@@ -64,7 +67,8 @@ class SwarmClient:
             from ray_gossip.hive.hivemind_engine import HivemindEngine
 
             self.engine = HivemindEngine(config, self.gossip_engine, network.identity)
-        self.sampler_coordinator: SamplerCoordinator | None = None  # once the loop has a sampler
+        self.samplers: list[PeerSampler] = []
+        self._sharing_thread: SharingThread | None = None  # once the peer has entered the swarm
         self.drift_check: DriftCheck | None = None  # once the peer has the swarm's model
         self._rounds = Counter[Outcome]()
         self._bytes_sent = 0
@@ -76,8 +80,52 @@ class SwarmClient:
             peer_indices_with_shard=self.engine.peer_indices_with_shard,
             rounds=self._rounds,
             bytes_sent=self._bytes_sent,
-            num_sampled=self.sampler_coordinator.num_yielded if self.sampler_coordinator is not None else 0,
+            num_sampled=sum(sampler.num_yielded for sampler in self.samplers),
+            progress=self.swarm_progress,
         )
+
+    @property
+    def swarm_progress(self) -> float | None:
+        """The progress of the latest sampler that has an amount of work."""
+        return next((each.progress for each in reversed(self.samplers) if each.num_epochs is not None), None)
+
+    @property
+    def sharing(self) -> WorkSharing:
+        assert self._sharing_thread is not None
+        return self._sharing_thread.sharing
+
+    def start_sharing(self, *, is_first_start: bool) -> None:
+        """Begins to answer the samplers of other peers. A peer without a sampler does too, because it owns blocks."""
+        self._sharing_thread = SharingThread(self.network, is_first_start=is_first_start)
+
+    def stop_sampling(self) -> None:
+        """Hands over what the samplers have left, so that no sample is lost or repeated."""
+        session = self._session
+        is_run_over = (
+            session is not None and session.is_supervised and session.stopping.is_set() and not session.is_moving
+        )
+        if self._sharing_thread is not None and not is_run_over:
+            self.sharing.stop({sampler.ledger: sampler.unfinished_blocks() for sampler in self.samplers})
+
+    def shutdown(self) -> None:
+        """Announces the departure and ends the network process."""
+        if self._sharing_thread is not None:
+            self._sharing_thread.close()
+        self.engine.shutdown()
+
+    def serve_while_waiting(self, local_step: int) -> None:
+        """Does what cannot wait for the next step, while a sampler waits for other peers.
+
+        Raises:
+            StopRequested: the driver has asked the loop to end.
+        """
+        self.network.restart_if_dead_or_hung()
+        self.gossip_engine.snapshot.serve_model_requests(local_step)
+        if (session := self._session) is None:
+            return
+        if session.get_checkpoint_state is not None and session.state_step == local_step:
+            session.checkpoint_if_due(local_step, session.get_checkpoint_state)
+        session.raise_if_stopping()
 
     def after_step(self, local_step: int) -> tuple[int, list[RoundReport]]:
         """Begins a round if one is due, and applies the result of one that has ended.
@@ -93,8 +141,6 @@ class SwarmClient:
             self._session.raise_if_stopping()
             if self._session.is_report_due():
                 self._report_progress(self._session)
-        if self.sampler_coordinator is not None:
-            self.sampler_coordinator.exchange_progress_if_due()
         reports = self.engine.after_step(local_step)
         local_step = rejoin_if_absent(self.engine, local_step, reports)
         self.forward_reports(reports)

@@ -1,236 +1,200 @@
-"""`peer.sampler`: simulated swarms with delays, joins and deaths; saved positions; and the block tracker."""
+"""`peer.sampler`: simulated swarms with slow, joining and dying peers on a bad network; passes; saved positions."""
 
 import json
 import random
-import threading
-import zlib
-from collections import Counter
-from concurrent.futures import Future
-from dataclasses import replace
 from functools import partial
-from itertools import count, islice
-from types import SimpleNamespace
+from itertools import islice
 
-import numpy as np
+import msgpack
 import pytest
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 
-from ray_gossip.data import sample_blocks
-from ray_gossip.data.sample_blocks import (
-    BlockTracker,
-    EpochLayout,
-    decode_progress,
-    encode_progress,
-    encode_progress_within_max_bytes,
-)
-from ray_gossip.errors import SwarmError, UserError
-from ray_gossip.gossip.members import Member, MembershipView
-from ray_gossip.loop import sampler_coordinator
-from ray_gossip.loop.sampler import PeerSampler, PeerStream
-from ray_gossip.loop.sampler_coordinator import SamplerCoordinator
+from ray_gossip.data.sample_blocks import MAX_BLOCKS, EpochLayout, blocks_by_owner
+from ray_gossip.errors import UserError
+from ray_gossip.loop.sampler import PeerSampler
+from ray_gossip.loop.work_sharing import MAX_OPEN_EPOCHS
+from tests.unit.loop.simulated_sharing import World
 
-EXPIRES_S = 15.0  # a dead peer stays in the member list for this long
+SEEDS = range(30)
+NUM_EPOCHS = 5
 
 
-class Peer:
-    """A simulated peer that trains on one sample at a time."""
-
-    def __init__(self, world, index, *, step_s, num_epochs, num_initial_peers):
-        self.world, self.index, self.step_s = world, index, step_s
-        self.declared = world.declared.setdefault(index, [])
-        self.heard = {}  # by peer: how many of its declarations this one has seen
-        self.seen = []
-        self.is_killed = self.has_left = False
-        self._declare(Member(peer_id=str(index), peer_index=index))
-        world.sleep(world.lag_s)  # joining takes at least this long
-        present = {member.peer_index for member in self._view().present}
-        self.shares = SamplerCoordinator(self._publish, own=index, present=present)
-        self.sampler = PeerSampler(EpochLayout(world.num_samples, num_initial_peers, seed=world.seed), self.shares)
-        self._samples = (sample for _ in self.sampler.epochs(num_epochs) for sample in self.sampler)
-
-    def step(self):
-        """Trains on one sample. Returns False when there is none left."""
-        sample = next(self._samples, None)
-        if sample is None:
-            self.leave()
-            return False
-        self.seen.append((self.world.now, sample))
-        self.shares.exchange_progress_if_due()
-        return True
-
-    def leave(self):
-        self.has_left = True
-        self.shares.publish_final_progress()
-        self._declare(replace(self.declared[-1][1], left=True))
-
-    def _declare(self, member):
-        self.declared.append((self.world.now, member))
-
-    def _publish(self, note):
-        if self.world.random.random() < 0.02:  # the network process has died
-            return failed()
-        self._declare(replace(self.declared[-1][1], note=note))
-        return done(self._view())
-
-    def _view(self):
-        """Returns a member list that lags by a random time, but never goes backwards."""
-        found = [self.declared[-1][1]]
-        for other, declared in self.world.declared.items():
-            if other == self.index:
-                continue
-            until = self.world.now - self.world.random.uniform(0, self.world.lag_s)
-            known = max(self.heard.get(other, 0), sum(at <= until for at, _ in declared))
-            self.heard[other] = known
-            is_renewed = not any(peer.is_killed or peer.has_left for peer in self.world.peers if peer.index == other)
-            if known and (is_renewed or self.world.now - declared[known - 1][0] < EXPIRES_S):
-                found.append(declared[known - 1][1])
-        return MembershipView(tuple(sorted(found, key=lambda member: member.peer_index)))
-
-
-class World:
-    """A discrete-event simulation. Each peer is a thread, and only one runs at a time, until it sleeps."""
-
-    def __init__(self, seed, *, num_samples):
-        self.random, self.seed, self.num_samples = random.Random(seed), seed, num_samples
-        self.now, self.lag_s = 0.0, self.random.choice([0.0, 0.5, 1.5])
-        self.peers = []
-        self.declared = {}  # by peer: (time, declaration) pairs
-        self._events = []
-        self._number = count()
-        self._turns = {}
-        self._has_slept = threading.Semaphore(0)
-        self._errors = []
-
-    def at(self, when, what):
-        """Schedules a call in a new thread."""
-        self._events.append(
-            (when, next(self._number), lambda: self._resume(threading.Thread(target=self._do, args=[what])))
-        )
-
-    def run(self):
-        while self._events:
-            event = min(self._events)
-            self._events.remove(event)
-            self.now = max(self.now, event[0])
-            event[2]()
-        if self._errors:
-            raise self._errors[0]
-
-    def sleep(self, seconds):
-        """Suspends the calling peer, and lets the others run."""
-        turn = self._turns.setdefault(threading.get_ident(), threading.Semaphore(0))
-        self._events.append((self.now + seconds, next(self._number), lambda: self._resume(turn)))
-        self._has_slept.release()
-        turn.acquire()
-
-    def start(self, index, **arguments):
-        peer = Peer(self, index, **arguments)
-        self.peers.append(peer)
-        while not peer.is_killed and not peer.has_left and peer.step():
-            self.sleep(peer.step_s * self.random.uniform(0.5, 1.5))
-
-    def _resume(self, what):
-        what.start() if isinstance(what, threading.Thread) else what.release()
-        self._has_slept.acquire()
-
-    def _do(self, what):
-        try:
-            what()
-        except BaseException as error:
-            self._errors.append(error)
-        finally:
-            self._turns.pop(threading.get_ident(), None)
-            self._has_slept.release()
-
-
-def done(view):
-    future = Future[MembershipView]()
-    future.set_result(view)
-    return future
-
-
-def failed():
-    future = Future[MembershipView]()
-    future.set_exception(SwarmError("gone"))
-    return future
-
-
-@pytest.fixture
-def world(request, monkeypatch):
-    seed = request.param
+def random_world(seed):
+    """Returns peers of different speeds that train for about a minute, and a function that trains a further one."""
     drawn = random.Random(seed)
-    world = World(seed, num_samples=drawn.randint(20, 150))
-    clock = SimpleNamespace(monotonic=lambda: world.now, sleep=world.sleep)
-    monkeypatch.setattr(sampler_coordinator, "time", clock)
+    num_peers = drawn.randint(1, 5)
+    num_samples = drawn.randint(20, 150) if seed % 10 else 9000  # blocks of one sample, or of several
+    network = {"loss": drawn.choice([0, 0.05, 0.2]), "delay_s": drawn.choice([0, 1.5]), "lag_s": drawn.choice([0, 1])}
+    world = World(num_peers, num_samples, seed=seed, **network)
+    batch_size = drawn.choice([1, 3]) if seed % 10 else 100
+
+    def train(peer):
+        step_s = 10 * num_peers * batch_size / num_samples * drawn.choice([0.7, 1, 1, 3, 10])
+        peer.train(num_epochs=NUM_EPOCHS, step_s=step_s, batch_size=batch_size)
+
+    for peer in world.peers:
+        world.start(partial(train, peer), at=drawn.uniform(0, 3))
+    return world, train
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_each_epoch_covers_every_sample_once_despite_membership_changes(seed):
+    world, train = random_world(seed)
+    num_peers = len(world.peers)
+    for peer in world.random.sample(world.peers, world.random.randint(0, num_peers - 1)):
+        world.at(world.random.uniform(1, 40), partial(setattr, peer, "should_leave", True))
+    for index in range(num_peers, num_peers + world.random.randint(0, 3)):
+        world.start(lambda index=index: train(world.join(index)), at=world.random.uniform(0, 60))
+    world.run()
+    assert world.count_seen() == world.every_sample_once(NUM_EPOCHS)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_killing_peer_repeats_only_its_recently_seen_samples(seed):
+    world, train = random_world(seed)
+    killed_at = {}
+    for peer in world.random.sample(world.peers, world.random.randint(0, len(world.peers) - 1)):
+        killed_at[peer] = world.random.uniform(5, 40)
+        world.at(killed_at[peer], peer.kill)
+        if world.random.random() < 0.5:
+            index = peer.member.peer_index
+            world.start(lambda index=index: train(world.join(index, incarnation=1)), at=killed_at[peer] + 5)
+    world.run()
+    seen, wanted = world.count_seen(), world.every_sample_once(NUM_EPOCHS)
+    recent = {(epoch, sample) for peer, at in killed_at.items() for when, epoch, sample in peer.seen if when > at - 3}
+    assert set(seen - wanted) <= recent
+    assert set(wanted - seen) <= {each for peer in killed_at for each in peer.fetched_but_unseen()}
+
+
+def train_four_peers(slowness, *, kill_at=None):
+    world = World(4, 400)
+    for peer, factor in zip(world.peers, [1, 1, 1, slowness], strict=True):
+        world.start(partial(peer.train, num_epochs=24, step_s=0.05 * factor, batch_size=4))
+    if kill_at is not None:
+        world.at(kill_at, world.peers[1].kill)
+    world.run()
     return world
 
 
-def start(world, *, num_epochs):
-    """Starts initial peers of different speeds, which take about a minute per epoch. Returns their number."""
-    num_initial_peers = world.random.randint(1, 5)
-    step_s = 40 * num_initial_peers / world.num_samples
-    for index in range(num_initial_peers):
-        # The initial peers know each other before the first one samples.
-        world.declared[index] = [(-10.0, Member(peer_id=str(index), peer_index=index))]
-        own_step_s = step_s * world.random.uniform(0.7, 1.5)
-        arguments = {"step_s": own_step_s, "num_epochs": num_epochs, "num_initial_peers": num_initial_peers}
-        world.at(world.random.uniform(0, 3), partial(world.start, index, **arguments))
-    return num_initial_peers
-
-
-SEEDS = range(30)
-
-
-def leave(world, index):
+@pytest.mark.parametrize("slowness", [1, 3, 10])
+def test_slow_peer_delays_nobody(slowness):
+    world = train_four_peers(slowness)
+    ideal_s = 24 * 100 * 0.05 / (3 + 1 / slowness)
+    assert max(peer.ended_at for peer in world.peers) < 1.1 * ideal_s
+    assert world.count_seen() == world.every_sample_once(24)
+    assert all(peer.sampler.progress == 1.0 for peer in world.peers)
     for peer in world.peers:
-        if peer.index == index and not peer.has_left:
-            peer.leave()
+        epochs = [epoch for _, epoch, _ in peer.seen]
+        assert epochs == sorted(epochs)
 
 
-@pytest.mark.parametrize("world", SEEDS, indirect=True)
-def test_each_epoch_covers_every_sample_once_despite_membership_changes(world):
-    num_epochs = 5
-    num_initial_peers = start(world, num_epochs=num_epochs)
-    for index in world.random.sample(range(num_initial_peers), world.random.randint(0, num_initial_peers - 1)):
-        world.at(world.random.uniform(5, 100), partial(leave, world, index))
-    step_s = 40 * num_initial_peers / world.num_samples
-    arguments = {"step_s": step_s, "num_epochs": num_epochs, "num_initial_peers": num_initial_peers}
-    for number in range(world.random.randint(0, 3)):
-        world.at(world.random.uniform(5, 100), partial(world.start, num_initial_peers + number, **arguments))
+def test_dead_peer_delays_nobody():
+    world = train_four_peers(1, kill_at=10.0)
+    ideal_s = 10 + (24 * 100 * 0.05 - 4 * 10) / 3
+    assert max(peer.ended_at or 0 for peer in world.peers) < 1.1 * ideal_s
+
+
+def test_peer_that_hangs_or_has_no_sampler_lends_its_blocks():
+    world = World(2, 100)
+    world.peers[0].train(num_epochs=2 * MAX_OPEN_EPOCHS, step_s=0.01, batch_size=50)
+    assert world.count_seen() == world.every_sample_once(2 * MAX_OPEN_EPOCHS)
+
+
+def test_loop_with_set_epoch_shares_work_with_slow_and_joining_peers():
+    world = World(2, 200)
+
+    def train(peer, step_s):
+        for epoch in range(3):
+            peer.sampler.set_epoch(epoch)
+            for sample in peer.sampler:
+                peer.seen.append((world.now, 0, sample))
+                peer.sampler.count_step()
+                peer.sleep(step_s)
+
+    world.start(partial(train, world.peers[0], 0.05))
+    world.start(partial(train, world.peers[1], 0.5))
+    world.start(lambda: train(world.join(2), 0.05), at=3)
     world.run()
-    seen = Counter(sample for peer in world.peers for _, sample in peer.seen)
-    assert seen == dict.fromkeys(range(world.num_samples), num_epochs)
+    assert set(world.count_seen().values()) == {3}
+    assert len(world.peers[0].seen) > 5 * len(world.peers[1].seen)
 
 
-@pytest.mark.parametrize("world", SEEDS, indirect=True)
-def test_killing_peer_repeats_only_its_recently_seen_samples(world):
-    num_epochs, again = 5, 0
-    num_initial_peers = start(world, num_epochs=num_epochs)
+@pytest.mark.parametrize("num_peers", [100, pytest.param(1000, marks=pytest.mark.slow)])
+def test_notes_of_each_peer_do_not_grow_with_number_of_peers(num_peers):
+    """Each peer has the same work in both swarms. One is ten times slower, so that all want its blocks."""
 
-    def kill(index):
-        nonlocal again
-        peer = next(peer for peer in world.peers if peer.index == index)
-        peer.is_killed = True
-        heard_s = 2 * sampler_coordinator._EVERY_S + world.lag_s + 2 * peer.step_s  # one exchange may fail
-        again += sum(at >= world.now - heard_s for at, _ in peer.seen)
+    def busiest_peer(num_peers):
+        world = World(num_peers, 40 * num_peers)
+        for peer in world.peers:
+            step_s = 5.0 if peer is world.peers[0] else 0.5
+            world.start(partial(peer.train, num_epochs=3, step_s=step_s, batch_size=4))
+        world.run()
+        assert world.count_seen() == world.every_sample_once(3)
+        return max(world.num_notes.values()) / world.now, max(world.num_bytes.values()) / world.now
 
-    # A peer that loses sight of several others at once would assume that it is cut off.
-    most = min(num_initial_peers - 1, max(1, num_initial_peers - 2))
-    for index in world.random.sample(range(num_initial_peers), world.random.randint(0, most)):
-        world.at(world.random.uniform(5, 60), partial(kill, index))
+    notes_per_s, bytes_per_s = busiest_peer(num_peers)
+    assert notes_per_s < 2 * busiest_peer(10)[0]
+    assert bytes_per_s < 50_000
+
+
+def test_block_owners_are_balanced_and_change_minimally_with_membership():
+    three, four, five = (blocks_by_owner(members, 4) for members in [(0, 1, 3), (0, 1, 2, 3), (0, 1, 2, 3, 4)])
+    assert [blocks.bit_count() for blocks in four.values()] == [1024] * 4
+    assert all(four[index] & ~three[index] == 0 for index in three)
+    assert all(five[index] & ~four[index] == 0 for index in four)
+    for owners in (three, five):
+        assert sum(owners.values()) == 2**MAX_BLOCKS - 1
+        assert all(abs(blocks.bit_count() - MAX_BLOCKS / len(owners)) < 100 for blocks in owners.values())
+
+
+def test_malformed_notes_and_notes_of_strangers_are_ignored():
+    world = World(2, 10)
+    peer = world.peers[0]
+    all_done = [0, [10, 0, True], True, False, 7, {}, {}, False]
+    peer.sharing.receive("stranger", msgpack.packb(all_done))
+    damages = [(1, [0, 0, True]), (4, -1), (4, "x"), (5, {7: b"x" * 513}), (5, {(1,): b""}), (6, None)]
+    for position, value in damages:
+        peer.sharing.receive("1.0", msgpack.packb([*all_done[:position], value, *all_done[position + 1 :]]))
+    for payload in (b"", b"\xc1", b"\x91" * 5000, msgpack.packb({}), b"\x81\x80\x00"):
+        peer.sharing.receive("1.0", payload)
+    assert peer.sharing.earliest_epoch(peer.sampler.ledger) == 0
+    peer.sharing.receive("1.0", msgpack.packb(all_done))
+    assert peer.sharing.earliest_epoch(peer.sampler.ledger) == 7
+
+
+def test_peer_with_different_dataset_size_is_rejected_and_others_go_on():
+    world = World(1, 100)
+    world.start(partial(world.peers[0].train, num_epochs=1, step_s=0.2))
+    world.sleep(6)
+    world.layout = EpochLayout(60, seed=0)
+    with pytest.raises(UserError, match=r"peer-00 .*num_samples=100.*num_samples=60"):
+        world.join(1).train(num_epochs=1, step_s=0.2)
     world.run()
-    seen = Counter(sample for peer in world.peers for _, sample in peer.seen)
-    assert all(seen[sample] >= num_epochs for sample in range(world.num_samples))
-    assert seen.total() - num_epochs * world.num_samples <= again
+    assert len(world.peers[0].seen) == 100
+
+
+def test_sampler_raises_after_peer_has_left():
+    (peer,) = World(1, 10).peers
+    peer.stop()
+    with pytest.raises(UserError, match="this peer has left"):
+        list(peer.sampler)
+
+
+# Passes
 
 
 def alone(num_samples, *, seed=0, shuffle=True):
-    own = Member(peer_id="0", peer_index=0)
-    layout = EpochLayout(num_samples, num_initial_peers=1, seed=seed, shuffle=shuffle)
-    return PeerSampler(
-        layout, SamplerCoordinator(lambda note: done(MembershipView((replace(own, note=note),))), own=0, present=[0])
-    )
+    return PeerSampler(EpochLayout(num_samples, seed, shuffle), World(1, 1).peers[0].sharing, number=1)
+
+
+def train_on(sampler, samples):
+    """Takes a local step for each sample, and returns them."""
+    trained = []
+    for sample in samples:
+        sampler.count_step()
+        trained.append(sample)
+    return trained
 
 
 @pytest.mark.parametrize("num_samples", [1, 7, 5000, 9001])
@@ -244,16 +208,114 @@ def test_single_peer_sees_every_sample_once_per_epoch_in_new_order(num_samples):
     assert list(alone(num_samples, seed=1)) != epochs[0] or num_samples == 1
 
 
-def test_block_assignment_is_balanced_and_changes_minimally_with_membership():
-    layout = EpochLayout(4096, num_initial_peers=4, seed=0)
-    for epoch in range(3):
-        four = layout.block_owners(epoch, [0, 1, 2, 3])
-        assert np.bincount(four).tolist() == [1024] * 4
-        three, five = layout.block_owners(epoch, [0, 1, 3]), layout.block_owners(epoch, [0, 1, 2, 3, 4])
-        assert ((three == four) | (four == 2)).all()
-        assert ((five == four) | (five == 4)).all()
-        assert all(abs((three == index).sum() - 4096 / 3) < 100 for index in (0, 1, 3))
-        assert all(abs((five == index).sum() - 4096 / 5) < 100 for index in range(5))
+def with_set_epoch(sampler, num_epochs):
+    for epoch in range(num_epochs):
+        sampler.set_epoch(epoch)
+        yield epoch
+
+
+@pytest.mark.parametrize("has_gradients", [False, True])
+@pytest.mark.parametrize("epochs", [PeerSampler.epochs, with_set_epoch])
+def test_further_passes_within_epoch_repeat_its_samples_and_advance_nothing(epochs, has_gradients):
+    sampler, plain, trained_epochs = alone(10), alone(10), []
+    for epoch in epochs(sampler, 6):
+        trained_epochs.append(epoch)
+        with torch.set_grad_enabled(has_gradients):
+            before = list(sampler)
+        trained = train_on(sampler, sampler)
+        with torch.set_grad_enabled(has_gradients):
+            assert before == trained == list(sampler) == list(plain)
+    assert trained_epochs == list(range(6))
+    assert sampler.num_yielded == 60
+    assert list(sampler) == trained
+
+
+def test_pass_without_gradients_advances_nothing_even_without_epoch_numbers():
+    sampler, plain = alone(10), alone(10)
+    with torch.no_grad():
+        assert sorted(sampler) == list(range(10))
+    for _ in range(3):
+        trained = []
+        for sample in sampler:
+            trained += train_on(sampler, [sample])
+            with torch.no_grad():  # in the middle of the epoch
+                assert list(sampler) == trained
+        with torch.no_grad():
+            repeated = list(sampler)
+        assert trained == repeated == list(plain)
+
+
+def test_peer_that_comes_late_to_evaluation_gets_its_share():
+    first, second = World(2, 10).peers
+    with torch.no_grad():
+        shares = [list(first.sampler), list(second.sampler)]
+    assert [len(share) for share in shares] == [5, 5]
+    assert sorted(shares[0] + shares[1]) == list(range(10))
+
+
+def test_looking_at_first_batch_loses_no_sample():
+    sampler, plain = alone(10), alone(10)
+    loader = DataLoader(range(10), batch_size=4, sampler=sampler)
+    assert len(loader) == 3
+    next(iter(loader))
+    for _ in sampler.epochs(2):
+        next(iter(loader))
+        assert torch.cat(train_on(sampler, loader)).tolist() == list(plain)
+
+
+def test_sampler_continues_interrupted_epoch_and_skips_finished_epochs():
+    sampler = alone(10)
+    first = train_on(sampler, islice(sampler, 4))
+    assert sampler.epoch == 0
+    assert sorted(first + train_on(sampler, sampler)) == list(range(10))
+    assert list(sampler.epochs(1)) == []
+    chunks = [(epoch, len(train_on(sampler, islice(sampler, 6)))) for epoch in sampler.epochs(3)]
+    assert chunks == [(1, 6), (1, 4), (2, 6), (2, 4)]
+
+
+def test_epochs_ignores_set_epoch_of_wrapping_loader():
+    sampler, plain = alone(10), alone(10)
+    for _ in sampler.epochs(3):
+        sampler.set_epoch(0)
+        assert train_on(sampler, sampler) == list(plain)
+
+
+def test_misused_epochs_are_rejected():
+    with pytest.raises(UserError, match="iterate the sampler in every epoch"):
+        list(alone(10).epochs(2))
+    with pytest.raises(UserError, match="whole number of epochs"):
+        list(alone(10).epochs(1.5))
+    with pytest.raises(UserError, match="number of an epoch"):
+        alone(10).set_epoch(-1)
+
+
+def test_length_is_same_in_all_peers_whoever_has_come_or_gone():
+    world = World(3, 100)
+    world.peers[2].leave()
+    world.join(3)
+    world.sleep(1)
+    assert [len(peer.sampler) for peer in world.peers] == [34] * 4
+
+
+def test_progress_counts_trained_samples_of_whole_swarm():
+    world = World(2, 100)
+    for peer in world.peers:
+        assert peer.sampler.progress is None
+        epochs = peer.sampler.epochs(2)
+        next(epochs)
+        train_on(peer.sampler, islice(peer.sampler, 20))
+    world.sleep(1)
+    assert [peer.sampler.progress for peer in world.peers] == [0.2, 0.2]
+
+
+def test_sample_order_does_not_depend_on_default_device():
+    layouts = [EpochLayout(10, seed=0, shuffle=shuffle) for shuffle in (True, False)]
+    orders = [layout.sample_order(1).tolist() for layout in layouts]
+    with torch.device("meta"):  # stands in for "cuda"
+        assert [layout.sample_order(1).tolist() for layout in layouts] == orders
+
+
+# Saved positions
 
 
 @pytest.mark.parametrize("num_samples", [50, 10_000])  # blocks of one sample, and of several
@@ -294,11 +356,20 @@ def test_prefetched_samples_are_not_lost_when_merging_sampler_states(is_first):
 def test_sampler_state_dict_format_is_stable():
     sampler = alone(10, shuffle=False)
     list(islice(sampler, 3))
-    layout = {"num_samples": 10, "founders": 1, "seed": 0, "shuffle": False}
-    assert sampler.state_dict() == {"deck": layout, "members": (0,), "first": 0, "begun": {0: "e000"}, "offsets": []}
+    layout = {"num_samples": 10, "seed": 0, "shuffle": False}
+    assert sampler.state_dict() == {"deck": layout, "first": 0, "begun": {0: "e000"}, "offsets": []}
 
 
-DAMAGES = [{"deck": None}, {"begun": []}, {"begun": {"0": "xyz"}}, {"first": -5}, {"members": "zz"}]
+def test_position_of_earlier_version_resumes():
+    sampler = alone(10, shuffle=False)
+    layout = {"num_samples": 10, "founders": 2, "seed": 0, "shuffle": False}
+    sampler.load_state_dict(
+        {"deck": layout, "members": [0, 1], "first": 1, "begun": {"1": "ffc0", "2": "a880"}, "offsets": [[2, 6, 0]]}
+    )
+    assert [(epoch, sorted(sampler)) for epoch in sampler.epochs(3)] == [(2, [1, 3, 5, 6, 7, 9])]
+
+
+DAMAGES = [{"deck": None}, {"begun": []}, {"begun": {"0": "xyz"}}, {"first": -5}]
 OFFSETS = [[[1]], [["a", 1, 2]], [[0, 4, 99]], [[0, 11, 0]], [[-1, 0, 0]]]
 
 
@@ -312,212 +383,47 @@ def test_corrupt_or_mismatched_sampler_state_is_rejected(damage):
         alone(11).load_state_dict(sampler.state_dict())
 
 
-def test_peers_with_different_dataset_sizes_are_rejected():
-    swarm = Swarm(2)
-    other = BlockTracker(EpochLayout(60, num_initial_peers=2, seed=0), own=1)
-    swarm.change(1, note=encode_progress([other.progress_to_publish()]))
-    with pytest.raises(UserError, match=r"peer-01 .*num_samples=60.*num_samples=100"):
-        list(swarm.samplers[0])
-
-
-def test_resumed_sampler_waits_for_progress_of_other_peers():
-    """Each peer has loaded only its own progress."""
-    own = Member(peer_id="0", peer_index=0)
-    before = BlockTracker(EpochLayout(100, num_initial_peers=2, seed=0), own=1, members=[0, 1])
-    for number in range(0, 100, 3):
-        before.mark_block_begun((0, number))
-    notes = (b"", encode_progress([before.progress_to_publish()]))
-    views = [Member(peer_id="1", peer_index=1, note=note) for note in notes]
-
-    def publish(note):
-        return done(MembershipView((replace(own, note=note), views.pop(0) if len(views) > 1 else views[0])))
-
-    sampler = PeerSampler(before.layout, SamplerCoordinator(publish, own=0, present=[0, 1], goes_on=True))
-    sampler.set_epoch(0)
-    begun = {sample for number in range(0, 100, 3) for sample in before.sample_indices((0, number)).tolist()}
-    assert not begun & set(sampler)
-    assert len(views) == 1
-
-
-def test_sampler_raises_after_peer_has_left():
-    swarm = Swarm(1)
-    swarm.shares[0].publish_final_progress()
-    with pytest.raises(UserError, match="this peer has left"):
-        list(swarm.samplers[0])
-
-
-def test_sampler_continues_interrupted_epoch_and_skips_finished_epochs():
-    sampler = alone(10)
-    first = [index for _, index in zip(range(4), sampler, strict=False)]
-    assert sampler.epoch == 0
-    assert sorted([*first, *sampler]) == list(range(10))
-    assert list(sampler.epochs(1)) == []
-    assert [(epoch, len(list(sampler))) for epoch in sampler.epochs(3)] == [(1, 10), (2, 10)]
-    with pytest.raises(UserError, match="iterate the sampler in every epoch"):
-        list(alone(10).epochs(2))
-
-
-def test_set_epoch_selects_epoch_without_repeating_seen_samples():
-    sampler, other = alone(10), alone(10)
-    sampler.set_epoch(0)
-    assert list(sampler) == list(other)
-    sampler.set_epoch(0)
-    assert list(sampler) == []  # seen already
-    with pytest.raises(UserError, match="number of an epoch"):
-        sampler.set_epoch(-1)
-
-
-def test_sampler_works_with_data_loader():
-    data = torch.utils.data.TensorDataset(torch.arange(10.0))
-    loader = DataLoader(data, sampler=alone(10), batch_size=4)
-    assert len(loader) == 3
-    assert sorted(torch.cat([batch for (batch,) in loader]).tolist()) == list(range(10))
-
-
-class Numbers(IterableDataset[int]):
-    def __iter__(self):
-        return iter(range(20))
-
-
-def test_iterable_dataset_is_split_among_peers_and_loader_workers():
-    streams = [PeerStream(Numbers(), own=index, members=lambda: (0, 1, 4)) for index in (0, 1, 4)]
-    assert [list(stream) for stream in streams] == [list(range(start, 20, 3)) for start in range(3)]
-    loaded = [DataLoader(stream, batch_size=None, num_workers=2) for stream in streams]
-    assert sorted(int(item) for loader in loaded for item in loader) == list(range(20))
-
-
-NUM_SAMPLES = 100
-
-
-class Swarm:
-    """Peers that see each other's progress without delay."""
-
-    def __init__(self, num_peers):
-        self._members = {index: Member(peer_id=str(index), peer_index=index) for index in range(num_peers)}
-        layout = EpochLayout(NUM_SAMPLES, num_initial_peers=num_peers, seed=0)
-        self.shares = [
-            SamplerCoordinator(partial(self._publish, index), own=index, present=self._members)
-            for index in self._members
-        ]
-        self.samplers = [PeerSampler(layout, shares) for shares in self.shares]
-
-    def change(self, index, **changes):
-        """Changes a peer's declaration."""
-        self._members[index] = replace(self._members[index], **changes)
-
-    def _publish(self, index, note):
-        self.change(index, note=note)
-        return done(MembershipView(tuple(self._members.values())))
-
-
-@pytest.mark.parametrize("has_finished", [False, True])
-def test_samples_seen_after_checkpoint_are_repeated_after_crash(has_finished):
+@pytest.mark.parametrize("num_peers", [1, 2, 5])
+def test_samples_seen_after_checkpoint_are_repeated_after_crash(num_peers):
     """A slower peer, which saves later, knows of those samples, and of those of a third peer that has left."""
-    swarm = Swarm(3)
-    fast, slow, gone = swarm.samplers
-    seen = list(islice(gone, 10))
-    swarm.shares[2].exchange_progress_now()
-    swarm.change(2, left=True)
-    seen += islice(fast, 10)
+    world = World(3, 100)
+    fast, slow, gone = (peer.sampler for peer in world.peers)
+    seen = train_on(gone, islice(gone, 10))
+    world.peers[2].leave()
+    world.sleep(10)
+    seen += train_on(fast, islice(fast, 10))
     saved = [fast.state_dict()]
-    assert len(list(islice(fast, None if has_finished else 20))) >= 20
-    swarm.shares[0].exchange_progress_now()
-    swarm.change(0, is_done=has_finished)
-    seen += islice(slow, 20)
+    train_on(fast, islice(fast, 20))
+    world.sleep(1)
+    seen += train_on(slow, islice(slow, 20))
     saved.append(slow.state_dict())
 
-    again = Swarm(2)
-    for sampler, state, shared in zip(again.samplers, saved, again.shares, strict=True):
-        sampler.load_state_dict(state)
-        shared.exchange_progress_now()
-    for sampler in again.samplers:
-        sampler.set_epoch(0)
-        seen += sampler
-    assert sorted(seen) == list(range(NUM_SAMPLES))
+    again = World(num_peers, 100, is_first_start=False)
+    for number, state in enumerate(saved):
+        again.peers[number % num_peers].sampler.load_state_dict(state)
+    for peer in again.peers:
+        again.start(partial(peer.train, num_epochs=1, step_s=0.1))
+    again.run()
+    assert sorted(seen + [sample for _, sample in again.count_seen().elements()]) == list(range(100))
+
+
+def test_peer_that_saves_and_leaves_keeps_its_unfinished_block():
+    world = World(2, 10 * MAX_BLOCKS)
+    leaving, staying = world.peers
+    train_on(leaving.sampler, islice(leaving.sampler, 3))
+    assert leaving.sampler.state_dict()["offsets"] == [[0, 0, 3]]
+    leaving.leave()
+    assert staying.sampler.state_dict()["offsets"] == []
 
 
 def test_unseen_samples_at_epoch_end_survive_second_resume():
     def resumed(state):
-        (sampler,) = Swarm(1).samplers
+        sampler = alone(100)
         sampler.load_state_dict(state)
         return sampler
 
-    (sampler,) = Swarm(1).samplers
+    sampler = alone(100)
     seen = list(sampler)
-    again = resumed(sampler.state_dict(seen=NUM_SAMPLES - 10))
+    again = resumed(sampler.state_dict(seen=90))
     assert next(iter(again)) == seen[-10]
     assert list(resumed(again.state_dict(seen=0))) == seen[-10:]
-
-
-def test_sample_order_does_not_depend_on_default_device():
-    layouts = [EpochLayout(10, num_initial_peers=2, seed=0, shuffle=shuffle) for shuffle in (True, False)]
-    orders = [layout.sample_order(1).tolist() for layout in layouts]
-    with torch.device("meta"):  # stands in for "cuda"
-        assert [layout.sample_order(1).tolist() for layout in layouts] == orders
-
-
-def test_malformed_or_mismatched_progress_is_ignored():
-    ours, theirs = (BlockTracker(EpochLayout(num, num_initial_peers=2, seed=0), own=0) for num in (10, 11))
-    theirs.mark_block_begun((0, 3))
-    ours.merge_progress(theirs.progress_to_publish())
-    assert ours.next_block(last=0) == (0, 0)
-    (progress,) = decode_progress(encode_progress([ours.progress_to_publish()]))
-    assert progress == ours.progress_to_publish()
-    for wire in (b"", b"x", zlib.compress(b"{}"), zlib.compress(b"[1]"), zlib.compress(b'[{"deck": {}}]')):
-        assert decode_progress(wire) == []
-    text = json.dumps([{**progress.to_dict(), "first": -1}])
-    assert decode_progress(zlib.compress(text.encode())) == []
-    assert decode_progress(zlib.compress(b" " * (sample_blocks._MAX_BYTES + 1))) == []
-
-
-def test_oversized_progress_is_truncated_to_earliest_epochs():
-    """One initial peer is missing, so its blocks are assigned at random and compress badly."""
-    layout = EpochLayout(10_000, num_initial_peers=3, seed=0)
-    ahead = BlockTracker(layout, own=0, members=[1])
-    for epoch in range(300):
-        for number in np.flatnonzero(layout.block_owners(epoch, [0, 1]) == 0):
-            ahead.mark_block_begun((epoch, int(number)))
-    few = encode_progress_within_max_bytes([ahead, BlockTracker(layout, own=0)], max_bytes=4_000)
-    assert 2_000 < len(few) <= 4_000
-    published, other = decode_progress(few)
-    assert 4 <= len(published.begun) == max(published.begun) + 1, "the earliest epochs, in which the others are"
-    assert other == BlockTracker(layout, own=0).progress_to_publish()
-    assert all(ahead.progress_to_publish().begun[epoch] == bits for epoch, bits in published.begun.items())
-    with pytest.raises(UserError, match="too many to coordinate"):
-        encode_progress_within_max_bytes([ahead], max_bytes=50)
-
-
-class CountingTracker(BlockTracker):
-    """Counts the epochs that it examines and that it publishes."""
-
-    num_looked_at = num_published = 0
-
-    def _pending_block_mask(self, epoch):
-        self.num_looked_at += 1
-        return super()._pending_block_mask(epoch)
-
-    def progress_to_publish(self, *, max_epochs=None):
-        progress = super().progress_to_publish(max_epochs=max_epochs)
-        self.num_published += len(progress.begun)
-        return progress
-
-
-def test_finding_next_sample_block_does_not_slow_down_when_peer_is_many_epochs_ahead():
-    """The other peer has not begun anything."""
-    ahead = CountingTracker(EpochLayout(1_000, num_initial_peers=3, seed=0), own=0, members=[1])
-    looked_at, published = [], []
-    for epoch in range(200):
-        before, num_begun = ahead.num_looked_at, 0
-        while (block := ahead.next_block(last=epoch)) is not None:
-            ahead.mark_block_begun(block)
-            num_begun += 1
-        looked_at.append((ahead.num_looked_at - before) // num_begun)
-        ahead.num_published = 0
-        encode_progress_within_max_bytes([ahead], max_bytes=2_000)
-        published.append(ahead.num_published)
-    assert ahead.first_open_epoch == 0
-    assert max(looked_at) == looked_at[0]
-    assert max(published) == max(published[:50])
-    ahead.set_members([])
-    inherited = int(np.flatnonzero(ahead.layout.block_owners(0, [0, 1]) == 1)[0])
-    assert ahead.next_block(last=200) == (0, inherited)

@@ -40,6 +40,7 @@ USES = [
     Use("torch.nn", "_BatchNorm _NormBase", MODEL_TESTS),
     Use("Module", "_parameters _buffers _non_persistent_buffers_set", MODEL_TESTS),
     Use("torch.utils.data", "_utils _worker_info", "unit/loop/test_sampler.py"),
+    Use("LRScheduler, ChainedScheduler", "_initial_step _schedulers", "unit/loop/test_schedule_follower.py"),
     Use("torch.utils", "_python_dispatch", "swarm/test_uneven_inputs.py"),
     Use("DistributedDataParallel", "_join_config", "swarm/test_uneven_inputs.py"),
     # Lightning 2.6

@@ -1,0 +1,87 @@
+"""`peer.follow_progress`: a scheduler has the swarm's learning rate, whenever its peer joins or resumes."""
+
+import pytest
+import torch
+from torch.optim import lr_scheduler
+
+from ray_gossip.errors import UserError
+from ray_gossip.loop.schedule_follower import ScheduleFollower
+
+TOTAL = 40
+
+
+def warmup(optimizer):
+    return lr_scheduler.LinearLR(optimizer, 0.1, total_iters=5)
+
+
+SCHEDULERS = {
+    "cosine": lambda optimizer: lr_scheduler.CosineAnnealingLR(optimizer, TOTAL),
+    "one cycle": lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=TOTAL),
+    "milestones": lambda optimizer: lr_scheduler.MultiStepLR(optimizer, [10, 30]),
+    "lambda": lambda optimizer: lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step)),
+    "sequential": lambda optimizer: lr_scheduler.SequentialLR(
+        optimizer, [warmup(optimizer), lr_scheduler.CosineAnnealingLR(optimizer, TOTAL - 5)], [5]
+    ),
+    "chained": lambda optimizer: lr_scheduler.ChainedScheduler(
+        [warmup(optimizer), lr_scheduler.ExponentialLR(optimizer, 0.9)]
+    ),
+}
+
+
+def new_optimizer():
+    return torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.1, momentum=0.9)
+
+
+def train_plainly(kind, num_steps):
+    """Returns the optimizer and the scheduler after these steps, and the rate of each step."""
+    optimizer, rates = new_optimizer(), []
+    scheduler = SCHEDULERS[kind](optimizer)
+    for _ in range(num_steps):
+        optimizer.step()
+        rates.append(optimizer.param_groups[0]["lr"])
+        scheduler.step()
+    return optimizer, scheduler, rates
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("start", ["joins", "restored later", "restored first", "scheduler restored too"])
+@pytest.mark.parametrize("kind", SCHEDULERS)
+def test_scheduler_has_rate_of_swarm_progress(kind, start):
+    saved_optimizer, saved_scheduler, _ = train_plainly(kind, 15)
+    *_, rates = train_plainly(kind, TOTAL)
+    optimizer = new_optimizer()
+    if start == "restored first":
+        optimizer.load_state_dict(saved_optimizer.state_dict())
+    scheduler = SCHEDULERS[kind](optimizer)
+    if start == "restored later":
+        optimizer.load_state_dict(saved_optimizer.state_dict())
+    if start == "scheduler restored too":
+        scheduler.load_state_dict(saved_scheduler.state_dict())
+    progress = 0.0
+    follower = ScheduleFollower(scheduler, TOTAL, progress=lambda: progress, local_step=lambda: 0)
+    for step in (15, 15, 15, 16, 29, 39):  # a fast peer takes several steps for one of the schedule, a slow one few
+        progress = step / TOTAL
+        optimizer.step()
+        assert optimizer.param_groups[0]["lr"] == pytest.approx(rates[step])
+        follower.step()
+
+
+def test_one_cycle_schedule_ends_without_error_in_peer_that_takes_more_steps():
+    optimizer, local_step = new_optimizer(), 0
+    scheduler = SCHEDULERS["one cycle"](optimizer)
+    follower = ScheduleFollower(scheduler, None, progress=lambda: None, local_step=lambda: local_step)
+    while local_step < 2 * TOTAL:
+        optimizer.step()
+        local_step += 1
+        follower.step()
+    assert 0 < follower.get_last_lr()[0] < 1e-3
+
+
+def test_scheduler_without_steps_or_length_is_rejected():
+    def follow(scheduler):
+        ScheduleFollower(scheduler, None, progress=lambda: None, local_step=lambda: 0)
+
+    with pytest.raises(UserError, match="counts steps, not a ReduceLROnPlateau"):
+        follow(lr_scheduler.ReduceLROnPlateau(new_optimizer()))
+    with pytest.raises(UserError, match="length of this MultiStepLR: pass total_steps"):
+        follow(SCHEDULERS["milestones"](new_optimizer()))
