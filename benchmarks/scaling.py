@@ -1,14 +1,14 @@
-"""Measures how the cost of a peer grows with the size of the swarm.
+"""Measures how the cost of a peer grows with the size of the swarm, on real peers under `ray-gossip train`.
 
-All peers run on this machine. A local step sleeps, as if it waited for a GPU. The interval is fixed, so that swarms of
-all sizes have the same number of rounds. The table gives, per peer: its speed relative to no communication, the
-duration of a round, its traffic other than parameters, the CPU load of its processes, and its share of the CPU load of
-the driver of `ray-gossip train`. Traffic is counted on the loopback interface, which must otherwise be idle.
+All peers run on this machine. A local step sleeps for 1 s, as if it waited for a GPU, and groups of four average every
+four steps. After the measurement, five peers of the largest swarm are killed at once and replaced. Then all run the
+final average, which is compared with the mean of their models in float64.
 
-Targets: up to 8 peers keep 0.97 of their speed, and the driver's load per peer at most doubles from 2 to 8 peers.
+Targets: the CPU time of a peer's network process, DHT and daemon grows by at most 1.5 times. 0.95 of the rounds that
+are due average. All peers take their first step within 15 s. The final average is within 1e-6 of the mean.
 
-    python benchmarks/scaling.py                       2, 4, 8 and 16 peers: about 8 minutes on two cores
-    python benchmarks/scaling.py --peers 2 4 --seconds 15 --no_driver
+    python benchmarks/scaling.py                       8 and 48 peers: about 7 minutes on two cores, and 16 GB
+    python benchmarks/scaling.py --peers 4 12 --seconds 20 --kills 2
 """
 
 from __future__ import annotations
@@ -18,116 +18,135 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import psutil
-from support.peers import WAIT_S, FlatPeer, Peer, Summary, call_all, new_run_id, start_peers, train_all
 from support.processes import RAY_GOSSIP, ProcessTag, cpu_seconds
-from support.real_peers import RemotePeer, peer_processes
+from support.real_peers import peer_processes
 from support.report import conclude, make_parser, print_table
-from support.training import paced_overrides
 
-from ray_gossip.config import parse
-
-STEP_S, INTERVAL_STEPS, SIZE, POLL_S = 0.5, 20, 1_000_000, 0.5
-MIN_SPEED, MAX_DRIVER_GROWTH = 0.97, 2.0
+STEP_S, INTERVAL_STEPS, GROUP_SIZE = 1.0, 4, 4
+WARM_UP_S, AFTER_KILL_S, WAIT_S = 16.0, 40.0, 600.0
+MAX_GROWTH, MIN_AVERAGED, MAX_START_SPREAD_S, MAX_ERROR = 1.5, 0.95, 15.0, 1e-6
 
 
-def loopback_bytes() -> int:
-    return int(psutil.net_io_counters(pernic=True)["lo"].bytes_sent)
+class Swarm:
+    """A run of `support/sleeping_loop.py`, whose peers log each step into a file of their own."""
+
+    def __init__(self, num_peers: int, folder: Path) -> None:
+        self.folder = folder
+        self.tag = ProcessTag()
+        arguments = json.dumps({"folder": str(folder), "step_s": STEP_S})
+        overrides = [
+            "train.loop=support.sleeping_loop:train",
+            f"train.loop_args={arguments}",
+            f"swarm.num_peers={num_peers}",
+            "swarm.cpus_per_peer=0.02",
+            "swarm.max_replacements=1",
+            f"gossip.steps={INTERVAL_STEPS}",
+            f"gossip.group_size={GROUP_SIZE}",
+        ]
+        with (folder / "driver.log").open("w") as log:
+            command = [*RAY_GOSSIP, "train", "--run-dir", str(folder / "run"), *overrides]
+            self.driver = subprocess.Popen(
+                command, cwd=Path(__file__).parent, env=self.tag.environment(), stdout=log, stderr=log
+            )
+
+    def steps(self) -> dict[int, list[dict[str, Any]]]:
+        """Returns the logged steps by process id."""
+        logs = {int(path.stem): path.read_text().rpartition("\n")[0] for path in self.folder.glob("*.steps")}
+        return {pid: [json.loads(line) for line in log.splitlines()] for pid, log in logs.items() if log}
+
+    def wait_until(self, condition: Callable[[], bool]) -> None:
+        deadline = time.monotonic() + WAIT_S
+        while not condition():
+            if self.driver.poll() is not None or time.monotonic() > deadline:
+                raise RuntimeError(f"the run did not get there:\n{(self.folder / 'driver.log').read_text()[-3000:]}")
+            time.sleep(1.0)
+
+    def rounds_between(self, begin: float, end: float, pids: list[int]) -> tuple[int, float]:
+        """Returns how many rounds of these processes have averaged, and how many were due."""
+        steps = self.steps()
+        within = [step for pid in pids for step in steps[pid] if begin <= step["time"] < end]
+        outcomes = [outcome for step in within for outcome in step["rounds"]]
+        return outcomes.count("averaged"), max(len(outcomes), len(within) / INTERVAL_STEPS)
+
+    def close(self) -> None:
+        self.driver.terminate()
+        self.driver.wait(WAIT_S)
+        if leaked := self.tag.leaked():
+            raise RuntimeError(f"processes are still running: {', '.join(leaked)}")
 
 
-def train(peers: Sequence[RemotePeer], gossip: dict[str, Any], seconds: float) -> dict[str, float]:
-    """Trains all peers in a new swarm. Returns the figures per peer."""
-    call_all(peers, FlatPeer.open, parse({"swarm": {"num_peers": len(peers)}, "gossip": gossip}), new_run_id(), SIZE)
-    processes = [process for peer in peers for process in peer_processes(peer.process.pid or 0)]
-    bytes_before, cpu_before_s = loopback_bytes(), cpu_seconds(processes)
-    phases = train_all(peers, STEP_S, seconds)
-    sent, cpu_s = loopback_bytes() - bytes_before, cpu_seconds(processes) - cpu_before_s
-    call_all(peers, Peer.close)
-    summary = Summary(phases)
-    parameter_bytes = sum(report.bytes_sent for report in summary.reports)
-    return {
-        "steps_per_s": summary.steps_per_s,
-        "averaged": summary.averaged,
-        "round_s": summary.round_s,
-        "control_bytes_per_s": (sent - parameter_bytes) / seconds / len(peers),
-        "cores": cpu_s / seconds / len(peers),
+def measure(swarm: Swarm, num_peers: int, seconds: float, num_kills: int) -> dict[str, float]:
+    swarm.wait_until(lambda: len(swarm.steps()) == num_peers)
+    first_steps = {pid: steps[0]["time"] for pid, steps in swarm.steps().items()}
+    pids = sorted(first_steps)
+    found = {"start_spread_s": max(first_steps.values()) - min(first_steps.values())}
+    parts = {
+        "network": [process for pid in pids for process in peer_processes(pid) if process.pid != pid],
+        "trainer": [psutil.Process(pid) for pid in pids],
+        "driver": [psutil.Process(swarm.driver.pid)],
     }
+    time.sleep(WARM_UP_S)
+    before, begin = {name: cpu_seconds(processes) for name, processes in parts.items()}, time.time()
+    time.sleep(seconds)
+    for name, processes in parts.items():
+        found[f"{name}_ms_per_s"] = 1e3 * (cpu_seconds(processes) - before[name]) / seconds / num_peers
+    num_averaged, num_due = swarm.rounds_between(begin, begin + seconds, pids)
+    found["averaged"] = num_averaged / num_due
 
+    victims = pids[:: num_peers // num_kills][:num_kills] if num_kills else []
+    begin = time.time()
+    for pid in victims:
+        psutil.Process(pid).kill()
+    time.sleep(AFTER_KILL_S if victims else 0.0)
+    num_averaged, num_due = swarm.rounds_between(begin, time.time(), [pid for pid in pids if pid not in victims])
+    found["rounds_after_kill"] = num_due
+    found["lost_after_kill"] = num_due - num_averaged
+    swarm.wait_until(lambda: len(swarm.steps()) == num_peers + len(victims))
 
-def driver(number: int, seconds: float) -> float:
-    """Returns the share of a core that the driver uses once all actors train."""
-    tag = ProcessTag()
-    with tempfile.TemporaryDirectory() as folder:
-        events = Path(folder) / "run" / "events.jsonl"
-        overrides = [*paced_overrides(number, STEP_S), f"gossip.steps={INTERVAL_STEPS}"]
-        process = subprocess.Popen(
-            [*RAY_GOSSIP, "train", "--run-dir", str(events.parent), *overrides],
-            cwd=Path(__file__).parent,
-            env=tag.environment(),
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-        )
-        try:
-            deadline = time.monotonic() + WAIT_S
-            while len(_training(events)) < number:
-                if process.poll() is not None or time.monotonic() > deadline:
-                    raise RuntimeError(f"only {len(_training(events))} of {number} actors started training")
-                time.sleep(POLL_S)
-            own = [psutil.Process(process.pid)]
-            before, started = cpu_seconds(own), time.monotonic()
-            time.sleep(seconds)
-            return (cpu_seconds(own) - before) / (time.monotonic() - started)
-        finally:
-            process.terminate()
-            process.wait(WAIT_S)
-            if leaked := tag.leaked():
-                raise RuntimeError(f"processes are still running: {', '.join(leaked)}")
-
-
-def _training(events: Path) -> set[int]:
-    """Returns the peers that have reported a local step."""
-    if not events.exists():
-        return set()
-    lines = events.read_text().rpartition("\n")[0].splitlines()
-    return {each["peer_index"] for each in map(json.loads, lines) if each["event"] == "Progress" and each["local_step"]}
+    (swarm.folder / "stop").touch()
+    if swarm.driver.wait(WAIT_S):
+        raise RuntimeError(f"the run failed:\n{(swarm.folder / 'driver.log').read_text()[-3000:]}")
+    ends = [np.load(path) for path in swarm.folder.glob("*.npz")]
+    mean = np.mean([end["before"] for end in ends], axis=0, dtype=np.float64)
+    found["final_peers"] = len(ends)
+    found["final_models"] = len({end["after"].tobytes() for end in ends})
+    found["final_error"] = max(float(np.abs(end["after"] - mean).max()) for end in ends)
+    return found
 
 
 def main() -> int:
     parser = make_parser(__doc__)
-    parser.add_argument("--peers", type=int, nargs="+", default=[2, 4, 8, 16])
-    parser.add_argument("--seconds", type=float, default=40.0)
-    parser.add_argument("--no_driver", action="store_true", help="skip the part that needs Ray")
+    parser.add_argument("--peers", type=int, nargs="+", default=[8, 48])
+    parser.add_argument("--seconds", type=float, default=60.0)
+    parser.add_argument("--kills", type=int, default=5)
     options = parser.parse_args()
     found: dict[int, dict[str, float]] = {}
     for number in options.peers:
-        with start_peers(FlatPeer, number) as peers:
-            alone = train(peers, {"group_size": 1}, options.seconds)
-            found[number] = train(peers, {"steps": INTERVAL_STEPS}, options.seconds)
-        found[number]["relative_speed"] = found[number]["steps_per_s"] / alone["steps_per_s"]
-        if not options.no_driver:
-            found[number]["driver"] = driver(number, options.seconds)
-    keys = ["relative_speed", "averaged", "round_s", "control_bytes_per_s", "cores"]
-    header = ["peers", "relative speed", "averaged", "round s", "control bytes/s", "cores", "driver cores"]
-    rows = [
-        [number, *(each[key] for key in keys), each["driver"] / number if "driver" in each else "-"]
-        for number, each in found.items()
-    ]
-    title = f"per peer; local steps of {STEP_S:g} s, {SIZE:,} parameters, a round every {INTERVAL_STEPS * STEP_S:g} s"
-    print_table(title, header, rows)
-    failures = [
-        f"{number} peers kept {each['relative_speed']:.3f} of their speed"
-        for number, each in found.items()
-        if number <= 8 and each["relative_speed"] < MIN_SPEED
-    ]
-    if not options.no_driver and {2, 8} <= found.keys():
-        few, many = (found[number]["driver"] / number for number in (2, 8))
-        if many > MAX_DRIVER_GROWTH * few:
-            failures.append(f"the driver uses {many:.3f} cores per peer with 8 peers, {few:.3f} with 2")
-    return conclude({"peers": found}, failures)
+        with tempfile.TemporaryDirectory() as folder:
+            swarm = Swarm(number, Path(folder))
+            try:
+                found[number] = measure(swarm, number, options.seconds, options.kills * (number == max(options.peers)))
+            finally:
+                swarm.close()
+    few, many = found[min(found)], found[max(found)]
+    rows = [[key.replace("_per_s", "/s").replace("_", " "), *(each[key] for each in found.values())] for key in few]
+    print_table("CPU times are for each peer", ["peers", *map(str, found)], rows)
+    growth = many["network_ms_per_s"] / few["network_ms_per_s"]
+    failures = [f"the CPU time of a peer's network grows by {growth:.2f} times"] if growth > MAX_GROWTH else []
+    for number, each in found.items():
+        if each["averaged"] < MIN_AVERAGED:
+            failures.append(f"{each['averaged']:.3f} of the rounds of {number} peers averaged")
+        if each["start_spread_s"] > MAX_START_SPREAD_S:
+            failures.append(f"{number} peers began {each['start_spread_s']:.0f} s apart")
+        if (each["final_peers"], each["final_models"]) != (number, 1) or each["final_error"] > MAX_ERROR:
+            failures.append(f"{number} peers did not end with their mean")
+    return conclude({"peers": found, "growth": growth}, failures)
 
 
 if __name__ == "__main__":

@@ -11,8 +11,8 @@ from hivemind.dht.protocol import DHTProtocol
 from hivemind.dht.routing import DHTID
 from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils import get_dht_time
-
 from ray_gossip.hive.membership import members_dht_key
+
 from ray_gossip.hive.rpc_endpoints import GossipAverager
 from support.target_swarm import RUN_ID
 

@@ -6,12 +6,10 @@ import itertools
 import math
 import operator
 import statistics
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -20,8 +18,8 @@ from ray_gossip.config import Config
 from ray_gossip.events.records import RoundReport
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.identity import ListenOptions, PeerSlot, SwarmSettings
+from ray_gossip.gossip.interfaces import Engine, StateShape, TrainingState
 from ray_gossip.gossip.network_client import NetworkClient
-from ray_gossip.gossip.protocols import Engine, StateShape, TrainingState
 from ray_gossip.hive import install_fork_hooks, silence_hivemind_logs, start_dht
 from ray_gossip.hive.hivemind_engine import HivemindEngine
 from support.real_peers import RemotePeer, RemotePeerGroup, VectorState
@@ -137,11 +135,7 @@ class ReusablePeer(Peer):
         if not initial_peers:
             install_fork_hooks()
             silence_hivemind_logs()
-            with tempfile.TemporaryDirectory(prefix="ray-gossip-benchmark-") as folder:
-                listen = ListenOptions(
-                    identity_path=Path(folder) / "identity"
-                )  # a node without a key rejects signed records
-                self._dht = start_dht(initial_peers=[], listen=listen, start_s=WAIT_S)
+            self._dht = start_dht(initial_peers=[], listen=ListenOptions(), start_s=WAIT_S)
             self.initial_peers = [str(address) for address in self._dht.get_visible_maddrs()]
 
     def multiaddrs(self) -> list[str]:

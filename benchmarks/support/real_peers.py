@@ -22,8 +22,8 @@ from ray_gossip.config import Config
 from ray_gossip.events.records import RoundReport
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.identity import ListenOptions, PeerSlot, SwarmSettings, network_process_name
+from ray_gossip.gossip.interfaces import StateShape
 from ray_gossip.gossip.network_client import NetworkClient
-from ray_gossip.gossip.protocols import StateShape
 from ray_gossip.gossip.secret_file import read_secret
 
 START_S = 60.0

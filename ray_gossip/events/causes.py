@@ -95,9 +95,6 @@ class Code(str, Enum):
         is_lasting=True,
     )
     BAD_PART = CodeInfo("sent a part that nobody can average", "sent invalid data", _OTHER_RELEASE, is_lasting=True)
-    BAD_ANSWER = CodeInfo(
-        "gives an answer that nobody understands", "sent an invalid answer", _OTHER_RELEASE, is_lasting=True
-    )
     NOBODY_FOUND = CodeInfo(
         "hivemind's matchmaking found nobody",
         "hivemind's matchmaking found nobody within {} s",
@@ -110,12 +107,10 @@ class Code(str, Enum):
 
     # Peers were out of step.
     CAME_LATE = CodeInfo("came too late", "came too late: the swarm is about to begin round {}")
-    MISSED_GROUP = CodeInfo("came after its group had begun")
     OTHER_VIEW = CodeInfo("sees other members this round")
     AHEAD = CodeInfo("is already in a later round")
     HAS_MET = CodeInfo("has met already")
     HAD_ENDED = CodeInfo("had ended this round already")
-    DID_NOT_WAIT = CodeInfo("did not wait for the others")
 
     # There was nobody to average with.
     SCHEDULED_ALONE = CodeInfo("scheduled alone", is_expected=True)
@@ -130,7 +125,6 @@ class Code(str, Enum):
     )
 
     # This peer could not try.
-    EXPIRED = CodeInfo("could not renew its declaration in the DHT, so that the others do not see it", is_expected=True)
     RESTARTS = CodeInfo("its network side is started again", "its network process restarts: {}", is_expected=True)
     WAS_AWAY = CodeInfo("was away for long", "this peer was away for long", is_expected=True)
     LEFT_BY_ITSELF = CodeInfo("the loop left by itself", final_advice="end it with peer.leave(), or by returning")
@@ -141,6 +135,14 @@ class Code(str, Enum):
     # These only introduce other causes.
     NO_GROUP = CodeInfo("no group of", "no group of {}:", is_counted=False)
     NOT_SENT = CodeInfo("nothing was sent", "nothing was sent:", is_counted=False)
+
+    # Only stored runs have these.
+    BAD_ANSWER = CodeInfo(
+        "gives an answer that nobody understands", "sent an invalid answer", _OTHER_RELEASE, is_lasting=True
+    )
+    MISSED_GROUP = CodeInfo("came after its group had begun")
+    DID_NOT_WAIT = CodeInfo("did not wait for the others")
+    EXPIRED = CodeInfo("could not renew its declaration in the DHT, so that the others do not see it", is_expected=True)
 
     OTHER = CodeInfo("for another cause", "{}")
 

@@ -16,8 +16,8 @@ from ray_gossip.events.records import Notice, RoundReport
 
 if TYPE_CHECKING:
     from ray_gossip.gossip.identity import SwarmSettings
-    from ray_gossip.gossip.members import Member
-    from ray_gossip.gossip.protocols import Engine
+    from ray_gossip.gossip.interfaces import Engine
+    from ray_gossip.protocol.membership import Membership
 
 LONG_S = 120.0  # a shorter pause may be an evaluation, and leaves the parameters usable
 _MIN_MISSED_ROUNDS = 10  # rounds
@@ -39,34 +39,35 @@ class AbsenceDetector:
         self._from_round = -1
         self._round_began_at = clock()
 
-    def reset(self, round: int, own: Member) -> None:
+    def reset(self, round: int, membership: Membership) -> None:
         """Resets the tracking, after this peer has averaged or joined.
 
         The time counts from when the peer came to the round: one that is suspended just before the end of an all-reduce
         completes it when it wakes, with a mean that is as old as its own parameters.
         """
         self._round = round
-        self._from_round = own.from_round
-        self._step = own.local_step
+        self._from_round = membership.own.from_round
+        self._step = membership.local_step
         self._last_averaged_at = self._round_began_at
         self._stale_since = math.inf
         self._num_missed_rounds = 0
 
-    def is_stale(self, round: int, own: Member, *, step_s: float) -> bool:
+    def is_stale(self, round: int, membership: Membership, *, step_s: float) -> bool:
         """Returns whether this peer comes to `round` with stale parameters, after missing many rounds entirely.
 
         Args:
             step_s: the usual duration of a local step.
         """
+        own = membership.own
         if own.peer_index < self._num_driver_peers:
             return False
         self._round_began_at = now = self._clock()
         if own.from_round > self._from_round or now - self._stale_since > _RETRY_S:
-            self.reset(round, own)
+            self.reset(round, membership)
         self._num_missed_rounds += max(0, round - self._round - 1)  # a peer that wakes may catch up in several jumps
         self._round = max(round, self._round)
         away_s = now - self._last_averaged_at
-        trained_s = (own.local_step - self._step) * step_s
+        trained_s = (membership.local_step - self._step) * step_s
         if (
             self._num_missed_rounds >= _MIN_MISSED_ROUNDS
             and away_s >= LONG_S

@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 import math
 import statistics
+import threading
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, field, replace
 
@@ -15,12 +16,11 @@ from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.records import Record, RoundReport
 from ray_gossip.gossip.external_records import pack_record
-from ray_gossip.gossip.final_round import PeerFinisher
 from ray_gossip.gossip.identity import PeerIdentity
+from ray_gossip.gossip.interfaces import FinalResult, TrainingState
 from ray_gossip.gossip.joining import DivergenceGuard, SwarmJoiner
-from ray_gossip.gossip.members import MembershipView, Roster
 from ray_gossip.gossip.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
-from ray_gossip.gossip.protocols import FinalResult, TrainingState
+from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.round_timing import (
     RoundTimer,
     RoundWaitPolicy,
@@ -28,11 +28,13 @@ from ray_gossip.gossip.round_timing import (
     clock_s_excluding_cpu_waits,
     round_timer_at_step,
 )
-from ray_gossip.gossip.round_types import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
+from ray_gossip.protocol.members import MembershipView, Roster
 
 _ALLREDUCE_WAIT_FACTOR = 2.0  # times the median duration of recent all-reduces
 _FIRST_ALLREDUCE_WAIT_S = 5.0  # until the first all-reduce has finished
+_LEAVE_S = 3.0  # to announce a departure
+_REST_S = 1.0  # how often a peer that has finished checks for requests of its model
 _POLL_S = 0.5  # how often a waiting peer checks for a stop request or a dead network process
 
 
@@ -109,8 +111,7 @@ class GossipEngine:
         self._allreduce_wait = AllReduceWaitLimit(network)
         self._wait_policy = RoundWaitPolicy()
         self._snapshot_samples = 0
-        self._finisher = PeerFinisher(network, self.snapshot, identity.slot, final_s=config.swarm.final_s)
-        self.wait_for_driver_peers = self._finisher.wait_for_driver_peers
+        self._has_waited_for_peers = False
         self._joiner = SwarmJoiner(network, self.snapshot, swarm=config.swarm, peer_index=self.peer_index, data=data)
         self.has_swarm_already_started = self._joiner.has_swarm_already_started
         self._divergence_guard = DivergenceGuard(
@@ -134,11 +135,11 @@ class GossipEngine:
                 done.
             has_swarm_model: this peer already holds the swarm's model, so it skips the comparison with the first peer.
         """
-        view = self._joiner.start_swarm(
+        self._joiner.start_swarm(
             num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=has_swarm_model
         )
-        self._start_round_timer(round_timer_at_step(self.gossip, local_step), view)
-        return view
+        self._start_round_timer(round_timer_at_step(self.gossip, local_step))
+        return self.network.view
 
     def join_running_swarm(self, *, own_step: int | None = None) -> int:
         """Joins a running swarm: downloads a peer's model and takes part from a future round on.
@@ -158,7 +159,7 @@ class GossipEngine:
         pace = RoundTimer(
             self.gossip, position=self._timer_position_in_steps_or_seconds(joined.local_step), round=joined.from_round
         )
-        self._start_round_timer(pace, joined.view)
+        self._start_round_timer(pace)
         return joined.local_step
 
     def join_and_load_model(self, *, num_initial_peers: int) -> int:
@@ -192,17 +193,52 @@ class GossipEngine:
         self._step_stopwatch.lap()
         return reports
 
+    def wait_for_driver_peers(self, local_step: int, over: threading.Event) -> Iterator[None]:
+        """Waits until all peers of the driver have finished; see `Engine.wait_for_driver_peers`.
+
+        They hold their GPUs until then anyway, so the wait is free. Without it, the final average would leave out every
+        peer that is slower by more than `swarm.final_s`.
+        """
+        if not self._swarm_settings.has_driver or self.peer_index >= self._swarm_settings.num_peers:
+            return
+        self.snapshot.capture(local_step)
+        self._has_waited_for_peers = True
+        has_told = False
+        while not over.is_set():
+            self.network.restart_if_dead_or_hung()
+            with contextlib.suppress(CallInterruptedError):  # the next iteration tries again
+                if not has_told:
+                    self.network.wait(self.network.record_progress(local_step, is_done=True))
+                    has_told = True
+            self.snapshot.serve_model_requests(local_step)
+            yield
+            over.wait(_REST_S)
+
     def run_final_rounds(self, local_step: int) -> FinalResult:
-        """Runs final rounds with all peers in one group, until they agree or `swarm.final_s` has passed."""
+        """Averages with all peers, and leaves the swarm. Waits at most `swarm.final_s` for those that still train."""
         reports = self.finish_round(local_step)
-        if self._finisher.has_waited_for_peers:
+        if self._has_waited_for_peers:
             self._joiner.warn_if_stopped_early(local_step)
         self.snapshot.capture(local_step)
         if self.gossip.group_size > 1 and not self.snapshot.is_finite:
             self._divergence_guard.restore_from_peer(
                 f"at local step {local_step}, its last, its parameters are not finite"
             )
-        return replace(self._finisher.run_final_rounds(local_step), reports=reports)
+        final = self._run_final_average(local_step)
+        if final.outcome == "averaged":
+            self.snapshot.live_state.write_state(self.network.delta)
+        return replace(final, reports=reports)
+
+    def _run_final_average(self, local_step: int) -> FinalResult:
+        """Begins again whenever the network process dies, since the others wait for its successor."""
+        deadline = time.monotonic() + self.swarm.final_s
+        had_others = len(self.network.view.present) > 1
+        while True:
+            self.network.wait_for_restart(self.swarm.start_s)
+            wait_s = max(_REST_S, deadline - time.monotonic())
+            with contextlib.suppress(CallInterruptedError):  # too many restarts raise SwarmError
+                final = self.network.wait(self.network.final_average(local_step=local_step, wait_s=wait_s))
+                return replace(final, agreed=final.outcome == "averaged" or (final.agreed and not had_others))
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
         """Waits for the round in flight and returns its report, or nothing if there is no round or it times out."""
@@ -219,10 +255,6 @@ class GossipEngine:
         if self._divergence_guard.num_restores == before:
             self._divergence_guard.restore_from_peer(why)
         return reports
-
-    def announce_departure(self) -> None:
-        """Announces the departure and stays until the groupmates of the final round have their data."""
-        self._finisher.announce_departure()
 
     def send_to_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
         """Forwards the records of an external peer to the driver. Waits at most `wait_s` for the delivery."""
@@ -245,13 +277,15 @@ class GossipEngine:
 
     def shutdown(self) -> None:
         """Announces the departure and ends the network process."""
-        self._finisher.shutdown()
+        with contextlib.suppress(*TIMEOUTS, SwarmError):  # if it has died, the others find that out
+            self.network.call("leave").result(timeout=_LEAVE_S)
+        self.network.shutdown()
 
-    def _start_round_timer(self, pace: RoundTimer, view: MembershipView) -> None:
+    def _start_round_timer(self, pace: RoundTimer) -> None:
         """Starts counting intervals, once this peer has joined."""
         self.pace = pace
         self._snapshot_samples = self.snapshot.live_state.samples
-        self.roster = self._last_roster = Roster.from_members(view.present)
+        self.roster = self._last_roster = Roster.from_members(self.network.view.present)
         self._step_stopwatch.lap()
         self.network.signals.record_step(0.0)  # waiting for the others must not count as being busy
 
@@ -352,8 +386,7 @@ class GossipEngine:
         self.pace.end_round(
             result.round, interval_multiplier=result.interval_multiplier, position=position, is_early=result.is_early
         )
-        if result.roster.present:  # empty if the network process died
-            self._update_roster(result)
+        self._update_roster(result)
         blocked_s = pending.blocked_s + clock_s_excluding_cpu_waits() - started
         self.pace.auto_interval.record_round_cost(
             blocked_s=blocked_s,
@@ -374,7 +407,8 @@ class GossipEngine:
 
         An isolated peer keeps its roster, so its shard stays the same.
         """
+        roster = Roster.from_members(each for each in self.network.view.present if each.from_round <= result.round)
         if not result.is_isolated and self.roster is not None:
-            views = zip(result.roster, self._last_roster, self.roster, strict=True)
+            views = zip(roster, self._last_roster, self.roster, strict=True)
             self.roster = Roster(*(now if now == before else known for now, before, known in views))
-        self._last_roster = result.roster
+        self._last_roster = roster

@@ -13,9 +13,9 @@ import msgpack
 import numpy as np
 
 from ray_gossip.events.records import PeerFinished, PeerLeft, PeerLost, Record, from_json, to_json
-from ray_gossip.gossip.members import MAX_PEER_INDEX, MembershipView
-from ray_gossip.gossip.peer_messages import MalformedMessageError, unpack_untrusted
 from ray_gossip.mixing import SKETCH_SIZE
+from ray_gossip.protocol.members import MAX_PEER_INDEX, MembershipView
+from ray_gossip.protocol.messages import MalformedMessageError, unpack_untrusted
 
 _MAX_KEPT = 4096  # records; bounds the memory if the driver fetches none
 _MAX_RECORD_BYTES = 64 * 1024  # per record; a round report has 12,000
@@ -77,7 +77,7 @@ class ExternalRecordBuffer:
     def __init__(self, num_peers: int) -> None:
         self._num_peers = num_peers
         self._present: dict[str, int] = {}  # peer id -> peer index of external peers that have not left
-        self._seen: set[str] = set()  # those that have appeared in a view; a declaration may lag behind the records
+        self._seen: set[str] = set()  # those that have appeared in a view; the view may lag behind the records
         self._records: list[Record] = []
 
     def add_records(self, peer_id: str, records: Sequence[Record]) -> None:
@@ -108,7 +108,7 @@ class ExternalRecordBuffer:
                     PeerLost(
                         peer_index=self._present.pop(peer_id),
                         wall_time=time.time(),
-                        cause="it did not renew its declaration: it died or is unreachable",
+                        cause="it answers nobody: it died or is unreachable",
                     )
                 )
         records = self._records

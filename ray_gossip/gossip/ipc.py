@@ -42,7 +42,7 @@ class ExitMessage(NamedTuple):
     why: str
 
 
-class Note(NamedTuple):
+class ReceivedNote(NamedTuple):
     """The server delivers a message from the training process of another peer."""
 
     sender: str  # peer id

@@ -12,12 +12,14 @@ from typing import Any
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError
 from ray_gossip.events.records import Notice, NoticeCode
-from ray_gossip.gossip.members import REFRESH_S, Member, MembershipView
 from ray_gossip.gossip.network_client import CallInterruptedError, NetworkClient
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
+from ray_gossip.protocol.members import Member, MembershipView, SwarmProgress
 from ray_gossip.training.optimizer_state import reset_optimizer_state
 
-_POLL_S = 0.2  # how often to read the members while waiting for others
+_POLL_S = 0.2  # how often a waiting peer looks at its view
+_FIND_S = 1.0  # how often a peer looks for a swarm that has not begun
+_ROUNDS_AHEAD = 2  # of a joining peer's first round, so that all have heard of it by then
 _LARGE_MB = 100.0  # a model of this size takes noticeable time to download
 _RESTORE_S = 10.0  # how long a diverged peer tries to download a model
 _FORGET_RESTORES_S = 3600.0  # restores are forgotten after this time, or one per week would end a long run
@@ -32,7 +34,6 @@ _NO_OPTIMIZER = (
 class JoinResult:
     """The point at which a joining peer enters the swarm."""
 
-    view: MembershipView
     local_step: int  # of the swarm
     from_round: int  # the first round in which the peer takes part
 
@@ -55,7 +56,7 @@ class SwarmJoiner:
         self._has_joined = False
         self._warnings = set[str]()  # about downloads; each is shown once
 
-    def start_swarm(self, *, num_initial_peers: int, local_step: int, has_swarm_model: bool = False) -> MembershipView:
+    def start_swarm(self, *, num_initial_peers: int, local_step: int, has_swarm_model: bool = False) -> None:
         """Starts a swarm together with the other initial peers. Waits at most `swarm.start_s` for them.
 
         Args:
@@ -65,43 +66,37 @@ class SwarmJoiner:
         self._snapshot.capture(local_step)
         self._call_with_retry(self._network.enable_model_downloads)
         began_as = self._snapshot.live_state.digest()
-        view: MembershipView = self._call_with_retry(
-            lambda: self._network.declare(from_round=0, is_initial_peer=True, began_as=began_as)
-        )
-        while self._num_missing_peers(view, num_initial_peers) and time.monotonic() < deadline:
+        self._call_with_retry(lambda: self._network.join(from_round=0, is_initial_peer=True, began_as=began_as))
+        while self._num_missing_peers(num_initial_peers) and time.monotonic() < deadline:
+            self._network.restart_if_dead_or_hung()
             self._network.signals.record_step(0.0)  # not busy: a peer that has seen everybody may call this one
-            self._snapshot.serve_model_requests(
-                local_step, within_s=_POLL_S
-            )  # other initial peers may ask for this peer's model
-            view = self._call_with_retry(self._network.read_members)
-        if self._num_missing_peers(view, num_initial_peers):
+            self._snapshot.serve_model_requests(local_step, within_s=_POLL_S)  # other initial peers may ask for it
+        if self._num_missing_peers(num_initial_peers):
             self._add_notice(
-                f"only {len(view.members)} of {num_initial_peers} initial peers arrived within "
+                f"only {len(self._network.view.members)} of {num_initial_peers} initial peers arrived within "
                 f"swarm.start_s={self._swarm.start_s:g} s: starting without the others"
             )
             # Until the first round, this is the only sign for late peers that the swarm has started.
-            self._call_with_retry(lambda: self._network.update_declaration(local_step=max(1, local_step)))
-        self._check_same_dataset(view)
-        view = view if has_swarm_model else self._adopt_first_peer_model(view, began_as, deadline)
+            self._call_with_retry(lambda: self._network.record_progress(max(1, local_step)))
+        self._check_same_dataset()
+        if not has_swarm_model:
+            self._adopt_first_peer_model(began_as, deadline)
         self._has_joined = True
-        return view
 
-    def _num_missing_peers(self, view: MembershipView, num_initial_peers: int) -> int:
+    def _num_missing_peers(self, num_initial_peers: int) -> int:
         """Returns how many initial peers may still come."""
-        known = {member.peer_index for member in view.members} | self._network.lost_initial_peers
+        known = {member.peer_index for member in self._network.view.members} | self._network.lost_initial_peers
         return max(0, num_initial_peers - len(known))
 
-    def _adopt_first_peer_model(self, view: MembershipView, began_as: str, deadline: float) -> MembershipView:
+    def _adopt_first_peer_model(self, began_as: str, deadline: float) -> None:
         """Downloads the first peer's model if this peer's differs. If that peer dies, the next one takes its place."""
-        while (first := _first_initial_peer(view)).began_as != began_as and first.peer_index != self._peer_index:
+        while (first := _first_initial_peer(self._network.view)).began_as != began_as:
             answer = self._try_download_model(donor=first.peer_id)
             if isinstance(answer, int):
                 self._call_with_retry(lambda: self._network.call("restart_mixer", is_initial_peer=True))
                 self._warn_of_different_initial_model(first.name)
-                break
+                return
             self._pause_or_raise_timeout(deadline, answer)
-            view = self._call_with_retry(self._network.read_members)
-        return view
 
     def _warn_of_different_initial_model(self, first: str) -> None:
         """Warns that this peer built a different model. A user's loop needs no seed if its model is small."""
@@ -125,45 +120,36 @@ class SwarmJoiner:
             SwarmError: no peer answered or shared its model within `swarm.start_s`.
         """
         deadline = self._new_startup_deadline()
-        view: MembershipView = self._call_with_retry(self._network.read_members)
-        while not any(member.peer_index != self._peer_index for member in view.present):
+        progress = self._read_progress()
+        while not any(member.peer_index != self._peer_index for member in self._network.view.present):
             if time.monotonic() > deadline:
                 raise SwarmError("no running swarm was found: is the run id the same, and has it begun?")
-            time.sleep(_POLL_S)
-            view = self._call_with_retry(self._network.read_members)
-        self._check_same_dataset(view, unanimous=False)
-        started = time.monotonic()
+            time.sleep(_FIND_S)
+            progress = self._read_progress()
+        self._check_same_dataset(unanimous=False)
         if own_step is None:
             local_step = self._download_from_any_peer(deadline)
         else:
-            local_step = max(
-                own_step, view.max_local_step
-            )  # the others declare their step only when they begin a round
+            local_step = max(own_step, progress.max_local_step)  # the others tell their step when they begin a round
             self._snapshot.capture(local_step)
         self._call_with_retry(self._network.enable_model_downloads)
-        if not view.rounds_per_s:  # the swarm has just begun, and the next declarations may hold the rate
-            time.sleep(max(0.0, REFRESH_S - (time.monotonic() - started)))
-        view = self._call_with_retry(self._network.read_members)
-        # The declarations may be REFRESH_S old, and the others may need as long to see this peer's.
-        from_round = view.latest_round + 2 + math.ceil(2 * REFRESH_S * view.rounds_per_s)
-        declared: MembershipView = self._call_with_retry(
-            lambda: self._network.declare(from_round, is_initial_peer=False)
-        )
+        from_round = self._read_progress().latest_round + _ROUNDS_AHEAD
+        self._network.signals.record_step(0.0)  # the others may call it at once
+        self._call_with_retry(lambda: self._network.join(from_round, is_initial_peer=False))
         self._has_joined = True
-        return JoinResult(view=declared, local_step=local_step, from_round=from_round)
+        return JoinResult(local_step=local_step, from_round=from_round)
 
     def has_swarm_already_started(self) -> bool:
         """Returns whether the others have started without this initial peer."""
-        view: MembershipView = self._call_with_retry(self._network.read_members)
-        return view.latest_round >= 0 or view.max_local_step > 0
+        return self._read_progress() != SwarmProgress()
 
     def load_state_before_start(self) -> int | None:
         """Loads the model of a swarm that has not started yet and returns its local step. Returns None if it has."""
-        view: MembershipView = self._call_with_retry(self._network.read_members)
-        return self._download_from_any_peer(self._new_startup_deadline()) if view.latest_round < 0 else None
+        has_started = self._read_progress().latest_round >= 0
+        return None if has_started else self._download_from_any_peer(self._new_startup_deadline())
 
     def restore_from_peer(self) -> str:
-        """Replaces this peer's model by that of the most advanced peer, and returns the name of that peer.
+        """Replaces this peer's model by that of an advanced peer, and returns the name of that peer.
 
         Raises:
             SwarmError: no peer could provide a model.
@@ -174,10 +160,9 @@ class SwarmJoiner:
                 self._snapshot.live_state.optimizer
             )  # the donor may send no optimizer state to replace it
         while True:
-            view: MembershipView = self._call_with_retry(self._network.read_members)
-            others = [member for member in view.present if member.peer_index != self._peer_index]
+            others: list[Member] = self._call_with_retry(lambda: self._network.call("rank_donors"))
             why = "there is no other peer"
-            for member in sorted(others, key=lambda member: -member.local_step):
+            for member in others:
                 if isinstance(answer := self._try_download_model(donor=member.peer_id), int):
                     self._call_with_retry(lambda: self._network.call("restart_mixer", is_initial_peer=False))
                     if self._snapshot.live_state.optimizer is None:
@@ -193,24 +178,25 @@ class SwarmJoiner:
 
         The mean of such distant models may be useless, and nothing evaluates it in a user's loop.
         """
-        view: MembershipView = self._call_with_retry(self._network.read_members)
-        own = next(member for member in view.members if member.peer_index == self._peer_index)
+        latest_round, max_local_step = self._read_progress()
         # A peer that is only slower has fewer local steps, but just as many rounds.
-        if 2 * local_step < view.max_local_step and 2 * (own.round + 1) <= view.latest_round:
+        if 2 * local_step < max_local_step and 2 * (self._network.last_started_round + 1) <= latest_round:
             self._add_notice(
                 f"it stopped at local step {local_step}, while others went on to "
-                f"{view.max_local_step}: its model has the "
+                f"{max_local_step}: its model has the "
                 "same weight in the final average and may spoil it; let all peers stop together"
             )
 
-    def _check_same_dataset(self, view: MembershipView, *, unanimous: bool = True) -> None:
+    def _check_same_dataset(self, *, unanimous: bool = True) -> None:
         """Raises ConfigError if another peer has different samples or a different order, since shards would overlap.
 
         Args:
             unanimous: if False, a majority is enough, so that one lying member cannot lock out joining peers.
         """
         with_data = [
-            each for each in view.present if self._data_digest and each.data and each.peer_index != self._peer_index
+            each
+            for each in self._network.view.present
+            if self._data_digest and each.data and each.peer_index != self._peer_index
         ]
         others = [member for member in with_data if member.data != self._data_digest]
         if not others:
@@ -235,7 +221,7 @@ class SwarmJoiner:
         )
         if isinstance(state_transfer, str):
             return state_transfer
-        if not donor:  # this peer is joining and has not declared itself yet
+        if not donor:  # this peer is joining, and is no member yet
             self._network.has_loaded_averaging_state = (
                 False  # drop what it kept before an absence, even if the donor sends nothing
             )
@@ -257,6 +243,10 @@ class SwarmJoiner:
                 f"no peer sent its model within swarm.start_s={self._swarm.start_s:g} s; the last one: {latest}"
             )
         time.sleep(_POLL_S)
+
+    def _read_progress(self) -> SwarmProgress:
+        progress: SwarmProgress = self._call_with_retry(lambda: self._network.call("read_progress"))
+        return progress
 
     def _add_notice(self, text: str, *, code: NoticeCode | None = None) -> None:
         self._network.notices.append(Notice.create(text, code=code))

@@ -10,6 +10,7 @@ import contextlib
 import itertools
 import math
 import os
+import random
 import signal
 import socket
 import sys
@@ -31,29 +32,30 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.events.records import Notice
 from ray_gossip.gossip.fork_server import FolderCleanup, fork_server_address
 from ray_gossip.gossip.identity import ListenOptions, PeerIdentity, PeerSlot
+from ray_gossip.gossip.interfaces import FinalResult, StateShape
 from ray_gossip.gossip.ipc import (
     ExitMessage,
     MessageSocket,
     ModelCopyStarted,
     ModelReply,
     ModelRequest,
-    Note,
+    ReceivedNote,
     Reply,
     Request,
     load_from_memfd,
     save_to_memfd,
 )
-from ray_gossip.gossip.members import Member, MembershipView, Neighbours
-from ray_gossip.gossip.protocols import StateShape
-from ray_gossip.gossip.round_types import RoundResult
+from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.shared_memory import SharedBuffers, SharedSignals, SilenceTimer, averaging_state_size
 from ray_gossip.gossip.snapshot import StateTransfer
+from ray_gossip.protocol.members import Member, MembershipView
 from ray_gossip.system import usage
 from ray_gossip.system.addresses import PortReserver
 from ray_gossip.system.forking.launcher import send_signal, start_server, wait_until_readable
 from ray_gossip.system.linux import create_memfd, open_process_exit_fd
 
 Result = TypeVar("Result")
+_Event = ReceivedNote | MembershipView | Notice  # what the network process sends unasked
 TIMEOUTS = (FutureTimeoutError, TimeoutError)  # two classes before Python 3.11
 
 _HUNG_S = 15.0  # without a heartbeat
@@ -64,8 +66,7 @@ _DIAL_OTHERS_S = 8.0  # timeout of a restart that dials the others, who may be u
 _RESTART_S = 30.0  # timeout of a restart that starts alone
 _NOTIFY_S = 5.0  # a restart that takes longer is reported before it ends
 _MAX_RESTARTS, _RESTART_WINDOW_S = 10, 300.0  # more restarts in this time mean a fault that no restart fixes
-_REFRESH_ADDRESSES_S = 5.0  # how often to refresh the addresses of the other peers
-_DIAL_S = 2.0  # how often to dial them while none is connected
+_MAX_DIALED = 16  # members that a restart dials
 _IMPORT_S = 60.0  # for the imports of the fork server, on busy cores
 _END_S = 5.0
 
@@ -103,7 +104,7 @@ class NetworkClient:
         shared: tuple[str, ...] = ("",),
     ) -> None:
         self.notices: list[Notice] = []  # for the user; the caller removes those that it has shown
-        self.first_round = -1  # set after a restart and in a resumed run, else -1
+        self.first_round = -1  # set in a resumed run, else -1
         self.has_loaded_averaging_state = (
             False  # `load_averaging_state` has filled `kept`, and averaging continues from it
         )
@@ -125,17 +126,12 @@ class NetworkClient:
         self._fatal_error = ""  # the reason why restarts have stopped
 
         # The state that a restarted process takes over.
-        self._addresses = tuple(initial_peers)
-        self._members: tuple[Member, ...] = ()  # without this peer
+        self._initial_peers = tuple(initial_peers)
         self._copy_for_transfer: Callable[[], StateTransfer] | None = None
-        self._initial_model_digest: str | None = None  # None until this peer is declared
+        self._has_joined = False
         self._shares_state = False
         self._averaging_state_index = 0
 
-        self._neighbours: Future[Neighbours] | None = None
-        self._neighbours_requested_at = time.monotonic()
-        self._is_connected = True
-        self._has_reported_refusal = False
         self._process, self.identity = self._start_first_process(place, shared)
 
     @property
@@ -166,8 +162,8 @@ class NetworkClient:
         self.signals = SharedSignals(memory.signals)
         self.signals.initialize()
         _, index, incarnation = self.identity.slot
-        own = Member(peer_id=self.identity.peer_id, peer_index=index, incarnation=incarnation, node=node)
-        self._own_member = replace(own, has_own_data=not data, data=data)
+        layout = f"{shape.size}.{shape.layout}"
+        self._own_member = Member(self.identity.peer_id, index, incarnation, node=node, layout=layout, data=data)
         try:
             self._send_open_command(self._process)
         except CallInterruptedError as died:
@@ -179,7 +175,7 @@ class NetworkClient:
         self._copy_for_transfer = self._process.copy_for_transfer = copy_for_transfer
 
     def load_averaging_state(self, kept: Tensor) -> None:
-        """Loads saved reference parameters and outer momentum, if they fit the config. Call it before `declare`."""
+        """Loads saved reference parameters and outer momentum, if they fit the config. Call it before `join`."""
         if kept.shape == self.averaging_state.shape:
             self.averaging_state.copy_(kept)
             self.has_loaded_averaging_state = True
@@ -224,44 +220,45 @@ class NetworkClient:
         """Sends bytes to `on_note` of another peer. They may be lost or overtaken. Safe in any thread."""
         self.call("send_note", peer_id=peer_id, payload=payload)
 
-    def _on_event(self, event: Note | MembershipView) -> None:
-        if isinstance(event, Note):
-            self.on_note(*event)
-        else:
-            self.view = event
+    def _on_event(self, event: _Event) -> None:
+        match event:
+            case ReceivedNote(sender, payload):
+                self.on_note(sender, payload)
+            case MembershipView(members) if members:  # a new process knows nobody at first
+                self.view = event
+            case Notice():
+                self.notices.append(event)
 
     # These commands change what the next process must know, so the client records them.
 
-    def declare(self, from_round: int, *, is_initial_peer: bool, began_as: str = "") -> Future[MembershipView]:
-        self._initial_model_digest = began_as
-        options = {"is_initial_peer": is_initial_peer, "began_as": began_as, "goes_on": self.has_loaded_averaging_state}
-        return self._cache_result_for_restart(self.call("declare", from_round=from_round, **options))
+    def join(self, from_round: int, *, is_initial_peer: bool, began_as: str = "") -> Future[None]:
+        self._own_member = self._own_member._replace(from_round=from_round, began_as=began_as)
+        self._has_joined = True
+        kept_in = self._averaging_state_index if self.has_loaded_averaging_state else None
+        return self.call(
+            "join", is_initial_peer=is_initial_peer, kept_in=kept_in, from_round=from_round, began_as=began_as
+        )
 
-    def read_members(self) -> Future[MembershipView]:
-        return self._cache_result_for_restart(self.call("read_members"))
-
-    def update_declaration(self, **fields: Any) -> Future[MembershipView]:
-        self._own_member = replace(self._own_member, **fields)
-        return self._cache_result_for_restart(self.call("update_declaration", **fields))
+    def record_progress(self, local_step: int, *, is_done: bool = False) -> Future[None]:
+        self._own_member = self._own_member._replace(is_done=is_done)
+        return self.call("record_progress", local_step=local_step, is_done=is_done)
 
     def gossip_round(self, round: int, **arguments: Any) -> Future[RoundResult]:
-        return self._cache_result_for_restart(self.call("gossip_round", round=round, **arguments))
+        def record(done: Future[RoundResult]) -> None:
+            if done.exception() is None:
+                self._averaging_state_index = done.result().averaging_state_index
+
+        future = self.call("gossip_round", round=round, **arguments)
+        future.add_done_callback(record)
+        return future
+
+    def final_average(self, *, local_step: int, wait_s: float) -> Future[FinalResult]:
+        self._own_member = self._own_member._replace(is_done=True)
+        return self.call("final_average", local_step=local_step, wait_s=wait_s)
 
     def enable_model_downloads(self) -> Future[None]:
         self._shares_state = True
         return self.call("enable_model_downloads")
-
-    def _cache_result_for_restart(self, future: Future[Result]) -> Future[Result]:
-        def record(done: Future[Result]) -> None:
-            match None if done.exception() else done.result():
-                case MembershipView(present=present) as view:
-                    self.view = view
-                    self._members = tuple(each for each in present if each.peer_id != self.identity.peer_id)
-                case RoundResult(averaging_state_index=kept_in):
-                    self._averaging_state_index = kept_in
-
-        future.add_done_callback(record)
-        return future
 
     # ---- start and restart ----------------------------------------------------------------------------------------
 
@@ -280,8 +277,6 @@ class NetworkClient:
             self._begin_restart(self._process.exit_reason)
         elif self._heartbeat.silence_s(self.signals.last_heartbeat_ns) > hung_s:
             self._begin_restart(f"the network process of this peer has been hung for {hung_s:.0f} s")
-        else:
-            self._refresh_neighbour_addresses()
 
     def wait_for_restart(self, within_s: float) -> None:
         """Waits for a restart to end, if one is needed."""
@@ -300,7 +295,9 @@ class NetworkClient:
             time.sleep(pause_s)
             process = NetworkProcess(self._on_event)
             try:
-                return process, self._join_dht(process, self._addresses, place=place, shared=shared, start_s=start_s)
+                return process, self._join_dht(
+                    process, self._initial_peers, place=place, shared=shared, start_s=start_s
+                )
             except SwarmError as error:  # also when the DHT process or the daemon dies
                 process.kill()
                 latest = error
@@ -334,7 +331,7 @@ class NetworkClient:
                 return
             try:
                 # If the others are gone or restart too, later attempts start alone and dial them later.
-                process, identity = self._start_replacement_process(self._addresses if attempt == 0 else ())
+                process, identity = self._start_replacement_process(self._addresses_to_dial() if attempt == 0 else ())
             except Exception as error:  # an exception in this thread would never reach the training thread
                 latest = str(error) or type(error).__name__
                 continue
@@ -345,7 +342,6 @@ class NetworkClient:
                 self._process = process
             self.identity = replace(self.identity, peer_id=identity.peer_id, multiaddrs=identity.multiaddrs)
             self._heartbeat = SilenceTimer()
-            self._is_connected = False
             took_s = time.monotonic() - started
             text = f"{why}; another one took its place after {took_s:.1f} s"
             self.notices.append(Notice.create(text, code="restarted", took_s=took_s))
@@ -356,6 +352,7 @@ class NetworkClient:
 
     def _start_replacement_process(self, initial_peers: Sequence[str]) -> tuple[NetworkProcess, PeerIdentity]:
         """Starts a process with the peer id, port and index of the previous one, and restores its state."""
+        known = self.view.members
         process = NetworkProcess(self._on_event)
         within_s = self._config.swarm.start_s
         try:
@@ -363,19 +360,13 @@ class NetworkClient:
             self._listen = self._listen.with_port_from_multiaddrs(self.identity.multiaddrs)
             start_s = _DIAL_OTHERS_S if initial_peers else _RESTART_S
             identity = self._join_dht(process, initial_peers, place=self.identity.slot, shared=(), start_s=start_s)
-            self._own_member = replace(self._own_member, peer_id=identity.peer_id)
+            self._own_member = self._own_member._replace(peer_id=identity.peer_id)
             self._send_open_command(process)
             if self._shares_state:
                 process.call_and_wait("enable_model_downloads", within_s=within_s)
-            if self._initial_model_digest is not None:
-                self.first_round = process.call_and_wait(
-                    "declare_after_restart",
-                    within_s=within_s,
-                    called=self.signals.latest_round_started_by_groupmate,
-                    began_as=self._initial_model_digest,
-                    kept_in=self._averaging_state_index,
-                    before=self._members,
-                )
+            if self._has_joined:
+                kept_in = self._averaging_state_index
+                process.call_and_wait("join", within_s=within_s, is_initial_peer=False, kept_in=kept_in, known=known)
         except Exception:
             process.kill()
             raise
@@ -402,22 +393,11 @@ class NetworkClient:
             "open", within_s=within_s, file=self._memory.file, shape=self._shape, own=self._own_member
         )
 
-    def _refresh_neighbour_addresses(self) -> None:
-        """Keeps the addresses of the others current, because the initial peers may be gone by the next restart."""
-        if self._neighbours is not None and self._neighbours.done():
-            with contextlib.suppress(SwarmError):
-                found = self._neighbours.result()
-                self._is_connected = bool(found.addresses)
-                self._members = found.members
-                self._addresses = found.addresses or self._addresses
-                if found.refused and not self._has_reported_refusal:  # a stranger may retry many times
-                    self._has_reported_refusal = True
-                    self.notices.append(Notice.create(f"{found.refused[0]}; further refusals are not shown"))
-            self._neighbours = None
-        every_s = 0.5 if not self._addresses else _REFRESH_ADDRESSES_S if self._is_connected else _DIAL_S
-        if self._neighbours is None and time.monotonic() - self._neighbours_requested_at > every_s:
-            self._neighbours_requested_at = time.monotonic()
-            self._neighbours = self.call("neighbours", known=self._addresses)
+    def _addresses_to_dial(self) -> Sequence[str]:
+        """Returns the multiaddrs of some members, because the initial peers may be gone by now."""
+        others = [member for member in self.view.present if member.peer_id != self.identity.peer_id]
+        sample = random.sample(others, min(_MAX_DIALED, len(others)))
+        return [f"{address}/p2p/{each.peer_id}" for each in sample for address in each.addresses] or self._initial_peers
 
 
 def make_interrupted_future(why: str) -> Future[Any]:
@@ -430,7 +410,7 @@ def make_interrupted_future(why: str) -> Future[Any]:
 class NetworkProcess:
     """The connection to one network process, from its start to its end."""
 
-    def __init__(self, on_event: Callable[[Note | MembershipView], None] = lambda event: None) -> None:
+    def __init__(self, on_event: Callable[[_Event], None] = lambda event: None) -> None:
         self._on_event = on_event
         self._request_ids = itertools.count()
         self._futures = dict[int, Future[Any]]()
@@ -491,7 +471,7 @@ class NetworkProcess:
                         self._resolve_future(reply, file)
                     case ModelRequest(number), _:
                         threading.Thread(target=self._send_model, args=[number], daemon=True).start()
-                    case (Note() | MembershipView()) as event, _:
+                    case (ReceivedNote() | MembershipView() | Notice()) as event, _:
                         self._on_event(event)
                     case ExitMessage() as message, _:
                         why = message.why

@@ -124,7 +124,6 @@ def _read_schedstat() -> tuple[int, int]:
     return ran_ns, waited_ns
 
 
-MAX_INTERVAL_MULTIPLIER = 8  # the most by which consensus control lengthens an interval
 MIN_WAIT_S = 1.0  # an RPC can take this long on busy cores, however short the interval is
 _SYNCHRONOUS_S = 5.0  # without overlap, the wait for a missing groupmate is this plus one local step
 _RECENT_STEPS = 16  # recent local steps over which the median duration is taken

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from ray_gossip.errors import SwarmError, to_masked_printable_line
-from ray_gossip.gossip.protocols import TrainingState
+from ray_gossip.gossip.interfaces import TrainingState
 from ray_gossip.system import usage
 from ray_gossip.system.tensor_memory import cpu_copy, is_finite, is_plain, split_sparse_tensors, tensor_to_bytes
 from ray_gossip.training.optimizer_state import (

@@ -26,17 +26,16 @@ import torch
 from numpy.typing import NDArray
 
 from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Code
-from ray_gossip.gossip.peer_messages import (
-    AbortMessage,
-    AllReduceHeader,
-    MalformedMessageError,
-    ReadyMessage,
-    from_wire,
-    to_wire,
-)
 from ray_gossip.gossip.robust_mean import robust_mean
 from ray_gossip.hive.channel import Channel, MessageKind
 from ray_gossip.hive.compression import Codec
+from ray_gossip.protocol.messages import (
+    AbortMessage,
+    AllReduceHeader,
+    MalformedMessageError,
+    from_wire,
+    to_wire,
+)
 
 _BLOCK = 2**16  # elements: a core's cache holds a few such blocks
 _POLL_S = 0.25  # how often to check for progress
@@ -56,10 +55,6 @@ class _BadPartError(Exception):
     """A member sent data that cannot be averaged."""
 
 
-class _MemberWithdrew(Exception):
-    """A member withdrew from the ready check after this peer had completed it."""
-
-
 class _MemberAborted(Exception):
     """A member has given up."""
 
@@ -71,6 +66,7 @@ class _Block(NamedTuple):
     values: Array
     difference: Array  # receives the group's mean minus the values
     codec: Codec
+    subtracts_state: bool
 
     def decode(self, payload: bytes) -> Array:
         """Returns the decoded values. Raises _BadPartError unless there are as many as the block has."""
@@ -135,7 +131,8 @@ class _BlockReduction:
         with self._lock:
             self._num_unanswered -= 1
             if not self._num_unanswered:
-                self._mean -= self.block.values
+                if self.block.subtracts_state:
+                    self._mean -= self.block.values
                 self.is_done = True
 
     def _apply_weight(self, part: Array, member: str) -> Array:
@@ -165,6 +162,8 @@ class AllReduce:
         weight: of this peer in the mean.
         equal_weights: reject members whose weight differs from this peer's.
         robust: the value of `gossip.robust`.
+        subtracts_state: if False, `difference` receives the mean itself, whose bits are the same in all members.
+        on_packet: gets the packets that a member has sent ahead of its header, in another thread.
     """
 
     def __init__(
@@ -179,14 +178,17 @@ class AllReduce:
         weight: float = 1.0,
         equal_weights: bool = False,
         robust: str = "none",
+        subtracts_state: bool = True,
+        on_packet: Callable[[str, bytes], None] = lambda member, packet: None,
     ) -> None:
+        self._on_packet = on_packet
         self._group_id = group_id
         self._members = members
         self._own = own
         self._channels = channels
         self._weights = {own: weight}
         self._equal_weights = equal_weights
-        self._blocks = _split_into_blocks(members, segments, difference)
+        self._blocks = _split_into_blocks(members, segments, difference, subtracts_state=subtracts_state)
         self._reductions = [_BlockReduction(block, members, own, self._weights, robust) for block in self._blocks[own]]
         self._size = len(difference)
         self._served: set[str] = set()  # members to which everything was sent
@@ -336,8 +338,6 @@ class AllReduce:
             self._fail_because_of_member(member, Cause(Code.LOST))
         except _BadPartError:
             self._fail_because_of_member(member, Cause(Code.BAD_PART))
-        except _MemberWithdrew:
-            self._fail_because_of_member(member, Cause(Code.GAVE_UP))
         except _MemberAborted:
             raise
         except Exception as error:  # the others must learn that this peer cannot continue
@@ -381,44 +381,41 @@ class AllReduce:
             self._mark_failed()
 
     def _receive_parts_and_means(self, member: str, channel: Channel) -> None:
-        header = self._read_header(channel)
+        header = self._read_header(member, channel)
         self._accept_header(member, header)
         channel.will_switch &= header.will_switch
         for reduction in self._reductions:
             reduction.add(member, reduction.block.decode(_receive_payload(channel, MessageKind.PART)))
         for block in self._blocks[member]:
             answer = block.decode(_receive_payload(channel, MessageKind.MEAN))
-            np.subtract(answer, block.values if block.codec.is_lossless else np.float32(0), out=block.difference)
+            subtracts = block.subtracts_state and block.codec.is_lossless  # a compressed answer is a difference already
+            np.subtract(answer, block.values if subtracts else np.float32(0), out=block.difference)
             self._num_received[member] += len(answer)
 
-    def _read_header(self, channel: Channel) -> AllReduceHeader:
-        """Returns the header that a member sends before its first part. Raises _MemberWithdrew."""
+    def _read_header(self, member: str, channel: Channel) -> AllReduceHeader:
+        """Returns the header that a member sends before its first part."""
         begun = channel.pending_header
         channel.pending_header = None
         if begun is not None:
             return cast(AllReduceHeader, begun)
-        while True:
+        kind, payload = _receive_message(channel)
+        while kind == MessageKind.PACKET:
+            self._on_packet(member, payload)
             kind, payload = _receive_message(channel)
-            try:
-                if kind == MessageKind.BEGIN:
-                    return from_wire(AllReduceHeader, payload)
-                message = from_wire(ReadyMessage, payload) if kind == MessageKind.READY else None
-            except MalformedMessageError:
-                raise _BadPartError from None
-            if message is None:
-                raise _BadPartError
-            if message.group == self._group_id and not message.is_ready:
-                raise _MemberWithdrew
+        with contextlib.suppress(MalformedMessageError):
+            if kind == MessageKind.BEGIN:
+                return from_wire(AllReduceHeader, payload)
+        raise _BadPartError
 
     def _accept_header(self, member: str, message: AllReduceHeader) -> None:
-        is_allowed = message.weight == self._weights[self._own] if self._equal_weights else message.weight > 0
+        is_allowed = message.weight == self._weights[self._own] or not self._equal_weights
         if (message.group_id, message.size) != (self._group_id, self._size) or not is_allowed:
             raise _BadPartError
         self._weights[member] = message.weight
 
 
 def _split_into_blocks(
-    members: Sequence[str], segments: Sequence[Segment], difference: Array
+    members: Sequence[str], segments: Sequence[Segment], difference: Array, *, subtracts_state: bool
 ) -> dict[str, list[_Block]]:
     """Returns the blocks of each member's slice. No block spans two segments."""
     blocks: dict[str, list[_Block]] = {member: [] for member in members}
@@ -430,7 +427,8 @@ def _split_into_blocks(
             # Each message has a fixed cost, so a short remainder goes with the block before it.
             begins = range(first, last - _BLOCK // 2, _BLOCK) or range(first, last)[:1]
             for begin, end in itertools.pairwise([*begins, last]):
-                blocks[member].append(_Block(values[begin - start : end - start], difference[begin:end], codec))
+                own = values[begin - start : end - start]
+                blocks[member].append(_Block(own, difference[begin:end], codec, subtracts_state))
         start += len(values)
     return blocks
 

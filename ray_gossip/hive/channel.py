@@ -33,7 +33,7 @@ class MessageKind(IntEnum):
     PART = 2  # a block of the sender's values
     MEAN = 3  # the mean of a block
     VOID = 4  # the sender gives up the all-reduce, and says why
-    READY = 5  # whether the sender is ready for an all-reduce
+    PACKET = 5  # of the protocol, between two all-reduces
 
 
 class Channel:

@@ -27,24 +27,24 @@ from hivemind.proto.averaging_pb2 import NO_CODE, JoinRequest, MessageFromLeader
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.gossip.peer_messages import (
+from ray_gossip.hive.channel import KEY_BYTES, Channel, MessageKind, accept, dial, handshake
+from ray_gossip.protocol.messages import (
     AbortMessage,
     AllReduceHeader,
     ConnectReply,
     ConnectRequest,
     MalformedMessageError,
-    ReadyMessage,
     from_wire,
     to_wire,
 )
-from ray_gossip.hive.channel import KEY_BYTES, Channel, MessageKind, accept, dial, handshake
 from ray_gossip.system.addresses import PortReserver
 
 _DIAL_S = 2.0  # a firewall may drop the attempt silently
 _CONNECT_S = 10.0  # for the whole setup
 _MIN_RETRY_S, _MAX_RETRY_S = 1.0, 600.0  # until a direct connection is tried again; the pause doubles each time
 _LINGER_S = 60.0  # a replaced stream stays open this long, because libp2p may drop data in flight when it is closed
-_MAX_CONTROL_BYTES = 200  # of a message between two rounds
+_MAX_PACKET_BYTES = 4096  # fits into a socket's buffer, so sending never blocks
+_MAX_MESSAGE_BYTES = _MAX_PACKET_BYTES + 64  # with the tag of the cipher
 _REREAD_S = 0.02  # pause before reading on when a message is incomplete
 _MAX_IDLE = 256  # connections to keep; with random groups, each peer eventually meets all others
 _ERRORS = (P2PDaemonError, P2PHandlerError, OSError, EOFError, MalformedMessageError, SwarmError, asyncio.TimeoutError)
@@ -59,7 +59,8 @@ class ConnectionPool:
         stub: returns the RPC stub of a peer.
         ports: the value of `swarm.port_range`.
         threads: run the blocking parts of opening a connection.
-        hear: called with each message of a connected peer between rounds, and with None when its connection is lost.
+        on_packet: gets the sender and the bytes of each packet.
+        on_lost: gets the peer whose idle connection has ended.
     """
 
     def __init__(
@@ -70,9 +71,11 @@ class ConnectionPool:
         stub: Callable[[str], Any],
         ports: tuple[int, int] | None,
         threads: Executor,
-        hear: Callable[[str, ReadyMessage | None], None],
+        on_packet: Callable[[str, bytes], None],
+        on_lost: Callable[[str], None],
     ) -> None:
-        self._on_ready_message = hear
+        self._on_packet = on_packet
+        self._on_lost = on_lost
         self._p2p = p2p
         self._own = p2p.peer_id.to_base58()
         self._name = name
@@ -81,6 +84,7 @@ class ConnectionPool:
         self._threads = threads
         self._loop = asyncio.get_running_loop()
         self._idle: dict[str, Channel] = {}  # by peer id, most recently used last
+        self._acquired: dict[str, Channel] = {}  # those of the current all-reduce
         self._awaited: dict[str, asyncio.Future[Channel]] = {}
         self._keys: dict[str, bytes] = {}  # by the id of the peer that asked to connect
         self._listening: dict[str, socket.socket] = {}  # by the same id, until that peer connects
@@ -104,36 +108,47 @@ class ConnectionPool:
                 if channel.pending_header is not None:
                     self._drop_connection(peer_id, Code.HAD_ENDED)
 
-    def has_idle_connection(self, peer_id: str) -> bool:
-        """Returns whether an idle connection to this peer is open, as far as is known."""
-        return peer_id in self._idle
+    @property
+    def indirect_peers(self) -> Collection[str]:
+        """The peers to which the latest connection is a libp2p stream."""
+        return self._streams.keys()
 
-    def is_connection_indirect(self, peer_id: str) -> bool:
-        """Returns whether the latest connection to this peer is a libp2p stream."""
-        return peer_id in self._streams
+    def send_packet(self, peer_id: str, packet: bytes) -> bool:
+        """Sends a small packet if there is an idle connection to this peer. Returns whether it was sent."""
+        if peer_id not in self._idle or len(packet) > _MAX_PACKET_BYTES:
+            return False
+        try:
+            self._idle[peer_id].send(MessageKind.PACKET, packet)
+        except OSError:
+            self._drop_connection(peer_id)
+            return False
+        return True
 
-    def retransmit_s(self, peer_id: str) -> float:
-        """Returns how long a lost packet delays a message to a connected peer."""
-        return self._idle[peer_id].retransmit_s
+    def deliver_packet_soon(self, peer_id: str, packet: bytes) -> None:
+        """Delivers a packet that was read ahead of an all-reduce. Safe in any thread."""
+        self._loop.call_soon_threadsafe(self._on_packet, peer_id, packet)
 
-    def send_ready_message(self, peer_id: str, message: ReadyMessage) -> None:
-        """Sends a message to a connected peer between rounds. A lost connection is reported to `hear`."""
+    def disconnect(self, peer_id: str) -> None:
+        """Closes the connection to a peer. An all-reduce that waits for that peer fails at once."""
         if peer_id in self._idle:
-            try:
-                self._idle[peer_id].send(MessageKind.READY, to_wire(message))
-            except OSError:
-                self._drop_connection(peer_id)
+            self._pop_idle_channel(peer_id).close()
+        if peer_id in self._acquired:
+            self._acquired.pop(peer_id).abort()
+        if peer_id in self._awaited and not self._awaited[peer_id].done():
+            self._awaited[peer_id].set_exception(ConnectionError())
 
     async def acquire_channels(self, peer_ids: Collection[str], group_id: bytes) -> dict[str, Channel]:
         """Returns channels to these peers for one all-reduce. Unreachable peers are left out."""
         found = await asyncio.gather(*(self._acquire_channel(peer_id, group_id) for peer_id in peer_ids))
-        channels = {peer_id: channel for peer_id, channel in zip(peer_ids, found, strict=True) if channel is not None}
-        for channel in channels.values():
+        self._acquired = {peer_id: channel for peer_id, channel in zip(peer_ids, found, strict=True) if channel}
+        for channel in self._acquired.values():
             channel.will_switch = channel.has_successor_channel()
-        return channels
+        return dict(self._acquired)
 
     def release_channel(self, peer_id: str, channel: Channel) -> None:
         """Keeps a channel for later rounds. It must have no unread data."""
+        if self._acquired.get(peer_id) is channel:
+            del self._acquired[peer_id]
         if channel.will_switch and channel.successor is not None:
             stream, channel = channel, channel.successor
             stream.successor = None
@@ -162,12 +177,12 @@ class ConnectionPool:
         """Handles an event on an idle channel: a message, the beginning of an all-reduce, or the end of the stream."""
         channel = self._idle[peer_id]
         try:
-            message = _poll_ready_message(channel)
+            packet = _poll_packet(channel)
         except (OSError, MalformedMessageError):
             self._drop_connection(peer_id)
             return
-        if isinstance(message, ReadyMessage):
-            self._on_ready_message(peer_id, message)
+        if packet is not None:
+            self._on_packet(peer_id, packet)
         elif channel.pending_header is not None and not self._is_expecting:
             self._drop_connection(peer_id, Code.HAD_ENDED)
         else:  # the all-reduce reads what follows, or the message is still incomplete
@@ -182,7 +197,7 @@ class ConnectionPool:
     def _drop_connection(self, peer_id: str, why: Code | None = None) -> None:
         """Closes a connection, and sends the other end the reason if there is one."""
         self._close_channel_with_reason(self._pop_idle_channel(peer_id), why)
-        self._on_ready_message(peer_id, None)
+        self._on_lost(peer_id)
 
     def _close_channel_with_reason(self, channel: Channel, why: Code | None) -> None:
         if why is not None:
@@ -194,9 +209,8 @@ class ConnectionPool:
         if peer_id in self._idle:
             channel = self._pop_idle_channel(peer_id)
             with contextlib.suppress(OSError, MalformedMessageError):
-                while channel.pending_header is None and (message := _poll_ready_message(channel)) is not None:
-                    if message.group == group_id and not message.is_ready:
-                        raise ConnectionError("the peer is no longer ready")
+                while channel.pending_header is None and (packet := _poll_packet(channel)) is not None:
+                    self.deliver_packet_soon(peer_id, packet)
                 if channel.pending_header is None or channel.pending_header.group_id == group_id:
                     return channel
             self._close_channel_with_reason(channel, Code.HAD_ENDED)
@@ -217,7 +231,7 @@ class ConnectionPool:
     async def _open_channel(self, peer_id: str) -> Channel:
         """Opens a connection for a round, which must not wait for a direct one that has failed before."""
         if (
-            not self.is_connection_indirect(peer_id)
+            peer_id not in self._streams
             and (channel := await self._dial_direct_connection(peer_id, is_successor=False)) is not None
         ):
             return channel
@@ -352,21 +366,21 @@ class ConnectionPool:
         return await self._loop.run_in_executor(self._threads, function, *arguments)
 
 
-def _poll_ready_message(channel: Channel) -> ReadyMessage | None:
-    """Returns the next `ReadyMessage` message if it is complete. The header of an all-reduce goes to `channel.begun`.
+def _poll_packet(channel: Channel) -> bytes | None:
+    """Returns the next packet if it is complete. The header of an all-reduce goes to `channel.pending_header`.
 
     Raises:
         OSError: the channel has ended, or is about to.
         MalformedMessageError: the message is invalid.
     """
     kind = channel.peek_kind()
-    if kind not in (None, MessageKind.READY, MessageKind.BEGIN):
+    if kind not in (None, MessageKind.PACKET, MessageKind.BEGIN):
         raise ConnectionError("unexpected message between two rounds")
-    if kind is None or not channel.has_complete_message(_MAX_CONTROL_BYTES):
+    if kind is None or not channel.has_complete_message(_MAX_MESSAGE_BYTES):
         return None
     _, payload = channel.receive()
-    if kind == MessageKind.READY:
-        return from_wire(ReadyMessage, payload)
+    if kind == MessageKind.PACKET:
+        return payload
     channel.pending_header = from_wire(AllReduceHeader, payload)
     return None
 

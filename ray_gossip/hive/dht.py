@@ -1,4 +1,4 @@
-"""Starts and stops hivemind's DHT process, ties forked children to their parent, and makes DHT calls cheaper."""
+"""Starts and stops hivemind's DHT process, and ties forked children to their parent."""
 
 from __future__ import annotations
 
@@ -19,119 +19,29 @@ import time
 import warnings
 from collections.abc import Iterator, Sequence
 from concurrent.futures import TimeoutError as FutureTimeoutError
-from multiprocessing.connection import Connection
 from multiprocessing.context import ForkProcess
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import hivemind
 import psutil
 import torch
-from hivemind import DHT
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from hivemind.dht.crypto import DHTRecord, RecordValidatorBase
 from hivemind.dht.protocol import ValidationError
 from hivemind.p2p import P2P, P2PDaemonError
-from hivemind.utils import MAX_DHT_TIME_DISCREPANCY_SECONDS, MPFuture
-from hivemind.utils.mpfuture import UpdateType
+from hivemind.utils import MAX_DHT_TIME_DISCREPANCY_SECONDS, MPFuture, get_dht_time
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import ListenOptions
 from ray_gossip.hive.auth import require_tokens, take_auth_refusal_messages
-from ray_gossip.hive.dht_validators import FormatValidator, QuotaValidator, SignatureValidator
+from ray_gossip.protocol.messages import MalformedMessageError, unpack_untrusted
 from ray_gossip.system.linux import open_process_exit_fd, request_signal_on_parent_death
 
-_Command = tuple[str, list[Any], dict[str, Any]]  # method, arguments, keyword arguments (which may hold a future)
-
-
-class LowOverheadDHT(DHT):
-    """A DHT that sends its process only the id of each future, which is cheaper than pickling the future.
-
-    The shortcut applies to calls from the process that started the DHT.
-    """
-
-    _inner_pipe: Any
-    _outer_pipe: Any
-    _ready: MPFuture[None]
-
-    def __init__(self, **options: Any) -> None:
-        super().__init__(**options)
-        self._outer_pipe = _CommandWriter(self._outer_pipe, self._ready)
-
-    def run(self) -> None:
-        self._inner_pipe = _CommandReader(self._inner_pipe, self._ready)
-        super().run()
-
-
-class _FutureId(NamedTuple):
-    """Stands for a future in a command."""
-
-    uid: int
-
-
-class _CommandWriter:
-    """The writing end of the command pipe.
-
-    Args:
-        inherited: a future that the DHT process has inherited from its parent.
-    """
-
-    def __init__(self, pipe: Connection, inherited: MPFuture[None]) -> None:
-        self._pipe = pipe
-        self._inherited = inherited
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._pipe, name)
-
-    def send(self, command: _Command) -> None:
-        method, arguments, named = command
-        future = named.get("future")
-        # else the caller is another process
-        if future is not None and future._sender_pipe is self._inherited._sender_pipe:
-            named = {**named, "future": _FutureId(future._uid)}
-        self._pipe.send((method, arguments, named))
-
-
-class _CommandReader:
-    """The reading end of the command pipe. It blocks until a partly received command is complete."""
-
-    def __init__(self, pipe: Connection, inherited: MPFuture[None]) -> None:
-        self._pipe = pipe
-        self._inherited = inherited
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._pipe, name)
-
-    def recv(self) -> _Command:
-        os.set_blocking(self._pipe.fileno(), True)
-        method, arguments, named = self._pipe.recv()
-        if isinstance(future_id := named.get("future"), _FutureId):
-            named["future"] = _RemoteFuture(future_id, self._inherited)
-        return method, arguments, named
-
-
-class _RemoteFuture:
-    """Stands for the caller's future in the DHT process. If the caller has cancelled it, the answer is dropped."""
-
-    def __init__(self, future_id: _FutureId, inherited: MPFuture[None]) -> None:
-        self._future_id = future_id
-        self._inherited = inherited
-        self._is_done = False
-
-    def done(self) -> bool:
-        return self._is_done
-
-    def set_result(self, result: Any) -> None:
-        self._send(UpdateType.RESULT, result)
-
-    def set_exception(self, exception: BaseException) -> None:
-        self._send(UpdateType.EXCEPTION, exception)
-
-    def _send(self, kind: UpdateType, value: Any) -> None:
-        with contextlib.suppress(ConnectionError), MPFuture._update_lock:  # the caller may be gone
-            self._inherited._sender_pipe.send((self._future_id.uid, kind, value))
-        self._is_done = True
-
-
+_MAX_RECORD_BYTES = 64 * 1024  # our largest record, the swarm settings, has a few thousand
+_MAX_LIFETIME_S = 8 * 24 * 3600.0  # a claim to a peer index lasts a week
+_ED25519_KEY = b"\x08\x01\x12\x40"  # libp2p's protobuf of a private key: its type, then seed and public key
 _CREDENTIALS = struct.Struct("3i")  # struct ucred: pid, uid, gid
 _OPEN_FILES = 65_536
 _MAX_FOLDER_BYTES = 107 - len("/pymp-12345678/listener-12345678")  # a socket's path holds 107 bytes
@@ -279,27 +189,46 @@ def silence_hivemind_logs() -> None:
     warnings.filterwarnings("ignore", module="hivemind")  # deprecations that only its authors can fix
 
 
+class FormatValidator(RecordValidatorBase):
+    """Rejects records that are too large, expire too late, or cannot be unpacked."""
+
+    def validate(self, record: DHTRecord) -> bool:
+        # the negation also rejects NaN
+        if len(record.value) > _MAX_RECORD_BYTES or not record.expiration_time - get_dht_time() <= _MAX_LIFETIME_S:
+            return False
+        try:
+            unpack_untrusted(record.value)
+        except MalformedMessageError:
+            return False
+        return True
+
+
+def write_new_identity(path: Path) -> None:
+    """Writes the key of a new peer id to a file. hivemind would make an RSA key, which takes far longer."""
+    key = Ed25519PrivateKey.generate()
+    path.write_bytes(_ED25519_KEY + key.private_bytes_raw() + key.public_key().public_bytes_raw())
+
+
 def start_dht(
     *,
     initial_peers: Sequence[str],
     listen: ListenOptions,
     start_s: float,
     may_be_taken: bool = True,
-    signs: bool = True,
 ) -> hivemind.DHT:
     """Starts this process's DHT node and libp2p daemon within `start_s`. Without initial peers, it starts a new DHT.
 
     Args:
-        signs: sign records and accept only signed ones. Must be off for `hivemind.Optimizer`, whose records have their
-            own keys and signatures.
         may_be_taken: check whether another peer has the same identity, which takes a second daemon and half a second.
 
     Raises:
         SwarmError: the node cannot listen, or no initial peer answers.
     """
+    if listen.identity_path is not None and not listen.identity_path.exists():
+        P2P.generate_identity(str(listen.identity_path))
     require_tokens(listen.secret)
     take_auth_refusal_messages()  # discard those of an earlier attempt
-    dht = LowOverheadDHT(
+    dht = hivemind.DHT(
         initial_peers=list(initial_peers),
         host_maddrs=list(listen.host_maddrs),
         announce_maddrs=list(listen.announce_maddrs) or None,
@@ -311,13 +240,9 @@ def start_dht(
         nat_port_map=False,  # otherwise the daemon asks the router to open a port to the internet
         auto_nat=False,  # otherwise it searches for relays and asks other peers to dial back
         check_if_identity_free=may_be_taken,
-        cache_on_store=False,  # otherwise each peer reads all declarations again after renewing its own
-        cache_nearest=0,  # otherwise each read copies all declarations to one more node
-        record_validators=[
-            QuotaValidator(),
-            FormatValidator(),
-            *(_signature_validators(listen.identity_path) if signs else []),
-        ],
+        cache_on_store=False,  # otherwise each store is followed by a read
+        cache_nearest=0,  # otherwise each read copies the record to one more node
+        record_validators=[FormatValidator()],
     )
     try:
         with use_batch_scheduling():
@@ -328,13 +253,6 @@ def start_dht(
         where = f"from {', '.join(initial_peers)}" if initial_peers else f"on {', '.join(listen.host_maddrs)}"
         raise SwarmError(f"the DHT did not start {where}: {_describe_start_error(error)}") from error
     return dht
-
-
-def _signature_validators(identity: Path | None) -> list[SignatureValidator]:
-    """Returns the signature validator if the peer has a key file, and creates the file if it is missing."""
-    if identity is not None and not identity.exists():
-        P2P.generate_identity(str(identity))
-    return [SignatureValidator(identity.read_bytes())] if identity is not None else []
 
 
 def _wait_until_ready(dht: hivemind.DHT, within_s: float) -> None:

@@ -12,7 +12,7 @@ from hivemind.p2p import P2P
 
 from ray_gossip.gossip.shared_memory import SilenceTimer
 
-_EVERY_S = 3.0  # each check costs CPU time in three processes
+_EVERY_S = 5.0  # each check costs CPU time in three processes
 
 
 async def wait_for_hung_process(dht: DHT, daemon: P2P, *, silent_s: float) -> str:

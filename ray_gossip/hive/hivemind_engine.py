@@ -33,7 +33,7 @@ from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Code, describe_cau
 from ray_gossip.events.records import Outcome, Record, RoundReport
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.identity import ListenOptions, PeerIdentity
-from ray_gossip.gossip.protocols import FinalResult, TrainingState
+from ray_gossip.gossip.interfaces import FinalResult, TrainingState
 from ray_gossip.hive.dht import (
     DHTWatcher,
     ForkStartMixin,
@@ -194,9 +194,7 @@ class HivemindEngine:
         listen = ListenOptions(
             (f"{identity.multiaddrs[0].partition('/tcp/')[0]}/tcp/0",), secret=identity.secret
         ).with_port_in_range(self._ports)
-        self.dht = start_dht(
-            initial_peers=identity.multiaddrs, listen=listen, start_s=config.swarm.start_s, signs=False
-        )
+        self.dht = start_dht(initial_peers=identity.multiaddrs, listen=listen, start_s=config.swarm.start_s)
         self._watcher = DHTWatcher(self.dht)
         self.run_id = identity.swarm_settings.run_id
         self.notices = gossip_engine.notices

@@ -9,34 +9,16 @@ from hivemind.averaging.matchmaking import Matchmaking
 from hivemind.utils import MPFuture, get_dht_time
 
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.gossip.group_meeting import MeetingResult
-from ray_gossip.gossip.peer_messages import MalformedMessageError, to_wire, unpack_untrusted
-from ray_gossip.gossip.round_types import RoundAborted, Stage
 from ray_gossip.hive.mixer import NO_REFERENCE, Mixer
-from ray_gossip.hive.rendezvous import Rendezvous
+from ray_gossip.protocol.group_formation import Group
+from ray_gossip.protocol.messages import MalformedMessageError, to_wire, unpack_untrusted
+from ray_gossip.protocol.rounds import RoundAborted
 
 WINDOW_S = 5.0  # the default of `gossip.matchmaking_s`
 
 
-async def find_group_with_hivemind(
-    matchmaking: Matchmaking,
-    stage: Stage,
-    excuse: Cause | None,
-    *,
-    mixer: Mixer,
-    rendezvous: Rendezvous,
-    window_s: float,
-) -> MeetingResult:
-    """Finds a group for one stage of a round.
-
-    Args:
-        excuse: set if this peer cannot take part.
-
-    Raises:
-        RoundAborted: this peer cannot take part, or found no group.
-    """
-    if excuse:
-        raise RoundAborted("failed", Cause(Code.NOT_SENT), excuse)
+async def find_group_with_hivemind(matchmaking: Matchmaking, *, mixer: Mixer, window_s: float) -> Group:
+    """Finds a group for a round. Raises RoundAborted if there is none."""
     deadline = get_dht_time() + 2 * window_s
     step = StepControl(
         scheduled_time=get_dht_time() + window_s,
@@ -47,12 +29,11 @@ async def find_group_with_hivemind(
     )
     step.attach(MPFuture(), MPFuture())
     step.allow_allreduce()
-    rendezvous.set_stage(stage, ())
     found = await matchmaking.look_for_group(step)
     if found is None:
         raise RoundAborted("alone", Cause(Code.NOBODY_FOUND, f"{2 * window_s:g}"))
     present = tuple(peer_id.to_base58() for peer_id in found.peer_ids)
-    return MeetingResult(found.group_id, present, {}, frozenset(map(_parse_reference_id, found.gathered)))
+    return Group(found.group_id, present, frozenset(map(_parse_reference_id, found.gathered)))
 
 
 def _parse_reference_id(wire: bytes) -> int:

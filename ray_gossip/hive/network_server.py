@@ -12,12 +12,13 @@ import inspect
 import itertools
 import os
 import pickle
+import random
 import signal
 import sys
 import threading
 import time
 import traceback
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import lru_cache, partial
@@ -33,27 +34,25 @@ from hivemind.utils.asyncio import switch_to_uvloop
 
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, to_masked_printable_line
-from ray_gossip.events.causes import Cause, Code
-from ray_gossip.events.records import Record
-from ray_gossip.gossip.consensus_control import ConsensusControl
+from ray_gossip.events.records import Notice, Record
+from ray_gossip.gossip.absence_detection import AbsenceDetector
 from ray_gossip.gossip.external_records import ExternalRecordBuffer, pack_record_batch
 from ray_gossip.gossip.identity import ListenOptions, PeerIdentity, PeerSlot
+from ray_gossip.gossip.interfaces import FinalResult, StateShape
 from ray_gossip.gossip.ipc import (
     ExitMessage,
     MessageSocket,
     ModelCopyStarted,
     ModelReply,
     ModelRequest,
-    Note,
+    ReceivedNote,
     Reply,
     Request,
     load_from_memfd,
     save_to_memfd,
 )
-from ray_gossip.gossip.members import Member, MembershipView, Neighbours, rank_model_donors
 from ray_gossip.gossip.network_client import TIMEOUTS
-from ray_gossip.gossip.protocols import StateShape
-from ray_gossip.gossip.round_types import RoundResult, Stage
+from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.secret_file import share_secret_with_local_peers
 from ray_gossip.gossip.shared_memory import SharedBuffers, SharedSignals, averaging_state_size
 from ray_gossip.gossip.snapshot import StateTransfer
@@ -67,22 +66,30 @@ from ray_gossip.hive import (
 )
 from ray_gossip.hive.auth import take_auth_refusal_messages
 from ray_gossip.hive.connections import ConnectionPool
-from ray_gossip.hive.dht import DHTWatcher, reset_inherited_locks, set_batch_scheduling, set_temp_dir
-from ray_gossip.hive.dht_validators import write_new_identity
+from ray_gossip.hive.dht import (
+    DHTWatcher,
+    reset_inherited_locks,
+    set_batch_scheduling,
+    set_temp_dir,
+    write_new_identity,
+)
+from ray_gossip.hive.discovery import Discovery
 from ray_gossip.hive.health import wait_for_hung_process
 from ray_gossip.hive.hivemind_matchmaking import WINDOW_S, find_group_with_hivemind
-from ray_gossip.hive.membership import Membership
+from ray_gossip.hive.messenger import ANSWER_S, GONE, Messenger
 from ray_gossip.hive.mixer import Mixer
-from ray_gossip.hive.reconnect import dial_peers, listening_addresses
-from ray_gossip.hive.rendezvous import ANSWER_S, GONE, Rendezvous
-from ray_gossip.hive.rounds import GroupAverager, RoundRunner
+from ray_gossip.hive.rounds import RoundRunner
 from ray_gossip.hive.rpc_endpoints import GossipAverager
 from ray_gossip.hive.state_transfer import download_model
+from ray_gossip.protocol.members import MAX_ADDRESSES, Member, MembershipView, SwarmProgress
+from ray_gossip.protocol.messages import Note
+from ray_gossip.protocol.peer import PeerProtocol
 from ray_gossip.system.linux import open_process_exit_fd
 
-SILENT_S = 15.0  # a DHT process or daemon that is silent this long is hung; the declaration expires by then
-_TICK_S = 0.5  # between two heartbeats
-_MAX_MEETING_S = 600.0  # usually the first member's interval ends a meeting earlier
+SILENT_S = 15.0  # a DHT process or daemon that is silent this long is hung
+_TICK_S = 1.0  # between two heartbeats
+_VIEW_S = 0.1  # the least time between two views for the training process
+_NUM_DONORS = 8  # members among which a joining peer chooses
 _SHUTDOWN_S = 1.0  # may be short, because a kill cleans up just as well
 _DYING_S = 0.2  # a dying child loses its sockets a moment before it is seen dead
 _MAX_THREADS = 20_000  # two for each groupmate; they are started as needed
@@ -140,7 +147,11 @@ class NetworkServer:
         self._running: set[Future[None]] = set()
         self._model_requests: dict[int, Future[StateTransfer]] = {}
         self._request_ids = itertools.count()
+        self._tasks: list[asyncio.Task[None]] = []
         self._unsent: list[bytes] = []  # records for the driver
+        self._sent_view = MembershipView()
+        self._view_timer: asyncio.TimerHandle | None = None
+        self._has_reported_refusal = False
         self._averaging_state_index = 0  # the half of `SharedBuffers.averaging_states` that is current
 
     def run(self) -> None:
@@ -189,7 +200,6 @@ class NetworkServer:
             listen=listen,
             start_s=start_s,
             may_be_taken=has_users_key and place is None,
-            signs=config.engine == "gossip",
         )
         self._dht_watcher = DHTWatcher(self._dht)
         threading.Thread(target=self._exit_if_process_dies, args=[self._dht_watcher], daemon=True).start()
@@ -203,19 +213,28 @@ class NetworkServer:
         if listen.secret is not None and self._folder is not None:
             share_secret_with_local_peers(listen.secret, folder=Path(self._folder), peer_id=peer_id)
         multiaddrs = tuple(str(address) for address in self._dht.get_visible_maddrs())
+        self._addresses = tuple(address.rpartition("/p2p/")[0] for address in multiaddrs[:MAX_ADDRESSES])
         return PeerIdentity(peer_id=peer_id, slot=place, secret=listen.secret, multiaddrs=multiaddrs)
 
-    def open(self, create_memfd: int, *, shape: StateShape, own: Member) -> None:
+    def open(self, memory_file: int, *, shape: StateShape, own: Member) -> None:
         """Maps the shared memory, starts the event loop, and begins to answer other peers."""
         gossip = self._config.gossip
         self._shape = shape
         self._mixer = Mixer(gossip, num_parameters=shape.num_parameters)
         self._memory = SharedBuffers(
-            shape.size, num_kept=averaging_state_size(gossip, shape.num_parameters), file=create_memfd
+            shape.size, num_kept=averaging_state_size(gossip, shape.num_parameters), file=memory_file
         )
         self._signals = SharedSignals(self._memory.signals)
-        control = None if gossip.consensus_target is None else ConsensusControl(gossip.consensus_target)
-        self._membership = Membership(self._dht, swarm_settings=self._settings, own=own, control=control)
+        self._protocol = PeerProtocol(
+            # By the clock, so that it is above the version of this peer's previous network process.
+            own._replace(addresses=self._addresses, version=time.time_ns() // 10**6),
+            self._config,
+            num_initial_peers=self._settings.num_peers,
+            clock=time.monotonic,
+            rng=random.Random(),
+            busy_s=self._busy_s,
+        )
+        self._membership = self._protocol.membership
         self._external_records = ExternalRecordBuffer(self._settings.num_peers)
         started = Future[None]()
         threading.Thread(target=self._run_loop, args=[started], name="event loop", daemon=True).start()
@@ -231,24 +250,35 @@ class NetworkServer:
 
     # ---- commands in the event loop -------------------------------------------------------------------------------
 
-    async def gossip_round(self, round: int, *, is_final: bool = False, **arguments: Any) -> RoundResult:
+    async def gossip_round(self, round: int, **arguments: Any) -> RoundResult:
         """Runs one round on the snapshot; see `RoundRunner.run`."""
-        result = await self._rounds.run(round, is_final=is_final, **arguments)
-        self._rendezvous.mark_round_ended(is_last=is_final and not result.should_repeat_final_round)
+        result = await self._rounds.run(round, **arguments)
         if result.outcome == "averaged":
             self._averaging_state_index = 1 - self._averaging_state_index
             self._mixer.save_averaging_state(self._memory.averaging_states[self._averaging_state_index])
         return replace(result, averaging_state_index=self._averaging_state_index)
 
-    async def declare(self, from_round: int, is_initial_peer: bool, began_as: str, goes_on: bool) -> MembershipView:
-        """Declares this peer, now and every few seconds. The snapshot must hold the parameters that it starts with."""
-        self._start_mixer(is_initial_peer=is_initial_peer, kept_in=self._averaging_state_index if goes_on else None)
-        return await self._membership.join(from_round, began_as=began_as)
+    async def final_average(self, local_step: int, wait_s: float) -> FinalResult:
+        """Averages the snapshot with all members, and leaves the swarm; see `RoundRunner.run_final_average`."""
+        return await self._rounds.run_final_average(local_step=local_step, wait_s=wait_s)
 
-    async def declare_after_restart(self, called: int, began_as: str, kept_in: int, before: tuple[Member, ...]) -> int:
-        """Takes over from a network process that has died. Returns the first round in which this peer counts."""
-        self._start_mixer(is_initial_peer=False, kept_in=kept_in)
-        return await self._membership.rejoin_after_restart(called=called, began_as=began_as, before=before)
+    async def join(
+        self, *, is_initial_peer: bool, kept_in: int | None, known: tuple[Member, ...] = (), **fields: Any
+    ) -> None:
+        """Makes this peer a member. The snapshot must hold the parameters that it starts with.
+
+        Args:
+            kept_in: the half of the averaging states to continue from, if any.
+            known: the members that the previous network process knew.
+            fields: of this peer's record.
+        """
+        self._start_mixer(is_initial_peer=is_initial_peer, kept_in=kept_in)
+        is_new = not self._membership.has_joined
+        self._membership.join(known=known, **fields)
+        if not self._membership.sample_of_others(1):
+            await self._discovery.find_members()
+        if is_new:
+            self._start_task(self._discovery.run())
 
     async def restart_mixer(self, is_initial_peer: bool) -> None:
         """Restarts outer momentum from the snapshot, which now holds another peer's model.
@@ -258,18 +288,22 @@ class NetworkServer:
         """
         self._start_mixer(is_initial_peer=is_initial_peer)
 
-    async def read_members(self) -> MembershipView:
-        return await self._membership.read_members()
+    async def read_progress(self) -> SwarmProgress:
+        """Returns the swarm's progress. A peer that is no member yet asks for that and for the members first."""
+        if not self._membership.has_joined:
+            await self._discovery.find_members()
+        return self._membership.progress
 
-    async def update_declaration(self, **fields: Any) -> MembershipView:
-        """Declares new values for these fields of `Member`, and reads the others' declarations."""
-        if fields.get("is_done"):
-            self._rendezvous.set_stage(Stage(is_final=True, round=-1), ())
-        return await self._membership.update_declaration(**fields)
+    async def record_progress(self, local_step: int, is_done: bool = False) -> None:
+        """Tells the swarm this peer's local step, and whether it has finished training."""
+        self._membership.record_progress(local_step=local_step)
+        if is_done:
+            self._membership.update(is_done=True)
 
     async def leave(self) -> None:
         """Announces the departure. The others leave this peer out from their next round on."""
-        await self._membership.leave()
+        self._membership.leave()
+        await self._messenger.flush(within_s=_SHUTDOWN_S)
 
     async def enable_model_downloads(self) -> None:
         """Lets joining peers download this peer's model from now on."""
@@ -282,20 +316,27 @@ class NetworkServer:
         Args:
             rest_id: a digest of the tensors that are not averaged. They are left out if the donor has the same.
         """
-        asked = (
-            [donor] if donor else rank_model_donors(await self._membership.read_members(), self._membership.own.peer_id)
-        )
+        asked = [donor] if donor else [member.peer_id for member in await self.rank_donors()]
         return await download_model(
             asked, stub=self._rpc_stub_for_peer, size=self._shape.size, layout=self._shape.layout, rest_id=rest_id
         )
 
-    async def neighbours(self, known: tuple[str, ...]) -> Neighbours:
-        """Returns the other members and the addresses of the connected ones. Dials `known` if none is connected."""
-        others = [member for member in self._membership.view.present if member.peer_id != self._membership.own.peer_id]
-        found = await listening_addresses(self._p2p, {member.peer_id for member in others})
-        if not found and (there := await dial_peers(self._p2p, known)):
-            await self._membership.reconnect(there)
-        return Neighbours(tuple(found), tuple(others), take_auth_refusal_messages())
+    async def rank_donors(self) -> list[Member]:
+        """Returns some other members, the more advanced half first: a stalled one may have only an old model."""
+        membership = self._membership
+        if not membership.has_joined:
+            await self._discovery.find_members()
+        sample = [
+            each for each in membership.sample_of_others(_NUM_DONORS) if each.peer_index != membership.own.peer_index
+        ]
+        for member in sample:
+            membership.local_steps.pop(member.peer_id, None)
+            membership.ping(member.peer_id)
+        steps = membership.local_steps
+        await self._messenger.wait_for(lambda: all(each.peer_id in steps for each in sample), within_s=_TICK_S)
+        answered = sorted(steps[each.peer_id] for each in sample if each.peer_id in steps)
+        middle = answered[len(answered) // 2] if answered else 0
+        return sorted(sample, key=lambda member: -min(steps.get(member.peer_id, -1), middle))
 
     async def send_to_driver(self, record: bytes) -> None:
         """Sends a record of this external peer to one of the driver's peers. It is lost if none can be reached."""
@@ -303,8 +344,12 @@ class NetworkServer:
         async with self._sending:  # keeps the order; an earlier call may already have sent this record
             records = self._unsent
             self._unsent = []
-            for member in self._membership.view.present:
-                if records and member.peer_index < self._settings.num_peers:
+            for member in self._membership.view.members:  # after the final average, all have left but still answer
+                if (
+                    records
+                    and member.peer_index < self._settings.num_peers
+                    and await self._messenger.dial(member.peer_id)
+                ):
                     with contextlib.suppress(*GONE, asyncio.TimeoutError):
                         await self._rpc_stub_for_peer(member.peer_id).rpc_tell(
                             JoinRequest(gather=pack_record_batch(records)), timeout=ANSWER_S
@@ -312,9 +357,8 @@ class NetworkServer:
                         return
 
     async def send_note(self, peer_id: str, payload: bytes) -> None:
-        """Sends bytes to the training process of another peer, if it can be reached."""
-        with contextlib.suppress(*GONE, asyncio.TimeoutError):
-            await self._rpc_stub_for_peer(peer_id).rpc_note(JoinRequest(gather=payload), timeout=ANSWER_S)
+        """Sends bytes to the training process of another peer."""
+        self._membership.send(peer_id, Note(payload))
 
     async def take_external_records(self) -> list[Record]:
         """Returns the records that external peers have sent for the driver since the last call."""
@@ -336,16 +380,24 @@ class NetworkServer:
             started.set_exception(error)
             return
         started.set_result(None)
-        watching = [asyncio.create_task(self._heartbeat_loop()), asyncio.create_task(self._exit_if_child_hangs())]
+        self._start_task(self._heartbeat_loop())
+        self._start_task(self._exit_if_child_hangs())
         await self._ended.wait()
-        for task in watching:
+        for task in self._tasks:
             task.cancel()
+
+    def _start_task(self, coroutine: Coroutine[None, None, None]) -> None:
+        def exit_on_error(task: asyncio.Task[None]) -> None:
+            if not task.cancelled() and (error := task.exception()) is not None:
+                self._exit_with_error(error)
+
+        self._tasks.append(asyncio.create_task(coroutine))
+        self._tasks[-1].add_done_callback(exit_on_error)
 
     async def _start_rpc_server(self) -> None:
         self._p2p = await self._dht.replicate_p2p()
         config = self._config
         gossip = self._config.gossip
-        membership = self._membership
         run_id = self._settings.run_id
         schema = f"{self._shape.size}.{self._shape.layout}".encode()
         threads = ThreadPoolExecutor(_MAX_THREADS, "all-reduce")
@@ -355,20 +407,19 @@ class NetworkServer:
             stub=self._rpc_stub_for_peer,
             ports=config.swarm.port_range,
             threads=threads,
-            hear=lambda peer_id, message: self._rendezvous.on_ready_message(peer_id, message),
+            on_packet=lambda sender, packet: self._messenger.receive(sender, packet),
+            on_lost=self._protocol.on_connection_lost,
         )
-        self._rendezvous = rendezvous = Rendezvous(
-            peer_id=membership.own.peer_id,
-            schema_hash=schema,
-            cap_s=lambda stage: config.swarm.final_s if stage.is_final else gossip.matchmaking_s or _MAX_MEETING_S,
+        self._messenger: Messenger = Messenger(
+            self._protocol,
+            self._p2p,
+            connections,
             stub=self._rpc_stub_for_peer,
-            others=lambda: [member.peer_id for member in membership.view.present],
-            on_call=self._on_groupmate_round_start,
-            max_round=lambda: membership.max_round,
-            is_connected=connections.has_idle_connection,
-            retransmit_s=connections.retransmit_s,
-            tell=connections.send_ready_message,
+            on_change=self._on_protocol_change,
+            on_note=lambda sender, payload: self._send_event(ReceivedNote(sender, payload)),
+            on_error=self._exit_with_error,
         )
+        self._discovery = Discovery(self._dht, self._settings, self._membership, self._messenger)
         window_s = gossip.matchmaking_s or WINDOW_S
         matchmaking = Matchmaking(
             self._p2p,
@@ -384,31 +435,23 @@ class NetworkServer:
         )
         self._rounds = RoundRunner(
             gossip,
-            snapshot=self._memory.snapshot,
-            delta=self._memory.delta,
+            memory=self._memory,
             num_parameters=self._shape.num_parameters,
-            seed=config.seed,
-            signals=self._signals,
-            membership=membership,
-            rendezvous=rendezvous,
+            protocol=self._protocol,
+            messenger=self._messenger,
             connections=connections,
             mixer=self._mixer,
-            group_mean=GroupAverager(
-                connections, own=membership.own.peer_id, mixer=self._mixer, gossip=gossip, threads=threads
-            ),
-            match=partial(
-                find_group_with_hivemind, matchmaking, mixer=self._mixer, rendezvous=rendezvous, window_s=window_s
-            ),
+            absence=AbsenceDetector(self._settings),
+            threads=threads,
+            match=partial(find_group_with_hivemind, matchmaking, mixer=self._mixer, window_s=window_s),
         )
         self._averager = GossipAverager(
-            membership=membership,
-            rendezvous=rendezvous,
+            messenger=self._messenger,
             connections=connections,
             matchmaking=matchmaking,
-            external=self._external_records,
+            external=self._external_records if self._settings.has_driver else None,
             layout=self._shape.layout,
             request_model=self._request_model,
-            on_note=lambda sender, payload: self._wire.send(Note(sender, payload)),
         )
         await self._averager.add_p2p_handlers(self._p2p, namespace=run_id)
         await connections.start()
@@ -427,11 +470,10 @@ class NetworkServer:
         except SwarmError as error:
             reply = Reply(request.number, error=error)
         except Exception as error:  # a daemon that has just died, or a bug
-            why = f"{type(error).__name__}: {error}".rstrip(": ")
-            self._exit_with_root_cause(
-                f"the network process of this peer failed: {to_masked_printable_line(why)}", traceback.format_exc()
-            )
-        if isinstance(reply.value, RoundResult):  # it is small, and a local step may be waiting for it
+            self._exit_with_error(error)
+        self._messenger.advance()
+        self._send_view()  # the caller may rely on the view that this command has produced
+        if not isinstance(reply.value, (StateTransfer, list)):  # it is small, and a local step may be waiting for it
             self._send_reply(reply)
         else:
             async with self._replying:  # in a thread, because the client may be slow to read
@@ -461,13 +503,25 @@ class NetworkServer:
         """Returns the RPC stub of another peer."""
         return GossipAverager.get_stub(self._p2p, _parse_peer_id(peer_id), namespace=self._settings.run_id)
 
-    def _on_groupmate_round_start(self, stage: Stage) -> Cause | None:
-        """Passes a groupmate's call on to the training process. Returns a cause if this peer cannot come soon."""
-        if stage.is_final or stage.round in (self._rendezvous.round, self._signals.last_started_round):
-            return None
-        self._signals.record_groupmate_round_start(stage.round)
-        busy_s = self._signals.busy_since_last_step_s if self._config.gossip.overlap else 0.0
-        return Cause(Code.BUSY, f"{busy_s:.0f}") if busy_s else None
+    def _busy_s(self, round: int) -> float:
+        has_begun = round <= self._signals.last_started_round  # the trainer is copying its state
+        return self._signals.busy_since_last_step_s if self._config.gossip.overlap and not has_begun else 0.0
+
+    def _on_protocol_change(self) -> None:
+        """Passes the swarm's latest round on to the training process, and soon its members."""
+        self._signals.record_groupmate_round_start(self._membership.progress.latest_round)
+        if self._view_timer is None and self._membership.view is not self._sent_view:
+            self._view_timer = self._loop.call_later(_VIEW_S, self._send_view)
+
+    def _send_view(self) -> None:
+        self._view_timer = None
+        if self._membership.view is not self._sent_view:
+            self._sent_view = self._membership.view
+            self._send_event(MembershipView(self._sent_view.members))  # without its caches
+
+    def _send_event(self, event: ReceivedNote | MembershipView | Notice) -> None:
+        with contextlib.suppress(OSError):  # the client is gone, and this process is about to end
+            self._wire.send(event)
 
     # ---- this peer's model, for joining peers ---------------------------------------------------------------------
 
@@ -494,12 +548,11 @@ class NetworkServer:
     # ---- health ---------------------------------------------------------------------------------------------------
 
     async def _heartbeat_loop(self) -> None:
-        sent = self._membership.view
         while True:
             self._signals.record_heartbeat()
-            if self._membership.view is not sent:
-                sent = self._membership.view
-                self._wire.send(sent)
+            if (refusals := take_auth_refusal_messages()) and not self._has_reported_refusal:
+                self._has_reported_refusal = True  # a stranger may retry many times
+                self._send_event(Notice.create(f"{refusals[0]}; further refusals are not shown"))
             await asyncio.sleep(_TICK_S)
 
     async def _exit_if_child_hangs(self) -> None:
@@ -515,6 +568,11 @@ class NetworkServer:
         if not (dead := children.wait_for_exit(trainer)):
             os._exit(0)
         self._exit(f"the {dead} of this peer died")
+
+    def _exit_with_error(self, error: BaseException) -> NoReturn:
+        why = to_masked_printable_line(f"{type(error).__name__}: {error}".rstrip(": "))
+        trace = "".join(traceback.format_exception(error))
+        self._exit_with_root_cause(f"the network process of this peer failed: {why}", trace)
 
     def _exit_with_root_cause(self, why: str, trace: str = "") -> NoReturn:
         """Ends this process. If a child has just died, that is the real cause."""

@@ -3,9 +3,8 @@
 No two peers get the same index, not even one after the other, and a peer that returns with the same identity keeps its
 index.
 
-If two peers claim the same index, the lower peer id wins. A malicious member could therefore copy every claim. So a
-peer that has lost several claims takes its reserved index, which is derived from its id and lies far above the
-consecutive ones.
+If two peers claim the same index, the lower peer id wins. When many join at once, a peer that has lost several claims
+takes its reserved index, which is derived from its id and lies far above the consecutive ones.
 """
 
 from __future__ import annotations
@@ -17,17 +16,15 @@ from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import Any
 
 import hivemind
-from hivemind.p2p import PeerID
-from hivemind.utils import get_dht_time
+from hivemind.utils import MPFuture, get_dht_time
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import SwarmSettings
-from ray_gossip.gossip.members import MAX_PEER_INDEX
-from ray_gossip.hive.dht_validators import SHORT_LIVED_S
-from ray_gossip.hive.membership import members_dht_key, parse_declarations
 from ray_gossip.hive.swarm_settings import get_dht_record
+from ray_gossip.protocol.members import MAX_PEER_INDEX
 
 _CLAIM_TTL_S = 7 * 24 * 3600.0  # a claim outlives its peer, because the peer's curves and folder remain
+RENEW_CLAIM_S = 24 * 3600.0
 _GAP = 1000  # the largest gap between two consecutive indices
 _SETTLE_S = 1.0  # simultaneous claims are visible to each other after this time
 _MAX_LOST_CLAIMS = 3  # lost claims before the reserved index is taken; so many peers rarely join at once
@@ -41,41 +38,37 @@ def claim_index(dht: hivemind.DHT, swarm_settings: SwarmSettings, *, within_s: f
         SwarmError: the DHT does not answer in time.
     """
     deadline = time.monotonic() + within_s
-    key = f"{swarm_settings.run_id}.indices"
     own = dht.peer_id.to_bytes()
-
-    # A claim expires after a week, but its peer may still be a member.
-    there = parse_declarations(get_dht_record(dht, members_dht_key(swarm_settings.run_id), within_s=within_s))
-    living = {PeerID.from_base58(member.peer_id).to_bytes(): member.peer_index for member, _ in there}
-
     looked_at = 0.0
 
     def read_claims() -> dict[bytes, int]:
         nonlocal looked_at
         looked_at = time.monotonic()
-        record = get_dht_record(dht, key, within_s=max(1.0, deadline - time.monotonic()))
+        record = get_dht_record(dht, _claims_key(swarm_settings), within_s=max(1.0, deadline - time.monotonic()))
         values = record.value if record is not None and isinstance(record.value, dict) else {}
-        # short-lived records have a larger quota, which would allow too many claims
-        least = get_dht_time() + SHORT_LIVED_S
-        return living | {
-            peer: entry.value
-            for peer, entry in values.items()
-            if _is_valid_claim(peer, entry.value) and entry.expiration_time > least
-        }
+        return {peer: entry.value for peer, entry in values.items() if _is_valid_claim(peer, entry.value)}
 
-    def store_claim(index: int) -> None:
-        stored = dht.store(
-            key, subkey=own, value=index, expiration_time=get_dht_time() + _CLAIM_TTL_S, return_future=True
-        )
+    def claim(index: int) -> None:
         try:
-            stored.result(timeout=max(1.0, deadline - time.monotonic()))
+            store_claim(dht, swarm_settings, index).result(timeout=max(1.0, deadline - time.monotonic()))
         except (FutureTimeoutError, TimeoutError):
             raise SwarmError(f"the swarm's DHT did not answer within {within_s:g} s") from None
 
     def pause() -> None:
         _wait_for_claim_to_spread(deadline, within_s, took_s=time.monotonic() - looked_at)
 
-    return choose_index(own, read_claims, store_claim, first=swarm_settings.num_peers, pause=pause)
+    return choose_index(own, read_claims, claim, first=swarm_settings.num_peers, pause=pause)
+
+
+def store_claim(dht: hivemind.DHT, swarm_settings: SwarmSettings, index: int) -> MPFuture[bool]:
+    """Claims an index for this peer, or renews its claim."""
+    expires = get_dht_time() + _CLAIM_TTL_S
+    key = _claims_key(swarm_settings)
+    return dht.store(key, subkey=dht.peer_id.to_bytes(), value=index, expiration_time=expires, return_future=True)
+
+
+def _claims_key(swarm_settings: SwarmSettings) -> str:
+    return f"{swarm_settings.run_id}.indices"
 
 
 def _wait_for_claim_to_spread(deadline: float, within_s: float, *, took_s: float = 0.0) -> None:

@@ -1,11 +1,12 @@
-"""One round in the network process, from the member list to the change of the parameters."""
+"""The tensors of a round and of the final average: from the groups that the protocol forms to the new parameters."""
 
 from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor
+from dataclasses import dataclass, field
 
 import numpy as np
 import torch
@@ -13,21 +14,24 @@ from numpy.typing import NDArray
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import COMPRESSION_RATIOS, MIN_ROBUST_GROUP
+from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Causes, Code, attach_peer_indices_to_causes, cause_codes
 from ray_gossip.events.records import Outcome
 from ray_gossip.gossip.absence_detection import AbsenceDetector
-from ray_gossip.gossip.consensus_control import parameter_summary
-from ray_gossip.gossip.group_meeting import Arrival, MeetingResult, check_quorum
-from ray_gossip.gossip.members import Member, MembershipView, Roster
-from ray_gossip.gossip.round_types import BehindSwarm, RoundAborted, RoundResult, RoundState, Stage
-from ray_gossip.gossip.shared_memory import SharedSignals
+from ray_gossip.gossip.interfaces import FinalResult
+from ray_gossip.gossip.round_result import RoundResult
+from ray_gossip.gossip.shared_memory import SharedBuffers, SharedSignals
 from ray_gossip.hive.allreduce import AllReduce
 from ray_gossip.hive.connections import ConnectionPool
-from ray_gossip.hive.membership import Membership
+from ray_gossip.hive.messenger import ANSWER_S, Messenger
 from ray_gossip.hive.mixer import Mixer
-from ray_gossip.hive.rendezvous import MeetingFailed, Rendezvous
 from ray_gossip.mixing import Sketch
-from ray_gossip.mixing.schedule import grid_shape, group_of_member
+from ray_gossip.protocol.consensus_control import parameter_summary
+from ray_gossip.protocol.final_average import FinalAverage, Step
+from ray_gossip.protocol.group_formation import Group
+from ray_gossip.protocol.membership import Membership
+from ray_gossip.protocol.peer import PeerProtocol
+from ray_gossip.protocol.rounds import Round, RoundAborted
 
 _MIN_DEADLINE_S = 5.0  # a machine may stall for a second or two
 _DEADLINE_FACTOR = 4.0  # times the slowest recent all-reduce
@@ -35,13 +39,23 @@ _MIN_SAMPLES = 3  # all-reduces needed to learn a deadline
 _RECENT_SAMPLES = 16
 
 
+@dataclass
+class _Measurements:
+    """What the report of a round says."""
+
+    group: set[int]  # peer indices
+    causes: list[Cause] = field(
+        default_factory=list
+    )  # includes missing groupmates of a round that went on without them
+    matchmaking_s: float = 0.0
+    allreduce_s: float = 0.0
+
+
 class RoundRunner:
-    """Runs this peer's averaging rounds, one at a time.
+    """Runs this peer's averaging rounds, one at a time, and its final average.
 
     Args:
-        snapshot: float32 [size], the state before a round.
-        delta: float32 [size], receives the change that a round computes.
-        num_parameters: the leading elements that are parameters.
+        num_parameters: the leading elements of the state that are parameters.
         match: hivemind's own matchmaking, for `gossip.schedule=hivemind`.
     """
 
@@ -49,227 +63,251 @@ class RoundRunner:
         self,
         gossip: GossipConfig,
         *,
-        snapshot: torch.Tensor,
-        delta: torch.Tensor,
+        memory: SharedBuffers,
         num_parameters: int,
-        seed: int,
-        signals: SharedSignals,
-        membership: Membership,
-        rendezvous: Rendezvous,
+        protocol: PeerProtocol,
+        messenger: Messenger,
         connections: ConnectionPool,
         mixer: Mixer,
-        group_mean: GroupAverager,
-        match: Callable[[Stage, Cause | None], Awaitable[MeetingResult]],
+        absence: AbsenceDetector,
+        threads: Executor,
+        match: Callable[[], Awaitable[Group]],
     ) -> None:
         self._gossip = gossip
-        self._seed = seed
         self._num_parameters = num_parameters
-        self._snapshot = snapshot
-        self._delta = delta
-        self._signals = signals
-        self._membership = membership
-        self._rendezvous = rendezvous
-        self._mixer = mixer
+        self._snapshot = memory.snapshot
+        self._delta = memory.delta
+        self._signals = SharedSignals(memory.signals)
+        self._protocol = protocol
+        self._membership = protocol.membership
+        self._messenger = messenger
         self._connections = connections
-        self._group_mean = group_mean
+        self._mixer = mixer
+        self._absence = absence
+        self._averager = GroupAverager(connections, protocol.membership, mixer=mixer, gossip=gossip, threads=threads)
         self._find_group_with_hivemind = match
-        self._num_fragments = min(gossip.fragments, len(snapshot))
+        self._num_fragments = min(gossip.fragments, len(self._snapshot))
         self._sketch = Sketch(num_parameters)
-        self._absence = AbsenceDetector(membership.swarm_settings)
 
     async def run(
-        self,
-        round: int,
-        *,
-        local_step: int,
-        wait_s: float,
-        is_final: bool,
-        weight: float = 1.0,
-        interval_s: float = 0.0,
+        self, number: int, *, local_step: int, wait_s: float, weight: float = 1.0, interval_s: float = 0.0
     ) -> RoundResult:
-        """Runs one round on the snapshot. If the outcome is `averaged`, `delta` holds what to add to the model.
+        """Runs one round on the snapshot. If the outcome is `averaged`, the delta holds what to add to the model.
 
         Args:
-            round: final rounds count from 0 again.
-            wait_s: how long to wait for groupmates that are late.
-            interval_s: the time until this peer's next round is due. If this round is already over, the peer waits that
-                long in the swarm's next round before it calls the others.
+            wait_s, interval_s: see `Round`.
         """
-        sent_before = self._group_mean.bytes_sent
+        membership, control = self._membership, self._protocol.consensus_control
+        self._raise_if_replaced()
+        sent_before = self._averager.bytes_sent
         processor_s = time.process_time()
-        snapshot = self._snapshot
-        before = self._sketch_parameters(snapshot)
-        declared = b""
-        if self._gossip.consensus_target is not None:
-            declared = parameter_summary(snapshot[: self._num_parameters].numpy(), before)
-        run = RoundState(self._membership.own.peer_index, round=round, wait_s=wait_s, is_final=is_final)
+        before = after = self._sketch_parameters(self._snapshot)
+        is_finite = bool(np.isfinite(before).all())
+        round = Round(
+            number=number,
+            wait_s=wait_s,
+            interval_s=interval_s,
+            reference_id=self._mixer.reference_id,
+            excuse=lambda number: self._excuse(number, is_finite=is_finite),
+        )
+        membership.record_progress(local_step=local_step)
+        self._connections.set_expecting_allreduce(True)
+        self._protocol.rounds.begin(round)
+        if control is not None:
+            control.begin_round(round.number, parameter_summary(self._snapshot[: self._num_parameters].numpy(), before))
+        measured = _Measurements({membership.own.peer_index})
         outcome: Outcome = "averaged"
-        change: NDArray[np.float64] | None = None  # a sketch of the delta
+        moved = 0.0
         try:
-            while change is None:
-                try:
-                    view = await self._view_for_round(run, local_step, declared)
-                    own = self._membership.own
-                    step_s = self._signals.usual_step_s
-                    if not run.is_final and self._absence.is_stale(run.round, own, step_s=step_s):
-                        raise RoundAborted("alone", Cause(Code.WAS_AWAY))
-                    change = await self._run_stages(view, snapshot, before, weight, run)
-                except BehindSwarm as behind:
-                    if behind.round > self._membership.max_round:
-                        raise RoundAborted("alone", behind.cause) from None
-                    run.skip_to_later_round(behind, interval_s=interval_s, overlap=self._gossip.overlap)
+            after = before + await self._run_stages(round, weight, measured)
+            moved = float(torch.linalg.vector_norm(self._delta))
+            self._absence.reset(round.number, membership)
         except RoundAborted as ended:
             outcome = ended.outcome
-            run.causes[:0] = ended.causes
+            measured.causes[:0] = ended.causes
         finally:
+            self._protocol.rounds.end()
             self._signals.set_in_allreduce(begins=False)
             self._connections.set_expecting_allreduce(False)
-        self._membership.is_view_suspect |= bool(run.causes)
-        if not run.is_final:
-            self._membership.update_interval_proposal()
-        moved, after = 0.0, before
-        if change is not None:
-            self._absence.reset(run.round, self._membership.own)
-            moved = float(torch.linalg.vector_norm(self._delta))
-            after = before + change
-        members = view.members_in_round(run.round, is_final=is_final)
-        indirect_peers = [
-            member.peer_index for member in members if self._connections.is_connection_indirect(member.peer_id)
-        ]
+        indirect = map(membership.record_of, self._connections.indirect_peers)
         return RoundResult(
-            round=run.round,
+            round=round.number,
             outcome=outcome,
-            causes=tuple(run.causes),
-            group=tuple(sorted(run.group)),
-            matchmaking_s=run.matchmaking_s,
-            allreduce_s=run.allreduce_s,
-            bytes_sent=self._group_mean.bytes_sent - sent_before,
+            causes=tuple(measured.causes),
+            group=tuple(sorted(measured.group)),
+            matchmaking_s=measured.matchmaking_s,
+            allreduce_s=measured.allreduce_s,
+            bytes_sent=self._averager.bytes_sent - sent_before,
             delta_norm=moved,
             sketch_before=tuple(before.tolist()),
             sketch_after=tuple(after.tolist()),
-            interval_multiplier=self._membership.interval_multiplier,
-            is_early=run.has_skipped_ahead_to_solo_round,
-            is_isolated=self._membership.is_isolated,
-            is_diverged=not np.isfinite(before).all(),
-            roster=Roster.from_members(members),
-            vanished_peers=self._membership.vanished_peers,
-            indirect_peers=tuple(sorted(indirect_peers)),
+            interval_multiplier=1 if control is None else control.end_round(),
+            is_early=round.is_early,
+            is_isolated=membership.is_isolated,
+            is_diverged=not is_finite,
+            indirect_peers=tuple(sorted(each.peer_index for each in indirect if each and each.status == "alive")),
             cpu_time_s=time.process_time() - processor_s,
         )
 
-    async def _view_for_round(self, run: RoundState, local_step: int, summary: bytes) -> MembershipView:
-        """Returns the members for this round. A peer that is several rounds behind skips to the swarm's round."""
-        if run.is_final:
-            return self._membership.view
-        view = await self._membership.view_for_round(run.round, local_step=local_step, summary=summary)
-        if view.latest_round > run.round + 1:
-            run.round = view.latest_round
-            view = await self._membership.view_for_round(run.round, local_step=local_step, summary=summary)
-        return view
+    async def run_final_average(self, *, local_step: int, wait_s: float) -> FinalResult:
+        """Averages the snapshot with all members. If the outcome is `averaged`, the delta holds their mean itself."""
+        self._raise_if_replaced()
+        sent_before = self._averager.bytes_sent
+        self._membership.record_progress(local_step=local_step)
+        transfer_s = self._gossip.allreduce_timeout_s(2 * self._snapshot.nbytes)
+        final = self._protocol.begin_final_average(wait_s=wait_s, transfer_s=transfer_s)
+        if not np.isfinite(self._sketch_parameters(self._snapshot)).all():
+            final.give_up(Cause(Code.NOT_SENT), Cause(Code.NOT_FINITE))
+        outliers: list[Cause] = []
+        self._connections.set_expecting_allreduce(True)
+        while isinstance(step := await self._messenger.wait_for(lambda: final.result or final.step), Step):
+            outliers += await self._run_final_step(final, step)
+        self._connections.set_expecting_allreduce(False)
+        await self._messenger.flush(within_s=ANSWER_S / 2)  # the others wait for the news of this peer's departure
+        assert final.result is not None
+        outcome, causes, had_others = final.result
+        return FinalResult(
+            outcome=outcome,
+            causes=(*causes, *outliers),
+            agreed=outcome == "averaged" or (outcome == "alone" and not had_others),
+            vanished_peers=tuple(member.name for member in self._membership.vanished),
+            bytes_sent=self._averager.bytes_sent - sent_before,
+            sketch=tuple(self._sketch_parameters(self._delta if outcome == "averaged" else self._snapshot).tolist()),
+        )
 
-    async def _run_stages(
-        self, view: MembershipView, snapshot: torch.Tensor, sketch: NDArray[np.float64], weight: float, run: RoundState
-    ) -> NDArray[np.float64]:
-        """Runs the stages of a round, writes the change of the state into `delta`, and returns a sketch of it.
+    async def _run_final_step(self, final: FinalAverage, step: Step) -> Causes:
+        """Runs one all-reduce of the final average, and keeps its mean in the delta. Returns the outliers."""
+        own = self._membership.own
+        holds_mean = own.mean is not None and own.mean.level > 0
+        out = torch.empty_like(self._delta) if holds_mean else self._delta  # a step that fails must change nothing
+        try:
+            outliers = await self._averager.allreduce(
+                step.group,
+                self._delta if holds_mean else self._snapshot,
+                out=out,
+                weight=float(step.weight_of(own.peer_id)),
+                exact=True,
+                is_final=True,
+                is_robust=len(step.members) >= MIN_ROBUST_GROUP and len({*step.weights}) == 1,  # it takes no weights
+            )
+            if not np.isfinite(self._sketch_parameters(out)).all():
+                raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
+        except RoundAborted as failed:
+            final.end_step(failed.causes)
+            return ()
+        if holds_mean:
+            self._delta.copy_(out)
+        final.end_step()
+        return outliers
+
+    def _raise_if_replaced(self) -> None:
+        if self._membership.is_replaced:
+            raise SwarmError("the swarm considered this peer dead, and has replaced it")
+
+    def _excuse(self, round: int, *, is_finite: bool) -> Cause | None:
+        """Returns why this peer cannot take part in a round, if it cannot."""
+        if self._absence.is_stale(round, self._membership, step_s=self._signals.usual_step_s):
+            return Cause(Code.WAS_AWAY)
+        if not is_finite:
+            return Cause(Code.NOT_FINITE)
+        return None if self._protocol.rounds.is_exact(round) else self._mixer.fp16_overflow_cause(self._snapshot)
+
+    async def _run_stages(self, round: Round, weight: float, measured: _Measurements) -> NDArray[np.float64]:
+        """Runs the stages of a round, writes the change of the state into the delta, and returns a sketch of it.
 
         If a later stage of an exact round fails, the change is that of the completed stages.
 
-        Args:
-            sketch: of the snapshot.
-
         Raises:
             RoundAborted: no stage was completed.
-            BehindSwarm: this peer came too late.
         """
-        # the others do not see this peer, but would follow its calls
-        if self._membership.has_declaration_expired and not run.is_final:
-            raise RoundAborted("alone", Cause(Code.EXPIRED))
-        members = [
-            each for each in view.members_in_round(run.round, is_final=run.is_final) if run.is_final or not each.is_done
-        ]
-        resting = [each for each in view.members_in_round(run.round) if each.is_done and not run.is_final]
-        run.finished_peer_causes = [Cause(Code.IS_DONE, peer_index=each.peer_index) for each in resting]
-        if self._membership.own.left:  # it left just as this round began
-            raise RoundAborted("alone", Cause(Code.HAS_LEFT, peer_index=self._membership.own.peer_index))
-        is_exact = run.is_final or self._is_exact_round(run.round)
-        excuse = None if is_exact else self._mixer.fp16_overflow_cause(snapshot)
-        if not np.isfinite(sketch).all():
-            excuse = Cause(Code.NOT_FINITE)
-        begin, end = (0, len(snapshot)) if is_exact else self._fragment_bounds(run.round)
-        own = state = snapshot[begin:end]
+        group = await self._form_group(round, measured)  # first, because the peer may skip to a later round
+        is_exact = self._protocol.rounds.is_exact(round.number)
+        begin, end = (0, len(self._snapshot)) if is_exact else self._fragment_bounds(round.number)
+        own = self._snapshot[begin:end]
         total = self._delta[begin:end]
         if self._num_fragments > 1:
             self._delta[:begin] = self._delta[end:] = 0.0
-        stages = self._stage_schedules(run, len(members))
-        needs_state = len(stages) > 1 or (is_exact and self._mixer.uses_reference_parameters)
-        is_complete = True
-        for index, (schedule, turn) in enumerate(stages):
-            out = total if index == 0 else torch.empty_like(total)
-            earlier_group = set(run.group)
-            try:
-                result = await self._form_group(
-                    Stage(run.is_final, run.round, index), members, schedule, turn, excuse, run
-                )
-                await self._run_allreduce_for_stage(
-                    result, members, state, run, out=out, weight=weight, is_exact=is_exact, begin=begin
-                )
-                if len(stages) > 1 and not np.isfinite(out.numpy()).all():
-                    raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
-            except RoundAborted as ended:
-                if index == 0:
-                    raise
-                # The groupmates of the completed stages keep them. Taking them back here would move the swarm's mean.
-                run.causes[:0] = [Cause(Code.NOT_EXACT, f"{index} of {len(stages)}"), *ended.causes]
-                run.group = earlier_group
-                is_complete = False
-                break
-            if index > 0:
-                total += out
-            if needs_state:  # avoids a needless copy of a large model
-                state = own + total
+        # Exact rounds are unweighted: later stages would need the weights of whole groups.
+        await self._run_allreduce(
+            group, own, measured, out=total, weight=1.0 if is_exact else weight, exact=is_exact, begin=begin
+        )
+        is_complete = await self._run_later_stages(round, measured)
         self._mixer.convert_difference_to_update(
             own, total, alpha=1.0 if is_exact else self._gossip.alpha, plain=is_exact, begin=begin
         )
         change = self._sketch_parameters(self._delta)
         if not np.isfinite(change).all():
             raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
-        if is_exact and needs_state:
+        if is_exact and self._mixer.uses_reference_parameters:
             if is_complete:
-                self._mixer.set_reference_parameters(state)
+                self._mixer.set_reference_parameters(own + total)
             else:
-                self._mixer.restart_outer_momentum(state)
+                self._mixer.restart_outer_momentum(own + total)
         return change
 
-    async def _run_allreduce_for_stage(
+    async def _run_later_stages(self, round: Round, measured: _Measurements) -> bool:
+        """Adds the further stages of an exact round to the delta. Returns whether all have completed."""
+        for position in range(1, len(round.stages)):
+            if not np.isfinite(self._delta.numpy()).all():
+                raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
+            earlier_group = set(measured.group)
+            out = torch.empty_like(self._delta)
+            self._protocol.rounds.begin_next_stage()
+            try:
+                group = await self._form_group(round, measured)
+                await self._run_allreduce(group, self._snapshot + self._delta, measured, out=out, exact=True)
+                if not np.isfinite(out.numpy()).all():
+                    raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
+            except RoundAborted as ended:
+                # The groupmates of the completed stages keep them. Taking them back here would move the swarm's mean.
+                measured.causes[:0] = [Cause(Code.NOT_EXACT, f"{position} of {len(round.stages)}"), *ended.causes]
+                measured.group = earlier_group
+                return False
+            self._delta += out
+        return True
+
+    async def _form_group(self, round: Round, measured: _Measurements) -> Group:
+        """Waits for the group of the current stage. Raises RoundAborted."""
+        started = time.monotonic()
+        try:
+            if round.stages or round.aborted:
+                group = await self._messenger.wait_for(self._protocol.rounds.group)
+                assert group is not None
+                return group
+            self._messenger.advance()  # calls the others to this round
+            return await self._find_group_with_hivemind()
+        finally:
+            measured.matchmaking_s += time.monotonic() - started
+
+    async def _run_allreduce(
         self,
-        result: MeetingResult,
-        members: Sequence[Member],
+        group: Group,
         state: torch.Tensor,
-        run: RoundState,
+        measured: _Measurements,
         *,
         out: torch.Tensor,
-        weight: float,
-        is_exact: bool,
-        begin: int,
+        exact: bool,
+        weight: float = 1.0,
+        begin: int = 0,
     ) -> None:
-        """All-reduces one stage, and writes the group's mean minus `state` into `out`. Raises RoundAborted."""
-        indices = {member.peer_id: member.peer_index for member in members}
-        absent = attach_peer_indices_to_causes(result.absent, indices)
-        if self._gossip.robust != "none" and len(result.present) < MIN_ROBUST_GROUP:
-            raise RoundAborted(
-                "alone", Cause(Code.TOO_FEW, str(len(result.present))), *absent, *run.finished_peer_causes
-            )
-        run.group |= {member.peer_index for member in members if member.peer_id in result.present}
-        run.causes += absent
+        """Writes the group's mean minus `state` into `out`. Raises RoundAborted."""
+        rounds = self._protocol.rounds
+        if self._gossip.robust != "none" and len(group.members) < MIN_ROBUST_GROUP:
+            raise RoundAborted("alone", Cause(Code.TOO_FEW, str(len(group.members))), *rounds.absent)
+        measured.group |= {*self._averager.peer_indices(group).values()}
+        measured.causes += rounds.absent
         started = time.monotonic()
         self._signals.set_in_allreduce(begins=True)
         try:
-            # Exact rounds are unweighted: later stages would need the weights of whole groups.
-            run.causes += await self._group_mean.allreduce_difference(
-                result, state, 1.0 if is_exact else weight, indices, out=out, exact=is_exact, begin=begin
+            measured.causes += await self._averager.allreduce(
+                group, state, out=out, weight=weight, exact=exact, begin=begin
             )
+        except RoundAborted:
+            if causes := [Cause(Code.GAVE_UP, peer_index=member.peer_index) for member in rounds.withdrawn]:
+                raise RoundAborted("failed", *dict.fromkeys(causes)) from None
+            raise
         finally:
-            run.allreduce_s += time.monotonic() - started
+            measured.allreduce_s += time.monotonic() - started
 
     def _sketch_parameters(self, state: torch.Tensor) -> NDArray[np.float64]:
         """Returns a sketch of the parameters, which is finite only if the whole state is.
@@ -286,140 +324,78 @@ class RoundRunner:
         size, at = len(self._snapshot), round % self._num_fragments
         return at * size // self._num_fragments, (at + 1) * size // self._num_fragments
 
-    def _is_exact_round(self, round: int) -> bool:
-        return self._gossip.exact_every > 0 and (round + 1) % self._gossip.exact_every == 0
-
-    def _stage_schedules(self, run: RoundState, num_members: int) -> list[tuple[str, int]]:
-        """Returns the schedule of each stage, and the round number to pass to it."""
-        if run.is_final:
-            return [("all", run.round)]
-        if self._is_exact_round(run.round):
-            sides = grid_shape(num_members, self._gossip.group_size)
-            if sides and (self._gossip.robust == "none" or min(sides) >= MIN_ROBUST_GROUP):
-                return [("grid", turn) for turn in range(len(sides))]
-            return [("all", run.round)]
-        return [(self._gossip.schedule, run.round // self._num_fragments)]
-
-    async def _form_group(
-        self,
-        stage: Stage,
-        members: Sequence[Member],
-        schedule: str,
-        turn: int,
-        excuse: Cause | None,
-        run: RoundState,
-    ) -> MeetingResult:
-        """Forms the group of one stage. Raises RoundAborted or BehindSwarm."""
-        started = time.monotonic()
-        self._connections.set_expecting_allreduce(True)
-        try:
-            if schedule == "hivemind":
-                return await self._find_group_with_hivemind(stage, excuse)
-            return await self._form_scheduled_group(
-                stage, members, self._scheduled_group_peer_ids(members, schedule, turn), excuse, run
-            )
-        finally:
-            run.matchmaking_s += time.monotonic() - started
-
-    async def _form_scheduled_group(
-        self, stage: Stage, members: Sequence[Member], group: Sequence[str], excuse: Cause | None, run: RoundState
-    ) -> MeetingResult:
-        self._rendezvous.set_stage(stage, group)
-        run.is_scheduled_alone = len(group) == 1
-        if run.is_scheduled_alone:
-            if len(members) > 1:
-                raise RoundAborted("alone", Cause(Code.SCHEDULED_ALONE))
-            nobody = Cause(Code.CUT_OFF if self._membership.is_isolated else Code.NO_OTHERS)
-            raise RoundAborted("alone", *(run.finished_peer_causes or [nobody]))
-        indices = {member.peer_id: member.peer_index for member in members}
-        arrival = Arrival(
-            skip_cause=excuse, reference_id=self._mixer.reference_id, due_in_s=run.due_in_s, wait_s=run.wait_s
-        )
-        try:
-            result = await self._rendezvous.form_group(stage, group, arrival)
-        except MeetingFailed as error:
-            raise RoundAborted("failed", *attach_peer_indices_to_causes(error.causes, indices)) from None
-        if excuse:
-            raise RoundAborted("failed", Cause(Code.NOT_SENT), excuse)
-        # An incomplete stage would weigh its members more than those of other groups: the mean would move.
-        smallest = 2 if run.is_final else len(group) if self._is_exact_round(run.round) else self._gossip.min_group_size
-        check_quorum(result, stage, own=self._membership.own.peer_id, smallest=smallest, indices=indices)
-        return result
-
-    def _scheduled_group_peer_ids(self, members: Sequence[Member], schedule: str, turn: int) -> list[str]:
-        """Returns the peer ids of this stage's group, in the order in which they serve as its leader."""
-        position = [member.peer_id for member in members].index(self._membership.own.peer_id)
-        chosen = group_of_member(
-            position,
-            schedule,
-            round=turn,
-            num_members=len(members),
-            group_size=self._gossip.group_size,
-            seed=self._seed,
-            nodes=[member.node for member in members],
-            cross_every=self._gossip.cross_every,
-        )
-        group = [members[i].peer_id for i in chosen]
-        first = turn % len(group)  # the leader rotates
-        return group[first:] + group[:first]
-
 
 class GroupAverager:
-    """Runs the all-reduce of a group that has met, and turns its failures into causes.
+    """Runs the all-reduce of a group that has formed, and turns its failures into causes.
 
     Args:
-        own: this peer's id.
         gossip: provides `robust`, `weight_by_samples` and the time limits.
         threads: for the all-reduce, two for each groupmate.
     """
 
     def __init__(
-        self, connections: ConnectionPool, *, own: str, mixer: Mixer, gossip: GossipConfig, threads: Executor
+        self,
+        connections: ConnectionPool,
+        membership: Membership,
+        *,
+        mixer: Mixer,
+        gossip: GossipConfig,
+        threads: Executor,
     ) -> None:
         self._connections = connections
-        self._own = own
+        self._membership = membership
         self._mixer = mixer
         self._threads = threads
         self._gossip = gossip
         self._deadline = AdaptiveTimeout(gossip.allreduce_s)
         self.bytes_sent = 0  # in all rounds so far
 
-    async def allreduce_difference(
+    def peer_indices(self, group: Group) -> dict[str, int]:
+        """Returns the peer index of each member by peer id."""
+        records = map(self._membership.record_of, group.members)
+        return {record.peer_id: record.peer_index for record in records if record is not None}
+
+    async def allreduce(
         self,
-        result: MeetingResult,
+        group: Group,
         state: torch.Tensor,
-        weight: float,
-        indices: Mapping[str, int],
         *,
         out: torch.Tensor,
+        weight: float,
         exact: bool,
         begin: int = 0,
+        is_final: bool = False,
+        is_robust: bool = True,
     ) -> Causes:
         """Writes the group's mean minus `state` into `out`. Returns a cause for each outlier in the group.
 
         Args:
             state: [size], or the fragment of it that starts at `begin`.
-            indices: peer id -> peer index.
             exact: disables compression.
+            is_final: writes the mean itself, and allows any weights.
+            is_robust: applies `gossip.robust`.
 
         Raises:
             RoundAborted: the all-reduce did not complete.
         """
-        segments = self._mixer.segments_to_send(state, exact=exact, reference_ids=result.reference_ids, begin=begin)
+        segments = self._mixer.segments_to_send(state, exact=exact, reference_ids=group.reference_ids, begin=begin)
         num_bytes = sum(len(values) * codec.bytes_per_value for values, codec in segments)
-        started, members = time.monotonic(), result.present
-        others = [member for member in members if member != self._own]
-        channels = await self._connections.acquire_channels(others, result.group_id)
+        started, members = time.monotonic(), group.members
+        own = self._membership.own.peer_id
+        indices = self.peer_indices(group)
+        channels = await self._connections.acquire_channels([each for each in members if each != own], group.id)
         allreduce = AllReduce(
-            group_id=result.group_id,
+            group_id=group.id,
             members=members,
-            own=self._own,
+            own=own,
             channels=channels,
             segments=segments,
             difference=out.numpy(),
             weight=weight,
-            equal_weights=exact or not self._gossip.weight_by_samples,
-            robust=self._gossip.robust,
+            equal_weights=not is_final and (exact or not self._gossip.weight_by_samples),
+            robust=self._gossip.robust if is_robust else "none",
+            subtracts_state=not is_final,
+            on_packet=self._connections.deliver_packet_soon,
         )
         try:
             await allreduce.run(

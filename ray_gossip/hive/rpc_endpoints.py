@@ -13,15 +13,15 @@ from hivemind.proto.averaging_pb2 import NO_CODE, DownloadData, DownloadRequest,
 from ray_gossip.gossip.external_records import ExternalRecordBuffer, unpack_record_batch
 from ray_gossip.gossip.snapshot import StateTransfer
 from ray_gossip.hive.connections import ConnectionPool
-from ray_gossip.hive.membership import Membership
-from ray_gossip.hive.rendezvous import Rendezvous
+from ray_gossip.hive.messenger import Messenger
 from ray_gossip.hive.state_transfer import stream_model
 
 
 class GossipAverager(ServicerBase):
-    """The RPC endpoints. hivemind's protobufs only wrap the messages of `gossip/peer_messages.py`.
+    """The RPC endpoints. hivemind's protobufs only wrap the messages of `protocol/messages.py`.
 
     Args:
+        external: None if the swarm has no driver.
         layout: a digest of the tensors that this peer averages.
         request_model: asks the training process for this peer's model.
     """
@@ -29,18 +29,14 @@ class GossipAverager(ServicerBase):
     def __init__(
         self,
         *,
-        membership: Membership,
-        rendezvous: Rendezvous,
+        messenger: Messenger,
         connections: ConnectionPool,
         matchmaking: Matchmaking,
-        external: ExternalRecordBuffer,
+        external: ExternalRecordBuffer | None,
         layout: str,
         request_model: Callable[[], Future[StateTransfer]],
-        on_note: Callable[[str, bytes], None],
     ) -> None:
-        self._on_note = on_note
-        self._membership = membership
-        self._rendezvous = rendezvous
+        self._messenger = messenger
         self._connections = connections
         self._matchmaking = matchmaking
         self._external = external
@@ -48,14 +44,10 @@ class GossipAverager(ServicerBase):
         self._request_model = request_model
         self.shares_state = False  # not before this peer holds the swarm's model
 
-    async def rpc_meet(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
-        """Adds a groupmate to a meeting that this peer leads."""
-        return await self._rendezvous.handle_meet_request(request, context.remote_id.to_base58())
-
-    async def rpc_coming(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
-        """Tells a group leader whether this peer is still coming."""
-        self._membership.invalidate_view_if_peer_is_unknown(caller := context.remote_id.to_base58())
-        return self._rendezvous.handle_probe_request(request, caller, has_left=self._membership.own.left)
+    async def rpc_packet(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
+        """Passes a packet on to the protocol."""
+        self._messenger.receive(context.remote_id.to_base58(), request.gather)
+        return MessageFromLeader(code=NO_CODE)
 
     async def rpc_connect(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
         """Offers a direct connection to a groupmate."""
@@ -72,13 +64,8 @@ class GossipAverager(ServicerBase):
             async for message in stream_model(self._request_model(), layout=self._layout):
                 yield message
 
-    async def rpc_note(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
-        """Passes a note on to the training process."""
-        self._on_note(context.remote_id.to_base58(), request.gather)
-        return MessageFromLeader(code=NO_CODE)
-
     async def rpc_tell(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
         """Accepts records of an external peer for the driver."""
-        if self._membership.swarm_settings.has_driver:
+        if self._external is not None:
             self._external.add_records(context.remote_id.to_base58(), unpack_record_batch(request.gather))
         return MessageFromLeader(code=NO_CODE)

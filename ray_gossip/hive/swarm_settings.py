@@ -1,14 +1,12 @@
 """Stores and reads the swarm settings in the DHT.
 
-Each member stores its own copy, and joining peers follow the majority. With one shared record the copy that expires
-last would win, so a single member could lock out joining peers for days.
+Each seed (`discovery.py`) stores its own copy, and joining peers follow the majority.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
-import random
 import re
 import time
 from collections import Counter
@@ -23,29 +21,20 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import SwarmSettings
 
 SWARM_SETTINGS_KEY = "ray_gossip.swarm_settings"  # a DHT serves one swarm
-_TTL_S = 60.0
-_COPIES = 64  # in a large swarm; copies from all members would not fit into one message
+SETTINGS_TTL_S = 120.0
 _POLL_S = 0.2
 _RUN_ID = re.compile(r"[\w.-]{1,200}", re.ASCII)  # restricted, because it becomes a folder name
 
 
-async def declare_swarm_settings(dht: hivemind.DHT, swarm_settings: SwarmSettings) -> None:
-    """Stores this member's copy for one minute."""
+async def store_swarm_settings(dht: hivemind.DHT, swarm_settings: SwarmSettings) -> None:
+    """Stores this member's copy for `SETTINGS_TTL_S`."""
     await dht.store(
         SWARM_SETTINGS_KEY,
         subkey=dht.peer_id.to_bytes(),
         value=swarm_settings.to_wire(),
-        expiration_time=get_dht_time() + _TTL_S,
+        expiration_time=get_dht_time() + SETTINGS_TTL_S,
         return_future=True,
     )
-
-
-async def renew_swarm_settings(
-    dht: hivemind.DHT, swarm_settings: SwarmSettings, *, num_members: int, every_s: float
-) -> None:
-    """Renews this member's copy, with a probability that keeps about `_COPIES` copies alive in a large swarm."""
-    if random.random() * num_members * _TTL_S < _COPIES * every_s:
-        await declare_swarm_settings(dht, swarm_settings)
 
 
 def read_swarm_settings(dht: hivemind.DHT, *, within_s: float) -> SwarmSettings:
@@ -76,7 +65,7 @@ def read_swarm_settings(dht: hivemind.DHT, *, within_s: float) -> SwarmSettings:
 
 def _iter_plausible_stored_settings(record: ValueWithExpiration[Any] | None) -> Iterator[str]:
     """Yields the stored copies, except for those with an implausibly long lifetime."""
-    latest = get_dht_time() + _TTL_S + MAX_DHT_TIME_DISCREPANCY_SECONDS
+    latest = get_dht_time() + SETTINGS_TTL_S + MAX_DHT_TIME_DISCREPANCY_SECONDS
     values = record.value if record is not None and isinstance(record.value, dict) else {}
     for entry in values.values():
         if isinstance(entry.value, str) and entry.expiration_time <= latest:

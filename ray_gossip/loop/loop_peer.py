@@ -18,7 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Outcome, Progress, Record, RoundReport
-from ray_gossip.gossip.protocols import FinalResult
+from ray_gossip.gossip.interfaces import FinalResult
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.rank_shards import RankSampler, RankStream
 from ray_gossip.loop.sampler import Item, PeerSampler, PeerStream, epoch_layout
@@ -496,6 +496,4 @@ class LoopPeer:
         if not isinstance(client.output, Session):  # a driver prints a summary
             for text in exit_messages(final, client.status().rounds, has_met=client.output.has_seen_other_peer):
                 client.output.notify(text)
-        if final.outcome == "averaged":
-            client.gossip_engine.announce_departure()
         return final

@@ -23,11 +23,11 @@ from ray_gossip.config import Config
 from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.records import Evaluating, Notice, PeerStarted, Record, Reported, RoundReport
 from ray_gossip.gossip.identity import PeerIdentity
-from ray_gossip.gossip.members import Roster
+from ray_gossip.gossip.interfaces import FinalResult
 from ray_gossip.gossip.network_client import NetworkClient
-from ray_gossip.gossip.protocols import FinalResult
 from ray_gossip.loop.round_sampling import report_interval_s
 from ray_gossip.loop.streams import StreamOrders
+from ray_gossip.protocol.members import Roster
 from ray_gossip.system.linux import pid_namespace
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.device import describe_device

@@ -13,8 +13,8 @@ from ray_gossip.config import Config
 from ray_gossip.events.records import Outcome, PeerDone, RoundReport
 from ray_gossip.gossip.absence_detection import rejoin_if_absent
 from ray_gossip.gossip.engine import GossipEngine
+from ray_gossip.gossip.interfaces import Engine, FinalResult, StateShape
 from ray_gossip.gossip.network_client import NetworkClient
-from ray_gossip.gossip.protocols import Engine, FinalResult, StateShape
 from ray_gossip.loop.sampler import PeerSampler
 from ray_gossip.loop.session import Session
 from ray_gossip.loop.sharing_thread import SharingThread

@@ -26,7 +26,7 @@ from pydantic import Field, TypeAdapter
 
 from ray_gossip.data.sample_blocks import MAX_BLOCKS, BegunBlocks, Block, EpochLayout, blocks_by_owner, last_blocks
 from ray_gossip.errors import UserError
-from ray_gossip.gossip.members import Member, MembershipView
+from ray_gossip.protocol.members import Member, MembershipView
 
 TICK_S = 0.25
 MAX_OPEN_EPOCHS = 48  # a peer runs no further ahead of the earliest open epoch, so that a note can hold all of them

@@ -22,8 +22,8 @@ from tests.job.processes import family, wait_until_gone
 PROGRAM = """
 import sys, time
 from pathlib import Path
-from ray_gossip.telemetry.tensorboard_server import board
-with board(Path(sys.argv[1]), sys.stdout):
+from ray_gossip.telemetry.tensorboard_server import serve_tensorboard
+with serve_tensorboard(Path(sys.argv[1]), sys.stdout):
     time.sleep(600)
 """
 

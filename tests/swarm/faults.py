@@ -15,10 +15,10 @@ import torch
 import ray_gossip.hive.rounds
 from benchmarks.support.real_peers import GossipPeer
 from ray_gossip.config import Config
-from ray_gossip.gossip.peer_messages import AllReduceHeader, from_wire, to_wire
 from ray_gossip.hive import allreduce
 from ray_gossip.hive.allreduce import AllReduce
 from ray_gossip.hive.channel import Channel, MessageKind
+from ray_gossip.protocol.messages import AllReduceHeader, from_wire, to_wire
 from tests.swarm.changed import patch_network_processes
 
 

@@ -23,10 +23,10 @@ from hivemind.p2p import P2P, PeerID, ServicerBase
 from hivemind.p2p.p2p_daemon_bindings.utils import ControlFailure
 from hivemind.proto import averaging_pb2
 from hivemind.utils import MPFuture
+from ray_gossip.hive.reconnect import _dialable_multiaddr, listening_addresses
 
 from ray_gossip.hive.dht import ForkStartMixin
 from ray_gossip.hive.hivemind_engine import _InstrumentedAverager
-from ray_gossip.hive.reconnect import _dialable_multiaddr, listening_addresses
 from ray_gossip.hive.rpc_endpoints import GossipAverager
 from tests.swarm.swarms import start_daemon
 

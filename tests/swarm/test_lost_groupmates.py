@@ -10,9 +10,9 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 import pytest
+from ray_gossip.hive.membership import MEMBER_TTL_S, REDECLARE_S
 
 from benchmarks.support.real_peers import RemotePeerGroup, start_swarm
-from ray_gossip.hive.membership import MEMBER_TTL_S, REDECLARE_S
 from tests.swarm.faults import Fault, FaultyPeer, Moment, Part
 from tests.swarm.swarms import Ended, at_one_round, blocking, distance_from_mean, fill, gossip, wait_until, without
 

@@ -22,7 +22,7 @@ from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, Remot
 from ray_gossip import config
 from ray_gossip.config import Config
 from ray_gossip.events.records import RoundReport
-from ray_gossip.gossip.protocols import FinalResult
+from ray_gossip.gossip.interfaces import FinalResult
 from ray_gossip.gossip.secret_file import TEXT
 from ray_gossip.hive.rpc_endpoints import GossipAverager
 from tests.swarm.changed import die, fail_in, patch_network_processes

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 from hivemind.p2p import PeerID
 from hivemind.utils import ValueWithExpiration, get_dht_time
+from ray_gossip.hive.membership import Membership
 
 from ray_gossip.config import Config
-from ray_gossip.gossip.consensus_control import ConsensusControl
 from ray_gossip.gossip.identity import SwarmSettings
-from ray_gossip.gossip.members import Member
-from ray_gossip.hive.membership import Membership
 from ray_gossip.hive.swarm_settings import SWARM_SETTINGS_KEY
+from ray_gossip.protocol.consensus_control import ConsensusControl
+from ray_gossip.protocol.members import Member
 
 DEADLINE_S = 5.0
 SWARM_SETTINGS = SwarmSettings.from_config(Config(), run_id="test", has_driver=False)

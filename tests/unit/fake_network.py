@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 from ray_gossip.config import parse
 from ray_gossip.gossip.identity import ListenOptions, PeerIdentity, PeerSlot, SwarmSettings
+from ray_gossip.gossip.interfaces import StateShape
 from ray_gossip.gossip.network_client import NetworkClient
-from ray_gossip.gossip.protocols import StateShape
 
 
 def answered(answer):

@@ -15,7 +15,7 @@ import pytest
 
 from ray_gossip.config import Config
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.gossip.round_types import Stage
+from ray_gossip.gossip.round_result import Stage
 from ray_gossip.gossip.shared_memory import SharedSignals, SilenceTimer
 from ray_gossip.hive import health
 from ray_gossip.hive.network_server import NetworkServer

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from ray_gossip.hive.membership import build_membership_view
 
 from ray_gossip.config import parse
 from ray_gossip.driver.actor import PeerFailure
@@ -12,8 +13,7 @@ from ray_gossip.driver.supervisor import STABLE_S
 from ray_gossip.errors import DataError
 from ray_gossip.events.causes import Code
 from ray_gossip.events.records import Notice, PeerLost, PeerStarted
-from ray_gossip.gossip.members import Member
-from ray_gossip.hive.membership import build_membership_view
+from ray_gossip.protocol.members import Member
 from tests.unit.fake_cluster import training_cluster
 from tests.unit.telemetry.test_diagnostics import Watched, rounds_of
 from tests.unit.telemetry_records import progress, started

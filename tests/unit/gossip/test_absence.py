@@ -5,7 +5,7 @@ import pytest
 from ray_gossip.config import parse
 from ray_gossip.gossip.absence_detection import AbsenceDetector
 from ray_gossip.gossip.identity import SwarmSettings
-from ray_gossip.gossip.members import Member
+from ray_gossip.protocol.members import Member
 
 HOUR, STEP_S, STEPS = 3600.0, 0.1, 20  # a round every 2 s
 

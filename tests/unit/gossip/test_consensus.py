@@ -7,16 +7,16 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from ray_gossip.gossip.consensus_control import (
+from ray_gossip.gossip.round_timing import MAX_INTERVAL_MULTIPLIER
+from ray_gossip.mixing import Sketch, average_round, consensus_distance, folded
+from ray_gossip.mixing.schedule import groups_for_round
+from ray_gossip.protocol.consensus_control import (
     ConsensusControl,
     ConsensusDistance,
     parameter_summary,
     relative_consensus_distance,
 )
-from ray_gossip.gossip.members import Member, MembershipView
-from ray_gossip.gossip.round_timing import MAX_INTERVAL_MULTIPLIER
-from ray_gossip.mixing import Sketch, average_round, consensus_distance, folded
-from ray_gossip.mixing.schedule import groups_for_round
+from ray_gossip.protocol.members import Member, MembershipView
 
 NUM_PEERS, GROUP_SIZE, SIZE = 16, 4, 200
 NUM_INTERVALS = 300

@@ -11,9 +11,9 @@ from torch import nn
 from torch.optim import LBFGS, SGD, Adam, SparseAdam
 
 from ray_gossip.gossip.ipc import load_from_memfd, save_to_memfd
-from ray_gossip.gossip.members import MembershipView
 from ray_gossip.gossip.snapshot import Snapshot
 from ray_gossip.hive.state_transfer import receive_model, stream_model
+from ray_gossip.protocol.members import MembershipView
 from ray_gossip.system import usage
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState

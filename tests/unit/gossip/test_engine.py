@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import torch
+from ray_gossip.gossip.final_round import PeerFinisher
 
 from benchmarks.support.real_peers import VectorState
 from ray_gossip import config
@@ -20,11 +21,10 @@ from ray_gossip.config import parse
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip import network_client
 from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.gossip.final_round import PeerFinisher
 from ray_gossip.gossip.identity import ListenOptions, PeerIdentity, PeerSlot, SwarmSettings
-from ray_gossip.gossip.members import MembershipView, Roster
 from ray_gossip.gossip.network_client import CallInterruptedError, make_interrupted_future
-from ray_gossip.gossip.round_types import RoundResult
+from ray_gossip.gossip.round_result import RoundResult
+from ray_gossip.protocol.members import MembershipView, Roster
 from tests.unit.dictionary_dht import member
 from tests.unit.fake_network import FakeNetwork, answered
 

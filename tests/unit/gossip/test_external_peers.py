@@ -4,7 +4,7 @@ import pytest
 
 from ray_gossip.events.records import Notice, PeerLeft, PeerLost, Progress, RoundReport
 from ray_gossip.gossip.external_records import ExternalRecordBuffer, pack_record, unpack_record
-from ray_gossip.gossip.members import Member, MembershipView
+from ray_gossip.protocol.members import Member, MembershipView
 
 
 def progress(peer_index):

@@ -9,10 +9,10 @@ import torch
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.gossip.joining import SwarmJoiner
-from ray_gossip.gossip.members import REFRESH_S, MembershipView
 from ray_gossip.gossip.network_client import CallInterruptedError
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
 from ray_gossip.loop.join_swarm import start_swarm
+from ray_gossip.protocol.members import REFRESH_S, MembershipView
 from ray_gossip.training.optimizer_state import export_optimizer_state
 from tests.unit.dictionary_dht import member
 from tests.unit.fake_network import FakeNetwork, answered

@@ -3,9 +3,9 @@
 import asyncio
 
 import pytest
+from ray_gossip.gossip.group_meeting import CALL_S, PROBE_S, Arrival, GroupMeeting, ProbeAnswer
 
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.gossip.group_meeting import CALL_S, PROBE_S, Arrival, GroupMeeting, ProbeAnswer
 from tests.unit.simulated_swarm import simulate, simulated
 
 pytestmark = [pytest.mark.timeout(20), pytest.mark.usefixtures("uvloop_policy")]

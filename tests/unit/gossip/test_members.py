@@ -4,11 +4,11 @@ import pytest
 from hivemind.utils import ValueWithExpiration
 from hypothesis import given
 from hypothesis import strategies as st
-
-from ray_gossip.gossip.consensus_control import SUMMARY_BYTES
-from ray_gossip.gossip.members import Member, MembershipView, Roster, rank_model_donors
 from ray_gossip.hive.membership import build_membership_view, parse_declarations
+
 from ray_gossip.mixing.schedule import groups_for_round
+from ray_gossip.protocol.consensus_control import SUMMARY_BYTES
+from ray_gossip.protocol.members import Member, MembershipView, Roster, rank_model_donors
 from tests.unit.dictionary_dht import member, peer_id
 
 pytestmark = pytest.mark.timeout(20)

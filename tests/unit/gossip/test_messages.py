@@ -12,14 +12,18 @@ from hivemind.proto import averaging_pb2
 from hivemind.utils import ValueWithExpiration
 from hypothesis import given
 from hypothesis import strategies as st
+from ray_gossip.hive.membership import parse_declarations
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.records import KINDS, Notice, RoundReport
 from ray_gossip.gossip.external_records import ExternalRecordBuffer, pack_record, pack_record_batch, unpack_record_batch
 from ray_gossip.gossip.identity import SwarmSettings
-from ray_gossip.gossip.members import Member
-from ray_gossip.gossip.peer_messages import (
+from ray_gossip.gossip.snapshot import BadTransferError
+from ray_gossip.hive import peer_indices, swarm_settings
+from ray_gossip.hive.state_transfer import receive_model
+from ray_gossip.protocol.members import Member
+from ray_gossip.protocol.messages import (
     MalformedMessageError,
     MeetReply,
     MeetRequest,
@@ -31,10 +35,6 @@ from ray_gossip.gossip.peer_messages import (
     to_wire,
     unpack_untrusted,
 )
-from ray_gossip.gossip.snapshot import BadTransferError
-from ray_gossip.hive import peer_indices, swarm_settings
-from ray_gossip.hive.membership import parse_declarations
-from ray_gossip.hive.state_transfer import receive_model
 
 PROTOCOL = SwarmSettings.protocol
 STAGE = (False, 7, 0)

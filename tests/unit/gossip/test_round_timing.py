@@ -1,24 +1,14 @@
-"""When rounds are due, and that simulated peers of any speed stay in step."""
+"""When rounds are due, and how long local steps wait for them."""
 
-import os
 import threading
 import time
 from concurrent.futures import Future
 
 import pytest
-from hypothesis import HealthCheck, example, given, settings
-from hypothesis import strategies as st
 
 from ray_gossip.config import GossipConfig, parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.gossip.round_timing import MIN_WAIT_S, AutoInterval, RoundTimer, RoundWaitPolicy, round_timer_at_step
-from tests.unit.simulated_swarm import Event, longest_alone, run_swarm, share_averaged, wanted
-
-SEARCH = settings(
-    max_examples=int(os.environ.get("RAY_GOSSIP_EXAMPLES", "12")),
-    deadline=None,
-    suppress_health_check=[HealthCheck.too_slow],
-)
 
 
 def beginnings(gossip, num_rounds):
@@ -88,129 +78,6 @@ def test_round_started_by_another_peer_resets_interval():
     assert not pace.is_due(13)
     assert pace.is_due(14)
     assert pace.begin_round(14, called=7) == 8
-
-
-# Simulated swarms. Hypothesis searches for speeds and disturbances that break the pace.
-
-SPEEDS = st.sampled_from([1.0, 1.05, 1.3, 2.0, 3.0, 5.0, 10.0])
-SCHEDULES = st.sampled_from(["grid", "random", "ring", "all"])
-
-
-@st.composite
-def swarms(draw):
-    """Draws a swarm whose fastest peer has an interval of 0.3 to 30 s, with others up to ten times slower."""
-    steps = draw(st.sampled_from([10, 30, 100]))
-    fastest_s = draw(st.sampled_from([0.03, 0.1, 0.3]))
-    step_s = [fastest_s * speed for speed in draw(st.lists(SPEEDS, min_size=2, max_size=8))]
-    return (
-        GossipConfig(steps=steps, group_size=draw(st.sampled_from([2, 4])), schedule=draw(SCHEDULES)),
-        [fastest_s, *step_s[1:]],
-    )
-
-
-def seconds_for(gossip, step_s, num_rounds):
-    return num_rounds * (gossip.steps or 1) * min(step_s)
-
-
-@SEARCH
-@given(swarms())
-def test_peers_of_any_speed_average_at_pace_of_fastest_peer(swarm):
-    gossip, step_s = swarm
-    until_s = seconds_for(gossip, step_s, 40)
-    network = run_swarm(gossip, step_s, [], until_s=until_s)
-    for peer, takes_s in zip(network.peers.values(), step_s, strict=True):
-        rounds = wanted(peer.ended)
-        slow_groupmates_s = max(step_s)
-        if takes_s == slow_groupmates_s or slow_groupmates_s < (gossip.steps or 1) * min(step_s):
-            assert share_averaged(rounds) >= 0.95, rounds
-        assert longest_alone(rounds) <= 3, rounds
-        assert len(peer.ended) >= 0.8 * min(until_s / (takes_s * (gossip.steps or 1)), 39) - 1
-        assert peer.local_step >= int(until_s / takes_s) - 1  # nobody waits for anybody
-
-
-@SEARCH
-@given(swarms(), st.sampled_from(["stall", "stop", "die", "join"]), st.floats(0.3, 0.5), st.floats(0.5, 5.0))
-@pytest.mark.slow
-def test_averaging_recovers_after_peer_stalls_dies_or_joins(swarm, kind, when, intervals):
-    gossip, step_s = swarm
-    interval_s = (gossip.steps or 1) * min(step_s)
-    until_s = max(100.0, seconds_for(gossip, step_s, 40))
-    lasts_s = {"stall": intervals * interval_s, "stop": 14.0}.get(kind, 0.0)
-    victim = len(step_s) - 1
-    event = Event(kind=kind, peer=victim, at_s=when * until_s, lasts_s=lasts_s)
-    network = run_swarm(gossip, step_s, [event], until_s=until_s)
-    over_s = event.at_s + (15.0 if kind == "die" else lasts_s) + max(interval_s, *step_s) + 6.0
-    for peer in network.peers.values():
-        after = [ended for ended in wanted(peer.ended) if ended.at_s > over_s]
-        if _can_average(network, kind):
-            assert longest_alone(after) <= 3, after
-            assert share_averaged(after) >= 0.6, after
-        assert peer.is_dead or peer.local_step * step_s[peer.index] >= 0.9 * (until_s - _away(peer.index, event)) - 3.0
-
-
-def _can_average(network, kind):
-    return len(network.peers) > 2 or kind != "die"
-
-
-def _away(index, event):
-    if index != event.peer:
-        return 0.0
-    return event.at_s if event.kind == "join" else event.lasts_s
-
-
-@SEARCH
-@example((GossipConfig(steps=10, group_size=2), [0.03, 0.03, 0.03]), 0)  # alone by schedule in every third round
-@given(swarms(), st.integers(0, 7))
-@pytest.mark.slow
-def test_peer_that_others_cannot_see_does_not_make_rounds_more_frequent(swarm, hidden):
-    """It sees the others and calls them, but finds every round over, because they meet without it."""
-    gossip, step_s = swarm
-    interval_s = (gossip.steps or 1) * min(step_s)
-    hide = Event(kind="hide", peer=hidden % len(step_s), at_s=10 * interval_s, lasts_s=30 * interval_s)
-    network = run_swarm(gossip, step_s, [hide], until_s=40 * interval_s)
-    for peer in network.peers.values():
-        assert len(peer.ended) <= 1.1 * 40 + 2, (peer.index, [(ended.at_s, ended.round) for ended in peer.ended])
-
-
-@pytest.mark.parametrize(
-    ("gossip", "step_s", "at_s", "lasts_s"),
-    [
-        (GossipConfig(steps=30, group_size=2), 0.1, 20.0, 2.0),
-        (GossipConfig(steps=1000, group_size=2), 1.0, 995.0, 30.0),
-        (GossipConfig(seconds=20.0, group_size=2, matchmaking_s=5.0), 1.0, 99.0, 4.0),
-    ],
-)
-def test_averaging_recovers_after_stall_with_long_intervals(gossip, step_s, at_s, lasts_s):
-    """Regression test: a stall used to end all averaging permanently."""
-    stall = Event(kind="stall", peer=1, at_s=at_s, lasts_s=lasts_s)
-    interval_s = gossip.seconds or gossip.steps * step_s
-    network = run_swarm(gossip, [step_s, 1.05 * step_s], [stall], until_s=20 * interval_s)
-    for peer in network.peers.values():
-        assert longest_alone(peer.ended) <= 3, [(ended.at_s, ended.round, ended.outcome) for ended in peer.ended]
-        assert len(peer.ended) >= 17
-
-
-@pytest.mark.parametrize("step_s", [1.0, 20.0])
-def test_peer_that_misses_round_trains_until_next_one_even_if_overlap_is_disabled(step_s):
-    """Regression test: it used to block for the rest of the interval.
-
-    A caller must wait for the end of its local step, however long that is, or the two keep missing each other.
-    """
-    stall = Event(kind="stall", peer=1, at_s=37 * step_s, lasts_s=20.75 * step_s)
-    gossip = GossipConfig(seconds=40 * step_s, group_size=2, overlap=False)
-    network = run_swarm(gossip, [step_s, step_s], [stall], until_s=400 * step_s)
-    for peer in network.peers.values():
-        assert peer.local_step >= 400 - 21 * peer.index - 10, "it loses hardly more than the stall"
-        assert sum(ended.outcome == "averaged" for ended in peer.ended) >= 8
-        assert longest_alone(peer.ended) <= 1
-
-
-def test_fast_and_slow_peers_keep_averaging_together():
-    """The fastest peer meets two of the three others. The third, ten times slower, learns of rounds by gossip."""
-    network = run_swarm(GossipConfig(steps=20, group_size=2), [0.1, 0.05, 0.5, 0.1], [], until_s=100.0)
-    partners = {peer.index: {other for ended in peer.ended for other in ended.group} for peer in network.peers.values()}
-    assert partners == {0: {0, 1, 2}, 1: {0, 1, 3}, 2: {0, 2, 3}, 3: {1, 2, 3}}
-    assert all(len(peer.ended) > 60 for peer in network.peers.values())
 
 
 # The interval of `gossip.steps=auto`, and the wait for the mean.

@@ -12,11 +12,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.gossip.peer_messages import AbortMessage, AllReduceHeader, to_wire
 from ray_gossip.hive.allreduce import AllReduce, Segment
 from ray_gossip.hive.channel import Channel, MessageKind
 from ray_gossip.hive.compression import CODECS
 from ray_gossip.hive.rounds import AdaptiveTimeout
+from ray_gossip.protocol.messages import AbortMessage, AllReduceHeader, to_wire
 
 CAP_S, SOON_S = 60.0, 5.0
 THREADS = ThreadPoolExecutor(64)

@@ -12,7 +12,6 @@ from hivemind.proto import crypto_pb2
 from hivemind.utils import MSGPackSerializer, get_dht_time
 from hypothesis import given
 from hypothesis import strategies as st
-
 from ray_gossip.hive.dht_validators import FormatValidator, QuotaValidator, SignatureValidator, write_new_identity
 
 KB, DAY_S = 1024, 24 * 3600.0

@@ -9,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.members import MAX_PEER_INDEX
 from ray_gossip.hive import peer_indices
 from ray_gossip.hive.peer_indices import choose_index, next_unclaimed_index, reserved_index
+from ray_gossip.protocol.members import MAX_PEER_INDEX
 
 
 def name(peer):

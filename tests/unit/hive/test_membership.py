@@ -5,10 +5,10 @@ from dataclasses import replace
 
 import pytest
 from hivemind.utils import ValueWithExpiration
-
-from ray_gossip.gossip.members import MAX_ROUNDS_AHEAD, REFRESH_S
-from ray_gossip.hive import membership
 from ray_gossip.hive.membership import members_dht_key
+
+from ray_gossip.hive import membership
+from ray_gossip.protocol.members import MAX_ROUNDS_AHEAD, REFRESH_S
 from tests.unit.dictionary_dht import (
     DEADLINE_S,
     DictionaryDHT,

@@ -10,12 +10,12 @@ import msgpack
 import pytest
 from hivemind.p2p import P2PHandlerError
 from hivemind.proto.averaging_pb2 import JoinRequest
+from ray_gossip.gossip.group_meeting import PROBE_S, Arrival
+from ray_gossip.hive.rendezvous import ReadyCheck, Rendezvous
 
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.gossip.group_meeting import PROBE_S, Arrival
-from ray_gossip.gossip.peer_messages import MeetRequest, to_wire
-from ray_gossip.gossip.round_types import Stage
-from ray_gossip.hive.rendezvous import ReadyCheck, Rendezvous
+from ray_gossip.gossip.round_result import Stage
+from ray_gossip.protocol.messages import MeetRequest, to_wire
 from tests.unit.simulated_swarm import asynchronous, simulated
 
 pytestmark = [pytest.mark.timeout(30), pytest.mark.usefixtures("uvloop_policy")]

@@ -16,7 +16,6 @@ from hivemind.proto import averaging_pb2
 from torch import nn
 
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.peer_messages import TensorInfo, TransferHeader, to_wire
 from ray_gossip.gossip.snapshot import (
     BadTransferError,
     ModelRequestQueue,
@@ -26,6 +25,7 @@ from ray_gossip.gossip.snapshot import (
 )
 from ray_gossip.hive import state_transfer as transfer
 from ray_gossip.hive.state_transfer import download_model, receive_model, stream_model
+from ray_gossip.protocol.messages import TensorInfo, TransferHeader, to_wire
 from ray_gossip.system import usage
 from ray_gossip.system.tensor_memory import is_finite
 from ray_gossip.training.loop_state import LoopState

@@ -11,9 +11,9 @@ import torch
 from torch import nn
 
 from ray_gossip.config import Config
-from ray_gossip.gossip.members import Roster
 from ray_gossip.loop.session import metrics_to_scalars
 from ray_gossip.loop.stderr_reporter import StderrReporter
+from ray_gossip.protocol.members import Roster
 
 
 def test_peer_joins_and_departures_are_printed_once(capsys: pytest.CaptureFixture[str]) -> None:

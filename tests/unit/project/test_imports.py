@@ -22,7 +22,7 @@ system
 config
 mixing data checkpoints
 training
-models
+models protocol
 gossip
 hive telemetry
 loop
@@ -44,7 +44,7 @@ HOMES = {
     "sklearn": {"data", "cli"},  # the template of `ray-gossip init`
     "lightning": {"integrations"},
     "transformers": {"integrations"},
-    "pydantic": {"events", "checkpoints", "config", "gossip", "tuning"},
+    "pydantic": {"events", "checkpoints", "config", "protocol", "tuning"},
 }
 
 HEAVY = {"torch", "ray", "hivemind"}

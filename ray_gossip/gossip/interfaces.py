@@ -61,9 +61,9 @@ class TrainingState(Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class FinalResult:
-    """The result of the final rounds, and the reports of rounds that were still in flight before them."""
+    """The result of the final average, and the reports of rounds that were still in flight before it."""
 
-    reports: list[RoundReport]
+    reports: Sequence[RoundReport] = ()
     outcome: Outcome
     causes: Causes
     agreed: bool  # all present peers now hold the same parameters

@@ -5,73 +5,118 @@ Parsing checks types, sizes and ranges, builds only plain values, and raises `Ma
 
 from __future__ import annotations
 
-from typing import Annotated, Any, NamedTuple, TypeVar
+import functools
+from typing import Annotated, Any, NamedTuple, TypeVar, get_args
 
 import msgpack
 from pydantic import Field, TypeAdapter, ValidationError
 
 from ray_gossip.events.causes import Cause
+from ray_gossip.protocol.members import Count, Member, PeerId, SwarmProgress
 
+MAX_RECORDS = 2000  # in one message; libp2p's daemon takes 2 MB
+NUM_BUCKETS = 128  # into which a repair divides the members
+MAX_NOTE_BYTES = 48 * 1024
+SUMMARY_SKETCH_SIZE = 32  # estimates a distance with a standard deviation of at most 13 %
+_SUMMARY_BYTES = 4 * (1 + SUMMARY_SKETCH_SIZE)
+_MAX_GROUP_SIZE = 10_000
 _MAX_INT = 2**63  # TensorBoard accepts no larger integers
 _MAX_STRING_CHARS = 2**20
 _MAX_ITEMS = 100_000
 
 _Text = Annotated[str, Field(max_length=1000)]
-_PeerId = Annotated[str, Field(min_length=1, max_length=100)]
 _Size = Annotated[int, Field(ge=0)]
-_Round = Annotated[int, Field(ge=-1)]
-_Wait = Annotated[float, Field(ge=0, le=1e7)]  # seconds
-_Group = Annotated[tuple[_PeerId, ...], Field(max_length=10_000)]
-_Stage = tuple[bool, _Round, Annotated[int, Field(ge=0, le=1000)]]
 
 
 class MalformedMessageError(ValueError):
     """The received bytes are not a valid message of the expected type."""
 
 
-class MeetRequest(NamedTuple):
-    """A member arrives at a meeting. Sent to the group leader."""
-
-    stage: _Stage
-    group: _Group
-    skip_cause: Cause | None
-    reference_id: int
-    due_in_s: _Wait
-    wait_s: _Wait
+# ---- the messages of the state machines: one way, and each may be lost or overtaken ----------------------------------
 
 
-class MeetReply(NamedTuple):
-    """The leader's answer to `MeetRequest`: the members that average together."""
+class Records(NamedTuple):
+    """Records of members: news, or the answer to a `SyncRequest`. Without any, it only announces a round."""
 
-    present: _Group
-    absent: dict[_PeerId, Cause]
-    reference_ids: tuple[int, ...]
-    latest_absent_round: _Round
-    moved_to: Annotated[str, Field(max_length=100)]
+    members: Annotated[tuple[Member, ...], Field(max_length=MAX_RECORDS)]
+    is_repair: bool = False
 
 
-class ProbeRequest(NamedTuple):
-    """Asks whether a peer is coming to a stage, and calls it there if `is_call_to_round` is set."""
+class SyncRequest(NamedTuple):
+    """Asks for the records of the buckets whose digest differs."""
 
-    stage: _Stage
-    is_call_to_round: bool
-
-
-class ProbeReply(NamedTuple):
-    """The answer to `ProbeRequest`; see `ProbeAnswer`."""
-
-    cause: Cause | None
-    round: _Round
-    is_leader: bool
+    buckets: Annotated[bytes, Field(min_length=4 * NUM_BUCKETS, max_length=4 * NUM_BUCKETS)]
+    sender: Member | None  # None if it has not joined yet
 
 
-class ReadyMessage(NamedTuple):
-    """The sender is ready to average with this group, or withdraws."""
+class Ping(NamedTuple):
+    """Asks whether a peer is alive, or says that it is. Any other peer that receives it passes it on."""
 
-    stage: _Stage
-    group: Annotated[bytes, Field(min_length=16, max_length=16)]  # a digest of the group, and its all-reduce id
-    reference_id: int
-    is_ready: bool = True
+    origin: PeerId
+    target: PeerId
+    is_answer: bool = False
+
+
+class Stage(NamedTuple):
+    """One all-reduce within a round. Most rounds have one stage, exact rounds have several. Stages sort by time."""
+
+    round: Annotated[int, Field(ge=-1, lt=2**53)]
+    position: Count = 0
+
+
+class Proposal(NamedTuple):
+    """The members with which the sender is ready to average."""
+
+    stage: Stage
+    members: Annotated[tuple[int, ...], Field(max_length=_MAX_GROUP_SIZE)] = ()  # hashes of their peer ids
+    absent: Annotated[tuple[Cause, ...], Field(max_length=_MAX_GROUP_SIZE)] = ()  # why others are not among them
+    reference_id: int = 0
+    wants_answer: bool = False
+
+
+class FinalProposal(NamedTuple):
+    """The step of the final average for which the sender is ready."""
+
+    step_id: int  # 0: none
+    withdrawn_id: int = 0  # the latest step that it has abandoned before it began
+    wants_answer: bool = False
+
+
+class ParameterSummary(NamedTuple):
+    """The norm and a sketch of the sender's parameters at the beginning of a round, for consensus control."""
+
+    round: Count
+    values: Annotated[bytes, Field(min_length=_SUMMARY_BYTES, max_length=_SUMMARY_BYTES)]
+
+
+class Note(NamedTuple):
+    """Bytes from one training process to another."""
+
+    payload: Annotated[bytes, Field(max_length=MAX_NOTE_BYTES)]
+
+
+Message = Records | SyncRequest | Ping | Proposal | FinalProposal | ParameterSummary | Note
+_MESSAGE_KINDS: tuple[type[Message], ...] = get_args(Message)
+
+
+class Packet(NamedTuple):
+    """A message, with what its sender knows of the swarm."""
+
+    digest: int  # of its members
+    progress: SwarmProgress
+    local_step: int  # at which it began its latest round
+    message: Message
+
+
+class _PacketHeader(NamedTuple):
+    digest: int
+    progress: SwarmProgress
+    local_step: Count
+    kind: Annotated[int, Field(ge=0, lt=len(_MESSAGE_KINDS))]
+    message: Any
+
+
+# ---- the messages of connections, all-reduces and state transfers ----------------------------------------------------
 
 
 class ConnectRequest(NamedTuple):
@@ -125,20 +170,7 @@ class TransferHeader(NamedTuple):
     averaging_state_size: _Size  # elements of the averaging state, sent between the state and the optimizer's memory
 
 
-Message = TypeVar(
-    "Message",
-    MeetRequest,
-    MeetReply,
-    ProbeRequest,
-    ProbeReply,
-    ReadyMessage,
-    ConnectRequest,
-    ConnectReply,
-    AllReduceHeader,
-    AbortMessage,
-    TransferHeader,
-)
-_FORMS: dict[Any, TypeAdapter[Any]] = {form: TypeAdapter(form) for form in Message.__constraints__}
+_Form = TypeVar("_Form")
 
 
 def to_wire(message: Any) -> bytes:
@@ -146,13 +178,33 @@ def to_wire(message: Any) -> bytes:
     return packed
 
 
-def from_wire(form: type[Message], wire: bytes) -> Message:
+def from_wire(form: type[_Form], wire: bytes) -> _Form:
     """Parses a message of the type `form`. Raises MalformedMessageError."""
+    return _validate(form, unpack_untrusted(wire))
+
+
+def packet_to_wire(packet: Packet) -> bytes:
+    digest, progress, local_step, message = packet
+    return to_wire((digest, progress, local_step, _MESSAGE_KINDS.index(type(message)), message))
+
+
+def packet_from_wire(wire: bytes) -> Packet:
+    """Parses a packet. Raises MalformedMessageError."""
+    digest, progress, local_step, kind, message = from_wire(_PacketHeader, wire)
+    return Packet(digest, progress, local_step, _validate(_MESSAGE_KINDS[kind], message))
+
+
+def _validate(form: type[_Form], value: Any) -> _Form:
     try:
-        message: Message = _FORMS[form].validate_python(unpack_untrusted(wire), strict=True)
+        message: _Form = _type_adapter(form).validate_python(value, strict=True)  # type: ignore[arg-type]
     except ValidationError as error:
         raise MalformedMessageError(f"{form.__name__}: {error.errors()[0]['msg']}") from None
     return message
+
+
+@functools.cache
+def _type_adapter(form: Any) -> TypeAdapter[Any]:
+    return TypeAdapter(form)
 
 
 def unpack_untrusted(wire: bytes) -> Any:

@@ -1,0 +1,420 @@
+"""Runs the real state machines of `ray_gossip.protocol` on a simulated network and clock, for tests and benchmarks.
+
+The network delays, reorders and loses packets, and can be partitioned. Peers die, freeze, stall and join. Only the
+training loop, the all-reduce and the DHT's list of seeds are imitated. The same seed gives the same run.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import math
+import random
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from ray_gossip.config import Config
+from ray_gossip.events.causes import Cause, Causes, Code
+from ray_gossip.gossip.round_timing import RoundTimer
+from ray_gossip.protocol.final_average import FinalAverage, FinalOutcome
+from ray_gossip.protocol.group_formation import Group
+from ray_gossip.protocol.members import Member
+from ray_gossip.protocol.messages import Packet, packet_from_wire, packet_to_wire
+from ray_gossip.protocol.peer import PeerProtocol
+from ray_gossip.protocol.rounds import Round, RoundAborted
+
+ALLREDUCE_S = 0.05
+ALLREDUCE_TIMEOUT_S = 5.0
+OVERHEAD_BYTES = 73  # of each packet: TCP, IP and the channel's header and tag
+_BUSY_S = 2.0
+_SEED_TTL_S = 120.0
+_BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Links:
+    """The quality of the network."""
+
+    delay_s: tuple[float, float] = (0.001, 0.02)  # of each packet, drawn uniformly
+    loss: float = 0.0  # share of the packets
+    broken_allreduces: float = 0.0  # share in which a connection breaks, so that only some members get the mean
+    parses: bool = False  # packets pass the real parser, which takes ten times as long
+
+
+class Model(NamedTuple):
+    """A model of one number, and the peers whose models it is the mean of."""
+
+    value: float
+    sources: frozenset[int]
+
+
+class EndedRound(NamedTuple):
+    at_s: float
+    round: int
+    outcome: str
+    group: tuple[int, ...]  # peer indices
+    causes: Causes
+
+
+class _AllReduce(NamedTuple):
+    """One member's part in an all-reduce."""
+
+    group: Group
+    model: Model
+    weight: float
+    on_end: Callable[[Model | None], None]
+
+
+class Simulation:
+    """A swarm, its network and its clock."""
+
+    def __init__(self, config: Config, *, seed: int = 0, links: Links | None = None) -> None:
+        self.config = config
+        self.links = links or Links()
+        self.rng = random.Random(seed)
+        self.now = 0.0
+        self.peers: dict[str, SimulatedPeer] = {}  # by peer id, including the dead
+        self.seeds: dict[str, float] = {}  # the peers that are in the DHT, and until when
+        self.cut_off: Collection[int] = ()  # peer indices on the other side of a partition
+        self.broken_links: set[frozenset[int]] = set()
+        self.num_packets = self.num_bytes = 0
+        self._events: list[tuple[float, int, Callable[[], None]]] = []
+        self._order = itertools.count()
+
+    @property
+    def living(self) -> list[SimulatedPeer]:
+        return [peer for peer in self.peers.values() if not peer.is_dead]
+
+    def after(self, delay_s: float, event: Callable[[], None]) -> None:
+        heapq.heappush(self._events, (self.now + delay_s, next(self._order), event))
+
+    def run(self, seconds: float, *, until: Callable[[], bool] = lambda: False) -> bool:
+        """Runs for `seconds`, or until a condition holds that is checked every tenth of a second. Returns which."""
+        ends_at = self.now + seconds
+        while self.now < ends_at:
+            pause_at = min(ends_at, self.now + 0.1)
+            while self._events and self._events[0][0] <= pause_at:
+                self.now, _, event = heapq.heappop(self._events)
+                event()
+            self.now = pause_at
+            if until():
+                return True
+        return False
+
+    def start(
+        self, step_s: Callable[[int], float] = lambda index: 1.0, *, within_s: float = 1.0
+    ) -> list[SimulatedPeer]:
+        """Starts the initial peers at random times, and runs until all of them train."""
+        peers = [SimulatedPeer(self, index, step_s(index)) for index in range(self.config.swarm.num_peers)]
+        for peer in peers:
+            self.after(self.rng.uniform(0.0, within_s) if peer.index else 0.0, peer.start)
+        if not self.run(within_s + 60.0, until=lambda: all(peer.is_training for peer in peers)):
+            raise TimeoutError("the initial peers did not find each other")
+        return peers
+
+    def has_equal_views(self) -> bool:
+        """Returns whether each peer holds exactly the living peers present."""
+        members = [peer for peer in self.living if peer.membership.has_joined and not peer.membership.own.left]
+        records = {peer.membership.own for peer in members}
+        return all({*peer.membership.view.present} == records for peer in members)
+
+    def is_linked(self, one: SimulatedPeer, other: SimulatedPeer) -> bool:
+        is_same_side = (one.index in self.cut_off) == (other.index in self.cut_off)
+        return is_same_side and not (self.broken_links and frozenset((one.index, other.index)) in self.broken_links)
+
+    def send(self, sender: SimulatedPeer, peer_id: str, packet: Packet) -> None:
+        wire = packet_to_wire(packet)
+        self.num_packets += 1
+        self.num_bytes += len(wire) + OVERHEAD_BYTES
+        receiver = self.peers[peer_id]
+        if not self.is_linked(sender, receiver) or self.rng.random() < self.links.loss:
+            return
+        delay_s = self.rng.uniform(*self.links.delay_s)
+        if receiver.refuses_connections:
+            sender.after(2 * delay_s, lambda: sender.protocol.on_unreachable(peer_id))
+        else:
+            packet = packet_from_wire(wire) if self.links.parses else packet
+            receiver.after(delay_s, lambda: receiver.protocol.receive(sender.peer_id, packet))
+
+    def join_allreduce(self, peer: SimulatedPeer, part: _AllReduce) -> None:
+        """Completes an all-reduce when its last member begins it. One that never completes times out."""
+        peer.allreduce = part
+        peer.after(ALLREDUCE_TIMEOUT_S, lambda: peer.end_allreduce(part, None))
+        members = [self.peers[peer_id] for peer_id in part.group.members]
+        parts = [each.allreduce for each in members if each.allreduce and each.allreduce.group.id == part.group.id]
+        if len(parts) < len(members) or not all(each.is_running and self.is_linked(each, peer) for each in members):
+            return
+        value = sum(each.weight * each.model.value for each in parts) / sum(each.weight for each in parts)
+        mean = Model(value, frozenset().union(*(each.model.sources for each in parts if each.weight)))
+        is_broken = self.rng.random() < self.links.broken_allreduces
+        for member, own in zip(members, parts, strict=True):
+            result = None if is_broken and self.rng.random() < 0.5 else mean
+            member.end_allreduce_after(ALLREDUCE_S + self.rng.uniform(*self.links.delay_s), own, result)
+
+
+class SimulatedPeer:
+    """Takes local steps of `step_s`, and hosts the protocol as the engine and the network process do."""
+
+    def __init__(self, simulation: Simulation, index: int, step_s: float = 1.0, *, incarnation: int = 0) -> None:
+        self._simulation = simulation
+        self._gossip = simulation.config.gossip
+        rng = simulation.rng
+        self.index = index
+        self.step_s = step_s
+        self.peer_id = "12D3KooW" + "".join(rng.choices(_BASE58, k=44))
+        self.model = Model(rng.uniform(-1.0, 1.0), frozenset({index}))
+        self._record = Member(
+            self.peer_id,
+            index,
+            incarnation,
+            addresses=(f"/ip4/192.0.2.{index // 8}/tcp/{rng.randrange(30000, 60000)}",),
+            node=f"192.0.2.{index // 8}",
+            layout="11173962." + "0" * 16,
+            data="0" * 16,
+        )
+        self._new_protocol()
+        simulation.peers[self.peer_id] = self
+
+        self.is_dead = self.is_training = False
+        self.refuses_connections = True  # before its start, and after its process has ended
+        self._frozen_until = self._stall_s = 0.0
+        self._timer_at = math.inf
+        self.local_step = 0
+        self._stepped_at = 0.0
+        self._round: Round | None = None
+        self._result: EndedRound | None = None  # of the round in flight
+        self.allreduce: _AllReduce | None = None
+        self.rounds: list[EndedRound] = []
+        self._final: FinalAverage | None = None
+        self._mean = self.model
+        self.outcome: FinalOutcome | None = None  # of the final average
+        self.vanished: list[Member] = []  # at that time
+
+    def _new_protocol(self) -> None:
+        simulation = self._simulation
+        self.protocol = PeerProtocol(
+            self._record._replace(version=10**12 + int(1000 * simulation.now)),
+            simulation.config,
+            num_initial_peers=simulation.config.swarm.num_peers,
+            clock=lambda: simulation.now,
+            rng=simulation.rng,
+            busy_s=self._busy_s,
+        )
+        self.membership = self.protocol.membership
+
+    # ---- what a test does to a peer -------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Joins as an initial peer, and trains once it knows all others."""
+        self.refuses_connections = False
+        self.membership.join(began_as="0" * 16)
+        self.after(0.0, self._contact_seeds)
+        self.after(0.1 if self._simulation.seeds else 0.0, self._discover)
+        self._repeat_until(lambda: len(self.membership.view.members) >= self._simulation.config.swarm.num_peers, 0)
+
+    def join(self) -> None:
+        """Joins the running swarm."""
+
+        def enter() -> bool:
+            if not self.membership.view.present:
+                return False
+            self.membership.join(from_round=self.membership.progress.latest_round + 2)
+            self._discover()
+            return True
+
+        self.refuses_connections = False
+        self.after(0.0, lambda: self._repeat_until(enter, 0))
+
+    def die(self, *, with_machine: bool = False) -> None:
+        """Ends the peer. If its machine lives on, that refuses connections."""
+        self.is_dead = True
+        self.refuses_connections = not with_machine
+
+    def freeze(self, seconds: float) -> None:
+        """Suspends all its processes. Packets wait for it."""
+        self._frozen_until = self._simulation.now + seconds
+
+    def stall(self, seconds: float) -> None:
+        """Makes its next local step longer."""
+        self._stall_s = seconds
+
+    def finish(self) -> None:
+        """Stops training, and runs the final average after the round in flight."""
+        self.is_training = False
+        if self._round is not None and self._result is None:
+            self.after(0.1, self.finish)
+        else:
+            self.after(0.0, self._begin_final_average)
+
+    def restart_network_process(self) -> None:
+        """Replaces the network process during the final average. The new one knows only the members."""
+        if self._final is not None and self.outcome is None:
+            known = self.membership.view.members
+            self.allreduce = None
+            self._new_protocol()
+            self.membership.join(known=known, is_done=True)
+            self._begin_final_average()
+            self.after(0.0, lambda: None)
+
+    # ---- the network process --------------------------------------------------------------------------------------
+
+    @property
+    def is_running(self) -> bool:
+        return not self.is_dead and self._simulation.now >= self._frozen_until
+
+    def after(self, delay_s: float, event: Callable[[], object]) -> None:
+        """Runs an event in this peer as soon as it is not frozen, and then advances the protocol."""
+
+        def run() -> None:
+            if self.is_running:
+                event()
+                self._advance()
+            elif not self.is_dead:
+                self._simulation.after(self._frozen_until - self._simulation.now, run)
+
+        self._simulation.after(delay_s, run)
+
+    def _repeat_until(self, is_ready: Callable[[], bool], turn: int) -> None:
+        if is_ready():
+            self._begin_training()
+            return
+        if not self.membership.has_joined and turn % 5 == 0:
+            self._contact_seeds()
+        self.after(0.2, lambda: self._repeat_until(is_ready, turn + 1))
+
+    def _contact_seeds(self) -> None:
+        seeds = self._simulation.seeds
+        for peer_id in seeds:
+            if (
+                seeds[peer_id] > self._simulation.now
+                and peer_id != self.peer_id
+                and not self.membership.record_of(peer_id)
+            ):
+                self.membership.sync_with(peer_id)
+
+    def _discover(self, pause_s: float = 1.0) -> None:
+        """Imitates `Discovery.run`."""
+        if self.membership.is_seed:
+            self._simulation.seeds[self.peer_id] = self._simulation.now + _SEED_TTL_S
+            self._contact_seeds()
+        self.after(pause_s, lambda: self._discover(min(3 * pause_s, _SEED_TTL_S / 3)))
+
+    def _advance(self) -> None:
+        simulation, membership = self._simulation, self.membership
+        next_at = self.protocol.advance()
+        for peer_id, packet in membership.outbox:
+            simulation.send(self, peer_id, packet)
+        membership.outbox.clear()
+        if self.allreduce is not None and {*membership.disconnects} & {*self.allreduce.group.members}:
+            self.end_allreduce_after(0.0, self.allreduce, None)
+        membership.disconnects.clear()
+        if next_at < self._timer_at:
+            self._timer_at = next_at
+            self.after(max(0.0, next_at - simulation.now) + 1e-6, lambda: self._on_timer(next_at))
+        if membership.is_replaced:
+            self.die()
+        elif self.allreduce is None and self._round is not None and self._result is None:
+            self._advance_round()
+        elif self.allreduce is None and self._final is not None and self.outcome is None:
+            self._advance_final_average(self._final)
+
+    def _on_timer(self, set_for: float) -> None:
+        if self._timer_at == set_for:
+            self._timer_at = math.inf
+
+    def end_allreduce_after(self, delay_s: float, part: _AllReduce, mean: Model | None) -> None:
+        self.after(delay_s, lambda: self.end_allreduce(part, mean))
+
+    def end_allreduce(self, part: _AllReduce, mean: Model | None) -> None:
+        if self.allreduce is part:
+            self.allreduce = None
+            part.on_end(mean)
+
+    def _advance_round(self) -> None:
+        def on_end(mean: Model | None) -> None:
+            self._end_round("failed" if mean is None else "averaged", group, self.protocol.rounds.absent)
+
+        try:
+            group = self.protocol.rounds.group()
+        except RoundAborted as aborted:
+            self._end_round(aborted.outcome, None, aborted.causes)
+            return
+        if group is not None:
+            self._simulation.join_allreduce(self, _AllReduce(group, self.model, 1.0, on_end))
+
+    def _end_round(self, outcome: str, group: Group | None, causes: Causes) -> None:
+        assert self._round is not None
+        self.protocol.rounds.end()
+        indices = sorted(self._simulation.peers[peer_id].index for peer_id in group.members) if group else [self.index]
+        self._result = EndedRound(self._simulation.now, self._round.number, outcome, tuple(indices), causes)
+        if not self._gossip.overlap:
+            self._apply_round()
+            self._begin_step()
+
+    def _begin_final_average(self) -> None:
+        self._mean = self.model
+        wait_s = self._simulation.config.swarm.final_s
+        self._final = self.protocol.begin_final_average(wait_s=wait_s, transfer_s=ALLREDUCE_TIMEOUT_S)
+
+    def _advance_final_average(self, final: FinalAverage) -> None:
+        def on_end(mean: Model | None) -> None:
+            self._mean = mean or self._mean
+            final.end_step(() if mean else (Cause(Code.LOST),))
+
+        if final.result is not None:
+            self.outcome = final.result
+            self.vanished = self.membership.vanished
+            self.model = self._mean if final.result.outcome == "averaged" else self.model
+            self.after(self._simulation.rng.uniform(0.0, 2.0), self.die)
+        elif final.step is not None:
+            weight = final.step.weight_of(self.peer_id)
+            self._simulation.join_allreduce(self, _AllReduce(final.step.group, self._mean, weight, on_end))
+
+    def _busy_s(self, round: int) -> float:
+        silent_s = self._simulation.now - self._stepped_at
+        return (
+            silent_s if self.is_training and self._gossip.overlap and silent_s > max(_BUSY_S, 4 * self.step_s) else 0.0
+        )
+
+    # ---- the training process -------------------------------------------------------------------------------------
+
+    @property
+    def _position(self) -> float:
+        return self._simulation.now if self._gossip.seconds is not None else float(self.local_step)
+
+    def _begin_training(self) -> None:
+        self.is_training = True
+        self._stepped_at = self._simulation.now
+        self._pace = RoundTimer(self._gossip, position=self._position, round=self.membership.own.from_round)
+        self._begin_step()
+
+    def _begin_step(self) -> None:
+        step_s = self.step_s + self._stall_s
+        self._stall_s = 0.0
+        self.after(step_s, lambda: self._after_step(step_s))
+
+    def _after_step(self, step_s: float) -> None:
+        if not self.is_training:
+            return
+        pace, called = self._pace, self.membership.progress.latest_round
+        self.local_step += 1
+        self._stepped_at = self._simulation.now
+        pace.record_step_duration(step_s)
+        if self._result is not None:
+            self._apply_round()
+        if self._round is None and (pace.is_due(self._position) or called >= pace.next_round):
+            number = pace.begin_round(self._position, called=called)
+            self._round = Round(number=number, wait_s=pace.groupmate_wait_s, interval_s=pace.interval_s)
+            self.protocol.rounds.begin(self._round)
+        if self._gossip.overlap or self._round is None:
+            self._begin_step()
+
+    def _apply_round(self) -> None:
+        assert self._round is not None
+        assert self._result is not None
+        self.rounds.append(self._result)
+        self._pace.end_round(
+            self._round.number, interval_multiplier=1, position=self._position, is_early=self._round.is_early
+        )
+        self._round = self._result = None

@@ -1,0 +1,68 @@
+"""The result of a round, as the network process reports it to the training process."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+
+from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Causes, Code, describe_causes
+from ray_gossip.events.records import Outcome, RoundReport
+
+
+@dataclass(frozen=True, kw_only=True)
+class RoundResult:
+    """The result of a round. The delta is in shared memory."""
+
+    round: int  # later than the round that was begun if this peer had to catch up
+    outcome: Outcome
+    causes: Causes
+    group: tuple[int, ...] = ()  # peer indices
+    matchmaking_s: float = 0.0
+    allreduce_s: float = 0.0
+    bytes_sent: int = 0
+    delta_norm: float = 0.0
+    sketch_before: tuple[float, ...] = ()
+    sketch_after: tuple[float, ...] = ()
+    interval_multiplier: int = 1  # set by consensus control; it applies to the next interval
+    is_early: bool = False  # the peer skipped ahead to this round and was scheduled alone in it
+    is_isolated: bool = False  # the peer has lost sight of all other members, of which there were several
+    is_diverged: bool = False  # this peer's parameters were not finite before the round
+    indirect_peers: tuple[int, ...] = ()  # members that this peer reaches only through a libp2p stream
+    cpu_time_s: float = 0.0  # CPU time that the network process spent on this round
+    averaging_state_index: int = 0  # the half of `SharedBuffers.averaging_states` that this round makes current
+
+    @classmethod
+    def from_interruption(cls, round: int, why: str) -> RoundResult:
+        """Returns the result of a round during which the network process died. It counts as failed."""
+        return cls(round=round, outcome="failed", causes=(Cause(Code.RESTARTS, why[:MAX_DETAIL_CHARS]),))
+
+    def to_report(
+        self, *, peer_index: int, began_at: int, ended_at: int, interval_steps: int | None, blocked_s: float
+    ) -> RoundReport:
+        """Returns the report of this round for the driver.
+
+        Args:
+            began_at, ended_at: the local steps at which the round began and ended.
+            interval_steps: local steps since the previous round began, or None for the first round.
+            blocked_s: how long the round blocked local steps.
+        """
+        return RoundReport(
+            peer_index=peer_index,
+            wall_time=time.time(),
+            round=self.round,
+            outcome=self.outcome,
+            cause=describe_causes(self.causes),
+            causes=self.causes,
+            group=self.group,
+            local_step=began_at,
+            staleness_steps=ended_at - began_at,
+            matchmaking_s=self.matchmaking_s,
+            allreduce_s=self.allreduce_s,
+            blocked_s=blocked_s,
+            bytes_sent=self.bytes_sent,
+            indirect_peers=self.indirect_peers,
+            interval_steps=interval_steps,
+            moved=self.delta_norm,
+            sketch_before=self.sketch_before,
+            sketch_after=self.sketch_after,
+        )

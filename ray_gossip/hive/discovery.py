@@ -1,0 +1,124 @@
+"""Finds the swarm through hivemind's DHT.
+
+The first few members are *seeds*: they keep their addresses and the swarm settings in the DHT. A peer that knows nobody
+asks a seed for the members. Seeds also look for each other, which merges swarms that began apart or were partitioned.
+So the DHT has as much work with a thousand peers as with five.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import random
+import time
+from collections.abc import Sequence
+from functools import partial
+
+import hivemind
+from hivemind.dht import DHTNode
+from hivemind.p2p import PeerID
+from hivemind.utils import get_dht_time
+
+from ray_gossip.gossip.identity import SwarmSettings
+from ray_gossip.hive.messenger import ANSWER_S, Messenger
+from ray_gossip.hive.peer_indices import RENEW_CLAIM_S, store_claim
+from ray_gossip.hive.swarm_settings import SETTINGS_TTL_S, store_swarm_settings
+from ray_gossip.protocol.membership import Membership
+
+_MAX_CONTACTS = 16  # seeds to ask at once; peers that start together may all be seeds for a moment
+_RENEW_S = SETTINGS_TTL_S / 3
+_CHECK_S = 1.0  # how often a peer checks whether it has become a seed
+
+
+class Discovery:
+    """One peer's use of the DHT."""
+
+    def __init__(
+        self, dht: hivemind.DHT, swarm_settings: SwarmSettings, membership: Membership, messenger: Messenger
+    ) -> None:
+        self._dht = dht
+        self._settings = swarm_settings
+        self._membership = membership
+        self._messenger = messenger
+        self._key = f"{swarm_settings.run_id}.seeds"
+
+    async def find_members(self) -> None:
+        """Gets the current members from a member or a seed, if any answers within a few seconds."""
+        membership = self._membership
+        num_syncs = membership.num_syncs
+        contacts = membership.sample_of_others(2)
+        for member in contacts:
+            membership.sync_with(member.peer_id)
+        if contacts or await self._contact_seeds():
+            await self._messenger.wait_for(lambda: membership.num_syncs > num_syncs, within_s=ANSWER_S / 2)
+
+    async def run(self) -> None:
+        """Does this member's share of the work in the DHT. Never returns."""
+        membership = self._membership
+        pause_s = _CHECK_S  # short at first, while peers may still begin apart
+        publish_at = 0.0
+        claimed_at = refreshed_at = time.monotonic()
+        while not membership.own.left:
+            now = time.monotonic()
+            if now >= publish_at and membership.is_seed:
+                await self._refresh_routing_table()
+                await self._publish()
+                await self._contact_seeds()
+                publish_at = now + pause_s
+                pause_s = min(3 * pause_s, _RENEW_S)
+            elif now >= refreshed_at + SETTINGS_TTL_S:
+                refreshed_at = now
+                await self._refresh_routing_table()
+            if now >= claimed_at + RENEW_CLAIM_S and membership.own.peer_index >= self._settings.num_peers:
+                claimed_at = now
+                await store_claim(self._dht, self._settings, membership.own.peer_index)
+            await asyncio.sleep(_CHECK_S)
+
+    async def _publish(self) -> None:
+        await store_swarm_settings(self._dht, self._settings)
+        await self._dht.store(
+            self._key,
+            subkey=self._membership.own.peer_id,
+            value=list(self._membership.own.addresses),
+            expiration_time=get_dht_time() + SETTINGS_TTL_S,
+            return_future=True,
+        )
+
+    async def _contact_seeds(self) -> bool:
+        """Asks the seeds that this peer does not know for their members. Returns whether it has reached any."""
+        record = await self._dht.get(self._key, latest=True, return_future=True)
+        entries = record.value if record is not None and isinstance(record.value, dict) else {}
+        unknown = [
+            (peer_id, entry.value)
+            for peer_id, entry in entries.items()
+            if isinstance(peer_id, str) and isinstance(entry.value, list) and all(map(_is_text, entry.value))
+            if peer_id != self._membership.own.peer_id and self._membership.record_of(peer_id) is None
+        ]
+        contacts = itertools.starmap(self._contact, random.sample(unknown, min(_MAX_CONTACTS, len(unknown))))
+        return any(await asyncio.gather(*contacts))
+
+    async def _contact(self, peer_id: str, addresses: Sequence[str]) -> bool:
+        if not addresses or not await self._messenger.dial(peer_id, addresses):
+            return False
+        self._membership.sync_with(peer_id)
+        self._messenger.advance()
+        return True
+
+    async def _refresh_routing_table(self) -> None:
+        """Pings the DHT node of a member. hivemind forgets a node that misses one request, and never calls it again."""
+        for member in self._membership.sample_of_others(1):
+            if await self._messenger.dial(member.peer_id):
+                with contextlib.suppress(OSError, asyncio.TimeoutError):  # a dead DHT process is detected elsewhere
+                    ping = partial(_ping_node, peer_id=PeerID.from_base58(member.peer_id))
+                    await asyncio.wait_for(self._dht.run_coroutine(ping, return_future=True), ANSWER_S)
+
+
+def _is_text(value: object) -> bool:
+    return isinstance(value, str)
+
+
+async def _ping_node(dht: hivemind.DHT, node: DHTNode, *, peer_id: PeerID) -> None:
+    """Runs in the DHT process. An answered ping puts each of the two nodes back into the other's routing table."""
+    if await node.protocol.call_ping(peer_id) is not None:
+        node.blacklist.register_success(peer_id)

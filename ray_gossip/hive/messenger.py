@@ -1,0 +1,155 @@
+"""Runs this peer's state machines in the event loop, and carries their packets.
+
+A packet takes an idle direct connection if there is one, which costs a twentieth of a call through libp2p.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, NoReturn, TypeVar
+
+from hivemind.p2p import P2P, P2PDaemonError, P2PHandlerError, PeerID
+from hivemind.proto.averaging_pb2 import JoinRequest
+from hivemind.utils.multiaddr import Multiaddr
+
+from ray_gossip.hive.connections import ConnectionPool
+from ray_gossip.protocol.messages import MalformedMessageError, Note, packet_from_wire, packet_to_wire
+from ray_gossip.protocol.peer import PeerProtocol
+
+Result = TypeVar("Result")
+
+GONE = (P2PDaemonError, P2PHandlerError, ConnectionError)
+ANSWER_S = 5.0  # a live peer answers a non-blocking call within this time, even on busy cores
+_MAX_DIALED = 10_000
+
+
+class Messenger:
+    """The host of a `PeerProtocol`. Call `advance` after any change to the protocol.
+
+    Args:
+        stub: returns the RPC stub of a peer.
+        on_change: called after the protocol has advanced.
+        on_note: gets the sender and the payload of each note.
+        on_error: gets an exception of the protocol, which the event loop or hivemind would only log.
+    """
+
+    def __init__(
+        self,
+        protocol: PeerProtocol,
+        p2p: P2P,
+        connections: ConnectionPool,
+        *,
+        stub: Callable[[str], Any],
+        on_change: Callable[[], None],
+        on_note: Callable[[str, bytes], None],
+        on_error: Callable[[Exception], NoReturn],
+    ) -> None:
+        self._protocol = protocol
+        self._p2p = p2p
+        self._connections = connections
+        self._stub = stub
+        self._on_change = on_change
+        self._on_note = on_note
+        self._on_error = on_error
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = math.inf
+        self._waiters: list[asyncio.Future[None]] = []
+        self._calls: set[asyncio.Task[None]] = set()
+        self._dialed: set[str] = set()  # peers whose addresses the daemon has
+
+    def receive(self, sender: str, wire: bytes) -> None:
+        """Handles a packet. One that is malformed is dropped, like one that is lost."""
+        try:
+            packet = packet_from_wire(wire)
+            self._protocol.receive(sender, packet)
+        except MalformedMessageError:
+            return
+        except Exception as error:
+            self._on_error(error)
+        if isinstance(packet.message, Note):
+            self._on_note(sender, packet.message.payload)
+        self.advance()
+
+    def advance(self) -> None:
+        """Lets the protocol do what is due, sends its packets, and wakes those that wait for it."""
+        try:
+            next_at = self._protocol.advance()
+        except Exception as error:
+            self._on_error(error)
+        membership = self._protocol.membership
+        while membership.disconnects:
+            self._connections.disconnect(membership.disconnects.pop())
+        outbox = membership.outbox
+        membership.outbox = []
+        for peer_id, packet in outbox:
+            wire = packet_to_wire(packet)
+            if not self._connections.send_packet(peer_id, wire):
+                call = self._loop.create_task(self._send_through_daemon(peer_id, wire))
+                self._calls.add(call)
+                call.add_done_callback(self._calls.discard)
+        if next_at < self._timer_at:  # a timer that fires too early does no harm
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer_at = next_at
+            self._timer = self._loop.call_later(max(0.0, next_at - time.monotonic()) + 0.001, self._on_timer)
+        self._on_change()
+        while self._waiters:
+            if not (waiter := self._waiters.pop()).done():
+                waiter.set_result(None)
+
+    async def wait_for(self, condition: Callable[[], Result | None], *, within_s: float = math.inf) -> Result | None:
+        """Returns the first true value of `condition`, which depends on the protocol, or None after `within_s`."""
+        deadline = time.monotonic() + within_s
+        self.advance()
+        while not (found := condition()):
+            if time.monotonic() >= deadline:
+                return None
+            self._waiters.append(waiter := self._loop.create_future())
+            await (waiter if deadline == math.inf else asyncio.wait([waiter], timeout=deadline - time.monotonic()))
+        return found
+
+    async def flush(self, *, within_s: float) -> None:
+        """Waits until the packets on their way through libp2p have arrived."""
+        self.advance()
+        if self._calls:
+            await asyncio.wait(self._calls, timeout=within_s)
+
+    async def dial(self, peer_id: str, addresses: Sequence[str] = ()) -> bool:
+        """Connects the daemons, at these addresses or those of the peer's record. Returns whether that succeeded.
+
+        Without addresses the daemon would search the whole swarm for the peer.
+        """
+        record = self._protocol.membership.record_of(peer_id)
+        addresses = addresses or (record.addresses if record is not None else ())
+        if peer_id in self._dialed or not addresses:
+            return True
+        try:
+            connecting = self._p2p._client.connect(PeerID.from_base58(peer_id), [*map(Multiaddr, addresses)])
+            await asyncio.wait_for(connecting, ANSWER_S)
+        except (*GONE, OSError, asyncio.TimeoutError, ValueError, LookupError):  # the last two: an invalid address
+            return False
+        if len(self._dialed) == _MAX_DIALED:
+            self._dialed.clear()
+        self._dialed.add(peer_id)
+        return True
+
+    def _on_timer(self) -> None:
+        self._timer_at = math.inf
+        self.advance()
+
+    async def _send_through_daemon(self, peer_id: str, wire: bytes) -> None:
+        with contextlib.suppress(*GONE, ValueError):  # an invalid peer id
+            try:
+                if await self.dial(peer_id):
+                    await self._stub(peer_id).rpc_packet(JoinRequest(gather=wire), timeout=ANSWER_S)
+                    return
+            except asyncio.TimeoutError:  # it may be only busy
+                return
+        self._dialed.discard(peer_id)
+        self._protocol.on_unreachable(peer_id)
+        self.advance()

@@ -1,0 +1,223 @@
+"""Forms a scheduled group without a leader, from those of its members that can take part.
+
+Each member sends its groupmates a *proposal*: the members with which it is ready to average. It removes a member that
+is gone, busy or too late, and any member that a groupmate has removed, and sends the smaller proposal. Proposals only
+shrink, so they soon agree. The group has formed when all its members have proposed exactly that group. If nobody is
+missing, that takes one message to each groupmate.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import random
+import zlib
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from ray_gossip.events.causes import Cause, Causes, Code
+from ray_gossip.protocol.members import Member
+from ray_gossip.protocol.membership import Membership
+from ray_gossip.protocol.messages import Proposal, Stage
+
+_FIRST_REPEAT_S = 0.25  # a proposal is repeated to missing members, which shows whether they are alive
+_MAX_REPEAT_S = 5.0
+_REPEAT_SHARE = 0.1  # in a long wait, the pause between repeats grows to this share of it
+_ANSWER_S = 0.5  # a member that has not answered a repeat for this long is silent, rather than late
+_SUSPECT_S = 1.0  # a member that was silent this long before the round is awaited only for `_ANSWER_S`
+_AGREE_S = 2.0  # after the deadline, for the members that have come to agree on a smaller group
+
+
+class Group(NamedTuple):
+    """The peers of one all-reduce."""
+
+    id: bytes
+    members: tuple[str, ...]  # peer ids, in the order of their slices
+    reference_ids: frozenset[int] = frozenset()
+
+
+class GroupFormation:
+    """One peer's part in forming the group of one stage.
+
+    Args:
+        scheduled: the group, including this peer.
+        min_size: a group that lacks members needs at least this many.
+        deadline: until when to wait for members that are alive.
+        excuse: set if this peer cannot take part, so that nobody waits for it.
+    """
+
+    def __init__(
+        self,
+        membership: Membership,
+        stage: Stage,
+        scheduled: Sequence[Member],
+        *,
+        min_size: int,
+        deadline: float,
+        reference_id: int = 0,
+        excuse: Cause | None = None,
+    ) -> None:
+        self._membership = membership
+        self._own = membership.own
+        self.stage = stage
+        self.min_size = min(min_size, len(scheduled))
+        self._deadline = deadline
+        self._reference_id = reference_id
+        self._began_at = membership.clock()
+        self._repeat_at = self._began_at + _FIRST_REPEAT_S
+        self._groupmates = {member.peer_id: member for member in scheduled if member.peer_id != self._own.peer_id}
+        self._remaining = dict(self._groupmates)  # those in this peer's proposal
+        self._proposals: dict[str, Proposal] = {}
+        self._asked_at: dict[str, float] = {}  # members that have not answered a repeat
+        self._absent: dict[str, Cause] = {}
+        self._has_changed = True  # since this peer last sent its proposal
+
+        self.group: Group | None = None
+        self.has_ended = False  # with or without a group
+        self.withdrawn: list[Member] = []  # members that left the group after this peer had seen it complete
+        self._is_excluded = False
+        self._latest_absent_round = -1
+        if excuse:
+            self._absent[self._own.peer_id] = excuse._replace(peer_index=self._own.peer_index)
+            self._withdraw()
+
+    @property
+    def absent(self) -> Causes:
+        """Why members are missing, by peer index."""
+        return tuple(sorted(self._absent.values(), key=lambda cause: cause.peer_index or 0))
+
+    @property
+    def later_round(self) -> int | None:
+        """The swarm's next round, if no group has formed because this peer came too late."""
+        if self._is_excluded or self._latest_absent_round >= self.stage.round:
+            return max(self._latest_absent_round, self.stage.round + 1)
+        return None
+
+    def proposal(self, *, wants_answer: bool = False) -> Proposal:
+        members = tuple(map(short_id, (self._own.peer_id, *self._remaining)))
+        return Proposal(self.stage, members, self.absent, self._reference_id, wants_answer)
+
+    def includes(self, peer_id: str) -> bool:
+        return peer_id in self._remaining
+
+    def receive(self, sender: str, proposal: Proposal) -> None:
+        if sender not in self._remaining:
+            return
+        self._asked_at.pop(sender, None)
+        if proposal.stage < self.stage:  # it is on its way
+            return
+        members = set(proposal.members)
+        if self.has_ended:
+            if proposal.stage == self.stage and not members.issuperset(self.proposal().members):
+                self.withdrawn.append(self._remaining[sender])
+                self._membership.disconnects.append(sender)  # or the all-reduce would wait for it
+        elif proposal.stage > self.stage:
+            self._latest_absent_round = max(self._latest_absent_round, proposal.stage.round)
+            self._remove(sender, Cause(Code.AHEAD))
+        elif short_id(self._own.peer_id) in members:
+            earlier = self._proposals.get(sender, proposal)
+            self._proposals[sender] = min(proposal, earlier, key=lambda each: len(each.members))
+            causes = {cause.peer_index: cause for cause in proposal.absent}
+            for peer_id, member in list(self._remaining.items()):
+                if short_id(peer_id) not in members:
+                    self._remove(peer_id, causes.get(member.peer_index, Cause(Code.OTHER_VIEW)))
+        elif len(members) > 1:  # another proposal from this peer could only break up the others' group
+            self._is_excluded = True
+            self._withdraw()
+        else:
+            self._receive_withdrawal(sender, {cause.peer_index: cause for cause in proposal.absent})
+
+    def _receive_withdrawal(self, sender: str, causes: Mapping[int | None, Cause]) -> None:
+        """Handles a groupmate that cannot take part, or for which too few have come."""
+        if self._own.peer_index in causes:  # it has waited for this peer in vain
+            self._latest_absent_round = max(self._latest_absent_round, self.stage.round)
+            self._remove(sender, Cause(Code.HAS_MET))
+            return
+        for peer_id, member in list(self._remaining.items()):
+            if member.peer_index in causes:
+                self._remove(peer_id, causes[member.peer_index])
+        if sender in self._remaining and 1 + len(self._remaining) >= self.min_size:
+            self._remove(sender, Cause(Code.GAVE_UP))
+
+    def on_connection_lost(self, peer_id: str) -> None:
+        """Forgets a member's proposal, since it may have died."""
+        if not self.has_ended:
+            self._proposals.pop(peer_id, None)
+
+    def on_unreachable(self, peer_id: str) -> None:
+        if not self.has_ended and peer_id in self._remaining:
+            self._remove(peer_id, Cause(Code.UNREACHABLE))
+
+    def advance(self) -> float:
+        """Does what is due, and returns the time at which to call this again."""
+        now = self._membership.clock()
+        if not self.has_ended:
+            self._remove_absent_members(now)
+            if 1 + len(self._remaining) < self.min_size:
+                self._withdraw()
+        if self._has_changed:
+            self._has_changed = False
+            proposal = self.proposal()
+            for peer_id in self._groupmates:
+                self._membership.send(peer_id, proposal)
+        if self.has_ended:
+            return math.inf
+        pending = self._members_that_disagree()
+        if not pending:
+            self._form_group()
+            return math.inf
+        if now >= self._repeat_at:
+            pause_s = max(_FIRST_REPEAT_S, min(_ANSWER_S, now - self._began_at), _REPEAT_SHARE * (now - self._began_at))
+            self._repeat_at = now + min(_MAX_REPEAT_S, pause_s)
+            for peer_id in pending:
+                self._asked_at.setdefault(peer_id, now)
+                self._membership.send(peer_id, self.proposal(wants_answer=True))
+                self._membership.expect_answer(peer_id)
+        return min(self._repeat_at, self._deadline)
+
+    def _members_that_disagree(self) -> list[str]:
+        own = set(self.proposal().members)
+        proposals = self._proposals
+        return [each for each in self._remaining if each not in proposals or set(proposals[each].members) != own]
+
+    def _remove_absent_members(self, now: float) -> None:
+        waited_s = now - self._began_at
+        for peer_id in list(self._remaining):
+            record = self._membership.record_of(peer_id)
+            was_silent = waited_s >= _ANSWER_S and self._membership.silent_s(peer_id) >= waited_s + _SUSPECT_S
+            if record is None or record.status == "dead" or was_silent:
+                self._remove(peer_id, Cause(Code.SILENT))
+            elif not record.is_training:
+                self._remove(peer_id, Cause(Code.HAS_LEFT if record.left else Code.IS_DONE))
+            elif record.layout != self._own.layout:
+                self._remove(peer_id, Cause(Code.OTHER_MODEL))
+        if now >= self._deadline:
+            self._deadline = now + _AGREE_S
+            missing = [peer_id for peer_id in self._remaining if peer_id not in self._proposals]
+            for peer_id in missing or self._members_that_disagree():
+                if now - self._asked_at.get(peer_id, now) >= _ANSWER_S:
+                    self._remove(peer_id, Cause(Code.SILENT))
+                    self._membership.disconnects.append(peer_id)  # TCP would retry ever more rarely on the old one
+                else:
+                    self._remove(peer_id, Cause(Code.TOO_LATE, f"{waited_s:.2g}"))
+
+    def _remove(self, peer_id: str, cause: Cause) -> None:
+        self._absent[peer_id] = cause._replace(peer_index=self._remaining.pop(peer_id).peer_index)
+        self._has_changed = True
+
+    def _withdraw(self) -> None:
+        self._remaining = {}
+        self._has_changed = self.has_ended = True
+
+    def _form_group(self) -> None:
+        members = sorted((self._own.peer_id, *self._remaining))
+        group_id = hashlib.blake2b(f"{self.stage} {members}".encode(), digest_size=16).digest()
+        random.Random(group_id).shuffle(members)  # the part that a peer reduces changes from round to round
+        reference_ids = {self._reference_id, *(self._proposals[each].reference_id for each in self._remaining)}
+        self.group = Group(group_id, tuple(members), frozenset(reference_ids))
+        self.has_ended = True
+
+
+def short_id(peer_id: str) -> int:
+    """Returns the 32 bits that stand for a peer in a proposal."""
+    return zlib.crc32(peer_id.encode())

@@ -1,0 +1,106 @@
+"""The members of a swarm as one peer sees them. Peers with the same view compute the same groups."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Annotated, Literal, NamedTuple
+
+from pydantic import Field
+
+MAX_PEER_INDEX = 10**7  # more peers than any swarm has in its lifetime
+MAX_ADDRESSES = 16  # of one peer
+MAX_INTERVAL_MULTIPLIER = 8  # the most by which consensus control lengthens an interval
+
+PeerId = Annotated[str, Field(min_length=1, max_length=100)]  # libp2p, base58
+Count = Annotated[int, Field(ge=0, lt=2**53)]
+_Text = Annotated[str, Field(max_length=300)]
+
+
+class PartialMean(NamedTuple):
+    """The model that a member holds during the final average."""
+
+    level: Annotated[int, Field(ge=0, le=64)]  # of the cell of the tree whose mean it is; 0: the member's own model
+    weight: Annotated[int, Field(ge=1, le=MAX_PEER_INDEX)]  # the number of models in it
+    id: int  # above level 0, equal ids mean equal bits
+
+
+class Member(NamedTuple):
+    """The record of one peer. Only that peer changes it, except that any member can declare it dead."""
+
+    peer_id: PeerId
+    peer_index: Annotated[int, Field(ge=0, le=MAX_PEER_INDEX)]
+    incarnation: Count = 0  # among peers with the same index, only the highest incarnation counts
+    version: Count = 0  # grows with each change that the peer makes
+    status: Literal["alive", "dead", "left"] = "alive"
+    addresses: Annotated[tuple[_Text, ...], Field(max_length=MAX_ADDRESSES)] = ()  # multiaddrs without the peer id
+    node: _Text = ""  # peers with the same node share a machine
+    layout: _Text = ""  # a digest of the tensors that it averages
+    began_as: _Text = ""  # a digest of its initial model; empty if it joined a running swarm
+    data: _Text = ""  # a digest of its copy of the data set; empty if it brings its own data
+    from_round: Count = 0  # the first round in which it takes part
+    interval_multiplier: Annotated[int, Field(ge=1, le=MAX_INTERVAL_MULTIPLIER)] = 1  # chosen by consensus control
+    is_done: bool = False  # it has finished training, and takes no further part in rounds
+    mean: PartialMean | None = None  # set once it has begun the final average
+    is_overdue: bool = False  # it has waited `swarm.final_s` for members that still train
+
+    @property
+    def name(self) -> str:
+        return f"peer-{self.peer_index:02d}"
+
+    @property
+    def left(self) -> bool:
+        return self.status == "left"
+
+    @property
+    def is_training(self) -> bool:
+        return self.status == "alive" and not self.is_done
+
+    @property
+    def has_own_data(self) -> bool:
+        """Whether it gets no shard of the swarm's data."""
+        return not self.data
+
+
+member_order = operator.attrgetter("peer_index", "peer_id")  # the key by which all peers sort the members
+
+
+@dataclass(frozen=True)
+class MembershipView:
+    """The members that one peer knows of at one moment, sorted by peer index. The dead are left out."""
+
+    members: tuple[Member, ...] = ()
+
+    @cached_property
+    def present(self) -> tuple[Member, ...]:
+        """The members that have not left."""
+        return tuple(member for member in self.members if member.status == "alive")
+
+    @cached_property
+    def training(self) -> tuple[Member, ...]:
+        """The members that have neither left nor finished their local steps."""
+        return tuple(member for member in self.present if not member.is_done)
+
+
+class SwarmProgress(NamedTuple):
+    """How far the most advanced members have come. Each message carries it, and the maximum spreads."""
+
+    latest_round: Annotated[int, Field(ge=-1, lt=2**53)] = -1  # that any member has begun
+    max_local_step: Count = 0  # at which any member has begun a round or finished
+
+
+class Roster(NamedTuple):
+    """The sorted peer indices of a round."""
+
+    present: tuple[int, ...] = ()  # all members
+    with_shard: tuple[int, ...] = ()  # the members that get a shard of the swarm's data
+
+    @classmethod
+    def from_members(cls, members: Iterable[Member]) -> Roster:
+        members = list(members)
+        return cls(
+            present=tuple(sorted({member.peer_index for member in members})),
+            with_shard=tuple(sorted({member.peer_index for member in members if not member.has_own_data})),
+        )

@@ -1,0 +1,47 @@
+"""Slots and the tree: both change little when a member comes or goes."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ray_gossip.protocol.members import MAX_PEER_INDEX, Member
+from ray_gossip.protocol.slots import assign_slots
+from ray_gossip.protocol.tree import tree_neighbours
+
+INDICES = st.lists(st.integers(0, 70) | st.integers(0, MAX_PEER_INDEX), min_size=1, max_size=70)
+
+
+def members_with(indices):
+    """Two members may have the same index."""
+    return [Member(f"peer {position:03d}", index) for position, index in enumerate(sorted(indices))]
+
+
+@given(INDICES, st.integers(1, 80))
+def test_each_member_gets_one_slot_and_few_slots_are_empty(indices, num_initial_peers):
+    members = members_with(indices)
+    slots = assign_slots(members, num_initial_peers=num_initial_peers)
+    assert sorted(filter(None, slots)) == sorted(members)
+    assert slots.count(None) <= len(members) // 8
+
+
+def test_loss_of_a_tenth_of_initial_peers_moves_nobody():
+    members = members_with(range(100))
+    slots = assign_slots([member for member in members if member.peer_index % 10], num_initial_peers=100)
+    assert slots == [member if member.peer_index % 10 else None for member in members]
+
+
+def test_external_peer_fills_an_empty_slot():
+    *members, external = members_with([*range(100), 5_000_123])
+    slots = assign_slots([*members[:40], *members[41:], external], num_initial_peers=100)
+    assert slots == [*members[:40], external, *members[41:]]
+
+
+@given(INDICES, st.sampled_from([2, 4, 16]))
+def test_neighbours_form_a_spanning_tree(indices, arity):
+    members = members_with(indices)
+    neighbours = {member: tree_neighbours(member, members, arity=arity) for member in members}
+    assert all(member in neighbours[other] for member in members for other in neighbours[member])
+    assert sum(map(len, neighbours.values())) == 2 * (len(members) - 1)
+    reached = [members[0]]
+    for member in reached:
+        reached += [other for other in neighbours[member] if other not in reached]
+    assert len(reached) == len(members)
