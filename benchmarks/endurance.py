@@ -1,8 +1,8 @@
 """Checks that a swarm runs for many rounds without a failed round and without leaking memory or files.
 
 Eight peers average 1 MB in groups of four, in a blocking round after each local step of 0.05 s. The memory (PSS) and
-the open files of all their processes are sampled eight times. Caches fill during the first half of the run, because a
-group leader remembers finished rounds for a minute. Growth in the second half counts as a leak.
+the open files of all their processes are sampled eight times. Caches fill during the first half of the run.
+Growth in the second half counts as a leak.
 
 `--kills` instead kills network processes, DHT processes and libp2p daemons, one every 6 s, while the peers train.
 Targets: each peer averages again within 10 s, no local step waits for that, and the training processes do not grow.

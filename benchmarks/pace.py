@@ -13,7 +13,7 @@ if it waited for a GPU. The scenarios are:
 
 Targets: each peer averages in 0.95 of its rounds, misses at most 3 in a row, and keeps 0.97 of its speed without
 communication. Rounds in which the schedule leaves a peer alone do not count. Rounds while a peer is missing have their
-own column and no target, because its partners in pairs are alone until its membership record expires.
+own column and no target, because its partners in pairs are alone until it is declared dead.
 
     python benchmarks/pace.py                     about 20 minutes on two cores
     python benchmarks/pace.py --intervals 0.3 3   only the shorter intervals
@@ -48,7 +48,7 @@ VARIANTS = [("grid", 2), ("random", 2), ("ring", 2), ("grid", 4), ("random", 4),
 SCENARIOS = ("equal", "near", "far", "stall", "joining_peer", "killed", "stopped")
 SPEEDS = {"near": (1.0, 1.05, 1.0, 1.05), "far": (1.0, 1.0, 1.0, 3.0)}
 VICTIM, STOPPED_S = 1, 14.0
-EXPIRY_S = 16.0  # until the membership record of a lost peer expires
+EXPIRY_S = 16.0  # until a lost peer is declared dead
 MIN_AVERAGED, MIN_SPEED, MAX_ALONE = 0.95, 0.97, 3
 
 

@@ -1,4 +1,4 @@
-"""The network process: the DHT, membership, group formation, the all-reduce and state transfers.
+"""The network process: it runs the protocol on real connections, the all-reduces, the DHT and state transfers.
 
 No other folder imports hivemind. Only `hivemind_engine.py` runs in the training process.
 """

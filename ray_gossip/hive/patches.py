@@ -103,7 +103,7 @@ def patch_dht_storage_expiry() -> None:
     """Makes DHT stores drop each record exactly when it expires.
 
     hivemind keeps a heap entry for every store until it would have expired, so a repeated record fills the memory.
-    Resending a peer's older declaration makes it drop the newer one early. And expired subkeys stay until their key is
+    Resending a peer's older record makes it drop the newer one early. And expired subkeys stay until their key is
     read.
     """
     TimedStorage.store = _patched_store

@@ -1,6 +1,6 @@
 """Group schedules: pure functions from which every peer computes the same groups, without any message.
 
-A schedule splits the positions 0..num_members-1 of the sorted member list into disjoint groups. How well random groups
+A schedule splits the slots 0..num_members-1 (`protocol/slots.py`) into disjoint groups. How well random groups
 mix depends only on their number, not on their sizes (`mixing.contraction`). So groups are as few as `group_size`
 allows, and then as equal as possible: 5 members with group_size 4 meet as 3+2, not as 4+1.
 
@@ -88,32 +88,6 @@ def groups_for_round(
         cross_every=cross_every,
     )
     return tuple(sorted(tuple(sorted(group.tolist())) for group in _SCHEDULES[schedule].split(request)))
-
-
-def group_of_member(
-    position: int,
-    schedule: str,
-    *,
-    round: int,
-    num_members: int,
-    group_size: int,
-    seed: int = 0,
-    nodes: Sequence[Hashable] | None = None,
-    cross_every: int = 4,
-) -> tuple[int, ...]:
-    """Returns the group of the member at `position`, with that member. See `groups_for_round`."""
-    if not 0 <= position < num_members:
-        raise ValueError(f"position {position} is not in a swarm of {num_members}")
-    everyone = groups_for_round(
-        schedule,
-        round=round,
-        num_members=num_members,
-        group_size=group_size,
-        seed=seed,
-        nodes=nodes,
-        cross_every=cross_every,
-    )
-    return next(group for group in everyone if position in group)
 
 
 def is_slow_mixing(schedule: str) -> bool:

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ray_gossip.mixing import average_round, squared_spread
-from ray_gossip.mixing.schedule import SCHEDULES, grid_shape, group_of_member, groups_for_round, is_slow_mixing
+from ray_gossip.mixing.schedule import SCHEDULES, grid_shape, groups_for_round, is_slow_mixing
 
 SWARMS = {"num_members": st.integers(1, 60), "group_size": st.integers(1, 12)}
 MOMENTS = {"round": st.integers(0, 500), "seed": st.integers(0, 2**40)}
@@ -57,17 +57,6 @@ def test_groups_match_pinned_reference_values() -> None:
     nodes = ["a"] * 4 + ["b"] * 4
     local = groups_for_round("local", round=3, num_members=8, group_size=2, seed=7, nodes=nodes)
     assert local == ((0, 6), (1, 5), (2, 4), (3, 7))
-
-
-@given(schedule=st.sampled_from(("random", "grid", "ring", "all")), **SWARMS, **MOMENTS)
-def test_group_of_returns_scheduled_group_containing_member(
-    schedule: str, num_members: int, group_size: int, round: int, seed: int
-) -> None:
-    met = groups_for_round(schedule, round=round, num_members=num_members, group_size=group_size, seed=seed)
-    last = num_members - 1
-    own = group_of_member(last, schedule, round=round, num_members=num_members, group_size=group_size, seed=seed)
-    assert last in own
-    assert own in met
 
 
 def test_random_groups_change_with_round_and_seed() -> None:
@@ -198,8 +187,6 @@ def test_invalid_schedule_arguments_raise_descriptive_errors() -> None:
         groups_for_round("local", round=0, num_members=4, group_size=2)
     with pytest.raises(ValueError, match="group_size=0"):
         groups_for_round("random", round=0, num_members=4, group_size=0)
-    with pytest.raises(ValueError, match="position 4 is not in a swarm of 4"):
-        group_of_member(4, "random", round=0, num_members=4, group_size=2)
 
 
 def test_empty_swarm_has_no_groups() -> None:
