@@ -410,9 +410,11 @@ class WorkSharing:
         self._send_bytes(peer_id, msgpack.packb(note))
 
     def _next_peer_to_tell(self) -> str:
-        """Returns the peers in a random order, and each once before any comes again."""
+        """Returns the peers 1, 2, 4, ... places further in turn: news reaches everybody over few connections."""
         if not self._to_tell:
-            self._to_tell = self._random.sample(list(self._others), len(self._others))
+            ring = sorted(self._others.values(), key=lambda each: (each.peer_index < self.peer_index, each.peer_index))
+            self._to_tell = [ring[2**power - 1].peer_id for power in range(len(ring).bit_length())]
+            self._random.shuffle(self._to_tell)
         return self._to_tell.pop()
 
     def _update_members(self) -> None:

@@ -4,7 +4,6 @@ import heapq
 import random
 import threading
 from collections import Counter
-from dataclasses import replace
 from functools import partial
 from itertools import count, islice
 
@@ -58,7 +57,7 @@ class Peer:
     def leave(self):
         self.stop()
         self.is_alive = False
-        self.world.change_member(replace(self.member, left=True))
+        self.world.change_member(self.member._replace(status="left"))
 
     def kill(self):
         self.is_alive = False

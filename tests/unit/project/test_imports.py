@@ -44,7 +44,7 @@ HOMES = {
     "sklearn": {"data", "cli"},  # the template of `ray-gossip init`
     "lightning": {"integrations"},
     "transformers": {"integrations"},
-    "pydantic": {"events", "checkpoints", "config", "protocol", "tuning"},
+    "pydantic": {"events", "checkpoints", "config", "protocol", "telemetry", "loop", "tuning"},
 }
 
 HEAVY = {"torch", "ray", "hivemind"}
