@@ -2,7 +2,7 @@
 # ray-gossip train configs/cifar10.yaml
 #
 # Eight peers with one GPU each train a ResNet-18 on CIFAR-10 and average in groups of four. Two rounds give the exact
-# mean of all eight. 4,000 local steps of 128 samples are 82 epochs.
+# mean of all eight. 82 epochs are about 4,000 steps of 128 samples in each peer.
 #
 # Four GPUs: swarm.num_peers=4
 # One GPU:   swarm.num_peers=4 swarm.gpus_per_peer=0.25
@@ -25,6 +25,6 @@ optimizer:
   weight_decay: 5.0e-4
   warmup_steps: 200
 train:
-  local_steps: 4000
+  epochs: 82
   eval_every: 500
   precision: bf16

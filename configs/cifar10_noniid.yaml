@@ -30,6 +30,6 @@ optimizer:
   weight_decay: 5.0e-4
   warmup_steps: 200
 train:
-  local_steps: 4000
+  epochs: 82
   eval_every: 500
   precision: bf16

@@ -6,3 +6,5 @@ swarm:
   num_peers: 4
 gossip:
   group_size: 2
+train:
+  epochs: 90

@@ -1,9 +1,9 @@
 # ray-gossip data prepare configs/tiny_imagenet.yaml data.download=true   # once on each node: 250 MB, decoded 1.4 GB
 # ray-gossip train configs/tiny_imagenet.yaml
 #
-# Eight peers with one GPU each train a ResNet-50 (3x3 stem) on Tiny ImageNet and average in groups of four. 20,000
-# local steps of 128 samples are 205 epochs. In a round, each peer sends and receives 72 MB. Training does not wait for
-# that as long as 40 local steps take longer.
+# Eight peers with one GPU each train a ResNet-50 (3x3 stem) on Tiny ImageNet and average in groups of four. 205
+# epochs are about 20,000 steps of 128 samples in each peer. In a round, each peer sends and receives 72 MB. Training
+# does not wait for that as long as 40 local steps take longer.
 #
 # If data.root is on a slow disk: data.cache=/local/disk.
 swarm:
@@ -27,6 +27,6 @@ optimizer:
   weight_decay: 1.0e-4
   warmup_steps: 500
 train:
-  local_steps: 20000
+  epochs: 205
   eval_every: 1000
   precision: bf16

@@ -23,7 +23,7 @@ optimizer:
   weight_decay: 5.0e-4
   warmup_steps: 200
 train:
-  local_steps: 3000
+  epochs: 30
   eval_every: 250
   precision: bf16
 space:

@@ -9,7 +9,7 @@ swarm:
 gossip:
   group_size: 2
 train:
-  local_steps: 600
+  epochs: 40
   eval_every: 50
 space:
   gossip.group_size: {choice: [2, 3]}

@@ -30,6 +30,7 @@ EXCLUSIVE_KEYS = [
     for section, *keys in (
         ("gossip", "steps", "seconds"),
         ("checkpoint", "every_s", "every_steps"),
+        ("train", "epochs", "local_steps"),
         ("data", "name", "factory"),
         ("model", "name", "factory"),
         ("optimizer", "name", "factory"),

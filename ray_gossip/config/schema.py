@@ -66,6 +66,18 @@ class Config(Section):
         default = 1 if self.engine == "hivemind" else max(1, int(self.swarm.gpus_per_peer))
         return self.swarm.processes_per_peer or default
 
+    @property
+    def samples_per_swarm_step(self) -> int:
+        """The samples that the swarm trains on if each peer takes one local step."""
+        return self.swarm.num_peers * self.processes_per_peer * self.train.accumulate * self.data.batch_size
+
+    @property
+    def num_swarm_steps(self) -> int | None:
+        """The length of the built-in loop in such steps. None if it depends on the size of a factory's data."""
+        if self.train.epochs is None or self.data.num_train is None:
+            return self.train.local_steps
+        return -(-self.train.epochs * self.data.num_train // self.samples_per_swarm_step)
+
     def report_every_s(self, age_s: float) -> float:
         """Returns the time between two reports of a peer, in a run that has trained for this long."""
         return max(self.train.report_every_s(age_s), self.swarm.num_peers / _REPORTS_PER_S)

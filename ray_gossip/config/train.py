@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import Field, field_validator
+from pydantic import Field, field_validator, model_validator
 
 from ray_gossip.config.error_text import masked_repr, suggest_names
 from ray_gossip.config.section import Args, Count, Meaning, Positive, Seconds, Section, check_function_path
@@ -19,8 +19,12 @@ class TrainConfig(Section):
 
     meaning: ClassVar[Meaning] = Meaning(changeable=True)
 
-    local_steps: Annotated[Positive, Meaning(shared=True)] = 1000
-    """Local steps that every peer takes."""
+    epochs: Annotated[Positive | None, Meaning(shared=True)] = None
+    """Passes of the whole swarm over the training data, instead of local_steps. Fast peers do more of them, and all end
+    together. Steps in train.eval_every, optimizer.warmup_steps and tune.* then count the swarm's work: one step is one
+    batch for each of swarm.num_peers."""
+    local_steps: Annotated[Positive | None, Meaning(shared=True)] = 1000
+    """Local steps that every peer takes, so the run lasts as long as its slowest peer."""
     loop: Annotated[str | None, Meaning(shared=True)] = None
     """Your own loop, instead of the built-in training: package.module:function. Every peer calls it, and it calls
     ray_gossip.join(model)."""
@@ -59,6 +63,21 @@ class TrainConfig(Section):
     def report_every_s(self, age_s: float) -> float:
         """Returns the report interval after `age_s` of training. At 0.5 s, a peer would send a million a week."""
         return max(self.report_s, min(_MAX_REPORT_S, age_s / 1000))
+
+    @model_validator(mode="before")
+    @classmethod
+    def _unset_local_steps_if_epochs_set(cls, values: Any) -> Any:
+        if isinstance(values, dict) and values.get("epochs") is not None:
+            if values.get("local_steps") is not None:
+                raise ValueError("epochs and local_steps are both set; keep one of them")
+            values = {**values, "local_steps": None}
+        return values
+
+    @model_validator(mode="after")
+    def _check_has_length(self) -> TrainConfig:
+        if self.epochs is None and self.local_steps is None:
+            raise ValueError("neither epochs nor local_steps is set; set one of them")
+        return self
 
     @field_validator("loop")
     @classmethod

@@ -32,6 +32,8 @@ def unused_setting_notices(config: Config) -> list[str]:
         notices.append(f"model.norm={config.model.norm} is skipped: model.factory takes model.args")
     if config.train.loop is not None and config.model.weights is not None:
         notices.append("model.weights is skipped: train.loop builds its own model, and must load the file itself")
+    if config.train.loop is not None and config.train.epochs is not None:
+        notices.append("train.epochs is skipped: train.loop sets its own length, with sampler.epochs(n)")
     if config.train.loop is not None and config.optimizer != OptimizerConfig():
         notices.append("optimizer.* is skipped: train.loop builds its own optimizer")
     if config.engine == "hivemind" and config.checkpoint != CheckpointConfig():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 import torch
@@ -105,6 +105,11 @@ class Batches(Iterator[Batch]):
         indices = upcoming[0]
         return self._inputs(indices, upcoming[1:]), self._labels[indices]
 
+    def set_next_samples(self, indices: Sequence[int]) -> None:
+        """Makes the next batches consist of these samples of the shard. If they run out, random ones follow."""
+        generator = self._new_generator(self.samples, indices[0])
+        self._upcoming = self._add_augmentation(torch.tensor(indices, device="cpu"), generator)
+
     def skip(self, num_samples: int) -> None:
         """Advances by `num_samples` without building their batches."""
         self.samples += num_samples
@@ -117,10 +122,15 @@ class Batches(Iterator[Batch]):
         Each epoch has its own seed, so that resuming at any epoch draws only that one. Drawing on the CPU gives the
         same batches on every device.
         """
-        seed = int(np.random.SeedSequence([self.seed, epoch]).generate_state(1, np.uint64)[0])
-        generator = torch.Generator().manual_seed(seed)
-        order = torch.randperm(self.num_samples, generator=generator, device="cpu")
-        draws = torch.stack([order, *self._inputs.draw_random_parameters(self.num_samples, generator)])
+        generator = self._new_generator(epoch)
+        return self._add_augmentation(torch.randperm(self.num_samples, generator=generator, device="cpu"), generator)
+
+    def _new_generator(self, *entropy: int) -> torch.Generator:
+        seed = int(np.random.SeedSequence([self.seed, *entropy]).generate_state(1, np.uint64)[0])
+        return torch.Generator().manual_seed(seed)
+
+    def _add_augmentation(self, indices: Tensor, generator: torch.Generator) -> Tensor:
+        draws = torch.stack([indices, *self._inputs.draw_random_parameters(len(indices), generator)])
         device = self._labels.device
         # A transfer from pinned memory does not wait for queued GPU work.
         return draws if device.type == "cpu" else draws.pin_memory().to(device, non_blocking=True)

@@ -141,11 +141,12 @@ def summary_if_finished(config: Config, run_dir: Path, terms: OptionNames = COMM
         masked_config(config),
     )  # earlier versions saved the secrets
     if previous.train != current.train or previous.model != current.model or previous.data != current.data:
-        steps = previous.train.local_steps
-        if config.train.loop is None and config.train.local_steps <= steps:
+        key = "local_steps" if previous.train.epochs is None else "epochs"
+        length = getattr(previous.train, key)
+        if config.train.loop is None and (getattr(config.train, key) or 0) <= length:
             raise ConfigError(
                 f"{terms.resume}: the run in {run_dir} has finished, and had other train, model or data settings: to "
-                f"extend it, set train.local_steps above {steps}; for a new run, name a new {terms.run_dir}"
+                f"extend it, set train.{key} above {length}; for a new run, name a new {terms.run_dir}"
             )
         place = checkpoint_place(config, run_dir)
         if place is None or latest_committed_step(place) is None:
@@ -254,7 +255,7 @@ def find_resume_point(
         return ResumePoint(notices=["there is no checkpoint to resume from: the run starts from scratch"])
     num_peers = config.swarm.num_peers
     local_step = min(assignment.file.local_step for assignment in assign_files_to_peers(manifest, num_peers=num_peers))
-    if config.train.loop is None and local_step > config.train.local_steps:
+    if config.train.loop is None and config.train.local_steps is not None and local_step > config.train.local_steps:
         raise ConfigError(
             f"{terms.resume}: the run has done {local_step:,} local steps, more than train.local_steps="
             f"{config.train.local_steps:,}: raise it"

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any, Literal
 
+import torch
 from torch import Tensor
 
 from ray_gossip import data, models
 from ray_gossip.checkpoints.writer import ResumeSource, load_peer_file
 from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories
+from ray_gossip.data.sample_blocks import EpochLayout
 from ray_gossip.errors import ConfigError, DivergedError, OverflowsError, UserError
 from ray_gossip.events.records import Evaluating, Evaluation, Progress, Statistics
 from ray_gossip.gossip.identity import InitialPeer
@@ -21,6 +25,7 @@ from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import Session, StopRequested
 from ray_gossip.loop.swarm_client import SwarmClient
+from ray_gossip.loop.swarm_epochs import SwarmEpochs
 from ray_gossip.text import format_count
 from ray_gossip.training.checkpoint_state import (
     checkpoint_state,
@@ -38,6 +43,7 @@ from ray_gossip.training.trainer import Trainer, build_model_state
 
 _LAST_ROUND_S = 2.0  # a peer that moves to another node waits this long for its round
 _CHANGE_S = 2.0  # to apply the final mean and recalibrate BatchNorm
+_ROUNDING = 1e-6  # of a step; a progress of exactly k steps must not round down to k - 1
 _EVALUATING_S = 1.0  # between two reports of how far an evaluation is
 
 
@@ -80,6 +86,11 @@ class BuiltinLoop:
                 "data.factory or model.factory has used the GPU before engine=hivemind forks: leave all on the CPU"
             )
         self._step_lock = _FairLock()
+        # Skewed shards stand for data that cannot move, so there the peers share only the amount of work.
+        self._shares_samples = config.train.epochs is not None and config.data.shards == "iid"
+        self._swarm_epochs: SwarmEpochs | None = None  # with train.epochs, in rank 0
+        self._snapshot_position: dict[str, Any] | None = None
+        self._latest_progress: Progress | None = None
         self._spike_detector = LossSpikeDetector(config.train.loss_spike)
 
     def set_up_for_session(self, session: Session) -> None:
@@ -113,15 +124,16 @@ class BuiltinLoop:
         session.get_checkpoint_state = self._checkpoint_state
 
     def run(self) -> None:
-        """Trains for `train.local_steps`, waits for the other peers, and averages with them.
+        """Trains for `train.epochs` or `train.local_steps`, waits for the other peers, and averages with them.
 
         Raises:
             StopRequested: the driver has asked the loop to end.
         """
         self._join_swarm()
         try:
-            self._train()
-            self._average_and_evaluate()
+            epochs = self._config.train.epochs
+            last_step = self._train_local_steps() if epochs is None else self._train_epochs(epochs)
+            self._average_and_evaluate(last_step)
         except StopRequested:
             self._checkpoint_on_stop()
             raise
@@ -136,8 +148,12 @@ class BuiltinLoop:
         assert self._session.network is not None
         with self._step_lock.hold():
             network = self._session.network
+            epochs = self._swarm_epochs
             return serialize_snapshot(
-                self.trainer, kept=network.averaging_state.clone(), round=network.last_started_round
+                self.trainer,
+                kept=network.averaging_state.clone(),
+                round=network.last_started_round,
+                sampler=self._snapshot_position if epochs is None else epochs.snapshot_position(),
             )
 
     def _join_swarm(self) -> None:
@@ -157,7 +173,10 @@ class BuiltinLoop:
         self._peer.local_step = session.state_step = trainer.local_step
         if session.identity.slot.incarnation or not session.is_supervised:  # the driver knows its initial peers
             session.queue_records(session.peer_started_record())
-        self._peer.begin_at(trainer.local_step)
+        is_first_start = role is not None and not role.incarnation and session.resume_source is None
+        self._peer.begin_at(trainer.local_step, is_first_start=is_first_start)
+        if config.train.epochs is not None:
+            self._peer.call_on_rank_zero(self._start_swarm_epochs)
         trainer.take_progress()  # keeps the wait for the others out of the first rate
         if config.swarm.gpus_per_peer > 0 and trainer.device.type == "cpu":
             reserved = f"swarm.gpus_per_peer={config.swarm.gpus_per_peer:g} is reserved"
@@ -174,21 +193,82 @@ class BuiltinLoop:
             has_swarm_model=restarts or self._session.resume_source is not None,
         )
 
-    def _train(self) -> None:
-        session = self._session
+    def _start_swarm_epochs(self, client: SwarmClient) -> None:
+        """Creates the sampler, at the position of the snapshot or the checkpoint."""
+        config = self._config
+        assert config.train.epochs is not None
+        layout = EpochLayout(self._dataset.num_train, config.seed)
+        epochs = SwarmEpochs(client, layout, config.train.epochs, on_wait=lambda: self._serve_while_waiting(client))
+        if self._snapshot_position is not None:
+            epochs.load_snapshot_position(self._snapshot_position)
+        elif (resumed := self._session.resume_source) is not None:
+            files = [
+                load_peer_file(resumed.place, resumed.checkpoint_step, name, only="sampler")
+                for name in resumed.sampler_files
+            ]
+            epochs.load_checkpoint_positions([file["sampler"] for file in files if "sampler" in file])
+            if files and "sampler" not in files[0]:
+                epochs.skip(self.trainer.local_step * self._samples_per_swarm_step)
+        self._swarm_epochs = epochs
+
+    @property
+    def _samples_per_swarm_step(self) -> int:
+        """Counts the swarm's initial peers, which the config of a peer that joins need not name."""
+        per_peer = self._config.samples_per_swarm_step // self._config.swarm.num_peers
+        return per_peer * self._session.identity.swarm_settings.num_peers
+
+    def _serve_while_waiting(self, client: SwarmClient) -> None:
+        with self._step_lock.hold():
+            client.serve_while_waiting(self.trainer.local_step)
+
+    def _train_local_steps(self) -> int:
+        """Takes this peer's own number of steps, and returns the last one."""
         trainer = self.trainer
         train = self._config.train
+        assert train.local_steps is not None
         while trainer.local_step < train.local_steps:
-            session.raise_if_stopping(may_save=False)
-            self._reshard_if_members_changed()
-            with self._step_lock.hold():
-                self._step()
-                if session.stopping.is_set():  # the driver counts the samples up to the last checkpoint
-                    session.report_progress()
-                session.checkpoint_if_due(trainer.local_step, self._checkpoint_state)
-            self._forward_notices()
+            self._session.raise_if_stopping(may_save=False)
+            self._step_and_save()
             if trainer.local_step % train.eval_every == 0 and trainer.local_step < train.local_steps:
-                self._evaluate("peer")
+                self._evaluate("peer", trainer.local_step)
+        return trainer.local_step
+
+    def _train_epochs(self, num_epochs: int) -> int:
+        """Trains until the swarm has done its work. Returns that in swarm steps, at which all peers evaluate."""
+        peer = self._peer
+        trainer = self.trainer
+        eval_every = self._config.train.eval_every
+        num_samples = trainer.batches.batch_size * self._config.train.accumulate
+        num_steps = num_epochs * self._dataset.num_train / self._samples_per_swarm_step
+        evaluated_step = None
+
+        def take_samples(_: SwarmClient) -> list[int]:
+            assert self._swarm_epochs is not None
+            return self._swarm_epochs.take(num_samples)
+
+        while True:
+            self._session.raise_if_stopping(may_save=False)
+            if not (indices := peer.call_on_rank_zero(take_samples)):
+                return math.ceil(num_steps)
+            step = (peer.status.progress or 0.0) * num_steps
+            due_step = int(step + _ROUNDING) // eval_every * eval_every
+            if evaluated_step is not None and evaluated_step < due_step < num_steps:
+                self._evaluate("peer", due_step)
+            evaluated_step = max(due_step, evaluated_step or 0)
+            trainer.follow_swarm(step, num_steps)
+            if self._shares_samples:
+                trainer.batches.set_next_samples(indices)
+            self._step_and_save()
+
+    def _step_and_save(self) -> None:
+        session = self._session
+        self._reshard_if_members_changed()
+        with self._step_lock.hold():
+            self._step()
+            if session.stopping.is_set():  # the driver counts the samples up to the last checkpoint
+                session.report_progress()
+            session.checkpoint_if_due(self.trainer.local_step, self._checkpoint_state)
+        self._forward_notices()
 
     def _step(self) -> None:
         """Takes a local step. If fp16 overflows at every scale, takes over the model of another peer and tries again.
@@ -218,13 +298,13 @@ class BuiltinLoop:
         except (DivergedError, UserError):  # engine=hivemind raises UserError, because it cannot take over a model
             raise overflows from None  # its message names more fixes
 
-    def _average_and_evaluate(self) -> None:
+    def _average_and_evaluate(self, last_step: int) -> None:
         session = self._session
         peer = self._peer
         local_step = self.trainer.local_step
         with self._step_lock.hold():
             peer.call_on_rank_zero(lambda client: client.finish_round(local_step))
-        self._evaluate("peer")
+        self._evaluate("peer", last_step)
         peer.call_on_rank_zero(lambda client: client.wait_for_driver_peers(local_step))
         with self._step_lock.hold():
             peer.final = final = peer.call_on_rank_zero(lambda client: client.run_final_rounds(local_step))
@@ -232,7 +312,7 @@ class BuiltinLoop:
         if peer.swarm_client is None:
             return
         if final.agreed:
-            self._evaluate("merged", batch_norm=batch_norm)
+            self._evaluate("merged", last_step, batch_norm=batch_norm)
         if (
             final.vanished_peers and not session.identity.swarm_settings.has_driver
         ):  # a driver reports lost peers itself
@@ -255,15 +335,25 @@ class BuiltinLoop:
         trainer = self.trainer
         session = self._session
         client = self._peer.swarm_client
+        share_done = client.swarm_progress if client is not None else None
         if not trainer.has_unreported_progress:
-            return []
-        progress = Progress(peer_index=session.peer_index, wall_time=time.time(), **trainer.take_progress()._asdict())
+            latest = self._latest_progress
+            if latest is None or share_done != 1 or latest.share_done == 1:
+                return []
+            self._latest_progress = replace(latest, share_done=share_done)  # the others have finished the work
+            return [self._latest_progress]
+        self._latest_progress = progress = Progress(
+            peer_index=session.peer_index,
+            wall_time=time.time(),
+            share_done=share_done,
+            **trainer.take_progress()._asdict(),
+        )
         why = self._spike_detector.describe_divergence(progress.loss) if progress.loss is not None else ""
         if why and client is not None and self._config.engine == "gossip" and not session.stopping.is_set():
             client.restore_from_peer(trainer.local_step, f"at local step {trainer.local_step} {why}")
         return [progress]
 
-    def _evaluate(self, model: Literal["peer", "merged"], *, batch_norm: Statistics = "none") -> None:
+    def _evaluate(self, model: Literal["peer", "merged"], step: int, *, batch_norm: Statistics = "none") -> None:
         """Evaluates the model in rank 0. A long evaluation reports how far it is, and ends early at a stop."""
         session, trainer = self._session, self.trainer
         if self._peer.swarm_client is None:
@@ -291,7 +381,7 @@ class BuiltinLoop:
             Evaluation(
                 peer_index=session.peer_index,
                 wall_time=time.time(),
-                local_step=trainer.local_step,
+                local_step=step,
                 model=model,
                 accuracy=measured.accuracy,
                 loss=measured.loss,
@@ -302,6 +392,8 @@ class BuiltinLoop:
 
     def _shard_indices(self) -> Tensor:
         """Returns this peer's sample indices, [num_samples] int64: a function of the members, config and seed."""
+        if self._shares_samples:
+            return torch.arange(self._dataset.num_train, device="cpu")
         config, peers = self._config, self._sharded_among
         shards = data.deal(self._dataset.train_labels, len(peers), config=config.data, seed=config.seed)
         return shards[peers.index(self._session.peer_index)]
@@ -310,7 +402,7 @@ class BuiltinLoop:
         """Takes another shard if the swarm has grown or shrunk, so that every sample is still seen."""
         peers = self._peer.status.peer_indices_with_shard
         own = self._session.peer_index
-        if peers is None or peers == self._sharded_among or own not in peers:
+        if self._shares_samples or peers is None or peers == self._sharded_among or own not in peers:
             return
         self._sharded_among = peers
         with self._step_lock.hold():
@@ -327,7 +419,9 @@ class BuiltinLoop:
     def _checkpoint_state(self) -> dict[str, Any]:
         network = self._session.network
         assert network is not None
-        own = {"dealt_to": list(self._sharded_among), "round": network.last_started_round}
+        own: dict[str, Any] = {"dealt_to": list(self._sharded_among), "round": network.last_started_round}
+        if self._swarm_epochs is not None:
+            own["sampler"] = self._swarm_epochs.checkpoint_position()
         return checkpoint_state(self.trainer, kept=network.averaging_state) | own
 
     def _restore_state(self) -> None:
@@ -342,6 +436,7 @@ class BuiltinLoop:
         if self._snapshot is not None:
             found = load_snapshot(trainer, self._snapshot)
             self._snapshot = None
+            self._snapshot_position = found.get("sampler")
             own_state = found if incarnation else None  # else it is the snapshot of another swarm
         elif role is not None and resumed is None:
             trainer.batches.skip(role.samples)

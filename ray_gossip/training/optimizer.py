@@ -120,14 +120,14 @@ def _find_optimizer_class(name: str) -> Callable[..., Optimizer]:
 
 
 def lr_factor(
-    step: int, *, schedule: Literal["constant", "cosine", "linear"], local_steps: int, warmup_steps: int
+    step: float, *, schedule: Literal["constant", "cosine", "linear"], local_steps: float, warmup_steps: int
 ) -> float:
     """Returns the learning rate after `step` local steps, as a fraction of its peak.
 
     It rises linearly over `warmup_steps`, starting above zero, and then decays to zero at `local_steps`.
     """
     if step < warmup_steps:
-        return (step + 1) / warmup_steps
+        return min(1.0, (step + 1) / warmup_steps)
     if schedule == "constant":
         return 1.0
     progress = min(1.0, (step - warmup_steps) / max(1, local_steps - warmup_steps))
@@ -139,7 +139,7 @@ def lr_schedule(config: Config, *, first_step: int = 0) -> Callable[[int], float
     factor = partial(
         lr_factor,
         schedule=config.optimizer.schedule,
-        local_steps=config.train.local_steps,
+        local_steps=config.train.local_steps or math.inf,  # with train.epochs, `Trainer.follow_swarm` sets the rate
         warmup_steps=config.optimizer.warmup_steps,
     )
     return lambda step: factor(first_step + step)

@@ -27,7 +27,7 @@ from ray_gossip.training.evaluation import EvaluationSplit, recalibrate_batch_no
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.named_tensors import strip_wrapper_prefix, unwrap_model
-from ray_gossip.training.optimizer import build_optimizer, lr_schedule
+from ray_gossip.training.optimizer import build_optimizer, lr_factor, lr_schedule
 from ray_gossip.training.optimizer_state import (
     match_parameter_strides,
     move_state_to_parameter_device,
@@ -110,6 +110,7 @@ class Trainer(LoopState):
         self._stepper = OptimizerStepper(config.train, device_type=device.type)
         self.local_step = 0
         self._lr_schedule = LambdaLR(self.optimizer, lr_schedule(config))
+        self._is_following_swarm = False
         self._test_split = EvaluationSplit(
             dataset, num_samples=config.train.eval_samples, device=device, layout=self._layout
         )
@@ -141,7 +142,7 @@ class Trainer(LoopState):
     @property
     def lr(self) -> float:
         """Learning rate of the next local step."""
-        return float(self._lr_schedule.get_last_lr()[0])
+        return float(self._lr_schedule.optimizer.param_groups[0]["lr"])
 
     def wrap_in_ddp(self) -> None:
         """Makes the ranks average their gradients from now on, if there are several. A collective call."""
@@ -165,6 +166,14 @@ class Trainer(LoopState):
         self.local_step = self._taken_step = local_step
         self._lr_schedule = LambdaLR(self.optimizer, lr_schedule(self._config, first_step=local_step))
 
+    def follow_swarm(self, step: float, num_steps: float) -> None:
+        """Sets the learning rate to that of the swarm, which has done `step` of `num_steps`. For `train.epochs`."""
+        self._is_following_swarm = True
+        settings = self._config.optimizer
+        factor = lr_factor(step, schedule=settings.schedule, local_steps=num_steps, warmup_steps=settings.warmup_steps)
+        for group, peak in zip(self._lr_schedule.optimizer.param_groups, self._lr_schedule.base_lrs, strict=True):
+            group["lr"] = peak * factor
+
     def step(self) -> None:
         """Takes one optimizer step. It does not wait for the GPU, except with `train.precision=fp16`.
 
@@ -180,7 +189,8 @@ class Trainer(LoopState):
                 losses = [self._forward_backward() for _ in range(self._stepper.num_batches - 1)]
             losses.append(self._forward_backward())
             is_applied = self._stepper.step(self.optimizer)
-        self._lr_schedule.step()
+        if not self._is_following_swarm:
+            self._lr_schedule.step()
         self._loss_sum += self.ranks.all_reduce_mean(sum(losses[1:], losses[0]))
         self.local_step += 1
 

@@ -13,11 +13,14 @@
 | `rounds_averaged`, `_partial`, `_alone`, `_failed` | rounds so far, counted once per peer |
 | `samples_per_s`, `live_peers` | current values |
 | `lost_peers` | peers that currently have no replacement |
-| `share_done` | the fraction of all local steps, mean over the live peers; nan for a user's loop |
+| `share_done` | the fraction of the work that is done; nan for a user's loop without `sampler.epochs` |
 | `finished` | 1 if the trial did all its local steps, else 0 |
 
 Metrics that a user's loop reports keep their names and are averaged over the live peers. A built-in metric with the
 same name wins unless it is nan. Names that Tune reserves, such as `done`, get the prefix `reported/`.
+
+With `train.epochs`, `local_step` counts the swarm's work in steps of the sweep's own config, so that trials with other
+batch sizes or numbers of peers are compared after equally many samples.
 
 A trial that continues from a checkpoint includes the cost of reaching it, even if another trial saved it.
 """
@@ -106,6 +109,13 @@ class Scores:
         """Returns the local step up to which every live peer has been evaluated or has reported, or 0."""
         return min((peer.measured_step for peer in self._state.live_peers()), default=0)
 
+    def share_done(self) -> float:
+        """Returns the swarm's progress, or else the peers' mean share of their local steps, or nan."""
+        state = self._state
+        peers = state.live_peers()
+        shares = [peer.progress.share_done for peer in peers if peer.progress and peer.progress.share_done is not None]
+        return max(shares, default=_mean(peer.local_step / state.total_steps for peer in peers if state.total_steps))
+
     def compute_trial_metrics(self, *, local_step: int, summary: Summary | None = None) -> Metrics:
         """Returns the current metrics.
 
@@ -155,7 +165,7 @@ class Scores:
             "samples_per_s": sum(peer.samples_per_s for peer in peers),
             "live_peers": len(peers),
             "lost_peers": sum(peer.lost is not None for peer in state.peers.values()),
-            "share_done": _mean(peer.local_step / state.total_steps for peer in peers if state.total_steps),
+            "share_done": self.share_done(),
             "finished": int(summary is not None),
         }
         known = {

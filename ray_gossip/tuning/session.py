@@ -228,8 +228,8 @@ def _name(trial: Trial) -> str:
 
 
 def _max_local_steps(sweep: Sweep, points: list[Point]) -> int:
-    if sweep.base.train.loop is not None:
-        return UNLIMITED  # the length of a user's loop is unknown
+    if sweep.base.train.loop is not None or sweep.base.train.local_steps is None or "train.epochs" in sweep.space:
+        return UNLIMITED  # the length of a user's loop is unknown, and that of an epoch may be
     varied = sweep.space.get("train.local_steps")
     longest = max(varied.values_to_validate()) if varied else 0
     return max(int(longest), sweep.base.train.local_steps)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any, Literal
 
 from pydantic import Field, field_validator, model_validator
@@ -50,6 +51,13 @@ def is_maximized(objective: Objective) -> bool:
     return objective in ("merged_accuracy", "peer_accuracy") or objective.startswith("max:")
 
 
+def describe_length(config: Config) -> str:
+    """Returns the key that sets the length of the built-in loop, with its value."""
+    if config.train.epochs is None:
+        return f"train.local_steps={config.train.local_steps}"
+    return f"the {config.num_swarm_steps} steps of train.epochs={config.train.epochs}"
+
+
 class TuneConfig(Section):
     """How the space is searched."""
 
@@ -69,7 +77,7 @@ class TuneConfig(Section):
     for values that should change during a run, such as the learning rate. none: all trials finish; use it for few or
     short trials."""
     grace_steps: Positive | None = None
-    """Local steps before a trial can be stopped or continue from another; unset: an eighth of train.local_steps, but at
+    """Local steps before a trial can be stopped or continue from another; unset: an eighth of the run, but at
     least train.eval_every. Raise it if good settings start slowly."""
     perturb_steps: Positive | None = None
     """For scheduler=pbt, the local steps between two comparisons; unset: `grace_steps`. Continuing from another trial
@@ -155,10 +163,10 @@ class SweepConfig(Config):
     @model_validator(mode="after")
     def _check_evaluates_during_training(self) -> SweepConfig:
         is_compared = self.train.loop is None and self.tune.scheduler not in UNDECIDED
-        if is_compared and self.train.eval_every >= self.train.local_steps:
+        if is_compared and self.train.eval_every >= (self.num_swarm_steps or math.inf):
             raise ValueError(
                 f"tune.scheduler={self.tune.scheduler} compares evaluations during training, but "
-                f"train.eval_every={self.train.eval_every} is not below train.local_steps={self.train.local_steps}; "
+                f"train.eval_every={self.train.eval_every} is not below {describe_length(self)}; "
                 "lower train.eval_every, or set tune.scheduler=none"
             )
         return self
@@ -211,9 +219,9 @@ class SweepConfig(Config):
     def _check_scheduler_steps_fit_run(self) -> SweepConfig:
         for key in ("grace_steps", "perturb_steps"):
             steps: int | None = getattr(self.tune, key)
-            if self.train.loop is None and steps is not None and steps > self.train.local_steps:
+            if self.train.loop is None and steps is not None and steps > (self.num_swarm_steps or math.inf):
                 raise ValueError(
-                    f"tune.{key}={steps} is above train.local_steps={self.train.local_steps}, so no trial could ever "
+                    f"tune.{key}={steps} is above {describe_length(self)}, so no trial could ever "
                     "be stopped or changed; lower it, or set tune.scheduler=none"
                 )
         return self
@@ -231,7 +239,7 @@ class SweepConfig(Config):
     @property
     def grace_steps(self) -> int:
         """The local steps before a trial can be stopped or perturbed."""
-        return self.tune.grace_steps or max(self.train.local_steps // 8, self.train.eval_every)
+        return self.tune.grace_steps or max((self.num_swarm_steps or 0) // 8, self.train.eval_every)
 
     @property
     def perturb_steps(self) -> int:

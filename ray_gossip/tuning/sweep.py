@@ -75,14 +75,16 @@ def _check_trials_comparable(sweep: Sweep) -> None:
             f"space.train.eval_every: {scheduler} compares trials at the same local steps; give train.eval_every one "
             "value, or set tune.scheduler=none"
         )
-    steps = sweep.space.get("train.local_steps")
-    fewest = min(steps.values_to_validate(), default=0) if steps is not None else settings.train.local_steps
     needed = max(settings.grace_steps, settings.train.eval_every + 1)
-    if fewest < needed:
-        raise ConfigError(
-            f"space.train.local_steps={fewest} is below the {needed} local steps at which {scheduler} first compares; "
-            "raise it, or lower tune.grace_steps and train.eval_every"
-        )
+    for key in ("train.local_steps", "train.epochs"):
+        if (lengths := sweep.space.get(key)) is None:
+            continue
+        shortest = min(lengths.values_to_validate(), default=0)
+        if (configs.replace_values(sweep.base, {key: shortest}).num_swarm_steps or needed) < needed:
+            raise ConfigError(
+                f"space.{key}={shortest} is below the {needed} local steps at which {scheduler} first compares; "
+                "raise it, or lower tune.grace_steps and train.eval_every"
+            )
 
 
 def _check_num_points(sweep: Sweep) -> None:

@@ -20,7 +20,8 @@ from ray import tune
 from ray.util import get_current_placement_group
 from ray.util.placement_group import PlacementGroup
 
-from ray_gossip.config import Config, SwarmConfig
+from ray_gossip.config import Config, SwarmConfig, replace_values
+from ray_gossip.config.section import UNLIMITED
 from ray_gossip.driver.resources import peer_bundle
 from ray_gossip.driver.resume import ResumePoint, checkpoint_place, find_resume_point
 from ray_gossip.driver.run import Run
@@ -63,7 +64,9 @@ class SwarmTrial(tune.Trainable):
         own_folder = Path(self.logdir)
         self._destination = storage.join_path(place, own_folder.name) if storage.is_uri(place) else None
         self._run_dir = own_folder if self._destination else Path(place) / own_folder.name
-        self._config = _without_checkpoint_place(sweep.config(config))
+        own_config = _without_checkpoint_place(sweep.config(config))
+        self._config = with_evaluations_at_equal_work(own_config, sweep.base)
+        self._step_size = own_config.train.eval_every / self._config.train.eval_every  # in steps of the sweep
         self._tune = sweep.settings.tune
         # With scheduler=pbt, Tune saves the trials. With a URI, peers on other nodes cannot see the local folder.
         self._peers_save = self._tune.scheduler != "pbt" and self._destination is None
@@ -94,9 +97,9 @@ class SwarmTrial(tune.Trainable):
         run = self._run or self._start_run()
         report_by = time.monotonic() + _result_interval_s(time.monotonic() - self._began_at)
         for _ in self._records:
-            step = self._scores.latest_step_evaluated_by_all()
+            step = self._latest_evaluated_step()
             # the last evaluation goes into the last result, so that no scheduler stops a finished trial
-            is_new = self._local_step < step < (run.state.total_steps or math.inf)
+            is_new = self._local_step < step < (run.state.total_steps or math.inf) and self._scores.share_done() != 1
             if is_new:
                 self._local_step = step
             if is_new or time.monotonic() >= report_by:
@@ -110,8 +113,11 @@ class SwarmTrial(tune.Trainable):
                     shutil.copyfileobj(source, target)
                 model.unlink()
                 storage.upload(self._run_dir, self._destination)
-        step = max(self._local_step, self._scores.latest_step_evaluated_by_all())
+        step = max(self._local_step, self._latest_evaluated_step())
         return {**self._scores.compute_trial_metrics(local_step=step, summary=summary), "done": True}
+
+    def _latest_evaluated_step(self) -> int:
+        return round(self._scores.latest_step_evaluated_by_all() * self._step_size)
 
     def cleanup(self) -> None:
         if self._run is None:
@@ -180,6 +186,14 @@ def _metrics_of_earlier_attempt(place: str, trial: str) -> Metrics:
         if finite.get("local_step"):
             return finite
     return {}
+
+
+def with_evaluations_at_equal_work(config: Config, base: Config) -> Config:
+    """Returns the config of a trial with `train.epochs` that evaluates after as many samples as `base` would."""
+    if config.train.epochs is None or config.train.loop is not None:
+        return config
+    eval_every = round(config.train.eval_every * base.samples_per_swarm_step / config.samples_per_swarm_step)
+    return replace_values(config, {"train.eval_every": min(max(1, eval_every), UNLIMITED)})
 
 
 def _without_checkpoint_place(config: Config) -> Config:
@@ -272,10 +286,13 @@ class WithinTrial:
 
     def _metrics(self, state: SwarmState, summary: Summary | None = None) -> dict[str, Any]:
         self._scores = self._scores or Scores(state, target_accuracy=None)
+        has_evaluations = any(peer.evaluation for peer in state.peers.values())
+        is_loop = state.total_steps is None and not has_evaluations
         step = min((peer.local_step for peer in state.live_peers()), default=0)
+        if state.total_steps is None and has_evaluations:  # train.epochs: the slowest peer's step says nothing
+            step = self._scores.latest_step_evaluated_by_all()
         metrics = self._scores.compute_trial_metrics(local_step=step, summary=summary)
         # Drop the built-in metrics that a loop lacks. Keep its own even if nan: Tune aborts if its metric is missing.
-        is_loop = state.total_steps is None
         own = {name for peer in state.live_peers() for name in peer.reported}
         return {
             name: value

@@ -107,8 +107,9 @@ def test_tensorboard_has_curves_for_every_peer_and_swarm(run: str, quickstart: R
 
 def test_finished_run_saves_checkpoint_at_final_step(quickstart: Run) -> None:
     (manifest,) = quickstart.run_dir.glob("checkpoints/*/manifest.json")
-    steps = config.load(quickstart.run_dir / "config.yaml").train.local_steps
-    assert [peer["local_step"] for peer in json.loads(manifest.read_text())["peers"]] == [steps] * 4
+    steps = [peer["local_step"] for peer in json.loads(manifest.read_text())["peers"]]
+    assert len(steps) == 4
+    assert sum(steps) == pytest.approx(4 * config.load(quickstart.run_dir / "config.yaml").num_swarm_steps, abs=8)
 
 
 def test_summary_lists_averaged_tensors(quickstart: Run) -> None:

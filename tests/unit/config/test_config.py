@@ -178,7 +178,7 @@ def test_keys_command_lists_every_key_with_default_range_and_description():
     assert "gossip.alpha=1.0    (number above 0 to 1)" in heads
     assert "data.cutout    (integer from 0 to 10,000 | unset)" in heads
     assert "seed=0    (integer from 0 to 4,294,967,295)" in heads
-    assert "train.local_steps=1000    (integer from 1 to 1e9)" in heads
+    assert "train.eval_every=100    (integer from 1 to 1e9)" in heads
 
 
 def test_keys_command_filters_by_prefix(capsys, monkeypatch):

@@ -1,0 +1,55 @@
+"""`train.epochs` in configs and sweeps."""
+
+import pytest
+
+from ray_gossip import config
+from ray_gossip.config.unused_settings import unused_setting_notices
+from ray_gossip.errors import ConfigError
+from ray_gossip.tuning import sweep as sweeps
+from ray_gossip.tuning.trial import with_evaluations_at_equal_work
+
+
+def test_epochs_and_local_steps_replace_each_other(tmp_path):
+    (path := tmp_path / "config.yaml").write_text("train: {epochs: 3}")
+    with_epochs = config.load(path)
+    assert (with_epochs.train.epochs, with_epochs.train.local_steps) == (3, None)
+    with_steps = config.load(path, ["train.local_steps=7"])
+    assert (with_steps.train.epochs, with_steps.train.local_steps) == (None, 7)
+    assert config.replace_values(with_steps, {"train.epochs": 3}) == with_epochs
+    path.write_text(config.dump(with_epochs))
+    assert config.load(path) == with_epochs
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["train.epochs=3", "train.local_steps=7"], "both set"),
+        (["train.local_steps=null"], "neither epochs nor local_steps"),
+        (["train.epochs=0.5"], "train.epochs"),
+    ],
+)
+def test_run_without_one_length_is_rejected(words, message):
+    with pytest.raises(ConfigError, match=message):
+        config.load(overrides=words)
+
+
+def test_epochs_with_own_loop_are_reported_as_unused():
+    (notice,) = unused_setting_notices(config.load(overrides=["train.epochs=3", "train.loop=mine:loop"]))
+    assert "train.epochs is skipped" in notice
+
+
+def test_trials_evaluate_after_equally_many_samples():
+    base = config.load(overrides=["train.epochs=10", "train.eval_every=24"])
+    for values in ({}, {"data.batch_size": 8}, {"swarm.num_peers": 6}, {"train.accumulate": 2}):
+        trial = with_evaluations_at_equal_work(config.replace_values(base, values), base)
+        assert trial.train.eval_every * trial.samples_per_swarm_step == 24 * base.samples_per_swarm_step
+
+
+def test_sweep_measures_epochs_in_swarm_steps():
+    words = ["space.optimizer.lr.choice=[0.1, 0.2]", "tune.scheduler=asha", "train.eval_every=50"]
+    settings = sweeps.load(None, [*words, "train.epochs=80"]).settings
+    assert (settings.num_swarm_steps, settings.grace_steps) == (896, 112)  # of 1,433 samples, in 4 batches of 32
+    with pytest.raises(ConfigError, match=r"not below the 23 steps of train\.epochs=2"):
+        sweeps.load(None, [*words, "train.epochs=2"])
+    with pytest.raises(ConfigError, match=r"space\.train\.epochs=2 is below"):
+        sweeps.load(None, [*words, "space.train.epochs.choice=[2, 80]"])
