@@ -276,7 +276,7 @@ def _final_accuracy(processes: Processes, task: Task, ranks: Sequence[int]) -> f
             return None
         time.sleep(POLL_S)
     processes.terminate()  # the evaluation needs the cores
-    return Evaluator(task).accuracy(mean_state([_state(task, rank, task.marks) for rank in ranks]))
+    return Evaluator(task).accuracy(mean_state([load_state(task, rank, task.marks) for rank in ranks]))
 
 
 def _until(processes: Processes, deadline: float, why: str) -> Iterator[None]:
@@ -312,7 +312,7 @@ class Evaluator:
         return torch.cat(right).mean().item()
 
 
-def _state(task: Task, rank: int, mark: int) -> State:
+def load_state(task: Task, rank: int, mark: int) -> State:
     state: State = torch.load(Path(task.folder) / f"state-{rank}-{mark}.pt", weights_only=True)
     return state
 
@@ -328,7 +328,7 @@ def _marks(task: Task, lines: dict[int, list[dict[str, Any]]], began: float) -> 
     for mark, reached in sorted(by_mark.items()):
         if len(reached) < task.world:
             continue
-        states = [_state(task, rank, mark) for rank in range(task.world)]
+        states = [load_state(task, rank, mark) for rank in range(task.world)]
         yield Mark(
             seconds=statistics.fmean(line["at"] for line in reached) - began,
             samples=sum(line["samples"] for line in reached),

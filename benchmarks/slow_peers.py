@@ -1,0 +1,228 @@
+"""Measures how long a fixed amount of work takes if one of four peers is slow or dies.
+
+The work is `--epochs` of the digits in batches of 16, and each step sleeps for `--step_s`, as if it waited for a GPU.
+The time runs from the first step to the saved model. The ideal is the work divided by the peers' summed speed, and
+counts only the sleep. ray_gossip runs on Ray, with `train.epochs` and with the loop of `ray-gossip init`. DDP and
+torchft give each process an equal share. torchft needs `--extras`: see `support/methods/requirements.txt`.
+
+    quiet              no disturbance
+    slow 3, slow 10    the last peer is 3 or 10 times slower
+    killed             the second peer is killed when a quarter of the work is done, and is not replaced
+
+    python benchmarks/slow_peers.py --extras FOLDER                        about ten minutes on two idle cores
+    python benchmarks/slow_peers.py --only "init loop" --conditions "slow 3"
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import NamedTuple
+
+from support.methods.catalogue import CONDITIONS, METHODS, Condition
+from support.methods.run import LOCALHOST, Evaluator, Processes, load_state
+from support.methods.task import Task
+from support.processes import RAY_GOSSIP, ProcessTag
+from support.report import conclude, make_parser, print_table
+from support.training import mean_state
+
+from ray_gossip.config import Config
+
+NUM_PEERS, BATCH_SIZE, KILLED_PEER, KILLED_AT = 4, 16, 1, 0.25
+NUM_SAMPLES = Config().data.num_train or 0
+OURS = ("train.epochs", "init loop")
+OTHERS = ("DDP", "torchft, LocalSGD")
+MAX_TIMES_IDEAL = 1.15
+MAX_ACCURACY_LOSS = 0.015  # five of the test images
+START_S, POLL_S = 300.0, 0.1
+
+
+class Result(NamedTuple):
+    seconds: float = math.nan
+    accuracy: float = math.nan  # of the averaged model
+    work: float = math.nan  # the samples trained on, as a share of the epochs
+    note: str = ""
+
+
+class Work(NamedTuple):
+    epochs: int
+    step_s: float
+
+    @property
+    def quiet_s(self) -> float:
+        return self.epochs * NUM_SAMPLES / BATCH_SIZE * self.step_s / NUM_PEERS
+
+    def ideal_s(self, condition: Condition) -> float:
+        if condition.kills:
+            return self.quiet_s * (KILLED_AT + (1 - KILLED_AT) * NUM_PEERS / (NUM_PEERS - 1))
+        return self.quiet_s * NUM_PEERS / (NUM_PEERS - 1 + 1 / condition.slowness)
+
+    def deadline(self, condition: Condition) -> float:
+        return time.time() + START_S + 2 * condition.slowness * self.quiet_s
+
+
+def main() -> int:
+    parser = make_parser(__doc__)
+    conditions = ["slow 3", "quiet", "slow 10", "killed"]
+    parser.add_argument("--only", nargs="+", choices=[*OURS, *OTHERS], default=[*OURS, *OTHERS], metavar="METHOD")
+    parser.add_argument("--conditions", nargs="+", choices=conditions, default=conditions)
+    parser.add_argument("--epochs", type=int, default=18)
+    parser.add_argument("--step_s", type=float, default=0.1)
+    parser.add_argument("--extras", type=Path, help="folder in which torchft is installed")
+    options = parser.parse_args()
+    work = Work(options.epochs, options.step_s)
+    results = measure_all(options, work)
+    rows, failures = [], []
+    for (condition, method), result in sorted(results.items()):
+        ideal_s = work.ideal_s(CONDITIONS[condition])
+        times_ideal = result.seconds / ideal_s
+        rows.append([condition, method, result.seconds, ideal_s, times_ideal, *result[1:]])
+        if method in OURS and not times_ideal <= MAX_TIMES_IDEAL:
+            failures.append(f"{method}, {condition}: {times_ideal:.2f} times the ideal {result.note}")
+        if method in OURS and result.accuracy < results.get(("quiet", method), result).accuracy - MAX_ACCURACY_LOSS:
+            failures.append(f"{method}, {condition}: accuracy {result.accuracy:.3f} is below that of the quiet run")
+    header = ["condition", "method", "seconds", "ideal", "times ideal", "accuracy", "work", "note"]
+    print_table("from the first step to the saved model", header, rows)
+    return conclude({"rows": [dict(zip(header, row, strict=True)) for row in rows]}, failures)
+
+
+def measure_all(options: argparse.Namespace, work: Work) -> dict[tuple[str, str], Result]:
+    """Runs two methods at a time. The longest runs, which hardly use the processor, go on beside all others."""
+
+    starting = set[str]()
+
+    def measure(condition: str, method: str) -> Result:
+        with tempfile.TemporaryDirectory() as folder:
+            if method in OURS:
+                result = measure_ours(method, CONDITIONS[condition], work, Path(folder), starting)
+            else:
+                result = measure_other(method, CONDITIONS[condition], work, Path(folder), options.extras)
+        print(f"{condition}, {method}: {result.seconds:.1f} s {result.note}", flush=True)
+        return result
+
+    pairs = [
+        [(condition, method) for method in methods if method in options.only]
+        for methods in (OTHERS, OURS)
+        for condition in options.conditions
+    ]
+    longest = [run for pair in pairs for run in pair if run[0] == "slow 10" and run[1] in OTHERS]
+    with ThreadPoolExecutor(max_workers=4) as pool:
+        futures = {run: pool.submit(measure, *run) for run in longest}
+        for pair in pairs:
+            starting.update(method for _, method in pair if method in OURS)
+            started = {run: pool.submit(measure, *run) for run in pair if run not in longest}
+            futures |= started
+            for future in started.values():
+                future.result()
+    return {run: future.result() for run, future in futures.items()}
+
+
+def measure_ours(method: str, condition: Condition, work: Work, folder: Path, starting: set[str]) -> Result:
+    """Trains when no method is `starting` any more, because importing torch takes both cores."""
+    pace = json.dumps({"folder": str(folder), "step_s": work.step_s, "slowness": condition.slowness})
+    environment = {**ProcessTag().environment(), "OMP_NUM_THREADS": "1"}
+    if method == "init loop":
+        subprocess.run([*RAY_GOSSIP, "init"], cwd=folder, env=environment, check=True, capture_output=True)
+        words = ["config.yaml", "train.loop=support.uneven_peers:init_loop", f"train.loop_args.pace={pace}"]
+        words += [f"train.loop_args.epochs={work.epochs}", f"train.loop_args.batch_size={BATCH_SIZE}"]
+    else:
+        words = ["model.factory=support.uneven_peers:build_model", f"model.args.pace={pace}"]
+        words += [f"train.epochs={work.epochs}", f"data.batch_size={BATCH_SIZE}"]
+    words += [f"swarm.num_peers={NUM_PEERS}", "swarm.max_replacements=0", "--run-dir", "run"]
+    deadline = work.deadline(condition)
+    should_kill = condition.kills
+    with (
+        (folder / "output").open("wb") as output,
+        subprocess.Popen(
+            [*RAY_GOSSIP, "train", *words], cwd=folder, env=environment, stdout=output, stderr=output
+        ) as run,
+    ):
+        try:
+            while run.poll() is None and time.time() < deadline:
+                if len(list(folder.glob("ready-*"))) == NUM_PEERS:
+                    starting.discard(method)
+                if not starting and not (folder / "go").exists():
+                    (folder / "go").touch()
+                if should_kill and time.time() > first_step_time(folder) + KILLED_AT * work.quiet_s:
+                    (ready,) = folder.glob(f"ready-{KILLED_PEER}-*")
+                    os.kill(int(ready.name.rpartition("-")[2]), signal.SIGKILL)
+                    should_kill = False
+                time.sleep(POLL_S)
+        finally:
+            starting.discard(method)
+            run.terminate()
+    model = folder / "run" / "model.pt"
+    if not model.exists():
+        return Result(note=f"no model: {(folder / 'output').read_text().strip().splitlines()[-1][:200]}")
+    summary = json.loads((folder / "run" / "summary.json").read_text())
+    events = map(json.loads, (folder / "run" / "events.jsonl").read_text().splitlines())
+    samples = {event["peer_index"]: event["samples"] for event in events if "samples_per_s" in event}
+    return Result(
+        seconds=model.stat().st_mtime - first_step_time(folder),
+        accuracy=summary["merged_accuracy"] or summary["reported"]["merged_accuracy"],
+        work=sum(samples.values()) / (work.epochs * NUM_SAMPLES),
+    )
+
+
+def first_step_time(folder: Path) -> float:
+    return (folder / "go").stat().st_mtime if (folder / "go").exists() else math.inf
+
+
+def measure_other(name: str, condition: Condition, work: Work, folder: Path, extras: Path | None) -> Result:
+    method = METHODS[name]
+    if why_not := method.why_not(extras):
+        return Result(note=why_not)
+    interval = 10  # torchft's, as in the config of `ray-gossip init`
+    task = Task(
+        folder=str(folder),
+        rank=0,
+        world=NUM_PEERS,
+        seed=0,
+        steps=max(1, round(work.quiet_s / work.step_s / interval)) * interval,
+        interval=interval,
+        warm_up=0,
+        step_s=work.step_s,
+        slowness=condition.slowness,
+        marks=1,
+        data_factory="",
+        model="cnn",
+        shards="iid",
+        lr=0.05,
+        batch_size=BATCH_SIZE,
+        method=method.variant,
+    )
+    deadline = work.deadline(condition)
+    ranks = list(range(NUM_PEERS))
+    with Processes(method, task, [LOCALHOST] * NUM_PEERS, extras) as processes:
+        while True:
+            lines = processes.lines()
+            began = max(logged[0]["at"] if logged else math.inf for logged in lines.values())  # all have imported torch
+            if all(lines[rank] and lines[rank][-1]["mark"] == task.marks for rank in ranks):
+                break
+            if crash := processes.first_crash(but=None if KILLED_PEER in ranks else KILLED_PEER):
+                return Result(note=f"fails: {crash[:80]}")
+            if time.time() > deadline:
+                return Result(note="does not finish")
+            if condition.kills and KILLED_PEER in ranks and time.time() > began + KILLED_AT * work.quiet_s:
+                processes.all[KILLED_PEER].kill()
+                ranks.remove(KILLED_PEER)
+            time.sleep(5 * POLL_S)
+    return Result(
+        seconds=max(lines[rank][-1]["at"] for rank in ranks) - began,
+        accuracy=Evaluator(task).accuracy(mean_state([load_state(task, rank, task.marks) for rank in ranks])),
+        work=sum(logged[-1]["samples"] for logged in lines.values()) / (work.epochs * NUM_SAMPLES),
+        note="nobody takes over the dead peer's work" if condition.kills else "",
+    )
+
+
+if __name__ == "__main__":
+    sys.exit(main())
