@@ -284,14 +284,11 @@ class SimulatedPeer:
         self.after(0.2, lambda: self._repeat_until(is_ready, turn + 1))
 
     def _contact_seeds(self) -> None:
-        seeds = self._simulation.seeds
-        for peer_id in seeds:
-            if (
-                seeds[peer_id] > self._simulation.now
-                and peer_id != self.peer_id
-                and not self.membership.record_of(peer_id)
-            ):
-                self.membership.sync_with(peer_id)
+        simulation = self._simulation
+        seeds = [simulation.peers[peer_id] for peer_id, until in simulation.seeds.items() if until > simulation.now]
+        unknown = [seed for seed in seeds if seed is not self and not self.membership.record_of(seed.peer_id)]
+        if reachable := [seed for seed in unknown if not seed.is_dead and simulation.is_linked(self, seed)]:
+            self.membership.sync_with(simulation.rng.choice(reachable).peer_id)
 
     def _discover(self, pause_s: float = 1.0) -> None:
         """Imitates `Discovery.run`."""

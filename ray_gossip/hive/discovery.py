@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import random
 import time
-from collections.abc import Sequence
 from functools import partial
 
 import hivemind
@@ -26,7 +24,7 @@ from ray_gossip.hive.peer_indices import RENEW_CLAIM_S, store_claim
 from ray_gossip.hive.swarm_settings import SETTINGS_TTL_S, store_swarm_settings
 from ray_gossip.protocol.membership import Membership
 
-_MAX_CONTACTS = 16  # seeds to ask at once; peers that start together may all be seeds for a moment
+_MAX_CONTACTS = 8  # seeds to try; peers that start together may all be seeds for a moment
 _RENEW_S = SETTINGS_TTL_S / 3
 _CHECK_S = 1.0  # how often a peer checks whether it has become a seed
 
@@ -86,24 +84,21 @@ class Discovery:
         )
 
     async def _contact_seeds(self) -> bool:
-        """Asks the seeds that this peer does not know for their members. Returns whether it has reached any."""
+        """Asks one seed that this peer does not know for its members. Returns whether it has reached any."""
         record = await self._dht.get(self._key, latest=True, return_future=True)
         entries = record.value if record is not None and isinstance(record.value, dict) else {}
         unknown = [
             (peer_id, entry.value)
-            for peer_id, entry in entries.items()
+            for peer_id, entry in random.sample(list(entries.items()), len(entries))
             if isinstance(peer_id, str) and isinstance(entry.value, list) and all(map(_is_text, entry.value))
-            if peer_id != self._membership.own.peer_id and self._membership.record_of(peer_id) is None
+            if entry.value and peer_id != self._membership.own.peer_id and not self._membership.record_of(peer_id)
         ]
-        contacts = itertools.starmap(self._contact, random.sample(unknown, min(_MAX_CONTACTS, len(unknown))))
-        return any(await asyncio.gather(*contacts))
-
-    async def _contact(self, peer_id: str, addresses: Sequence[str]) -> bool:
-        if not addresses or not await self._messenger.dial(peer_id, addresses):
-            return False
-        self._membership.sync_with(peer_id)
-        self._messenger.advance()
-        return True
+        for peer_id, addresses in unknown[:_MAX_CONTACTS]:
+            if await self._messenger.dial(peer_id, addresses):
+                self._membership.sync_with(peer_id)
+                self._messenger.advance()
+                return True
+        return False
 
     async def _refresh_routing_table(self) -> None:
         """Pings the DHT node of a member. hivemind forgets a node that misses one request, and never calls it again."""

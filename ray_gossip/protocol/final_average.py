@@ -122,6 +122,7 @@ class FinalAverage:
         self._view: MembershipView | None = None  # from which `_planned` was computed
         self._planned: Step | None = None
         self._withdrawn_id = 0
+        self._abandoned_id = 0  # a step from which another member has withdrawn; its failure does not count
         self._ready_for: dict[str, int] = {}  # the step that each peer has proposed last
         self._num_unanswered = Counter[str]()  # repeats, by member
         self._repeat_at = self._finish_at = math.inf
@@ -136,7 +137,7 @@ class FinalAverage:
         assert self.step is not None
         step = self.step
         self.step = self._planned = None
-        self._failures[step.group.members] += bool(failure)
+        self._failures[step.group.members] += bool(failure) and step.id != self._abandoned_id
         if self._failures[step.group.members] == _MAX_FAILURES:
             self.give_up(*failure)
         else:
@@ -152,12 +153,16 @@ class FinalAverage:
         self._ready_for[sender] = proposal.step_id
         del self._num_unanswered[sender]
         if self.step is not None and proposal.withdrawn_id == self.step.id:
-            self._membership.disconnects.append(sender)  # or the all-reduce would wait for it
+            self._abandon(self.step, sender)
         if proposal.wants_answer:
             self._propose_to(sender)
 
     def advance(self) -> float:
         """Does what is due, and returns the time at which to call this again."""
+        if self.step is not None:
+            for peer_id in self.step.group.members:
+                if not self._membership.is_present(peer_id):  # nobody leaves with the result while this peer lacks it
+                    self._abandon(self.step, peer_id)
         if self.result is not None or self.step is not None:
             return math.inf
         now = self._membership.clock()
@@ -175,6 +180,11 @@ class FinalAverage:
         elif self._planned is not None:
             self._wait_for_members(self._planned, now)
         return min(at for at in (self._repeat_at, self._finish_at, overdue_at, now + DEAD_S) if at > now)
+
+    def _abandon(self, step: Step, peer_id: str) -> None:
+        """Ends an all-reduce that would wait in vain for a member."""
+        self._abandoned_id = step.id
+        self._membership.disconnects.append(peer_id)
 
     def _plan(self, now: float) -> None:
         self._view = view = self._membership.view

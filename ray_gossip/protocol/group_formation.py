@@ -62,6 +62,7 @@ class GroupFormation:
         self.stage = stage
         self.min_size = min(min_size, len(scheduled))
         self._deadline = deadline
+        self._is_overdue = False  # the first deadline has passed
         self._reference_id = reference_id
         self._began_at = membership.clock()
         self._repeat_at = self._began_at + _FIRST_REPEAT_S
@@ -194,7 +195,10 @@ class GroupFormation:
         if now >= self._deadline:
             self._deadline = now + _AGREE_S
             missing = [peer_id for peer_id in self._remaining if peer_id not in self._proposals]
-            for peer_id in missing or self._members_that_disagree():
+            # A groupmate may have removed the missing ones just now, so those that have come get time to agree.
+            late = self._members_that_disagree() if self._is_overdue else missing
+            self._is_overdue = True
+            for peer_id in late:
                 if now - self._asked_at.get(peer_id, now) >= _ANSWER_S:
                     self._remove(peer_id, Cause(Code.SILENT))
                     self._membership.disconnects.append(peer_id)  # TCP would retry ever more rarely on the old one

@@ -46,7 +46,8 @@ _MAX_SUCCESSORS = 64
 _TICK_S = 1.0
 _NUM_SEEDS = 3
 _INDIRECT_PINGS = 3  # members that ping a silent one for this peer, in case only the link between the two is broken
-_PING_DEAD_S = 5.0  # how often a peer pings one dead member, which may be beyond a partition
+_PING_DEAD_S = 5.0  # how often a peer may ping one dead member, which may be beyond a partition
+_PINGS_PER_DEAD = 4  # in that time, by the whole swarm
 _MAX_PARTITION_S = 24 * 3600.0
 _NEWS_ARITY = 4
 _NEWS_S = 0.1  # between two batches of news
@@ -90,6 +91,7 @@ class Membership:
         self._sorted: list[Member] = []  # without the dead
         self._by_peer_index: dict[int, Member] = {}  # the highest incarnation of each index
         self._buckets = [0] * NUM_BUCKETS  # a digest of the living members in each bucket
+        self._ids_by_bucket: list[dict[str, None]] = [{} for _ in range(NUM_BUCKETS)]
         self._digest = 0
         self._view: MembershipView | None = None
         self._neighbours: list[Member] | None = None
@@ -252,10 +254,16 @@ class Membership:
         is_joining = not any(theirs)
         # Members that have left are in no digest. A joining peer learns of them because its buckets are empty.
         wanted = {at for at, bucket in enumerate(theirs) if bucket != self._buckets[at] or is_joining}
-        records = [member for member in self._records.values() if _bucket_of(member.peer_id) in wanted]
+        records = [self._records[each] for at in sorted(wanted) for each in self._ids_by_bucket[at]]
+        since = self.clock() - DEAD_S / 2
+        recent = [member for member in records if member.status == "dead" and self._gone_at[member.peer_id] > since]
+        if recent:  # they count as news, which the tree may have lost in the dead themselves
+            self._send_records(peer_id, recent)
         self._send_records(peer_id, records, is_repair=True)
 
     def _send_records(self, peer_id: str, records: list[Member], *, is_repair: bool = False) -> None:
+        # Of a dead member, the receiver keeps the record that it has.
+        records = [_without_details(each) if each.status == "dead" else each for each in records]
         for start in range(0, max(1, len(records)), MAX_RECORDS):
             self.send(peer_id, Records(tuple(records[start : start + MAX_RECORDS]), is_repair))
 
@@ -271,6 +279,8 @@ class Membership:
                 continue
             elif member.status == "dead" and self.is_present(member.peer_id) and self._doubts(member, is_repair):
                 unconfirmed.append(member)
+            elif known is not None and member.status == "dead":
+                self._store(known._replace(version=member.version, status="dead"), source=sender)
             else:
                 self._store(member, source=None if is_first_list else sender)
         for member in self._rng.sample(unconfirmed, min(_MAX_CHECKED_DEATHS, len(unconfirmed))):
@@ -320,6 +330,7 @@ class Membership:
             self.disconnects.append(predecessor.peer_id)
         self._replace_in_view(self._records.get(member.peer_id), member)
         self._records[member.peer_id] = self._by_peer_index[member.peer_index] = member
+        self._ids_by_bucket[_bucket_of(member.peer_id)][member.peer_id] = None
         self._silent_s.pop(member.peer_id, None)
         self._gone_at.pop(member.peer_id, None)
         if source is not None:
@@ -341,6 +352,7 @@ class Membership:
     def _forget(self, peer_id: str) -> None:
         member = self._records.pop(peer_id)
         self._replace_in_view(member, None)
+        del self._ids_by_bucket[_bucket_of(peer_id)][peer_id]
         if self._by_peer_index.get(member.peer_index) is member:
             del self._by_peer_index[member.peer_index]
         for table in (self._gone_at, self._news, self._known_rounds, self._heard_at, self._silent_s, self.local_steps):
@@ -444,9 +456,14 @@ class Membership:
         if now - self._pinged_dead_at >= _PING_DEAD_S:
             self._pinged_dead_at = now
             recent = [self._records[peer_id] for peer_id, at in self._gone_at.items() if now - at < _MAX_PARTITION_S]
-            if dead := [member for member in recent if member.status == "dead"]:
+            dead = [member for member in recent if member.status == "dead"]
+            if self._rng.random() * len(self.view.present) < _PINGS_PER_DEAD * len(dead):
                 member = self._rng.choice(dead)
                 self.send(member.peer_id, Records((member, self.own)))
+
+
+def _without_details(member: Member) -> Member:
+    return Member(member.peer_id, member.peer_index, member.incarnation, member.version, member.status)
 
 
 @functools.lru_cache(2**14)

@@ -6,6 +6,7 @@ Parsing checks types, sizes and ranges, builds only plain values, and raises `Ma
 from __future__ import annotations
 
 import functools
+import zlib
 from typing import Annotated, Any, NamedTuple, TypeVar, get_args
 
 import msgpack
@@ -19,6 +20,7 @@ NUM_BUCKETS = 128  # into which a repair divides the members
 MAX_NOTE_BYTES = 48 * 1024
 SUMMARY_SKETCH_SIZE = 32  # estimates a distance with a standard deviation of at most 13 %
 _SUMMARY_BYTES = 4 * (1 + SUMMARY_SKETCH_SIZE)
+_MAX_LIST_BYTES = 2**22
 _MAX_GROUP_SIZE = 10_000
 _MAX_INT = 2**63  # TensorBoard accepts no larger integers
 _MAX_STRING_CHARS = 2**20
@@ -185,12 +187,19 @@ def from_wire(form: type[_Form], wire: bytes) -> _Form:
 
 def packet_to_wire(packet: Packet) -> bytes:
     digest, progress, local_step, message = packet
-    return to_wire((digest, progress, local_step, _MESSAGE_KINDS.index(type(message)), message))
+    is_list = isinstance(message, Records) and len(message.members) > 1
+    body = zlib.compress(to_wire(message), 1) if is_list else message  # records have most of their fields in common
+    return to_wire((digest, progress, local_step, _MESSAGE_KINDS.index(type(message)), body))
 
 
 def packet_from_wire(wire: bytes) -> Packet:
     """Parses a packet. Raises MalformedMessageError."""
     digest, progress, local_step, kind, message = from_wire(_PacketHeader, wire)
+    if isinstance(message, bytes):
+        try:
+            message = unpack_untrusted(zlib.decompressobj().decompress(message, _MAX_LIST_BYTES))
+        except zlib.error:
+            raise MalformedMessageError("it cannot be decompressed") from None
     return Packet(digest, progress, local_step, _validate(_MESSAGE_KINDS[kind], message))
 
 

@@ -236,7 +236,7 @@ def local_step(loop: Loop) -> int:
 
 @pytest.mark.slow
 def test_killed_peer_rejoins_with_same_identity_and_keeps_index(start: Start, tmp_path: Path) -> None:
-    """Its old declaration still holds when the new one is made: that must not be taken for the later one."""
+    """Its old record is still there when the new one is made: that must not be taken for the later one."""
     first = start(1.0)
     first.receive()
     first.call(Loop.steps_in_background)
@@ -281,7 +281,7 @@ def test_surviving_peer_reports_lost_peer_after_final_round(start: Start) -> Non
         loop.call(Loop.steps_in_background)
     wait_for_cause(first, "")  # of a round that has averaged
     second.process.kill()
-    wait_for_cause(first, Code.NO_OTHERS)  # its declaration has expired
+    wait_for_cause(first, Code.NO_OTHERS)  # it has been declared dead
     first.call(Loop.stop)
     outcome, told = first.call(Loop.leave_and_tell)
     assert outcome == "alone"

@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from ray_gossip.hive.membership import build_membership_view
 
 from ray_gossip.config import parse
 from ray_gossip.driver.actor import PeerFailure
@@ -13,7 +12,6 @@ from ray_gossip.driver.supervisor import STABLE_S
 from ray_gossip.errors import DataError
 from ray_gossip.events.causes import Code
 from ray_gossip.events.records import Notice, PeerLost, PeerStarted
-from ray_gossip.protocol.members import Member
 from tests.unit.fake_cluster import training_cluster
 from tests.unit.telemetry.test_diagnostics import Watched, rounds_of
 from tests.unit.telemetry_records import progress, started
@@ -120,23 +118,6 @@ def test_custom_loops_and_hivemind_engine_default_to_no_replacements():
     assert parse({"train": {"loop": "mine:main"}}).max_replacements == 0
     assert parse({"train": {"loop": "mine:main"}, "swarm": {"max_replacements": 2}}).max_replacements == 2
     assert parse({"engine": "hivemind"}).max_replacements == 0
-
-
-def member(name, index, incarnation=0):
-    return Member(peer_id=name, peer_index=index, incarnation=incarnation)
-
-
-def test_replaced_peer_drops_out_of_member_list_once_replacement_announces_itself():
-    dead, replacement, other = member("A", 0), member("B", 0, 1), member("C", 1)
-    assert build_membership_view([(dead, 9.0), (other, 9.0)], other).members == (dead, other)
-    for own in (other, replacement):
-        assert build_membership_view([(dead, 9.0), (replacement, 9.0), (other, 9.0)], own).members == (
-            replacement,
-            other,
-        )
-    assert set(build_membership_view([(replacement, 9.0)], dead).members) == {dead, replacement}, (
-        "who was taken for dead sees itself"
-    )
 
 
 def test_solo_rounds_right_after_replacement_cause_no_warning():
