@@ -16,7 +16,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from tests.job.runs import ROOT, finish_forked, finish_in
 from tests.job.scripts import changed
 
-FAILED_S = 100.0  # until a declaration has expired, on busy cores too; swarm.start_s is 180
+FAILED_S = 100.0  # until the peer is declared dead, on busy cores too; swarm.start_s is 180
 
 
 @pytest.fixture

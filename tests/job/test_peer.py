@@ -25,7 +25,7 @@ from tests.published import write_cifar10, write_tiny_imagenet
 ENDLESS = "train.local_steps=1000000"
 JOIN_S = 60.0
 STOP_S = 15.0
-EXPIRES_S = 30.0  # a declaration of membership lives 15 s
+LOST_S = 30.0  # a silent member is declared dead after 10 s
 
 
 def address_of(run: Run) -> str:
@@ -162,9 +162,9 @@ def test_driver_reports_external_peers_joining_leaving_and_dying(ray: str, tmp_p
             victim = wait_until_mixed(guest, swarm)
             killed = family(guest.pid)
             os.kill(guest.pid, signal.SIGKILL)
-            (lost,) = swarm.wait_for("PeerLost", within_s=EXPIRES_S)
+            (lost,) = swarm.wait_for("PeerLost", within_s=LOST_S)
             assert lost["peer_index"] == victim
-            assert lost["cause"].startswith("it did not renew")
+            assert lost["cause"].startswith("it answers nobody")
             wait_until_gone(killed, within_s=5.0)
         gone = len(averaged(swarm, peer_index=0))
         wait_for(

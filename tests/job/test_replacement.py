@@ -67,7 +67,7 @@ def test_replacements_resume_at_swarm_step_and_keep_sample_count(with_losses: Ru
             for each in with_losses.events("Progress")
             if each["peer_index"] not in (0, 2) and each["wall_time"] < started["wall_time"]
         }
-        # it takes its model from any of them; the rest are made while it declares itself
+        # it takes its model from any of them; the rest are made while it joins
         assert started["local_step"] > min(others.values()) - 250
         first, *_ = since(with_losses, "Progress", started)
         assert first["samples"] >= started["samples"] > 0

@@ -5,9 +5,13 @@ from __future__ import annotations
 import os
 import signal
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
 from typing import Any
 
+from benchmarks.support.real_peers import GossipPeer
+from ray_gossip.config import Config
 from ray_gossip.gossip import network_client
 from ray_gossip.gossip.ipc import MessageSocket
 from ray_gossip.hive import network_server
@@ -30,6 +34,25 @@ def patch_network_processes(change: Callable[[], None]) -> None:
         return wire, pid, None
 
     network_client._spawn_network_process = connect
+
+
+class PatchedPeer(GossipPeer):
+    """A peer whose network process calls `patch(folder, peer_index)` first. Files in the folder serve as signals."""
+
+    def __init__(
+        self,
+        patch: Callable[[Path, int], None],
+        folder: Path,
+        config: Config,
+        peer_index: int,
+        size: int,
+        initial_peers: Sequence[str],
+    ) -> None:
+        patch_network_processes(partial(patch, folder, peer_index))
+        super().__init__(config, peer_index, size, initial_peers)
+
+    def peer_id(self) -> str:
+        return self.network.identity.peer_id
 
 
 def fail_in(*commands: str, by: Callable[[], None]) -> None:

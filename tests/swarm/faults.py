@@ -55,6 +55,7 @@ class FaultPlan:
 
     def __init__(self) -> None:
         self._shared = torch.zeros(3, dtype=torch.int64).share_memory_()  # fault, moment, part
+        self.totals = torch.zeros(2, dtype=torch.int64).share_memory_()  # all-reduces, and the bytes that they sent
 
     def set(self, fault: Fault, moment: Moment, part: Part) -> None:
         self._shared[1:] = torch.tensor([moment, part])
@@ -87,6 +88,10 @@ class FaultyPeer(GossipPeer):
 
     def recover(self) -> None:
         self.plan.clear()
+
+    def totals(self) -> list[int]:
+        """Returns the number of all-reduces so far, and the bytes that they have sent."""
+        return self.plan.totals.tolist()
 
     def averager_pid(self) -> int:
         return self.network.pid
@@ -137,6 +142,10 @@ def _install(plan: FaultPlan, peer_pid: int) -> None:
                 member: FaultyChannel(channel, len(self._blocks[member]), len(self._reductions))  # type: ignore[misc]
                 for member, channel in self._channels.items()
             }
+
+        async def run(self, *arguments: Any, **options: Any) -> None:
+            await super().run(*arguments, **options)
+            plan.totals += torch.tensor([1, self.bytes_sent])
 
     class FaultyBlock(allreduce._Block):
         def decode(self, payload: bytes) -> Any:

@@ -22,6 +22,7 @@ from ray_gossip.config import Config
 from ray_gossip.events.records import RoundReport
 from ray_gossip.gossip.auth_tokens import Secret, TokenAuthenticator
 from ray_gossip.gossip.identity import ListenOptions
+from ray_gossip.gossip.interfaces import FinalResult
 from ray_gossip.hive import install_fork_hooks, silence_hivemind_logs, start_dht
 from ray_gossip.hive.auth import TokenClient
 from ray_gossip.hive.dht import reset_inherited_locks
@@ -90,6 +91,20 @@ def gossip(peer: GossipPeer) -> Ended:
     report = peer.run_round()
     seconds = time.monotonic() - started
     return Ended(report, torch.equal(peer.state.values, before), seconds)
+
+
+def finish(peer: GossipPeer) -> FinalResult:
+    """Runs the final average."""
+    return peer.engine.run_final_rounds(peer.step)
+
+
+def num_members(peer: GossipPeer) -> int:
+    return len(peer.network.view.present)
+
+
+def kill(peer: RemotePeer) -> None:
+    peer.process.kill()
+    peer.process.join(10.0)
 
 
 def next_round(peer: GossipPeer) -> int:

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import socket
 import time
-from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,12 +15,11 @@ import pytest
 from hivemind.p2p import PeerID
 
 from benchmarks.support.real_peers import GossipPeer, RemotePeerGroup, start_swarm
-from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError
 from ray_gossip.hive import connections
 from ray_gossip.hive.connections import ConnectionPool
 from ray_gossip.system.addresses import check_address_free
-from tests.swarm.changed import patch_network_processes
+from tests.swarm.changed import PatchedPeer
 from tests.swarm.swarms import blocking, distance_from_mean, fill, gossip, network_pid, wait_until
 
 SIZE = 2**20
@@ -56,25 +54,6 @@ def average_until_direct(peers: RemotePeerGroup) -> None:
         assert time.monotonic() < deadline
     assert not any(average(peers))
     assert peers.call_all(connections_of) == [len(peers) - 1] * len(peers)
-
-
-class PatchedPeer(GossipPeer):
-    """A peer whose network process calls `patch(folder, peer_index)` first. Files in the folder serve as signals."""
-
-    def __init__(
-        self,
-        patch: Callable[[Path, int], None],
-        folder: Path,
-        config: Config,
-        peer_index: int,
-        size: int,
-        initial_peers: Sequence[str],
-    ) -> None:
-        patch_network_processes(partial(patch, folder, peer_index))
-        super().__init__(config, peer_index, size, initial_peers)
-
-    def peer_id(self) -> str:
-        return self.network.identity.peer_id
 
 
 def disconnect_daemons(folder: Path, peer_index: int) -> None:

@@ -1,4 +1,4 @@
-"""Real DHT nodes: invalid, oversized and forged records, commands to the DHT process, and clocks that differ."""
+"""Real DHT nodes: invalid and oversized records, commands to the DHT process, and clocks that differ."""
 
 from __future__ import annotations
 
@@ -11,16 +11,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from multiprocessing import resource_sharer
-from pathlib import Path
 from typing import Any
 
 import hivemind
 import hivemind.dht.protocol
-import psutil
 import pytest
 from hivemind.dht import DHTNode
 from hivemind.dht.routing import DHTID
-from hivemind.utils import MSGPackSerializer, get_dht_time
+from hivemind.utils import get_dht_time
 
 from benchmarks.support.real_peers import RemotePeer, RemotePeerGroup
 from ray_gossip.errors import SwarmError
@@ -30,7 +28,7 @@ from tests.swarm.swarms import start_node
 
 pytestmark = pytest.mark.slow
 
-KEY, BAD = "run.members", b"a bad one"
+KEY, BAD = "run.seeds", b"a bad one"
 LONG = "run.long"
 READABLE, LONG_S = b"\x01", 3600.0
 BAD_ONES = {
@@ -45,8 +43,8 @@ BAD_ONES = {
 class Node:
     """A bare DHT node."""
 
-    def __init__(self, initial_peers: Sequence[str], identity_path: Path | None = None) -> None:
-        self.dht = start_node(initial_peers, ListenOptions(identity_path=identity_path))
+    def __init__(self, initial_peers: Sequence[str]) -> None:
+        self.dht = start_node(initial_peers, ListenOptions())
 
     def name(self) -> bytes:
         return bytes(self.dht.peer_id.to_bytes())
@@ -71,13 +69,6 @@ class Node:
         """Asks all nodes to store these raw bytes, bypassing this node's validators."""
         return bool(self.dht.run_coroutine(partial(_spoil, value=value, subkey=subkey, holds_s=holds_s)))
 
-    def flood(self, num_records: int) -> int:
-        """Asks all nodes to store `num_records` records of 50 KB, each under its own subkey."""
-        return int(self.dht.run_coroutine(partial(_flood, num_records=num_records)))
-
-    def megabytes(self) -> float:
-        return float(psutil.Process(self.dht.pid).memory_info().rss / 2**20)
-
     def stop(self) -> None:
         stop_dht(self.dht)
 
@@ -92,26 +83,13 @@ async def _spoil(dht: hivemind.DHT, node: DHTNode, *, value: bytes, subkey: byte
     return any(answer is None or any(answer) for answer in answers)
 
 
-async def _flood(dht: hivemind.DHT, node: DHTNode, *, num_records: int) -> int:
-    """Returns the number of records that were stored."""
-    protocol, key, value = node.protocol, DHTID.generate(source=KEY), MSGPackSerializer.dumps(bytes(50_000))
-    stored = 0
-    for begin in range(0, num_records, 50):
-        subkeys = [b"%d" % number for number in range(begin, begin + 50)]
-        expires = [get_dht_time() + 60.0] * 50
-        for peer in protocol.routing_table.peer_id_to_uid:
-            answer = await protocol.call_store(peer, [key] * 50, [value] * 50, expires, subkeys=subkeys)
-            stored += sum(answer or ())
-    return stored
-
-
 @contextmanager
-def nodes(*identities: Path | None) -> Iterator[list[RemotePeer]]:
-    """Starts one node per identity. The first one has stored its record."""
+def nodes(num_nodes: int) -> Iterator[list[RemotePeer]]:
+    """Starts the nodes. The first one has stored its record."""
     started: list[RemotePeer] = []
     try:
-        for identity in identities:
-            started.append(RemotePeer(Node, started[0].call(Node.addresses) if started else (), identity))
+        for _ in range(num_nodes):
+            started.append(RemotePeer(Node, started[0].call(Node.addresses) if started else ()))
             started[-1].receive()
         assert started[0].call(Node.store)
         yield started
@@ -123,7 +101,7 @@ def nodes(*identities: Path | None) -> Iterator[list[RemotePeer]]:
 
 
 def test_dht_rejects_malformed_and_long_lived_records_and_keeps_valid_ones() -> None:
-    with nodes(None, None) as (first, second):
+    with nodes(2) as (first, second):
         for name, (value, holds_s) in BAD_ONES.items():
             assert second.call(Node.spoil, value, BAD, holds_s) is False, name
         assert second.call(Node.spoil, READABLE) is True, "a valid record is stored in the same way"
@@ -132,30 +110,12 @@ def test_dht_rejects_malformed_and_long_lived_records_and_keeps_valid_ones() -> 
 
 def test_dht_answers_command_larger_than_pipe_buffer() -> None:
     """Unpatched, hivemind reads the first 64 KB, takes the rest for another command, and never answers."""
-    with nodes(None, None) as (first, second):
+    with nodes(2) as (first, second):
         assert first.call(Node.store_long, 60_000)
         for _ in range(3):
             first.call(Node.store_long, 200_000)  # more than `FormatValidator` accepts
             assert first.call(Node.store)
         assert second.call(Node.read) == {first.call(Node.name): {"round": 3}}
-
-
-def test_dht_bounds_memory_and_accepts_renewals_during_record_flood() -> None:
-    with nodes(None, None) as (first, second):
-        before = first.call(Node.megabytes)
-        stored = second.call(Node.flood, 3000)
-        assert 1000 < stored < 2000
-        assert first.call(Node.megabytes) - before < 120, "of 150 MB that were sent, twice 64 may be kept"
-        assert first.call(Node.store)
-
-
-def test_dht_rejects_forged_and_unsigned_records(tmp_path: Path) -> None:
-    with nodes(tmp_path / "one", tmp_path / "other") as (first, second):
-        for name in (first.call(Node.name), None, second.call(Node.name)):  # the last one is unsigned
-            assert second.call(Node.spoil, READABLE, name) is False
-        assert second.call(Node.store)
-        both = {each.call(Node.name): {"round": 3} for each in (first, second)}
-        assert first.call(Node.read) == second.call(Node.read) == both
 
 
 # Commands to the DHT process.
@@ -193,7 +153,7 @@ def store_from_a_child(node: Node) -> bool:
 
 
 def test_dht_commands_pass_no_file_descriptors_and_work_in_forked_child() -> None:
-    with nodes(None) as (node,):
+    with nodes(1) as (node,):
         node.call(check_commands)
         assert node.call(store_from_a_child)
         assert node.call(Node.read) == {node.call(Node.name): {"round": 4}}
@@ -227,7 +187,7 @@ class SkewedNode:
 )
 def test_excessive_clock_skew_is_reported_in_one_line(ahead_s: float, line: str) -> None:
     with (
-        nodes(None) as (first,),
+        nodes(1) as (first,),
         RemotePeerGroup([RemotePeer(SkewedNode, first.call(Node.addresses), ahead_s)]) as (late,),
     ):
         late.receive()

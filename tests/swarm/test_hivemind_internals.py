@@ -23,14 +23,12 @@ from hivemind.p2p import P2P, PeerID, ServicerBase
 from hivemind.p2p.p2p_daemon_bindings.utils import ControlFailure
 from hivemind.proto import averaging_pb2
 from hivemind.utils import MPFuture
-from ray_gossip.hive.reconnect import _dialable_multiaddr, listening_addresses
 
 from ray_gossip.hive.dht import ForkStartMixin
 from ray_gossip.hive.hivemind_engine import _InstrumentedAverager
 from ray_gossip.hive.rpc_endpoints import GossipAverager
 from tests.swarm.swarms import start_daemon
 
-PEER = PeerID.from_base58("12D3KooWHjDpymx2Sj3YqEZyjYRofk28uMUHUY5TZAvUr1a26Vhz")
 RELAY = "/libp2p/circuit/relay/0.2.0/hop"
 
 
@@ -101,8 +99,8 @@ def test_gossip_rpc_handlers_do_not_leak_into_hivemind_base_class() -> None:
     GossipAverager._collect_rpc_handlers()
     handlers: Any = GossipAverager._rpc_handlers
     names = {handler.method_name for handler in handlers}
-    assert {"rpc_meet", "rpc_coming", "rpc_connect", "rpc_join_group", "rpc_download_state"} <= names
-    assert "rpc_meet" not in {handler.method_name for handler in DecentralizedAverager._rpc_handlers or []}
+    assert {"rpc_packet", "rpc_connect", "rpc_join_group", "rpc_download_state"} <= names
+    assert "rpc_packet" not in {handler.method_name for handler in DecentralizedAverager._rpc_handlers or []}
 
 
 def test_hivemind_dht_accepts_arguments_passed_by_start_dht() -> None:
@@ -141,21 +139,6 @@ def test_libp2p_daemon_relays_only_when_relay_is_enabled(is_relay: bool) -> None
     gc.collect()  # collects hivemind's open streams while the warning is ignored
 
 
-@pytest.mark.parametrize(
-    "address",
-    [
-        b"\xdd\x03",  # /ws, which names no host
-        bytes([4, 8, 8, 8, 8, 0x91, 2, 0, 1, 0x98, 2]),  # /ip4/8.8.8.8/udp/1/webrtc-direct, unknown to hivemind
-        bytes([4, 8, 8, 8]),
-        b"",
-    ],
-)
-def test_undialable_announced_address_is_dropped(address: bytes) -> None:
-    """A member may announce anything."""
-    assert _dialable_multiaddr(address, PEER) == ""
-    assert _dialable_multiaddr(bytes([4, 8, 8, 8, 8, 6, 0, 9]), PEER) == f"/ip4/8.8.8.8/tcp/9/p2p/{PEER}"
-
-
 @pytest.mark.filterwarnings("ignore:path is deprecated:DeprecationWarning")
 @pytest.mark.filterwarnings("ignore:unclosed <StreamWriter:ResourceWarning")
 def test_libp2p_daemon_does_not_dial_from_listening_port() -> None:
@@ -171,8 +154,6 @@ def test_libp2p_daemon_does_not_dial_from_listening_port() -> None:
             (listens,) = await caller.get_visible_maddrs()
             assert seen.peer_id == caller.peer_id
             assert [each["tcp"] for each in seen.addrs] != [listens["tcp"]]
-            assert await listening_addresses(called, {caller.peer_id.to_base58()}) == [str(listens)]
-            assert await listening_addresses(called, {called.peer_id.to_base58()}) == []
         finally:
             for daemon in daemons:
                 await daemon.shutdown()

@@ -7,14 +7,23 @@ import re
 import signal
 import time
 from collections.abc import Iterable, Iterator
-from typing import Any
 
 import pytest
-from ray_gossip.hive.membership import MEMBER_TTL_S, REDECLARE_S
 
 from benchmarks.support.real_peers import RemotePeerGroup, start_swarm
+from ray_gossip.protocol.membership import DEAD_S
 from tests.swarm.faults import Fault, FaultyPeer, Moment, Part
-from tests.swarm.swarms import Ended, at_one_round, blocking, distance_from_mean, fill, gossip, wait_until, without
+from tests.swarm.swarms import (
+    Ended,
+    at_one_round,
+    blocking,
+    distance_from_mean,
+    fill,
+    finish,
+    gossip,
+    wait_until,
+    without,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -37,10 +46,10 @@ def assert_average(peers: RemotePeerGroup, seeds: list[int], causes: Iterable[st
 
 
 def still_named(dead: dict[str, float]) -> Iterator[str]:
-    """Yields the causes that a round may report: all dead peers, minus the oldest ones if they may have expired."""
+    """Yields the causes that a round may report: all dead peers, minus the oldest ones if they may be known as dead."""
     yield "; ".join(sorted(dead))
     for gone, died in enumerate(dead.values(), start=1):
-        if time.monotonic() - died > MEMBER_TTL_S - REDECLARE_S:  # its last declaration may have been this old
+        if time.monotonic() - died > DEAD_S - SLACK_S:  # silence is counted in ticks
             yield "; ".join(sorted(list(dead)[gone:]))
 
 
@@ -141,32 +150,20 @@ def test_peer_suspended_in_all_reduce_fails_round_at_timeout(swarm: RemotePeerGr
         late: Ended = swarm[VICTIM].receive()
     assert late.unchanged
     assert late.report.outcome in ("partial", "failed")
-    # On busy cores the stop can outlast the victim's declaration, or get its network process restarted as hung.
+    # On busy cores the stop can get the victim declared dead, or its network process restarted as hung.
     wait_until(lambda: all(len(ended.report.group) == 4 for ended in at_one_round(swarm).call_all(gossip)))
     assert_average(at_one_round(swarm), [4, 5, 6, 7])
 
 
-def test_final_round_reports_bytes_sent_in_all_attempts() -> None:
+def test_failing_final_average_changes_nothing_and_reports_bytes_of_all_attempts() -> None:
     with start_swarm(blocking(2), SIZE, build=FaultyPeer) as peers:
+        peers.call_with_per_peer_argument(fill, [0, 1])
         peers[0].call(FaultyPeer.fail_at, Fault.DECODER_RAISES)
-        for attempts, reported in peers.call_all(finish_and_count):
-            assert len(attempts) == 3
-            assert min(attempts) > 0
-            assert reported == sum(attempts)
-
-
-def finish_and_count(peer: FaultyPeer) -> tuple[list[int], int]:
-    """Returns the bytes of each attempt, and the reported total."""
-    attempts: list[int] = []
-    gossip_round = peer.engine.network.gossip_round
-
-    def count(*args: Any, **kwargs: Any) -> Any:
-        future = gossip_round(*args, **kwargs)
-        attempts.append(future.result(timeout=SOON_S).bytes_sent)
-        return future
-
-    peer.engine.network.gossip_round = count  # type: ignore[method-assign]
-    return attempts, peer.engine.run_final_rounds(peer.step).bytes_sent
+        for index, final in enumerate(peers.call_all(finish)):
+            assert (final.outcome, final.agreed) == ("failed", False)
+            assert final.bytes_sent > 0
+            assert peers[index].call(FaultyPeer.totals) == [3, final.bytes_sent]
+            assert peers[index].call(distance_from_mean, [index]) == 0.0
 
 
 def test_all_reduce_timeout_adapts_to_earlier_round_durations() -> None:

@@ -12,17 +12,28 @@ import pytest
 import torch
 from hivemind import DHT
 from hivemind.dht import DHTNode
-from hivemind.utils import get_dht_time
 
-from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
+from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, RemotePeerGroup, peer_processes, start_swarm
 from ray_gossip import config
 from ray_gossip.config import Config
-from ray_gossip.events.causes import Code
 from ray_gossip.events.records import PeerStarted, RoundReport
-from ray_gossip.hive import membership
 from ray_gossip.hive.network_server import NetworkServer
 from tests.swarm.changed import patch_network_processes
-from tests.swarm.swarms import gossip, network_processes, next_round, notices, stopped, wait_until
+from tests.swarm.swarms import (
+    at_one_round,
+    blocking,
+    distance_from_mean,
+    fill,
+    gossip,
+    kill,
+    network_processes,
+    next_round,
+    notices,
+    num_members,
+    stopped,
+    wait_until,
+    without,
+)
 
 SIZE = 2000
 DEADLINE_S = 60.0
@@ -44,10 +55,6 @@ def join_running_swarm(peer: GossipPeer) -> torch.Tensor:
     """Joins the running swarm, and returns the parameters with which this peer starts."""
     peer.engine.join_running_swarm()
     return peer.get_values()
-
-
-def num_members(peer: GossipPeer) -> int:
-    return len(peer.engine.network.read_members().result(timeout=10.0).present)
 
 
 def spread(peers: RemotePeerGroup) -> float:
@@ -140,16 +147,15 @@ async def _num_known(server: NetworkServer) -> int:
 
 
 def command(peer: GossipPeer, name: str) -> Any:
-    """Calls a command that `ShortTTLPeer` has added to its network process."""
+    """Calls a command that `ForgetfulPeer` has added to its network process."""
     return peer.network.call(name).result(timeout=10.0)
 
 
-class ShortTTLPeer(GossipPeer):
-    """A peer whose declarations expire after three seconds instead of fifteen."""
+class ForgetfulPeer(GossipPeer):
+    """A peer with commands that clear and count the routing table of its DHT node."""
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
         def change() -> None:
-            membership.MEMBER_TTL_S, membership.REDECLARE_S = 3.0, 0.5
             for command in (_forget_all, _num_known):
                 setattr(NetworkServer, command.__name__, command)
 
@@ -169,22 +175,59 @@ def paced_for(peer: GossipPeer, seconds: float, step_s: float) -> list[RoundRepo
 
 
 @pytest.mark.slow
-def test_peer_with_suspended_dht_process_triggers_no_rounds_and_recovers() -> None:
-    """Its declaration expires, but it still sees the others, who would follow its calls."""
-    options = settings("swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=10")
-    with start_swarm(options, SIZE, build=ShortTTLPeer) as peers:
-        pid = network_processes(peers[2])[1].pid
-        with stopped([pid]):
-            peers.call_all(paced_for, 8.0, 0.05)
-            *others, unseen = peers.call_all(paced_for, 6.0, 0.05)
-        assert {report.cause for report in unseen} == {Code.EXPIRED}
-        for reports in others:
-            assert {report.outcome for report in reports} == {"averaged"}, reports
+def test_rounds_continue_while_dht_process_is_suspended() -> None:
+    with start_swarm(settings("swarm.num_peers=3", "gossip.group_size=3", "gossip.steps=10"), SIZE) as peers:
+        peers.call_all(paced_rounds, 2, 0.05)
+        with stopped([network_processes(peers[2])[1].pid]):
+            of_each = peers.call_all(paced_for, 6.0, 0.05)
+        for reports in of_each:
+            assert {(report.outcome, report.group) for report in reports} == {("averaged", (0, 1, 2))}, reports
             begun = [report.local_step for report in reports]
             intervals = [after - before for before, after in itertools.pairwise(begun)]
             assert statistics.median(intervals) >= 9, begun
-        peers.call_all(paced_for, 3.0, 0.05)
-        assert any(report.group == (0, 1, 2) for report in peers.call_all(paced_for, 4.0, 0.05)[2])
+
+
+@pytest.mark.slow
+def test_suspended_peer_is_declared_dead_then_refutes_and_averages_again() -> None:
+    with start_swarm(blocking(3, "gossip.group_size=3", "gossip.matchmaking_s=30"), SIZE) as peers:
+        peers.call_all(gossip)
+        others = without(peers, 1)
+        with stopped([process.pid for process in peer_processes(peers[1].process.pid)]):
+            wait_until(lambda: others.call_all(num_members) == [2, 2])
+            assert {(ended.report.group, ended.report.cause) for ended in others.call_all(gossip)} == {((0, 2), "")}
+        wait_until(lambda: peers.call_all(num_members) == [3, 3, 3])
+        peers.call_with_per_peer_argument(fill, [0, 1, 2])
+        reports = [ended.report for ended in at_one_round(peers).call_all(gossip)]
+        assert {(report.group, report.cause) for report in reports} == {((0, 1, 2), "")}
+        assert max(peers.call_all(distance_from_mean, [0, 1, 2])) < 1e-5
+        assert peers.call_all(notices) == [[], [], []]  # no network process was restarted
+
+
+def train_until_averaged_with(peer: GossipPeer, group: tuple[int, ...]) -> None:
+    deadline = time.monotonic() + DEADLINE_S
+    while ("averaged", group) not in [(report.outcome, report.group) for report in paced_for(peer, 0.5, 0.05)]:
+        assert time.monotonic() < deadline
+
+
+@pytest.mark.slow
+def test_new_peer_finds_swarm_after_all_seeds_have_died() -> None:
+    """It comes at once, while the DHT still names only the dead seeds."""
+    options = settings("swarm.num_peers=5", "gossip.group_size=4", "gossip.steps=10")
+    with start_swarm(options, SIZE) as starters:
+        state = torch.linspace(-1, 1, SIZE)
+        starters.call_all(GossipPeer.set_values, state)
+        starters.call_all(paced_rounds, 2, 0.05)
+        for seed in starters[:3]:
+            kill(seed)
+        newcomer = RemotePeer(GossipPeer, options, 5, SIZE, starters[4].call(GossipPeer.multiaddrs))
+        with RemotePeerGroup([newcomer]):
+            for survivor in starters[3:]:
+                survivor.send(train_until_averaged_with, (3, 4, 5))
+            newcomer.receive(START_S)
+            torch.testing.assert_close(newcomer.call(join_running_swarm), state)
+            newcomer.call(train_until_averaged_with, (3, 4, 5))
+            for survivor in starters[3:]:
+                survivor.receive()
 
 
 @pytest.mark.slow
@@ -359,50 +402,9 @@ def test_peers_with_different_datasets_are_rejected() -> None:
 
 
 @pytest.mark.slow
-def test_peer_alone_in_final_round_reports_consensus_only_if_others_have_left() -> None:
-    with start_swarm(settings("swarm.num_peers=2", "swarm.final_s=1"), SIZE) as peers:
-        assert peers[0].call(finish) == ("alone", False)
-        peers[1].call(GossipPeer.shutdown)
-        assert peers[0].call(finish) == ("alone", True)  # the other peer has left
-
-
-def finish(peer: GossipPeer) -> tuple[str, bool]:
-    final = peer.engine.run_final_rounds(peer.step)
-    return final.outcome, final.agreed
-
-
-@pytest.mark.slow
 def test_dht_nodes_reconnect_after_routing_tables_are_cleared() -> None:
     """This happens when a node stalls until all requests to and from it have timed out."""
-    with start_swarm(settings("swarm.num_peers=3"), SIZE, build=ShortTTLPeer) as peers:
+    with start_swarm(settings("swarm.num_peers=3"), SIZE, build=ForgetfulPeer) as peers:
         for _ in range(3):  # a request in flight would make them known again
             peers.call_all(command, "_forget_all")
         wait_until(lambda: peers.call_all(num_members) == [3] * 3 and peers.call_all(command, "_num_known") == [2] * 3)
-
-
-class SlowClock(GossipPeer):
-    """The first peer sees declarations expire three seconds later than the others do."""
-
-    def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
-        def change() -> None:
-            membership.MEMBER_TTL_S, membership.REDECLARE_S = 8.0, 0.5
-            if peer_index == 0:
-                real = get_dht_time
-                membership.get_dht_time = lambda: real() - 3.0  # type: ignore[attr-defined]
-
-        patch_network_processes(change)
-        super().__init__(config, peer_index, size, initial_peers)
-
-
-@pytest.mark.slow
-def test_final_round_succeeds_when_peers_disagree_about_dead_member() -> None:
-    """Its declaration has expired for only one of them when the final round begins."""
-    with start_swarm(settings("swarm.num_peers=3", "swarm.final_s=20"), SIZE, build=SlowClock) as peers:
-        peers[2].process.kill()
-        living = RemotePeerGroup(peers[:2])
-        living.call_with_per_peer_argument(GossipPeer.set_values, [torch.zeros(SIZE), torch.ones(SIZE)])
-        wait_until(lambda: peers[1].call(num_members) == 2)
-        assert peers[0].call(num_members) == 3
-        assert living.call_all(finish) == [("averaged", True)] * 2
-        for found in living.call_all(GossipPeer.get_values):
-            torch.testing.assert_close(found, torch.full((SIZE,), 0.5))

@@ -30,6 +30,7 @@ from tests.swarm.swarms import (
     blocking,
     distance_from_mean,
     fill,
+    finish,
     let_in,
     network_pid,
     network_processes,
@@ -198,22 +199,6 @@ def test_abandoned_download_does_not_disrupt_donor() -> None:
         assert [network_processes(peer)[0].pid for peer in peers] == pids
 
 
-class RefreshingPeer(GossipPeer):
-    """A peer that refreshes the addresses of the others continuously, instead of every few seconds."""
-
-    def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
-        ray_gossip.gossip.network_client._REFRESH_ADDRESSES_S = 0.0
-        super().__init__(config, peer_index, size, initial_peers)
-
-
-@pytest.mark.parametrize("kind", KINDS)
-def test_process_killed_during_address_refresh_is_replaced(kind: str) -> None:
-    with start_swarm(settings(), SIZE, build=RefreshingPeer) as peers:
-        disturb(peers, peers[1], kind, signal.SIGKILL, step_s=0.01)
-        (notified,) = peers[1].call(notices)
-        assert "of this peer died; another one took its place after" in notified
-
-
 def until_averaged(peer: GossipPeer, count: int) -> None:
     """Runs blocking rounds until `count` of them have averaged."""
     deadline = time.monotonic() + 60.0
@@ -297,9 +282,9 @@ class FrailPeer(GossipPeer):
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
         if peer_index == 1:
-            fail_in("join_dht", "open", "enable_model_downloads", "declare", "read_members", by=die)
+            fail_in("join_dht", "open", "enable_model_downloads", "join", "join", by=die)
         elif peer_index == 2:
-            fail_in("join_dht", "open", "read_members", "download", "enable_model_downloads", "declare", by=die)
+            fail_in("join_dht", "open", "read_progress", "download", "enable_model_downloads", "join", by=die)
         super().__init__(config, peer_index, size, initial_peers)
 
 
@@ -338,14 +323,10 @@ def test_hung_network_dht_or_libp2p_process_is_replaced(kind: str) -> None:
         assert f"the {kind} of this peer has been hung for 3 s; another one took its place" in notified
 
 
-# A network process that dies in the final round.
+# A network process that dies in the final average.
 
 
 NUM_PEERS = 3
-
-
-def finish(peer: GossipPeer) -> FinalResult:
-    return peer.engine.run_final_rounds(peer.step)
 
 
 def finish_later(peer: GossipPeer) -> FinalResult:
@@ -358,8 +339,8 @@ def finish_later(peer: GossipPeer) -> FinalResult:
 
 
 @pytest.mark.parametrize("killed", [[0], [1], [0, 2], [1, 2]], ids=str)
-def test_final_round_succeeds_when_network_processes_die(killed: list[int]) -> None:
-    """The last peer arrives late, so its network process may die before the round. The first peer leads."""
+def test_final_average_succeeds_when_network_processes_die(killed: list[int]) -> None:
+    """The last peer arrives late, so its network process may die before it has begun the final average."""
     with start_swarm(blocking(NUM_PEERS, f"gossip.group_size={NUM_PEERS}", "gossip.steps=1000"), 1000) as peers:
         peers.call_with_per_peer_argument(fill, [1, 2, 3])
         pids = [peers[index].call(network_pid) for index in killed]

@@ -1,4 +1,4 @@
-"""Peers that lack the secret, lie, or refuse to store records.
+"""Peers that lack the secret, or lie.
 
 `benchmarks/access_control.py` tries more endpoints, more often, and with replayed tokens.
 """
@@ -10,17 +10,15 @@ import os
 import secrets
 import threading
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-import hivemind
 import msgpack
 import pytest
 from hivemind.dht.protocol import DHTProtocol
 from hivemind.dht.routing import DHTID
-from hivemind.p2p import P2P, P2PContext, PeerID
+from hivemind.p2p import P2P, PeerID
 from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils import get_dht_time
 from ray_gossip.hive.dht_validators import write_new_identity
@@ -37,9 +35,11 @@ from ray_gossip.hive import peer_indices, silence_hivemind_logs
 from ray_gossip.hive.peer_indices import reserved_index
 from ray_gossip.hive.rpc_endpoints import GossipAverager
 from ray_gossip.hive.swarm_settings import SWARM_SETTINGS_KEY, get_dht_record
+from ray_gossip.protocol.members import SwarmProgress
+from ray_gossip.protocol.messages import Packet, Records, packet_to_wire
 from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import blocking, gossip, let_in, notices, start_daemon, start_node
-from tests.swarm.test_membership import SIZE, ShortTTLPeer, paced_for
+from tests.swarm.test_membership import SIZE
 
 ANSWER_S, NOTICE_S = 10.0, 60.0
 RECORD = pack_record(Notice(peer_index=7, wall_time=0.0, text="a stranger was here"))
@@ -78,7 +78,7 @@ Endpoint = Callable[[P2P, PeerID], Awaitable[Any]]
 async def get(p2p: P2P, callee: PeerID) -> Any:
     node = dht_pb2.NodeInfo(node_id=DHTID.generate().to_bytes())
     stub = super(DHTProtocol, DHTProtocol).get_stub(p2p, callee)
-    return await stub.rpc_find(dht_pb2.FindRequest(keys=[DHTID.generate("test.members").to_bytes()], peer=node))
+    return await stub.rpc_find(dht_pb2.FindRequest(keys=[DHTID.generate("test.seeds").to_bytes()], peer=node))
 
 
 async def tell(p2p: P2P, callee: PeerID) -> Any:
@@ -86,12 +86,18 @@ async def tell(p2p: P2P, callee: PeerID) -> Any:
     return await stub.rpc_tell(averaging_pb2.JoinRequest(gather=msgpack.packb([RECORD]))) is not None
 
 
+async def packet(p2p: P2P, callee: PeerID) -> Any:
+    stub = GossipAverager.get_stub(p2p, callee, namespace="test")
+    wire = packet_to_wire(Packet(0, SwarmProgress(), 0, Records(())))
+    return await stub.rpc_packet(averaging_pb2.JoinRequest(gather=wire)) is not None
+
+
 async def download(p2p: P2P, callee: PeerID) -> Any:
     stub = GossipAverager.get_stub(p2p, callee, namespace="test")
     return [part async for part in await stub.rpc_download_state(averaging_pb2.DownloadRequest())]
 
 
-ENDPOINTS: dict[str, Endpoint] = {"get": get, "tell": tell, "download": download}
+ENDPOINTS: dict[str, Endpoint] = {"get": get, "packet": packet, "tell": tell, "download": download}
 
 
 def call_as_stranger(addresses: Sequence[str], secret: str | None) -> tuple[str, list[str]]:
@@ -179,7 +185,7 @@ class JoiningPeer:
 
 
 @pytest.mark.slow
-def test_malicious_member_cannot_lock_out_joining_peer(tmp_path: Path) -> None:
+def test_peer_joins_despite_wrong_settings_copy_and_duplicated_index_claims(tmp_path: Path) -> None:
     options = config.load(None, ["gossip.group_size=2", "swarm.num_peers=2"])
     with start_swarm(options, SIZE) as starters:
         addresses = starters[0].call(GossipPeer.multiaddrs)
@@ -191,40 +197,3 @@ def test_malicious_member_cannot_lock_out_joining_peer(tmp_path: Path) -> None:
             assert liar.call(Liar.copied) >= 3
     assert run_id == "test"
     assert peer_index == own_index
-
-
-# A DHT node that refuses to store anything.
-
-
-LATE_S = 0.2  # the others have answered by then
-
-
-class Refuses:
-    """A node that always answers last, with a refusal."""
-
-    def __init__(self, initial_peers: Sequence[str], identity_path: Path) -> None:
-        async def refuse(
-            protocol: DHTProtocol, request: dht_pb2.StoreRequest, context: P2PContext
-        ) -> dht_pb2.StoreResponse:
-            await asyncio.sleep(LATE_S)
-            return dht_pb2.StoreResponse(store_ok=[False] * len(request.keys), peer=protocol.node_info)
-
-        changed: Any = DHTProtocol
-        changed.rpc_store = refuse
-        listen = ListenOptions(identity_path=identity_path, secret=read_secret(None))
-        self.dht: hivemind.DHT = start_node(initial_peers, listen)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("interval", ["gossip.steps=10", "gossip.seconds=5"])
-def test_averaging_continues_when_one_dht_node_rejects_declarations(tmp_path: Path, interval: str) -> None:
-    """hivemind reports only the answer of the last node. Earlier declarations expire after three seconds here."""
-    options = config.load(None, ["gossip.group_size=2", "swarm.num_peers=2", interval])
-    with start_swarm(options, SIZE, build=ShortTTLPeer) as peers:
-        node = RemotePeer(Refuses, peers[0].call(GossipPeer.multiaddrs), tmp_path / "identity")
-        with RemotePeerGroup([node]):
-            node.receive()
-            peers.call_all(paced_for, 4.0, 0.05)
-            outcomes = Counter(report.outcome for each in peers.call_all(paced_for, 11.0, 0.05) for report in each)
-    assert outcomes["averaged"] >= 2
-    assert outcomes.keys() == {"averaged"}

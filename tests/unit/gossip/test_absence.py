@@ -5,7 +5,7 @@ import pytest
 from ray_gossip.config import parse
 from ray_gossip.gossip.absence_detection import AbsenceDetector
 from ray_gossip.gossip.identity import SwarmSettings
-from ray_gossip.protocol.members import Member
+from tests.unit.members import joined_peer, member
 
 HOUR, STEP_S, STEPS = 3600.0, 0.1, 20  # a round every 2 s
 
@@ -14,7 +14,10 @@ class Peer:
     """One peer's rounds, on a fake clock."""
 
     def __init__(self, *, peer_index=0, has_driver=False, round=0, local_step=0):
-        self.now, self.round, self.local_step, self._index = 1e9, round, local_step, peer_index
+        self.now = 1e9
+        self.round = round
+        self.membership = joined_peer(member("A", peer_index)).membership
+        self.membership.record_progress(local_step=local_step)
         swarm_settings = SwarmSettings.from_config(
             parse({"swarm": {"num_peers": 4}}), run_id="a", has_driver=has_driver
         )
@@ -25,20 +28,16 @@ class Peer:
     def comes_to(self, round):
         """Returns whether the peer's parameters are stale at this round."""
         self.round = round
-        return self.absence.is_stale(round, self._member, step_s=STEP_S)
+        return self.absence.is_stale(round, self.membership, step_s=STEP_S)
 
     def averages(self):
-        self.absence.reset(self.round, self._member)
+        self.absence.reset(self.round, self.membership)
 
     def trains_alone(self, for_s, *, slowness=1.0):
         for _ in range(int(for_s / (STEPS * STEP_S * slowness))):
             self.now += STEPS * STEP_S * slowness
-            self.local_step += STEPS
+            self.membership.record_progress(local_step=self.membership.local_step + STEPS)
             assert not self.comes_to(self.round + 1)
-
-    @property
-    def _member(self):
-        return Member(peer_id="a", peer_index=self._index, from_round=0, local_step=self.local_step)
 
 
 @pytest.mark.parametrize(
@@ -70,7 +69,7 @@ def test_suspended_peer_is_still_stale_after_training_alone_for_a_minute():
 
 
 def test_waking_peer_is_stale_even_if_it_learns_of_missed_rounds_gradually():
-    """It receives old calls and old declarations first."""
+    """It receives old packets first."""
     peer = Peer()
     peer.now += HOUR
     assert not peer.comes_to(8)

@@ -13,12 +13,11 @@ from torch.optim import LBFGS, SGD, Adam, SparseAdam
 from ray_gossip.gossip.ipc import load_from_memfd, save_to_memfd
 from ray_gossip.gossip.snapshot import Snapshot
 from ray_gossip.hive.state_transfer import receive_model, stream_model
-from ray_gossip.protocol.members import MembershipView
 from ray_gossip.system import usage
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState
-from tests.unit.dictionary_dht import member
 from tests.unit.gossip.test_joining import ScriptedNetwork, entry
+from tests.unit.members import member
 
 NO_STATE = "this peer got the swarm's model, but no optimizer state: "
 
@@ -246,7 +245,7 @@ def test_joining_peer_warns_and_continues_after_malformed_optimizer_state(damage
 
 def test_missing_optimizer_state_is_reported_only_once():
     own = Peer(Adam)
-    answers = [MembershipView((member("B", 1),)), own.download(Peer(None)), "done"]
+    answers = [[member("B", 1)], own.download(Peer(None)), "done"]
     network = ScriptedNetwork(*answers, *answers)
     joining = entry(network, own.snapshot)
     joining.restore_from_peer()

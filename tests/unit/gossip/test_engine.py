@@ -1,4 +1,4 @@
-"""The training side of rounds and of the final round, on a fake network."""
+"""The training side of rounds and of the final average, on a fake network."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ import time
 from concurrent.futures import Future
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
-from ray_gossip.gossip.final_round import PeerFinisher
 
 from benchmarks.support.real_peers import VectorState
 from ray_gossip import config
 from ray_gossip.config import parse
 from ray_gossip.errors import SwarmError
+from ray_gossip.events.causes import Cause, Code
 from ray_gossip.gossip import network_client
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.identity import ListenOptions, PeerIdentity, PeerSlot, SwarmSettings
-from ray_gossip.gossip.network_client import CallInterruptedError, make_interrupted_future
+from ray_gossip.gossip.interfaces import FinalResult
+from ray_gossip.gossip.network_client import CallInterruptedError
 from ray_gossip.gossip.round_result import RoundResult
-from ray_gossip.protocol.members import MembershipView, Roster
-from tests.unit.dictionary_dht import member
+from ray_gossip.protocol.members import MembershipView
 from tests.unit.fake_network import FakeNetwork, answered
+from tests.unit.members import member
 
 
 class Rounds(FakeNetwork):
@@ -35,14 +35,19 @@ class Rounds(FakeNetwork):
     def __init__(self, *seen: tuple[int, ...]) -> None:
         super().__init__()
         self._seen = iter(seen)
+        self.see((0, 1))
+
+    def see(self, present: tuple[int, ...]) -> None:
+        self.view = MembershipView(tuple(member("AB"[index], index, began_as="0.0", data="same") for index in present))
 
     def call(self, method: str, **arguments: Any) -> Future[Any]:
         future = Future[Any]()
         if method != "gossip_round":
-            future.set_result(MembershipView((member("A", 0, began_as="0.0"), member("B", 1, began_as="0.0"))))
+            future.set_result("done")
         elif present := next(self._seen):
             result = RoundResult.from_interruption(arguments["round"], "")
-            future.set_result(replace(result, outcome="alone", roster=Roster(present, present)))
+            self.see(present)
+            future.set_result(replace(result, outcome="alone"))
         else:
             future.set_exception(CallInterruptedError("it died"))
         return future
@@ -99,7 +104,7 @@ def test_local_steps_do_not_block_after_network_process_dies_in_allreduce() -> N
 
 
 def test_peers_sharing_data_change_only_after_two_rounds_report_same_members() -> None:
-    engine = engine_on(Rounds((0,), (), (0, 1), (0,), (0,)), "gossip.overlap=false")
+    engine = engine_on(Rounds((0,), (0, 1), (), (0,), (0,)), "gossip.overlap=false")
     counted = []
     for local_step in range(1, 6):
         engine.after_step(local_step)
@@ -110,63 +115,62 @@ def test_peers_sharing_data_change_only_after_two_rounds_report_same_members() -
 # The end of training.
 
 
-FINAL_S = 0.5
+class Finishing(Rounds):
+    """Answers the commands at the end of training with these values or errors, and records the commands."""
 
-
-class DyingNetwork(FakeNetwork):
-    """Dies during every command."""
-
-    def wait_for_restart(self, within_s):
-        time.sleep(0.02)
-
-    def call(self, method, **arguments):
-        return make_interrupted_future("it died")
-
-
-class DiesOnce(FakeNetwork):
-    """Dies during the first command, and records all commands."""
-
-    def __init__(self):
+    def __init__(self, *answers):
         self.asked = []
+        self._answers = iter(answers)
         super().__init__()
 
     def call(self, method, **arguments):
+        if method not in ("record_progress", "final_average"):
+            return super().call(method, **arguments)
         self.asked.append((method, arguments))
-        return make_interrupted_future("it died") if len(self.asked) == 1 else answered("done")
+        return answered(next(self._answers))
 
 
-def place(peer_index, *, has_driver=True):
-    return PeerSlot(SwarmSettings(run_id="r", num_peers=2, has_driver=has_driver, shared={}), peer_index)
-
-
-def resting(network, at, over):
-    snapshot = SimpleNamespace(capture=lambda local_step: None, serve_model_requests=lambda local_step: None)
-    return PeerFinisher(network, snapshot, at, final_s=FINAL_S).wait_for_driver_peers(7, over)
+DIED = CallInterruptedError("it died")
 
 
 def test_finished_peer_idles_until_run_ends():
-    network, over = DiesOnce(), threading.Event()
-    for turn, _ in enumerate(resting(network, place(1), over)):
+    network, over = Finishing(DIED, "done"), threading.Event()
+    engine = engine_on(network)
+    for turn, _ in enumerate(engine.wait_for_driver_peers(7, over)):
         if turn == 2:
             over.set()
-    assert network.asked == 2 * [("update_declaration", {"is_done": True, "local_step": 7})]
+    assert network.asked == 2 * [("record_progress", {"is_done": True, "local_step": 7})]
     assert network.num_checks == 3, "each check would restart a dead process"
 
 
-def test_external_and_standalone_peers_do_not_idle_after_finishing():
-    for at in (place(2), place(0, has_driver=False)):
-        assert [*resting(DiesOnce(), at, threading.Event())] == []
+@pytest.mark.parametrize(("peer_index", "has_driver"), [(2, True), (0, False)])
+def test_external_and_standalone_peers_do_not_idle_after_finishing(peer_index, has_driver):
+    place = PeerSlot(SwarmSettings(run_id="r", num_peers=2, has_driver=has_driver, shared={}), peer_index)
+    engine = GossipEngine(parse({}), Finishing(), PeerIdentity(peer_id="A", slot=place, multiaddrs=()))
+    assert [*engine.wait_for_driver_peers(7, threading.Event())] == []
 
 
-def test_peer_does_not_claim_consensus_if_all_final_rounds_fail():
-    """It cannot know whether other peers were present."""
-    snapshot = SimpleNamespace(capture=lambda local_step: None, state=None)
-    leaving = PeerFinisher(DyingNetwork(), snapshot, place(0), final_s=FINAL_S)
-    started = time.monotonic()
-    ended = leaving.run_final_rounds(7)
-    assert time.monotonic() - started < FINAL_S + 5.0
-    assert (ended.outcome, ended.agreed) == ("failed", False)
-    assert "it died" in ended.cause
+def final_result(outcome, *causes):
+    return FinalResult(outcome=outcome, causes=causes, agreed=True, vanished_peers=(), bytes_sent=0, sketch=())
+
+
+def test_final_average_begins_again_after_network_process_dies():
+    network = Finishing(DIED, DIED, final_result("averaged"))
+    engine = engine_on(network)
+    network.delta[:] = 3.0
+    final = engine.run_final_rounds(7)
+    assert (final.outcome, final.agreed) == ("averaged", True)
+    assert engine.snapshot.live_state.values.tolist() == [3.0] * 4
+
+
+def test_peer_does_not_claim_consensus_if_others_vanish_while_network_process_restarts():
+    """The new process cannot know that other peers were present."""
+    network = Finishing(DIED, final_result("alone", Cause(Code.NO_OTHERS)))
+    engine = engine_on(network)
+    network.delta[:] = 3.0
+    final = engine.run_final_rounds(7)
+    assert (final.outcome, final.agreed) == ("alone", False)
+    assert engine.snapshot.live_state.values.tolist() == [0.0] * 4
 
 
 class EndlessAllReduce(Rounds):
@@ -210,7 +214,7 @@ def num_files():
 
 
 def test_failed_network_start_leaks_no_file_descriptors(monkeypatch):
-    def fail():
+    def fail(on_event):
         raise SwarmError("it does not start")
 
     monkeypatch.setattr(network_client, "NetworkProcess", fail)

@@ -67,7 +67,7 @@ def test_external_peer_may_send_only_its_own_records(indices):
 def test_vanished_external_peer_is_reported_lost():
     buffer = ExternalRecordBuffer(num_peers=4)
     buffer.add_records("A", [progress(4)])
-    assert buffer.take_records(view()) == [progress(4)]  # its declaration may not have spread yet
+    assert buffer.take_records(view()) == [progress(4)]  # its membership may not have spread yet
     buffer.take_records(view("A"))
     (lost,) = buffer.take_records(view("B"))
     assert isinstance(lost, PeerLost)
@@ -85,5 +85,5 @@ def test_external_peer_leaving_cleanly_is_not_reported_lost():
             buffer.add_records("A", [left])
             assert buffer.take_records(view("B")) == [left]
     # its last record went to another peer
-    assert buffer.take_records(MembershipView((Member(peer_id="B", peer_index=4, left=True),))) == []
+    assert buffer.take_records(MembershipView((Member(peer_id="B", peer_index=4, status="left"),))) == []
     assert buffer.take_records(view()) == []

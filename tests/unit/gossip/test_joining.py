@@ -12,17 +12,20 @@ from ray_gossip.gossip.joining import SwarmJoiner
 from ray_gossip.gossip.network_client import CallInterruptedError
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
 from ray_gossip.loop.join_swarm import start_swarm
-from ray_gossip.protocol.members import REFRESH_S, MembershipView
+from ray_gossip.protocol.members import MembershipView, SwarmProgress
 from ray_gossip.training.optimizer_state import export_optimizer_state
-from tests.unit.dictionary_dht import member
 from tests.unit.fake_network import FakeNetwork, answered
+from tests.unit.members import member
 from tests.unit.trainers import make_trainer, state_of
 
 START_S = 1.0
 
 
 class ScriptedNetwork(FakeNetwork):
-    """Answers each command with the next item: a value, an error, or None for no answer."""
+    """Answers each command with the next item: a value, an error, or None for no answer.
+
+    A view before an answer arrives with that answer.
+    """
 
     def __init__(self, *answers):
         self._answers = iter(answers)
@@ -32,7 +35,9 @@ class ScriptedNetwork(FakeNetwork):
         time.sleep(min(within_s, 0.05))
 
     def call(self, command, **arguments):
-        return answered(next(self._answers, CallInterruptedError("it died")))
+        while isinstance(answer := next(self._answers, CallInterruptedError("it died")), MembershipView):
+            self.view = answer
+        return answered(answer)
 
 
 def entry(network, snapshot=None, *, peer_index=0, data=""):
@@ -40,7 +45,7 @@ def entry(network, snapshot=None, *, peer_index=0, data=""):
 
 
 def test_command_is_retried_after_network_process_dies():
-    running = MembershipView((member("A", 1, round=4),))
+    running = SwarmProgress(latest_round=4)
     assert entry(ScriptedNetwork(CallInterruptedError("it died"), running)).load_state_before_start() is None
 
 
@@ -70,17 +75,18 @@ class Models:
 def test_initial_model_comes_from_next_peer_if_donor_dies(others):
     first, own = member("A", 0, began_as="a"), member("C", 2, began_as="own")
     given = StateTransfer(local_step=0, state=torch.zeros(0))
+    after_death = MembershipView((*others, own))
     answers = [
         "done",
         MembershipView((first, *others, own)),
+        "done",
+        after_death,
         "it cannot be reached",
-        MembershipView((*others, own)),
         given,
         "done",
     ]
     models = Models()
-    view = entry(ScriptedNetwork(*answers), models, peer_index=2).start_swarm(num_initial_peers=2, local_step=0)
-    assert view == MembershipView((*others, own))
+    entry(ScriptedNetwork(*answers), models, peer_index=2).start_swarm(num_initial_peers=2, local_step=0)
     assert models.num_taken == len(others)
 
 
@@ -98,26 +104,28 @@ def test_join_times_out_if_network_process_does_not_answer(answers, error):
 
 def test_initial_peer_does_not_wait_for_lost_peers():
     own, other = member("A", 0, began_as="own"), member("B", 1, began_as="own")
-    network = ScriptedNetwork("done", MembershipView((own, other)))
-    network.lost_initial_peers = frozenset({1, 2})  # peer 1 had declared itself before it was lost
-    assert entry(network, Models()).start_swarm(num_initial_peers=3, local_step=0) == MembershipView((own, other))
+    network = ScriptedNetwork("done", MembershipView((own, other)), "done")
+    network.lost_initial_peers = frozenset({1, 2})  # peer 1 had joined before it was lost
+    entry(network, Models()).start_swarm(num_initial_peers=3, local_step=0)
     assert not network.notices
 
 
-def test_peer_joining_with_own_model_resumes_at_latest_step():
-    """The others declare step 0 until they begin a round."""
-    for declared, goes_on_at in ((0, 70), (90, 90)):
-        others = MembershipView((member("B", 1, local_step=declared),))
-        coming = entry(ScriptedNetwork(others, "shared", others, others), Models())
-        assert coming.join_running_swarm(own_step=70).local_step == goes_on_at
+def join_with_own_model(*, own_step, before, after):
+    """Joins a swarm whose progress is `before` at first, and `after` when this peer is ready."""
+    network = ScriptedNetwork(MembershipView((member("B", 1),)), before, "shared", after, "joined")
+    return entry(network, Models()).join_running_swarm(own_step=own_step)
 
 
-def test_joining_peer_picks_its_first_round_from_how_fast_other_peers_run_rounds(monkeypatch):
+@pytest.mark.parametrize(("swarm_step", "resumes_at"), [(0, 70), (90, 90)])
+def test_peer_joining_with_own_model_resumes_at_latest_step(swarm_step, resumes_at):
+    """The swarm's step is 0 until a member begins a round."""
+    progress = SwarmProgress(max_local_step=swarm_step)
+    assert join_with_own_model(own_step=70, before=progress, after=progress).local_step == resumes_at
+
+
+def test_joining_peer_takes_part_two_rounds_after_it_is_ready(monkeypatch):
     monkeypatch.setattr(time, "sleep", lambda _: pytest.fail("it waits"))
-    rates = {"B": 5.0, "C": 5.0, "D": 100.0, "E": 0.0}  # one exaggerates, and one has just joined
-    others = MembershipView(tuple(member(name, ord(name), round=30, rounds_per_s=rate) for name, rate in rates.items()))
-    joined = entry(ScriptedNetwork(others, "shared", others, others), Models()).join_running_swarm(own_step=0)
-    assert joined.from_round == 30 + 2 + 2 * REFRESH_S * 5
+    assert join_with_own_model(own_step=0, before=SwarmProgress(25), after=SwarmProgress(39)).from_round == 41
 
 
 @pytest.mark.parametrize("gives_memory", [True, False])
@@ -132,10 +140,7 @@ def test_peer_restored_from_donor_discards_own_optimizer_state(gives_memory):
     given = StateTransfer(local_step=1, state=state_of(donor), optimizer_state=memory, unaveraged_tensors=None)
     snapshot = Snapshot(torch.empty(sick.averaged.size), kept=lambda: torch.empty(0), usual_step_s=lambda: 0.0)
     snapshot.attach(sick)
-    assert (
-        entry(ScriptedNetwork(MembershipView((member("B", 1),)), given, "done"), snapshot).restore_from_peer()
-        == "peer-01"
-    )
+    assert entry(ScriptedNetwork([member("B", 1)], given, "done"), snapshot).restore_from_peer() == "peer-01"
     assert torch.equal(state_of(sick), state_of(donor))
     found = export_optimizer_state(sick.optimizer)
     assert bool(sick.optimizer.state) == gives_memory
@@ -148,21 +153,21 @@ def test_peer_restored_from_donor_discards_own_optimizer_state(gives_memory):
     ids=["stopped long before the others", "stopped a little earlier", "was slower"],
 )
 def test_peer_warns_when_stopping_long_before_other_peers(others_step, others_round, warns):
-    own = member("A", 0, round=9, local_step=100, is_done=True)
-    ending = entry(ScriptedNetwork(MembershipView((own, member("B", 1, round=others_round, local_step=others_step)))))
+    ending = entry(ScriptedNetwork(SwarmProgress(others_round, others_step)))
+    ending._network.signals.record_round_start(9)
     ending.warn_if_stopped_early(100)
     assert any("1000" in notice.text for notice in ending._network.notices) == warns
 
 
 def test_join_fails_when_no_other_peer_is_present():
     with pytest.raises(SwarmError, match=r"^no running swarm was found"):
-        entry(ScriptedNetwork(*[MembershipView((member("A", 0),))] * 1000)).join_running_swarm()
+        entry(ScriptedNetwork(MembershipView((member("A", 0),)), *[SwarmProgress()] * 1000)).join_running_swarm()
 
 
 def test_peer_starting_swarm_does_not_load_model_from_peer_that_is_still_joining():
     joining_peer, own = member("A", 0, began_as=""), member("C", 2, began_as="own")
     models = Models()
-    entry(ScriptedNetwork("done", MembershipView((joining_peer, own))), models, peer_index=2).start_swarm(
+    entry(ScriptedNetwork("done", MembershipView((joining_peer, own)), "done"), models, peer_index=2).start_swarm(
         num_initial_peers=2, local_step=0
     )
     assert models.num_taken == 0
@@ -170,7 +175,7 @@ def test_peer_starting_swarm_does_not_load_model_from_peer_that_is_still_joining
 
 @pytest.mark.parametrize(("round", "begins_at"), [(-1, 0), (3, 70)], ids=["they wait", "they have begun"])
 def test_initial_peer_that_misses_start_joins_running_swarm(round, begins_at):
-    late = entry(ScriptedNetwork(MembershipView((member("B", 1, round=round),)))).has_swarm_already_started
+    late = entry(ScriptedNetwork(SwarmProgress(latest_round=round))).has_swarm_already_started
     engine = SimpleNamespace(
         has_swarm_already_started=late,
         join=lambda **_: None,
@@ -189,7 +194,8 @@ def data_view(*digests):
 
 def checked(digests, *, unanimous):
     network = ScriptedNetwork()
-    entry(network, data="mine")._check_same_dataset(data_view(*digests), unanimous=unanimous)
+    network.view = data_view(*digests)
+    entry(network, data="mine")._check_same_dataset(unanimous=unanimous)
     return [notice.text for notice in network.notices]
 
 

@@ -1,19 +1,18 @@
 """Robust means of a group in which one peer may be wrong."""
 
 import math
-from types import SimpleNamespace
 
 import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ray_gossip.config import GossipConfig, parse
+from ray_gossip.config import parse
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.errors import ConfigError
 from ray_gossip.gossip.robust_mean import CLIP_RADIUS, robust_mean
-from ray_gossip.hive.rounds import RoundRunner
-from ray_gossip.mixing.schedule import groups_for_round
+from ray_gossip.protocol.rounds import Round
+from tests.unit.members import joined_peer, member
 
 RULES = ("clip", "trimmed")
 VALUES = st.floats(-1e6, 1e6, width=32)
@@ -114,9 +113,9 @@ def test_settings_incompatible_with_robust_mean_are_rejected(config, key):
 @pytest.mark.parametrize("group_size", [3, 4, 5, 8])
 def test_exact_round_groups_are_large_enough_for_robust_mean(group_size):
     """Otherwise a pair would skip its stage, and the swarm's mean would move."""
-    gossip = GossipConfig(robust="clip", group_size=group_size, exact_every=1)
-    rounds = SimpleNamespace(_gossip=gossip, _is_exact_round=lambda _: True)
     for num_peers in range(3, 40):
-        for schedule, turn in RoundRunner._stage_schedules(rounds, SimpleNamespace(is_final=False, round=5), num_peers):
-            found = groups_for_round(schedule, round=turn, num_members=num_peers, group_size=group_size)
-            assert min(map(len, found)) >= MIN_ROBUST_GROUP
+        members = [member(str(index), index) for index in range(num_peers)]
+        for own in members:
+            round = Round(number=5, wait_s=1.0)
+            joined_peer(own, *members, robust="clip", group_size=group_size, exact_every=1).rounds.begin(round)
+            assert min(map(len, round.stages)) >= MIN_ROBUST_GROUP

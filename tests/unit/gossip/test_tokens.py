@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from ray_gossip.errors import UserError
 from ray_gossip.gossip.auth_tokens import TOKEN_BYTES, WINDOW_S, RateLimiter, Refused, Secret, TokenAuthenticator
 from ray_gossip.hive.auth import TokenClient, require_tokens, take_auth_refusal_messages
-from tests.unit.simulated_swarm import asynchronous
+from tests.unit.asynchronous import asynchronous
 
 SECRET, OTHER = Secret(bytes(32)), Secret(bytes(31) + b"\x01")
 ENDPOINT = "DHTProtocol.rpc_store"

@@ -99,6 +99,17 @@ def in_order(allreduce):
     return [block for blocks in allreduce._blocks.values() for block in blocks]
 
 
+@pytest.mark.parametrize("weights", [(1.0, 16.0, 3.0), (0.0, 1.0, 0.0)], ids=["mean", "copy"])
+def test_members_that_request_mean_itself_get_same_bits(weights):
+    states = random_states(3, SIZE)
+    with group(states, weights=dict(zip(states, weights, strict=True)), subtracts_state=False) as members:
+        run(members.values())
+    means = [np.concatenate([block.difference for block in in_order(each)]) for each in members.values()]
+    assert len({mean.tobytes() for mean in means}) == 1
+    expected = np.average([*states.values()], axis=0, weights=weights)
+    np.testing.assert_allclose(means[0], expected, atol=1e-6 if all(weights) else 0.0, rtol=0.0)
+
+
 def test_bytes_sent_match_closed_form():
     with group(random_states(4, SIZE)) as members:
         run(members.values())
@@ -136,7 +147,7 @@ FAULTS = {
     "short part": ([header(), (MessageKind.PART, ONE_NUMBER)], Code.BAD_PART),
     "half a number": ([header(), (MessageKind.PART, b"abc")], Code.BAD_PART),
     "infinite weight": ([header(weight=float("inf"))], Code.BAD_PART),
-    "zero weight": ([header(weight=0.0)], Code.BAD_PART),
+    "negative weight": ([header(weight=-1.0)], Code.BAD_PART),
     "another group": ([header(group_id=b"another")], Code.BAD_PART),
     "mean before part": ([header(), (MessageKind.MEAN, BLOCK)], Code.BAD_PART),
     "malformed header": ([(MessageKind.BEGIN, b"\xff" * 100)], Code.BAD_PART),

@@ -19,7 +19,7 @@ from hivemind.utils import get_dht_time, timed_storage
 
 from ray_gossip.hive import patches
 from ray_gossip.hive.patches import CleanShutdownMixin
-from tests.unit.simulated_swarm import asynchronous
+from tests.unit.asynchronous import asynchronous
 
 
 class Pipe:

@@ -1,9 +1,7 @@
 """The settings that a joining peer must share with its swarm."""
 
 import json
-import random
 from concurrent.futures import Future
-from types import SimpleNamespace
 
 import pytest
 from hivemind.utils import ValueWithExpiration, get_dht_time
@@ -11,8 +9,7 @@ from hivemind.utils import ValueWithExpiration, get_dht_time
 from ray_gossip import config
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.gossip.identity import SwarmSettings
-from ray_gossip.hive.swarm_settings import read_swarm_settings, renew_swarm_settings
-from tests.unit.simulated_swarm import asynchronous
+from ray_gossip.hive.swarm_settings import read_swarm_settings
 
 
 def swarm_settings(*overrides):
@@ -40,7 +37,7 @@ def test_settings_mismatch_error_lists_values_to_use(of_swarm, own, advice):
 
 
 class OneRecord:
-    """A fake DHT with one copy of the settings per member. It can also hang."""
+    """A fake DHT with one copy of the settings per seed. It can also hang."""
 
     def __init__(self, *copies, holds_s=60.0, hangs=False):
         expires = get_dht_time() + holds_s
@@ -84,20 +81,3 @@ def test_conflicting_settings_copies_are_resolved_by_majority(lie):
     for copies in ([lie, wire, wire], [wire, wire, lie]):
         dht = OneRecord(*copies)
         assert read_swarm_settings(dht, within_s=1.0) == swarm_settings("gossip.steps=7")
-
-
-@pytest.mark.parametrize("num_members", [1, 64, 5000])
-@asynchronous
-async def test_only_some_peers_of_large_swarm_republish_settings(num_members):
-    stored, agreed = set(), swarm_settings()
-    random.seed(0)  # without a seed, fewer than 32 of 64 are drawn once in 250 runs
-
-    async def store(key, *, subkey, **_):
-        stored.add(subkey)
-        return True
-
-    for name in range(num_members):
-        node = SimpleNamespace(peer_id=SimpleNamespace(to_bytes=lambda name=name: b"%d" % name), store=store)
-        for _ in range(12):  # in a minute
-            await renew_swarm_settings(node, agreed, num_members=num_members, every_s=5.0)
-    assert min(num_members, 32) <= len(stored) <= 128

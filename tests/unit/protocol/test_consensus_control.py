@@ -1,22 +1,22 @@
-"""Consensus control with the real controller, views and schedules, but without a network."""
+"""Consensus control with the real state machines and schedules."""
 
 import functools
 import math
-from dataclasses import replace
 
 import numpy as np
 import pytest
 
-from ray_gossip.gossip.round_timing import MAX_INTERVAL_MULTIPLIER
 from ray_gossip.mixing import Sketch, average_round, consensus_distance, folded
 from ray_gossip.mixing.schedule import groups_for_round
 from ray_gossip.protocol.consensus_control import (
-    ConsensusControl,
     ConsensusDistance,
+    IntervalController,
     parameter_summary,
     relative_consensus_distance,
 )
-from ray_gossip.protocol.members import Member, MembershipView
+from ray_gossip.protocol.members import MAX_INTERVAL_MULTIPLIER
+from ray_gossip.protocol.messages import ParameterSummary
+from tests.unit.members import joined_peer, member
 
 NUM_PEERS, GROUP_SIZE, SIZE = 16, 4, 200
 NUM_INTERVALS = 300
@@ -43,25 +43,37 @@ def falling(interval):
     return 0.5 + 0.5 * math.cos(math.pi * interval / NUM_INTERVALS)
 
 
-class Peer:
-    """One peer's declaration, controller and resulting interval multiplier."""
+class Swarm:
+    """Peers whose packets arrive when `deliver` is called."""
 
-    def __init__(self, index, target):
-        self.control, self.stretch = ConsensusControl(target), 1
-        self.declared = Member(peer_id=f"{index:02d}", peer_index=index)
+    def __init__(self, num_peers, target):
+        self.now = 0.0
+        members = [member(str(index), index) for index in range(num_peers)]
+        self.peers = [joined_peer(own, *members, clock=lambda: self.now, consensus_target=target) for own in members]
+        self.controls = [peer.consensus_control for peer in self.peers]
+        self.deliver()
 
-    def begin(self, round, state, sketch):
-        declared = parameter_summary(state.astype(np.float32), sketch)
-        self.declared = replace(self.declared, round=round, summary=declared, stretch=self.control.proposal)
+    def deliver(self):
+        self.now += 0.3  # beyond the pause between two batches of news
+        for peer in self.peers:
+            peer.advance()
+        while senders := [peer.membership for peer in self.peers if peer.membership.outbox]:
+            for sender in senders:
+                peer_id, packet = sender.outbox.pop(0)
+                self.peers[int(peer_id)].receive(sender.own.peer_id, packet)
+                self.peers[int(peer_id)].advance()
 
-    def look(self, seen):
-        self.control.on_round(
-            MembershipView(tuple(seen)).consensus_distance, present=MembershipView(tuple(seen)).interval_multiplier
-        )
-        others = [member for member in seen if member.peer_id != self.declared.peer_id]
-        self.stretch = MembershipView(
-            (*others, replace(self.declared, stretch=self.control.proposal))
-        ).interval_multiplier
+    def run_round(self, round, summaries, *, late=()):
+        """Returns each peer's multiplier. The summaries of the `late` peers arrive after the round has ended."""
+        for index, control in enumerate(self.controls):
+            if index not in late:
+                control.begin_round(round, summaries[index])
+        self.deliver()
+        multipliers = [control.end_round() for control in self.controls]
+        for index in late:
+            self.controls[index].begin_round(round, summaries[index])
+        self.deliver()
+        return multipliers
 
 
 @functools.cache
@@ -73,26 +85,24 @@ def sketching():
 def train(schedule, drift, rate=falling, *, scale, target, seed=0):
     """Returns the true relative distance before each round, and the largest multiplier of any peer in it.
 
-    Each peer sees, at random, another peer's declaration of this round or of the previous one.
+    Half of the summaries, at random, arrive only after their round.
     """
     rng, distances, multipliers = np.random.default_rng(seed), [], []
     values = np.tile(rng.standard_normal(SIZE), (NUM_PEERS, 1))
-    peers = [Peer(index, target) for index in range(NUM_PEERS)] if target is not None else []
+    swarm = Swarm(NUM_PEERS, target) if target is not None else None
+    current = [1]
     since = round = 0
     for interval in range(NUM_INTERVALS):
         values = values + scale * rate(interval) * drift(rng)
         since += 1
-        if peers and since < min(peer.stretch for peer in peers):
+        if since < min(current):
             continue  # else the peer that is due calls the others to the round
         distances.append(consensus_distance(values) / float(np.linalg.norm(values, axis=1).mean()))
-        multipliers.append(max((peer.stretch for peer in peers), default=1))
-        last = [peer.declared for peer in peers]
-        sketches = np.einsum("ps,sd->pd", values, sketching())  # without threads, unlike @
-        for peer, state, sketch in zip(peers, values, sketches, strict=False):
-            peer.begin(round, state, sketch)
-        for i, peer in enumerate(peers):
-            late = rng.random(NUM_PEERS) < 0.5
-            peer.look([last[j] if late[j] and j != i else peers[j].declared for j in range(NUM_PEERS)])
+        multipliers.append(max(current))
+        if swarm is not None:
+            sketches = np.einsum("ps,sd->pd", values, sketching())  # without threads, unlike @
+            sent = [*map(parameter_summary, values.astype(np.float32), sketches)]
+            current = swarm.run_round(round, sent, late=[index for index in range(1, NUM_PEERS) if rng.random() < 0.5])
         met = groups_for_round(schedule, round=round, num_members=NUM_PEERS, group_size=GROUP_SIZE, nodes=NODES)
         values = average_round(values, met)
         since, round = 0, round + 1
@@ -123,12 +133,12 @@ def test_distance_stays_below_target_under_constant_drift(schedule):
     assert multipliers[-1] == 2
 
 
-def proposals(control, distances):
-    """Returns the proposal after each round of a swarm that follows it."""
+def multipliers_after(control, distances):
+    """Returns the multiplier after each round."""
     found = []
     for round, distance in enumerate(distances):
-        control.on_round(ConsensusDistance(round, distance), present=control.proposal)
-        found.append(control.proposal)
+        control.on_round(ConsensusDistance(round, distance))
+        found.append(control.multiplier)
     return found
 
 
@@ -146,25 +156,23 @@ CALM = [0.2] * 40
     ids=["calm", "rises", "near the target", "above the target"],
 )
 def test_interval_multiplier_doubles_at_low_distance_and_halves_above_target(distances, last):
-    assert proposals(ConsensusControl(1.0), distances)[-len(last) :] == last
+    assert multipliers_after(IntervalController(1.0), distances)[-len(last) :] == last
 
 
 @pytest.mark.parametrize("nothing", [None, ConsensusDistance(39, 0.2), ConsensusDistance(99, math.nan)])
 def test_interval_multiplier_resets_if_consensus_distance_is_unknown_for_several_rounds(nothing):
-    control = ConsensusControl(1.0)
-    proposals(control, CALM)
+    control = IntervalController(1.0)
+    multipliers_after(control, CALM)
     seen = []
     for _ in range(6):
-        control.on_round(nothing, present=MAX_INTERVAL_MULTIPLIER)
-        seen.append(control.proposal)
+        control.on_round(nothing)
+        seen.append(control.multiplier)
     assert seen == [8, 8, 8, 1, 1, 1]
 
 
 def test_joining_peer_adopts_interval_multiplier_of_swarm():
-    joining_peer = ConsensusControl(1.0)
-    for round in range(10):
-        joining_peer.on_round(ConsensusDistance(round, 0.5), present=4)
-    assert joining_peer.proposal == 4
+    joining_peer = joined_peer(member("B", 1), member("A", 0, interval_multiplier=4), consensus_target=1.0)
+    assert joining_peer.consensus_control.end_round() == 4
 
 
 def states(num_peers, size=5000):
@@ -180,9 +188,9 @@ def summaries(values):
 
 
 def test_distance_can_be_estimated_from_half_of_peers():
-    declared = summaries(states(16))
-    assert relative_consensus_distance(declared, num_peers=16) == pytest.approx(0.01, rel=0.15)
-    assert relative_consensus_distance(declared[::2], num_peers=16) == pytest.approx(0.01, rel=0.2)
+    sent = summaries(states(16))
+    assert relative_consensus_distance(sent, num_peers=16) == pytest.approx(0.01, rel=0.15)
+    assert relative_consensus_distance(sent[::2], num_peers=16) == pytest.approx(0.01, rel=0.2)
 
 
 @pytest.mark.parametrize("state", [states(1), np.zeros((1, 10), dtype=np.float32)])
@@ -200,32 +208,28 @@ def test_shrinking_sketch_gives_same_result_as_computing_smaller_sketch_directly
     np.testing.assert_allclose(folded(Sketch(70_000)(values), 32), Sketch(70_000, dim=32)(values), atol=1e-9)
 
 
-def member(index, round, declared):
-    return Member(peer_id=f"{index}", peer_index=index, round=round, summary=declared)
+def latest_distance(rounds, sent, *others):
+    """Returns the first member's estimate, after member i has sent `sent[i]` in `rounds[i]` unless that is None."""
+    members = [member(str(index), index) for index in range(len(rounds))]
+    control = joined_peer(*members, *others, consensus_target=1.0).consensus_control
+    for sender, round, summary in zip(members, rounds, sent, strict=True):
+        if round is not None:
+            control.receive(sender.peer_id, ParameterSummary(round, summary))
+    return control._latest_distance()
 
 
 def test_distance_uses_latest_round_reported_by_half_of_members():
-    declared = summaries(states(5))
-    early = [member(index, 7, declared[index]) for index in range(3)]
-    assert MembershipView((*early, member(3, 8, declared[3]))).consensus_distance == ConsensusDistance(
-        7, relative_consensus_distance(declared[:3], num_peers=4)
-    )
-    both = MembershipView((*early[:2], member(2, 8, declared[2]), member(3, 8, declared[3])))
-    assert both.consensus_distance == ConsensusDistance(8, relative_consensus_distance(declared[2:4], num_peers=4))
+    sent = summaries(states(4))
+    assert latest_distance([7, 7, 7, 8], sent) == (7, relative_consensus_distance(sent[:3], num_peers=4))
+    assert latest_distance([7, 7, 8, 8], sent) == (8, relative_consensus_distance(sent[2:], num_peers=4))
 
 
-def test_distance_is_unknown_with_too_few_summaries():
-    declared = summaries(states(5))
-    assert (
-        MembershipView().consensus_distance is MembershipView((member(0, 7, declared[0]),)).consensus_distance is None
-    )
-    assert MembershipView((member(0, 7, declared[0]), member(1, 7, b""))).consensus_distance is None
-    assert MembershipView(tuple(member(index, index, declared[index]) for index in range(5))).consensus_distance is None
+@pytest.mark.parametrize("rounds", [[None], [7], [7, None], [0, 1, 2, 3, 4], [7, 7, None, None, None]], ids=str)
+def test_distance_is_unknown_with_too_few_summaries(rounds):
+    assert latest_distance(rounds, summaries(states(len(rounds)))) is None
 
 
-def test_distance_ignores_joining_and_departed_peers():
-    declared = summaries(states(2))
-    new = Member(peer_id="8", peer_index=8, round=19, from_round=20)
-    gone = [replace(member(index, 9, b""), left=True) for index in (5, 6, 7)]
-    view = MembershipView((member(0, 9, declared[0]), member(1, 9, declared[1]), new, *gone))
-    assert view.consensus_distance == ConsensusDistance(9, relative_consensus_distance(declared, num_peers=2))
+def test_distance_ignores_finished_and_departed_peers():
+    sent = summaries(states(2))
+    gone = [member("5", 5, status="left"), member("6", 6, status="dead"), member("7", 7, is_done=True)]
+    assert latest_distance([9, 9], sent, *gone) == (9, relative_consensus_distance(sent, num_peers=2))

@@ -4,15 +4,13 @@ import asyncio
 import contextlib
 import json
 import math
-from types import SimpleNamespace
+from typing import get_args
 
 import msgpack
 import pytest
 from hivemind.proto import averaging_pb2
-from hivemind.utils import ValueWithExpiration
 from hypothesis import given
 from hypothesis import strategies as st
-from ray_gossip.hive.membership import parse_declarations
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Code
@@ -22,29 +20,63 @@ from ray_gossip.gossip.identity import SwarmSettings
 from ray_gossip.gossip.snapshot import BadTransferError
 from ray_gossip.hive import peer_indices, swarm_settings
 from ray_gossip.hive.state_transfer import receive_model
-from ray_gossip.protocol.members import Member
+from ray_gossip.protocol.members import Member, PartialMean, SwarmProgress
 from ray_gossip.protocol.messages import (
+    MAX_NOTE_BYTES,
+    MAX_RECORDS,
+    NUM_BUCKETS,
+    SUMMARY_SKETCH_SIZE,
+    AbortMessage,
+    AllReduceHeader,
+    ConnectReply,
+    ConnectRequest,
+    FinalProposal,
     MalformedMessageError,
-    MeetReply,
-    MeetRequest,
-    ProbeReply,
-    ProbeRequest,
+    Message,
+    Note,
+    Packet,
+    ParameterSummary,
+    Ping,
+    Proposal,
+    Records,
+    Stage,
+    SyncRequest,
     TensorInfo,
     TransferHeader,
     from_wire,
+    packet_from_wire,
+    packet_to_wire,
     to_wire,
     unpack_untrusted,
 )
+from tests.unit.members import joined_peer, member
 
 PROTOCOL = SwarmSettings.protocol
-STAGE = (False, 7, 0)
-MESSAGES = [
-    MeetRequest(STAGE, ("A", "B"), Cause(Code.NOT_FINITE), 2**55, 0.0, 1.5),
-    MeetReply(("A", "B"), {"C": Cause(Code.BUSY, "5")}, (-1, 5), 6, ""),
-    ProbeRequest(STAGE, True),
-    ProbeReply(Cause(Code.AHEAD), 9, False),
-    TransferHeader(3, True, "abc", 100, (TensorInfo("mask", "float32", (3, 4)),), (), "id", 7),
+MEMBER = Member(
+    "B", 3, 1, 2**41, "left", ("/ip4/127.0.0.1/tcp/9",), "node", "4.abc", "initial", "data", 7, 4, True,
+    PartialMean(1, 16, 2**55), True,
+)  # fmt: skip
+PROPOSAL = Proposal(Stage(7, 1), (1, 2**32 - 1), (Cause(Code.BUSY, "5", 2),), 2**55, True)
+OF_PACKETS = [
+    Records((MEMBER, Member("C", 0)), True),
+    SyncRequest(bytes(4 * NUM_BUCKETS), MEMBER),
+    Ping("A", "B", True),
+    PROPOSAL,
+    FinalProposal(2**56, 5, True),
+    ParameterSummary(7, bytes(4 * (1 + SUMMARY_SKETCH_SIZE))),
+    Note(b"note"),
 ]
+TRANSFER = TransferHeader(3, True, "abc", 100, (TensorInfo("mask", "float32", (3, 4)),), (), "id", 7)
+MESSAGES = [
+    *OF_PACKETS,
+    MEMBER,
+    ConnectRequest("127.0.0.1", True),
+    ConnectReply(9, bytes(16)),
+    AllReduceHeader(b"group", 100, 0.0, True),
+    AbortMessage("B", Cause(Code.LOST)),
+    TRANSFER,
+]
+PROGRESS = SwarmProgress(7, 140)
 LEAVES = st.one_of(
     st.none(),
     st.booleans(),
@@ -57,7 +89,6 @@ ANYTHING = st.recursive(
     LEAVES, lambda each: st.lists(each, max_size=6) | st.dictionaries(st.text(max_size=5), each, max_size=4)
 )
 WIRE = st.one_of(st.binary(max_size=300), ANYTHING.map(msgpack.packb))
-FORMS = st.sampled_from([MeetRequest, MeetReply, ProbeRequest, ProbeReply, TransferHeader])
 
 
 def altered(message):
@@ -73,25 +104,74 @@ def test_message_round_trips_through_serialization(message):
     assert from_wire(type(message), to_wire(message)) == message
 
 
-@given(FORMS, WIRE | st.one_of([altered(message) for message in MESSAGES]))
-def test_arbitrary_bytes_parse_as_message_or_raise_malformed(form, wire):
+@pytest.mark.parametrize("valid", MESSAGES, ids=lambda message: type(message).__name__)
+@given(data=st.data())
+def test_arbitrary_bytes_parse_as_message_or_raise_malformed(valid, data):
     with contextlib.suppress(MalformedMessageError):
-        message = from_wire(form, wire)
-        assert from_wire(form, to_wire(message)) == message
+        message = from_wire(type(valid), data.draw(altered(valid) | WIRE))
+        assert from_wire(type(valid), to_wire(message)) == message
+
+
+def test_packet_of_each_kind_round_trips_through_serialization():
+    assert {*map(type, OF_PACKETS)} == {*get_args(Message)}
+    for message in OF_PACKETS:
+        packet = Packet(2**32 - 1, PROGRESS, 120, message)
+        parsed = packet_from_wire(packet_to_wire(packet))
+        assert parsed == packet
+        assert type(parsed.message) is type(message)  # named tuples compare as plain ones
+
+
+@pytest.mark.parametrize("kind", range(len(OF_PACKETS)), ids=[type(message).__name__ for message in OF_PACKETS])
+@given(data=st.data())
+def test_altered_packet_is_handled_or_raises_malformed(kind, data):
+    message = OF_PACKETS[kind]
+    contents = altered(message).map(lambda wire: msgpack.packb([0, PROGRESS, 0, kind, msgpack.unpackb(wire)]))
+    peer = joined_peer(member("A", 0), member("B", 3), consensus_target=0.1)
+    with contextlib.suppress(MalformedMessageError):
+        peer.receive("B", packet_from_wire(data.draw(contents | altered([0, PROGRESS, 0, kind, message]))))
+    peer.advance()
+    for _, packet in peer.membership.outbox:
+        assert packet_from_wire(packet_to_wire(packet)) == packet
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        (0, PROGRESS, 0, len(OF_PACKETS), Note(b"")),
+        (0, PROGRESS, 0, -1, Note(b"")),
+        (0, PROGRESS, 0, 0, Note(b"")),
+        (0, PROGRESS, -1, 0, Records(())),
+        (0, (2**53, 0), 0, 0, Records(())),
+        (0, PROGRESS, 0, 0),
+    ],
+    ids=["unknown kind", "negative kind", "other kind", "negative step", "round too high", "no message"],
+)
+def test_packet_with_invalid_header_is_rejected(fields):
+    with pytest.raises(MalformedMessageError):
+        packet_from_wire(to_wire(fields))
 
 
 @pytest.mark.parametrize(
     "message",
     [
-        MESSAGES[0]._replace(wait_s=math.nan),
-        MESSAGES[0]._replace(due_in_s=-1.0),
-        MESSAGES[0]._replace(group=("A",) * 20_000),
-        MESSAGES[0]._replace(skip_cause=Cause(Code.OTHER, "x" * 5000)),
-        MESSAGES[0]._replace(skip_cause=("no such code", "", None)),
-        MESSAGES[0]._replace(stage=(0, 7, 0)),
-        MESSAGES[1]._replace(latest_absent_round=2**63),
-        MESSAGES[4]._replace(unaveraged_tensors=(TensorInfo("mask", "float32", (-3,)),)),
+        Records((Member("C", 0),) * (MAX_RECORDS + 1)),
+        SyncRequest(bytes(4), None),
+        Ping("", "B"),
+        Ping("A", "B" * 1000),
+        PROPOSAL._replace(members=(1,) * 20_000),
+        PROPOSAL._replace(absent=(Cause(Code.OTHER, "x" * 5000),)),
+        PROPOSAL._replace(absent=(("no such code", "", None),)),
+        PROPOSAL._replace(stage=(7, -1)),
+        PROPOSAL._replace(reference_id=2**63),
+        FinalProposal("5"),
+        ParameterSummary(7, b"short"),
+        Note(bytes(MAX_NOTE_BYTES + 1)),
+        ConnectReply(2**16, bytes(16)),
+        AllReduceHeader(b"group", 100, math.nan),
+        AllReduceHeader(b"group", 100, -1.0),
+        TRANSFER._replace(unaveraged_tensors=(TensorInfo("mask", "float32", (-3,)),)),
     ],
+    ids=lambda message: type(message).__name__,
 )
 def test_out_of_range_message_fields_are_rejected(message):
     with pytest.raises(MalformedMessageError):
@@ -143,33 +223,31 @@ def test_sketch_of_wrong_length_is_rejected():
         unpack_record_batch(pack_record_batch([pack_record(report)]))
 
 
-@given(st.dictionaries(st.binary(max_size=40) | st.text(max_size=10), ANYTHING, max_size=4))
-def test_arbitrary_dht_values_parse_as_members_or_are_ignored(values):
-    entries = {key: SimpleNamespace(value=value, expiration_time=1.0) for key, value in values.items()}
-    record = ValueWithExpiration(entries, 1.0)
-    for member, _ in parse_declarations(record):
-        assert isinstance(member, Member)
-    assert peer_indices._is_valid_claim(next(iter(values), None), next(iter(values.values()), None)) in (True, False)
+@given(st.binary(max_size=40) | st.text(max_size=10), ANYTHING)
+def test_arbitrary_dht_value_is_index_claim_only_if_it_is_an_index(peer, value):
+    if peer_indices._is_valid_claim(peer, value):
+        assert from_wire(Member, to_wire(Member("A", value))).peer_index == value
 
 
 @pytest.mark.parametrize(
     ("field", "value"),
     [
+        ("peer_id", ""),
         ("peer_index", -1),
         ("peer_index", 2**40),
-        ("round", 2**60),
-        ("round", "3"),
-        ("left", 0),
-        ("summary", b"short"),
-        ("stretch", 0),
+        ("version", 2**60),
+        ("from_round", "3"),
+        ("status", "asleep"),
+        ("addresses", ("/ip4/127.0.0.1/tcp/9",) * 100),
+        ("is_done", 0),
+        ("interval_multiplier", 0),
         ("node", "x" * 1000),
-        ("other", 1),
+        ("mean", (1, 0, 5)),
     ],
 )
-def test_declaration_with_invalid_field_is_ignored(field, value):
-    own = Member(peer_id="A", peer_index=3)
-    assert Member.from_wire("A", own.to_wire()) == own
-    assert Member.from_wire("A", own.to_wire() | {field: value}) is None
+def test_member_record_with_invalid_field_is_rejected(field, value):
+    with pytest.raises(MalformedMessageError):
+        from_wire(Records, to_wire(Records((MEMBER._replace(**{field: value}),))))
 
 
 @given(ANYTHING | st.text() | ANYTHING.map(lambda value: json.dumps(value, default=str)))
@@ -189,7 +267,7 @@ async def messages_of(*sent):
         yield averaging_pb2.DownloadData(metadata=each)
 
 
-@given(WIRE | altered(MESSAGES[4]))
+@given(WIRE | altered(TRANSFER))
 def test_arbitrary_transfer_header_raises_only_expected_errors(wire):
     with contextlib.suppress(BadTransferError, SwarmError, EOFError):
         asyncio.run(receive_model(messages_of(wire), size=100, layout="abc", takes_old=True))
@@ -197,6 +275,6 @@ def test_arbitrary_transfer_header_raises_only_expected_errors(wire):
 
 @pytest.mark.parametrize("described", [TensorInfo("mask", "load", ()), TensorInfo("mask", "float32", (2**40,))])
 def test_transfer_with_invalid_dtype_or_oversized_tensor_is_rejected(described):
-    offered = MESSAGES[4]._replace(unaveraged_tensors=(described,))
+    offered = TRANSFER._replace(unaveraged_tensors=(described,))
     with pytest.raises(BadTransferError):
         asyncio.run(receive_model(messages_of(to_wire(offered)), size=100, layout="abc"))

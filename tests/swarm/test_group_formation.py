@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 import pytest
 import torch
 
-from benchmarks.support.real_peers import GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
+from benchmarks.support.real_peers import GossipPeer, RemotePeerGroup, start_swarm
 from ray_gossip.config import Config
 from tests.swarm.swarms import (
     at_one_round,
@@ -17,6 +17,7 @@ from tests.swarm.swarms import (
     distance_from_mean,
     fill,
     gossip,
+    kill,
     network_pid,
     network_processes,
     next_round,
@@ -52,12 +53,6 @@ class OddPeer(GossipPeer):
         super().__init__(config, peer_index, size + 1 if peer_index == 3 else size, initial_peers)
 
 
-def leader_of_next_round(peers: RemotePeerGroup) -> int:
-    """Returns the index of the first leader of a group of all peers."""
-    (round,) = set(peers.call_all(next_round))
-    return round % len(peers)
-
-
 def normalized(cause: str) -> str:
     """Checks the waiting times in a cause, and replaces them by the nominal time."""
     for waited in re.findall(r"did not come within ([\d.]+) s", cause):
@@ -75,9 +70,8 @@ def assert_average(peers: RemotePeerGroup, seeds: Sequence[int], cause: str = ""
     return max(ended.report.matchmaking_s for ended in rounds)
 
 
-@pytest.mark.parametrize("is_leader", [False, True])
-def test_group_averages_without_missing_peer_after_one_timeout(swarm: RemotePeerGroup, is_leader: bool) -> None:
-    absent = leader_of_next_round(swarm) if is_leader else (leader_of_next_round(swarm) + 1) % 4
+def test_group_averages_without_missing_peer_after_one_timeout(swarm: RemotePeerGroup) -> None:
+    absent = 1
     waited_s = assert_average(
         without(swarm, absent), [4, 5, 6], cause=f"peer-{absent:02d} did not come within {MATCHMAKING_S} s"
     )
@@ -107,11 +101,8 @@ def test_group_below_min_group_size_does_not_average(swarm: RemotePeerGroup) -> 
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf")])
-@pytest.mark.parametrize("is_leader", [False, True])
-def test_peer_with_non_finite_parameters_sends_nothing_to_group(
-    swarm: RemotePeerGroup, value: float, is_leader: bool
-) -> None:
-    broken = leader_of_next_round(swarm) if is_leader else (leader_of_next_round(swarm) + 1) % 4
+def test_peer_with_non_finite_parameters_sends_nothing_to_group(swarm: RemotePeerGroup, value: float) -> None:
+    broken = 1
     parameters = torch.zeros(SIZE)
     parameters[SIZE // 2] = value
     swarm[broken].call(GossipPeer.set_values, parameters)
@@ -124,46 +115,35 @@ def test_peer_with_non_finite_parameters_sends_nothing_to_group(
     assert_average(swarm, [0, 1, 2, 3])
 
 
-@pytest.mark.parametrize("is_leader", [False, True])
 @pytest.mark.parametrize("is_whole", [False, True])
-def test_group_averages_without_suspended_peer_after_short_delay(
-    swarm: RemotePeerGroup, is_leader: bool, is_whole: bool
-) -> None:
+def test_group_averages_without_suspended_peer_after_short_delay(swarm: RemotePeerGroup, is_whole: bool) -> None:
     """Either only its network process is suspended, or its DHT process and libp2p daemon too."""
-    victim = leader_of_next_round(swarm) if is_leader else (leader_of_next_round(swarm) + 1) % 4
+    victim = 1
     pids = [swarm[victim].call(network_pid)]
     if is_whole:
         pids = [process.pid for process in network_processes(swarm[victim])]
     with stopped(pids):
-        for _ in range(2):  # the second round reads the members from a DHT with a hung node
+        for _ in range(2):  # in the second round, the others already suspect it
             started = time.monotonic()
             assert_average(without(swarm, victim), [4, 5, 6], cause=f"peer-{victim:02d} does not answer")
             assert time.monotonic() - started < MATCHMAKING_S + 3.0 + SLACK_S
     assert_average(at_one_round(swarm), [0, 1, 2, 3])
 
 
-def test_dead_member_or_leader_delays_matchmaking_under_one_second() -> None:
+def test_dead_member_delays_matchmaking_under_one_second() -> None:
     with start_swarm(blocking(4, "gossip.group_size=4"), SIZE) as peers:
         assert_average(peers, [0, 1, 2, 3])
-        partner = (leader_of_next_round(peers) + 1) % 4
-        kill(peers[partner])
-        dead = [f"peer-{partner:02d} could not be reached"]
-        assert assert_average(without(peers, partner), [4, 5, 6], cause=dead[0]) < 1.0
-        leader = (partner + 1) % 4  # in the next round the dead peer would lead, and this one after it
-        kill(peers[leader])
-        dead.append(f"peer-{leader:02d} could not be reached")
-        assert assert_average(without(peers, partner, leader), [7, 8], cause="; ".join(sorted(dead))) < 1.0
-
-
-def kill(peer: RemotePeer) -> None:
-    peer.process.kill()
-    peer.process.join(10.0)
+        kill(peers[1])
+        cause = "peer-01 could not be reached"
+        assert assert_average(without(peers, 1), [4, 5, 6], cause=cause) < 1.0
+        kill(peers[0])
+        assert assert_average(without(peers, 0, 1), [7, 8], cause=f"peer-00 could not be reached; {cause}") < 1.0
 
 
 def test_peer_with_different_model_is_excluded_without_delay() -> None:
     config = blocking(4, "gossip.group_size=4")
     with start_swarm(config, SIZE, build=OddPeer) as peers:
-        for round in range(4):  # each peer leads once
+        for round in range(2):
             rounds = peers.call_all(gossip)
             for index, ended in enumerate(rounds):
                 if index == 3:
