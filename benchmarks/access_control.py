@@ -23,12 +23,21 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 
-from hivemind.p2p import P2P, PeerID
+from hivemind.p2p import PeerID
 from support.endpoints import ENDPOINTS, Endpoint
 from support.peers import WAIT_S, Peer, Phase, Summary, call_all, start_peers, train_all
 from support.real_peers import RemotePeerGroup
 from support.report import conclude, make_parser, print_table
-from support.target_swarm import DESCRIPTION, NUM_PEERS, STEP_S, Member, join_all, start_process, train_during
+from support.target_swarm import (
+    DESCRIPTION,
+    NUM_PEERS,
+    STEP_S,
+    Member,
+    join_all,
+    start_client,
+    start_process,
+    train_during,
+)
 
 from ray_gossip.gossip.auth_tokens import TOKEN_BYTES, Secret, TokenAuthenticator
 from ray_gossip.hive import silence_hivemind_logs
@@ -85,7 +94,7 @@ class Client:
         self._loop.run_until_complete(self._connect(kind, multiaddrs, secret))
 
     async def _connect(self, kind: str, multiaddrs: Sequence[str], secret: Secret) -> None:
-        self._p2p = await P2P.create(initial_peers=list(multiaddrs))
+        self._p2p = await start_client(multiaddrs)
         self._callees = [PeerID.from_base58(address.rpartition("/")[2]) for address in multiaddrs]
         own, members = self._p2p.peer_id.to_bytes(), [callee.to_bytes() for callee in self._callees]
         self._replayed = ReplayedTokens(secret, own=own, members=members)

@@ -1,7 +1,7 @@
 """Checks that malformed messages do not harm a swarm that has no secret.
 
 Four peers on this machine train, first undisturbed and then while a libp2p client sends malformed messages to each RPC
-endpoint of their DHT and averager. The messages are random bytes, valid envelopes with random contents, and real
+endpoint of their DHT and network process. The messages are random bytes, valid envelopes with random contents, and real
 messages with extreme or wrongly typed fields. Streams also announce endless messages, stop halfway or stay silent.
 
 Targets: every round averages, the swarm keeps 0.97 of its speed, its memory stays flat, and no peer prints anything.
@@ -26,7 +26,16 @@ from support.fuzz import CALLS, STREAMS, Make
 from support.peers import WAIT_S, Peer, Phase, Summary, call_all, start_peers, train_all
 from support.real_peers import RemotePeer, peer_processes
 from support.report import conclude, make_parser, print_table
-from support.target_swarm import DESCRIPTION, NUM_PEERS, STEP_S, Member, join_all, start_process, train_during
+from support.target_swarm import (
+    DESCRIPTION,
+    NUM_PEERS,
+    STEP_S,
+    Member,
+    join_all,
+    start_client,
+    start_process,
+    train_during,
+)
 
 from ray_gossip.hive import silence_hivemind_logs
 
@@ -42,7 +51,7 @@ class Client:
         silence_hivemind_logs()
         self._loop, self._source = asyncio.new_event_loop(), random.Random(0)
         self._callees = [PeerID.from_base58(address.rpartition("/")[2]) for address in multiaddrs]
-        self._p2p = self._loop.run_until_complete(P2P.create(initial_peers=list(multiaddrs)))
+        self._p2p = self._loop.run_until_complete(start_client(multiaddrs))
 
     def send(self, endpoint: str, count: int) -> None:
         """Sends `count` messages to one endpoint, to each member in turn."""

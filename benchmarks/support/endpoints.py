@@ -8,14 +8,15 @@ from typing import Any
 import msgpack
 from hivemind.dht.protocol import DHTProtocol
 from hivemind.dht.routing import DHTID
-from hivemind.p2p import P2P, P2PHandlerError, PeerID
+from hivemind.p2p import P2P, PeerID
 from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils import MSGPackSerializer, get_dht_time
 
-from ray_gossip.events.causes import Code
 from ray_gossip.events.records import Notice
 from ray_gossip.gossip.external_records import pack_record
 from ray_gossip.hive.rpc_endpoints import GossipAverager
+from ray_gossip.protocol.members import SwarmProgress
+from ray_gossip.protocol.messages import ConnectRequest, Packet, Records, packet_to_wire, to_wire
 from support.target_swarm import RUN_ID
 
 Endpoint = Callable[[P2P, PeerID], Awaitable[Any]]
@@ -44,18 +45,9 @@ def _averager_stub(p2p: P2P, callee: PeerID) -> Any:
     return GossipAverager.get_stub(p2p, callee, namespace=RUN_ID)
 
 
-async def _meet(p2p: P2P, callee: PeerID) -> None:
-    """Counts the error about another model as an answer, because a peer raises it only after the token check."""
-    try:
-        await _averager_stub(p2p, callee).rpc_meet(averaging_pb2.JoinRequest())
-    except P2PHandlerError as error:
-        if f"{Code.OTHER_MODEL}" not in str(error):
-            raise
-
-
-async def _coming(p2p: P2P, callee: PeerID) -> None:
-    request = averaging_pb2.JoinRequest(group_key="a key", gather=msgpack.packb([[False, 0, 0], False]))
-    await _averager_stub(p2p, callee).rpc_coming(request)
+async def _packet(p2p: P2P, callee: PeerID) -> None:
+    wire = packet_to_wire(Packet(0, SwarmProgress(), 0, Records(())))
+    await _averager_stub(p2p, callee).rpc_packet(averaging_pb2.JoinRequest(gather=wire))
 
 
 async def _tell(p2p: P2P, callee: PeerID) -> None:
@@ -68,7 +60,9 @@ async def _join_group(p2p: P2P, callee: PeerID) -> None:
 
 
 async def _connect(p2p: P2P, callee: PeerID) -> None:
-    await _averager_stub(p2p, callee).rpc_connect(averaging_pb2.JoinRequest(gather=msgpack.packb(["127.0.0.1"])))
+    await _averager_stub(p2p, callee).rpc_connect(
+        averaging_pb2.JoinRequest(gather=to_wire(ConnectRequest("127.0.0.1")))
+    )
 
 
 async def _download(p2p: P2P, callee: PeerID) -> None:
@@ -84,8 +78,7 @@ async def _first(answers: AsyncIterator[Any]) -> None:
 ENDPOINTS: dict[str, Endpoint] = {
     "get": _get,
     "store": _store,
-    "meet": _meet,
-    "coming": _coming,
+    "packet": _packet,
     "tell": _tell,
     "join_group": _join_group,
     "connect": _connect,

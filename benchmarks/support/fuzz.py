@@ -1,4 +1,4 @@
-"""MalformedMessageError requests to each RPC endpoint of a peer, for `malformed.py`."""
+"""Malformed requests to each RPC endpoint of a peer, for `malformed.py`."""
 
 from __future__ import annotations
 
@@ -11,9 +11,27 @@ from hivemind.dht.protocol import DHTProtocol
 from hivemind.dht.routing import DHTID
 from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils import get_dht_time
-from ray_gossip.hive.membership import members_dht_key
 
 from ray_gossip.hive.rpc_endpoints import GossipAverager
+from ray_gossip.protocol.members import Member, SwarmProgress
+from ray_gossip.protocol.messages import (
+    NUM_BUCKETS,
+    SUMMARY_SKETCH_SIZE,
+    ConnectRequest,
+    FinalProposal,
+    MalformedMessageError,
+    Message,
+    Note,
+    Packet,
+    ParameterSummary,
+    Ping,
+    Proposal,
+    Records,
+    Stage,
+    SyncRequest,
+    packet_from_wire,
+    packet_to_wire,
+)
 from support.target_swarm import RUN_ID
 
 Make = Callable[[random.Random], Any]  # returns a random message
@@ -37,14 +55,25 @@ def random_value(source: random.Random, depth: int = 3) -> Any:
     return source.choice(kinds)()
 
 
+def mutate(source: random.Random, valid: Any) -> list[Any]:
+    """Returns these fields, some of them replaced, added or cut off. Nested fields are mutated in the same way."""
+
+    def replacement(field: Any) -> Any:
+        if source.random() < 0.2:
+            return random_value(source)
+        return mutate(source, field) if isinstance(field, (tuple, list)) and source.random() < 0.7 else field
+
+    fields = [*map(replacement, valid)]
+    if source.random() < 0.1:
+        return [*fields[: source.randrange(len(fields) + 1)], random_value(source)]
+    return fields
+
+
 def mutations_of(*valid: Any) -> Make:
-    """Returns a maker of messages with these fields, some of them replaced, added or cut off."""
+    """Returns a maker of mutations of these messages."""
 
     def make(source: random.Random) -> bytes:
-        fields = [random_value(source) if source.random() < 0.4 else field for field in valid]
-        if source.random() < 0.1:
-            fields = [*fields[: source.randrange(len(fields) + 1)], random_value(source)]
-        packed: bytes = msgpack.packb(fields)
+        packed: bytes = msgpack.packb(mutate(source, source.choice(valid)))
         return packed[: source.randrange(len(packed))] if source.random() < 0.1 else packed
 
     return make
@@ -60,12 +89,33 @@ def contents(source: random.Random, mutated: Make) -> bytes:
     return made
 
 
-STAGE = (False, 10**6, 0)
-ARRIVING = mutations_of(STAGE, ["A", "B"], None, -1, 0.0, 1.0)
-ASKING = mutations_of(STAGE, True)
-CONNECTING = mutations_of("127.0.0.1")
-RECORD = mutations_of(b"\x81\xa5event\xa8Progress", b"\x80")
-MEMBERSHIP_RECORD = {"peer_index": 0, "round": 10**9, "local_step": -5, "node": "x", "left": True}
+MEMBER = Member("invented", 100, addresses=("/ip4/127.0.0.1/tcp/0",))
+MESSAGES: list[Message] = [
+    Records((MEMBER,)),
+    SyncRequest(bytes(4 * NUM_BUCKETS), MEMBER),
+    Ping("invented", "another"),
+    Proposal(Stage(10**6), (1, 2)),
+    FinalProposal(1, 2, wants_answer=True),
+    ParameterSummary(3, bytes(4 * (1 + SUMMARY_SKETCH_SIZE))),
+    Note(b"note"),
+]
+ALTERED = mutations_of(*(msgpack.unpackb(packet_to_wire(Packet(0, SwarmProgress(), 0, each))) for each in MESSAGES))
+CONNECTING = mutations_of(ConnectRequest("127.0.0.1"))
+RECORD = mutations_of([b"\x81\xa5event\xa8Progress", b"\x80"])
+
+
+def altered_packet(source: random.Random) -> bytes:
+    """Returns an altered packet without a valid record of a member. That would be a lie, which peers believe."""
+    while True:
+        wire: bytes = ALTERED(source)
+        try:
+            message = packet_from_wire(wire).message
+        except MalformedMessageError:
+            return wire
+        match message:
+            case Records(members=(_, *_)) | SyncRequest(sender=Member()):
+                continue
+        return wire
 
 
 def join_request(mutated: Make) -> Make:
@@ -87,10 +137,8 @@ def find(source: random.Random) -> Any:
 
 def store(source: random.Random) -> Any:
     count = source.randrange(4)
-    key = source.choice([members_dht_key(RUN_ID), "ray_gossip.swarm_settings", f"{RUN_ID}.indices", "another"])
-    value = source.choice(
-        [contents(source, ASKING), msgpack.packb(MEMBERSHIP_RECORD | {"round": random_value(source, 1)})]
-    )
+    key = source.choice([f"{RUN_ID}.seeds", "ray_gossip.swarm_settings", f"{RUN_ID}.indices", "another"])
+    value = contents(source, altered_packet)
     request = dht_pb2.StoreRequest(
         keys=[DHTID.generate(source=key).to_bytes()] * count,
         subkeys=[source.choice([b"", msgpack.packb(source.randbytes(34)), source.randbytes(9)])] * count,
@@ -112,13 +160,12 @@ CALLS: dict[str, tuple[str, Make]] = {
     "ping": (DHTProtocol._get_handle_name(None, "rpc_ping"), ping),
     "find": (DHTProtocol._get_handle_name(None, "rpc_find"), find),
     "store": (DHTProtocol._get_handle_name(None, "rpc_store"), store),
-    "meet": (GossipAverager._get_handle_name(RUN_ID, "rpc_meet"), join_request(ARRIVING)),
-    "coming": (GossipAverager._get_handle_name(RUN_ID, "rpc_coming"), join_request(ASKING)),
+    "packet": (GossipAverager._get_handle_name(RUN_ID, "rpc_packet"), join_request(altered_packet)),
     "connect": (GossipAverager._get_handle_name(RUN_ID, "rpc_connect"), join_request(CONNECTING)),
     "tell": (GossipAverager._get_handle_name(RUN_ID, "rpc_tell"), join_request(RECORD)),
 }
 STREAMS: dict[str, tuple[str, Make]] = {
-    "join_group": (GossipAverager._get_handle_name(RUN_ID, "rpc_join_group"), join_request(ASKING)),
+    "join_group": (GossipAverager._get_handle_name(RUN_ID, "rpc_join_group"), join_request(altered_packet)),
     "download": (
         GossipAverager._get_handle_name(RUN_ID, "rpc_download_state"),
         lambda source: averaging_pb2.DownloadRequest(),

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import torch
+from hivemind.p2p import P2P
 
 from ray_gossip.config import parse
 from ray_gossip.gossip.auth_tokens import Secret
@@ -35,6 +36,17 @@ def join_all(members: RemotePeerGroup) -> list[str]:
     call_all(members, Peer.join)
     train_all(members, STEP_S, PHASE_S)
     return [multiaddrs[0] for multiaddrs in call_all(members, Peer.multiaddrs)]
+
+
+async def start_client(multiaddrs: Sequence[str]) -> P2P:
+    """Starts a libp2p daemon that talks only to these members. By default it would look for a router and for relays."""
+    return await P2P.create(
+        initial_peers=list(multiaddrs),
+        host_maddrs=["/ip4/127.0.0.1/tcp/0"],
+        nat_port_map=False,
+        auto_nat=False,
+        use_relay=False,
+    )
 
 
 def start_process(build: Callable[..., Any], *arguments: Any) -> RemotePeerGroup:
