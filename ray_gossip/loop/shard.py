@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterable, Sized
 from functools import partial
 from typing import Any
@@ -9,8 +10,15 @@ from typing import Any
 from torch.utils.data import IterableDataset, Subset
 
 from ray_gossip.errors import UserError
-from ray_gossip.loop.sampler import PeerStream, SizedPeerStream
 from ray_gossip.loop.session import current_session
+from ray_gossip.loop.streams import (
+    PeerStream,
+    SizedPeerStream,
+    describe_shuffling,
+    is_instance_of,
+    split_by_files,
+    split_ray_dataset,
+)
 from ray_gossip.text import format_count
 
 
@@ -23,10 +31,11 @@ def shard_of(dataset: Any) -> Any:
     All processes of a peer get the same part: Lightning and Hugging Face split it among them by themselves.
 
     Returns:
-        A `torch.utils.data.Subset`, an `IterableDataset`, or a data set of Hugging Face's `datasets`, like the input.
+        A `torch.utils.data.Subset`, an `IterableDataset`, or a data set of Hugging Face or Ray, like the input.
 
     Raises:
-        UserError: it is no data set, or has fewer samples than there are peers.
+        UserError: it is no data set, has fewer samples than there are peers, or is a Ray Dataset that is not
+            materialized.
     """
     session = current_session()
     if session is None:
@@ -36,22 +45,33 @@ def shard_of(dataset: Any) -> Any:
     if num_peers == 1:
         return dataset
     own = session.peer_index % num_peers
-    is_hugging_face = type(dataset).__module__.partition(".")[0] == "datasets" and hasattr(dataset, "features")
-    if is_hugging_face and not isinstance(dataset, Sized):
-        from datasets.distributed import split_dataset_by_node
-
-        return split_dataset_by_node(dataset, rank=own, world_size=num_peers)
+    if is_instance_of(dataset, "ray.data", "Dataset"):
+        return split_ray_dataset(dataset, index=own, num_parts=num_peers)
+    if is_instance_of(dataset, "datasets", "IterableDataset"):
+        session.stream_orders.add(dataset, seed=session.config.seed).record_beginning(describe_shuffling(dataset))
+        return _split_hugging_face_stream(dataset, index=own, num_parts=num_peers)
     if isinstance(dataset, IterableDataset) or not isinstance(dataset, Sized):
         if not isinstance(dataset, Iterable):
             raise UserError(f"shard_of(dataset): a {type(dataset).__name__} has neither a length nor an iterator")
         kind = SizedPeerStream if isinstance(dataset, Sized) else PeerStream
-        return kind(dataset, own=own, members=partial(range, num_peers))
+        order = session.stream_orders.add(dataset, seed=session.config.seed)
+        return kind(dataset, own=own, members=partial(range, num_peers), order=order)
     if len(dataset) < num_peers:
         raise UserError(
             f"shard_of(dataset): it has {format_count(len(dataset), 'sample')}, and there are {num_peers} peers"
         )
-    if is_hugging_face:
+    if is_instance_of(dataset, "datasets", "Dataset"):
         return dataset.shard(  # type: ignore[attr-defined]
             num_shards=num_peers, index=own, contiguous=False
         )
     return Subset(dataset, range(own, len(dataset), num_peers))  # type: ignore[arg-type]
+
+
+def _split_hugging_face_stream(stream: Any, *, index: int, num_parts: int) -> Any:
+    """Returns a part of the stream's files if possible, or else every n-th row."""
+    from datasets.distributed import split_dataset_by_node
+
+    if (files := split_by_files(stream, index=index, num_parts=num_parts)) is not None:
+        return files
+    has_strategy = "strategy" in inspect.signature(split_dataset_by_node).parameters  # older versions choose their own
+    return split_dataset_by_node(stream, index, num_parts, **({"strategy": "examples"} if has_strategy else {}))
