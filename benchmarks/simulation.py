@@ -13,6 +13,7 @@ The partition heals. No peer ends with another model than the others without say
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections import defaultdict
 
@@ -92,6 +93,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=120.0, help="of simulated time with replacements")
     parser.add_argument("--finals", type=int, default=500)
     options = parser.parse_args()
+    gc.set_threshold(100_000)  # collections would take a third of the time
     found = {number: measure(number, options.seconds) for number in options.peers}
     few, many = found[min(found)], found[max(found)]
     header = ["peers", *(key.replace("_per_s", "/s").replace("_", " ") for key in few)]
