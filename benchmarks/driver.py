@@ -7,10 +7,10 @@ The peers are made up: they invent their rounds, and condense them as real peers
 - An old run goes into the run's files as fast as possible. It repeats the records of a few minutes with later times
   and round numbers. A hole in `events.jsonl` stands for its first week.
 
-Targets: the driver takes less than one core, its memory grows by less than 5 % in the old run's second half, and
-`ray-gossip status` takes at most 2 s and 300 MB.
+Targets: the driver keeps up with less than one core, its memory grows by less than 5 % in the old run's second half,
+and `ray-gossip status` takes at most 2 s and 300 MB.
 
-    python benchmarks/driver.py                        1,000 peers, 0 and 5 % failed rounds: about 4 minutes
+    python benchmarks/driver.py                        1,000 peers, 0 and 5 % failed rounds: about 5 minutes
     python benchmarks/driver.py --peers 120 --failed 0.05 --seconds 5 --minutes 10
 """
 
@@ -52,6 +52,7 @@ ROUNDS_PER_S, GROUP_SIZE, USAGE_EVERY_S = 10, 4, 30.0
 DAY_S = 24 * 3600
 WEEK_S = 7 * DAY_S
 REPORTS_PER_CYCLE = 3
+MIN_READ = 0.9  # of the rounds that happen while the young run is measured
 MAX_CORES, MAX_GROWTH, MAX_STATUS_S, MAX_STATUS_MB = 1.0, 1.05, 2.0, 300.0
 # A process inherits the peak memory of its parent, so a small one stands between this program and the command.
 PEAK_KB = (
@@ -264,7 +265,7 @@ def main() -> int:
     parser.add_argument("--peers", type=int, default=1000)
     parser.add_argument("--failed", type=float, nargs="+", default=[0.0, 0.05], help="fractions of the rounds")
     parser.add_argument("--seconds", type=float, default=30.0, help="of the young run")
-    parser.add_argument("--minutes", type=float, default=60.0, help="of the old run")
+    parser.add_argument("--minutes", type=float, default=40.0, help="of the old run")
     options = parser.parse_args()
     config = parse({"swarm": {"num_peers": options.peers, "open": True}, "train": {"local_steps": 10**9}})
     figures: dict[float, dict[str, float]] = {}
@@ -286,6 +287,8 @@ def main() -> int:
         for name, limit in limits.items()
         if row[name] > limit
     ]
+    if any(row["rounds_per_s"] < MIN_READ * ROUNDS_PER_S * options.peers for row in figures.values()):
+        failures.append("the driver of the young run did not get all rounds in time")
     return conclude({"peers": options.peers, "by_failed": {str(key): row for key, row in figures.items()}}, failures)
 
 

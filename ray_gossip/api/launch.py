@@ -72,7 +72,7 @@ def train(
         resume: resume the run in `run_dir`, or start it if there is none. A finished run is left as it is unless this
             config has more steps.
         duration_s: stop gracefully after this much training, once the swarm has recovered from injected faults. If
-            None, stop after `train.local_steps`.
+            None, stop after `train.epochs` or `train.local_steps`.
         terms: how messages name `resume` and `run_dir`.
 
     Returns:

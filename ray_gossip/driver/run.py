@@ -24,7 +24,7 @@ from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.events.records import Notice, Progress, Record, RoundReport, RoundSummary, Usage
 from ray_gossip.gossip.auth_tokens import OPEN, Secret
 from ray_gossip.gossip.secret_file import OPTION, delete_secret_file, store_secret
-from ray_gossip.telemetry import Observer, RunLog, SilenceMonitor, Summary, SwarmState, mean_metrics, restore_observer
+from ray_gossip.telemetry import Observer, RunLog, Summary, SwarmState, mean_metrics, restore_observer
 from ray_gossip.text import format_count, shell_command
 
 _NEW_RUN = ResumePoint()
@@ -84,7 +84,6 @@ class Run:
         self._secret = None if config.swarm.open else Secret.generate()
         self._supervisor = self._new_supervisor(resumption, snapshot=start)
         self._metrics = RayMetrics(run_id)
-        self._silence_monitor = SilenceMonitor(report_s=config.train.report_s)
         self._ticked_at = -math.inf
         self._restart_step = -1  # the checkpoint of the last restart
         self._num_restarts = 0  # from that checkpoint
@@ -297,8 +296,6 @@ class Run:
             if isinstance(record, _ROUTINE_RECORDS) and time.monotonic() - self._ticked_at < _TICK_S:
                 continue
             self._ticked_at = time.monotonic()
-            for repeated in self._silence_monitor.zero_throughput_records_for_silent_peers(self.state):
-                self._log_record(repeated)
             self._report_driver_alive()
             if self._coordinator is not None:
                 self._coordinator.poll()

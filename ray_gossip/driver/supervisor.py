@@ -60,7 +60,7 @@ _SNAPSHOT_FRESH_S = 60.0  # an older snapshot would set back the peers that kept
 _MODEL_TIMEOUT_S = 300.0  # for a peer to serialize the final model, or swarm.final_s if that is longer
 _CHECKPOINT_BYTES_PER_S = 100e6  # of a slow file server
 _POLL_S = 0.2  # short enough to answer Ctrl-C at once
-_PASS_S_PER_PEER = 2e-4  # a pass looks at every peer, so a large swarm gets fewer passes, which read more reports
+_PASS_S_PER_PEER = 4e-4  # a pass looks at every peer, so a large swarm gets fewer passes, which read more reports
 _NUM_CONTACTS = 16  # peers whose addresses a replacement gets
 
 
@@ -386,15 +386,15 @@ class Supervisor:
         return [peer for peer in self._peers if peer.stream is not None]
 
     def _poll_ready_peers(self) -> list[SupervisedPeer]:
-        """Waits for at most _POLL_S, and returns the peers that have reports or the result of their start ready."""
-        if (pause_s := self._polled_at + min(_POLL_S, _PASS_S_PER_PEER * len(self._peers)) - time.monotonic()) > 0:
-            time.sleep(pause_s)
+        """Waits for a moment, and returns the peers that have reports or the result of their start ready."""
+        pass_s = _PASS_S_PER_PEER * len(self._peers)
+        time.sleep(max(0.0, self._polled_at + pass_s - time.monotonic()))
         self._polled_at = time.monotonic()
         peers = {peer.stream: peer for peer in self._peers_with_open_stream()}
         peers |= {peer.pending: peer for peer in self._peers_in_state(PeerLifecycle.STARTING)}
         if not peers:
             time.sleep(_POLL_S)
-        elif ray.wait([*peers], timeout=_POLL_S)[0]:
+        elif pass_s > _POLL_S / 4 or ray.wait([*peers], timeout=_POLL_S)[0]:  # a large swarm has waited long enough
             # Ray returns the first one that is ready: with hundreds of busy peers, the last would never be read.
             return [peers[reference] for reference in ready_object_refs([*peers])]
         return []

@@ -24,6 +24,7 @@ NoticeCode = Literal[
     "warning",  # the driver derives it from other records
     "restarted",  # a peer's network process is back
     "began_apart",  # a peer built a different model than the first peer, and loaded that peer's model
+    "hung",  # a peer's loop shows no sign of life, and the config does not allow ending it
     "restored",  # a peer diverged, and loaded a neighbour's model
 ]
 Kind = Literal["parameter", "statistic", "momentum"]  # of an averaged tensor
@@ -72,7 +73,7 @@ class PeerStarted(Record):
 class Progress(Record):
     """Local training since this peer's previous Progress.
 
-    If a peer reports no local step for a long time, the driver repeats its last Progress with a speed of 0.
+    If a peer takes no local step for a long time, it repeats its last Progress with a speed of 0.
     """
 
     local_step: int  # optimizer updates so far

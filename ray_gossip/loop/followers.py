@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import faulthandler
 import os
 import pickle
 import signal
@@ -32,6 +33,8 @@ from ray_gossip.training.ranks import COLLECTIVE_TIMEOUT, RankGroup
 _HOST = "127.0.0.1"
 _POLL_S = 0.05
 _STOPPED_TIMEOUT_S = 5.0  # whoever stopped a process may be about to resume it
+_STACKS_SIGNAL = signal.SIGRTMAX - 1  # trainers and schedulers use SIGUSR1 and SIGUSR2
+_STACKS_S = 1.0  # for a rank to write its stacks
 # Standard input holds the import path of rank 0, then the main function, then the arguments of `follower_context`.
 _BOOTSTRAP = """# a rank of a ray_gossip peer
 import pickle, sys
@@ -45,6 +48,7 @@ class _RankProcess:
     rank: int
     popen: subprocess.Popen[bytes]
     error_file: BinaryIO  # the process pickles its error into it
+    stacks_file: BinaryIO  # the process appends the stacks of its threads when it gets _STACKS_SIGNAL
     stopped_at: float | None = None
 
 
@@ -107,6 +111,17 @@ class FollowerProcesses:
             time.sleep(_POLL_S)
         return None
 
+    def format_stacks(self) -> str:
+        """Returns the stacks of the threads of each rank. That also works while a rank holds the GIL."""
+        processes = [(process, os.fstat(process.stacks_file.fileno()).st_size) for process in self._processes]
+        for process, _ in processes:
+            process.popen.send_signal(_STACKS_SIGNAL)
+        time.sleep(_STACKS_S if processes else 0.0)
+        return "".join(
+            f"Rank {process.rank}:\n{os.pread(process.stacks_file.fileno(), 2**20, start).decode(errors='replace')}"
+            for process, start in processes
+        )
+
     def wait_for_exit(self, timeout_s: float) -> None:
         """Destroys the process group together with the other ranks, and waits at most this long for them to exit."""
         if self._processes and distributed.is_initialized():
@@ -121,7 +136,9 @@ class FollowerProcesses:
         processes = self._processes
         self._processes = []
         for process in processes:
-            process.popen.kill()
+            if process.popen.poll() is None:  # with its DataLoader workers, which may be too stuck to notice
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.popen.pid, signal.SIGKILL)
             process.popen.wait()
 
 
@@ -144,7 +161,8 @@ class Follower:
 @contextlib.contextmanager
 def follower_context() -> Iterator[Follower]:
     """Ties this process to rank 0, and passes an error of the block to it. For the main function of a follower."""
-    parent_pid, error_fd, assignment = pickle.load(sys.stdin.buffer)  # noqa: S301 - from rank 0
+    parent_pid, error_fd, stacks_fd, assignment = pickle.load(sys.stdin.buffer)  # noqa: S301 - from rank 0
+    faulthandler.register(_STACKS_SIGNAL, stacks_fd)
     os.dup2(os.open(os.devnull, os.O_RDONLY), sys.stdin.fileno())  # releases the memory of the assignment
     request_signal_on_parent_death(signal.SIGKILL)
     if os.getppid() != parent_pid:  # rank 0 has died before that
@@ -182,18 +200,20 @@ def _start_rank_process(
     rank: int, main: Callable[[], None], assignment: Any, environment: dict[str, str]
 ) -> _RankProcess:
     error_file = os.fdopen(create_memfd("ray_gossip error"), "rb")
+    stacks_file = os.fdopen(create_memfd("ray_gossip stacks"), "rb")
+    descriptors = [error_file.fileno(), stacks_file.fileno()]
     with os.fdopen(create_memfd("ray_gossip assignment"), "w+b") as arguments:
-        for value in (sys.path, main, (os.getpid(), error_file.fileno(), assignment)):
+        for value in (sys.path, main, (os.getpid(), *descriptors, assignment)):
             pickle.dump(value, arguments)
         arguments.seek(0)
         popen = subprocess.Popen(
             [sys.executable, "-u", "-c", _BOOTSTRAP],
             stdin=arguments,
             env=os.environ | environment,
-            pass_fds=[error_file.fileno()],
+            pass_fds=descriptors,
             start_new_session=True,  # Ctrl-C is for rank 0
         )
-    return _RankProcess(rank, popen, error_file)
+    return _RankProcess(rank, popen, error_file, stacks_file)
 
 
 def _open_tcp_store(config: Config, port: int, *, master_listen_fd: int | None = None) -> TCPStore:

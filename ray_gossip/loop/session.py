@@ -21,7 +21,7 @@ from torch import nn
 from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.errors import to_masked_printable_line
-from ray_gossip.events.records import Evaluating, Notice, PeerStarted, Record, Reported, RoundReport
+from ray_gossip.events.records import Evaluating, Notice, PeerStarted, Progress, Record, Reported, RoundReport
 from ray_gossip.gossip.identity import PeerIdentity
 from ray_gossip.gossip.interfaces import FinalResult
 from ray_gossip.gossip.network_client import NetworkClient
@@ -88,6 +88,9 @@ class Session:
     # Between the threads of the loop and the worker.
     records: SimpleQueue[Record] = field(default_factory=SimpleQueue)
     flush_requested: threading.Event = field(default_factory=threading.Event)  # `records` should be sent now
+    num_signs_of_life: int = 0  # the loop's records, and its checks whether to stop, as in a wait for other peers
+    latest_progress: Progress | None = None
+    num_untimed_blocks: int = 0  # of `no_hang_timeout` that are open
     stopping: threading.Event = field(default_factory=threading.Event)
     is_moving: bool = False  # the loop is to end because the peer moves to another node
     may_finish: threading.Event = field(default_factory=threading.Event)  # all peers are done, or this one is to stop
@@ -119,6 +122,9 @@ class Session:
         """Queues records. Drops them in the other ranks than 0, because the driver sees a peer as one."""
         for record in records if self.ranks.rank == 0 else ():
             self.records.put(record)
+            self.num_signs_of_life += not isinstance(record, Notice)  # other threads queue notices too
+            if isinstance(record, Progress) and record.peer_index == self.peer_index:
+                self.latest_progress = record
             if not isinstance(record, _CAN_WAIT):
                 self.flush_requested.set()
 
@@ -227,6 +233,7 @@ class Session:
         Args:
             may_save: let the loop go on for as long as it may still reach its last checkpoint.
         """
+        self.num_signs_of_life += 1
         if self.stopping.is_set() and (not may_save or time.monotonic() > self._save_deadline):
             raise StopRequested("the run is being stopped")
 
@@ -277,6 +284,22 @@ def use_session(session: Session) -> Iterator[None]:
         yield
     finally:
         _current = None
+
+
+@contextlib.contextmanager
+def no_hang_timeout() -> Iterator[None]:
+    """Lets a block take longer than `swarm.hang_s`, such as a long evaluation. Does nothing without a driver.
+
+    It also works before `join`, and as a decorator. In a peer of several processes, rank 0 must enter it.
+    """
+    if (session := _current) is None:
+        yield
+        return
+    session.num_untimed_blocks += 1
+    try:
+        yield
+    finally:
+        session.num_untimed_blocks -= 1
 
 
 def metrics_to_scalars(metrics: Any) -> tuple[dict[str, float], dict[str, str]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import multiprocessing
 import pickle
 import threading
 import time
@@ -13,9 +14,9 @@ from dataclasses import dataclass, replace
 from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED
-from ray_gossip.errors import to_masked_printable_line
+from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.events.causes import Cause, Code, describe_causes
-from ray_gossip.events.records import Evaluating, PeerFinished, PeerLeft, PeerStarted, Record
+from ray_gossip.events.records import Evaluating, Notice, PeerFinished, PeerLeft, PeerStarted, Record
 from ray_gossip.gossip.identity import InitialPeer, ListenOptions
 from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.loop.builtin_loop import BuiltinLoop
@@ -24,11 +25,13 @@ from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.round_sampling import RoundSampler
 from ray_gossip.loop.session import Session, StopRequested, use_session
 from ray_gossip.loop.user_loop import UserLoop
+from ray_gossip.loop.watchdog import Watchdog, format_thread_stacks, hang_limit_s
 from ray_gossip.system.usage import UsageMeter
 from ray_gossip.training.checkpoint_state import serialize_in_chunks
 from ray_gossip.training.device import peak_memory_bytes, reserved_device, set_current_device
 
-_POLL_S = 0.2
+_POLL_S = 1.0
+_FOLLOWER_POLL_S = 0.2  # in a peer of several processes, whose loop may wait for a dead one
 _FOLLOWER_EXIT_S = 1.0  # a collective fails a moment before the exit of the process that caused it can be seen
 
 
@@ -115,10 +118,11 @@ class Worker:
             config, peer_index=index, num_peers=network.identity.swarm_settings.num_peers
         )
         self._thread = threading.Thread(target=self._run_loop, name="train loop", daemon=True)
+        self._watchdog = Watchdog(self.session)
         self._error: BaseException | None = None
         self._final_records: list[Record] = []
         self._is_over = False
-        self.rank_failed_at = math.inf  # when another rank was found to have failed
+        self.rank_failed_at = math.inf  # when a rank was found to have failed or to hang
 
     @property
     def local_step(self) -> int:
@@ -138,7 +142,7 @@ class Worker:
 
         Raises:
             BaseException: whatever the loop raises in any rank.
-            SwarmError: the process of another rank has died or is stopped.
+            SwarmError: the process of another rank has died or is stopped, or the loop hangs.
         """
         self.session.num_initial_peers = num_initial_peers
         self._thread.start()
@@ -152,8 +156,9 @@ class Worker:
         """Yields the records of the running loop until it ends, or for at most this long."""
         session, began_at = self.session, time.monotonic()
         yielded_at = began_at
+        poll_s = min(within_s, _POLL_S if session.ranks.size == 1 else _FOLLOWER_POLL_S)
         while not self._is_over and time.monotonic() - began_at < within_s:
-            has_news = session.flush_requested.wait(_POLL_S)
+            has_news = session.flush_requested.wait(poll_s)
             saved = self._checkpoint_saver.take_records()
             # The loop reports its progress more often than this, unless a step takes long.
             if has_news or saved or time.monotonic() - yielded_at > 2 * session.report_every_s:
@@ -161,6 +166,8 @@ class Worker:
                 if records := [*self._take_records(), *saved]:
                     yield records
             self._raise_if_follower_failed()
+            if self._watchdog.tick():
+                yield from self._handle_hang()
         if records := [*self._take_records(), *self._checkpoint_saver.take_records()]:
             yield records
 
@@ -237,6 +244,34 @@ class Worker:
         elif session.peer is not None and time.monotonic() > self.rank_failed_at + self.config.swarm.final_s:
             self._final_records = [_peer_finished_record(self.joined_peer, samples_before=session.earlier_samples)]
             self._is_over = True
+
+    def _handle_hang(self) -> Iterator[list[Record]]:
+        """Yields the stacks of all threads and ranks, and ends the peer if the config allows that.
+
+        Raises:
+            SwarmError: the peer ends before its final round.
+        """
+        session, may_end = self.session, self._watchdog.may_end_peer
+        what = f"its loop has taken no local step and reported nothing for {hang_limit_s(self.config):g} s"
+        stacks = format_thread_stacks() + self._followers.format_stacks()
+        is_finished = session.peer is not None and session.peer.final is not None
+        kept = "; its training is done and its model is kept" if may_end and is_finished else ""
+        session.report_notice(Notice.create(f"{what}{kept}\n{stacks}", code=None if may_end else "hung"))
+        yield self._take_records()
+        if not may_end:
+            return
+        self.rank_failed_at = time.monotonic()  # its device may hang too
+        if is_finished:
+            self._final_records = [_peer_finished_record(self.joined_peer, samples_before=session.earlier_samples)]
+            self._is_over = True
+            return
+        self._followers.kill()
+        for child in multiprocessing.active_children():  # a deadlocked DataLoader worker would outlive this process
+            child.kill()
+        fix = "raise swarm.hang_s" if self.config.train.loop is None else "put it into ray_gossip.no_hang_timeout()"
+        raise SwarmError(
+            f"it hangs for swarm.hang_s={hang_limit_s(self.config):g}; if its work only takes that long, {fix}"
+        )
 
     def _run_loop(self) -> None:
         try:

@@ -15,7 +15,7 @@ It runs in the driver.
 """
 
 from ray_gossip.telemetry.earlier_runs import archive_earlier_attempt, has_untrained_run, remove_untrained_run
-from ray_gossip.telemetry.observer import Observer, SilenceMonitor
+from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.replay import (
     ReplayedRun,
     Replayer,
@@ -38,7 +38,6 @@ __all__ = [
     "Replayer",
     "RunLog",
     "RunWarning",
-    "SilenceMonitor",
     "Status",
     "Summary",
     "SwarmRound",

@@ -25,12 +25,14 @@ from ray_gossip.events.causes import (
 from ray_gossip.events.records import (
     LOW_MEMORY_FRACTION,
     Notice,
+    PeerDone,
     PeerFinished,
     PeerLeft,
     PeerLost,
     PeerStarted,
     Progress,
     Record,
+    Reported,
     RoundReport,
     RoundSummary,
     RunResumed,
@@ -411,29 +413,60 @@ class DriftDetector(Detector):
 
 
 class HungTrainingDetector(Detector):
-    """A peer's process answers, but takes no local step."""
+    """A user's loop shows no sign of life, and `swarm.hang_s` is unset."""
 
     kind = "hung"
-    LONG_S = 900.0  # most evaluations, checkpoints and compilations are shorter
 
     def setup(self) -> None:
         self._hung: set[int] = set()
 
     def observe(self, record: Record) -> None:
-        peers = self.state.peers
-        if isinstance(record, Progress):
+        if isinstance(record, Notice) and record.code == "hung":
             self._hung.add(record.peer_index)
-        self._hung = {index for index in self._hung if index in peers and peers[index].idle_s > self.LONG_S}
-        if not self._hung:
-            self.warn_or_resolve("")
-            return
-        longest = max((peers[index] for index in self._hung), key=lambda peer: peer.idle_s)
-        where = f"process {longest.started.pid} on {longest.started.node}" if longest.started else "its process"
-        self.warn_or_resolve(
-            f"no local step of {format_peers(self._hung)} for {longest.idle_s / 60:.0f} min: an evaluation is slow, "
-            f"or a DataLoader, a file server or a GPU hangs; inspect {where}; if you kill it, it is replaced only if "
-            "swarm.max_replacements allows it (default with train.loop: 0)"
+        elif isinstance(record, (Progress, Reported, PeerFinished)):
+            self._hung.discard(record.peer_index)
+        text = (
+            "may hang: events.jsonl has the stacks; set swarm.hang_s to end such peers, and put long evaluations into "
+            "ray_gossip.no_hang_timeout()"
         )
+        self.warn_or_resolve(f"{format_peers(self._hung)} {text}" if self._hung else "")
+
+    def forget_peer(self, peer_index: int) -> None:
+        self._hung.discard(peer_index)
+
+    def forget_all_peers(self) -> None:
+        self._hung.clear()
+
+
+class SlowestPeerDetector(Detector):
+    """A peer has done its `train.local_steps`, and waits long for another. That is a notice, not a warning."""
+
+    kind = "waiting"
+    MIN_WAIT_S, MIN_SHARE = 30.0, 0.2  # the share is of the time for which it has trained
+
+    def setup(self) -> None:
+        self._first_done: PeerDone | None = None
+        self._has_told = False
+
+    def observe(self, record: Record) -> None:
+        state, done = self.state, self._first_done
+        if self._has_told or state.final_step is None or record.peer_index not in state.initial_peers:
+            return
+        if isinstance(record, PeerDone):
+            self._first_done = done or record
+        elif isinstance(record, Progress) and done is not None and record.local_step < state.final_step:
+            waited_s = record.wall_time - done.wall_time
+            trained_s = done.wall_time - (state.first_step_time or done.wall_time)
+            if record.samples_per_s and waited_s > max(self.MIN_WAIT_S, self.MIN_SHARE * trained_s):
+                self._has_told = True
+                text = (
+                    f"peer {done.peer_index} has waited {waited_s:.0f} s for peer {record.peer_index}, because each "
+                    "peer takes train.local_steps steps: set train.epochs instead, and fast peers do more of the work"
+                )
+                self._notices.append(Notice.create(text))
+
+    def forget_all_peers(self) -> None:
+        self.setup()
 
 
 class DifferentInitialModelDetector(Detector):
@@ -619,6 +652,7 @@ class WorseAveragedModelDetector(Detector):
 
 DETECTORS: tuple[type[Detector], ...] = (
     HungTrainingDetector,
+    SlowestPeerDetector,
     IsolatedPeerDetector,
     OutlierDetector,
     FailedRoundsDetector,

@@ -14,7 +14,7 @@ from rich.console import Console
 from ray_gossip.config import Config, GossipConfig, parse
 from ray_gossip.events import causes
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.events.records import Notice, PeerLeft, RoundReport, RunResumed
+from ray_gossip.events.records import Notice, PeerDone, PeerLeft, RoundReport, RunResumed
 from ray_gossip.telemetry import Observer, RunLog, SwarmRound, SwarmState, diagnostics
 from ray_gossip.telemetry.console import LiveView, PlainView
 from ray_gossip.telemetry.diagnostics import Diagnostics, advice_for_failed_rounds, advice_for_final_round
@@ -264,6 +264,16 @@ class TestWarningSensitivity:
             reports = rounds_of(range(num_peers), healthy + number, interval_s=interval_s, **fields)
             swarm.see([replace(report, local_step=H * healthy + gap * (number + 1)) for report in reports])
         assert len(swarm.warnings) == 1
+
+
+def test_long_wait_for_slow_peer_names_train_epochs_once():
+    swarm = Watched()
+    swarm.see([PeerDone(peer_index=0, wall_time=1201.0, local_step=1000)])  # after 200 s of training
+    assert swarm.see([progress(1, 500, wall_time=1240.0)]) == []
+    (text,) = swarm.see([progress(1, 600, wall_time=1246.0), progress(1, 700, wall_time=1300.0)])
+    assert text.startswith("peer 0 has waited 45 s for peer 1")
+    assert "train.epochs" in text
+    assert swarm.active() == []
 
 
 def swarm_with_distances(distances, **gossip):

@@ -1,0 +1,100 @@
+"""Notices a training loop that hangs while its process still answers: a deadlocked DataLoader, a stuck GPU or rank."""
+
+from __future__ import annotations
+
+import faulthandler
+import os
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import replace
+
+from ray_gossip.config import Config
+from ray_gossip.events.records import Progress
+from ray_gossip.loop.session import Session
+from ray_gossip.system.linux import create_memfd
+
+_DEFAULT_HANG_S = 1800.0  # compiling a large model, or a first batch from a cold file server, takes minutes
+_STANDSTILL_S = 90.0  # without a report of a local step, after which the peer's speed counts as 0
+_MAX_TICK_S = 5.0  # a longer gap between two checks means that the whole process was suspended
+_FINAL_ROUND_DEADLINES = 3  # the final round may be repeated
+
+
+def hang_limit_s(config: Config) -> float:
+    return config.swarm.hang_s or _DEFAULT_HANG_S
+
+
+class Watchdog:
+    """Measures for how long the loop of a session has shown no sign of life. Call `tick` regularly.
+
+    A local step and each record of the loop are signs of life. Waiting for other peers does not count as a pause.
+    """
+
+    def __init__(self, session: Session, *, clock: Callable[[], float] = time.monotonic) -> None:
+        self._session = session
+        self._clock = clock
+        self._ticked_at: float | None = None
+        self._signs_of_life = (0, 0)
+        self._pause_s = 0.0
+        self._progress: Progress | None = None  # the latest one
+        self._progress_age_s = 0.0
+        self._longest_progress_age_s = 0.0
+        self._has_fired = False  # in this pause
+
+    @property
+    def may_end_peer(self) -> bool:
+        """Whether a hang ends the peer. Only its author knows for how long a user's loop evaluates."""
+        config = self._session.config
+        return config.train.loop is None or config.swarm.hang_s is not None
+
+    def tick(self) -> bool:
+        """Returns True once for each pause that exceeds the limit."""
+        session, now = self._session, self._clock()
+        tick_s = 0.0 if self._ticked_at is None else min(now - self._ticked_at, _MAX_TICK_S)
+        self._ticked_at = now
+        self._report_standstill(tick_s)
+        signs_of_life = (session.peer.local_step if session.peer is not None else 0, session.num_signs_of_life)
+        if signs_of_life != self._signs_of_life or self._is_excused():
+            self._signs_of_life = signs_of_life
+            self._pause_s = 0.0
+            self._has_fired = False
+            return False
+        self._pause_s += tick_s
+        is_in_final_round = session.may_finish.is_set() and session.peer is not None and session.peer.final is None
+        grace_s = _FINAL_ROUND_DEADLINES * session.config.swarm.final_s if is_in_final_round else 0.0
+        if self._has_fired or self._pause_s <= hang_limit_s(session.config) + grace_s:
+            return False
+        self._has_fired = True
+        return True
+
+    def _is_excused(self) -> bool:
+        session = self._session
+        is_joining = session.peer is not None and not session.peer.has_begun
+        waits_for_others = session.last_step is not None and not session.may_finish.is_set()
+        return is_joining or waits_for_others or session.num_untimed_blocks > 0
+
+    def _report_standstill(self, tick_s: float) -> None:
+        """Repeats the latest progress with a speed of 0, once, if the next one is overdue."""
+        session = self._session
+        latest = session.latest_progress
+        if latest is not self._progress:
+            self._longest_progress_age_s = max(self._longest_progress_age_s, self._progress_age_s)
+            self._progress = latest
+            self._progress_age_s = 0.0
+        elif latest is not None and session.last_step is None:
+            overdue_s = max(_STANDSTILL_S + 2 * session.report_every_s, 2 * self._longest_progress_age_s)
+            was_overdue = self._progress_age_s > overdue_s
+            self._progress_age_s += tick_s
+            if self._progress_age_s > overdue_s and not was_overdue:
+                session.records.put(replace(latest, wall_time=time.time(), loss=None, samples_per_s=0.0))
+
+
+def format_thread_stacks() -> str:
+    """Returns the stacks of this process's threads."""
+    with os.fdopen(create_memfd("ray_gossip stacks"), "w+", errors="replace") as file:
+        faulthandler.dump_traceback(file)
+        file.seek(0)
+        stacks = file.read()
+    for thread in threading.enumerate():
+        stacks = stacks.replace(f"0x{thread.ident or 0:016x}", f'"{thread.name}"')
+    return stacks
