@@ -304,7 +304,7 @@ def _join_driver_swarm(
         session.queue_records(session.peer_started_record())  # only now is there a model to describe
         return peer.local_step
 
-    _enter_swarm_and_start_peer(peer, optimizer, enter)
+    _enter_swarm_and_start_peer(peer, optimizer, enter, num_ranks=state.ranks.size)
     return peer
 
 

@@ -19,12 +19,14 @@ from torch.optim.lr_scheduler import LRScheduler
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Outcome, Progress, Record, RoundReport
 from ray_gossip.gossip.interfaces import FinalResult
+from ray_gossip.loop.accelerate_loaders import exempt_from_accelerate
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
-from ray_gossip.loop.rank_shards import RankSampler, RankStream
-from ray_gossip.loop.sampler import Item, PeerSampler, PeerStream, epoch_layout
+from ray_gossip.loop.rank_shards import RankSampler
+from ray_gossip.loop.sampler import PeerSampler, epoch_layout
 from ray_gossip.loop.schedule_follower import ScheduleFollower
 from ray_gossip.loop.session import Session
 from ray_gossip.loop.stderr_reporter import NO_STEPS, exit_messages
+from ray_gossip.loop.streams import PeerStream, StreamOrders, is_instance_of, split_ray_dataset
 from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.loop.uneven_inputs import UnevenInputs
 from ray_gossip.training.device import is_capturing_graph, standalone_device
@@ -77,6 +79,8 @@ class LoopPeer:
         self._optimizer = optimizer
         self._session = session
         self._seed = seed
+        owner = session or client
+        self._stream_orders = StreamOrders() if owner is None else owner.stream_orders
         self.device = session.device if session is not None else standalone_device()
         self.local_step = 0
         self.final: FinalResult | None = None
@@ -203,10 +207,12 @@ class LoopPeer:
             UserError: the data set is empty.
         """
         if self.swarm_client is None:
-            return RankSampler(None, self._ranks, on_epoch=self._refresh_status)
+            return exempt_from_accelerate(RankSampler(None, self._ranks, on_epoch=self._refresh_status))
         with self._ranks.forward_errors_to_other_ranks():
             sampler = self._new_sampler(self.swarm_client, dataset, shuffle=shuffle)
-        return sampler if self._ranks.size == 1 else RankSampler(sampler, self._ranks, on_epoch=self._refresh_status)
+        if self._ranks.size == 1:
+            return exempt_from_accelerate(sampler)
+        return exempt_from_accelerate(RankSampler(sampler, self._ranks, on_epoch=self._refresh_status))
 
     def follow_progress(self, scheduler: LRScheduler, *, total_steps: int | None = None) -> ScheduleFollower:
         """Makes a scheduler follow the swarm: `scheduler = peer.follow_progress(scheduler)`.
@@ -230,14 +236,27 @@ class LoopPeer:
             scheduler, total_steps, progress=lambda: self.swarm_progress, local_step=lambda: self.local_step
         )
 
-    def shard_of(self, stream: Iterable[Item]) -> PeerStream[Item]:
-        """Returns this process's share of an iterable data set that is the same in every peer: every n-th item.
+    def shard_of(self, stream: Any) -> Any:
+        """Returns this process's share of an iterable data set that is the same in every peer.
 
-        It also splits the share among the workers of a DataLoader.
+        Of n peers, each gets every n-th file of a Hugging Face stream, and every n-th item of other streams. A
+        materialized Ray Dataset becomes a Dataset with this peer's rows.
+
+        Raises:
+            UserError: it is a Ray Dataset that is not materialized.
         """
-        if self._ranks.size > 1:
-            stream = RankStream(stream, rank=self._ranks.rank, num_ranks=self._ranks.size)
-        return PeerStream(stream, own=self.peer_index, members=lambda: self.status.present)
+        if is_instance_of(stream, "ray.data", "Dataset"):
+            peers = sorted({self.peer_index, *self.status.present})
+            return split_ray_dataset(stream, index=peers.index(self.peer_index), num_parts=len(peers))
+        share = PeerStream(
+            stream,
+            own=self.peer_index,
+            members=lambda: self.status.present,
+            order=self._stream_orders.add(stream, seed=self._seed),
+            rank=self._ranks.rank,
+            num_ranks=self._ranks.size,
+        )
+        return exempt_from_accelerate(share)
 
     def checkpoint(self, **own: Any) -> None:
         """Saves this peer if a checkpoint of the run is due. Call it wherever the loop could resume.

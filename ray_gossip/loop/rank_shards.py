@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
 from typing import Any, TypeVar
 
@@ -81,22 +81,3 @@ class RankSampler(DistributedSampler[int]):
             self._sampler, lambda sampler: (action(sampler), sampler.epoch, len(sampler))
         )
         return result
-
-
-class RankStream(Iterable[_Item]):
-    """Yields every k-th item of a stream in each of k ranks. Drops the last items if they are fewer than k."""
-
-    def __init__(self, stream: Iterable[_Item], *, rank: int, num_ranks: int) -> None:
-        self._stream = stream
-        self._rank = rank
-        self._num_ranks = num_ranks
-
-    def __iter__(self) -> Iterator[_Item]:
-        items = iter(self._stream)
-        while len(group := list(islice(items, self._num_ranks))) == self._num_ranks:
-            yield group[self._rank]
-
-    def set_epoch(self, epoch: int) -> None:
-        """Passes the epoch to a stream that shuffles by it."""
-        if hasattr(self._stream, "set_epoch"):
-            self._stream.set_epoch(epoch)

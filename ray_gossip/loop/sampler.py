@@ -1,22 +1,20 @@
-"""A peer's part of a data set: a sampler for map-style data sets, and every n-th item for iterable ones."""
+"""A sampler for a peer's part of a map-style data set."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterator, Mapping, Sized
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
-from typing import Any, NamedTuple, TypeVar
+from functools import lru_cache
+from typing import Any, NamedTuple
 
 import torch
-from torch.utils.data import DistributedSampler, IterableDataset, get_worker_info
-from torch.utils.data._utils import worker as torch_worker
+from torch.utils.data import DistributedSampler
 
 from ray_gossip.data.sample_blocks import MAX_BLOCKS, BegunBlocks, Block, EpochLayout
 from ray_gossip.errors import UserError
 from ray_gossip.loop.work_sharing import WorkSharing
 
-Item = TypeVar("Item")
 _CACHED_ORDERS = 2  # the current epoch, and an earlier one that a lost peer left unfinished
 
 
@@ -352,62 +350,3 @@ class PeerSampler(DistributedSampler[int]):
         epoch, number = piece.block
         start, end = self.layout.block_bounds(number)
         return self._sample_order(epoch)[start + piece.offset + max(0, position - piece.start) : end].tolist()
-
-
-def _iterate_without_worker_sharding(stream: Iterable[Item]) -> Iterator[Item]:
-    """Yields all items, even in a DataLoader worker, where many streams would otherwise shard themselves."""
-    end, items = object(), None
-    while True:
-        worker_info = torch_worker._worker_info
-        torch_worker._worker_info = None
-        try:
-            items = iter(stream) if items is None else items
-            item: Any = next(items, end)
-        finally:
-            torch_worker._worker_info = worker_info
-        if item is end:
-            return
-        yield item
-
-
-class PeerStream(IterableDataset[Item]):
-    """Yields every n-th item of an iterable data set for one of n peers, split again among DataLoader workers.
-
-    Created by `peer.shard_of(stream)`, with the same stream in every peer. It keeps no state, so items may be repeated
-    or skipped when peers join or leave during an iteration.
-
-    Args:
-        members: returns the indices of the live peers.
-    """
-
-    def __init__(self, stream: Iterable[Item], *, own: int, members: Callable[[], Sequence[int]]) -> None:
-        self._stream = stream
-        self._own = own
-        self._members = members
-
-    def __iter__(self) -> Iterator[Item]:
-        worker = get_worker_info()
-        worker_id, num_workers = (0, 1) if worker is None else (worker.id, worker.num_workers)
-        for position, item in enumerate(_iterate_without_worker_sharding(self._stream)):
-            members = sorted({self._own, *self._members()})
-            turn, slot = divmod(position, len(members))
-            if members[slot] == self._own and turn % num_workers == worker_id:
-                yield item
-
-    def __getstate__(self) -> dict[str, Any]:
-        """Freezes the current members for a DataLoader worker."""
-        return {**self.__dict__, "_members": partial(tuple, sorted(self._members()))}
-
-    def set_epoch(self, epoch: int) -> None:
-        """Passes the epoch on to a stream that shuffles by it."""
-        if hasattr(self._stream, "set_epoch"):
-            self._stream.set_epoch(epoch)
-
-
-class SizedPeerStream(PeerStream[Item]):
-    """A PeerStream over a stream of known length."""
-
-    def __len__(self) -> int:
-        members = sorted({self._own, *self._members()})
-        stream: Any = self._stream
-        return len(range(members.index(self._own), len(stream), len(members)))

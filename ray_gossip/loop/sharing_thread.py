@@ -31,7 +31,6 @@ class SharingThread:
             wait=self._wait_for_note,
             clock=time.monotonic,
         )
-        network.on_note = self._queue_note
         self._thread = threading.Thread(target=self._run, name="work sharing", daemon=True)
         self._thread.start()
 
@@ -39,7 +38,8 @@ class SharingThread:
         """Ends the thread within a tick. Does not wait for that."""
         self._is_closed = True
 
-    def _queue_note(self, sender: str, payload: bytes) -> None:
+    def queue_note(self, sender: str, payload: bytes) -> None:
+        """Passes a note on to the thread. Never blocks."""
         with contextlib.suppress(queue.Full):
             self._notes.put_nowait((sender, payload))
 

@@ -19,6 +19,7 @@ from ray_gossip.loop.sampler import PeerSampler
 from ray_gossip.loop.session import Session
 from ray_gossip.loop.sharing_thread import SharingThread
 from ray_gossip.loop.stderr_reporter import StderrReporter
+from ray_gossip.loop.streams import NOTE_PREFIX, StreamOrders
 from ray_gossip.loop.work_sharing import WorkSharing
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.model_state import ModelState
@@ -70,6 +71,8 @@ class SwarmClient:
         self.samplers: list[PeerSampler] = []
         self._sharing_thread: SharingThread | None = None  # once the peer has entered the swarm
         self.drift_check: DriftCheck | None = None  # once the peer has the swarm's model
+        self.stream_orders = StreamOrders() if session is None else session.stream_orders
+        network.on_note = self._on_note
         self._rounds = Counter[Outcome]()
         self._bytes_sent = 0
 
@@ -145,6 +148,7 @@ class SwarmClient:
         local_step = rejoin_if_absent(self.engine, local_step, reports)
         self.forward_reports(reports)
         self.warn_of_drift(only_if_due=True)
+        self._compare_stream_orders()
         # The sketches are for the driver: a loop that keeps its reports would keep 16 KB of each.
         return local_step, [replace(report, sketch_before=(), sketch_after=()) for report in reports]
 
@@ -178,6 +182,7 @@ class SwarmClient:
     def run_final_rounds(self, local_step: int) -> FinalResult:
         """Runs the final round, in which all peers average."""
         self.warn_of_drift()
+        self._compare_stream_orders()
         final = self.engine.run_final_rounds(local_step)
         self._bytes_sent += final.bytes_sent
         self.forward_reports(final.reports)
@@ -196,6 +201,16 @@ class SwarmClient:
         if self.drift_check is not None:
             for text in self.drift_check.find_drift_if_due() if only_if_due else self.drift_check.find_drift():
                 self.output.notify(text)
+
+    def _on_note(self, sender: str, payload: bytes) -> None:
+        if payload.startswith(NOTE_PREFIX):
+            self.stream_orders.on_note(payload)
+        elif self._sharing_thread is not None:
+            self._sharing_thread.queue_note(sender, payload)
+
+    def _compare_stream_orders(self) -> None:
+        for text in self.stream_orders.compare(self.network):
+            self.output.notify(text)
 
     def _report_progress(self, session: Session) -> None:
         session.report_progress()

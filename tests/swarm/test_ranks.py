@@ -228,7 +228,7 @@ def test_epoch_samples_are_split_across_all_ranks_of_all_peers(tmp_path):
         assert set(samples) == set(range(101))
         assert len(samples) <= 104  # a pass with an odd number of samples repeats one
     assert (len(stream_00), len(stream_10)) == (len(stream_01), len(stream_11))
-    assert sorted([*stream_00, *stream_01, *stream_10, *stream_11]) == list(range(22))
+    assert sorted([*stream_00, *stream_01, *stream_10, *stream_11]) == sorted([*range(23), 21])  # repeated to fill up
 
 
 def loop_that_fails_late():
