@@ -21,7 +21,6 @@ from hivemind.dht.routing import DHTID
 from hivemind.p2p import P2P, PeerID
 from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils import get_dht_time
-from ray_gossip.hive.dht_validators import write_new_identity
 
 from benchmarks.support.real_peers import GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from ray_gossip import config
@@ -32,6 +31,7 @@ from ray_gossip.gossip.identity import ListenOptions, SwarmSettings
 from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.gossip.secret_file import TEXT, read_secret
 from ray_gossip.hive import peer_indices, silence_hivemind_logs
+from ray_gossip.hive.dht import write_new_identity
 from ray_gossip.hive.peer_indices import reserved_index
 from ray_gossip.hive.rpc_endpoints import GossipAverager
 from ray_gossip.hive.swarm_settings import SWARM_SETTINGS_KEY, get_dht_record
