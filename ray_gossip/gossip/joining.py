@@ -126,7 +126,7 @@ class SwarmJoiner:
                 raise SwarmError("no running swarm was found: is the run id the same, and has it begun?")
             time.sleep(_FIND_S)
             progress = self._read_progress()
-        self._check_same_dataset(unanimous=False)
+        self._check_same_dataset()
         if own_step is None:
             local_step = self._download_from_any_peer(deadline)
         else:
@@ -187,24 +187,13 @@ class SwarmJoiner:
                 "same weight in the final average and may spoil it; let all peers stop together"
             )
 
-    def _check_same_dataset(self, *, unanimous: bool = True) -> None:
-        """Raises ConfigError if another peer has different samples or a different order, since shards would overlap.
-
-        Args:
-            unanimous: if False, a majority is enough, so that one lying member cannot lock out joining peers.
-        """
-        with_data = [
-            each
-            for each in self._network.view.present
-            if self._data_digest and each.data and each.peer_index != self._peer_index
-        ]
-        others = [member for member in with_data if member.data != self._data_digest]
-        if not others:
-            return
-        text = f"{others[0].name} has other samples, or in another order: every peer must read the same"
-        if unanimous or 2 * len(others) >= len(with_data):
-            raise ConfigError(f"data: {text}")
-        self._add_notice(text)
+    def _check_same_dataset(self) -> None:
+        """Raises ConfigError if another peer has different samples or a different order, since shards would overlap."""
+        for member in self._network.view.present if self._data_digest else ():
+            if member.data not in ("", self._data_digest) and member.peer_index != self._peer_index:
+                raise ConfigError(
+                    f"data: {member.name} has other samples, or in another order: every peer must read the same"
+                )
 
     def _download_from_any_peer(self, deadline: float) -> int:
         """Downloads the model of any peer, and returns its local step."""

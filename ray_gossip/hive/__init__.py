@@ -26,7 +26,6 @@ from ray_gossip.hive.patches import (
     limit_dht_requests,
     limit_message_size,
     patch_daemon_arguments,
-    patch_dht_storage_expiry,
     patch_routing_table,
     patch_to_ignore_late_answers,
 )
@@ -42,4 +41,3 @@ patch_streams()
 limit_dht_requests()
 patch_daemon_arguments()
 patch_routing_table()
-patch_dht_storage_expiry()

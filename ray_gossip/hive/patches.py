@@ -7,31 +7,25 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import heapq
 import os
 from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
-from time import monotonic
 from typing import Any, AsyncIterator  # noqa: UP035 - hivemind recognizes streaming RPCs by this type
 from uuid import UUID
 
 from hivemind.averaging.group_info import GroupInfo
 from hivemind.dht.protocol import DHTProtocol
-from hivemind.dht.storage import DHTLocalStorage
 from hivemind.p2p import P2P, P2PContext, P2PDaemonError, PeerID
 from hivemind.p2p.p2p_daemon_bindings.control import ControlClient
 from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils.asyncio import achain, as_aiter
-from hivemind.utils.timed_storage import TimedStorage
 
 from ray_gossip.hive.stream_patch import wait_until_caller_closes
 
 _MAX_MESSAGE_BYTES = 2**22  # per message; a part has 512 KB
 _MESSAGE_S = 60.0  # timeout from the first byte of a message to its last
 _MAX_FIND_KEYS, _MAX_STORE_KEYS = 64, 1000  # keys per DHT request; our peers send one, or four to a new node
-_MAX_STALE_ENTRIES = 100  # stale heap entries that are tolerated in a store
-_TIDY_S = 5.0
 _MAX_ENDED_GROUPS = 200  # ended groups to remember; parts may still arrive for the last two
 
 
@@ -97,37 +91,6 @@ def limit_dht_requests() -> None:
     DHTProtocol.get_stub = _patched_get_stub
     DHTProtocol.rpc_find = _patched_rpc_find
     DHTProtocol.rpc_store = _patched_rpc_store
-
-
-def patch_dht_storage_expiry() -> None:
-    """Makes DHT stores drop each record exactly when it expires.
-
-    hivemind keeps a heap entry for every store until it would have expired, so a repeated record fills the memory.
-    Resending a peer's older record makes it drop the newer one early. And expired subkeys stay until their key is
-    read.
-    """
-    TimedStorage.store = _patched_store
-    DHTLocalStorage.store_subkey = _patched_store_subkey
-
-
-def _patched_store(self: TimedStorage[Any, Any], key: Any, value: Any, expiration_time: float) -> bool:
-    held = self.data.get(key)
-    if held is not None and held.expiration_time >= expiration_time:
-        return False
-    was_stored: bool = _original_store(self, key, value, expiration_time)
-    if len(self.expiration_heap) > 2 * len(self.key_to_heap) + _MAX_STALE_ENTRIES:
-        self.expiration_heap = list(self.key_to_heap.values())
-        heapq.heapify(self.expiration_heap)
-    return was_stored
-
-
-def _patched_store_subkey(self: DHTLocalStorage, key: Any, subkey: Any, value: bytes, expiration_time: float) -> bool:
-    if monotonic() > self.__dict__.get("tidied_at", 0.0) + _TIDY_S:
-        self.tidied_at = monotonic()
-        for held, _ in list(self.data.values()):
-            len(held)  # drops the expired entries of a dictionary value
-    was_stored: bool = _original_store_subkey(self, key, subkey, value, expiration_time)
-    return was_stored
 
 
 async def _patched_update_routing_table(
@@ -230,8 +193,6 @@ class CleanShutdownMixin:
             await asyncio.wait_for(averager.remove_p2p_handlers(averager._p2p, namespace=averager.prefix), timeout)
 
 
-_original_store = TimedStorage.store
-_original_store_subkey = DHTLocalStorage.store_subkey
 _original_update = DHTProtocol.update_routing_table
 _original_stub = DHTProtocol.get_stub
 _original_find = DHTProtocol.rpc_find

@@ -25,7 +25,6 @@ from ray_gossip.protocol.members import MAX_PEER_INDEX
 
 _CLAIM_TTL_S = 7 * 24 * 3600.0  # a claim outlives its peer, because the peer's curves and folder remain
 RENEW_CLAIM_S = 24 * 3600.0
-_GAP = 1000  # the largest gap between two consecutive indices
 _SETTLE_S = 1.0  # simultaneous claims are visible to each other after this time
 _MAX_LOST_CLAIMS = 3  # lost claims before the reserved index is taken; so many peers rarely join at once
 _FIRST_RESERVED = MAX_PEER_INDEX // 2  # the first reserved index
@@ -84,10 +83,7 @@ def _is_valid_claim(peer: Any, value: Any) -> bool:
 
 
 def reserved_index(peer: bytes) -> int:
-    """Returns the index for which this peer has priority.
-
-    There are five million of them, so a colliding peer id cannot be found in the seconds that a claim takes.
-    """
+    """Returns the index, one of five million, for which this peer has priority."""
     return _FIRST_RESERVED + int.from_bytes(hashlib.sha256(peer).digest()[:8], "big") % (
         MAX_PEER_INDEX - _FIRST_RESERVED
     )
@@ -127,17 +123,8 @@ def choose_index(
 
 
 def next_unclaimed_index(claimed: Iterable[int], *, first: int) -> int:
-    """Returns the index after the consecutive claims.
-
-    Small gaps from expired claims are skipped. Claims beyond a large gap are ignored, so that a claim to the highest
-    index cannot exhaust the range.
-    """
-    last = first - 1
-    for index in sorted(claimed):
-        if index > last + _GAP:
-            break
-        last = max(last, index)
-    return last + 1
+    """Returns the index after the highest claim that is not a reserved index."""
+    return max([first, *(index + 1 for index in claimed if index < _FIRST_RESERVED)])
 
 
 def exchange_peer_indices(

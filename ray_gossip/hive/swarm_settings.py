@@ -1,7 +1,4 @@
-"""Stores and reads the swarm settings in the DHT.
-
-Each seed (`discovery.py`) stores its own copy, and joining peers follow the majority.
-"""
+"""Stores and reads the swarm settings in the DHT. The seeds (`discovery.py`) renew them."""
 
 from __future__ import annotations
 
@@ -9,13 +6,11 @@ import contextlib
 import json
 import re
 import time
-from collections import Counter
-from collections.abc import Iterator
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import Any
 
 import hivemind
-from hivemind.utils import MAX_DHT_TIME_DISCREPANCY_SECONDS, ValueWithExpiration, get_dht_time
+from hivemind.utils import ValueWithExpiration, get_dht_time
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import SwarmSettings
@@ -27,52 +22,29 @@ _RUN_ID = re.compile(r"[\w.-]{1,200}", re.ASCII)  # restricted, because it becom
 
 
 async def store_swarm_settings(dht: hivemind.DHT, swarm_settings: SwarmSettings) -> None:
-    """Stores this member's copy for `SETTINGS_TTL_S`."""
-    await dht.store(
-        SWARM_SETTINGS_KEY,
-        subkey=dht.peer_id.to_bytes(),
-        value=swarm_settings.to_wire(),
-        expiration_time=get_dht_time() + SETTINGS_TTL_S,
-        return_future=True,
-    )
+    """Stores the settings for `SETTINGS_TTL_S`."""
+    await dht.store(SWARM_SETTINGS_KEY, swarm_settings.to_wire(), get_dht_time() + SETTINGS_TTL_S, return_future=True)
 
 
 def read_swarm_settings(dht: hivemind.DHT, *, within_s: float) -> SwarmSettings:
-    """Returns the settings that most members of this DHT's swarm have stored.
+    """Returns the settings of this DHT's swarm.
 
     Raises:
         SwarmError: there are none, the DHT does not answer, or they are from another version.
     """
     deadline = time.monotonic() + within_s
-    while not (
-        copies := list(
-            _iter_plausible_stored_settings(
-                get_dht_record(dht, SWARM_SETTINGS_KEY, within_s=max(_POLL_S, deadline - time.monotonic()))
-            )
-        )
-    ):
+    while (
+        record := get_dht_record(dht, SWARM_SETTINGS_KEY, within_s=max(_POLL_S, deadline - time.monotonic()))
+    ) is None:
         if time.monotonic() > deadline:
             raise SwarmError(f"no swarm of ray_gossip was found behind this address within {within_s:g} s")
         time.sleep(_POLL_S)
-    readable = Counter(
-        {wire: count for wire, count in Counter(copies).items() if _parse_swarm_settings(wire) is not None}
-    )
-    swarm_settings = _parse_swarm_settings(readable.most_common(1)[0][0]) if readable else None
-    if swarm_settings is None:
+    if (swarm_settings := _parse_swarm_settings(record.value)) is None:
         raise SwarmError("the swarm behind this address speaks another version of ray_gossip")
     return swarm_settings
 
 
-def _iter_plausible_stored_settings(record: ValueWithExpiration[Any] | None) -> Iterator[str]:
-    """Yields the stored copies, except for those with an implausibly long lifetime."""
-    latest = get_dht_time() + SETTINGS_TTL_S + MAX_DHT_TIME_DISCREPANCY_SECONDS
-    values = record.value if record is not None and isinstance(record.value, dict) else {}
-    for entry in values.values():
-        if isinstance(entry.value, str) and entry.expiration_time <= latest:
-            yield entry.value
-
-
-def _parse_swarm_settings(wire: str) -> SwarmSettings | None:
+def _parse_swarm_settings(wire: Any) -> SwarmSettings | None:
     with contextlib.suppress(TypeError, ValueError, RecursionError):
         match json.loads(wire):
             case [str(run_id), int(num_peers), bool(has_driver), dict(shared), SwarmSettings.protocol] if (

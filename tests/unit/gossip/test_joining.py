@@ -192,19 +192,13 @@ def data_view(*digests):
     return MembershipView(tuple(member(f"P{number}", number + 1, data=digest) for number, digest in enumerate(digests)))
 
 
-def checked(digests, *, unanimous):
+def check_dataset_against(*digests):
     network = ScriptedNetwork()
     network.view = data_view(*digests)
-    entry(network, data="mine")._check_same_dataset(unanimous=unanimous)
-    return [notice.text for notice in network.notices]
+    entry(network, data="mine")._check_same_dataset()
 
 
-def test_joining_peer_must_match_majority_data_digest():
-    assert checked(["mine", "mine", ""], unanimous=True) == checked(["mine", "mine"], unanimous=False) == []
-    (notice,) = checked(["mine", "lie", "mine"], unanimous=False)
-    assert notice.startswith("peer-02 has other samples")
-    for digests in (["mine", "lie"], ["lie"], ["lie", "lie", "mine"]):
-        with pytest.raises(ConfigError, match="other samples"):
-            checked(digests, unanimous=False)
-    with pytest.raises(ConfigError, match="other samples"):
-        checked(["mine", "lie", "mine"], unanimous=True)
+def test_peer_is_refused_if_any_member_has_another_data_digest():
+    check_dataset_against("mine", "mine", "")
+    with pytest.raises(ConfigError, match="peer-02 has other samples"):
+        check_dataset_against("mine", "other", "mine")

@@ -57,7 +57,7 @@ def test_concurrent_peers_claim_distinct_indices(peers, first):
 
 
 @given(st.lists(st.integers(0, 999), min_size=2, max_size=20, unique=True), st.integers(0, 5))
-def test_malicious_peer_duplicating_index_claims_cannot_block_others(peers, first):
+def test_peer_that_loses_every_claim_takes_its_reserved_index(peers, first):
     copier, *honest = map(name, sorted(peers))  # it has the lowest id, so it wins every tie
     claimed = {}
 
@@ -89,10 +89,10 @@ def test_index_claim_times_out_if_no_index_is_free(monkeypatch):
         )
 
 
-def test_claim_of_very_high_index_does_not_exhaust_indices():
+def test_claim_of_reserved_index_does_not_exhaust_indices():
     ended = claim_all([1, 2, 3], {8: 4, 9: MAX_PEER_INDEX - 1}, first=4)
     assert sorted(ended.values()) == [5, 6, 7]
-    assert next_unclaimed_index([4, 5, 900, 2000], first=4) == 901
+    assert next_unclaimed_index([4, 5, 900, reserved_index(b"1")], first=4) == 901
 
 
 def test_returning_peer_keeps_index_and_new_peer_gets_next_index():

@@ -9,13 +9,11 @@ from hivemind import DecentralizedAverager
 from hivemind.averaging.group_info import GroupInfo
 from hivemind.dht.protocol import DHTProtocol
 from hivemind.dht.routing import DHTID, RoutingTable
-from hivemind.dht.storage import DHTLocalStorage
 from hivemind.p2p import P2P, PeerID
 from hivemind.p2p.p2p_daemon_bindings.control import ControlClient
 from hivemind.p2p.p2p_daemon_bindings.utils import write_unsigned_varint
 from hivemind.proto import averaging_pb2, dht_pb2, p2pd_pb2
 from hivemind.proto.averaging_pb2 import AVERAGED_PART, CANCELLED, AveragingData
-from hivemind.utils import get_dht_time, timed_storage
 
 from ray_gossip.hive import patches
 from ray_gossip.hive.patches import CleanShutdownMixin
@@ -144,46 +142,6 @@ async def test_routing_table_accepts_new_id_of_restarted_peer_and_rejects_stolen
     await DHTProtocol.update_routing_table(protocol, new, peer, responded=False)  # it has stopped answering
     await DHTProtocol.update_routing_table(protocol, None, thief, responded=False)
     assert protocol.neighbours() == set()
-
-
-def test_repeatedly_stored_record_does_not_grow_expiration_heap():
-    storage = DHTLocalStorage()
-    key, other, now = DHTID.generate(), DHTID.generate(), get_dht_time()
-    assert storage.store(other, b"", now + 5.0)
-    for number in range(10_000):
-        assert storage.store(key, b"", now + 1000.0 + number, subkey=b"subkey")
-        assert not storage.store(key, b"", now + 500.0, subkey=b"subkey")
-    (entries, _), lines = storage.get(key), len(storage.expiration_heap)
-    assert len(entries.expiration_heap) < 300
-    assert lines < 300
-    assert storage.top()[0] == other, "the heap is still ordered"
-
-
-@pytest.fixture
-def clock(monkeypatch):
-    now = [1000.0]
-    monkeypatch.setattr(timed_storage, "get_dht_time", lambda: now[0])
-    monkeypatch.setattr(patches, "monotonic", lambda: now[0])
-    return now
-
-
-def test_expired_subkeys_are_dropped_without_being_read(clock):
-    storage, key = DHTLocalStorage(), DHTID.generate()
-    storage.store(key, b"", 2000.0, subkey=b"holds")
-    for number in range(800):
-        storage.store(key, b"", 1003.0, subkey=b"%d" % number)
-    clock[0] = 1010.0
-    storage.store(DHTID.generate(), b"", 2000.0, subkey=b"of another key")
-    assert len(storage.data[key].value.data) == 1
-
-
-def test_resent_old_declaration_does_not_expire_newer_declaration(clock):
-    storage, key = DHTLocalStorage(), DHTID.generate()
-    assert storage.store(key, b"later", 1015.0, subkey=b"peer")
-    assert not storage.store(key, b"earlier", 1001.0, subkey=b"peer")
-    clock[0] = 1002.0
-    entries, _ = storage.get(key)
-    assert b"peer" in entries
 
 
 @asynchronous

@@ -37,17 +37,16 @@ def test_settings_mismatch_error_lists_values_to_use(of_swarm, own, advice):
 
 
 class OneRecord:
-    """A fake DHT with one copy of the settings per seed. It can also hang."""
+    """A fake DHT that holds one value, or hangs."""
 
-    def __init__(self, *copies, holds_s=60.0, hangs=False):
-        expires = get_dht_time() + holds_s
-        self.copies = {b"%d" % number: ValueWithExpiration(copy, expires) for number, copy in enumerate(copies)}
+    def __init__(self, value=None, *, hangs=False):
+        self.value = value
         self.hangs = hangs
 
     def get(self, key, *, latest, return_future):
         future = Future()
         if not self.hangs:
-            future.set_result(ValueWithExpiration(self.copies, get_dht_time()) if self.copies else None)
+            future.set_result(self.value and ValueWithExpiration(self.value, get_dht_time()))
         return future
 
 
@@ -56,28 +55,17 @@ def test_settings_round_trip_through_dht():
     assert read_swarm_settings(dht, within_s=1.0) == swarm_settings("gossip.steps=7")
 
 
-UNREADABLE = ["no JSON", "{}", json.dumps(["a-run", "four", True, {}])]
+UNREADABLE = ["no JSON", "{}", json.dumps(["a-run", "four", True, {}]), {b"a member": "its copy"}]
 
 
 @pytest.mark.parametrize(
-    ("copies", "more", "says"),
+    ("dht", "says"),
     [
-        *(([wire], {}, "another version") for wire in UNREADABLE),
-        ([swarm_settings().to_wire()], {"holds_s": 3600.0}, "no swarm"),  # ignored because of its lifetime
-        ([], {}, "no swarm"),
-        ([], {"hangs": True}, "did not answer"),
+        *((OneRecord(value), "another version") for value in UNREADABLE),
+        (OneRecord(), "no swarm"),
+        (OneRecord(hangs=True), "did not answer"),
     ],
 )
-def test_missing_or_unreadable_settings_raise_error_with_reason(copies, more, says):
+def test_missing_or_unreadable_settings_raise_error_with_reason(dht, says):
     with pytest.raises(SwarmError, match=says):
-        read_swarm_settings(OneRecord(*copies, **more), within_s=1.0 if says == "another version" else 0.0)
-
-
-@pytest.mark.parametrize(
-    "lie", [swarm_settings("gossip.steps=8").to_wire(), *UNREADABLE, 7, None, [swarm_settings().to_wire()]]
-)
-def test_conflicting_settings_copies_are_resolved_by_majority(lie):
-    wire = swarm_settings("gossip.steps=7").to_wire()
-    for copies in ([lie, wire, wire], [wire, wire, lie]):
-        dht = OneRecord(*copies)
-        assert read_swarm_settings(dht, within_s=1.0) == swarm_settings("gossip.steps=7")
+        read_swarm_settings(dht, within_s=0.0)
