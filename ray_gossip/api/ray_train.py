@@ -12,8 +12,8 @@ from ray_gossip.errors import ConfigError
 from ray_gossip.system.storage import is_uri
 
 _TORCH_TRAINER_ONLY = {  # argument -> what to do instead
-    "datasets": "give them in train_loop_config, and have each peer read its share: "
-    "peer.shard_of(config['train'].iter_torch_batches(batch_size=32))",
+    "datasets": "give them in train_loop_config, materialized, and have each peer read its share: "
+    "peer.shard_of(config['train']).iter_torch_batches(batch_size=32)",
     "dataset_config": "leave it out",
     "metadata": "leave it out, or give it in train_loop_config",
     "resume_from_checkpoint": "give run_dir and resume=True, or load a model in the loop, before join",
