@@ -124,7 +124,7 @@ class TrainingPeer(FlatPeer):
             self.trainer.step()
             time.sleep(max(0.0, due - time.monotonic()))
             reports += self.engine.after_step(step)
-        final = self.engine.run_final_rounds(LOCAL_STEPS)
+        final = self.engine.run_final_round(LOCAL_STEPS)
         accuracy = self.trainer.evaluate().accuracy
         assert accuracy is not None
         return PeerResult(accuracy, (*reports, *final.reports))

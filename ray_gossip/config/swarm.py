@@ -62,8 +62,8 @@ class SwarmConfig(Section):
     stop_s: Seconds = 10.0
     """Deadline in seconds for an orderly stop. Processes that are left then are killed."""
     final_s: Seconds = 60.0
-    """Deadline in seconds for the final rounds, in which all peers average. They begin when all of the driver's peers
-    have finished. An external peer, or a loop without a driver, waits at most this long for slower peers."""
+    """Seconds that the final round, in which all peers average, waits for peers that still train. It begins when all of
+    the driver's peers have finished, so this matters for external peers and for loops without a driver."""
 
     @property
     def num_required_peers(self) -> int:

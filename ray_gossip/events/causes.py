@@ -22,7 +22,7 @@ class CodeInfo(NamedTuple):
     name: str  # stored in events.jsonl and summary.json, and counted by `ray-gossip why`: do not change it
     text: str = ""  # default: the name; `{}` takes the detail, and a final colon introduces the causes that follow
     advice: str = ""  # may contain `{interval}`, `{compress}` and `{late}`, which depend on the config
-    final_advice: str = ""  # for a final round; default: the advice if it is lasting, else more time
+    final_advice: str = ""  # for a final round; default: the advice if it is lasting, else the network
     is_lasting: bool = False  # it does not go away by itself
     is_expected: bool = False  # it needs no fix, or another warning covers it
     is_counted: bool = True  # in summary.json
@@ -32,6 +32,7 @@ _DIVERGED = "the training has diverged: lower optimizer.lr"
 _SLOW_NETWORK = "the network is slow, or a groupmate stalls: {compress}{interval} or gossip.allreduce_s"
 _OVERLOADED = "machines are overloaded, or peers stall: start fewer on each machine, or {interval}"
 _OTHER_RELEASE = "give all peers the same release of ray_gossip, and the same gossip.*"
+_WAIT_LONGER = "raise swarm.final_s"
 CHECK_NETWORK = "check the network between their machines"
 WHAT_ALONE_MEANS = "alone: no group formed, as when the others have finished"
 
@@ -100,7 +101,7 @@ class Code(str, Enum):
         "hivemind's matchmaking found nobody within {} s",
         "set gossip.schedule=grid, or raise gossip.matchmaking_s",
     )
-    TOO_LATE = CodeInfo("did not come within", "did not come within {} s", "{late}")
+    TOO_LATE = CodeInfo("did not come within", "did not come within {} s", "{late}", _WAIT_LONGER)
     GAVE_UP = CodeInfo("could not average and said so", "gave up the round")
     DECODING_FAILED = CodeInfo("could not decode what it received", "could not decode what it received ({})")
     FAR_OUT = CodeInfo("is far from the others, and held back by gossip.robust")
@@ -115,7 +116,7 @@ class Code(str, Enum):
     # There was nobody to average with.
     SCHEDULED_ALONE = CodeInfo("scheduled alone", is_expected=True)
     IS_DONE = CodeInfo("has done its local steps", is_expected=True)
-    HAS_LEFT = CodeInfo("has left", is_expected=True)
+    HAS_LEFT = CodeInfo("has left", final_advice=_WAIT_LONGER, is_expected=True)
     NO_OTHERS = CodeInfo("no other member in the swarm", final_advice=CHECK_NETWORK, is_expected=True)
     CUT_OFF = CodeInfo(
         "sees no other member, where several were lately that have not left",

@@ -90,7 +90,7 @@ class Evaluation(Record):
     """Quality on the held-out test split."""
 
     local_step: int
-    model: Literal["peer", "merged"]  # this peer's own parameters, or the mean of the swarm after the final rounds
+    model: Literal["peer", "merged"]  # this peer's own parameters, or the mean of the swarm after the final round
     accuracy: float | None  # 0..1; None if the labels are not classes
     loss: float
     metrics: Mapping[str, float] = field(default_factory=dict)  # the user's own metrics
@@ -190,14 +190,14 @@ class RoundSummary(Record):
 
 @dataclass(frozen=True, kw_only=True)
 class PeerDone(Record):
-    """The peer has done all its local steps. Under a driver it waits for the others; the final rounds follow."""
+    """The peer has done all its local steps. Under a driver it waits for the others; the final round follows."""
 
     local_step: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class PeerFinished(Record):
-    """The peer has finished its local steps and the final rounds, and can still be asked for its model."""
+    """The peer has finished its local steps and the final round, and can still be asked for its model."""
 
     local_step: int
     samples: int

@@ -214,7 +214,7 @@ class GossipEngine:
             yield
             over.wait(_REST_S)
 
-    def run_final_rounds(self, local_step: int) -> FinalResult:
+    def run_final_round(self, local_step: int) -> FinalResult:
         """Averages with all peers, and leaves the swarm. Waits at most `swarm.final_s` for those that still train."""
         reports = self.finish_round(local_step)
         if self._has_waited_for_peers:

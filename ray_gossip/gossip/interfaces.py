@@ -115,7 +115,7 @@ class Engine(Protocol):
         Only peers that a driver started wait. The generator yields periodically, and the state does not change.
         """
 
-    def run_final_rounds(self, local_step: int) -> FinalResult:
+    def run_final_round(self, local_step: int) -> FinalResult:
         """Averages with all peers until they agree, with a deadline."""
 
     def send_to_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:

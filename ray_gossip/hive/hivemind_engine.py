@@ -1,7 +1,7 @@
 """`engine=hivemind`: runs an unmodified `hivemind.Optimizer(use_local_updates=True)` and observes its rounds.
 
 The subclasses here only record what each round received, which hivemind merely logs. The start barrier and the final
-rounds come from the `gossip` engine, because hivemind has neither. An averager that is killed during an all-reduce
+round come from the `gossip` engine, because hivemind has neither. An averager that is killed during an all-reduce
 leaves a lock held, which blocks its peer.
 
 The options follow hivemind's documentation and tests for small swarms on a fast network, except that
@@ -180,7 +180,7 @@ class _InstrumentedOptimizer(hivemind.Optimizer):
 
 
 class HivemindEngine:
-    """hivemind's own local updates, with `GossipEngine` for joining and for the final rounds."""
+    """hivemind's own local updates, with `GossipEngine` for joining and for the final round."""
 
     def __init__(self, config: Config, gossip_engine: GossipEngine, identity: PeerIdentity) -> None:
         self.config = config
@@ -278,10 +278,10 @@ class HivemindEngine:
             raise SwarmError("the averager process of this peer died")
         return self._take_round_reports(self._optimizer, local_step)
 
-    def run_final_rounds(self, local_step: int) -> FinalResult:
-        """Runs the final rounds of the `gossip` engine."""
+    def run_final_round(self, local_step: int) -> FinalResult:
+        """Runs the final round of the `gossip` engine."""
         reports = self.finish_round(local_step, within_s=float("inf"))
-        return dataclasses.replace(self._gossip_engine.run_final_rounds(local_step), reports=reports)
+        return dataclasses.replace(self._gossip_engine.run_final_round(local_step), reports=reports)
 
     def shutdown(self) -> None:
         """Leaves the swarm and ends the processes of both engines."""

@@ -307,7 +307,7 @@ class BuiltinLoop:
         self._evaluate("peer", last_step)
         peer.call_on_rank_zero(lambda client: client.wait_for_driver_peers(local_step))
         with self._step_lock.hold():
-            peer.final = final = peer.call_on_rank_zero(lambda client: client.run_final_rounds(local_step))
+            peer.final = final = peer.call_on_rank_zero(lambda client: client.run_final_round(local_step))
             batch_norm = self.trainer.finalize_batch_norm() if final.agreed else "none"  # SyncBatchNorm needs all ranks
         if peer.swarm_client is None:
             return

@@ -511,7 +511,7 @@ class LoopPeer:
             client.output.notify(NO_STEPS)
         client.finish_round(self.local_step)
         client.wait_for_driver_peers(self.local_step)
-        final = client.run_final_rounds(self.local_step)
+        final = client.run_final_round(self.local_step)
         if not isinstance(client.output, Session):  # a driver prints a summary
             for text in exit_messages(final, client.status().rounds, has_met=client.output.has_seen_other_peer):
                 client.output.notify(text)

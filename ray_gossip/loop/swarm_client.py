@@ -179,11 +179,11 @@ class SwarmClient:
         self.forward_reports()
         session.checkpoint_while_waiting()
 
-    def run_final_rounds(self, local_step: int) -> FinalResult:
+    def run_final_round(self, local_step: int) -> FinalResult:
         """Runs the final round, in which all peers average."""
         self.warn_of_drift()
         self._compare_stream_orders()
-        final = self.engine.run_final_rounds(local_step)
+        final = self.engine.run_final_round(local_step)
         self._bytes_sent += final.bytes_sent
         self.forward_reports(final.reports)
         return final

@@ -275,7 +275,7 @@ def _sort_by_need_of_attention(peers: Sequence[PeerState]) -> list[PeerState]:
 
 def _swarm_phase_label(peers: Sequence[PeerState]) -> str:
     statuses = {peer.status for peer in peers}
-    phases = ("training", "training"), ("final", "final rounds"), ("finished", "finished")
+    phases = ("training", "training"), ("final", "final round"), ("finished", "finished")
     return next((phase for status, phase in phases if status in statuses), "starting")
 
 

@@ -694,10 +694,10 @@ def advice_for_failed_rounds(reports: Sequence[RoundReport], gossip: GossipConfi
 
 
 def advice_for_final_round(final_causes: Sequence[Causes]) -> str:
-    """Returns the fix for final rounds that did not average. More time helps only against temporary causes."""
+    """Returns the fix for final rounds that did not average. More time helps only against peers that still train."""
     code = _most_common_cause_code(final_causes)
     latest = next(causes for causes in reversed(final_causes) if main_cause_code(causes) is code)
-    usual = code.info.advice if code.info.is_lasting else "raise swarm.final_s"
+    usual = code.info.advice if code.info.is_lasting else f"if no peer has died, {CHECK_NETWORK}"
     return next((cause.code.info.final_advice for cause in latest if cause.code.info.final_advice), usual)
 
 

@@ -59,7 +59,7 @@ class Replayer:
 
     def _reset(self) -> None:
         self._config = config = read_run_config(self._run_dir)
-        self._version = self._files_version()
+        self._loaded_version = self._files_version()
         first = next((each.peer_index for each in read_records(self._run_dir) if isinstance(each, PeerStarted)), None)
         self._has_peer = first is not None
         alone = [first or 0] if config.swarm.num_peers == 1 else None  # a peer that has joined a swarm has any index
@@ -76,7 +76,7 @@ class Replayer:
 
     def read(self) -> ReplayedRun:
         """Returns the current state. It shares its mutable state and lists with earlier results."""
-        if not self._has_peer or self._files_version() != self._version:
+        if not self._has_peer or self._files_version() != self._loaded_version:
             self._reset()
         with self._events.open("rb") as file:
             file.seek(self._position)

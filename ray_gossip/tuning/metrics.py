@@ -9,7 +9,7 @@
 | `bytes_sent` | by all peers so far |
 | `train_s` | seconds since the first local step of any peer |
 | `seconds_to_target`, `bytes_to_target` | the cost until the accuracy reached `tune.target_accuracy` |
-| `consensus_distance` | after the latest complete round before the final rounds |
+| `consensus_distance` | after the latest complete round before the final round |
 | `rounds_averaged`, `_partial`, `_alone`, `_failed` | rounds so far, counted once per peer |
 | `samples_per_s`, `live_peers` | current values |
 | `lost_peers` | peers that currently have no replacement |

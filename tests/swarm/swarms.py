@@ -95,7 +95,7 @@ def gossip(peer: GossipPeer) -> Ended:
 
 def finish(peer: GossipPeer) -> FinalResult:
     """Runs the final average."""
-    return peer.engine.run_final_rounds(peer.step)
+    return peer.engine.run_final_round(peer.step)
 
 
 def num_members(peer: GossipPeer) -> int:

@@ -73,11 +73,6 @@ class Prediction:
     rounds_lost: float  # rounds that a lost peer costs its groupmates
 
 
-def final_round_s(conditions: Conditions) -> float:
-    """Returns the duration of the final round, which sends the whole state uncompressed."""
-    return _round_duration_s(2 * (1 - 1 / conditions.num_peers) * conditions.state_bytes, conditions)
-
-
 def _round_duration_s(sent_bytes: float, conditions: Conditions) -> float:
     return MIN_ROUND_S + sent_bytes * max(SENT_BYTE_S, 1 / conditions.bytes_per_s)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from ray_gossip.cli.plan.measurement import measure_run
-from ray_gossip.cli.plan.prediction import MIN_ROUND_S, SENT_BYTE_S, Conditions, Prediction, final_round_s, predict
+from ray_gossip.cli.plan.prediction import MIN_ROUND_S, SENT_BYTE_S, Conditions, Prediction, predict
 from ray_gossip.config import Config
 from ray_gossip.driver.preflight import check_gossip_settings
 from ray_gossip.errors import ConfigError, to_masked_printable_line
@@ -129,11 +129,6 @@ def _advice_lines(config: Config, yours: Prediction, conditions: Conditions) -> 
         yield (
             f"no round would average: a round takes {yours.round_s:,.0f} s, but times out after {longest_s:,.0f} s; "
             f"raise gossip.allreduce_s to {math.ceil(2 * yours.round_s)}"
-        )
-    if (final_s := final_round_s(conditions)) > config.swarm.final_s:
-        yield (
-            f"the final round takes {final_s:,.0f} s, which leaves no time to retry it: raise swarm.final_s to "
-            f"{math.ceil(2 * final_s)}"
         )
     if yours.round_s >= yours.interval_s and gossip.overlap and not gossip.has_auto_interval:
         between_s = gossip.seconds or gossip.interval_steps_or_default * conditions.step_s

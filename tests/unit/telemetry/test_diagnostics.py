@@ -361,7 +361,7 @@ class TestEndOfRun:
         alone = because(finished(1, outcome="alone"), "no group of 2: peer-00 does not answer")
         (text,) = self.ended(*self.own(0.9), finished(0), alone)
         assert "peer-00" in text
-        assert "swarm.final_s" in text
+        assert "check the network" in text
         assert self.ended(*self.own(0.9)) == [], "it was interrupted"
 
     def test_peers_ending_with_different_models_trigger_warning(self):
@@ -528,4 +528,4 @@ def test_advice_suggests_compression_only_if_disabled(compression):
 def test_advice_does_not_suggest_longer_timeout_for_absent_peers():
     for code in (Code.CUT_OFF, Code.NO_OTHERS, Code.LEFT_BY_ITSELF):
         assert "swarm.final_s" not in advice_for_final_round([(Cause(code),)])
-    assert "swarm.final_s" in advice_for_final_round([(Cause(Code.SILENT, peer_index=1),)])
+    assert "swarm.final_s" in advice_for_final_round([(Cause(Code.TOO_LATE, "60", 1),)])
