@@ -5,9 +5,9 @@ Each minute, 1 % of the peers die and are replaced 20 s later. Packets are count
 without the all-reduces. Then half of the peers are cut off for a minute. Last come seeded final averages with faults.
 
 Targets: 0.95 of the rounds that are due average. Packets and bytes for each peer and second grow by at most 1.5 times.
-The partition heals. No peer ends with another model than the others without saying so.
+The partition heals. All peers that report a final average hold one model.
 
-    python benchmarks/simulation.py                    100 and 1,000 peers, 500 final averages: about 5 minutes
+    python benchmarks/simulation.py                    100 and 1,000 peers, 500 final averages: about 15 minutes
     python benchmarks/simulation.py --peers 30 100 --finals 30
 """
 
@@ -118,7 +118,7 @@ def main() -> int:
         [fault, len(runs), sum(run.num_failed > 0 for run in runs), sum(run.num_models > 1 for run in runs)]
         for fault, runs in by_fault.items()
     ]
-    print_table("final averages", ["fault", "runs", "a peer reports no mean", "peers report a split"], rows)
+    print_table("final averages", ["fault", "runs", "a peer reports that it lacks the mean", "two models"], rows)
     return conclude({"peers": found, "finals": rows}, failures)
 
 

@@ -42,14 +42,14 @@ def run_final_average_with_faults(seed: int, *, sizes: tuple[int, ...] = (2, 3, 
     ended = [peer for peer in peers if peer.outcome is not None]
     averaged = [peer for peer in ended if peer.outcome and peer.outcome.outcome == "averaged"]
     models = {peer.model for peer in averaged}
-    for model in models:
+    for model in {peer.model for peer in ended}:
         if not math.isclose(model.value, sum(values[i] for i in model.sources) / len(model.sources), abs_tol=1e-12):
             errors.append("a model is not the mean of its sources")
-    for one, other in itertools.permutations(averaged, 2) if len(models) > 1 else ():
+    if len(models) > 1:
+        errors.append("peers that report `averaged` have two models")
+    for one, other in itertools.product(averaged, ended):
         if one.model != other.model and not _reports_as_missing(one, other):
             errors.append(f"peer {one.index} does not say that peer {other.index} has another model")
-    if len(models) > 1 and fault not in ("partition", "freeze"):  # only these make a living peer count as dead
-        errors.append("there are two models")
     if fault == "none" and len(averaged) == num_peers and any(len(each.sources) < num_peers for each in models):
         errors.append("the mean lacks a peer")
     return FinalRun(fault, num_peers, len(ended) - len(averaged), len(models), errors)

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from ray_gossip.config import Config
 from ray_gossip.events.causes import Cause, Causes, Code
 from ray_gossip.gossip.round_timing import RoundTimer
-from ray_gossip.protocol.final_average import FinalAverage, FinalOutcome
+from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, FinalOutcome
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.members import Member
 from ray_gossip.protocol.messages import Packet, packet_from_wire, packet_to_wire
@@ -362,7 +362,7 @@ class SimulatedPeer:
         if final.result is not None:
             self.outcome = final.result
             self.vanished = self.membership.vanished
-            self.model = self._mean if final.result.outcome == "averaged" else self.model
+            self.model = self._mean if final.result.outcome in OUTCOMES_WITH_MEAN else self.model
             self.after(self._simulation.rng.uniform(0.0, 2.0), self.die)
         elif final.step is not None:
             weight = final.step.weight_of(self.peer_id)

@@ -225,7 +225,7 @@ class GossipEngine:
                 f"at local step {local_step}, its last, its parameters are not finite"
             )
         final = self._run_final_average(local_step)
-        if final.outcome == "averaged":
+        if final.has_mean:
             self.snapshot.live_state.write_state(self.network.delta)
         return replace(final, reports=reports)
 
@@ -238,7 +238,7 @@ class GossipEngine:
             wait_s = max(_REST_S, deadline - time.monotonic())
             with contextlib.suppress(CallInterruptedError):  # too many restarts raise SwarmError
                 final = self.network.wait(self.network.final_average(local_step=local_step, wait_s=wait_s))
-                return replace(final, agreed=final.outcome == "averaged" or (final.agreed and not had_others))
+                return replace(final, agreed=final.has_mean or (final.agreed and not had_others))
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
         """Waits for the round in flight and returns its report, or nothing if there is no round or it times out."""

@@ -11,6 +11,7 @@ import torch
 
 from ray_gossip.events.causes import Causes, describe_causes
 from ray_gossip.events.records import Notice, Outcome, Record, RoundReport
+from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN
 from ray_gossip.training.model_state import ModelState
 
 
@@ -70,6 +71,11 @@ class FinalResult:
     vanished_peers: tuple[str, ...]  # names of peers that vanished recently without leaving; the mean lacks them
     bytes_sent: int
     sketch: tuple[float, ...]
+
+    @property
+    def has_mean(self) -> bool:
+        """Whether the peer has applied a mean. It is `partial` if most of the swarm was lost in the final round."""
+        return self.outcome in OUTCOMES_WITH_MEAN
 
     @property
     def cause(self) -> str:

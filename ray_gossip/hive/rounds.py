@@ -27,7 +27,7 @@ from ray_gossip.hive.messenger import ANSWER_S, Messenger
 from ray_gossip.hive.mixer import Mixer
 from ray_gossip.mixing import Sketch
 from ray_gossip.protocol.consensus_control import parameter_summary
-from ray_gossip.protocol.final_average import FinalAverage, Step
+from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, Step
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.membership import Membership
 from ray_gossip.protocol.peer import PeerProtocol
@@ -150,7 +150,7 @@ class RoundRunner:
         )
 
     async def run_final_average(self, *, local_step: int, wait_s: float) -> FinalResult:
-        """Averages the snapshot with all members. If the outcome is `averaged`, the delta holds their mean itself."""
+        """Averages the snapshot with all members. If the result `has_mean`, the delta holds the mean itself."""
         self._raise_if_replaced()
         sent_before = self._averager.bytes_sent
         self._membership.record_progress(local_step=local_step)
@@ -166,13 +166,14 @@ class RoundRunner:
         await self._messenger.flush(within_s=ANSWER_S / 2)  # the others wait for the news of this peer's departure
         assert final.result is not None
         outcome, causes, had_others = final.result
+        has_mean = outcome in OUTCOMES_WITH_MEAN
         return FinalResult(
             outcome=outcome,
             causes=(*causes, *outliers),
-            agreed=outcome == "averaged" or (outcome == "alone" and not had_others),
+            agreed=has_mean or (outcome == "alone" and not had_others),
             vanished_peers=tuple(member.name for member in self._membership.vanished),
             bytes_sent=self._averager.bytes_sent - sent_before,
-            sketch=tuple(self._sketch_parameters(self._delta if outcome == "averaged" else self._snapshot).tolist()),
+            sketch=tuple(self._sketch_parameters(self._delta if has_mean else self._snapshot).tolist()),
         )
 
     async def _run_final_step(self, final: FinalAverage, step: Step) -> Causes:

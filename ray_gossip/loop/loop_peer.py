@@ -331,7 +331,8 @@ class LoopPeer:
                 several processes also leaves at once while an exception is being handled.
 
         Returns:
-            The outcome of the final round: "averaged", or "alone" if no other peer came. None without `agree`.
+            The outcome of the final round: "averaged"; "alone" if no other peer came; "partial" if most were lost
+            meanwhile; or "failed". None without `agree`.
         """
         if self.has_left:
             return None

@@ -86,7 +86,8 @@ def _final_round_warnings(final: FinalResult, *, has_met: bool) -> list[str]:
     if not (has_met or final.vanished_peers or cause_codes(final.causes) != {Code.NO_OTHERS}):
         return [f"no other peer was ever here, so that nothing was averaged; {HOW_TO_MEET}"]
     cause = f" ({final.cause})" if final.cause else ""
+    model = "the mean of the remaining peers" if final.has_mean else "this peer's own"
     return [
-        f"no agreement in the end: the final round was {final.outcome}{cause}; the model is this peer's own",
+        f"no agreement in the end: the final round was {final.outcome}{cause}; the model is {model}",
         *silent,
     ]

@@ -9,7 +9,8 @@ is a pure function of these records (`next_step`):
 
 A step that fails changes nothing, so it is repeated, and a step that only some complete is complete. If the holders of
 a mean die, their cell computes it again. If two groups with different views both compute the swarm's mean, the one with
-more models wins. So two peers end with different models only if they hold each other dead, and then both say so.
+more models wins. So two peers end with different models only if they hold each other dead. Then only the larger part of
+the swarm reports `averaged`, and the other one reports `partial`.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from ray_gossip.protocol.messages import FinalProposal
 from ray_gossip.protocol.tree import Cell, cell_containing, split_cell
 
 ARITY = 16  # the largest group; a swarm of this size needs one all-reduce
+OUTCOMES_WITH_MEAN = ("averaged", "partial")  # the peer applies the mean that it holds
 _OWN_MODEL = PartialMean(level=0, weight=1, id=0)
 _REPEAT_S = 0.5
 _LATE_NEWS_S = 3.0
@@ -51,7 +53,7 @@ class Step(NamedTuple):
 
 
 class FinalOutcome(NamedTuple):
-    """How the final average has ended for one peer. It applies the mean that it holds if the outcome is `averaged`."""
+    """How the final average has ended for one peer."""
 
     outcome: Outcome
     causes: Causes  # why it failed, or why members are missing
@@ -237,8 +239,7 @@ class FinalAverage:
         own = self._membership.own
         causes: dict[int, Cause] = {}
         finished = {member.peer_id: member for member in self._membership.view.members if member.left and member.mean}
-        for peer_id, seen in (finished | self._members).items():  # a replacement follows its predecessor
-            member = self._membership.record_of(peer_id) or seen._replace(status="dead")
+        for member in map(self._latest_record, (finished | self._members).values()):  # replacements come later
             if member.status == "dead":
                 causes[member.peer_index] = Cause(Code.UNREACHABLE)
             elif member.layout != own.layout:
@@ -257,7 +258,24 @@ class FinalAverage:
 
     def _finish(self) -> None:
         mean = self._membership.own.mean
-        self._end("averaged" if mean is not None and mean.weight > 1 else "alone", self._causes_of_absence())
+        if mean is None or mean.weight == 1:
+            self._end("alone", self._causes_of_absence())
+        else:
+            self._end("averaged" if self._has_majority() else "partial", self._causes_of_absence())
+
+    def _has_majority(self) -> bool:
+        """Returns whether more members end with this peer's model than may end with another. The first breaks ties."""
+        holders: list[int] = []
+        others: list[int] = []
+        for member in map(self._latest_record, self._members.values()):
+            if member.status != "dead" and member.mean == self._membership.own.mean:
+                holders.append(member.peer_index)
+            elif member.status == "dead" or member.mean is not None:  # these may be beyond a partition
+                others.append(member.peer_index)
+        return (len(holders), -min(holders)) > (len(others), -min(others, default=0))
+
+    def _latest_record(self, seen: Member) -> Member:
+        return self._membership.record_of(seen.peer_id) or seen._replace(status="dead")
 
     def _end(self, outcome: Outcome, causes: Causes) -> None:
         self.result = FinalOutcome(outcome, causes, had_others=self._had_others or len(self._members) > 1)

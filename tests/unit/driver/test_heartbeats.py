@@ -14,8 +14,6 @@ import numpy as np
 import pytest
 
 from ray_gossip.config import Config
-from ray_gossip.events.causes import Cause, Code
-from ray_gossip.gossip.round_result import Stage
 from ray_gossip.gossip.shared_memory import SharedSignals, SilenceTimer
 from ray_gossip.hive import health
 from ray_gossip.hive.network_server import NetworkServer
@@ -67,14 +65,9 @@ def test_peer_copying_model_for_round_is_not_reported_busy(monkeypatch: pytest.M
     signals.record_round_start(7)
     later = time.monotonic_ns() + 10**10
     monkeypatch.setattr(time, "monotonic_ns", lambda: later)
-    peer: Any = SimpleNamespace(
-        _signals=signals,
-        _config=Config(),
-        _rendezvous=SimpleNamespace(round=6),
-        _on_call=NetworkServer._on_groupmate_round_start,
-    )
-    assert peer._on_call(peer, Stage(is_final=False, round=7)) is None
-    assert peer._on_call(peer, Stage(is_final=False, round=8)) == Cause(Code.BUSY, "10")
+    server: Any = SimpleNamespace(_signals=signals, _config=Config())
+    assert NetworkServer._busy_s(server, 7) == 0.0
+    assert NetworkServer._busy_s(server, 8) == pytest.approx(10.0, abs=1.0)
 
 
 @pytest.mark.parametrize(("failures", "silent"), [({0}, None), (range(1000), "libp2p daemon")])

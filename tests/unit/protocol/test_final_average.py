@@ -68,6 +68,16 @@ def test_survivors_get_their_exact_mean_and_name_dead_peer(victim):
     assert_one_model(peers, finish(simulation, peers, within_s=20.0), [(Code.UNREACHABLE, victim)])
 
 
+@pytest.mark.parametrize("minority", [{0, 1}, {3, 4, 5}])
+def test_only_larger_side_of_partition_reports_averaged(minority):
+    simulation, peers = start(6, steps=1000)
+    simulation.cut_off = minority
+    mean = statistics.fmean(peers[index].model.value for index in minority)
+    finish(simulation, peers)
+    assert [peer.outcome.outcome for peer in peers] == ["partial" if i in minority else "averaged" for i in range(6)]
+    assert [peers[index].model.value for index in minority] == pytest.approx([mean] * len(minority))
+
+
 def test_only_peer_is_alone_without_others():
     simulation, (peer,) = start(1)
     finish(simulation, [peer], within_s=1.0)
@@ -85,5 +95,5 @@ def test_peers_that_cannot_reach_each_other_give_up_and_the_others_agree():
 
 
 @pytest.mark.parametrize("seed", range(4 * len(FAULTS)))
-def test_no_fault_gives_two_models_unnoticed(seed):
+def test_peers_that_report_averaged_hold_one_model_under_any_fault(seed):
     assert run_final_average_with_faults(seed, sizes=(2, 3, 4, 7, 17, 20)).errors == []
