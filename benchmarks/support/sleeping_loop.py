@@ -20,6 +20,8 @@ def train(config: dict[str, Any]) -> None:
     torch.manual_seed(0)
     model = torch.nn.Linear(100, 100, bias=False)
     torch.manual_seed(os.getpid())
+    # `join` imports torch's compiler, as every optimizer does. For 48 peers on two cores that takes four minutes.
+    torch.compiler.disable = lambda function: function  # type: ignore[assignment,misc]
     peer = ray_gossip.join(model)
     assert peer.swarm_client is not None
     snapshot = peer.swarm_client.network.snapshot  # the final average begins with it, after the round in flight

@@ -1,8 +1,8 @@
 """Finds the swarm through hivemind's DHT.
 
 The first few members are *seeds*: they keep their addresses and the swarm settings in the DHT. A peer that knows nobody
-asks a seed for the members. Seeds also look for each other, which merges swarms that began apart or were partitioned.
-So the DHT has as much work with a thousand peers as with five.
+asks its initial peers for the members, and then a seed. Seeds also look for each other, which merges swarms that began
+apart. So the DHT has as much work with a thousand peers as with five.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import random
 import time
+from collections.abc import Sequence
 from functools import partial
 
 import hivemind
@@ -26,36 +27,63 @@ from ray_gossip.protocol.membership import Membership
 
 _MAX_CONTACTS = 8  # seeds to try; peers that start together may all be seeds for a moment
 _RENEW_S = SETTINGS_TTL_S / 3
+_SETTLE_S = 3.0  # until a peer acts as a seed; when many start at once, each is among the first for a moment
 _CHECK_S = 1.0  # how often a peer checks whether it has become a seed
 
 
 class Discovery:
-    """One peer's use of the DHT."""
+    """One peer's use of the DHT.
+
+    Args:
+        initial_peers: the multiaddrs through which it has joined the DHT.
+    """
 
     def __init__(
-        self, dht: hivemind.DHT, swarm_settings: SwarmSettings, membership: Membership, messenger: Messenger
+        self,
+        dht: hivemind.DHT,
+        swarm_settings: SwarmSettings,
+        membership: Membership,
+        messenger: Messenger,
+        *,
+        initial_peers: Sequence[str],
     ) -> None:
         self._dht = dht
         self._settings = swarm_settings
         self._membership = membership
         self._messenger = messenger
+        self._initial_peer_ids = list({address.rpartition("/p2p/")[2]: None for address in initial_peers})
+        self._num_lookups = 0
         self._key = f"{swarm_settings.run_id}.seeds"
 
     async def find_members(self) -> None:
         """Gets the current members from a member or a seed, if any answers within a few seconds."""
         membership = self._membership
+        known = [member.peer_id for member in membership.sample_of_others(1)]
+        self._num_lookups += 1
+        # When all peers start at once, a lookup in the DHT for each would take seconds.
+        has_answer = await self._sync_with(known or self._initial_peer_ids[:2])
+        if has_answer and (membership.sample_of_others(1) or self._num_lookups <= 2):
+            return
         num_syncs = membership.num_syncs
-        contacts = membership.sample_of_others(2)
-        for member in contacts:
-            membership.sync_with(member.peer_id)
-        if contacts or await self._contact_seeds():
-            await self._messenger.wait_for(lambda: membership.num_syncs > num_syncs, within_s=ANSWER_S / 2)
+        if await self._contact_seeds():
+            await self._messenger.wait_for(lambda: membership.num_syncs > num_syncs, within_s=ANSWER_S)
+
+    async def _sync_with(self, peer_ids: Sequence[str]) -> bool:
+        """Returns whether one of these peers has sent its members."""
+        membership = self._membership
+        num_syncs = membership.num_syncs
+        for peer_id in peer_ids:
+            membership.sync_with(peer_id)
+        await self._messenger.flush(within_s=ANSWER_S)
+        if any(map(self._messenger.was_reached, peer_ids)):
+            await self._messenger.wait_for(lambda: membership.num_syncs > num_syncs, within_s=ANSWER_S)
+        return membership.num_syncs > num_syncs
 
     async def run(self) -> None:
         """Does this member's share of the work in the DHT. Never returns."""
         membership = self._membership
-        pause_s = _CHECK_S  # short at first, while peers may still begin apart
-        publish_at = 0.0
+        pause_s = _SETTLE_S  # short at first, while peers may still begin apart
+        publish_at = time.monotonic() + (_SETTLE_S if self._initial_peer_ids else 0.0)
         claimed_at = refreshed_at = time.monotonic()
         while not membership.own.left:
             now = time.monotonic()

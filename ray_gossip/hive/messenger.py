@@ -1,6 +1,8 @@
 """Runs this peer's state machines in the event loop, and carries their packets.
 
-A packet takes an idle direct connection if there is one, which costs a twentieth of a call through libp2p.
+A packet takes an idle direct connection if there is one, which costs a twentieth of a call through libp2p. When
+machines are overloaded, calls take long, and repeating them would add to the load. So a question is dropped while an
+earlier call to the same peer is under way, and the protocol slows down with the measured latency.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from hivemind.proto.averaging_pb2 import JoinRequest
 from hivemind.utils.multiaddr import Multiaddr
 
 from ray_gossip.hive.connections import ConnectionPool
-from ray_gossip.protocol.messages import MalformedMessageError, Note, packet_from_wire, packet_to_wire
+from ray_gossip.protocol.messages import MalformedMessageError, Note, is_question, packet_from_wire, packet_to_wire
 from ray_gossip.protocol.peer import PeerProtocol
 
 Result = TypeVar("Result")
@@ -25,6 +27,7 @@ Result = TypeVar("Result")
 GONE = (P2PDaemonError, P2PHandlerError, ConnectionError)
 ANSWER_S = 5.0  # a live peer answers a non-blocking call within this time, even on busy cores
 _MAX_DIALED = 10_000
+_MAX_CPU_WAIT_S = 0.5
 
 
 class Messenger:
@@ -59,7 +62,7 @@ class Messenger:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
         self._waiters: list[asyncio.Future[None]] = []
-        self._calls: set[asyncio.Task[None]] = set()
+        self._calls: dict[asyncio.Task[None], str] = {}  # and the peer that each goes to
         self._dialed: set[str] = set()  # peers whose addresses the daemon has
 
     def receive(self, sender: str, wire: bytes) -> None:
@@ -88,10 +91,13 @@ class Messenger:
         membership.outbox = []
         for peer_id, packet in outbox:
             wire = packet_to_wire(packet)
-            if not self._connections.send_packet(peer_id, wire):
-                call = self._loop.create_task(self._send_through_daemon(peer_id, wire))
-                self._calls.add(call)
-                call.add_done_callback(self._calls.discard)
+            if self._connections.send_packet(peer_id, wire) or (
+                is_question(packet) and peer_id in self._calls.values()
+            ):
+                continue
+            call = self._loop.create_task(self._send_through_daemon(peer_id, wire))
+            self._calls[call] = peer_id
+            call.add_done_callback(self._calls.pop)
         if next_at < self._timer_at:  # a timer that fires too early does no harm
             if self._timer is not None:
                 self._timer.cancel()
@@ -117,7 +123,11 @@ class Messenger:
         """Waits until the packets on their way through libp2p have arrived."""
         self.advance()
         if self._calls:
-            await asyncio.wait(self._calls, timeout=within_s)
+            await asyncio.wait(list(self._calls), timeout=within_s)
+
+    def was_reached(self, peer_id: str) -> bool:
+        """Returns whether the latest call to a peer has arrived."""
+        return peer_id in self._dialed
 
     async def dial(self, peer_id: str, addresses: Sequence[str] = ()) -> bool:
         """Connects the daemons, at these addresses or those of the peer's record. Returns whether that succeeded.
@@ -139,17 +149,21 @@ class Messenger:
         return True
 
     def _on_timer(self) -> None:
+        # If this process waits for a core, so do the others on its machine. A long pause was rather a suspension.
+        self._protocol.membership.record_latency(min(time.monotonic() - self._timer_at, _MAX_CPU_WAIT_S))
         self._timer_at = math.inf
         self.advance()
 
     async def _send_through_daemon(self, peer_id: str, wire: bytes) -> None:
-        with contextlib.suppress(*GONE, ValueError):  # an invalid peer id
-            try:
-                if await self.dial(peer_id):
-                    await self._stub(peer_id).rpc_packet(JoinRequest(gather=wire), timeout=ANSWER_S)
-                    return
-            except asyncio.TimeoutError:  # it may be only busy
+        started = time.monotonic()
+        with contextlib.suppress(*GONE, ValueError, asyncio.TimeoutError):  # ValueError: an invalid peer id
+            if await self.dial(peer_id):
+                await self._stub(peer_id).rpc_packet(JoinRequest(gather=wire), timeout=ANSWER_S)
+                self._dialed.add(peer_id)
+                self._protocol.membership.record_latency(time.monotonic() - started)
                 return
+        if time.monotonic() - started >= ANSWER_S:  # it may be only busy
+            return
         self._dialed.discard(peer_id)
         self._protocol.on_unreachable(peer_id)
         self.advance()

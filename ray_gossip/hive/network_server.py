@@ -208,6 +208,7 @@ class NetworkServer:
             swarm_settings.check_config_matches(config, only=shared)
             place = PeerSlot(swarm_settings, claim_index(self._dht, swarm_settings, within_s=start_s))
         self._config = config
+        self._initial_peers = initial_peers
         self._settings = place.swarm_settings
         peer_id = self._dht.peer_id.to_base58()
         if listen.secret is not None and self._folder is not None:
@@ -419,7 +420,9 @@ class NetworkServer:
             on_note=lambda sender, payload: self._send_event(ReceivedNote(sender, payload)),
             on_error=self._exit_with_error,
         )
-        self._discovery = Discovery(self._dht, self._settings, self._membership, self._messenger)
+        self._discovery = Discovery(
+            self._dht, self._settings, self._membership, self._messenger, initial_peers=self._initial_peers
+        )
         window_s = gossip.matchmaking_s or WINDOW_S
         matchmaking = Matchmaking(
             self._p2p,

@@ -209,7 +209,7 @@ class FinalAverage:
             told = {member.peer_id for each in (step, self._planned) if each is not None for member in each.members}
             self._withdrawn_id = self._planned.id if self._planned is not None else self._withdrawn_id
             self._planned = step
-            self._repeat_at = now + _REPEAT_S
+            self._repeat_at = now + _REPEAT_S + self._membership.latency_s
             for peer_id in sorted(told - {own.peer_id}):
                 self._propose_to(peer_id)
 
@@ -219,7 +219,7 @@ class FinalAverage:
         if not pending:
             self.step = step
         elif now >= self._repeat_at:
-            self._repeat_at = now + _REPEAT_S
+            self._repeat_at = now + _REPEAT_S + self._membership.latency_s
             for member in pending:
                 self._num_unanswered[member.peer_id] += 1
                 is_reached_by_others = self._membership.silent_s(member.peer_id) < DEAD_S / 2

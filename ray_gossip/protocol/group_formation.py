@@ -65,7 +65,7 @@ class GroupFormation:
         self._is_overdue = False  # the first deadline has passed
         self._reference_id = reference_id
         self._began_at = membership.clock()
-        self._repeat_at = self._began_at + _FIRST_REPEAT_S
+        self._repeat_at = self._began_at + _FIRST_REPEAT_S + membership.latency_s
         self._groupmates = {member.peer_id: member for member in scheduled if member.peer_id != self._own.peer_id}
         self._remaining = dict(self._groupmates)  # those in this peer's proposal
         self._proposals: dict[str, Proposal] = {}
@@ -169,7 +169,7 @@ class GroupFormation:
             return math.inf
         if now >= self._repeat_at:
             pause_s = max(_FIRST_REPEAT_S, min(_ANSWER_S, now - self._began_at), _REPEAT_SHARE * (now - self._began_at))
-            self._repeat_at = now + min(_MAX_REPEAT_S, pause_s)
+            self._repeat_at = now + min(_MAX_REPEAT_S, pause_s) + self._membership.latency_s
             for peer_id in pending:
                 self._asked_at.setdefault(peer_id, now)
                 self._membership.send(peer_id, self.proposal(wants_answer=True))
@@ -183,9 +183,10 @@ class GroupFormation:
 
     def _remove_absent_members(self, now: float) -> None:
         waited_s = now - self._began_at
+        answer_s = _ANSWER_S + 4 * self._membership.latency_s
         for peer_id in list(self._remaining):
             record = self._membership.record_of(peer_id)
-            was_silent = waited_s >= _ANSWER_S and self._membership.silent_s(peer_id) >= waited_s + _SUSPECT_S
+            was_silent = waited_s >= answer_s and self._membership.silent_s(peer_id) >= waited_s + _SUSPECT_S
             if record is None or record.status == "dead" or was_silent:
                 self._remove(peer_id, Cause(Code.SILENT))
             elif not record.is_training:
@@ -193,13 +194,13 @@ class GroupFormation:
             elif record.layout != self._own.layout:
                 self._remove(peer_id, Cause(Code.OTHER_MODEL))
         if now >= self._deadline:
-            self._deadline = now + _AGREE_S
+            self._deadline = now + _AGREE_S + 2 * self._membership.latency_s
             missing = [peer_id for peer_id in self._remaining if peer_id not in self._proposals]
             # A groupmate may have removed the missing ones just now, so those that have come get time to agree.
             late = self._members_that_disagree() if self._is_overdue else missing
             self._is_overdue = True
             for peer_id in late:
-                if now - self._asked_at.get(peer_id, now) >= _ANSWER_S:
+                if now - self._asked_at.get(peer_id, now) >= answer_s:
                     self._remove(peer_id, Cause(Code.SILENT))
                     self._membership.disconnects.append(peer_id)  # TCP would retry ever more rarely on the old one
                 else:

@@ -42,10 +42,13 @@ from ray_gossip.protocol.tree import tree_neighbours
 DEAD_S = 10.0  # of silence; a network process restarts in less
 PING_S = 2.0  # a peer pings its successor if it has not heard from it for this long
 _WATCHED_S = 5.0  # for this long after a round began, its groups watch their members
-_MAX_SUCCESSORS = 64
+_MAX_SUCCESSORS = 16
+_MAX_PINGS = 4  # of suspects in one tick, or an overloaded machine would drown in them
+_LATENCY_HALF_LIFE_S = 10.0
 _TICK_S = 1.0
 _NUM_SEEDS = 3
 _INDIRECT_PINGS = 3  # members that ping a silent one for this peer, in case only the link between the two is broken
+_INDIRECT_AT_S = (4.0, 7.0)  # of silence
 _PING_DEAD_S = 5.0  # how often a peer may ping one dead member, which may be beyond a partition
 _PINGS_PER_DEAD = 4  # in that time, by the whole swarm
 _MAX_PARTITION_S = 24 * 3600.0
@@ -106,9 +109,10 @@ class Membership:
         self._recent_digests: dict[int, float] = {}  # this peer's, and until when it had them
         self._greeted = set[str]()  # the neighbours at the last news
 
+        self._latency = (0.0, clock())  # the highest recent one, and its time
         self._heard_at: dict[str, float] = {}
         self._silent_s: dict[str, float] = {}  # members that owe an answer
-        self._ticked_at = self._pinged_dead_at = clock()
+        self._tick_at = self._pinged_dead_at = clock() + _TICK_S
 
     # ---- the view -------------------------------------------------------------------------------------------------
 
@@ -151,6 +155,16 @@ class Membership:
     def silent_s(self, peer_id: str) -> float:
         """Returns for how long a member has owed an answer."""
         return self._silent_s.get(peer_id, 0.0)
+
+    @property
+    def latency_s(self) -> float:
+        """How long recent packets have taken. While that is long, this peer asks less often and accuses later."""
+        seconds, at = self._latency
+        return float(seconds * 0.5 ** ((self.clock() - at) / _LATENCY_HALF_LIFE_S))
+
+    def record_latency(self, seconds: float) -> None:
+        if seconds > self.latency_s:
+            self._latency = (seconds, self.clock())
 
     # ---- what this peer does --------------------------------------------------------------------------------------
 
@@ -378,25 +392,24 @@ class Membership:
         now = self.clock()
         if not self.has_joined or self.own.left:
             return math.inf
-        if now >= self._ticked_at + _TICK_S:
-            # A peer that was suspended or starved of CPU has not listened meanwhile, so that time hardly counts.
-            self._detect_failures(elapsed_s=min(now - self._ticked_at, 1.5 * _TICK_S))
-            self._ticked_at = now
+        if now >= self._tick_at:  # ticks count, not seconds: a peer that was suspended has not listened meanwhile
+            self._detect_failures()
+            self._tick_at = now + _TICK_S + self.latency_s
         if now >= self._news_due_at:
             self._send_news()
         if now >= self._repair_due_at:
             self._repair()
-        return min(self._ticked_at + _TICK_S, self._news_due_at, self._repair_due_at)
+        return min(self._tick_at, self._news_due_at, self._repair_due_at)
 
     @property
     def _news_due_at(self) -> float:
         has_news = self._news or (self.announces_rounds and self.progress.latest_round > self._announced_round)
-        return self._news_sent_at + _NEWS_S if has_news else math.inf
+        return self._news_sent_at + _NEWS_S + self.latency_s / 2 if has_news else math.inf
 
     @property
     def _repair_due_at(self) -> float:
         quiet_at = max(self._differs_since, self._changed_at) + _QUIET_S
-        return max(self._synced_at + _REPAIR_S, min(quiet_at, self._differs_since + _MAX_NEWS_DELAY_S))
+        return max(self._synced_at + _REPAIR_S, min(quiet_at, self._differs_since + _MAX_NEWS_DELAY_S)) + self.latency_s
 
     def _send_news(self) -> None:
         if self._neighbours is None:
@@ -422,16 +435,18 @@ class Membership:
         self._differing = {}
         self._differs_since = math.inf
 
-    def _detect_failures(self, *, elapsed_s: float) -> None:
+    def _detect_failures(self) -> None:
         for peer_id, silent_s in list(self._silent_s.items()):
-            self._silent_s[peer_id] = silent_s + elapsed_s
+            self._silent_s[peer_id] = silent_s + _TICK_S
             if silent_s >= DEAD_S:
                 self._store(self._records[peer_id]._replace(status="dead"), source=self.own.peer_id)
-            elif silent_s > 0:  # the first request may have been sent just before this tick
-                self.ping(peer_id)
-                if int(silent_s) % 3 == 2:
-                    for relay in self.sample_of_others(_INDIRECT_PINGS):
-                        self.send(relay.peer_id, Ping(self.own.peer_id, peer_id))
+        # The first request may have been sent just before this tick.
+        suspects = [peer_id for peer_id, silent_s in self._silent_s.items() if silent_s > _TICK_S]
+        for peer_id in self._rng.sample(suspects, min(_MAX_PINGS, len(suspects))):
+            self.ping(peer_id)
+            if self._silent_s[peer_id] in _INDIRECT_AT_S:
+                for relay in self.sample_of_others(_INDIRECT_PINGS):
+                    self.send(relay.peer_id, Ping(self.own.peer_id, peer_id))
         self._ping_successors()
         self._ping_a_dead_member()
 
@@ -447,7 +462,7 @@ class Membership:
                 return
             member = present[(position + offset) % len(present)]
             if member.peer_id in self._silent_s:
-                num_wanted += 2
+                num_wanted += 2 * (self._silent_s[member.peer_id] > _TICK_S)
             elif now - self._heard_at.get(member.peer_id, -math.inf) >= PING_S and (member.is_done or not has_rounds):
                 self.ping(member.peer_id)
 

@@ -110,6 +110,12 @@ class Packet(NamedTuple):
     message: Message
 
 
+def is_question(packet: Packet) -> bool:
+    """Returns whether a packet only asks for a sign of life, and is repeated if none comes."""
+    message = packet.message
+    return not message.is_answer if isinstance(message, Ping) else getattr(message, "wants_answer", False)
+
+
 class _PacketHeader(NamedTuple):
     digest: int
     progress: SwarmProgress
