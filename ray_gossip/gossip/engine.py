@@ -188,7 +188,7 @@ class GossipEngine:
             reports.append(self._complete_round(local_step))
         if self._pending_round is None and self._should_begin_round(local_step):
             self._begin_round(local_step)
-            if not self.gossip.overlap or self._wait_briefly_for_round_if_every_step():
+            if not self.gossip.overlap or self._wait_for_round_if_auto_interval_is_one_step():
                 reports.append(self._complete_round(local_step))
         self._step_stopwatch.lap()
         return reports
@@ -321,7 +321,7 @@ class GossipEngine:
             self.network.restart_if_dead_or_hung()
         return bool(pending.result.done())
 
-    def _wait_briefly_for_round_if_every_step(self) -> bool:
+    def _wait_for_round_if_auto_interval_is_one_step(self) -> bool:
         """Waits briefly for the new round if `gossip.steps=auto` has chosen every step. Returns whether it has ended.
 
         With a longer interval the peers drift apart for several steps anyway, and one more hardly matters.

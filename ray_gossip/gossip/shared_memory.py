@@ -116,7 +116,7 @@ class SharedSignals:
         return int(self._values[_SignalIndex.BEGUN])
 
     @property
-    def busy_since_last_step_s(self) -> float:
+    def trainer_busy_duration_s(self) -> float:
         """The seconds since the last local step if the trainer is busy, for example with evaluation. Otherwise 0."""
         silent_s = (time.monotonic_ns() - int(self._values[_SignalIndex.STEPPED_NS])) / 1e9
         return silent_s if silent_s > max(_BUSY_S, _BUSY_STEPS * self.usual_step_s) else 0.0

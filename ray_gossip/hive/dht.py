@@ -111,7 +111,7 @@ def reset_inherited_locks() -> None:
     MPFuture.reset_backend()
 
 
-def set_batch_scheduling() -> None:
+def set_os_scheduler_to_sched_batch() -> None:
     """Switches this thread, and the threads and processes that it starts, to SCHED_BATCH.
 
     They keep their share of the cores, but never preempt a process that has just woken, such as a trainer whose GPU has
@@ -123,10 +123,10 @@ def set_batch_scheduling() -> None:
 
 @contextlib.contextmanager
 def use_batch_scheduling() -> Iterator[None]:
-    """Applies `set_batch_scheduling` to the threads and processes that start inside the block."""
+    """Applies `set_os_scheduler_to_sched_batch` to the threads and processes that start inside the block."""
     usual = os.sched_getscheduler(0)
     parameters = os.sched_getparam(0)
-    set_batch_scheduling()
+    set_os_scheduler_to_sched_batch()
     try:
         yield
     finally:

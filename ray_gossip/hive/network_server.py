@@ -69,7 +69,7 @@ from ray_gossip.hive.connections import ConnectionPool
 from ray_gossip.hive.dht import (
     DHTWatcher,
     reset_inherited_locks,
-    set_batch_scheduling,
+    set_os_scheduler_to_sched_batch,
     set_temp_dir,
     write_new_identity,
 )
@@ -113,7 +113,7 @@ def serve(wire: MessageSocket, *, folder: str | None = None) -> None:
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # the training process handles them and shuts this one down
     sys.excepthook = _ignore_lost_connections
-    set_batch_scheduling()
+    set_os_scheduler_to_sched_batch()
     torch.set_num_threads(1)  # more would spin on the cores that training needs
     reset_inherited_locks()
     install_fork_hooks()
@@ -508,7 +508,7 @@ class NetworkServer:
 
     def _busy_s(self, round: int) -> float:
         has_begun = round <= self._signals.last_started_round  # the trainer is copying its state
-        return self._signals.busy_since_last_step_s if self._config.gossip.overlap and not has_begun else 0.0
+        return self._signals.trainer_busy_duration_s if self._config.gossip.overlap and not has_begun else 0.0
 
     def _on_protocol_change(self) -> None:
         """Passes the swarm's latest round on to the training process, and soon its members."""

@@ -48,7 +48,7 @@ class RoundSampler:
         self._num_intervals = 0
         self._round_interval_s = 0.0  # a moving average
 
-    def condense(self, records: Sequence[Record], *, age_s: float) -> list[Record]:
+    def summarize_unsampled_rounds(self, records: Sequence[Record], *, age_s: float) -> list[Record]:
         """Returns the records with a summary in place of this peer's rounds that are not in the sample."""
         is_short = age_s < _SHORT_RUN_S and self._num_peers <= _SMALL_SWARM
         if is_short or self._config.faults.is_enabled:  # the report on injected faults needs the time of each round

@@ -289,7 +289,7 @@ class WorkSharing:
             if sender not in self._others or not has_room:
                 return
             ledger = self._find_or_add_ledger(note.number, layout)
-            self._apply_note(ledger, sender, note)
+            self._update_ledger_from_note(ledger, sender, note)
             if note.asked_at is not None:
                 self._send(ledger, sender, answers=note.asked_at)
             if note.answers is not None:
@@ -297,7 +297,7 @@ class WorkSharing:
                 if (sender, note.answers) == self._question:
                     self._answer = note
 
-    def _apply_note(self, ledger: Ledger, sender: str, note: _Note) -> None:
+    def _update_ledger_from_note(self, ledger: Ledger, sender: str, note: _Note) -> None:
         self._silent.discard(sender)
         epochs = range(note.first_open_epoch, note.first_open_epoch + MAX_OPEN_EPOCHS)
         self._add_begun(ledger, _from_wire(note.begun, epochs), first_open_epoch=note.first_open_epoch)

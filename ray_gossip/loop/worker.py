@@ -311,7 +311,7 @@ class Worker:
         records = [each for each in records[:-1] if not isinstance(each, Evaluating)] + records[
             -1:
         ]  # the rest is stale
-        records = self._round_sampler.condense(records, age_s=session.age_s)
+        records = self._round_sampler.summarize_unsampled_rounds(records, age_s=session.age_s)
         if session.peer is not None and session.peer.has_begun and not session.peer.has_left:
             records += self._meter.measure_if_due(peer_index=session.peer_index, local_step=self.local_step)
         return records

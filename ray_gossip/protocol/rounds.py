@@ -191,7 +191,7 @@ class Rounds:
         else:
             self._formation = None
             if excuse := round.excuse(round.number):
-                round.aborted = _abort_with_excuse(excuse)
+                round.aborted = _round_aborted_error_for(excuse)
 
     def _begin_stage(self, round: Round) -> None:
         scheduled = round.stages[round.position]
@@ -211,7 +211,7 @@ class Rounds:
             formation.receive(sender, proposal)
         self._early = {sender: proposal for sender, proposal in self._early.items() if proposal.stage > stage}
         if excuse and (len(scheduled) > 1 or excuse.code is Code.WAS_AWAY):
-            round.aborted = _abort_with_excuse(excuse)
+            round.aborted = _round_aborted_error_for(excuse)
             formation.advance()  # tells the groupmates
         elif len(scheduled) == 1:
             round.aborted = RoundAborted("alone", *self._causes_of_being_alone(round.number))
@@ -275,7 +275,7 @@ class Rounds:
         return self._slots[2:]
 
 
-def _abort_with_excuse(excuse: Cause) -> RoundAborted:
+def _round_aborted_error_for(excuse: Cause) -> RoundAborted:
     if excuse.code is Code.WAS_AWAY:
         return RoundAborted("alone", excuse)
     return RoundAborted("failed", Cause(Code.NOT_SENT), excuse)

@@ -201,7 +201,7 @@ class CurveBuilder:
                     self._swarm_totals_by_tag() if latest and kind == "train" else {}
                 )
                 return values, self._advance_plot_step(kind, [each.local_step for each in latest])
-            case PeerFinished() if not self._state.any_peer("unfinished", self._is_unfinished_initial_peer):
+            case PeerFinished() if not self._state.any_peer_matches("unfinished", self._is_unfinished_initial_peer):
                 return self._final_scalars_by_tag(), self._advance_plot_step(
                     "train", [max(peer.local_step for peer in self._state.peers.values())]
                 )
@@ -240,7 +240,7 @@ class CurveBuilder:
             is_expected = self._is_unfinished_initial_peer(peer) if kind == "merged" else peer.is_training
             return is_expected and peer.peer_index not in updated
 
-        if self._state.any_peer(f"awaited for {kind}", is_awaited):
+        if self._state.any_peer_matches(f"awaited for {kind}", is_awaited):
             return ()
         del self._updated[kind]
         live = [peer.peer_index for peer in self._state.live_peers() if peer.peer_index in latest]

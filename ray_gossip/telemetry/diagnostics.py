@@ -212,7 +212,7 @@ class IsolatedPeerDetector(RoundDetector):
             has_joined = not peer.started.incarnation or report.wall_time - peer.started.wall_time >= self.JOINING_S
             return has_joined and peer.is_training and peer.status == "training"
 
-        return self.state.any_peer("other member", is_other_member)
+        return self.state.any_peer_matches("other member", is_other_member)
 
 
 class FailedRoundsDetector(RoundDetector):
@@ -245,7 +245,7 @@ class FailedRoundsDetector(RoundDetector):
             is_explained = report.wall_time - self._lost_at < self.MEMBERSHIP_S
         if is_explained or has_expected_cause(report.causes):
             return None
-        has_others = state.any_peer("other training", lambda peer: peer.is_training and peer.peer_index != own)
+        has_others = state.any_peer_matches("other training", lambda peer: peer.is_training and peer.peer_index != own)
         return True if has_others or len(state.initial_peers) <= 1 else None
 
     def consecutive_rounds_threshold(self, report: RoundReport) -> int:

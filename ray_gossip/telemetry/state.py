@@ -162,7 +162,7 @@ class PeerState:
             return "final"
         return "training" if self.progress else "starting"
 
-    def count_metrics_record(self, record: Evaluation | Reported) -> None:
+    def update_metrics_count_and_step(self, record: Evaluation | Reported) -> None:
         self.measured_step = record.local_step
         self.num_measured += 1
 
@@ -283,7 +283,7 @@ class SwarmState:
         self._first_record_at = math.inf
         self._last_record_at = -math.inf
         self._open_rounds: dict[int, dict[int, RoundReport]] = {}  # round -> peer_index -> report
-        self._matching_peers: dict[str, list[int]] = {}  # see `any_peer`
+        self._matching_peers: dict[str, list[int]] = {}  # see `any_peer_matches`
 
     @property
     def final_step(self) -> int | None:
@@ -325,7 +325,7 @@ class SwarmState:
             peer.evaluating = record if isinstance(record, Evaluating) else None
         match record:
             case PeerStarted():
-                if not self.any_peer("live", lambda each: each.is_live):  # all peers restart from a checkpoint
+                if not self.any_peer_matches("live", lambda each: each.is_live):  # all peers restart from a checkpoint
                     self.last_round = self.share_done = self.first_share = None
                 for loss in self.losses if peer.started is None or peer.lost else ():
                     loss.is_replaced |= loss.peer_index == peer.peer_index
@@ -343,12 +343,12 @@ class SwarmState:
                     self.first_step_time = min(record.wall_time, self.first_step_time or record.wall_time)
             case Evaluation(model="peer"):
                 peer.evaluation = record
-                peer.count_metrics_record(record)
+                peer.update_metrics_count_and_step(record)
             case Evaluation(model="merged"):
                 peer.merged_evaluation = record
             case Reported():
                 peer.reported |= record.metrics
-                peer.count_metrics_record(record)
+                peer.update_metrics_count_and_step(record)
             case RoundReport():
                 peer.last_round_report = without_sketches(record)
                 peer.round = record.round
@@ -391,7 +391,7 @@ class SwarmState:
             if peer.peer_index < NUM_DETAILED_PEERS and 0 <= mate < NUM_DETAILED_PEERS:
                 self.pair_counts[peer.peer_index, mate] += num_rounds
 
-    def any_peer(self, question: str, predicate: Callable[[PeerState], bool]) -> bool:
+    def any_peer_matches(self, question: str, predicate: Callable[[PeerState], bool]) -> bool:
         """Returns whether a peer matches. Looks at all peers only when none is left of those that matched before.
 
         Args:
@@ -496,7 +496,7 @@ class SwarmState:
         num_reports = sum(map(len, self._open_rounds.values()))
         if len(self._open_rounds) > _MAX_OPEN_ROUNDS or num_reports > max(_MAX_OPEN_REPORTS, 4 * len(self.peers)):
             return False
-        return self.any_peer("before round", lambda peer: peer.round < number and peer.is_training)
+        return self.any_peer_matches("before round", lambda peer: peer.round < number and peer.is_training)
 
     def _are_representative(self, reports: Sequence[RoundReport]) -> bool:
         """Returns whether the sketches of these reports give the swarm's consensus distance."""

@@ -163,7 +163,7 @@ def test_automatic_interval_counts_from_resumed_step():
     assert round_timer_at_step(GossipConfig(), 100).is_due(101.0)
 
 
-def test_round_interval_defaults_to_fixed_steps_with_outer_momentum():
+def test_outer_momentum_makes_default_round_interval_20_steps():
     """It is designed for many local steps between two rounds."""
     assert RoundTimer(GossipConfig(outer="nesterov"), position=0.0).interval_before_round(0) == 20
 

@@ -382,7 +382,7 @@ def test_hugging_face_trainer_resumes_from_latest_checkpoint_of_any_peer(joined:
 
 
 @pytest.mark.filterwarnings("ignore")
-def test_lightning_and_hugging_face_reject_unknown_extra_tensors_in_run_with_driver(tmp_path: Path) -> None:
+def test_misspelled_extra_tensor_name_raises_in_lightning_and_hugging_face(tmp_path: Path) -> None:
     pytest.importorskip("lightning")
     pytest.importorskip("transformers")
     with use_session(session_of(0, 1)), pytest.raises(UserError, match="the model has no tensor or module 'lien'"):

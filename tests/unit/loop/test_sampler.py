@@ -148,7 +148,7 @@ def test_block_owners_are_balanced_and_change_minimally_with_membership():
         assert all(abs(blocks.bit_count() - MAX_BLOCKS / len(owners)) < 100 for blocks in owners.values())
 
 
-def test_malformed_notes_and_notes_of_strangers_are_ignored():
+def test_work_sharing_ignores_malformed_notes_and_unknown_senders():
     world = World(2, 10)
     peer = world.peers[0]
     all_done = [0, [10, 0, True], True, False, 7, {}, {}, False]

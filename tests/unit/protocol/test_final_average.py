@@ -54,7 +54,7 @@ def test_final_average_waits_for_slower_peer():
     assert_one_model(peers, mean)
 
 
-def test_peer_that_is_slower_than_final_s_is_named_and_names_the_others():
+def test_peer_missing_final_deadline_is_reported_late_and_finishes_alone():
     simulation, (slow, *others) = start(3, steps=1000, swarm={"final_s": 5.0})
     assert_one_model(others, finish(simulation, others, within_s=6.0), [(Code.TOO_LATE, 0)])
     finish(simulation, [slow])

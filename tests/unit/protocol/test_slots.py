@@ -23,7 +23,7 @@ def test_each_member_gets_one_slot_and_few_slots_are_empty(indices, num_initial_
     assert slots.count(None) <= len(members) // 8
 
 
-def test_loss_of_a_tenth_of_initial_peers_moves_nobody():
+def test_survivors_keep_their_slots_when_ten_percent_of_peers_are_lost():
     members = members_with(range(100))
     slots = assign_slots([member for member in members if member.peer_index % 10], num_initial_peers=100)
     assert slots == [member if member.peer_index % 10 else None for member in members]

@@ -51,7 +51,7 @@ def long_run(config, make_round, *, num_reports=12, age_s=DAY_S):
         for peer in peers:
             rounds = [make_round(peer, number) for number in range(first, first + ROUNDS_PER_REPORT)]
             last = progress(peer, rounds[-1].local_step, wall_time=rounds[-1].wall_time)
-            sent += samplers[peer].condense([*rounds, last], age_s=age_s)
+            sent += samplers[peer].summarize_unsampled_rounds([*rounds, last], age_s=age_s)
     return sent
 
 
@@ -73,7 +73,7 @@ def write(run_dir, config, records):
 def test_only_short_run_of_small_swarm_reports_every_round(num_peers, age_s, is_whole):
     rounds = [a_round(0, number) for number in range(50)]
     sampler = RoundSampler(config_of(num_peers), peer_index=0, num_peers=num_peers)
-    assert (sampler.condense(rounds, age_s=age_s) == rounds) == is_whole
+    assert (sampler.summarize_unsampled_rounds(rounds, age_s=age_s) == rounds) == is_whole
 
 
 def test_summed_rounds_give_same_counts_as_single_ones():
@@ -172,7 +172,7 @@ class TestSavedState:
         assert (status["rounds"], status["num_unread"]) == (state.rounds, 0)
         assert status["troubles"] == [state.warnings["rounds"].text]
 
-    def test_resumed_run_keeps_exact_counts_without_reading_the_log(self, state, tmp_path):
+    def test_resume_restores_round_counts_from_saved_state_not_from_log(self, state, tmp_path):
         self.erase_saved_part_of_log(tmp_path)
         restore_observer(observer := Observer(self.CONFIG), tmp_path)
         assert (observer.state.pair_counts, observer.state.peers[1]) == (state.pair_counts, state.peers[1])
@@ -197,7 +197,7 @@ class TestSavedState:
         assert sum(replay_run(tmp_path).state.rounds.values()) == 1
 
 
-def test_large_swarm_has_curves_and_pair_counts_of_first_peers_only(tmp_path):
+def test_large_swarm_limits_number_of_peers_with_detailed_telemetry(tmp_path):
     config = config_of(101)
     state = write(tmp_path, config, long_run(config, a_round, num_reports=1))
     assert len([*tmp_path.glob("peer-*")]) == len(state.pair_counts) == NUM_DETAILED_PEERS
