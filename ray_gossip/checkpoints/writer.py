@@ -151,6 +151,7 @@ class ResumeSource:
     samples: int  # counted as already seen by this peer
     is_same_shard: bool  # it resumes its own file, and the number of peers is unchanged
     sampler_files: tuple[str, ...] = ()  # the files whose sampler positions it takes over
+    swarm_samples: int = 0  # that all peers had seen
 
 
 class CheckpointSaver:

@@ -41,7 +41,7 @@ def handle_train(options: Namespace, stop: GracefulStop) -> int:
 
 def handle_chaos(options: Namespace, stop: GracefulStop) -> int:
     config = _load_config(options.config)
-    overrides = [] if config.train.loop else [f"train.local_steps={UNLIMITED}"]
+    overrides = [] if config.train.loop else ["train.epochs=null", f"train.local_steps={UNLIMITED}"]
     if options.rate is not None or not config.faults.is_enabled:
         rate = FAULTS_PER_HOUR if options.rate is None else options.rate
         max_rate = _MAX_FAULTS_PER_PEER_HOUR * config.swarm.num_peers

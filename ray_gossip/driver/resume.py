@@ -91,7 +91,7 @@ class ResumePoint:
         """Returns the fields of `checkpoints.writer.ResumeSource` for each peer."""
         if self.manifest is None:
             return []
-        common = {"place": self.place, "checkpoint_step": self.manifest.mark}
+        common = {"place": self.place, "checkpoint_step": self.manifest.mark, "swarm_samples": self.manifest.samples}
         return [
             {
                 **common,

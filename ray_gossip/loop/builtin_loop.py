@@ -41,6 +41,7 @@ from ray_gossip.training.loss_spikes import LossSpikeDetector
 from ray_gossip.training.optimizer import build_optimizer
 from ray_gossip.training.trainer import Trainer, build_model_state
 
+_EXTERNAL_RECORDS_S = 2.0
 _LAST_ROUND_S = 2.0  # a peer that moves to another node waits this long for its round
 _CHANGE_S = 2.0  # to apply the final mean and recalibrate BatchNorm
 _ROUNDING = 1e-6  # of a step; a progress of exactly k steps must not round down to k - 1
@@ -208,7 +209,7 @@ class BuiltinLoop:
             ]
             epochs.load_checkpoint_positions([file["sampler"] for file in files if "sampler" in file])
             if files and "sampler" not in files[0]:
-                epochs.skip(self.trainer.local_step * self._samples_per_swarm_step)
+                epochs.skip(resumed.swarm_samples)
         self._swarm_epochs = epochs
 
     @property
@@ -318,7 +319,19 @@ class BuiltinLoop:
         ):  # a driver reports lost peers itself
             session.notify(final.vanished_peers_warning)
         self._forward_notices()
-        session.queue_records(*peer.swarm_client.engine.take_external_records())
+        self._forward_last_external_records(peer.swarm_client)
+
+    def _forward_last_external_records(self, client: SwarmClient) -> None:
+        """Waits a moment for external peers, which end at the same time and report through the driver's peers."""
+        swarm = client.network.identity.swarm_settings
+        has_external = any(member.peer_index >= swarm.num_peers for member in client.network.view.members)
+        is_relay = swarm.has_driver and self._session.peer_index < swarm.num_peers
+        deadline = time.monotonic() + (_EXTERNAL_RECORDS_S if has_external and is_relay else 0.0)
+        while True:
+            self._session.queue_records(*client.engine.take_external_records())
+            if time.monotonic() >= deadline:
+                return
+            time.sleep(_EXTERNAL_RECORDS_S / 10)
 
     def _checkpoint_on_stop(self) -> None:
         """Saves the last checkpoint if the driver wants one, even if the step took longer than it allows a loop."""

@@ -75,7 +75,14 @@ def assert_every_sample_seen(samples, *, num_epochs, num_last_batches):
 def resume_source(folder, saved, *others):
     files = tuple(each.name for each in (saved, *others))
     file = {"checkpoint_step": saved.mark, "name": saved.name, "num_bytes": saved.num_bytes}
-    return ResumeSource(place=str(folder), **file, samples=saved.samples, is_same_shard=True, sampler_files=files)
+    return ResumeSource(
+        place=str(folder),
+        **file,
+        samples=saved.samples,
+        is_same_shard=True,
+        sampler_files=files,
+        swarm_samples=saved.samples,
+    )
 
 
 def test_fast_peer_does_more_and_both_follow_swarm_progress(tmp_path):
