@@ -1,8 +1,8 @@
 """Measures how long a fixed amount of work takes if one of four peers is slow or dies.
 
 The work is `--epochs` of the digits in batches of 16, and each step sleeps for `--step_s`, as if it waited for a GPU.
-The time runs from the first step to the saved model. The ideal is the work divided by the peers' summed speed, and
-counts only the sleep. ray_gossip runs on Ray, with `train.epochs` and with the loop of `ray-gossip init`. DDP and
+The time runs from the first step to the saved model. The ideal is the work divided by the peers' summed speed, which a
+plain loop measures first. ray_gossip runs on Ray, with `train.epochs` and with the loop of `ray-gossip init`. DDP and
 torchft give each process an equal share. torchft needs `--extras`: see `support/methods/requirements.txt`.
 
     quiet              no disturbance
@@ -20,6 +20,7 @@ import json
 import math
 import os
 import signal
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -28,6 +29,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
+import torch
 from support.methods.catalogue import CONDITIONS, METHODS, Condition
 from support.methods.run import LOCALHOST, Evaluator, Processes, load_state
 from support.methods.task import Task
@@ -35,6 +37,7 @@ from support.processes import RAY_GOSSIP, ProcessTag
 from support.report import conclude, make_parser, print_table
 from support.training import mean_state
 
+from ray_gossip import models
 from ray_gossip.config import Config
 
 NUM_PEERS, BATCH_SIZE, KILLED_PEER, KILLED_AT = 4, 16, 1, 0.25
@@ -55,19 +58,38 @@ class Result(NamedTuple):
 
 class Work(NamedTuple):
     epochs: int
-    step_s: float
+    step_s: float  # of sleep
+    compute_s: float  # the rest of a step
 
     @property
     def quiet_s(self) -> float:
         return self.epochs * NUM_SAMPLES / BATCH_SIZE * self.step_s / NUM_PEERS
 
     def ideal_s(self, condition: Condition) -> float:
+        num_steps = self.epochs * NUM_SAMPLES / BATCH_SIZE
+        steps_per_s = 1 / (self.step_s + self.compute_s)
         if condition.kills:
-            return self.quiet_s * (KILLED_AT + (1 - KILLED_AT) * NUM_PEERS / (NUM_PEERS - 1))
-        return self.quiet_s * NUM_PEERS / (NUM_PEERS - 1 + 1 / condition.slowness)
+            return (num_steps - KILLED_AT * self.quiet_s * steps_per_s) / ((NUM_PEERS - 1) * steps_per_s)
+        return num_steps / ((NUM_PEERS - 1) * steps_per_s + 1 / (condition.slowness * self.step_s + self.compute_s))
 
     def deadline(self, condition: Condition) -> float:
         return time.time() + START_S + 2 * condition.slowness * self.quiet_s
+
+
+def measure_compute_s(step_s: float, num_steps: int = 30) -> float:
+    """Returns how much longer than its sleep a step of the built-in model takes in a plain loop."""
+    torch.set_num_threads(1)
+    model = models.build(Config().model, in_shape=(1, 8, 8), num_classes=10, seed=0)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+    durations = []
+    for _ in range(num_steps):
+        started = time.monotonic()
+        time.sleep(step_s)
+        optimizer.zero_grad()
+        model(torch.rand(BATCH_SIZE, 1, 8, 8)).mean().backward()
+        optimizer.step()
+        durations.append(time.monotonic() - started)
+    return statistics.median(durations) - step_s
 
 
 def main() -> int:
@@ -79,7 +101,7 @@ def main() -> int:
     parser.add_argument("--step_s", type=float, default=0.1)
     parser.add_argument("--extras", type=Path, help="folder in which torchft is installed")
     options = parser.parse_args()
-    work = Work(options.epochs, options.step_s)
+    work = Work(options.epochs, options.step_s, measure_compute_s(options.step_s))
     results = measure_all(options, work)
     rows, failures = [], []
     for (condition, method), result in sorted(results.items()):

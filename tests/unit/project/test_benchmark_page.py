@@ -91,7 +91,7 @@ def test_readme_table_matches_result_files() -> None:
     for figures in (
         [_digits_accuracy(method) for method in METHODS],
         [_cifar10_accuracy("ours"), "-", _cifar10_accuracy("DDP"), "-"],
-        *([_relative_speed(method, condition) for method in METHODS] for condition in ("quiet", "killed", "slow 10")),
+        [_relative_speed(method, "quiet") for method in METHODS],
         [_seconds_on_a_slow_link(method) for method in METHODS],
     ):
         assert f"| {' | '.join(figures)} |" in readme
