@@ -407,7 +407,8 @@ class GossipEngine:
 
         An isolated peer keeps its roster, so its shard stays the same.
         """
-        roster = Roster.from_members(each for each in self.network.view.present if each.from_round <= result.round)
+        present = self.network.view.present  # a replacement keeps its predecessor's shard even before its first round
+        roster = Roster.from_members(each for each in present if each.from_round <= result.round or each.incarnation)
         if not result.is_isolated and self.roster is not None:
             views = zip(roster, self._last_roster, self.roster, strict=True)
             self.roster = Roster(*(now if now == before else known for now, before, known in views))
