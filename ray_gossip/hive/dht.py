@@ -189,6 +189,23 @@ def silence_hivemind_logs() -> None:
     warnings.filterwarnings("ignore", module="hivemind")  # deprecations that only its authors can fix
 
 
+class _DHT(hivemind.DHT):
+    """hivemind's DHT, which would otherwise read only the beginning of a long command, and never answer."""
+
+    _inner_pipe: Any
+
+    def run(self) -> None:
+        pipe = self._inner_pipe
+        receive = pipe.recv
+
+        def receive_whole_command() -> Any:
+            os.set_blocking(pipe.fileno(), True)  # the event loop has made it non-blocking
+            return receive()
+
+        pipe.recv = receive_whole_command
+        super().run()
+
+
 class FormatValidator(RecordValidatorBase):
     """Rejects records that are too large, expire too late, or cannot be unpacked."""
 
@@ -228,7 +245,7 @@ def start_dht(
         P2P.generate_identity(str(listen.identity_path))
     require_tokens(listen.secret)
     take_auth_refusal_messages()  # discard those of an earlier attempt
-    dht = hivemind.DHT(
+    dht = _DHT(
         initial_peers=list(initial_peers),
         host_maddrs=list(listen.host_maddrs),
         announce_maddrs=list(listen.announce_maddrs) or None,
