@@ -32,7 +32,7 @@ class OptimizerConfig(Section):
     schedule: Literal["constant", "cosine", "linear"] = "cosine"
     """How the learning rate decays to zero over the run."""
     warmup_steps: Count = 0
-    """Local steps of linear warmup, if the first steps diverge."""
+    """Steps of linear warmup, if the first steps diverge: local steps, or swarm steps with `train.epochs`."""
 
     @property
     def lr_kwargs(self) -> dict[str, float]:
