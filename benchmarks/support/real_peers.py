@@ -50,9 +50,8 @@ class VectorState:
         self.values = values
         self.optimizer: Any = None
         self.samples = 0
-
-    def synchronize(self) -> None:
-        """Does nothing, because the vector is on the CPU."""
+        self.device = values.device
+        self.is_sharded = False
 
     def read_state(self, out: torch.Tensor) -> None:
         out.copy_(self.values)

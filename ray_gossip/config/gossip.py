@@ -13,7 +13,7 @@ _PER_PEER = Meaning(changeable=True)  # may differ between peers: it affects nei
 
 _DEFAULT_STEPS = 20
 _MIN_BYTES_PER_S = 250e3  # a slow home connection
-COMPRESSION_RATIOS = {"none": 1, "fp16": 2, "int8": 4}  # compression ratio, relative to float32
+_BITS = {"none": 32, "fp16": 16, "int8": 8, "8bit": 8, "4bit": 4, "2bit": 2}  # for each parameter
 MIN_ROBUST_GROUP = 3  # the smallest group in which a majority can outvote one peer
 _MIN_GROUP_SIZE_BY_RULE = {
     "none": 1,
@@ -36,9 +36,8 @@ class GossipConfig(Section):
     """The fraction of the way that a peer moves to its group's mean. Lower it only for lossy compression or to keep
     peers apart."""
     steps: Annotated[Positive | Literal["auto"] | None, _OPTION] = "auto"
-    """Local steps between rounds (H). Fewer learn more from the same samples; more send fewer bytes. auto: as few as
-    the network allows, or 20 with `outer`. With a round at every step, it waits for the mean if that costs at most 10 %
-    of the time. Otherwise it applies the mean one step later."""
+    """Local steps between rounds (H). Fewer learn more from the same samples; more send fewer bytes. auto: a round
+    begins when the previous one has ended, usually at every step; 20 with `outer`."""
     seconds: Annotated[Seconds | None, _OPTION] = None
     """Seconds between rounds, instead of `steps`, if the network is the limit. With either key, fast peers do not wait
     for slow ones."""
@@ -60,8 +59,10 @@ class GossipConfig(Section):
     extra_tensors: Annotated[tuple[str, ...], _PER_PEER] = ()
     """Tensors to average although they do not train at the start: an EMA, a codebook, layers that are unfrozen later.
     Give their names or those of their modules, in which * matches any text."""
-    compression: Literal["none", "fp16", "int8"] = "none"
-    """Compresses parameters only. fp16: half the bytes, for values up to 65504. int8: a quarter; it sends the
+    compression: Literal["auto", "none", "8bit", "4bit", "2bit", "fp16", "int8"] = "auto"
+    """Compresses parameters only. auto: with steps=auto, as many bits as a round can send within one local step, and
+    fragments below two bits; otherwise none. 8bit, 4bit, 2bit: the difference from the group's previous mean. fp16:
+    half the bytes, for values up to 65504. int8: a quarter, also in random groups and with `outer`; it sends the
     difference from the start or the last exact round, so set exact_every."""
     fragments: Annotated[int, Field(ge=1, le=1000)] = 1
     """Each round averages 1/n of the state, and the swarm mixes n times more slowly. Use it when rounds take longer
@@ -94,6 +95,37 @@ class GossipConfig(Section):
     def has_auto_interval(self) -> bool:
         """Whether peers choose the interval themselves."""
         return self.steps == "auto" and self.outer == "none"
+
+    @property
+    def is_quantized(self) -> bool:
+        """Whether the training process quantizes the parameters for a round: 8bit, 4bit, 2bit, and usually auto."""
+        return not self.auto_compression_obstacle if self.compression == "auto" else self.compression.endswith("bit")
+
+    @property
+    def auto_compression_obstacle(self) -> str:
+        """The setting because of which compression=auto does not compress, such as `gossip.robust=clip`, or ""."""
+        is_in_the_way = {
+            "seconds": self.seconds is not None,
+            "steps": self.steps != "auto",
+            "fragments": self.fragments > 1,
+            "average_momentum": self.average_momentum,
+        }
+        keys = [*self._keys_without_quantization(), *(key for key, is_set in is_in_the_way.items() if is_set)]
+        return f"gossip.{keys[0]}={str(getattr(self, keys[0])).lower()}" if keys and self.compression == "auto" else ""
+
+    @property
+    def bits(self) -> int:
+        """The bits for each parameter in a round. With compression=auto, the most that it may choose."""
+        return _BITS.get(self.compression, 32)
+
+    def _keys_without_quantization(self) -> list[str]:
+        """Returns the keys whose values rule out reference parameters that move with every round."""
+        is_in_the_way = {
+            "outer": self.outer != "none",  # it needs the whole mean
+            "robust": self.robust != "none",  # one peer could give its groupmates different references for good
+            "schedule": self.schedule == "hivemind",  # its groups are not in the same round
+        }
+        return [key for key, is_set in is_in_the_way.items() if is_set]
 
     @property
     def interval_steps_or_default(self) -> int:
@@ -146,6 +178,11 @@ class GossipConfig(Section):
             raise ValueError(
                 f"fragments={self.fragments} needs groupmates that are in the same round, which schedule=hivemind does "
                 "not ensure; leave one of them out"
+            )
+        if self.is_quantized and (keys := self._keys_without_quantization()):
+            raise ValueError(
+                f"compression={self.compression} does not work with {keys[0]}={getattr(self, keys[0])}; set "
+                f"compression=int8, or leave {keys[0]} out"
             )
         if self.robust != "none" and self.weight_by_samples:
             raise ValueError(f"weight_by_samples has no effect with robust={self.robust}; leave one of them out")

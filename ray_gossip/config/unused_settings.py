@@ -42,7 +42,7 @@ def unused_setting_notices(config: Config) -> list[str]:
         notices += [
             f"gossip.{key}={getattr(config.gossip, key)} is skipped: engine=hivemind has no such setting"
             for key in _UNSUPPORTED_BY_HIVEMIND
-            if getattr(config.gossip, key) != GossipConfig.model_fields[key].default
+            if getattr(config.gossip, key) not in (GossipConfig.model_fields[key].default, "none")
         ]
     return notices
 

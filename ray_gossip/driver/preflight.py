@@ -14,7 +14,7 @@ from typing import Any, ParamSpec
 
 from ray_gossip.config import Config, SwarmConfig
 from ray_gossip.config.factory import NAMED, Factories
-from ray_gossip.config.gossip import COMPRESSION_RATIOS, MIN_ROBUST_GROUP
+from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.driver.resources import check_swarm_fits, list_gpus, local_machine_resources
 from ray_gossip.driver.resume import COMMAND_LINE, OptionNames
 from ray_gossip.driver.user_code_checks import (
@@ -309,7 +309,7 @@ def _check_exact_round_cost(config: Config) -> Iterator[Finding]:
         )
         yield Finding("config", problem, f"set swarm.num_peers={fits}, or gossip.exact_every=0", is_fatal=False)
     num_stages = len(sides or (num_peers,))
-    cost = num_stages * gossip.fragments * COMPRESSION_RATIOS[gossip.compression]  # in normal rounds
+    cost = num_stages * gossip.fragments * 32 // gossip.bits  # in normal rounds
     if cost > max(gossip.exact_every, num_stages):
         problem = (
             f"an exact round sends {cost} times the bytes of a normal one, so with "

@@ -340,7 +340,6 @@ class GossipEngine:
         self.network.signals.record_round_start(
             round
         )  # before the GPU wait, or the others would consider this peer busy
-        self.snapshot.live_state.synchronize()
         started = clock_s_excluding_cpu_waits()
         self.snapshot.capture(local_step)
         samples = self.snapshot.live_state.samples

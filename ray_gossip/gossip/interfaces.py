@@ -38,14 +38,19 @@ class TrainingState(Protocol):
     def samples(self) -> int:
         """The number of samples trained on so far."""
 
-    def synchronize(self) -> None:
-        """Waits for queued GPU work, so that its time is not attributed to a round."""
+    @property
+    def device(self) -> torch.device:
+        """The device on which local steps run."""
+
+    @property
+    def is_sharded(self) -> bool:
+        """Whether this rank holds only a part of the state. The vectors below must be in host memory then."""
 
     def read_state(self, out: torch.Tensor) -> None:
-        """Copies the state into `out`, float32 [size] in host memory."""
+        """Copies the state into `out`, float32 [size]. It waits for the device unless `out` is on the device."""
 
     def add_to_state(self, delta: torch.Tensor) -> None:
-        """Adds `delta`, float32 [size] in host memory, in place."""
+        """Adds `delta`, float32 [size], in place. It waits for the device unless `delta` is on the device."""
 
     def write_state(self, flat: torch.Tensor) -> None:
         """Replaces the state by `flat`, float32 [size] in host memory."""

@@ -97,7 +97,7 @@ class Mixer:
 
     def fp16_overflow_cause(self, state: torch.Tensor) -> Cause | None:
         """Returns a cause if float16 would clip the parameters. int8 falls back on float16, so the same applies."""
-        if self._gossip.compression == "none" or not self._num_parameters:
+        if self._gossip.compression not in ("fp16", "int8") or not self._num_parameters:
             return None
         low, high = torch.aminmax(state[: self._num_parameters])
         largest = max(-float(low), float(high))
@@ -117,8 +117,8 @@ class Mixer:
         num_parameters = self._num_parameters_in_fragment(state, begin)
         parameters = state[:num_parameters]
         others = state[num_parameters:]
-        compression = "none" if exact else self._gossip.compression
-        if compression == "none":
+        compression: str = self._gossip.compression
+        if exact or compression not in ("fp16", "int8"):
             return [Segment(state.numpy(), CODECS["none"])]
         if compression == "int8":
             if self._reference is not None and reference_ids == {self.reference_id}:

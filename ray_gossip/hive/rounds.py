@@ -13,7 +13,7 @@ import torch
 from numpy.typing import NDArray
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.config.gossip import COMPRESSION_RATIOS, MIN_ROBUST_GROUP
+from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Causes, Code, attach_peer_indices_to_causes, cause_codes
 from ray_gossip.events.records import Outcome
@@ -425,7 +425,7 @@ class GroupAverager:
     def _total_timeout_s(self, sent_bytes: float, *, exact: bool) -> float:
         longest_s = self._gossip.allreduce_timeout_s(sent_bytes)
         if exact:  # the whole state travels uncompressed, and a large group sends up to twice as much as a pair
-            times = 2 * self._gossip.fragments * COMPRESSION_RATIOS[self._gossip.compression]
+            times = 2 * self._gossip.fragments * 32 // self._gossip.bits
             longest_s = max(longest_s, times * self._gossip.allreduce_s)
         return longest_s
 

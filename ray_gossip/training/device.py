@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, distributed, nn
+from torch import Tensor, distributed
 
 from ray_gossip.config import Config
 from ray_gossip.data import Dataset
@@ -103,13 +103,6 @@ def check_precision(config: Config, device: torch.device) -> None:
         raise ConfigError(f"train.precision=bf16, but {describe_device(device)} has no bfloat16: use fp16")
 
 
-def synchronize(model: nn.Module) -> None:
-    """Waits for the queued work of the model's GPU, if it is on one."""
-    device = next(model.parameters()).device
-    if device.type != "cpu":
-        torch.get_device_module(device).synchronize(device)
-
-
 def is_capturing_graph() -> bool:
     """Returns whether the current stream records a CUDA graph instead of running its work."""
     is_capturing = getattr(_accelerator(), "is_current_stream_capturing", None)
@@ -136,7 +129,6 @@ def choose_memory_format(config: Config, dataset: Dataset, device: torch.device)
 
 
 _LOAD = 2**26  # elements, 256 MB
-_MOST_PINNED = 2**28  # elements, 1 GB
 
 
 def tensor_buckets_for_transfer(sizes: Sequence[int]) -> Iterator[tuple[slice, slice]]:
@@ -151,41 +143,3 @@ def tensor_buckets_for_transfer(sizes: Sequence[int]) -> Iterator[tuple[slice, s
             first, begin = index, end
         end += size
     yield slice(first, len(sizes)), slice(begin, end)
-
-
-def copy_to_host(tensors: Sequence[Tensor], out: Tensor) -> None:
-    """Concatenates the tensors into `out`, [size] float32 in host memory. Waits for the device."""
-    device = tensors[0].device
-    pieces = [tensor.reshape(-1).to(device, torch.float32) for tensor in tensors]
-    if device == out.device:
-        torch.cat(pieces, out=out)
-    else:
-        out.copy_(torch.cat(pieces) if pieces[1:] else pieces[0])  # one transfer
-
-
-class HostToDeviceCopier:
-    """Copies flat vectors to a device. Stages them in pinned memory, so that it need not wait for queued steps."""
-
-    def __init__(self, device: torch.device) -> None:
-        self.device = device
-        self._pinned: Tensor | None = None
-        self._done = None if device.type == "cpu" else torch.get_device_module(device).Event()
-
-    def __call__(self, flat: Tensor, loads: Sequence[slice]) -> Iterator[Tensor]:
-        """Yields these ranges of the vector on the device, one at a time, so that they can share memory."""
-        if self._done is None:
-            yield from (flat[where].to(self.device) for where in loads)
-            return
-        # Staging all at once spares the second load a wait for the first, but pinned memory is scarce.
-        stages = [slice(0, len(flat))] if len(flat) <= _MOST_PINNED else loads
-        most = max(stage.stop - stage.start for stage in stages)
-        if self._pinned is None or len(self._pinned) < most:
-            self._pinned = torch.empty_like(flat[:most]).pin_memory()
-        for stage in stages:
-            self._done.synchronize()  # earlier transfers are done with the pinned memory
-            staged = self._pinned[: stage.stop - stage.start].copy_(flat[stage])
-            for where in loads if stages is not loads else [stage]:
-                part = staged[where.start - stage.start : where.stop - stage.start].to(self.device, non_blocking=True)
-                stream = torch.get_device_module(self.device).current_stream(self.device)
-                self._done.record(stream)  # before the caller, which may raise
-                yield part

@@ -11,7 +11,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from ray_gossip.system.tensor_memory import is_plain, join_sparse_tensors, split_sparse_tensors
-from ray_gossip.training.device import synchronize
 from ray_gossip.training.eval_mode import optimizer_eval_mode
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.named_tensors import iter_named_tensors
@@ -75,8 +74,13 @@ class LoopState:
         """Returns a context in which the model holds the parameters to evaluate, average and save."""
         return optimizer_eval_mode(self._own_optimizer)
 
-    def synchronize(self) -> None:
-        synchronize(self.model)
+    @property
+    def device(self) -> torch.device:
+        return next(self.model.parameters()).device
+
+    @property
+    def is_sharded(self) -> bool:
+        return False
 
     def read_state(self, out: Tensor) -> None:
         with self.optimizer_eval_mode():
@@ -172,5 +176,5 @@ class LoopState:
             load_flattened_state(optimizer, description, tensors)
 
     def _allocate_empty_tensor(self, outline: _Outline) -> Tensor:
-        device = "cpu" if outline.is_cpu else next(self.model.parameters()).device
+        device = "cpu" if outline.is_cpu else self.device
         return torch.empty(outline.shape, dtype=outline.dtype, device=device)

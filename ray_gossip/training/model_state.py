@@ -1,4 +1,4 @@
-"""Decides which tensors of a model are averaged, and presents them as one flat vector in host memory.
+"""Decides which tensors of a model are averaged, and presents them as one flat vector.
 
 The vector holds, in this order:
 - the trainable parameters, which must be float32 or bfloat16;
@@ -36,7 +36,7 @@ from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import AveragedTensor, Kind
 from ray_gossip.system.tensor_memory import MemoryRegion, first_overlapping_pair, narrow_expanded_dims, tensor_to_bytes
-from ray_gossip.training.device import HostToDeviceCopier, copy_to_host, tensor_buckets_for_transfer
+from ray_gossip.training.device import tensor_buckets_for_transfer
 from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors, unwrap_model
 
 HOW_TO_ADD = "name it or its module in join(extra_tensors=[...]) or in gossip.extra_tensors"
@@ -59,7 +59,7 @@ class _TensorSpec(NamedTuple):
 
 
 class ModelState:
-    """The averaged tensors of a model as a vector, [size] float32 on the CPU: parameters, statistics, momentum.
+    """The averaged tensors of a model as a vector, [size] float32: parameters, statistics, momentum.
 
     The model may move to another device at any time, because its tensors are looked up and checked on every access. Any
     other change raises a UserError that names the tensor, before anything is modified.
@@ -99,7 +99,6 @@ class ModelState:
         self.size = sum(self._sizes)
         self._chunks = [*tensor_buckets_for_transfer(self._sizes)]
         self.num_parameters = sum(part.shape.numel() for part in self._specs if part.kind == "parameter")
-        self._upload: HostToDeviceCopier | None = None
         self._checked_identities: list[Any] = []  # the identities of the model's tensors at the last check
         self._tensors: list[Tensor] = []  # the tensors of the vector at the last check
         self.current_tensors()  # validates the model
@@ -123,14 +122,19 @@ class ModelState:
 
     @torch.no_grad()
     def read_flat_state(self, out: Tensor) -> None:
-        """Copies the state into `out`, [size] float32 on the CPU. Waits for queued GPU work."""
+        """Copies the state into `out`, [size] float32. Waits for the device unless `out` is on it."""
         tensors = self.current_tensors()
         for indices, span in self._chunks:
-            copy_to_host(tensors[indices], out[span])
+            device = tensors[indices.start].device
+            pieces = [tensor.reshape(-1).to(device, torch.float32) for tensor in tensors[indices]]
+            if device == out.device:
+                torch.cat(pieces, out=out[span])
+            else:
+                out[span].copy_(torch.cat(pieces) if pieces[1:] else pieces[0])  # one transfer
 
     @torch.no_grad()
     def add_flat_delta(self, delta: Tensor) -> None:
-        """Adds `delta`, [size] float32 on the CPU, to the state.
+        """Adds `delta`, [size] float32, to the state.
 
         A running variance that would become negative keeps its value, because the layer would return NaN. That happens
         when the variance has dropped during the local steps of the round.
@@ -145,7 +149,7 @@ class ModelState:
 
     @torch.no_grad()
     def write_flat_state(self, flat: Tensor) -> None:
-        """Overwrites the state with `flat`, [size] float32 on the CPU."""
+        """Overwrites the state with `flat`, [size] float32."""
         tensors = self.current_tensors()
         for own, pieces in self._copy_chunks_to_device(flat, tensors):
             torch._foreach_copy_(own, pieces)
@@ -305,11 +309,9 @@ class ModelState:
         The pieces stay float32, so that a sum is rounded only once. Each group has one dtype and one device: up to
         torch 2.10, CUDA's `_foreach_copy_` writes all tensors as if they had the dtype of the first.
         """
-        if self._upload is None or self._upload.device != tensors[0].device:
-            self._upload = HostToDeviceCopier(tensors[0].device)
-        arriving = self._upload(flat, [span for _, span in self._chunks])
-        for own, chunk in zip([tensors[indices] for indices, _ in self._chunks], arriving, strict=True):
-            pieces = torch.split(chunk, [tensor.numel() for tensor in own])
+        for indices, span in self._chunks:
+            own = tensors[indices]
+            pieces = torch.split(flat[span].to(own[0].device), [tensor.numel() for tensor in own])
             groups: dict[tuple[torch.dtype, torch.device], tuple[list[Tensor], list[Tensor]]] = {}
             for tensor, piece in zip(own, pieces, strict=True):
                 targets, sources = groups.setdefault((tensor.dtype, tensor.device), ([], []))

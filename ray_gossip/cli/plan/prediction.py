@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from functools import partial
 
 from ray_gossip.config import Config, GossipConfig
-from ray_gossip.config.gossip import COMPRESSION_RATIOS
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.gossip.round_timing import BUDGET
 from ray_gossip.mixing import Forecast, OuterMomentum, forecast
@@ -101,7 +100,7 @@ def predict(gossip: GossipConfig, group_size: int, conditions: Conditions) -> Pr
         fragments=gossip.fragments,
     )
     compressed = 0.5 if gossip.average_momentum else 1.0  # momentum is half of the state, and is not compressed
-    sent_fraction = 1 - compressed * (1 - 1 / COMPRESSION_RATIOS[gossip.compression])
+    sent_fraction = 1 - compressed * (1 - gossip.bits / 32)
     sent_bytes = mixing.part_sent * conditions.state_bytes * sent_fraction
     round_s = _round_duration_s(sent_bytes, conditions)
     between_s = gossip.seconds or _interval_steps(gossip, round_s, conditions) * conditions.step_s
