@@ -82,7 +82,6 @@ class Trainer(LoopState):
         ranks: RankGroup | None = None,
     ) -> None:
         check_precision(config, device)
-        self.device = device
         own_optimizer, self.notices = optimizer or build_optimizer(config.optimizer, model)
         averaged = build_model_state(config, model, own_optimizer)  # before the move, which may untie tensors
         super().__init__(unwrap_model(model).to(device), averaged, own_optimizer, ranks)
