@@ -2,52 +2,47 @@
 
 import contextlib
 import functools
-import threading
 import types
-from collections import Counter
 
 import torch
 from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
+from tests.simulated_device import streams
 from tests.simulated_device.collectives import BACKEND, SimulatedProcessGroup
 from tests.simulated_device.memory import device_view, host_view, is_on_device, run_cpu_kernel
+from tests.simulated_device.streams import Allocation, thread_state
 
 aten = torch.ops.aten
 _VIEWS = {aten.as_strided.default, aten.view.default, aten._reshape_alias.default, aten.unfold.default}
 _INDEXING = {aten.index.Tensor, aten.index.Tensor_out, aten._index_put_impl_.default}  # CUDA takes indices of the CPU
-_READ_BY_HOST = {aten._local_scalar_dense.default, aten.nonzero.default, aten.equal.default, aten.masked_select.default}
+_READ_BY_HOST = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}
 _libraries = []  # torch removes the kernels of a library that is garbage collected
-
-
-class Event:
-    """The device runs no work late, so an event only counts."""
-
-    def record(self, stream=None):
-        pass
-
-    def synchronize(self):
-        torch.sim.counts["event_waits"] += 1
 
 
 class DeviceModule(types.ModuleType):
     """`torch.sim`: the part of `torch.cuda` that every accelerator has.
 
     Attributes:
-        counts: `bytes_to_device`, `bytes_to_host`, `transfers`, `waits` (for all queued work), `event_waits` and
-            `collectives`.
-        has_bfloat16, is_capturing: tests set these to imitate an old GPU, or the capture of a graph.
+        counts: `bytes_to_device`, `bytes_to_host`, `transfers`, `collectives`, `races`, and the waits for the device,
+            which include blocking copies: `waits` of threads that have used the default stream, and `background_waits`.
+        has_bfloat16, is_capturing, memory_bytes: tests set these to imitate an old GPU, the capture of a graph, or a
+            small GPU.
+        has_faulty_streams: a test sets this so that copies on other streams than the default one do nothing.
     """
 
-    Event = Event
+    Event = streams.Event
+    Stream = streams.Stream
 
     def __init__(self):
         super().__init__("torch.sim")
-        self.counts = Counter()
+        self.counts = streams.counts
         self.generator = torch.Generator()
         self.has_bfloat16 = True
         self.is_capturing = False
-        self._of_thread = threading.local()
+        self.memory_bytes = 2**34
+        self.has_faulty_streams = False
+        self.sync_debug_mode = "default"
 
     def is_available(self):
         return True
@@ -64,25 +59,56 @@ class DeviceModule(types.ModuleType):
         return 2
 
     def current_device(self):
-        return getattr(self._of_thread, "index", 0)
+        return thread_state.device_index
 
     def set_device(self, device):
-        self._of_thread.index = device if isinstance(device, int) else torch.device(device).index or 0
+        thread_state.device_index = device if isinstance(device, int) else torch.device(device).index or 0
 
     def current_stream(self, device=None):
-        return None
+        return thread_state.stream
+
+    @contextlib.contextmanager
+    def stream(self, stream):
+        before = thread_state.stream
+        thread_state.stream = stream or before
+        try:
+            yield
+        finally:
+            thread_state.stream = before
+
+    def sleep(self, seconds):
+        """Keeps the current stream busy, as `torch.cuda._sleep` does. The host runs up to three such calls ahead."""
+        thread_state.stream.sleep(seconds)
+
+    def set_sync_debug_mode(self, mode):
+        self.sync_debug_mode = mode
 
     def is_current_stream_capturing(self):
         return self.is_capturing
 
     def synchronize(self, device=None):
-        self.counts["waits"] += 1
+        all_work = streams.Stream()
+        for stream in list(streams.used_streams):
+            all_work.wait_stream(stream)
+        all_work.synchronize()
 
     def get_device_name(self, device=None):
         return "Simulated"
 
-    def max_memory_reserved(self, device=None):
-        return 0
+    def mem_get_info(self, device=None):
+        return max(0, self.memory_bytes - Allocation.total_bytes), self.memory_bytes
+
+    def memory_allocated(self, device=None):
+        return Allocation.total_bytes
+
+    def max_memory_allocated(self, device=None):
+        return Allocation.peak_bytes
+
+    memory_reserved = memory_allocated
+    max_memory_reserved = max_memory_allocated
+
+    def reset_peak_memory_stats(self, device=None):
+        Allocation.peak_bytes = Allocation.total_bytes
 
     def get_amp_supported_dtype(self):
         return [torch.float16, torch.bfloat16]
@@ -119,17 +145,34 @@ def register():
     kernels.impl(aten._has_compatible_shallow_copy_type.default, lambda *_: True, "PrivateUse1")
     for operator in (aten.convolution.default, aten.convolution_backward.default):  # their defaults pick a backend
         kernels.impl(operator, functools.partial(_dispatch, operator), "PrivateUse1")
-    torch.Tensor.pin_memory = torch.Tensor.clone  # a backend in Python has no allocator for pinned memory
+    torch.Tensor.pin_memory = _pin_memory  # a backend in Python has no allocator for pinned memory
+    torch.Tensor.is_pinned = lambda tensor: hasattr(tensor.untyped_storage(), "is_page_locked")
+    torch.Tensor.record_stream = lambda tensor, stream: Allocation.of(tensor).recorded_streams.add(stream)
+
+
+def _pin_memory(tensor):
+    if tensor.device.type != "cpu":
+        raise RuntimeError(f"cannot pin a tensor of {tensor.device}: only dense CPU tensors can be pinned")
+    pinned = tensor.clone()
+    pinned.untyped_storage().is_page_locked = True
+    return pinned
 
 
 def _copy(target, source, non_blocking=False):
-    if is_on_device(target) != is_on_device(source):
-        counts = torch.sim.counts
-        counts["transfers"] += 1
-        counts["bytes_to_device" if is_on_device(target) else "bytes_to_host"] += source.nbytes
-        counts["waits"] += not non_blocking
-    views = [host_view(tensor) if is_on_device(tensor) else tensor.detach() for tensor in (target, source)]
-    views[0].copy_(views[1])
+    streams.queue_operator("copy_", reads=filter(is_on_device, [source]), writes=filter(is_on_device, [target]))
+    to, values = (host_view(tensor) if is_on_device(tensor) else tensor.detach() for tensor in (target, source))
+    if is_on_device(target) == is_on_device(source):
+        to.copy_(values)
+        return target
+    is_to_host = is_on_device(source)
+    streams.counts["transfers"] += 1
+    streams.counts["bytes_to_host" if is_to_host else "bytes_to_device"] += source.nbytes
+    on_host, on_device = (to, values) if is_to_host else (values, to)
+    if not (non_blocking and on_host.is_pinned() and on_host.is_contiguous()):  # CUDA goes through pageable memory
+        thread_state.stream.synchronize()
+        to.copy_(values)
+    elif not torch.sim.has_faulty_streams or thread_state.stream is streams.DEFAULT_STREAM:
+        streams.copy_late(on_host, on_device, is_to_host=is_to_host)
     return target
 
 
@@ -147,13 +190,25 @@ def _dispatch(operator, *args, **kwargs):
     is_mixed = any(not is_on_device(tensor) and tensor.dim() for tensor in tensors)  # CUDA takes scalars of the CPU
     if is_mixed and not (operator in _INDEXING and is_on_device(args[0])):
         raise RuntimeError(f"Expected all tensors to be on the same device, but found sim:0 and cpu in {operator}")
-    torch.sim.counts["waits"] += is_mixed or operator in _READ_BY_HOST
+    must_wait = is_mixed if operator in _INDEXING else not _READ_BY_HOST.isdisjoint(operator.tags)
     if operator is aten.resize_.default and torch.Size(args[1]).numel() > args[0].numel():
         args[0].data = device_view(torch.empty(args[1], dtype=args[0].dtype, **kwargs))
         return args[0]
     is_random = torch.Tag.nondeterministic_seeded in operator.tags
     with torch.no_grad(), _device_generator() if is_random else contextlib.nullcontext():
-        return _run_on_host(operator, args, kwargs)
+        result = _run_on_host(operator, args, kwargs)
+    changed = [args[index] if index < len(args) else kwargs.get(name) for index, name in _written_arguments(operator)]
+    writes = filter(is_on_device, tree_leaves((result, changed)))
+    streams.queue_operator(operator, reads=filter(is_on_device, tensors), writes=writes)
+    if must_wait:
+        thread_state.stream.synchronize()
+    return result
+
+
+@functools.cache
+def _written_arguments(operator):
+    arguments = enumerate(operator._schema.arguments)
+    return [(index, each.name) for index, each in arguments if each.alias_info and each.alias_info.is_write]
 
 
 def _run_on_host(operator, args, kwargs):

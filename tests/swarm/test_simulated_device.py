@@ -225,7 +225,7 @@ def check_round_takes_one_transfer_each_way():
     state.read_flat_state(vector)
     state.add_flat_delta(vector)
     counts = torch.sim.counts
-    assert (counts["transfers"], counts["waits"]) == (2, 1)
+    assert counts["transfers"] == 2
     assert counts["bytes_to_host"] == counts["bytes_to_device"] == 4 * state.size
 
 
