@@ -56,6 +56,8 @@ class VectorState:
     def read_state(self, out: torch.Tensor) -> None:
         out.copy_(self.values)
 
+    read_paused_state = read_state
+
     def add_to_state(self, delta: torch.Tensor) -> None:
         self.values += delta
 

@@ -132,6 +132,9 @@ class GossipConfig(Section):
         """The interval H for code that needs a number: `steps`, or 20 if that is not one."""
         return self.steps if isinstance(self.steps, int) else _DEFAULT_STEPS
 
+    def is_exact_round(self, round: int) -> bool:
+        return self.exact_every > 0 and (round + 1) % self.exact_every == 0
+
     def allreduce_timeout_s(self, sent_bytes: float) -> float:
         """Returns the deadline for an all-reduce in which a peer sends `sent_bytes`."""
         return max(self.allreduce_s, sent_bytes / _MIN_BYTES_PER_S)

@@ -126,6 +126,11 @@ class Code(str, Enum):
     )
 
     # This peer could not try.
+    NEW_REFERENCE = CodeInfo(
+        "new reference parameters",
+        "the group agrees on new reference parameters, because a member has joined or missed a round",
+        is_expected=True,
+    )
     RESTARTS = CodeInfo("its network side is started again", "its network process restarts: {}", is_expected=True)
     WAS_AWAY = CodeInfo("was away for long", "this peer was away for long", is_expected=True)
     LEFT_BY_ITSELF = CodeInfo("the loop left by itself", final_advice="end it with peer.leave(), or by returning")

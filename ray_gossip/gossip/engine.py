@@ -4,66 +4,30 @@ from __future__ import annotations
 
 import contextlib
 import math
-import statistics
 import threading
 import time
-from collections import deque
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, wait
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.records import Record, RoundReport
+from ray_gossip.gossip.exchange import StateExchange
 from ray_gossip.gossip.external_records import pack_record
 from ray_gossip.gossip.identity import PeerIdentity
 from ray_gossip.gossip.interfaces import FinalResult, TrainingState
 from ray_gossip.gossip.joining import DivergenceGuard, SwarmJoiner
 from ray_gossip.gossip.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
 from ray_gossip.gossip.round_result import RoundResult
-from ray_gossip.gossip.round_timing import (
-    RoundTimer,
-    RoundWaitPolicy,
-    Stopwatch,
-    clock_s_excluding_cpu_waits,
-    round_timer_at_step,
-)
+from ray_gossip.gossip.round_timing import RoundTimer, round_timer_at_step
+from ray_gossip.gossip.round_wait import RoundWaitPolicy, clock_s_excluding_cpu_waits
 from ray_gossip.gossip.snapshot import Snapshot
 from ray_gossip.protocol.members import MembershipView, Roster
+from ray_gossip.training.device import DeviceStopwatch
 
-_ALLREDUCE_WAIT_FACTOR = 2.0  # times the median duration of recent all-reduces
-_FIRST_ALLREDUCE_WAIT_S = 5.0  # until the first all-reduce has finished
 _LEAVE_S = 3.0  # to announce a departure
 _REST_S = 1.0  # how often a peer that has finished checks for requests of its model
-_POLL_S = 0.5  # how often a waiting peer checks for a stop request or a dead network process
-
-
-class AllReduceWaitLimit:
-    """Limits how long local steps wait for an all-reduce.
-
-    Waiting keeps the interval at H local steps on a slow network. The limit is needed because an all-reduce may hang.
-
-    Args:
-        network: provides `is_leaving`. A peer that is leaving does not wait.
-    """
-
-    def __init__(self, network: NetworkClient) -> None:
-        self._network = network
-        self._recent_s = deque[float](maxlen=16)
-
-    def record(self, allreduce_s: float) -> None:
-        """Records the duration of a finished all-reduce."""
-        self._recent_s.append(allreduce_s)
-
-    @property
-    def seconds(self) -> float:
-        """The longest wait for the current all-reduce."""
-        if self._network.is_leaving:
-            return 0.0
-        return _ALLREDUCE_WAIT_FACTOR * statistics.median(self._recent_s) if self._recent_s else _FIRST_ALLREDUCE_WAIT_S
-
-
-_LATE_AFTER_S = 0.05  # a groupmate that has not arrived by then counts as late
 
 
 @dataclass
@@ -75,9 +39,6 @@ class _PendingRound:
     result: Future[RoundResult]
     interval_steps: int | None  # local steps since the previous round
     blocked_s: float  # how long this round has blocked local steps
-    began_at_s: float = field(default_factory=time.monotonic)
-    has_late_groupmates: bool = False  # the group was still incomplete when the next round was due
-    waited_s: float = 0.0  # voluntary wait, in order to apply the mean before the next step
 
 
 class GossipEngine:
@@ -107,9 +68,11 @@ class GossipEngine:
         self._external_records: Future[list[Record]] | None = None
         self._pending_round: _PendingRound | None = None
         self._last_round_step: int | None = None  # local step of the latest round
-        self._step_stopwatch = Stopwatch()
-        self._allreduce_wait = AllReduceWaitLimit(network)
-        self._wait_policy = RoundWaitPolicy()
+        self.exchange = StateExchange(config, network, self.snapshot)
+        self._step_stopwatch = DeviceStopwatch()
+        self._work_stopwatch = DeviceStopwatch()
+        self._work_laps_s: list[float] = []
+        self._wait_policy = RoundWaitPolicy(network, is_device_behind=self._step_stopwatch.is_behind)
         self._snapshot_samples = 0
         self._has_waited_for_peers = False
         self._joiner = SwarmJoiner(network, self.snapshot, swarm=config.swarm, peer_index=self.peer_index, data=data)
@@ -179,18 +142,21 @@ class GossipEngine:
 
     def after_step(self, local_step: int) -> list[RoundReport]:
         """Advances averaging after a local step. Returns reports of the rounds that have ended, usually none."""
-        self.pace.record_step_duration(self._step_stopwatch.lap())
+        device = self.snapshot.live_state.device
+        self._step_stopwatch.stop(device)
+        for step_s in self._step_stopwatch.take_laps():
+            self.pace.record_step_duration(step_s)
         self.network.signals.record_step(self.pace.usual_step_s)
         self.network.restart_if_dead_or_hung()
         self.snapshot.serve_model_requests(local_step)
         reports = []
-        if self._pending_round is not None and self._wait_for_round_if_next_is_due(self._pending_round, local_step):
+        if self._pending_round is not None and self._wait_for_round(self._pending_round, local_step):
             reports.append(self._complete_round(local_step))
         if self._pending_round is None and self._should_begin_round(local_step):
-            self._begin_round(local_step)
-            if not self.gossip.overlap or self._wait_for_round_if_auto_interval_is_one_step():
+            self._pending_round = self._begin_round(local_step)
+            if self._wait_for_round(self._pending_round, local_step):
                 reports.append(self._complete_round(local_step))
-        self._step_stopwatch.lap()
+        self._step_stopwatch.start(device)
         return reports
 
     def wait_for_driver_peers(self, local_step: int, over: threading.Event) -> Iterator[None]:
@@ -201,7 +167,8 @@ class GossipEngine:
         """
         if not self._swarm_settings.has_driver or self.peer_index >= self._swarm_settings.num_peers:
             return
-        self.snapshot.capture(local_step)
+        if self._pending_round is None:  # a round in flight still uses that memory
+            self.snapshot.capture(local_step)
         self._has_waited_for_peers = True
         has_told = False
         while not over.is_set():
@@ -286,7 +253,7 @@ class GossipEngine:
         self.pace = pace
         self._snapshot_samples = self.snapshot.live_state.samples
         self.roster = self._last_roster = Roster.from_members(self.network.view.present)
-        self._step_stopwatch.lap()
+        self._step_stopwatch.start(self.snapshot.live_state.device)
         self.network.signals.record_step(0.0)  # waiting for the others must not count as being busy
 
     def _timer_position_in_steps_or_seconds(self, local_step: int) -> float:
@@ -302,61 +269,47 @@ class GossipEngine:
             or self.network.signals.latest_round_started_by_groupmate >= self.pace.next_round
         )
 
-    def _wait_for_round_if_next_is_due(self, pending: _PendingRound, local_step: int) -> bool:
-        """Returns whether the round in flight has ended.
-
-        If the next round is already due, this waits for a running all-reduce, so that the interval stays H local steps
-        on a slow network. It never waits for late groupmates.
-        """
-        if self.gossip.has_auto_interval or not self.pace.is_due(self._timer_position_in_steps_or_seconds(local_step)):
-            return bool(pending.result.done())
-        while not pending.result.done() and pending.blocked_s < self._allreduce_wait.seconds:
-            started = time.monotonic()
-            if not self.network.signals.is_in_allreduce and started - pending.began_at_s > _LATE_AFTER_S:
-                pending.has_late_groupmates = True
-            if pending.has_late_groupmates:
-                break
-            wait([pending.result], timeout=min(_POLL_S, self._allreduce_wait.seconds - pending.blocked_s))
-            pending.blocked_s += time.monotonic() - started
-            self.network.restart_if_dead_or_hung()
-        return bool(pending.result.done())
-
-    def _wait_for_round_if_auto_interval_is_one_step(self) -> bool:
-        """Waits briefly for the new round if `gossip.steps=auto` has chosen every step. Returns whether it has ended.
-
-        With a longer interval the peers drift apart for several steps anyway, and one more hardly matters.
-        """
-        assert self._pending_round is not None
-        if not self.gossip.has_auto_interval or self.pace.interval_before_round(self.pace.next_round) > 1:
+    def _wait_for_round(self, pending: _PendingRound, local_step: int) -> bool:
+        """Waits for the round in flight as long as the policy says. Returns whether it has ended."""
+        policy, result = self._wait_policy, pending.result
+        if not self.gossip.overlap:
+            return True
+        if self.gossip.has_auto_interval:
+            policy.hold_host(result)
+            if self.pace.interval_before_round(self.pace.next_round) == 1:  # otherwise one more step hardly matters
+                pending.blocked_s += policy.wait_if_cheap(
+                    result,
+                    staleness=local_step - pending.local_step,
+                    step_s=self.pace.usual_step_s,
+                    is_cpu=self.snapshot.live_state.device.type == "cpu",
+                )
+        elif local_step == pending.local_step:
             return False
-        self._pending_round.waited_s = self._wait_policy.wait_for_round_within_budget(
-            self._pending_round.result, usual_step_s=self.pace.usual_step_s
-        )
-        return self._pending_round.result.done()
+        elif self.pace.is_due(self._timer_position_in_steps_or_seconds(local_step)):
+            pending.blocked_s += policy.wait_for_allreduce(
+                result, sent_at_s=lambda: self.exchange.sent_at_s, blocked_s=pending.blocked_s
+            )
+        return result.done()
 
-    def _begin_round(self, local_step: int) -> None:
+    def _begin_round(self, local_step: int) -> _PendingRound:
         called = max(self.network.signals.latest_round_started_by_groupmate, self.network.first_round)
         round = self.pace.begin_round(self._timer_position_in_steps_or_seconds(local_step), called=called)
-        self.network.signals.record_round_start(
-            round
-        )  # before the GPU wait, or the others would consider this peer busy
+        self.network.signals.record_round_start(round)  # before the copy, or the others would consider this peer busy
         started = clock_s_excluding_cpu_waits()
-        self.snapshot.capture(local_step)
         samples = self.snapshot.live_state.samples
-        weight = float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0
-        future = self.network.gossip_round(
-            round,
-            local_step=local_step,
-            weight=weight,
-            wait_s=self.pace.groupmate_wait_s,
-            interval_s=self.pace.interval_s,
-        )
+        with self._timing_round_work():
+            future = self.exchange.begin_round(
+                round,
+                local_step=local_step,
+                within_s=self.pace.allreduce_target_s,
+                weight=float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0,
+                wait_s=self.pace.groupmate_wait_s,
+                interval_s=self.pace.interval_s,
+            )
         interval_steps = None if self._last_round_step is None else local_step - self._last_round_step
-        self._pending_round = _PendingRound(
-            round, local_step, future, interval_steps, blocked_s=clock_s_excluding_cpu_waits() - started
-        )
         self._last_round_step = local_step
         self._snapshot_samples = samples
+        return _PendingRound(round, local_step, future, interval_steps, clock_s_excluding_cpu_waits() - started)
 
     def _complete_round(self, local_step: int) -> RoundReport:
         """Waits for the round in flight and applies its result."""
@@ -368,38 +321,44 @@ class GossipEngine:
         except CallInterruptedError as died:
             result = RoundResult.from_interruption(pending.round, str(died))
             self.network.signals.set_in_allreduce(begins=False)  # it may have died in an all-reduce
-        self._pending_round = (
-            None  # not earlier: Ctrl-C in a notebook ends the wait, but the round still reads the snapshot
-        )
-        if result.outcome == "averaged":
-            self.snapshot.live_state.add_to_state(self.network.delta)
-            self.network.mark_round_applied(result)
+        # Not earlier: Ctrl-C in a notebook ends the wait, but the round still reads the snapshot.
+        self._pending_round = None
+        with self._timing_round_work():
+            self.exchange.end_round(result)
+        self._record_round_work()
+        self.pace.update_auto_interval(has_averaged=result.outcome == "averaged")
         if result.is_diverged:
             self._divergence_guard.restore_from_peer(
                 f"at local step {pending.local_step} its parameters are not finite"
             )
-        if result.allreduce_s and result.outcome == "averaged":  # a failed all-reduce says nothing about durations
-            self._allreduce_wait.record(result.allreduce_s)
+        if result.outcome == "averaged":
             self._divergence_guard.record_averaged_round()
+        self._wait_policy.record_round(result)
         position = self._timer_position_in_steps_or_seconds(local_step)
         self.pace.end_round(
             result.round, interval_multiplier=result.interval_multiplier, position=position, is_early=result.is_early
         )
         self._update_roster(result)
-        blocked_s = pending.blocked_s + clock_s_excluding_cpu_waits() - started
-        self.pace.auto_interval.record_round_cost(
-            blocked_s=blocked_s,
-            processor_s=result.cpu_time_s,
-            local_step=local_step,
-            usual_step_s=self.pace.usual_step_s,
-        )
         return result.to_report(
             peer_index=self.peer_index,
             began_at=pending.local_step,
             ended_at=local_step,
             interval_steps=pending.interval_steps,
-            blocked_s=blocked_s + pending.waited_s,
+            blocked_s=pending.blocked_s + clock_s_excluding_cpu_waits() - started,
         )
+
+    @contextlib.contextmanager
+    def _timing_round_work(self) -> Iterator[None]:
+        device = self.snapshot.live_state.device
+        self._work_stopwatch.start(device)
+        yield
+        self._work_stopwatch.stop(device)
+
+    def _record_round_work(self) -> None:
+        """Passes on the time of the rounds that the device has finished. Each has a lap to begin, and one to end."""
+        self._work_laps_s += self._work_stopwatch.take_laps()
+        while len(self._work_laps_s) >= 2:
+            self.pace.record_round_work(self._work_laps_s.pop(0) + self._work_laps_s.pop(0))
 
     def _update_roster(self, result: RoundResult) -> None:
         """Accepts a change of members once two rounds in a row show it, because one view may be incomplete.

@@ -49,6 +49,9 @@ class TrainingState(Protocol):
     def read_state(self, out: torch.Tensor) -> None:
         """Copies the state into `out`, float32 [size]. It waits for the device unless `out` is on the device."""
 
+    def read_paused_state(self, out: torch.Tensor) -> None:
+        """Is like `read_state`, but changes neither the model nor the optimizer. Safe in any thread unless sharded."""
+
     def add_to_state(self, delta: torch.Tensor) -> None:
         """Adds `delta`, float32 [size], in place. It waits for the device unless `delta` is on the device."""
 

@@ -91,6 +91,8 @@ class NetworkClient:
     # Shared with the network process, from `open` on.
     snapshot: Tensor  # float32 [size], the state before a round
     delta: Tensor  # float32 [size], the change that a round computes
+    message: Tensor  # uint8, the memory of the snapshot
+    answer: Tensor  # uint8, the memory of the delta
     averaging_state: Tensor  # float32 [num_kept], the reference parameters and outer momentum of the current model
     signals: SharedSignals
 
@@ -151,13 +153,15 @@ class NetworkClient:
             node: peers with the same node share a machine.
             data: a digest of this peer's copy of the swarm's data set. Empty if the peer brings its own data.
         """
-        self._shape = shape
+        self.shape = shape
         self._heartbeat = SilenceTimer()
         self._memory = memory = SharedBuffers(
             shape.size, num_kept=averaging_state_size(self._config.gossip, shape.num_parameters)
         )
         self.snapshot = memory.snapshot
         self.delta = memory.delta
+        self.message = memory.message
+        self.answer = memory.answer
         self.averaging_state = memory.averaging_states[0]
         self.signals = SharedSignals(memory.signals)
         self.signals.initialize()
@@ -272,7 +276,7 @@ class NetworkClient:
             raise SwarmError(self._fatal_error)
         if self._is_restarting.is_set() or self._is_ending:
             return
-        hung_s = _HUNG_S + self._shape.size / _ELEMENTS_PER_S
+        hung_s = _HUNG_S + self.shape.size / _ELEMENTS_PER_S
         if self._process.exit_reason:
             self._begin_restart(self._process.exit_reason)
         elif self._heartbeat.silence_s(self.signals.last_heartbeat_ns) > hung_s:
@@ -389,9 +393,7 @@ class NetworkClient:
 
     def _send_open_command(self, process: NetworkProcess) -> None:
         within_s = 2 * self._config.swarm.start_s
-        process.call_and_wait(
-            "open", within_s=within_s, file=self._memory.file, shape=self._shape, own=self._own_member
-        )
+        process.call_and_wait("open", within_s=within_s, file=self._memory.file, shape=self.shape, own=self._own_member)
 
     def _addresses_to_dial(self) -> Sequence[str]:
         """Returns the multiaddrs of some members, because the initial peers may be gone by now."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Causes, Code, describe_causes
 from ray_gossip.events.records import Outcome, RoundReport
+from ray_gossip.protocol.messages import Encoding
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,7 +29,9 @@ class RoundResult:
     is_isolated: bool = False  # the peer has lost sight of all other members, of which there were several
     is_diverged: bool = False  # this peer's parameters were not finite before the round
     indirect_peers: tuple[int, ...] = ()  # members that this peer reaches only through a libp2p stream
-    cpu_time_s: float = 0.0  # CPU time that the network process spent on this round
+    encoding: Encoding | None = None  # of the mean of a quantized round whose group has formed
+    fragment_share: float | None = None  # of the parameters, if such a round has averaged
+    num_axes: int | None = None  # see `num_lasting_groups`; None if this round does not tell
     averaging_state_index: int = 0  # the half of `SharedBuffers.averaging_states` that this round makes current
 
     @classmethod
@@ -62,6 +65,8 @@ class RoundResult:
             bytes_sent=self.bytes_sent,
             indirect_peers=self.indirect_peers,
             interval_steps=interval_steps,
+            bits=self.encoding.bits if self.encoding and self.outcome == "averaged" else None,
+            fragment_share=self.fragment_share,
             moved=self.delta_norm,
             sketch_before=self.sketch_before,
             sketch_after=self.sketch_after,

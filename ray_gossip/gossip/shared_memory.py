@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.config import GossipConfig
+from ray_gossip.gossip.quantization import MAX_EXTRA_VALUES
 from ray_gossip.system.linux import create_memfd
 from ray_gossip.system.usage import check_memory
 
@@ -149,7 +150,8 @@ class SharedBuffers:
     """
 
     def __init__(self, size: int, *, num_kept: int, file: int | None = None) -> None:
-        num_bytes = 8 * _SIGNALS + 2 * 4 * size + 2 * 4 * num_kept
+        message_bytes = 4 * (size + MAX_EXTRA_VALUES)
+        num_bytes = 8 * _SIGNALS + 2 * message_bytes + 2 * 4 * num_kept
         self.file = create_memfd("ray_gossip") if file is None else file
         weakref.finalize(self, os.close, self.file)  # an open descriptor keeps the memory alive, like the mapping
         if file is None:
@@ -157,10 +159,11 @@ class SharedBuffers:
             check_memory(2 * num_bytes, what=f"averaging {4 * size / 1e6:,.0f} MB")
             os.ftruncate(self.file, num_bytes)
         whole = torch.frombuffer(mmap.mmap(self.file, num_bytes), dtype=torch.uint8)  # keeps the mapping alive
-        sizes = [8 * _SIGNALS, 4 * size, 4 * size, 4 * num_kept, 4 * num_kept]
-        signals, snapshot, delta, *kept = torch.split(whole, sizes)
+        sizes = [8 * _SIGNALS, message_bytes, message_bytes, 4 * num_kept, 4 * num_kept]
+        signals, self.message, self.answer, *kept = torch.split(whole, sizes)
         self.signals: NDArray[np.int64] = signals.numpy().view(np.int64)
-        self.snapshot: Tensor = snapshot.view(torch.float32)
-        self.delta: Tensor = delta.view(torch.float32)
+        # The message of a quantized round and its answer, uint8, take the place of these two.
+        self.snapshot: Tensor = self.message.view(torch.float32)[:size]
+        self.delta: Tensor = self.answer.view(torch.float32)[:size]
         # Two copies, for before and after a round, because the network process may die at any moment.
         self.averaging_states: list[Tensor] = [each.view(torch.float32) for each in kept]

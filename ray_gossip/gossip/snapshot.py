@@ -144,6 +144,8 @@ class Snapshot:
         self._model_requests = ModelRequestQueue()
         self._state: TrainingState | None = None
         self._local_step = 0
+        self._is_valid = False
+        self._live_step = 0  # the latest local step
 
     @property
     def live_state(self) -> TrainingState:
@@ -165,7 +167,13 @@ class Snapshot:
         """Copies the live state into the snapshot, which serves rounds, and joining peers while training is paused."""
         with self._model_requests.lock:
             self.live_state.read_state(self.values)
-            self._local_step = local_step
+            self._local_step = self._live_step = local_step
+            self._is_valid = True
+
+    def invalidate(self) -> None:
+        """Records that a round uses the memory of the snapshot in another way."""
+        with self._model_requests.lock:
+            self._is_valid = False
 
     def load_transferred_model(self, state_transfer: StateTransfer) -> list[str]:
         """Loads another peer's model. Returns warnings about what was overwritten, or did not arrive."""
@@ -191,14 +199,15 @@ class Snapshot:
 
         Call it in the training thread, between two local steps.
         """
+        self._live_step = local_step
         if self._model_requests.has_request(within_s=within_s):
             self._model_requests.answer_requests(lambda: self._copy_live_state(local_step))
 
     def copy_for_transfer(self) -> StateTransfer:
         """Returns a copy of the model for a joining peer. Call it outside the training thread.
 
-        The copy is taken after the current local step. If none ends soon, it is the last snapshot, without the
-        optimizer's state.
+        The copy is taken after the current local step. If none ends soon, it is the last snapshot, or else the paused
+        model, without the optimizer's state.
 
         Raises:
             SwarmError: the parameters are not finite, or there is no memory for a copy.
@@ -213,14 +222,10 @@ class Snapshot:
                 self._copy_unaveraged_tensors(budget),
                 export_untransferable_marker("the donor did not finish a local step in time"),
             )
-            with self._model_requests.lock:
-                state_transfer = StateTransfer(
-                    local_step=self._local_step,
-                    state=self.values.clone(),
-                    unaveraged_tensors=rest,
-                    optimizer_state=memory,
-                    is_current=False,
-                )
+            local_step, state = self._copy_without_training_thread()
+            state_transfer = StateTransfer(
+                local_step=local_step, state=state, unaveraged_tensors=rest, optimizer_state=memory, is_current=False
+            )
         if not is_finite(state_transfer.state):
             raise SwarmError("its parameters are not finite")
         rest = {
@@ -248,6 +253,17 @@ class Snapshot:
                 f"quantized tensors and tensor subclasses keep this peer's own values: {_format_name_list(unsent)}"
             )
         return warnings
+
+    def _copy_without_training_thread(self) -> tuple[int, Tensor]:
+        """Returns a local step and its state. A step that runs meanwhile leaves each value before or after it."""
+        with self._model_requests.lock:
+            if self._is_valid:
+                return self._local_step, self.values.clone()
+        if self.live_state.is_sharded:
+            raise SwarmError("it has not finished a local step in time")
+        state = torch.empty_like(self.values)
+        self.live_state.read_paused_state(state)
+        return self._live_step, state
 
     def _copy_live_state(self, local_step: int) -> StateTransfer:
         budget = _MemoryBudget(self.values)

@@ -13,13 +13,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
+from dataclasses import dataclass
 from threading import Event, Lock
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 import numpy as np
 import torch
@@ -62,91 +64,138 @@ class _MemberAborted(Exception):
         self.verdict = verdict
 
 
-class _Block(NamedTuple):
+class Block(Protocol):
+    """The values that one message carries. One member, their owner, averages them.
+
+    The methods that take a payload raise ValueError if it is invalid.
+    """
+
+    size: int  # values
+    num_bytes: int  # of this peer's part
+
+    def encode_part(self) -> Any:
+        """Returns this peer's values for the owner, as a contiguous buffer."""
+
+    def store_mean(self, payload: bytes) -> None:
+        """Stores the mean that the owner has sent."""
+
+    def add_part(self, member: str, payload: bytes, weights: Mapping[str, float]) -> None:
+        """Adds a member's values. This and the following methods run in the owner."""
+
+    def finish_mean(self, weights: Mapping[str, float]) -> list[str]:
+        """Computes the mean after the last part. Returns the members that are far from the others."""
+
+    def encode_mean(self, member: str) -> Any:
+        """Returns the mean for a member, as a contiguous buffer."""
+
+    def store_own_mean(self) -> None:
+        """Stores the mean, after all members were sent it."""
+
+
+@dataclass
+class _FloatBlock:
+    """A `Block` of a segment. The arguments of `AllReduce` explain its fields."""
+
     values: Array
-    difference: Array  # receives the group's mean minus the values
+    difference: Array  # in the owner, it holds the mean until every member has it
     codec: Codec
+    own: str
+    robust: str
     subtracts_state: bool
 
-    def decode(self, payload: bytes) -> Array:
-        """Returns the decoded values. Raises _BadPartError unless there are as many as the block has."""
-        try:
-            values = self.codec.decode(payload)
-        except ValueError:
-            raise _BadPartError from None
-        if len(values) != len(self.values):
-            raise _BadPartError
+    def __post_init__(self) -> None:
+        self.size = len(self.values)
+        self.num_bytes = self.size * self.codec.bytes_per_value
+        self._parts: dict[str, Array] = {}  # by member; kept only if their sum is not enough
+        self._has_sum = False
+
+    def encode_part(self) -> Any:
+        return self.codec.encode(self.values)
+
+    def store_mean(self, payload: bytes) -> None:
+        subtracts = self.subtracts_state and self.codec.is_lossless  # a compressed answer is a difference already
+        np.subtract(self._decode(payload), self.values if subtracts else np.float32(0), out=self.difference)
+
+    def add_part(self, member: str, payload: bytes, weights: Mapping[str, float]) -> None:
+        part = self._decode(payload)
+        if self.robust != "none" or not self.codec.is_lossless:
+            self._parts[member] = part
+        total = self.difference if self._has_sum else _weighted(self.values, weights[self.own])
+        np.add(total, _weighted(part, weights[member]), out=self.difference)
+        self._has_sum = True
+
+    def finish_mean(self, weights: Mapping[str, float]) -> list[str]:
+        if self.robust == "none":
+            self.difference /= np.float32(sum(weights.values()))
+            return []
+        members = sorted(weights)
+        parts = [self._parts.get(member, self.values) for member in members]
+        found = robust_mean(self.robust, torch.from_numpy(np.stack(parts)))
+        self.difference[:] = found.values.numpy()
+        return [members[row] for row in found.outliers]
+
+    def encode_mean(self, member: str) -> Any:
+        """A compressed mean is sent relative to the member's part, so that its error is relative to the change."""
+        return self.codec.encode(self.difference if self.codec.is_lossless else self.difference - self._parts[member])
+
+    def store_own_mean(self) -> None:
+        if self.subtracts_state:
+            self.difference -= self.values
+
+    def _decode(self, payload: bytes) -> Array:
+        values = self.codec.decode(payload)
+        if len(values) != self.size:
+            raise ValueError(f"{len(values)} values instead of {self.size}")
         return values
 
 
+def _weighted(part: Array, weight: float) -> Array:
+    return part if weight == 1.0 else part * np.float32(weight)
+
+
 class _BlockReduction:
-    """Accumulates the mean of one block of this peer's slice.
+    """Tracks the parts and the answers of one block that this peer owns.
 
     Args:
-        members: in the order of the group.
+        others: the other members.
         weights: by member. A member's weight is known before its first part arrives.
-        robust: the value of `gossip.robust`.
     """
 
-    def __init__(self, block: _Block, members: Sequence[str], own: str, weights: Mapping[str, float], robust: str):
+    def __init__(self, block: Block, others: set[str], weights: Mapping[str, float]) -> None:
         self.block = block
-        self._members = members
-        self._own = own
         self._weights = weights
-        self._robust = robust
-        self.missing = {*members} - {own}
+        self.missing = set(others)
         self.outliers: list[str] = []  # members that are far from the others
         self.is_ready = Event()  # set when the mean is complete or the round is void
-        self.is_done = False  # all members have the mean, and the difference is written
-        self._mean = block.difference  # holds the mean until every member has it
-        self._num_unanswered = len(self.missing)
-        self._parts: dict[str, Array] = {}  # by member; kept only if their sum is not enough
+        self.is_done = False  # all members have the mean, and it is stored
+        self._num_unanswered = len(others)
         self._lock = Lock()
 
-    def add(self, member: str, part: Array) -> None:
+    def add(self, member: str, payload: bytes) -> None:
         """Adds a member's part."""
         with self._lock:
-            if self._robust != "none" or not self.block.codec.is_lossless:
-                self._parts[member] = part
-            is_first = len(self.missing) == len(self._members) - 1
-            total = self._apply_weight(self.block.values, self._own) if is_first else self._mean
-            np.add(total, self._apply_weight(part, member), out=self._mean)
+            with _as_bad_part():
+                self.block.add_part(member, payload, self._weights)
             self.missing.discard(member)
             if not self.missing:
-                self._finalize_mean()
+                self.outliers = self.block.finish_mean(self._weights)
                 self.is_ready.set()
 
-    def encode_mean_for_member(self, member: str) -> Any:
-        """Returns the encoded mean for a member.
-
-        With compression it returns the difference from the member's own part, so that the rounding error is relative to
-        the change and not to the parameters.
-        """
-        if self.block.codec.is_lossless:
-            return self.block.codec.encode(self._mean)
-        return self.block.codec.encode(self._mean - self._parts[member])
-
     def mark_mean_sent(self) -> None:
-        """Records that a member was sent the mean. After the last one, the buffer is turned into the difference."""
+        """Records that a member was sent the mean."""
         with self._lock:
             self._num_unanswered -= 1
             if not self._num_unanswered:
-                if self.block.subtracts_state:
-                    self._mean -= self.block.values
+                self.block.store_own_mean()
                 self.is_done = True
 
-    def _apply_weight(self, part: Array, member: str) -> Array:
-        weight = self._weights[member]
-        return part if weight == 1.0 else part * np.float32(weight)
 
-    def _finalize_mean(self) -> None:
-        if self._robust == "none":
-            self._mean /= np.float32(sum(self._weights.values()))
-            return
-        parts = [self._parts.get(member, self.block.values) for member in self._members]
-        found = robust_mean(self._robust, torch.from_numpy(np.stack(parts)))
-        self._mean[:] = found.values.numpy()
-        self.outliers = [self._members[row] for row in found.outliers]
+@contextlib.contextmanager
+def _as_bad_part() -> Iterator[None]:
+    try:
+        yield
+    except ValueError:
+        raise _BadPartError from None
 
 
 class AllReduce:
@@ -159,6 +208,7 @@ class AllReduce:
         segments: this peer's state.
         difference: float32 of the state's size; receives the group's mean minus the state. Valid only if the all-reduce
             is complete.
+        more_blocks: further blocks by their owner, which store their means themselves.
         weight: of this peer in the mean.
         equal_weights: reject members whose weight differs from this peer's.
         robust: the value of `gossip.robust`.
@@ -175,6 +225,7 @@ class AllReduce:
         channels: Mapping[str, Channel],
         segments: Sequence[Segment],
         difference: Array,
+        more_blocks: Mapping[str, Sequence[Block]] | None = None,
         weight: float = 1.0,
         equal_weights: bool = False,
         robust: str = "none",
@@ -188,9 +239,13 @@ class AllReduce:
         self._channels = channels
         self._weights = {own: weight}
         self._equal_weights = equal_weights
-        self._blocks = _split_into_blocks(members, segments, difference, subtracts_state=subtracts_state)
-        self._reductions = [_BlockReduction(block, members, own, self._weights, robust) for block in self._blocks[own]]
-        self._size = len(difference)
+        new_block = functools.partial(_FloatBlock, own=own, robust=robust, subtracts_state=subtracts_state)
+        self._blocks = _split_into_blocks(members, segments, difference, new_block)
+        for member, blocks in (more_blocks or {}).items():
+            self._blocks[member] += blocks
+        self._reductions = [_BlockReduction(block, {*members} - {own}, self._weights) for block in self._blocks[own]]
+        self._size = sum(block.size for blocks in self._blocks.values() for block in blocks)
+        self.num_bytes = sum(block.num_bytes for blocks in self._blocks.values() for block in blocks)  # of its state
         self._served: set[str] = set()  # members to which everything was sent
         self._num_received = Counter[str]()  # averaged elements received, by sender
         self._has_ended = Event()  # complete or void
@@ -213,7 +268,7 @@ class AllReduce:
         return self._num_averaged_elements() / max(1, self._size)
 
     def _num_averaged_elements(self) -> int:
-        own = sum(len(reduction.block.values) for reduction in self._reductions if reduction.is_done)
+        own = sum(reduction.block.size for reduction in self._reductions if reduction.is_done)
         return own + sum(self._num_received.values())
 
     @property
@@ -313,7 +368,7 @@ class AllReduce:
 
     def _fail_on_timeout(self) -> None:
         """Blames members whose parts are missing, or else those whose means are, or else those that do not read."""
-        expected = {member: sum(len(block.values) for block in blocks) for member, blocks in self._blocks.items()}
+        expected = {member: sum(block.size for block in blocks) for member, blocks in self._blocks.items()}
         missing = {member for reduction in self._reductions for member in reduction.missing}
         unanswered = {member for member in self._channels if self._num_received[member] < expected[member]}
         for member in missing or unanswered or {*self._channels} - self._served:
@@ -351,12 +406,12 @@ class AllReduce:
         for block in self._blocks[member]:
             if self._failed_at:
                 break
-            channel.send(MessageKind.PART, block.codec.encode(block.values))
+            channel.send(MessageKind.PART, block.encode_part())
         for reduction in self._reductions:
             reduction.is_ready.wait()
             if self._failed_at:
                 break
-            channel.send(MessageKind.MEAN, reduction.encode_mean_for_member(member))
+            channel.send(MessageKind.MEAN, reduction.block.encode_mean(member))
             reduction.mark_mean_sent()
         else:
             self._served.add(member)
@@ -385,12 +440,12 @@ class AllReduce:
         self._accept_header(member, header)
         channel.will_switch &= header.will_switch
         for reduction in self._reductions:
-            reduction.add(member, reduction.block.decode(_receive_payload(channel, MessageKind.PART)))
+            reduction.add(member, _receive_payload(channel, MessageKind.PART))
         for block in self._blocks[member]:
-            answer = block.decode(_receive_payload(channel, MessageKind.MEAN))
-            subtracts = block.subtracts_state and block.codec.is_lossless  # a compressed answer is a difference already
-            np.subtract(answer, block.values if subtracts else np.float32(0), out=block.difference)
-            self._num_received[member] += len(answer)
+            payload = _receive_payload(channel, MessageKind.MEAN)
+            with _as_bad_part():
+                block.store_mean(payload)
+            self._num_received[member] += block.size
 
     def _read_header(self, member: str, channel: Channel) -> AllReduceHeader:
         """Returns the header that a member sends before its first part."""
@@ -415,10 +470,13 @@ class AllReduce:
 
 
 def _split_into_blocks(
-    members: Sequence[str], segments: Sequence[Segment], difference: Array, *, subtracts_state: bool
-) -> dict[str, list[_Block]]:
+    members: Sequence[str],
+    segments: Sequence[Segment],
+    difference: Array,
+    new_block: Callable[[Array, Array, Codec], Block],
+) -> dict[str, list[Block]]:
     """Returns the blocks of each member's slice. No block spans two segments."""
-    blocks: dict[str, list[_Block]] = {member: [] for member in members}
+    blocks: dict[str, list[Block]] = {member: [] for member in members}
     size, start = len(difference), 0
     for values, codec in segments:
         for index, member in enumerate(members):
@@ -428,7 +486,7 @@ def _split_into_blocks(
             begins = range(first, last - _BLOCK // 2, _BLOCK) or range(first, last)[:1]
             for begin, end in itertools.pairwise([*begins, last]):
                 own = values[begin - start : end - start]
-                blocks[member].append(_Block(own, difference[begin:end], codec, subtracts_state))
+                blocks[member].append(new_block(own, difference[begin:end], codec))
         start += len(values)
     return blocks
 

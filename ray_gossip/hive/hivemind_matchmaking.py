@@ -9,9 +9,9 @@ from hivemind.averaging.matchmaking import Matchmaking
 from hivemind.utils import MPFuture, get_dht_time
 
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.hive.mixer import NO_REFERENCE, Mixer
+from ray_gossip.hive.mixer import Mixer
 from ray_gossip.protocol.group_formation import Group
-from ray_gossip.protocol.messages import MalformedMessageError, to_wire, unpack_untrusted
+from ray_gossip.protocol.messages import NO_REFERENCE, MalformedMessageError, to_wire, unpack_untrusted
 from ray_gossip.protocol.rounds import RoundAborted
 
 WINDOW_S = 5.0  # the default of `gossip.matchmaking_s`

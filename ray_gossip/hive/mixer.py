@@ -12,8 +12,8 @@ from ray_gossip.events.causes import Cause, Code
 from ray_gossip.hive.allreduce import Segment
 from ray_gossip.hive.compression import CODECS, MAX_FLOAT16
 from ray_gossip.mixing import OuterMomentum, Sketch
+from ray_gossip.protocol.messages import NO_REFERENCE
 
-NO_REFERENCE = -1
 # Relative to the norm. After an exact round, peers differ by 1e-11 to 2e-8 of it, because each rounds x + (mean - x)
 # differently. A larger difference means different reference parameters.
 _REFERENCE_TOLERANCE = 1e-5

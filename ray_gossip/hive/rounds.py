@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
+from typing import Any
 
 import numpy as np
 import torch
@@ -19,17 +20,20 @@ from ray_gossip.events.causes import Cause, Causes, Code, attach_peer_indices_to
 from ray_gossip.events.records import Outcome
 from ray_gossip.gossip.absence_detection import AbsenceDetector
 from ray_gossip.gossip.interfaces import FinalResult
+from ray_gossip.gossip.quantization import BlockLayout
 from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.shared_memory import SharedBuffers, SharedSignals
-from ray_gossip.hive.allreduce import AllReduce
+from ray_gossip.hive.allreduce import AllReduce, Block
 from ray_gossip.hive.connections import ConnectionPool
 from ray_gossip.hive.messenger import ANSWER_S, Messenger
 from ray_gossip.hive.mixer import Mixer
+from ray_gossip.hive.quantized_mean import QuantizedMeans, agree_on_encoding
 from ray_gossip.mixing import Sketch
 from ray_gossip.protocol.consensus_control import parameter_summary
 from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, Step
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.membership import Membership
+from ray_gossip.protocol.messages import Encoding
 from ray_gossip.protocol.peer import PeerProtocol
 from ray_gossip.protocol.rounds import Round, RoundAborted
 
@@ -49,6 +53,9 @@ class _Measurements:
     )  # includes missing groupmates of a round that went on without them
     matchmaking_s: float = 0.0
     allreduce_s: float = 0.0
+    moved: float = 0.0  # the norm of the change
+    encoding: Encoding | None = None  # of the mean
+    fragment_share: float | None = None
 
 
 class RoundRunner:
@@ -88,39 +95,48 @@ class RoundRunner:
         self._find_group_with_hivemind = match
         self._num_fragments = min(gossip.fragments, len(self._snapshot))
         self._sketch = Sketch(num_parameters)
+        self._quantized = QuantizedMeans(BlockLayout(len(self._snapshot), num_parameters), memory)
 
     async def run(
-        self, number: int, *, local_step: int, wait_s: float, weight: float = 1.0, interval_s: float = 0.0
+        self,
+        number: int,
+        *,
+        local_step: int,
+        wait_s: float,
+        weight: float = 1.0,
+        interval_s: float = 0.0,
+        encoding: Encoding | None = None,
     ) -> RoundResult:
         """Runs one round on the snapshot. If the outcome is `averaged`, the delta holds what to add to the model.
 
         Args:
             wait_s, interval_s: see `Round`.
+            encoding: of a quantized round, whose message and answer take the place of snapshot and delta.
         """
         membership, control = self._membership, self._protocol.consensus_control
         self._raise_if_replaced()
         sent_before = self._averager.bytes_sent
-        processor_s = time.process_time()
-        before = after = self._sketch_parameters(self._snapshot)
+        norm, before = self._summarize_snapshot() if encoding is None else self._quantized.read_summary(encoding)
+        after = before
         is_finite = bool(np.isfinite(before).all())
         round = Round(
             number=number,
             wait_s=wait_s,
             interval_s=interval_s,
             reference_id=self._mixer.reference_id,
-            excuse=lambda number: self._excuse(number, is_finite=is_finite),
+            encoding=encoding,
+            excuse=lambda number: self._excuse(number, is_finite=is_finite, is_quantized=encoding is not None),
         )
         membership.record_progress(local_step=local_step)
         self._connections.set_expecting_allreduce(True)
         self._protocol.rounds.begin(round)
         if control is not None:
-            control.begin_round(round.number, parameter_summary(self._snapshot[: self._num_parameters].numpy(), before))
+            control.begin_round(round.number, parameter_summary(norm, before))
         measured = _Measurements({membership.own.peer_index})
         outcome: Outcome = "averaged"
-        moved = 0.0
         try:
-            after = before + await self._run_stages(round, weight, measured)
-            moved = float(torch.linalg.vector_norm(self._delta))
+            average = self._run_stages if encoding is None else self._run_quantized_stage
+            after = before + await average(round, weight, measured)
             self._absence.reset(round.number, membership)
         except RoundAborted as ended:
             outcome = ended.outcome
@@ -138,7 +154,7 @@ class RoundRunner:
             matchmaking_s=measured.matchmaking_s,
             allreduce_s=measured.allreduce_s,
             bytes_sent=self._averager.bytes_sent - sent_before,
-            delta_norm=moved,
+            delta_norm=measured.moved,
             sketch_before=tuple(before.tolist()),
             sketch_after=tuple(after.tolist()),
             interval_multiplier=1 if control is None else control.end_round(),
@@ -146,7 +162,9 @@ class RoundRunner:
             is_isolated=membership.is_isolated,
             is_diverged=not is_finite,
             indirect_peers=tuple(sorted(each.peer_index for each in indirect if each and each.status == "alive")),
-            cpu_time_s=time.process_time() - processor_s,
+            encoding=measured.encoding,
+            fragment_share=measured.fragment_share,
+            num_axes=round.num_axes,
         )
 
     async def run_final_average(self, *, local_step: int, wait_s: float) -> FinalResult:
@@ -205,13 +223,35 @@ class RoundRunner:
         if self._membership.is_replaced:
             raise SwarmError("the swarm considered this peer dead, and has replaced it")
 
-    def _excuse(self, round: int, *, is_finite: bool) -> Cause | None:
+    def _excuse(self, round: int, *, is_finite: bool, is_quantized: bool) -> Cause | None:
         """Returns why this peer cannot take part in a round, if it cannot."""
         if self._absence.is_stale(round, self._membership, step_s=self._signals.usual_step_s):
             return Cause(Code.WAS_AWAY)
         if not is_finite:
             return Cause(Code.NOT_FINITE)
-        return None if self._protocol.rounds.is_exact(round) else self._mixer.fp16_overflow_cause(self._snapshot)
+        is_exact = self._gossip.is_exact_round(round)
+        if self._gossip.is_quantized and is_quantized == is_exact:  # it has skipped to a round of the other format
+            return Cause(Code.CAME_LATE, str(round + 1))
+        return None if is_exact else self._mixer.fp16_overflow_cause(self._snapshot)
+
+    async def _run_quantized_stage(self, round: Round, weight: float, measured: _Measurements) -> NDArray[np.float64]:
+        """Writes the answer to this peer's message, and returns a sketch of the change. Raises RoundAborted."""
+        group = await self._form_group(round, measured)
+        agreed, fits = agree_on_encoding(group, self._quantized.layout)
+        measured.encoding = agreed
+        if not fits:
+            raise RoundAborted("alone", Cause(Code.NEW_REFERENCE))
+        mean = self._quantized.begin(group, self._membership.own.peer_id, agreed)
+        await self._run_allreduce(
+            group, mean.message.others, measured, out=mean.answer.others, weight=weight, more_blocks=mean.blocks
+        )
+        if not mean.is_finite:
+            raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
+        self._quantized.keep_residual(mean, num_axes=round.num_axes or 0)
+        norm, change = mean.measure_change()
+        measured.moved = self._gossip.alpha * norm
+        measured.fragment_share = agreed.num_stripes / mean.layout.num_stripes
+        return self._gossip.alpha * change
 
     async def _run_stages(self, round: Round, weight: float, measured: _Measurements) -> NDArray[np.float64]:
         """Runs the stages of a round, writes the change of the state into the delta, and returns a sketch of it.
@@ -222,7 +262,7 @@ class RoundRunner:
             RoundAborted: no stage was completed.
         """
         group = await self._form_group(round, measured)  # first, because the peer may skip to a later round
-        is_exact = self._protocol.rounds.is_exact(round.number)
+        is_exact = self._gossip.is_exact_round(round.number)
         begin, end = (0, len(self._snapshot)) if is_exact else self._fragment_bounds(round.number)
         own = self._snapshot[begin:end]
         total = self._delta[begin:end]
@@ -244,6 +284,7 @@ class RoundRunner:
                 self._mixer.set_reference_parameters(own + total)
             else:
                 self._mixer.restart_outer_momentum(own + total)
+        measured.moved = float(torch.linalg.vector_norm(self._delta))
         return change
 
     async def _run_later_stages(self, round: Round, measured: _Measurements) -> bool:
@@ -287,11 +328,11 @@ class RoundRunner:
         measured: _Measurements,
         *,
         out: torch.Tensor,
-        exact: bool,
+        exact: bool = False,
         weight: float = 1.0,
-        begin: int = 0,
+        **arguments: Any,
     ) -> None:
-        """Writes the group's mean minus `state` into `out`. Raises RoundAborted."""
+        """Runs `GroupAverager.allreduce`, and measures it. Raises RoundAborted."""
         rounds = self._protocol.rounds
         if self._gossip.robust != "none" and len(group.members) < MIN_ROBUST_GROUP:
             raise RoundAborted("alone", Cause(Code.TOO_FEW, str(len(group.members))), *rounds.absent)
@@ -301,7 +342,7 @@ class RoundRunner:
         self._signals.set_in_allreduce(begins=True)
         try:
             measured.causes += await self._averager.allreduce(
-                group, state, out=out, weight=weight, exact=exact, begin=begin
+                group, state, out=out, weight=weight, exact=exact, **arguments
             )
         except RoundAborted:
             if causes := [Cause(Code.GAVE_UP, peer_index=member.peer_index) for member in rounds.withdrawn]:
@@ -309,6 +350,12 @@ class RoundRunner:
             raise
         finally:
             measured.allreduce_s += time.monotonic() - started
+
+    def _summarize_snapshot(self) -> tuple[float, NDArray[np.float64]]:
+        """Returns the norm of the parameters, if consensus control needs it, and their sketch."""
+        parameters = self._snapshot[: self._num_parameters]
+        norm = float(torch.linalg.vector_norm(parameters)) if self._protocol.consensus_control else 0.0
+        return norm, self._sketch_parameters(self._snapshot)
 
     def _sketch_parameters(self, state: torch.Tensor) -> NDArray[np.float64]:
         """Returns a sketch of the parameters, which is finite only if the whole state is.
@@ -365,6 +412,7 @@ class GroupAverager:
         weight: float,
         exact: bool,
         begin: int = 0,
+        more_blocks: Mapping[str, Sequence[Block]] | None = None,
         is_final: bool = False,
         is_robust: bool = True,
     ) -> Causes:
@@ -373,6 +421,7 @@ class GroupAverager:
         Args:
             state: [size], or the fragment of it that starts at `begin`.
             exact: disables compression.
+            more_blocks: see `AllReduce`.
             is_final: writes the mean itself, and allows any weights.
             is_robust: applies `gossip.robust`.
 
@@ -380,7 +429,6 @@ class GroupAverager:
             RoundAborted: the all-reduce did not complete.
         """
         segments = self._mixer.segments_to_send(state, exact=exact, reference_ids=group.reference_ids, begin=begin)
-        num_bytes = sum(len(values) * codec.bytes_per_value for values, codec in segments)
         started, members = time.monotonic(), group.members
         own = self._membership.own.peer_id
         indices = self.peer_indices(group)
@@ -392,12 +440,14 @@ class GroupAverager:
             channels=channels,
             segments=segments,
             difference=out.numpy(),
+            more_blocks=more_blocks,
             weight=weight,
             equal_weights=not is_final and (exact or not self._gossip.weight_by_samples),
             robust=self._gossip.robust if is_robust else "none",
             subtracts_state=not is_final,
             on_packet=self._connections.deliver_packet_soon,
         )
+        num_bytes = allreduce.num_bytes
         try:
             await allreduce.run(
                 self._threads,

@@ -95,6 +95,13 @@ def is_slow_mixing(schedule: str) -> bool:
     return schedule in _SCHEDULES and _SCHEDULES[schedule].mixes_slowly
 
 
+def num_lasting_groups(schedule: str, num_members: int, group_size: int) -> int:
+    """Returns the number of groups in which a member meets in turn, or 0 if its groups keep changing."""
+    if schedule == "all" or (num_members <= group_size and schedule != "local"):
+        return 1
+    return len(grid_shape(num_members, group_size) or ()) if schedule == "grid" else 0
+
+
 @functools.cache
 def grid_shape(num_members: int, group_size: int) -> tuple[int, ...] | None:
     """Returns the sides, each at most `group_size`, of a grid with exactly `num_members` cells, or None.

@@ -26,18 +26,17 @@ _SAMPLE_SIZE = 16  # members that send their summary
 _PATIENCE_ROUNDS = 4  # rounds to wait before a change; without the wait, the distance reached 1.76 times the target
 
 
-def parameter_summary(state: NDArray[np.float32], sketch: NDArray[np.float64]) -> bytes:
+def parameter_summary(norm: float, sketch: NDArray[np.float64]) -> bytes:
     """Returns the norm and a small sketch of the parameters, as float32 [1 + SUMMARY_SKETCH_SIZE].
 
     Args:
-        state: flat [size].
-        sketch: a sketch of this state, whose length is a multiple of SUMMARY_SKETCH_SIZE.
+        sketch: its length is a multiple of SUMMARY_SKETCH_SIZE.
 
     Returns:
-        No bytes if the state or its norm is not finite.
+        No bytes if one of them is not finite.
     """
     with np.errstate(over="ignore", invalid="ignore"):
-        found = np.array([np.linalg.norm(state), *folded(sketch, SUMMARY_SKETCH_SIZE)], dtype="<f4")
+        found = np.array([norm, *folded(sketch, SUMMARY_SKETCH_SIZE)], dtype="<f4")
     return found.tobytes() if np.isfinite(found).all() else b""
 
 

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from ray_gossip.events.causes import Cause, Causes, Code
 from ray_gossip.protocol.members import Member
 from ray_gossip.protocol.membership import Membership
-from ray_gossip.protocol.messages import Proposal, Stage
+from ray_gossip.protocol.messages import Encoding, Proposal, Stage
 
 _FIRST_REPEAT_S = 0.25  # a proposal is repeated to missing members, which shows whether they are alive
 _MAX_REPEAT_S = 5.0
@@ -34,6 +34,7 @@ class Group(NamedTuple):
     id: bytes
     members: tuple[str, ...]  # peer ids, in the order of their slices
     reference_ids: frozenset[int] = frozenset()
+    encodings: Mapping[str, Encoding] = {}  # by peer id, in a quantized round
 
 
 class GroupFormation:
@@ -55,6 +56,7 @@ class GroupFormation:
         min_size: int,
         deadline: float,
         reference_id: int = 0,
+        encoding: Encoding | None = None,
         excuse: Cause | None = None,
     ) -> None:
         self._membership = membership
@@ -64,6 +66,7 @@ class GroupFormation:
         self._deadline = deadline
         self._is_overdue = False  # the first deadline has passed
         self._reference_id = reference_id
+        self._encoding = encoding
         self._began_at = membership.clock()
         self._repeat_at = self._began_at + _FIRST_REPEAT_S + membership.latency_s
         self._groupmates = {member.peer_id: member for member in scheduled if member.peer_id != self._own.peer_id}
@@ -96,13 +99,13 @@ class GroupFormation:
 
     def proposal(self, *, wants_answer: bool = False) -> Proposal:
         members = tuple(map(short_id, (self._own.peer_id, *self._remaining)))
-        return Proposal(self.stage, members, self.absent, self._reference_id, wants_answer)
+        return Proposal(self.stage, members, self.absent, self._reference_id, wants_answer, self._encoding)
 
     def includes(self, peer_id: str) -> bool:
         return peer_id in self._remaining
 
     def receive(self, sender: str, proposal: Proposal) -> None:
-        if sender not in self._remaining:
+        if sender not in self._remaining or self._remaining[sender].layout != self._own.layout:  # `advance` says why
             return
         self._asked_at.pop(sender, None)
         if proposal.stage < self.stage:  # it is on its way
@@ -218,8 +221,10 @@ class GroupFormation:
         members = sorted((self._own.peer_id, *self._remaining))
         group_id = hashlib.blake2b(f"{self.stage} {members}".encode(), digest_size=16).digest()
         random.Random(group_id).shuffle(members)  # the part that a peer reduces changes from round to round
-        reference_ids = {self._reference_id, *(self._proposals[each].reference_id for each in self._remaining)}
-        self.group = Group(group_id, tuple(members), frozenset(reference_ids))
+        proposals = {self._own.peer_id: self.proposal()} | {each: self._proposals[each] for each in self._remaining}
+        reference_ids = frozenset(each.reference_id for each in proposals.values())
+        encodings = {peer_id: each.encoding for peer_id, each in proposals.items() if each.encoding is not None}
+        self.group = Group(group_id, tuple(members), reference_ids, encodings)
         self.has_ended = True
 
 

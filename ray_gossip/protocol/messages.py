@@ -10,14 +10,17 @@ import zlib
 from typing import Annotated, Any, NamedTuple, TypeVar, get_args
 
 import msgpack
-from pydantic import Field, TypeAdapter, ValidationError
+from pydantic import AfterValidator, Field, TypeAdapter, ValidationError
 
 from ray_gossip.events.causes import Cause
+from ray_gossip.mixing.bit_budget import BIT_WIDTHS
 from ray_gossip.protocol.members import Count, Member, PeerId, SwarmProgress
 
 MAX_RECORDS = 2000  # in one message; libp2p's daemon takes 2 MB
 NUM_BUCKETS = 128  # into which a repair divides the members
 MAX_NOTE_BYTES = 48 * 1024
+MAX_STRIPES = 32  # see `gossip/quantization.py`
+NO_REFERENCE = -1
 SUMMARY_SKETCH_SIZE = 32  # estimates a distance with a standard deviation of at most 13 %
 _SUMMARY_BYTES = 4 * (1 + SUMMARY_SKETCH_SIZE)
 _MAX_LIST_BYTES = 2**22
@@ -66,14 +69,31 @@ class Stage(NamedTuple):
     position: Count = 0
 
 
+def _check_bit_width(bits: int) -> int:
+    if bits not in BIT_WIDTHS:
+        raise ValueError(f"{bits} bits")
+    return bits
+
+
+class Encoding(NamedTuple):
+    """How a member has quantized its parameters for a round."""
+
+    bits: Annotated[int, AfterValidator(_check_bit_width)]
+    reference_id: int  # of the parameters from which it sends the difference, or NO_REFERENCE
+    first_stripe: Annotated[int, Field(ge=0, lt=MAX_STRIPES)]  # of its fragment; 0 if that is everything
+    num_stripes: Annotated[int, Field(ge=1, le=MAX_STRIPES)]
+    bit_budget: Annotated[float, Field(ge=0, le=32)]  # for each parameter, that it wants for the group's next round
+
+
 class Proposal(NamedTuple):
     """The members with which the sender is ready to average."""
 
     stage: Stage
     members: Annotated[tuple[int, ...], Field(max_length=_MAX_GROUP_SIZE)] = ()  # hashes of their peer ids
     absent: Annotated[tuple[Cause, ...], Field(max_length=_MAX_GROUP_SIZE)] = ()  # why others are not among them
-    reference_id: int = 0
+    reference_id: int = 0  # of `gossip.compression=int8`
     wants_answer: bool = False
+    encoding: Encoding | None = None
 
 
 class FinalProposal(NamedTuple):

@@ -19,11 +19,11 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.events.causes import Cause, Causes, Code, describe_causes
 from ray_gossip.events.records import Outcome
-from ray_gossip.mixing.schedule import grid_shape, groups_for_round, is_slow_mixing
+from ray_gossip.mixing.schedule import grid_shape, groups_for_round, is_slow_mixing, num_lasting_groups
 from ray_gossip.protocol.group_formation import Group, GroupFormation, short_id
 from ray_gossip.protocol.members import Member
 from ray_gossip.protocol.membership import Membership
-from ray_gossip.protocol.messages import Proposal, Stage
+from ray_gossip.protocol.messages import Encoding, Proposal, Stage
 from ray_gossip.protocol.slots import assign_slots
 
 _MAX_SKIPS = 3  # how often a late peer may skip to a later round
@@ -47,10 +47,12 @@ class Round:
     wait_s: float  # for groupmates that are late
     interval_s: float = 0.0  # until this peer's next round is due
     reference_id: int = 0
+    encoding: Encoding | None = None  # of a quantized round
     # Returns why this peer cannot take part in a round.
     excuse: Callable[[int], Cause | None] = lambda round: None
 
     stages: Sequence[Sequence[Member]] = ()  # the scheduled group of each; none for hivemind's matchmaking
+    num_axes: int | None = None  # see `num_lasting_groups`; None in an exact round
     position: int = 0  # of the current stage
     num_skips: int = 0
     calls_at: float = -math.inf  # after a skip, the peer calls nobody before this time
@@ -121,9 +123,6 @@ class Rounds:
         """The members that left the group of the current stage after it had formed."""
         return self._formation.withdrawn if self._formation is not None else ()
 
-    def is_exact(self, round: int) -> bool:
-        return self._gossip.exact_every > 0 and (round + 1) % self._gossip.exact_every == 0
-
     # ---- events ---------------------------------------------------------------------------------------------------
 
     def receive(self, sender: str, proposal: Proposal) -> None:
@@ -184,7 +183,7 @@ class Rounds:
         if membership.own.left:  # it left just as this round began
             round.aborted = RoundAborted("alone", Cause(Code.HAS_LEFT, peer_index=membership.own.peer_index))
             return
-        round.stages = self._scheduled_groups(round.number)
+        round.stages, round.num_axes = self._scheduled_groups(round.number)
         membership.announces_rounds = not round.stages or len(round.stages[0]) < len(membership.view.training)
         if round.stages:
             self._begin_stage(round)
@@ -202,9 +201,10 @@ class Rounds:
             stage,
             scheduled,
             # An incomplete stage would weigh its members more than those of other groups: the mean would move.
-            min_size=len(scheduled) if self.is_exact(round.number) else self._gossip.min_group_size,
+            min_size=len(scheduled) if self._gossip.is_exact_round(round.number) else self._gossip.min_group_size,
             deadline=max(self._membership.clock(), round.calls_at) + round.wait_s,
             reference_id=round.reference_id,
+            encoding=round.encoding,
             excuse=excuse,
         )
         for sender, proposal in self._early.items():
@@ -242,18 +242,19 @@ class Rounds:
 
     # ---- the schedule ---------------------------------------------------------------------------------------------
 
-    def _scheduled_groups(self, round: int) -> list[list[Member]]:
-        """Returns this peer's group for each stage of a round."""
+    def _scheduled_groups(self, round: int) -> tuple[list[list[Member]], int | None]:
+        """Returns this peer's group for each stage of a round, and `Round.num_axes`."""
         gossip = self._gossip
+        is_exact = gossip.is_exact_round(round)
         slots, own_slot = self._slots_of_round(round)
-        if gossip.schedule == "hivemind" and not self.is_exact(round):
-            return []
+        if gossip.schedule == "hivemind" and not is_exact:
+            return [], 0
         turns = [(gossip.schedule, round // gossip.fragments)]
         # Empty slots would make a grid inexact, cut a ring into pieces, and split a swarm that fits into one group.
-        if self.is_exact(round) or is_slow_mixing(gossip.schedule) or len(slots) <= 2 * gossip.group_size:
+        if is_exact or is_slow_mixing(gossip.schedule) or len(slots) <= 2 * gossip.group_size:
             own_slot = sum(member is not None for member in slots[:own_slot])
             slots = [member for member in slots if member is not None]
-        if self.is_exact(round):
+        if is_exact:
             sides = grid_shape(len(slots), gossip.group_size)
             has_grid = sides and (gossip.robust == "none" or min(sides) >= MIN_ROBUST_GROUP)
             turns = [("grid", turn) for turn in range(len(sides))] if sides and has_grid else [("all", 0)]
@@ -262,7 +263,8 @@ class Rounds:
             _groups_by_slot(schedule, turn, len(slots), gossip.group_size, self._seed, nodes, gossip.cross_every)
             for schedule, turn in turns
         ]
-        return [[member for slot in each[own_slot] if (member := slots[slot]) is not None] for each in groups]
+        stages = [[member for slot in each[own_slot] if (member := slots[slot]) is not None] for each in groups]
+        return stages, None if is_exact else num_lasting_groups(gossip.schedule, len(slots), gossip.group_size)
 
     def _slots_of_round(self, round: int) -> tuple[list[Member | None], int]:
         """Returns the member in each slot, and this peer's slot. They stay the same while nobody comes or goes."""
@@ -276,7 +278,7 @@ class Rounds:
 
 
 def _round_aborted_error_for(excuse: Cause) -> RoundAborted:
-    if excuse.code is Code.WAS_AWAY:
+    if excuse.code in (Code.WAS_AWAY, Code.CAME_LATE):
         return RoundAborted("alone", excuse)
     return RoundAborted("failed", Cause(Code.NOT_SENT), excuse)
 

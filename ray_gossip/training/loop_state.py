@@ -86,6 +86,9 @@ class LoopState:
         with self.optimizer_eval_mode():
             self.averaged.read_flat_state(out)
 
+    def read_paused_state(self, out: Tensor) -> None:
+        self.averaged.read_flat_state(out)
+
     def add_to_state(self, delta: Tensor) -> None:
         with self.optimizer_eval_mode():
             self.averaged.add_flat_delta(delta)

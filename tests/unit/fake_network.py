@@ -7,6 +7,7 @@ from ray_gossip.config import parse
 from ray_gossip.gossip.identity import ListenOptions, PeerIdentity, PeerSlot, SwarmSettings
 from ray_gossip.gossip.interfaces import StateShape
 from ray_gossip.gossip.network_client import NetworkClient
+from ray_gossip.gossip.round_result import RoundResult
 
 
 def answered(answer):
@@ -17,6 +18,11 @@ def answered(answer):
     elif answer is not None:
         future.set_result(answer)
     return future
+
+
+def averaged_in(allreduce_s, matchmaking_s=0.0):
+    """Returns the result of a round that has taken so long."""
+    return RoundResult(round=0, outcome="averaged", causes=(), matchmaking_s=matchmaking_s, allreduce_s=allreduce_s)
 
 
 class FakeNetwork(NetworkClient):

@@ -8,7 +8,7 @@ from functools import partial
 
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError, DataError
-from ray_gossip.gossip.round_timing import BUDGET
+from ray_gossip.gossip.round_timing import WORK_BUDGET
 from ray_gossip.mixing import Forecast, OuterMomentum, forecast
 
 # Input shape and number of classes, so that a plan does not need the data set's files.
@@ -80,7 +80,7 @@ def _interval_steps(gossip: GossipConfig, round_s: float, conditions: Conditions
     """Returns the local steps between two rounds, as configured or as gossip.steps=auto would choose."""
     if not gossip.has_auto_interval:
         return gossip.interval_steps_or_default
-    return math.ceil(max(round_s, conditions.state_bytes * _COPIED_BYTE_S / BUDGET) / conditions.step_s)
+    return math.ceil(max(round_s, conditions.state_bytes * _COPIED_BYTE_S / WORK_BUDGET) / conditions.step_s)
 
 
 def predict(gossip: GossipConfig, group_size: int, conditions: Conditions) -> Prediction:

@@ -25,7 +25,7 @@ from ray_gossip.gossip.interfaces import FinalResult
 from ray_gossip.gossip.network_client import CallInterruptedError
 from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.protocol.members import MembershipView
-from tests.unit.fake_network import FakeNetwork, answered
+from tests.unit.fake_network import FakeNetwork, answered, averaged_in
 from tests.unit.members import member
 
 
@@ -91,7 +91,8 @@ def test_local_step_waits_for_averaging_only_if_interval_is_one(
 ) -> None:
     monkeypatch.setattr("ray_gossip.gossip.round_timing.RoundTimer.usual_step_s", 60.0)  # so that waiting is cheap
     engine = engine_on(Slow((0, 1)), "gossip.steps=auto")
-    engine.pace.auto_interval.interval = interval
+    engine.pace.auto_interval = interval
+    engine._wait_policy.record_round(averaged_in(0.2))
     assert len(engine.after_step(interval)) == num_ended
 
 
@@ -187,7 +188,7 @@ class EndlessAllReduce(Rounds):
 def test_local_steps_wait_for_allreduce_unless_peer_is_leaving(is_leaving):
     network = EndlessAllReduce()
     engine = engine_on(network)
-    engine._allreduce_wait.record(60.0 if is_leaving else 0.5)  # the wait is twice as long
+    engine._wait_policy.record_round(averaged_in(60.0 if is_leaving else 0.5))  # the wait is twice as long
     if is_leaving:
         threading.Timer(0.2, lambda: setattr(network, "is_leaving", True)).start()
     started = time.monotonic()

@@ -1,14 +1,10 @@
 """When rounds are due, and how long local steps wait for them."""
 
-import threading
-import time
-from concurrent.futures import Future
-
 import pytest
 
 from ray_gossip.config import GossipConfig, parse
 from ray_gossip.errors import ConfigError
-from ray_gossip.gossip.round_timing import MIN_WAIT_S, AutoInterval, RoundTimer, RoundWaitPolicy, round_timer_at_step
+from ray_gossip.gossip.round_timing import MIN_WAIT_S, RoundTimer, round_timer_at_step
 
 
 def beginnings(gossip, num_rounds):
@@ -80,81 +76,39 @@ def test_round_started_by_another_peer_resets_interval():
     assert pace.begin_round(14, called=7) == 8
 
 
-# The interval of `gossip.steps=auto`, and the wait for the mean.
+# The interval of `gossip.steps=auto`.
 
 
-STEP_S = 0.1
+def interval_after(num_rounds, *, work_s, step_s, has_averaged=True):
+    pace = RoundTimer(GossipConfig(), position=0.0)
+    pace.record_step_duration(step_s)
+    for _ in range(num_rounds):
+        pace.record_round_work(work_s)
+        pace.update_auto_interval(has_averaged=has_averaged)
+    return pace.interval_before_round(num_rounds)
 
 
 @pytest.mark.parametrize(
-    ("num_rounds", "blocked_s", "step_s", "interval"),
-    [(10, 0.001, 0.1, 1), (10, 0.02, 0.1, 10), (20, 1.0, 0.1, 500), (1, 5.0, 0.1, 2), (10, 0.0, 0.001, 50)],
-    ids=["cheap rounds", "two percent", "slow rounds", "slow first round", "very fast steps"],
+    ("num_rounds", "work_s", "step_s", "interval"),
+    [(10, 0.002, 0.011, 1), (10, 0.05, 0.02, 10), (1, 5.0, 0.1, 2), (10, 0.0, 0.005, 4), (10, 0.0, 0.0001, 500)],
+    ids=["usual", "rounds are much work", "slow first round", "short steps", "very short steps"],
 )
-def test_automatic_interval_grows_with_blocked_time(num_rounds, blocked_s, step_s, interval):
-    cost, local_step = AutoInterval(), 0
-    for _ in range(num_rounds):
-        local_step += cost.interval
-        cost.record_round_cost(blocked_s=blocked_s, processor_s=0.0, local_step=local_step, usual_step_s=step_s)
-    assert cost.interval == interval
+def test_automatic_interval_is_one_step_unless_steps_are_too_short(num_rounds, work_s, step_s, interval):
+    assert interval_after(num_rounds, work_s=work_s, step_s=step_s) == interval
 
 
-def test_automatic_interval_counts_cpu_time_when_cores_are_oversubscribed(monkeypatch, tmp_path):
-    def interval(waited_share):
-        cost, scheduled = AutoInterval(), tmp_path / "schedstat"
-        monkeypatch.setattr("ray_gossip.gossip.round_timing._SCHEDULED", scheduled)
-        for step in range(1, 20):
-            until = time.process_time() + 0.002  # CPU time of one local step
-            while time.process_time() < until:
-                pass
-            scheduled.write_text(f"{step * 1_000_000} {int(step * 1_000_000 * waited_share)} {step}\n")
-            cost.record_round_cost(blocked_s=0.0, processor_s=0.002, local_step=step, usual_step_s=STEP_S)
-        return cost.interval
-
-    assert interval(0.0) == 1
-    assert 5 <= interval(1.0) <= 12  # a round costs as much as a step, so one per ten steps
-
-
-def mean_after(seconds):
-    """Returns a future that completes after `seconds`."""
-    result = Future()
-    threading.Timer(seconds, result.set_result, args=[None]).start()
-    return result
-
-
-def test_training_waits_for_result_of_fast_round(monkeypatch):
-    monkeypatch.setattr("ray_gossip.gossip.round_timing._cpu_idle_s", time.monotonic)  # an idle machine
-    waiting = RoundWaitPolicy()
-    for _ in range(50):
-        result = mean_after(0.002)
-        waiting.wait_for_round_within_budget(result, usual_step_s=0.5)
-        assert result.done()
-
-
-def test_training_stops_waiting_for_rounds_when_waiting_wastes_too_much_time(monkeypatch):
-    monkeypatch.setattr("ray_gossip.gossip.round_timing._cpu_idle_s", time.monotonic)
-    waiting, never, lost = RoundWaitPolicy(), Future(), []
-    for _ in range(200):
-        lost.append(waiting.wait_for_round_within_budget(never, usual_step_s=0.01) > 0.0)
-    assert lost == [True] * 16 + [False] * 64 + [True] * 16 + [False] * 104
-
-
-def test_waiting_for_round_counts_no_lost_time_when_cpu_is_saturated(monkeypatch):
-    monkeypatch.setattr("ray_gossip.gossip.round_timing._cpu_idle_s", lambda: 0.0)
-    waiting = RoundWaitPolicy()
-    for _ in range(20):
-        result = mean_after(0.005)
-        assert waiting.wait_for_round_within_budget(result, usual_step_s=0.02) == 0.0
-        assert result.done()
+def test_automatic_interval_grows_while_rounds_do_not_average():
+    intervals = [interval_after(count, work_s=0.0, step_s=0.1, has_averaged=False) for count in (1, 2, 10)]
+    assert intervals == [2, 4, 16]
 
 
 def test_automatically_tuned_interval_applies_only_if_gossip_steps_is_unset():
     pace = RoundTimer(GossipConfig(), position=0.0)
     assert pace.is_due(1.0)
-    pace.auto_interval.interval = 7
+    pace.auto_interval = 7
     assert (pace.is_due(6.0), pace.is_due(7.0)) == (False, True)
     fixed = RoundTimer(GossipConfig(steps=3), position=0.0)
-    fixed.auto_interval.interval = 7
+    fixed.auto_interval = 7
     assert fixed.is_due(3.0)
 
 

@@ -31,7 +31,6 @@ USES = [
     Use("DecentralizedAverager", "_shutdown _register_allreduce_group _running_groups", HIVEMIND_TESTS),
     Use("Optimizer", "_make_state_averager _update_global_epoch", HIVEMIND_TESTS),
     Use("TrainingStateAverager", "_step _run_allreduce_inplace_", HIVEMIND_TESTS),
-    Use("DHT", "_inner_pipe", HIVEMIND_TESTS),
     Use("P2P", "_client _ping_daemon _UNIX_SOCKET_PREFIX", HIVEMIND_TESTS),
     Use("P2P", "_make_process_args _add_protobuf_stream_handler", HIVEMIND_TESTS),
     # torch 2.14. `training/optimizer.py` also relies on how optimizers call the compiler; test_eager.py notices that.

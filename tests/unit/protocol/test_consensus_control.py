@@ -101,7 +101,7 @@ def train(schedule, drift, rate=falling, *, scale, target, seed=0):
         multipliers.append(max(current))
         if swarm is not None:
             sketches = np.einsum("ps,sd->pd", values, sketching())  # without threads, unlike @
-            sent = [*map(parameter_summary, values.astype(np.float32), sketches)]
+            sent = [*map(parameter_summary, np.linalg.norm(values, axis=1), sketches)]
             current = swarm.run_round(round, sent, late=[index for index in range(1, NUM_PEERS) if rng.random() < 0.5])
         met = groups_for_round(schedule, round=round, num_members=NUM_PEERS, group_size=GROUP_SIZE, nodes=NODES)
         values = average_round(values, met)
@@ -184,7 +184,7 @@ def states(num_peers, size=5000):
 
 def summaries(values):
     sketch = Sketch(values.shape[1])
-    return [parameter_summary(row, sketch(row)) for row in values]
+    return [parameter_summary(np.linalg.norm(row), sketch(row)) for row in values]
 
 
 def test_distance_can_be_estimated_from_half_of_peers():

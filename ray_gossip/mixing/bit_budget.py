@@ -1,0 +1,66 @@
+"""Chooses how many bits a quantized round sends, so that its all-reduce takes about one local step.
+
+Two bits at every step learn what 32 bits do, whereas a mean that arrives several steps late costs much accuracy.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections import deque
+
+BIT_WIDTHS = (32, 16, 8, 4, 2)
+MIN_BITS_WITHOUT_REFERENCE = 16  # fewer are too coarse for the parameters themselves
+STEP_SHARE = 0.9  # of a local step, for the all-reduce; the rest is for forming the group
+
+_RECENT_ROUNDS = 9
+_NUM_PROBES = 3
+_PROBE_EVERY = 32  # rounds
+
+
+def choose_bits(budget: float, *, has_reference: bool) -> tuple[int, float]:
+    """Returns the bits for each parameter that is sent, and the share of the parameters that is sent.
+
+    Args:
+        budget: the bits that fit, for each parameter of the model.
+        has_reference: the group keeps reference parameters, from which its members send differences.
+    """
+    fewest = BIT_WIDTHS[-1] if has_reference else MIN_BITS_WITHOUT_REFERENCE
+    bits = max((width for width in BIT_WIDTHS if fewest <= width <= budget), default=fewest)
+    return bits, min(1.0, budget / bits)
+
+
+class BitBudget:
+    """Estimates from recent all-reduces how many bits for each parameter fit into a given time.
+
+    Latency and busy cores make an all-reduce slow however little it sends, and fragments would then only slow the
+    mixing. So while it asks for fragments, it also probes with the smallest one, whose duration is that fixed cost. A
+    fragment may always take twice as long.
+    """
+
+    def __init__(self) -> None:
+        self._recent = deque[tuple[float, float]](maxlen=_RECENT_ROUNDS)  # bits for each parameter, seconds
+        self._probes_s = deque[float](maxlen=_NUM_PROBES)
+
+    def record(self, *, bits: float, seconds: float, is_smallest: bool) -> None:
+        """Records an all-reduce that sent `bits` for each parameter of the model."""
+        self._recent.append((bits, max(seconds, 1e-6)))
+        if is_smallest:
+            self._probes_s.append(seconds)
+
+    def bits(self, within_s: float, *, turn: int, has_reference: bool) -> float:
+        """Returns the budget. It is 0 for a probe.
+
+        Args:
+            turn: counts the rounds of the group, so that all its members probe in the same ones.
+        """
+        fewest, _ = choose_bits(0.0, has_reference=has_reference)
+        if not self._recent:
+            return fewest
+        budget = statistics.median(bits * STEP_SHARE * within_s / seconds for bits, seconds in self._recent)
+        if budget >= fewest:
+            return min(budget, BIT_WIDTHS[0])
+        if len(self._probes_s) < _NUM_PROBES or turn % _PROBE_EVERY == 0:
+            return 0.0
+        fixed_s = statistics.median(self._probes_s)
+        nearly_free = (bits * fixed_s / max(seconds - fixed_s, fixed_s / 4) for bits, seconds in self._recent)
+        return min(fewest, max(budget, statistics.median(nearly_free)))

@@ -1,0 +1,77 @@
+"""The blocks of a quantized round, and their layout."""
+
+import pytest
+import torch
+
+from ray_gossip.gossip.quantization import (
+    BLOCK,
+    MAX_EXTRA_VALUES,
+    BlockLayout,
+    BlockSketch,
+    block_bytes,
+    dequantize,
+    has_finite_values,
+    quantize,
+)
+from ray_gossip.mixing.bit_budget import BIT_WIDTHS
+from ray_gossip.protocol.messages import Encoding
+
+
+def quantized(values, bits):
+    blocks = torch.empty(*values.shape[:-1], block_bytes(bits), dtype=torch.uint8)
+    quantize(values, bits, out=blocks)
+    return blocks
+
+
+def normal(*shape):
+    return torch.randn(*shape, generator=torch.Generator().manual_seed(0))
+
+
+@pytest.mark.parametrize("scale", [1e-12, 1.0, 1e12])
+@pytest.mark.parametrize(("bits", "error"), [(2, 0.35), (4, 0.1), (8, 0.0065), (16, 2.5e-5), (32, 0.0)])
+def test_relative_error_falls_with_the_bits_at_any_scale(bits, error, scale):
+    values = scale * normal(50, 3, BLOCK)
+    found = (dequantize(quantized(values, bits), bits) - values).double().norm() / values.double().norm()
+    assert 0.8 * error <= found <= error
+
+
+def test_two_bits_have_four_levels_one_root_mean_square_apart():
+    values = torch.tensor([-1.4, -0.2, 0.2, 1.4]).repeat(1, BLOCK // 4)  # its root mean square is 1
+    assert dequantize(quantized(values, 2), 2).tolist() == [[-1.5, -0.5, 0.5, 1.5] * (BLOCK // 4)]
+
+
+@pytest.mark.parametrize("bits", BIT_WIDTHS)
+def test_block_of_zeros_stays_zero(bits):
+    assert not dequantize(quantized(torch.zeros(2, BLOCK), bits), bits).any()
+
+
+@pytest.mark.parametrize("value", [torch.nan, torch.inf])
+@pytest.mark.parametrize("bits", BIT_WIDTHS)
+def test_value_that_is_not_finite_shows_in_its_block(bits, value):
+    values = normal(3, BLOCK)
+    assert has_finite_values(quantized(values, bits), bits)
+    values[1, 7] = value
+    assert not has_finite_values(quantized(values, bits), bits)
+
+
+def test_repeated_rounding_of_what_is_left_converges_for_a_single_large_value():
+    left = torch.zeros(1, BLOCK)
+    left[0, 0] = 1.0
+    for _ in range(45):
+        left -= dequantize(quantized(left, 2), 2)
+    assert left.norm() < 1e-4
+
+
+@pytest.mark.parametrize("num_parameters", [1, 64, 65, 8191, 108_000, 131_073, 25_000_001])
+def test_largest_message_fits_into_the_shared_memory(num_parameters):
+    layout = BlockLayout(num_parameters + 10, num_parameters)
+    assert num_parameters <= layout.padded_size <= max(1.02 * num_parameters, num_parameters + BLOCK)
+    assert layout.message_bytes(Encoding(32, 0, 0, layout.num_stripes, 0.0)) <= 4 * (layout.size + MAX_EXTRA_VALUES)
+
+
+@pytest.mark.parametrize("num_parameters", [100, 60_000, 3_000_000])
+def test_sketch_estimates_the_norm(num_parameters):
+    layout = BlockLayout(num_parameters, num_parameters)
+    sketch, blocks = BlockSketch(layout, torch.device("cpu")), normal(layout.padded_size // BLOCK, BLOCK)
+    blocks *= torch.linspace(0, 1, len(blocks) + 1)[1:, None]  # layers differ in scale
+    assert float(sketch(blocks[:: sketch.stride]).norm()) == pytest.approx(float(blocks.norm()), rel=0.15)

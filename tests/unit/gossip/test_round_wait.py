@@ -1,0 +1,70 @@
+"""When local steps wait for a round with `gossip.steps=auto`. The clock is simulated."""
+
+from concurrent.futures import Future
+from types import SimpleNamespace
+
+import pytest
+
+from ray_gossip.gossip import round_wait
+from ray_gossip.gossip.round_wait import RoundWaitPolicy
+from tests.unit.fake_network import FakeNetwork, averaged_in
+
+STEP_S = 0.1
+
+
+@pytest.fixture
+def train(monkeypatch):
+    """Returns a function that runs 1,000 rounds, and returns their usual staleness and the relative speed."""
+    clock = SimpleNamespace(now=0.0, ends_at=0.0, core_wait_share=0.0)
+
+    def wait(futures, timeout):
+        clock.now = min(clock.now + timeout, max(clock.now, clock.ends_at))
+
+    monkeypatch.setattr(round_wait, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(round_wait, "wait", wait)
+    monkeypatch.setattr(round_wait, "_core_wait_s", lambda: clock.now * clock.core_wait_share)
+    result = Future()
+    result.done = lambda: clock.now >= clock.ends_at
+
+    def run(allreduce_steps, *, matchmaking_steps=0.0, is_saturated=False, is_cpu=True, stalls_every=10**6):
+        clock.core_wait_share = 0.5 * is_saturated
+        policy, stalenesses = RoundWaitPolicy(FakeNetwork(), is_device_behind=lambda steps: False), []
+        for round in range(1, 1001):
+            allreduce_s = STEP_S * (20 if round % stalls_every == 0 else allreduce_steps)
+            clock.ends_at, staleness = clock.now + allreduce_s + matchmaking_steps * STEP_S, 0
+            while True:
+                policy.wait_if_cheap(result, staleness=staleness, step_s=STEP_S, is_cpu=is_cpu)
+                if result.done():
+                    break
+                clock.now += STEP_S
+                staleness += 1
+            clock.now += 0.0 if staleness else STEP_S
+            policy.record_round(averaged_in(allreduce_s, matchmaking_steps * STEP_S))
+            stalenesses.append(staleness)
+        num_steps = sum(max(1, each) for each in stalenesses)
+        return sorted(stalenesses)[900], num_steps * STEP_S / clock.now
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("allreduce_steps", "staleness", "speed"),
+    [(0.05, 0, 0.95), (0.3, 1, 0.98), (0.9, 1, 0.999), (1.08, 1, 0.92), (1.3, 2, 0.98), (4.5, 5, 0.999)],
+)
+def test_peer_waits_for_the_mean_only_while_that_costs_at_most_a_tenth(train, allreduce_steps, staleness, speed):
+    found = train(allreduce_steps)
+    assert found[0] == staleness
+    assert found[1] > speed
+
+
+def test_peer_never_waits_for_a_slower_groupmate(train):
+    assert train(0.05, matchmaking_steps=2.5) == (3, pytest.approx(1.0))
+
+
+def test_rare_long_rounds_do_not_end_the_waiting(train):
+    assert train(1.05, stalls_every=50)[0] == 1
+
+
+@pytest.mark.parametrize(("is_cpu", "staleness"), [(True, 0), (False, 1)])
+def test_waiting_is_free_on_saturated_cores_unless_a_gpu_idles(train, is_cpu, staleness):
+    assert train(0.3, is_saturated=True, is_cpu=is_cpu)[0] == staleness
