@@ -22,8 +22,10 @@ from ray_gossip.events.records import (
 )
 
 _GOLDEN_RATIO = (5**0.5 - 1) / 2
-_SHORT_RUN_S = 600.0  # for this long, the peers of a small swarm report every round
-_SMALL_SWARM = 100  # peers
+_YOUNG_RUN_S = 600.0  # for this long, the sample is as dense as the next two limits allow
+_MAX_PEER_ROUNDS_PER_S = 25.0
+_MAX_SWARM_ROUNDS_PER_S = 200.0  # of all peers together; each takes 450 bytes of the log
+_ADVANCE_S = 10.0  # a peer reports all its first rounds, as many as these limits allow in this time
 _LONG_RUN_REPORTS_PER_S = 20.0  # of all peers together
 _SMOOTHING = 0.02  # the weight of the latest interval between two rounds
 
@@ -34,7 +36,9 @@ def report_interval_s(config: Config, *, num_peers: int, age_s: float) -> float:
 
 
 class RoundSampler:
-    """Reduces the rounds of one peer to about one `RoundReport` and one `RoundSummary` for each of its reports.
+    """Reduces the rounds of one peer to a sample, and one `RoundSummary` for each of its reports.
+
+    In a long run, the sample has about one round for each report.
 
     Args:
         num_peers: of the swarm. The config of an external peer does not know them.
@@ -50,10 +54,11 @@ class RoundSampler:
 
     def summarize_unsampled_rounds(self, records: Sequence[Record], *, age_s: float) -> list[Record]:
         """Returns the records with a summary in place of this peer's rounds that are not in the sample."""
-        is_short = age_s < _SHORT_RUN_S and self._num_peers <= _SMALL_SWARM
-        if is_short or self._config.faults.is_enabled:  # the report on injected faults needs the time of each round
-            return list(records)
-        interval_s = report_interval_s(self._config, num_peers=self._num_peers, age_s=age_s)
+        # The report on injected faults needs the time at which a peer averages again.
+        if age_s < _YOUNG_RUN_S or self._config.faults.is_enabled:
+            interval_s = max(1 / _MAX_PEER_ROUNDS_PER_S, self._num_peers / _MAX_SWARM_ROUNDS_PER_S)
+        else:
+            interval_s = report_interval_s(self._config, num_peers=self._num_peers, age_s=age_s)
         kept: list[Record] = []
         summed: list[RoundReport] = []
         for record in records:
@@ -64,7 +69,7 @@ class RoundSampler:
                 kept.append(record)
         return [*kept, _sum_up(summed)] if summed else kept
 
-    def _sample(self, report: RoundReport, report_interval_s: float) -> bool:
+    def _sample(self, report: RoundReport, sample_interval_s: float) -> bool:
         """Updates the usual time between rounds, and returns whether this round is in the sample."""
         previous_at = self._last_round_at
         self._last_round_at = report.wall_time
@@ -73,7 +78,8 @@ class RoundSampler:
         self._num_intervals += 1
         weight = max(_SMOOTHING, 1 / self._num_intervals)
         self._round_interval_s += weight * (max(0.0, report.wall_time - previous_at) - self._round_interval_s)
-        return report.round * _GOLDEN_RATIO % 1 < self._round_interval_s / report_interval_s
+        is_among_first = self._num_intervals * sample_interval_s < _ADVANCE_S
+        return is_among_first or report.round * _GOLDEN_RATIO % 1 < self._round_interval_s / sample_interval_s
 
 
 def _sum_up(reports: Sequence[RoundReport]) -> RoundSummary:

@@ -22,6 +22,7 @@ from ray_gossip.events.records import (
     Progress,
     Record,
     RoundReport,
+    RoundSummary,
     RunResumed,
 )
 
@@ -82,6 +83,10 @@ class RecoveryTracker:
                 self._rounds[record.outcome] += 1
                 for each in self.incidents:
                     _update_incident_from_round(each, record)
+            case RoundSummary():
+                self._rounds["averaged"] += record.num_complete
+                for report in record.incomplete_rounds():
+                    self.observe(report)
             case PeerFinished():
                 self._finished_peers.add(record.peer_index)
             case PeerLeft() if not record.is_replaced:  # an external peer, which is not expected back

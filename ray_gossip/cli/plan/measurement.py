@@ -17,6 +17,7 @@ from ray_gossip.events.records import Outcome, PeerLost, PeerStarted, Progress, 
 from ray_gossip.telemetry import SwarmRound, read_records
 
 _NUM_SKIPPED_ROUNDS = 3  # skipped, because peers start with the same model and have little to mix at first
+_MAX_RECORDS = 500_000  # of a long run, the first ones
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,8 +41,7 @@ def measure_run(run_dir: Path, *, bytes_per_s: float, peers_per_node: int) -> Ru
     Raises:
         ConfigError: the folder holds no run, or the run has too few rounds.
     """
-    # Later records have only a sample of the rounds.
-    records = [*itertools.takewhile(lambda record: not isinstance(record, RoundSummary), read_records(run_dir))]
+    records = [*itertools.islice(read_records(run_dir), _MAX_RECORDS)]
     rounds = [each for each in records if isinstance(each, SwarmRound) and each.round >= _NUM_SKIPPED_ROUNDS]
     reports = [each for each in records if isinstance(each, RoundReport) and each.round >= _NUM_SKIPPED_ROUNDS]
     averaged = [report for report in reports if report.outcome == "averaged"]
@@ -52,7 +52,7 @@ def measure_run(run_dir: Path, *, bytes_per_s: float, peers_per_node: int) -> Ru
     started = [each.averaged_bytes for each in records if isinstance(each, PeerStarted)]
     if not (complete and averaged and intervals and started):
         raise ConfigError(
-            f"{run_dir} has too few averaged rounds to compare with a plan: it needs two in a row after the "
+            f"{run_dir} has too few averaged rounds to compare with a plan: it needs two after the "
             f"first {_NUM_SKIPPED_ROUNDS}"
         )
     num_lost = sum(isinstance(each, PeerLost) for each in records)
@@ -81,11 +81,12 @@ def measure_run(run_dir: Path, *, bytes_per_s: float, peers_per_node: int) -> Ru
 def count_lost_rounds(records: Sequence[Record]) -> Counter[Outcome]:
     """Counts by outcome the rounds that did not average because another peer was lost."""
     absences = [*_peer_downtimes(records)]
+    reports = [each for each in records if isinstance(each, RoundReport)]
+    reports += [report for each in records if isinstance(each, RoundSummary) for report in each.incomplete_rounds()]
     return Counter(
         each.outcome
-        for each in records
-        if isinstance(each, RoundReport)
-        and each.outcome != "averaged"
+        for each in reports
+        if each.outcome != "averaged"
         and any(
             gone_at < each.wall_time < back_at and index in peer_indices_in_causes(each.causes)
             for index, gone_at, back_at in absences
@@ -114,9 +115,10 @@ def _group_reports_by_peer(reports: Sequence[RoundReport]) -> list[list[RoundRep
 
 
 def _round_intervals(reports: Sequence[RoundReport]) -> Iterator[tuple[float, float]]:
-    """Yields for consecutive rounds the interval between them, and the duration of a local step without waiting."""
+    """Yields the interval between two rounds, and the duration of a local step without waiting, for each report."""
     for earlier, later in itertools.pairwise(reports):
         num_steps = later.local_step - earlier.local_step
-        if later.round == earlier.round + 1 and num_steps > 0:
-            interval_s = later.wall_time - earlier.wall_time
-            yield interval_s, (interval_s - later.blocked_s) / num_steps
+        num_rounds = later.round - earlier.round  # more than one if the reports are a sample
+        if num_rounds > 0 and num_steps > 0:
+            interval_s = (later.wall_time - earlier.wall_time) / num_rounds
+            yield interval_s, (interval_s - later.blocked_s) * num_rounds / num_steps

@@ -11,14 +11,16 @@ import pytest
 from rich.console import Console
 
 from ray_gossip import cli
+from ray_gossip.cli.plan.measurement import measure_run
 from ray_gossip.cli.status import status_as_json
 from ray_gossip.config import parse
 from ray_gossip.events.causes import Cause, Code, describe_causes
-from ray_gossip.events.records import NUM_DETAILED_PEERS, RoundReport, RoundSummary, RunResumed
+from ray_gossip.events.records import NUM_DETAILED_PEERS, Fault, RoundReport, RoundSummary, RunResumed
 from ray_gossip.gossip.external_records import pack_record, unpack_record
 from ray_gossip.loop.round_sampling import RoundSampler
 from ray_gossip.telemetry import Observer, RunLog, SwarmRound, SwarmState, replay_run, restore_observer
 from ray_gossip.telemetry.console import peer_table
+from ray_gossip.telemetry.recovery import RecoveryTracker
 from ray_gossip.telemetry.status_text import format_status_line
 from tests.unit.telemetry_records import a_swarm, evaluation, events, finished, fold, lost, progress, report, started
 
@@ -69,11 +71,53 @@ def write(run_dir, config, records):
     return observer.state
 
 
-@pytest.mark.parametrize(("num_peers", "age_s", "is_whole"), [(100, 599, True), (4, 601, False), (101, 1, False)])
-def test_only_short_run_of_small_swarm_reports_every_round(num_peers, age_s, is_whole):
-    rounds = [a_round(0, number) for number in range(50)]
-    sampler = RoundSampler(config_of(num_peers), peer_index=0, num_peers=num_peers)
-    assert (sampler.summarize_unsampled_rounds(rounds, age_s=age_s) == rounds) == is_whole
+def reported_rounds(num_peers, *, rounds_per_s, age_s, faults_per_hour=0):
+    """Returns the numbers of those of its 3,000 rounds that a peer reports in full."""
+    config = parse({"swarm": {"num_peers": num_peers}, "faults": {"per_peer_hour": faults_per_hour}})
+    rounds = [replace(a_round(0, number), wall_time=number / rounds_per_s) for number in range(3000)]
+    sent = RoundSampler(config, peer_index=0, num_peers=num_peers).summarize_unsampled_rounds(rounds, age_s=age_s)
+    return [record.round for record in sent if isinstance(record, RoundReport)]
+
+
+@pytest.mark.parametrize(("num_peers", "rounds_per_s"), [(2, 20), (8, 20), (16, 10), (100, 1)])
+def test_young_run_with_few_rounds_reports_every_round(num_peers, rounds_per_s):
+    assert reported_rounds(num_peers, rounds_per_s=rounds_per_s, age_s=599) == [*range(3000)]
+
+
+@pytest.mark.parametrize(
+    ("num_peers", "age_s", "faults_per_hour", "swarm_reports_per_s"),
+    [(2, 1, 0, 50), (64, 1, 0, 200), (1000, 1, 0, 200), (64, DAY_S, 1, 200), (64, DAY_S, 0, 6.4)],
+)
+def test_rate_of_full_reports_is_limited_at_100_rounds_per_second(
+    num_peers, age_s, faults_per_hour, swarm_reports_per_s
+):
+    numbers = reported_rounds(num_peers, rounds_per_s=100, age_s=age_s, faults_per_hour=faults_per_hour)
+    in_last_20_s = sum(number >= 1000 for number in numbers)
+    assert in_last_20_s == pytest.approx(20 * swarm_reports_per_s / num_peers, rel=0.02, abs=1)
+
+
+def test_small_swarm_reports_all_its_first_rounds_however_fast_they_are():
+    assert reported_rounds(4, rounds_per_s=100, age_s=1)[:250] == [*range(250)]
+
+
+def test_report_on_faults_counts_summed_rounds():
+    def make_round(peer, number):
+        return a_round(peer, number, *[Cause(Code.SILENT, peer_index=3)] * (peer == 0 and number % 4 == 0))
+
+    kill = Fault(peer_index=3, wall_time=999.0, kind="kill", for_s=0.0)
+    sent = long_run(config_of(4), make_round)
+    tracker = RecoveryTracker()
+    for record in [*sent[:4], kill, *sent[4:]]:
+        tracker.observe(record)
+    recovery = tracker.report()
+    assert (recovery["rounds_lost"], recovery["participation"]) == (300, 15 / 16)
+
+
+def test_plan_measures_run_from_sample_of_its_rounds(tmp_path):
+    config = config_of(4)
+    write(tmp_path, config, long_run(config, a_round))
+    found = measure_run(tmp_path, bytes_per_s=1e9, peers_per_node=1)
+    assert (found.interval_s, found.there.step_s) == pytest.approx((0.1, 0.0099))
 
 
 def test_summed_rounds_give_same_counts_as_single_ones():
