@@ -131,9 +131,11 @@ class WorkerLaunchers:
 
     Args:
         is_used: if False, Ray starts all workers itself.
+        preloads_dynamo: the fork server also imports torch._dynamo, as the optimizer of each user's loop would.
     """
 
-    def __init__(self, *, is_used: bool) -> None:
+    def __init__(self, *, is_used: bool, preloads_dynamo: bool) -> None:
+        self._variables = _NORMAL_PRIORITY["env_vars"] | ({launcher.PRELOAD_DYNAMO: "1"} if preloads_dynamo else {})
         context = ray.get_runtime_context()
         self._is_used = is_used and not _CUSTOM_PYTHON_KEYS & {*context.runtime_env}
         self._commands: dict[str, Any] = {context.get_node_id(): _launcher_command()}  # a string or an ObjectRef
@@ -157,7 +159,7 @@ class WorkerLaunchers:
             except ray.exceptions.RayError:  # the node is slow or gone
                 self._commands[node] = ""
         command = self._commands[node]
-        return {**_NORMAL_PRIORITY, "py_executable": command} if command else _NORMAL_PRIORITY
+        return {"env_vars": self._variables, "py_executable": command} if command else _NORMAL_PRIORITY
 
 
 def _launcher_command() -> str:

@@ -51,8 +51,9 @@ class Placement:
             None: `reserve` creates the bundles and `release` removes them.
     """
 
-    def __init__(self, swarm: SwarmConfig, group: PlacementGroup | None) -> None:
+    def __init__(self, swarm: SwarmConfig, group: PlacementGroup | None, *, is_user_loop: bool = False) -> None:
         self._swarm = swarm
+        self._is_user_loop = is_user_loop
         self._shared_group = group
         self._groups: dict[int, PlacementGroup] = {}  # by peer index
         self._no_room_until: dict[int, float] = {}  # by waiting peer
@@ -64,7 +65,7 @@ class Placement:
 
     @cached_property
     def _worker_launchers(self) -> WorkerLaunchers:
-        return WorkerLaunchers(is_used=self._swarm.preload)
+        return WorkerLaunchers(is_used=self._swarm.preload, preloads_dynamo=self._is_user_loop)
 
     def reserve(self, deadline: float) -> Iterator[Notice | None]:
         """Waits until Ray has reserved a bundle for every peer, or for at least `swarm.min_peers`.

@@ -210,7 +210,9 @@ class Run:
         return Supervisor(
             self.config,
             run_id=self._run_id,
-            placement=Placement(self.config.swarm, self._placement_group),
+            placement=Placement(
+                self.config.swarm, self._placement_group, is_user_loop=self.config.train.loop is not None
+            ),
             factories=self._factories,
             snapshot=snapshot,
             checkpoint_dir=self._checkpoint_dir,

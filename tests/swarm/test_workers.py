@@ -25,7 +25,7 @@ print(json.dumps({
     "pid": os.getpid(), "parent": os.getppid(), "argv": sys.argv, "path": sys.path[0], "cwd": os.getcwd(),
     "own": os.environ.get("RAY_OWN"), "threads": torch.get_num_threads(), "cpu_s": time.process_time(),
     "drawn": [random.random(), float(numpy.random.rand()), torch.rand(()).item()],
-    "hivemind": "hivemind" in sys.modules, "ray": "ray" in sys.modules,
+    "hivemind": "hivemind" in sys.modules, "ray": "ray" in sys.modules, "dynamo": "torch._dynamo" in sys.modules,
 }), flush=True)
 atexit.register(print, "it is over")
 if sys.argv[1] == "wait":
@@ -123,6 +123,16 @@ def test_different_pythonpath_gets_separate_fork_server(folder: Path, first: Wor
     server = psutil.Process(worker.report["parent"])
     worker.end()
     server.terminate()  # it would exit only after a minute
+    server.wait(10.0)
+
+
+def test_only_workers_of_user_loops_get_preloaded_dynamo(folder: Path, first: Worker) -> None:
+    worker = Worker(folder, "0", {launcher.PRELOAD_DYNAMO: "1"})
+    assert (worker.report["dynamo"], first.report["dynamo"]) == (True, False)
+    assert worker.process.wait(10.0) == 0
+    server = psutil.Process(worker.report["parent"])
+    worker.end()
+    server.terminate()
     server.wait(10.0)
 
 

@@ -23,6 +23,7 @@ from pathlib import Path
 
 READY, TAKEN = b"ready\n", b"taken\n"  # what a starting server reports; TAKEN: another one has its name
 MAX_MESSAGE_BYTES = 2**20  # a request is mostly environment variables
+PRELOAD_DYNAMO = "RAY_GOSSIP_PRELOAD_DYNAMO"  # a variable of workers that will import torch._dynamo
 # Imports this package from its own location, and nothing from the working directory.
 _SERVER_PROGRAM = (
     "import sys; sys.path.insert(0, sys.argv[1]); import ray_gossip; sys.path[:] = filter(None, sys.path[1:]); "
@@ -32,7 +33,10 @@ _PACKAGE = Path(__file__).resolve().parents[2]
 _CREDENTIALS = struct.Struct("3i")  # struct ucred: pid, uid, gid
 _START_S = 60.0  # for the server's imports on busy cores; a server that is silent for longer is hung
 # Prefixes of the variables that affect imports. Workers share a server only if these are equal.
-_PREFIXES = ("PYTHON", "PYTORCH", "LD_", "PATH", "TORCH", "CUDA", "MKL", "KMP", "OMP", "OPENBLAS", "MALLOC_", "NPY_")
+_PREFIXES = (
+    *("PYTHON", "PYTORCH", "LD_", "PATH", "TORCH", "TRITON", "CUDA", "MKL", "KMP", "OMP", "OPENBLAS", "MALLOC_"),
+    *("NPY_", PRELOAD_DYNAMO),
+)
 _PER_WORKER_VARIABLES = ("CUDA_VISIBLE_DEVICES", "OMP_NUM_THREADS")  # Ray sets these for each worker
 
 

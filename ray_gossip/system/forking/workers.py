@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
-from ray_gossip.system.forking.launcher import MAX_MESSAGE_BYTES, READY, socket_peer_credentials
+from ray_gossip.system.forking.launcher import MAX_MESSAGE_BYTES, PRELOAD_DYNAMO, READY, socket_peer_credentials
 from ray_gossip.system.forking.server import Child, ForkServer, bind_socket_and_preload_modules
 from ray_gossip.system.linux import open_pidfd
 
@@ -121,6 +121,9 @@ def apply_thread_count() -> None:
 def main(name: str, report: int, *, idle_s: float = IDLE_S) -> None:
     """Runs the server. `report` is a descriptor that gets one line when it is ready or has failed."""
     os.environ.update(_WITHOUT_THREADS)
-    listener = bind_socket_and_preload_modules(name, report, _MODULES, kind=socket.SOCK_SEQPACKET, has_threads=False)
+    # If an import asks whether there is a GPU, torch then answers without CUDA, which would not survive a fork.
+    os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
+    modules = (*_MODULES, "torch._dynamo") if PRELOAD_DYNAMO in os.environ else _MODULES
+    listener = bind_socket_and_preload_modules(name, report, modules, kind=socket.SOCK_SEQPACKET, has_threads=False)
     if listener is not None:
         _WorkerForkServer(listener, idle_s=idle_s).serve()
