@@ -86,6 +86,7 @@ def handle_tune(options: Namespace, stop: GracefulStop) -> int:
     sweep = sweeps.load_saved_sweep(place) if resume else None
     if sweep is None or options.config:
         requested = sweeps.load(file, overrides)
+        requested = requested if sweep is None else requested.with_compression_of(sweep)
         if sweep is not None and requested.dump() != sweep.dump():  # the stored one is masked
             raise ConfigError(
                 f"--resume continues {place}/sweep.yaml, but this is another sweep: give its config, or none"

@@ -50,6 +50,7 @@ _YAML_TERMS = {  # replace Python terms in pydantic's messages
     "a valid tuple": "a list",
     "Tuple should": "should",
     " after validation": "",
+    "Unable to parse input string as an integer, exceeded maximum size": "is out of range; see ray-gossip keys",
     "a valid boolean, unable to interpret input": "true or false",
     "a valid boolean": "true or false",
 }

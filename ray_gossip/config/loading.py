@@ -355,7 +355,8 @@ def load_unvalidated_tree(path: Path | None = None, overrides: Sequence[str] = (
             for name, value in overridden.items():
                 for replaced in _sibling_keys_conflicting_with_override(f"{section}.{name}", value):
                     present.pop(replaced, None)  # for example, gossip.seconds=5 replaces the file's gossip.steps
-    _merge_trees(tree, changes)
+    for override in overrides:  # one by one, so that args={} args.a=1 leaves only a
+        _merge_trees(tree, _parse_override(override))
     return tree
 
 
@@ -439,6 +440,8 @@ def _parse_override(override: str) -> Tree:
     if not equals or not all(names):
         safe = MASK if _contains_secret_name(override) else override
         raise ConfigError(f"cannot read the override {safe!r}: write key=value, such as gossip.group_size=2")
+    if key == "train.epochs" and not text.strip():  # an unset shell variable would silently select train.local_steps
+        raise ConfigError("train.epochs= has no value: give a number, or write train.epochs=null to count local steps")
     try:
         value = _parse_override_value(text)
     except YamlError as error:
@@ -466,12 +469,12 @@ def _contains_secret_name(text: str) -> bool:
 
 
 def _merge_trees(tree: Tree, changes: Tree, prefix: str = "") -> None:
-    """Applies `changes` to `tree` in place. Mappings are merged key by key, and other values are replaced."""
+    """Applies `changes` to `tree` in place. Mappings are merged key by key; {} and other values replace."""
     for name, value in changes.items():
         key = f"{prefix}{name}"
-        if tree.get(name) is not None and isinstance(value, dict):
+        if tree.get(name) is not None and isinstance(value, dict) and value:
             if not isinstance(tree[name], dict):
-                inner = next(iter(value), "")
+                inner = next(iter(value))
                 raise ConfigError(
                     f"{key}={masked_repr(tree[name], key)} is not a mapping, so {key}.{inner} cannot be set"
                 )

@@ -319,6 +319,13 @@ class Sweep:
         space = {key: distribution.to_dict() for key, distribution in masked.space.items()}
         return configs.write_yaml({**masked.settings.model_dump(mode="json"), "space": space})
 
+    def with_compression_of(self, saved: Sweep) -> Sweep:
+        """Returns the sweep with gossip.compression=none, the earlier default, if `saved` has that and it is unset."""
+        if "compression" in self.base.gossip.model_fields_set or saved.base.gossip.compression != "none":
+            return self
+        update = {"gossip": self.base.gossip.model_copy(update={"compression": "none"})}
+        return Sweep(self.settings.model_copy(update=update), self.base.model_copy(update=update), self.space)
+
     def _mark_as_non_baseline(self, point: Point) -> Point:
         return point | ({BASELINE: NO_BASELINE} if self.settings.tune.baselines else {})
 

@@ -1,0 +1,23 @@
+"""The command that began a sweep also resumes it after a default has changed."""
+
+import pytest
+
+from ray_gossip import cli
+from ray_gossip.api import launch
+from ray_gossip.tuning import sweep as sweeps
+
+SPACE = "space.optimizer.lr.grid=[0.1, 0.2]"
+
+
+@pytest.mark.parametrize(("more", "code", "compression"), [([], 0, ["none"]), (["gossip.compression=auto"], 2, [])])
+def test_sweep_that_began_without_compression_resumes_without_it(more, code, compression, tmp_path, monkeypatch):
+    (tmp_path / "sweep.yaml").write_text(sweeps.load(None, [SPACE, "gossip.compression=none"]).dump())
+    resumed = []
+
+    def tune(sweep, **_):  # in place of Ray
+        resumed.append(sweep.config({"optimizer.lr": 0.1}).gossip.compression)
+        return {"best": {}}
+
+    monkeypatch.setattr(launch, "tune", tune)
+    assert cli.main(["tune", SPACE, *more, "--run-dir", str(tmp_path), "--resume"]) == code
+    assert resumed == compression
