@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from ray_gossip.api.launch import new_run_id
-from ray_gossip.config import Config
+from ray_gossip.config import Config, unused_setting_notices
 from ray_gossip.config.faults import FaultsConfig
 from ray_gossip.driver.preflight import check_standalone_peer, raise_first_fatal_finding
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError, to_masked_printable_line
-from ray_gossip.events.records import PeerFinished, PeerLeft, PeerStarted, Record
+from ray_gossip.events.records import Notice, PeerFinished, PeerLeft, PeerStarted, Record
 from ray_gossip.gossip.auth_tokens import OPEN, Secret
 from ray_gossip.gossip.secret_file import OPTION, secret_for_swarm, store_secret
 from ray_gossip.system.addresses import check_address_free, check_identity_file, check_multiaddr
@@ -108,6 +108,8 @@ def run_peer(
                 view.update(observer.state)
 
             try:
+                for notice in unused_setting_notices(config):
+                    log.write(Notice.create(notice))
                 for records in worker.run(num_initial_peers=1):
                     write(records)
                 summary = log.write_summary(model=log.save_file("model.pt", worker.serialized_model_chunks()))

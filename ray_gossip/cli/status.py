@@ -26,7 +26,7 @@ from ray_gossip.checkpoints.manifest import (
 )
 from ray_gossip.driver.resume import checkpoint_place
 from ray_gossip.errors import MASK, ConfigError, UserError, to_masked_printable_line
-from ray_gossip.events.causes import has_expected_cause
+from ray_gossip.events.causes import Cause, Code, describe_causes, has_expected_cause
 from ray_gossip.events.records import PeerLost, RoundReport, RoundSummary, RunResumed
 from ray_gossip.system.storage import is_uri
 from ray_gossip.telemetry import ReplayedRun, Replayer, SwarmState, read_run_config, replay_run
@@ -34,7 +34,7 @@ from ray_gossip.telemetry.console import open_console, peer_table, warning_lines
 from ray_gossip.telemetry.diagnostics import advice_for_failed_rounds
 from ray_gossip.telemetry.replay import read_records_backwards
 from ray_gossip.telemetry.status_text import (
-    format_consensus_distance,
+    averaging_lines,
     format_events,
     format_round_outcomes,
     format_time_left,
@@ -49,6 +49,7 @@ _REFRESH_S = 1.0  # how often a watched run is read
 _MAX_PEERS = 16  # in the table of who averaged with whom
 _MAX_LOST = 16  # peers that get a line each
 _MAX_READ_ROUNDS = 2000  # the latest ones, from which `why` takes its advice
+_VERB = re.compile(r"(averages|came|could|did|does|gave|had|has|is|sees|sent|was) ")
 _ROUND_NUMBERS = re.compile(rb'(?:"first_round": *(\d+), *)?"round": *(\d+)')
 
 
@@ -176,6 +177,7 @@ def status_exit_code(run: ReplayedRun) -> int:
 def status_as_json(run: ReplayedRun) -> dict[str, Any]:
     """Returns the output of `ray-gossip status --json`."""
     state = run.state
+    bits, fragment_share = state.compression()
     return {
         "run_dir": str(run.run_dir),
         "stands": _describe_status(run),
@@ -186,6 +188,8 @@ def status_as_json(run: ReplayedRun) -> dict[str, Any]:
         "rounds": dict(state.rounds),
         "causes": dict(state.causes.most_common()),
         "consensus_distance": run.summary["consensus_distance"] if run.summary else state.consensus_distance,
+        "bits": bits,
+        "fragment_share": fragment_share,
         "troubles": [warning.text for warning in state.active_warnings()],
         "lost": {str(lost.peer_index): lost.cause for lost in _lost_peers(state)},
         "indirect_connections": state.indirect_connections(),
@@ -198,6 +202,7 @@ def status_as_json(run: ReplayedRun) -> dict[str, Any]:
                 "accuracy": peer.accuracy,
                 "samples_per_s": peer.samples_per_s,
                 "reported": dict(peer.reported),
+                "final_outcome": peer.finished.final_outcome if peer.finished else None,
             }
             for _, peer in sorted(state.peers.items())
         ],
@@ -224,7 +229,9 @@ def explain_rounds(run_dir: Path, stream: TextIO, *, peer: int | None, round: in
     if round is not None and not chosen:
         raise ConfigError(f"--round {round}: no such round{f' for peer {peer}' if peer is not None else ''}")
     lines = [format_round_outcomes(state)]
-    lines += [f"{format_count(count, 'time')}: {cause}" for cause, count in state.causes.most_common()]
+    lines += [
+        f"{format_count(count, 'time')}: {_describe_code(Code(name))}" for name, count in state.causes.most_common()
+    ]
     for warning in state.warnings.values():
         suffix = "; resolved" if warning.is_over else ""
         lines.append(f"warning: {warning.text}{suffix}")
@@ -245,6 +252,12 @@ def explain_rounds(run_dir: Path, stream: TextIO, *, peer: int | None, round: in
     if peer is None and round is None and state.pair_counts:
         console.print("\nrounds averaged together", _pair_count_table(state), sep="\n")
     return status_exit_code(run)
+
+
+def _describe_code(code: Code) -> str:
+    """Returns the text of a cause without its details, and with a subject in place of the peer that it concerns."""
+    text = str(code) if code is Code.OTHER else describe_causes([Cause(code, "...")])
+    return f"a peer {text}" if _VERB.match(text) else re.sub(r"^its ", "a peer's ", text)
 
 
 def _find_rounds(run_dir: Path, *, peer: int | None, round: int | None) -> tuple[list[RoundReport], list[RunResumed]]:
@@ -290,10 +303,9 @@ def _advice_lines(unaveraged: Sequence[RoundReport], run: ReplayedRun) -> list[s
 def _render_status(run: ReplayedRun) -> Sequence[Table | Text]:
     state = run.state
     lost = [Text(line, style="red") for line in _lost_peer_lines(state)]
-    lines = Text(f"{format_round_outcomes(state)}\n{format_consensus_distance(state)}")
     return [
         peer_table(state),
-        lines,
+        *map(Text, averaging_lines(state)),
         *map(Text, _unreadable_events_warning(run)),
         *map(Text, indirect_connection_lines(state.indirect_connections())),
         *lost,

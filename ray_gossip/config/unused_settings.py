@@ -1,12 +1,15 @@
-"""Finds settings that have no effect on a run."""
+"""Finds settings that have no effect on a run, or not the one that users expect."""
 
 from __future__ import annotations
+
+from collections.abc import Iterator
 
 from ray_gossip.config.checkpoint import CheckpointConfig
 from ray_gossip.config.data import DataConfig
 from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.config.optimizer import OptimizerConfig
 from ray_gossip.config.schema import Config
+from ray_gossip.text import format_count
 
 _UNSUPPORTED_BY_HIVEMIND = [
     "schedule",
@@ -24,8 +27,8 @@ _UNSUPPORTED_BY_HIVEMIND = [
 
 
 def unused_setting_notices(config: Config) -> list[str]:
-    """Returns a notice for each setting that differs from its default and has no effect."""
-    notices = _unused_data_setting_notices(config.data)
+    """Returns a notice for each setting that has no effect, or does not fit the length of the run."""
+    notices = [*_unused_data_setting_notices(config.data), *_short_run_notices(config), *compression_notices(config)]
     if config.model.name in ("cnn", "mlp") and config.model.norm != "batch":
         notices.append(f"model.norm={config.model.norm} is skipped: model.name={config.model.name} has no norm layers")
     if config.model.factory is not None and config.model.norm != "batch":
@@ -45,6 +48,32 @@ def unused_setting_notices(config: Config) -> list[str]:
             if getattr(config.gossip, key) not in (GossipConfig.model_fields[key].default, "none")
         ]
     return notices
+
+
+def compression_notices(config: Config) -> list[str]:
+    """Returns a notice if a setting keeps gossip.compression=auto from compressing. A fixed interval needs none."""
+    gossip = config.gossip
+    obstacle = gossip.auto_compression_obstacle
+    if not obstacle or gossip.steps != "auto" or gossip.group_size == 1 or config.engine == "hivemind":
+        return []
+    return [f"gossip.compression=auto does not compress with {obstacle}; on a slow network, set it to fp16 or int8"]
+
+
+def _short_run_notices(config: Config) -> Iterator[str]:
+    train, num_steps = config.train, config.num_swarm_steps
+    if train.loop is not None or num_steps is None:
+        return
+    length = f"train.local_steps={num_steps}" if train.epochs is None else f"train.epochs={train.epochs}"
+    if config.optimizer.warmup_steps >= num_steps:
+        yield (
+            f"optimizer.warmup_steps={config.optimizer.warmup_steps} leaves no step after the warmup: {length} gives "
+            f"{format_count(num_steps, 'step')}; lower the first, or raise the second"
+        )
+    if train.epochs is not None and num_steps == 1:
+        yield (
+            f"{length} gives a peer one local step at most: a step of all peers takes "
+            f"{format_count(config.samples_per_swarm_step, 'sample')}; lower data.batch_size, or raise train.epochs"
+        )
 
 
 def _unused_data_setting_notices(data: DataConfig) -> list[str]:

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from ray_gossip.config import Config
+from ray_gossip.config.unused_settings import compression_notices
 from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.causes import WHAT_ALONE_MEANS, Code, cause_codes
 from ray_gossip.events.records import OUTCOMES, Notice, Outcome, RoundReport
@@ -36,6 +37,8 @@ class StderrReporter:
         self._present: tuple[int, ...] = ()  # the peer indices that were last printed
         self._num_rounds = 0
         self._is_with_others = self._has_said_alone = False
+        for notice in compression_notices(config):
+            self.notify(notice)
 
     def report_rounds(self, reports: Sequence[RoundReport], roster: Roster | None) -> None:
         for report in reports:

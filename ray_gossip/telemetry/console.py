@@ -28,13 +28,12 @@ from ray_gossip.telemetry import News, PeerState, SwarmState
 from ray_gossip.telemetry.status_text import (
     LINE_WIDTH,
     MetricColumn,
+    averaging_lines,
     describe_non_training_phase,
-    format_consensus_distance,
     format_events,
     format_metric,
     format_number,
     format_rate,
-    format_round_outcomes,
     format_status_line,
     format_time_left,
     mean_ignoring_none,
@@ -219,7 +218,7 @@ class LiveView:
             total=total,
             left="".join(format_time_left(state)),
         )
-        lines = Text(f"{format_round_outcomes(state)}\n{format_consensus_distance(state)}")
+        lines = Text("\n".join(averaging_lines(state)))
         self._live.update(Group(peer_table(state), lines, *warning_lines(state), self._bar))
 
 
@@ -310,7 +309,7 @@ def _format_last_round(peer: PeerState) -> Text | str:
     if peer.last_round_report is None:
         return ""
     style = {"averaged": "green", "failed": "red"}.get(peer.last_round_report.outcome, "yellow")
-    return Text(f"{peer.last_round_report.round} ").append(peer.last_round_report.outcome, style=style)
+    return Text(f"#{peer.last_round_report.round} ").append(peer.last_round_report.outcome, style=style)
 
 
 def _format_groupmates(peer: PeerState) -> str:

@@ -60,9 +60,11 @@ def custom_scalars_layout(config: Config) -> Any:
     learning = [
         _mean_min_max_chart(f"{title}: mean, lowest and highest of the peers", tag) for tag, title in measures.items()
     ]
+    is_quantized = config.engine == "gossip" and config.gossip.is_quantized
     mixing = [
         _line_chart("consensus distance, before and after a round", "swarm/consensus_distance.*"),
         _line_chart("rounds so far, counted for each peer", *(f"swarm/rounds_{outcome}" for outcome in OUTCOMES)),
+        *([_line_chart("bits and fragment share, by peer", "round/(bits|fragment_share)")] if is_quantized else []),
         _line_chart("active warnings", "swarm/trouble"),
     ]
     speed = [
@@ -312,7 +314,12 @@ def _peer_scalars_by_tag(record: _Measure | RoundReport | Usage) -> dict[str, fl
         kind = _curve_group_of_record(record)
         accuracy = {} if record.accuracy is None else {"accuracy": record.accuracy}
         return {f"{kind}/{name}": value for name, value in {**accuracy, "loss": record.loss, **record.metrics}.items()}
-    known = {"round/moved": record.moved, "round/interval_steps": record.interval_steps}
+    known = {
+        "round/moved": record.moved,
+        "round/interval_steps": record.interval_steps,
+        "round/bits": record.bits,
+        "round/fragment_share": record.fragment_share,
+    }
     return {
         **{tag: value for tag, value in known.items() if value is not None},
         "round/outcome": _OUTCOME[record.outcome],

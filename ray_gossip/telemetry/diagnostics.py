@@ -43,7 +43,6 @@ from ray_gossip.telemetry.symptom_tally import IN_A_ROW, SHORT_WINDOW, SymptomTa
 
 _MIN_ROUNDS = 3  # rounds
 _MAX_QUOTE = 100  # characters of a cause in a warning
-_COMPRESS = "set gossip.compression=fp16"
 
 
 class Diagnostics:
@@ -322,7 +321,8 @@ class StalledStepsDetector(RoundDetector):
 
     def has_symptom(self, report: RoundReport) -> bool | None:
         previous = self.previous_reports.get(report.peer_index)
-        if previous is None or report.outcome != "averaged":
+        is_self_limiting = self.gossip.has_auto_interval and self.gossip.overlap  # it may choose to be at the limit
+        if is_self_limiting or previous is None or report.outcome != "averaged":
             return None
         return report.blocked_s > 0.25 * (report.wall_time - previous.wall_time) / self.num_rounds_since(
             previous, report
@@ -381,10 +381,16 @@ class DriftDetector(Detector):
         self._distances: deque[float] = deque()  # before each of the latest rounds
         self._num_earlier = 0  # of the rounds before those
         self._highest = 0.0  # of the rounds before those
+        self._last_round = -math.inf
 
     def observe(self, record: Record) -> None:
         if not isinstance(record, SwarmRound) or record.num_peers < 2:
             return
+        # The distance rises until each fragment has been averaged, so all of them together count as one round.
+        fragment_share = self.state.compression()[1] or 1 / self.gossip.fragments
+        if 0 < record.round - self._last_round < round(1 / fragment_share):
+            return
+        self._last_round = record.round
         if len(self._distances) == self.BLOCK * self.NUM_BLOCKS:
             self._num_earlier += 1
             self._highest = max(self._highest, self._distances.popleft())
@@ -683,9 +689,10 @@ def advice_for_failed_rounds(reports: Sequence[RoundReport], gossip: GossipConfi
     if Code.NO_GROUP in cause_codes(latest.causes) and gossip.min_group_size > 2 and not code.info.is_lasting:
         advice = f"lower gossip.min_group_size={gossip.min_group_size}"
     wait_s = gossip.matchmaking_s
+    fewer_bytes = fewer_bytes_advice(gossip)
     fix = advice.format(
         interval=_longer_interval_advice(gossip),
-        compress=f"{_COMPRESS}, " if gossip.compression == "none" else "",
+        compress=f"{fewer_bytes}, or " if fewer_bytes else "",
         late=f"unset gossip.matchmaking_s={wait_s:g}"
         if wait_s
         else f"peers are overloaded: {_longer_interval_advice(gossip)}",
@@ -714,13 +721,18 @@ def _longer_interval_advice(gossip: GossipConfig) -> str:
     return "set gossip.steps to a number" if gossip.has_auto_interval else f"raise {_interval_config_key(gossip)}"
 
 
+def fewer_bytes_advice(gossip: GossipConfig) -> str:
+    """Returns how to fit rounds to a slow network: by the defaults where they compress. Empty if nothing is left."""
+    defaults = {"steps": "auto", "compression": "auto", "fragments": 1}
+    if not gossip.model_copy(update={**defaults, "seconds": None}).is_quantized:
+        return "set gossip.compression=fp16" if gossip.bits == 32 else ""
+    changes = [f"gossip.{key}={value}" for key, value in defaults.items() if getattr(gossip, key) != value]
+    return f"set {' '.join(changes)}" if changes else ""
+
+
 def _cheaper_rounds_advice(gossip: GossipConfig) -> str:
     """Returns how to spend less time in rounds."""
-    return (
-        f"{_longer_interval_advice(gossip)}, or {_COMPRESS}"
-        if gossip.compression == "none"
-        else _longer_interval_advice(gossip)
-    )
+    return ", or ".join(filter(None, [fewer_bytes_advice(gossip), _longer_interval_advice(gossip)]))
 
 
 def _describe_round_duration(report: RoundReport) -> str:

@@ -6,6 +6,7 @@ import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from statistics import median_low
 from typing import Literal
 
 import numpy as np
@@ -97,6 +98,7 @@ News = PeerStarted | PeerLost | PeerLeft | Fault | Notice
 Status = Literal["starting", "training", "final", "finished", "stopped", "left", "lost"]
 
 _ROUNDING = 1e-5  # of a sketch, relative to its norm; peers with the same mean differ by 2e-8 at most
+_NUM_RECENT_ROUNDS = 9  # their median ignores the single round of 16 bits that follows a join
 _MAX_EVENTS = 10_000  # that wait to be shown
 # These limit the memory for sketches if a peer stops reporting rounds.
 _MAX_OPEN_ROUNDS = 64
@@ -137,6 +139,7 @@ class PeerState:
     merged_evaluation: Evaluation | None = None  # of the averaged model
     evaluating: Evaluating | None = None  # the evaluation in progress
     last_round_report: RoundReport | None = None
+    recent_compression: tuple[tuple[int, float], ...] = ()  # bits and fragment share of its latest quantized rounds
     round: int = -1  # the latest that it has reported or summed up
     finished: PeerFinished | None = None
     is_done: bool = False  # with its local steps
@@ -352,6 +355,9 @@ class SwarmState:
             case RoundReport():
                 peer.last_round_report = without_sketches(record)
                 peer.round = record.round
+                if record.bits is not None:
+                    latest = (record.bits, record.fragment_share or 1.0)
+                    peer.recent_compression = (*peer.recent_compression, latest)[-_NUM_RECENT_ROUNDS:]
                 self._count_rounds(record.outcome, record.causes, 1)
                 if record.outcome == "averaged":
                     self._count_pairs(peer, ((mate, 1) for mate in peer.groupmates))
@@ -447,6 +453,12 @@ class SwarmState:
         reports = [peer.last_round_report for peer in self.peers.values() if peer.last_round_report and not peer.lost]
         pairs = {frozenset((report.peer_index, other)) for report in reports for other in report.indirect_peers}
         return sorted(sorted(pair) for pair in pairs if len(pair) == 2)
+
+    def compression(self) -> tuple[int, float] | tuple[None, None]:
+        """Returns the usual bits and fragment share of the latest rounds, or None twice if none was quantized."""
+        peers = self.live_peers() or self.peers.values()
+        recent = [each for peer in peers for each in peer.recent_compression]
+        return median_low(recent) if recent else (None, None)
 
     def live_peers(self) -> list[PeerState]:
         return [peer for _, peer in sorted(self.peers.items()) if peer.is_live]

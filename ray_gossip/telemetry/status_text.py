@@ -36,22 +36,53 @@ _FAULTS = {
 def format_round_outcomes(state: SwarmState) -> str:
     """Returns the outcomes of the rounds, counted once per peer, and the bytes sent."""
     counts = ", ".join(f"{count} {outcome}" for outcome, count in state.rounds.items() if count)
+    return f"rounds of all peers: {counts or 'none yet'}; {state.bytes_sent / 1e6:,.1f} MB sent"
+
+
+def averaging_lines(state: SwarmState) -> list[str]:
+    """Returns the lines below the table of the peers: the rounds, their pace, and their effect."""
+    lines = [format_round_outcomes(state), _format_pace(state), _format_consensus_distance(state)]
+    return [*filter(None, [*lines, _format_final_average(state)])]
+
+
+def _format_pace(state: SwarmState) -> str:
+    """Returns how often the latest rounds began and what they sent, or "" if that is unknown."""
     latest = [peer.last_round_report for peer in state.peers.values() if peer.last_round_report is not None]
     intervals = [each.interval_steps for each in latest if each.interval_steps is not None]
-    interval = ""
-    if intervals:
-        steps = round(statistics.median(intervals))
-        interval = ", now one every step" if steps == 1 else f", now one every {steps} steps"
-    return f"rounds of all peers: {counts or 'none yet'}{interval}; {state.bytes_sent / 1e6:,.1f} MB sent"
+    if not intervals:
+        return ""
+    steps = round(statistics.median(intervals))
+    pace = "a round every step" if steps == 1 else f"a round every {steps} steps"
+    bits, fragment_share = state.compression()
+    return pace if bits is None else f"{pace}, with {format_compression(bits, fragment_share)}"
 
 
-def format_consensus_distance(state: SwarmState) -> str:
+def format_compression(bits: int, fragment_share: float | None) -> str:
+    """Returns what a round sends, such as "2 bits for each of 25% of the parameters"."""
+    if fragment_share in (None, 1):
+        return f"{bits} bits for each parameter"
+    return f"{bits} bits for each of {fragment_share:.0%} of the parameters"
+
+
+def _format_consensus_distance(state: SwarmState) -> str:
     """Returns the consensus distance before and after the last complete round."""
     if state.last_round is None:
         return "consensus distance -"
     before = state.last_round.consensus_distance_before
     after = state.last_round.consensus_distance
     return f"consensus distance {before:.3g} before the last round, {after:.3g} after it"
+
+
+def _format_final_average(state: SwarmState) -> str:
+    """Returns for how many peers the final average succeeded, or "" until all have finished, and for a lone peer."""
+    ends = [peer.finished for peer in state.live_peers() if peer.peer_index in state.initial_peers]
+    outcomes = [end.final_outcome for end in ends if end]
+    if len(outcomes) < len(ends) or outcomes in ([], ["alone"]):
+        return ""
+    num_averaged = outcomes.count("averaged")
+    if num_averaged == len(ends):
+        return "the final average succeeded"
+    return f"the final average failed for {len(ends) - num_averaged} of {format_count(len(ends), 'peer')}"
 
 
 def indirect_connection_lines(pairs: Sequence[Sequence[int]]) -> list[str]:
@@ -88,7 +119,7 @@ def _startup_status_line(state: SwarmState) -> str:
     if num_up < num_peers:
         return f"waiting for the peers to start: {num_up} of {num_peers} up"
     if not all(peer.started and peer.started.num_parameters for peer in state.peers.values()):
-        return "waiting for the training loop to call ray_gossip.join"
+        return "the training loop is starting: imports and setup, until it calls ray_gossip.join"
     return "waiting for the first step"
 
 
@@ -266,10 +297,15 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) 
     if summary["averaged_tensors"]:
         tensors = format_count(summary["averaged_tensors"], "tensor")
         lines.append(("size", f"{tensors}, {_format_byte_size(summary['averaged_bytes'])}, in each average"))
+    if summary.get("bits"):  # earlier versions stored none
+        sent = format_compression(summary["bits"], summary["fragment_share"])
+        lines.append(("sent", f"{sent}, in the last rounds"))
+    start_s = summary["time_to_first_step_s"]
+    start = "" if start_s is None else f", {start_s:.1f} s of them before the first step"
     speed = f"{format_rate(summary['samples_per_s'])} samples/s, " if summary["samples_per_s"] else ""
     all_runs = run_dir.parent if run_dir.parent.name == "runs" else run_dir
     lines += [
-        ("speed", f"{speed}{summary['bytes_sent'] / 1e6:,.1f} MB sent, {summary['wall_s']:.1f} s in total"),
+        ("speed", f"{speed}{summary['bytes_sent'] / 1e6:,.1f} MB sent, {summary['wall_s']:.1f} s in total{start}"),
         *(("lost", text) for text in _lost_peer_lines(summary["peers_lost"])),
         *(("faults", text) for text in _fault_recovery_lines(summary.get("recovery"))),
         ("files", f"{run_dir}: summary.json, events.jsonl, config.yaml"),

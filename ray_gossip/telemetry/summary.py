@@ -36,6 +36,7 @@ def summarize(
     is_over = not state.live_peers()  # then a peer that left still counts, because it may have been the only one
     gone = {peer.peer_index for peer in peers if peer.lost or (peer.left and not is_over)}
     averaged = [part for peer in peers if peer.started for part in peer.started.averaged]
+    bits, fragment_share = state.compression()
     return {
         "run_id": run_id,
         "engine": engine,
@@ -57,6 +58,8 @@ def summarize(
         "consensus_distance": state.consensus_distance,
         "samples_per_s": _samples_per_s(state),
         "bytes_sent": state.bytes_sent,
+        "bits": bits,
+        "fragment_share": fragment_share,
         "indirect_connections": state.indirect_connections(),
         "averaged_tensors": len(averaged) or None,
         "averaged_bytes": sum(part.num_bytes for part in averaged) or None,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 from ray_gossip.cli.plan.measurement import measure_run
 from ray_gossip.cli.plan.prediction import MIN_ROUND_S, SENT_BYTE_S, Conditions, Prediction, predict
-from ray_gossip.config import Config
+from ray_gossip.config import Config, unused_setting_notices
 from ray_gossip.driver.preflight import check_gossip_settings
 from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.mixing import MOST_SIMULATED, schedule
@@ -123,8 +123,9 @@ def _advice_lines(config: Config, yours: Prediction, conditions: Conditions) -> 
     gossip = config.gossip
     if conditions.num_peers <= _MAX_PEERS:
         swarm = config.swarm.model_copy(update={"num_peers": conditions.num_peers})
-        for finding in check_gossip_settings(config.model_copy(update={"swarm": swarm})):
-            yield f"{finding.problem}: {finding.fix}"
+        config = config.model_copy(update={"swarm": swarm})
+        yield from (f"{finding.problem}: {finding.fix}" for finding in check_gossip_settings(config))
+    yield from unused_setting_notices(config)
     if yours.round_s > (longest_s := gossip.allreduce_timeout_s(yours.sent_bytes)):
         yield (
             f"no round would average: a round takes {yours.round_s:,.0f} s, but times out after {longest_s:,.0f} s; "

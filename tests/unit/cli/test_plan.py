@@ -175,3 +175,9 @@ def test_lost_round_count_includes_only_failures_caused_by_dead_peer():
         failed(3, 1011.0, "peer-01 did not come within 2 s"),
     ]
     assert count_lost_rounds(records) == {"failed": 1, "alone": 1}
+
+
+def test_plan_names_settings_without_effect(capsys):
+    advice = planned(capsys, *OWN_MODEL, "train.loop=mine:loop", "train.epochs=3", "gossip.robust=clip")["advice"]
+    assert sum("train.epochs is skipped" in line for line in advice) == 1
+    assert sum("does not compress with gossip.robust=clip" in line for line in advice) == 1

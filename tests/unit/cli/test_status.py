@@ -15,7 +15,7 @@ import pytest
 from ray_gossip import cli
 from ray_gossip.cli.status import status_as_json
 from ray_gossip.config import parse
-from ray_gossip.events.causes import Code
+from ray_gossip.events.causes import Cause, Code, describe_causes
 from ray_gossip.events.records import Record, RoundReport, RunResumed
 from ray_gossip.telemetry import Observer, ReplayedRun, Replayer, RunLog, replay_run
 from tests.unit.telemetry_records import because, evaluation, finished, lost, progress, report, sketches, started
@@ -64,12 +64,41 @@ def run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Command:
 def test_status_and_why_commands_summarize_healthy_active_run(tmp_path: Path, run: Command) -> None:
     write(tmp_path, training(), ends=False)
     status, why = run("status"), run("why")
-    assert " ".join(status.splitlines()[3].split()) == "2 training cpu 20 1.000 - 100 2 averaged 3"
+    assert " ".join(status.splitlines()[3].split()) == "2 training cpu 20 1.000 - 100 #2 averaged 3"
     assert "rounds of all peers: 12 averaged; 12.0 MB sent\nconsensus distance " in status
     assert f"\n{tmp_path}: is running; last update " in status
     assert "direct connection" not in status
     assert "all rounds have averaged" in why
     assert ["".join(line.split()) for line in why.splitlines()[-5:]] == ["0123", "0.3..", "13...", "2...3", "3..3."]
+
+
+def test_status_of_ended_run_shows_pace_and_final_average(tmp_path: Path, run: Command) -> None:
+    write(tmp_path, [*training(), replace(report(0, 3), interval_steps=8), *the_end()], ends=True)
+    status = run("status")
+    assert "\na round every 8 steps\n" in status
+    assert "\nthe final average succeeded\n" in status
+    assert [peer["final_outcome"] for peer in json.loads(run("status", "--json"))["peers"]] == ["averaged"] * 4
+
+
+def test_status_shows_final_average_only_when_all_peers_have_finished(tmp_path: Path, run: Command) -> None:
+    write(tmp_path, [*training(), *map(finished, range(3))], ends=False)
+    assert "final average" not in run("status")
+    write(tmp_path, [finished(3, outcome="failed")], ends=False)
+    assert "\nthe final average failed for 1 of 4 peers\n" in run("status")
+
+
+@pytest.mark.parametrize(
+    ("code", "line"),
+    [
+        (Code.IS_DONE, f"a peer {describe_causes([Cause(Code.IS_DONE)])}"),
+        (Code.TOO_LATE, "a peer did not come within ... s"),
+        (Code.NOT_FINITE, "a peer's parameters are not finite"),
+        (Code.TOOK_LONGER, "the all-reduce took longer than ... s"),
+    ],
+)
+def test_why_command_gives_each_counted_cause_a_subject(code: Code, line: str, tmp_path: Path, run: Command) -> None:
+    write(tmp_path, [*training(), alone(0, 3, str(code))], ends=False)
+    assert f"\n1 time: {line}\n" in run("why")
 
 
 def test_status_command_shows_latest_of_several_runs(tmp_path: Path, run: Command) -> None:
@@ -88,7 +117,7 @@ def test_status_and_why_commands_report_lost_peer(tmp_path: Path, run: Command) 
     status, why = run("status", code=3), run("why", code=3)
     assert status.splitlines()[3].split()[:2] == ["2", "lost"]
     assert all("peer 2 is lost: its process died\n" in output for output in (status, why))
-    assert "1 time: could not be reached\n" in why
+    assert "1 time: a peer could not be reached\n" in why
     assert "\nmost common avoidable cause: peer-02 could not be reached; " in why
     assert "\nround 3, peer 3: alone after 0.75 s: peer-02 could not be reached\n" in why
 
@@ -108,7 +137,7 @@ def test_status_and_why_commands_warn_when_all_rounds_skip_averaging(tmp_path: P
     (warning,) = replay_run(tmp_path).state.active_warnings()
     assert f"\nwarning: {warning.text}\n" in run("status", code=3)
     why = run("why", "--peer", "1", code=3)
-    assert f"32 times: {Code.BUSY}\n" in why
+    assert "32 times: a peer is busy: " in why
     assert "\nround 7, peer 1: alone after 0.75 s: peer-00 is busy" in why
     assert "peer 2: alone" not in why
 

@@ -130,10 +130,41 @@ CONFIGS = Path(__file__).parents[3] / "configs"
         (["data.name=cifar10", "data.root=/d", "data.cache=/c"], ["data.cache"]),
         (["model.norm=group"], ["model.norm"]),
         (["model.norm=group", "model.name=resnet20"], []),
+        (["train.local_steps=50", "optimizer.warmup_steps=49"], []),
+        (["train.local_steps=50", "optimizer.warmup_steps=50"], ["optimizer.warmup_steps"]),
+        (["train.epochs=2", "optimizer.warmup_steps=50"], ["optimizer.warmup_steps"]),
+        (["train.epochs=1", "data.batch_size=512"], ["train.epochs"]),
+        (["train.epochs=2", "data.batch_size=512"], []),
+        (["train.loop=mine:loop", "train.local_steps=1"], []),
     ],
 )
 def test_setting_without_effect_is_reported(overrides, skipped_keys):
     assert [line.partition("=")[0] for line in unused_setting_notices(load(None, overrides))] == skipped_keys
+
+
+@pytest.mark.parametrize(
+    ("overrides", "message"),
+    [
+        (["train.epochs="], "train.epochs= has no value: give a number"),
+        (["train.epochs=1e30"], r"train.epochs=1e\+30 is out of range"),
+    ],
+)
+def test_empty_or_huge_number_of_epochs_is_rejected(overrides, message):
+    with pytest.raises(ConfigError, match=message):
+        load(None, overrides)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "args"),
+    [
+        (["optimizer.args={}"], {}),
+        (["optimizer.args={}", "optimizer.args.dampening=0"], {"dampening": 0}),
+        (["optimizer.args={dampening: 0}"], {"nesterov": True, "dampening": 0}),
+    ],
+)
+def test_override_with_empty_mapping_clears_arguments_of_file(overrides, args, tmp_path):
+    (tmp_path / "config.yaml").write_text("optimizer: {args: {nesterov: true}}")
+    assert load(tmp_path / "config.yaml", overrides).optimizer.args == args
 
 
 def test_batch_size_larger_than_dataset_is_rejected():
@@ -173,7 +204,7 @@ def test_keys_command_lists_every_key_with_default_range_and_description():
     assert [re.split(r"[= ]", head)[0] for head in heads] == [*flags_by_key(SweepConfig)]
     assert all("\n    " in entry for entry in entries), entries
     assert not any(word in head for head in heads for word in ("typing", "Annotated", "Field", "class", "NoneType"))
-    assert "gossip.compression=none    (none | fp16 | int8)" in heads
+    assert "gossip.robust=none    (none | clip | trimmed)" in heads
 
     assert "gossip.alpha=1.0    (number above 0 to 1)" in heads
     assert "data.cutout    (integer from 0 to 10,000 | unset)" in heads

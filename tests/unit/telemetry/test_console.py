@@ -57,7 +57,7 @@ class TestTable:
         state = training()
         fold(state, [lost(1)])
         _, *peers = rows(state)
-        assert peers[2].split() == ["2", "training", "cpu", "20", "0.500", "0.875", "100", "1", "averaged", "3"]
+        assert peers[2].split() == ["2", "training", "cpu", "20", "0.500", "0.875", "100", "#1", "averaged", "3"]
         assert peers[1].split()[:2] == ["1", "lost"]
 
     def test_table_shows_test_loss_if_accuracy_is_missing(self):
@@ -212,7 +212,7 @@ class TestStatusLine:
         fold(state, [replace(started(0), num_parameters=0)])
         assert format_status_line(state) == "waiting for the peers to start: 1 of 2 up"
         fold(state, [started(1)])
-        assert format_status_line(state) == "waiting for the training loop to call ray_gossip.join"
+        assert format_status_line(state).startswith("the training loop is starting: imports and setup")
         fold(state, [started(0)])
         assert format_status_line(state) == "waiting for the first step"
         fold(state, [lost(0)])
@@ -274,6 +274,7 @@ class TestPrintedSummary:
         text = self.text(Path("runs/a-run"), merged_metrics={"mae": 0.61})
         for part in ("0.9694", "mae 0.61", "0.940 to 0.950", "80 averaged", "2 failed", "peer 1: its process died"):
             assert part in text
+        assert "48.2 s in total, 5.0 s of them before the first step\n" in text
         assert "tensorboard --logdir runs\n" in text
         assert 'torch.load("runs/a-run/model.pt", weights_only=True)' in text
         elsewhere = self.text(Path("/data/mine"), reported={"f1": 0.5})

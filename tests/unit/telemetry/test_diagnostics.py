@@ -222,6 +222,8 @@ class TestIsolatedPeer:
         ({"steps": None, "seconds": INTERVAL_S}, {}, 0, ""),
         ({"steps": None, "seconds": INTERVAL_S / 2}, {}, 1, "gossip.seconds"),
         ({"consensus_target": 0.01}, {"gap": 8 * H}, 0, ""),  # it skips rounds on purpose
+        ({"steps": "auto"}, {"blocked_s": 0.3 * INTERVAL_S}, 0, ""),  # it limits that time itself
+        ({}, {"blocked_s": 0.3 * INTERVAL_S}, 1, "set gossip.steps=auto, or raise gossip.steps"),
         ({"overlap": False}, {"blocked_s": 0.25 * INTERVAL_S}, 0, ""),
         ({"overlap": False}, {"blocked_s": 0.27 * INTERVAL_S}, 1, "gossip.overlap"),
     ],
@@ -517,12 +519,35 @@ class TestWarningOutput:
                 assert hasattr(getattr(Config(), section), key), f"{section}.{key}"
 
 
-@pytest.mark.parametrize("compression", ["none", "fp16", "int8"])
-def test_advice_suggests_compression_only_if_disabled(compression):
+@pytest.mark.parametrize(
+    ("gossip", "fix"),
+    [
+        ({}, ""),
+        ({"steps": 20}, "set gossip.steps=auto"),
+        ({"seconds": 5}, "set gossip.steps=auto"),
+        ({"compression": "none"}, "set gossip.compression=auto"),
+        (
+            {"steps": 20, "compression": "int8", "fragments": 4},
+            "set gossip.steps=auto gossip.compression=auto gossip.fragments=1",
+        ),
+        ({"outer": "nesterov"}, "set gossip.compression=fp16"),
+        ({"steps": 20, "robust": "clip"}, "set gossip.compression=fp16"),
+        ({"outer": "nesterov", "compression": "int8"}, ""),
+    ],
+)
+def test_advice_for_slow_network_suggests_defaults_where_they_compress(gossip, fix):
     slow = because(report(0, 5, outcome="failed"), f"the all-reduce {Code.TOOK_LONGER} 5.0 s")
-    text = advice_for_failed_rounds([slow], parse({"gossip": {"compression": compression}}).gossip)
-    assert "gossip.steps" in text
-    assert ("gossip.compression=fp16" in text) == (compression == "none")
+    assert diagnostics.fewer_bytes_advice(GossipConfig(**gossip)) == fix
+    assert f"stalls: {fix}" in advice_for_failed_rounds([slow], GossipConfig(**gossip))
+
+
+@pytest.mark.parametrize(("fragment_share", "kinds"), [(1.0, ["distance"]), (1 / 32, [])])
+def test_distance_may_rise_until_each_fragment_was_averaged(fragment_share, kinds):
+    swarm = Watched(steps="auto")
+    for number in range(64):
+        for each in rounds_of(range(2), number, bits=2, fragment_share=fragment_share):
+            swarm.see([replace(each, sketch_before=(each.peer_index * min(number + 1.0, 32.0),))])
+    assert [*swarm.state.warnings] == kinds
 
 
 def test_advice_does_not_suggest_longer_timeout_for_absent_peers():

@@ -187,7 +187,7 @@ def test_tensorboard_layout_references_only_existing_curves(write):
     ):
         layout = Layout.FromString(custom_scalars_layout(parse({"train": train})).tensor.string_val[0])
         of_peers = [(progress(i, 10), evaluation(i, 10, accuracy, metrics=metrics), usage(i, 10)) for i in range(2)]
-        rounds = [report(0, 1, before=x, after=x), report(1, 1, before=y, after=y)]
+        rounds = [report(0, 1, before=x, after=x), replace(report(1, 1, before=y, after=y), bits=2, fragment_share=1.0)]
         log = write([*map(started, range(2)), *itertools.chain(*of_peers), *rounds])
         of_swarm, of_peer = (accumulated(log, run).Tags()["scalars"] for run in ("swarm", "peer-01"))
         charts = [chart for category in layout.category for chart in category.chart]

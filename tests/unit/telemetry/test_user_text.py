@@ -99,7 +99,7 @@ def test_long_metric_names_do_not_displace_other_table_columns(tmp_path):
     write_run(tmp_path, [metrics(0, {"validation/" * 8 + "loss": 0.5, "検証" * 40 + "acc": 0.25}), report(0, 1)])
     header, row, *_ = printed(lambda stream: status.show_status(tmp_path, stream)).splitlines()
     assert cell_len(header) <= 80
-    assert row.split() == ["0", "stopped", "cpu", "5", "0.500", "0.250", "-", "1", "averaged", "1"]
+    assert row.split() == ["0", "stopped", "cpu", "5", "0.500", "0.250", "-", "#1", "averaged", "1"]
 
 
 def test_similar_metric_names_get_separate_tensorboard_curves(tmp_path):
