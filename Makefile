@@ -79,8 +79,8 @@ audit: setup ## look up known vulnerabilities of what is pinned, where the packa
 		echo "audit: nothing was looked up: this package index does not tell vulnerabilities by version"; \
 	fi
 
-bench: setup ## compare with what one would use instead: the short form, under 20 minutes; for root on Linux it counts bytes
-	$(BIN)/python benchmarks/compare.py --steps 250 --seconds 15 --conditions quiet killed \
+bench: setup ## compare with DDP on the digits, in a few minutes; as root, ARGS="--conditions slow" limits the links
+	$(BIN)/python benchmarks/compare.py --steps 256 --conditions fast \
 		--out runs/compare-$(shell date +%Y%m%d-%H%M%S).json $(ARGS)
 
 constraints: | $(UV) ## pin what pyproject.toml newly needs; what is pinned stays so

@@ -1,23 +1,26 @@
-"""Compares ray_gossip with DDP, torchft, hivemind and Ray Train on one task, on this machine.
+"""Compares ray_gossip with DDP, with torchft's DiLoCo and with an earlier version of itself, on fast and slow links.
 
-All methods train the same network on the same batches, each through its public interface (`support/methods/`). Each
-gets the learning rate of `--lr` that works best for it with the first seed. A local step also sleeps for `--step_s`, as
-if it waited for a GPU. Run as root, each process has its own network namespace, in which the kernel counts its traffic
-and can limit its link. The conditions are:
+All methods train the same network on the same samples, each through its public interface (`support/methods/`): a small
+GPT with `--text`, otherwise an image model. Each process has its own network namespace, in which the kernel limits the
+link and counts the traffic; that needs root. The speed of a link follows from the size of the model and from the time
+of a local step without communication, which is measured first. The conditions are:
 
-    quiet              no disturbance, for --steps local steps
-    one machine        the same, with all processes at one address
-    slow 3, slow 10    the last process is 3 or 10 times slower, for --seconds
-    killed             the second process is killed after a third of --seconds, and is not restarted
-    100 Mbit, 10 Mbit  as quiet, with this bandwidth on every link
-    10 Mbit far        as 10 Mbit, with 20 ms of latency and 1 % packet loss
+    fast        four peers, no limit
+    slow        an uncompressed round takes 16 local steps
+    slower      it takes 64
+    pairs       as slow, with eight peers in groups of two, each with half the batch
+    replaced    as slow; one peer is killed after a quarter of the steps, and a new one joins
 
-The data are scikit-learn's digits, or `--data module:function` as in `data.factory`. torchft needs `--extras`: see
-`benchmarks/support/methods/requirements.txt`.
+A method tries its settings with the first seed in the first condition that it runs, and keeps the one with the lowest
+loss. DDP and DiLoCo wait for every round, so their loss does not depend on the link. It is measured once, without a
+limit and without sleeping, and their time and traffic are extrapolated from a short run on each link.
 
-    python benchmarks/compare.py                               one seed: quiet, slow 3 and killed
-    python benchmarks/compare.py --seeds 3 --only ours DDP     two methods, with standard deviations
-    python benchmarks/compare.py --out all.json --resume       continues an interrupted comparison
+Runs that `--out` already holds are skipped, so several commands can fill one file. For torchft's `--extras`, see
+`support/methods/requirements.txt`.
+
+    python benchmarks/compare.py --text input.txt --lr 0.003 0.006 0.012 --seeds 3 --conditions slow
+    python benchmarks/compare.py --text input.txt --only ray_gossip earlier --earlier FOLDER --conditions slow pairs
+    python benchmarks/compare.py --data module:function --steps 390 --batch_size 32 --step_s 0 --out images.json
 """
 
 from __future__ import annotations
@@ -26,121 +29,238 @@ import argparse
 import datetime
 import importlib.metadata
 import json
+import math
 import os
 import platform
 import signal
+import statistics
 import sys
-from dataclasses import asdict
+import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from support.methods.catalogue import CONDITIONS, METHODS, Condition
-from support.methods.run import Outcome, perform
-from support.methods.tables import best_lr, lr_table, table_of
+import torch
+from support.links import Link, why_not
+from support.methods.catalogue import (
+    CONDITIONS,
+    DDP,
+    DILOCO,
+    LOSS_ONLY,
+    OURS,
+    SYNCHRONOUS,
+    Condition,
+    Method,
+    find_method,
+)
+from support.methods.run import Failed, perform
+from support.methods.tables import METHODS, Results, best_setting, results_table, settings_table
 from support.methods.task import Task
+from support.methods.workloads import build_workload
 from support.report import conclude, make_parser, print_table
 
-VERSIONS = ("ray_gossip", "torch", "hivemind", "ray", "torchft")
-SETTINGS = ("peers", "steps", "step_s", "seconds", "interval", "marks", "data", "model", "lr", "shards", "batch_size")
+from ray_gossip.errors import UserError
+
+VERSIONS = ("ray_gossip", "torch", "torchft")
+CURVE_MARKS = 16
+TIMING_MARKS = 4
+TIMING_STEPS = 30  # two marks of a timing run are at least as far apart as this many local steps take
+
+Setting = dict[str, Any]
 
 
 def main() -> int:
     parser = make_parser(__doc__)
-    parser.add_argument("--only", nargs="+", choices=list(METHODS), default=list(METHODS), metavar="METHOD")
-    parser.add_argument("--conditions", nargs="+", choices=list(CONDITIONS), default=["quiet", "slow 3", "killed"])
+    parser.add_argument("--only", nargs="+", choices=METHODS, default=[OURS, DDP])
+    parser.add_argument("--conditions", nargs="+", choices=list(CONDITIONS), default=["slow", "fast"])
     parser.add_argument("--seeds", type=int, default=1)
-    parser.add_argument("--peers", type=int, default=4)
-    parser.add_argument("--steps", type=int, default=600, help="local steps of a process")
-    parser.add_argument("--step_s", type=float, default=0.05, help="seconds that a local step sleeps")
-    parser.add_argument("--seconds", type=float, default=30.0, help="training time with a slow or killed process")
-    parser.add_argument("--interval", type=int, default=20, help="local steps between two rounds")
-    parser.add_argument("--marks", type=int, default=12, help="evaluations during the training")
-    parser.add_argument("--data", default="", help="module:function instead of the digits")
-    parser.add_argument("--model", default="cnn")
-    parser.add_argument("--lr", type=float, nargs="+", default=[0.05], help="each method gets the best of these")
-    parser.add_argument("--batch_size", type=int, default=32)
-    parser.add_argument("--shards", default="iid", choices=["iid", "dirichlet"])
+    parser.add_argument("--text", type=Path, help="a text file, on which the GPT trains")
+    parser.add_argument("--data", default="", help="images instead of the digits: module:function, as in data.factory")
+    parser.add_argument("--model", default="cnn", help="for images, as in model.name")
+    parser.add_argument("--steps", type=int, default=800, help="local steps of a peer")
+    parser.add_argument("--batch_size", type=int, default=16, help="of each of four peers")
+    parser.add_argument("--step_s", type=float, default=0.03, help="seconds that a step sleeps, as if on a GPU")
+    parser.add_argument("--lr", type=float, nargs="+", help="to try; default: 0.006 for text, 0.05 for images")
+    parser.add_argument(
+        "--diloco",
+        type=_parse_diloco_setting,
+        nargs="+",
+        default=[_parse_diloco_setting(text) for text in ("16,0.7,0.9", "16,1,0.5", "32,1,0.5")],
+        metavar="INTERVAL,LR,MOMENTUM",
+        help="settings of DiLoCo's outer step to try",
+    )
+    parser.add_argument("--earlier", type=Path, help="folder with a checkout of an earlier version")
     parser.add_argument("--extras", type=Path, help="folder in which torchft is installed")
     parser.add_argument("--out", type=Path, default=Path("compare.json"))
-    parser.add_argument("--resume", action="store_true", help="skip the runs that OUT already holds; --lr may differ")
+    parser.add_argument("--forget", nargs="+", choices=METHODS, default=[], help="drop these methods' runs from OUT")
     options = parser.parse_args()
-    options.out.parent.mkdir(parents=True, exist_ok=True)
+    torch.set_num_threads(1)  # the idle threads of an evaluation would spin during the next run
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # to remove the namespaces
-    if options.out.exists() and not options.resume:
-        parser.error(f"{options.out} exists: pass --resume to continue it, or another --out")
-    return compare(options)
+    try:
+        comparison = Comparison(options)
+        comparison.run()
+    except (UserError, Failed) as error:
+        raise SystemExit(f"error: {error}") from None
+    print_table("settings", *settings_table(comparison.results))
+    print_table("results", *results_table(comparison.results))
+    return conclude({"runs": len(comparison.results["rows"]), "out": str(options.out)}, comparison.failures)
 
 
-def compare(options: argparse.Namespace) -> int:
-    found = _load(options)
-    for condition in (CONDITIONS[name] for name in options.conditions):
-        for seed in range(options.seeds):
-            is_first = seed == 0 and condition.name == options.conditions[0]
-            for name in options.only:
-                chosen = best_lr(found["rows"], name)
-                for lr in options.lr if chosen is None or is_first else [chosen]:
-                    wanted = {"method": name, "condition": condition.name, "seed": seed, "lr": lr}
-                    if not any(wanted.items() <= row.items() for row in found["rows"]):
-                        outcome = _perform(name, condition, seed, {**found["settings"], "lr": lr}, options.extras)
-                        found["rows"].append({**wanted, **asdict(outcome)})
-                        options.out.write_text(json.dumps(found, indent=1))
-                        print(f"{condition.name}, seed {seed}, {name}, {lr:g}: {outcome.why_not or 'done'}", flush=True)
-    for condition in options.conditions:
-        table = table_of(condition, found["rows"])
-        print_table(condition, table.header, table.rows)
-        for name, note in table.notes.items():
-            print(f"  {name}: {note}")
-    if grid := lr_table(found["rows"]):
-        print_table("accuracy of the averaged model, first seed", grid.header, grid.rows)
-    return conclude({"rows": len(found["rows"]), "out": str(options.out)}, [])
+def _parse_diloco_setting(text: str) -> Setting:
+    interval, outer_lr, momentum = text.split(",")
+    return {"interval": int(interval), "outer_lr": float(outer_lr), "momentum": float(momentum)}
 
 
-def _load(options: argparse.Namespace) -> dict[str, Any]:
+class Comparison:
+    """Performs the runs that the options ask for and the output file lacks."""
+
+    def __init__(self, options: argparse.Namespace) -> None:
+        self._options = options
+        self._methods = {
+            name: find_method(name, extras=options.extras, earlier=options.earlier) for name in options.only
+        }
+        self._lrs = options.lr or [0.006 if options.text else 0.05]
+        self._task = Task(
+            world=Condition().peers,
+            steps=options.steps,
+            step_s=options.step_s,
+            lr=self._lrs[0],
+            batch_size=options.batch_size,
+            text=str(options.text.resolve()) if options.text else "",
+            data=options.data,
+            model=options.model,
+        )
+        num_parameters = sum(each.numel() for each in build_workload(self._task).network.parameters())
+        self._no_namespaces = why_not(Link(mbit_per_s=1.0))
+        if self._no_namespaces and options.conditions != ["fast"]:
+            raise UserError(f"{self._no_namespaces}: only --conditions fast can run")
+        if DILOCO in options.only and any(options.steps % each["interval"] for each in options.diloco):
+            raise UserError("DiLoCo must end with a round: give --steps that every interval of --diloco divides")
+        self.results = _load(options, num_parameters)
+        self.failures: list[str] = []
+
+    def run(self) -> None:
+        for name in self._methods:
+            conditions = [each for each in self._options.conditions if CONDITIONS[each].applies_to(name)]
+            if not conditions:
+                continue
+            trained = [LOSS_ONLY] if name in SYNCHRONOUS else conditions
+            if (setting := self._choose_setting(name, trained[0])) is None:
+                continue
+            for condition in trained:
+                for seed in range(self._options.seeds):
+                    self._run_once(name, condition, seed, setting)
+            for condition in conditions if name in SYNCHRONOUS else ():
+                self._run_once(name, condition, 0, setting)
+
+    def _choose_setting(self, name: str, condition: str) -> Setting | None:
+        """Tries DiLoCo's outer steps with the middle learning rate, and then all learning rates."""
+        rows = self.results["rows"]
+        condition = next((row["condition"] for row in rows if row["method"] == name), condition)
+        if name == DILOCO:
+            for outer in self._options.diloco:
+                self._run_once(name, condition, 0, {"lr": statistics.median_low(self._lrs), **outer})
+        chosen = best_setting(rows, name)
+        if chosen is None and name == DILOCO:
+            return None
+        for lr in self._lrs if self._options.lr or chosen is None else ():
+            self._run_once(name, condition, 0, {**(chosen or {}), "lr": lr})
+        return best_setting(rows, name)
+
+    def _run_once(self, name: str, condition: str, seed: int, setting: Setting) -> None:
+        key = {"method": name, "condition": condition, "seed": seed, "setting": setting}
+        if any(all(row[field] == value for field, value in key.items()) for row in self.results["rows"]):
+            return
+        task = replace(self._task_in(condition), seed=seed, lr=setting["lr"])
+        if name == DILOCO:
+            task = replace(task, interval=setting["interval"], outer=(setting["outer_lr"], setting["momentum"]))
+        is_timing = name in SYNCHRONOUS and condition != LOSS_ONLY
+        if is_timing:
+            num_rounds = math.ceil(TIMING_STEPS / (task.interval + CONDITIONS[condition].round_steps))
+            task = replace(task, steps=TIMING_MARKS * num_rounds * task.interval, marks=TIMING_MARKS)
+        elif task.text and seed == 0 and condition in ("slow", LOSS_ONLY):
+            task = replace(task, marks=CURVE_MARKS)
+        link = self._link(condition)
+        title = f"{name}, {condition}, seed {seed}, {setting}"
+        began = time.monotonic()
+        try:
+            figures = perform(self._methods[name], task, link, is_timing=is_timing)
+        except Failed as error:
+            self.failures.append(f"{title}: {error}")
+            print(self.failures[-1], flush=True)
+            return
+        self.results["rows"].append(key | figures)
+        self._options.out.write_text(json.dumps(self.results, indent=1) + "\n")
+        shown = ", ".join(
+            f"{field} {figures[field]:.4g}" for field in ("loss", "seconds", "step_s") if field in figures
+        )
+        print(f"{title}: {shown} {figures.get('rounds', '')} ({time.monotonic() - began:.0f} s)", flush=True)
+
+    def _task_in(self, name: str) -> Task:
+        if name == LOSS_ONLY:
+            return replace(self._task, step_s=0.0)
+        condition = CONDITIONS[name]
+        return replace(
+            self._task,
+            world=condition.peers,
+            batch_size=self._task.batch_size * self._task.world // condition.peers,
+            group_size=condition.group_size,
+            replaces_a_peer=condition.replaces_a_peer,
+        )
+
+    def _link(self, name: str) -> Link | None:
+        """Returns a condition's link. The output file keeps it, so that all methods get the same."""
+        if name == LOSS_ONLY or self._no_namespaces:
+            return None
+        condition = CONDITIONS[name]
+        if not condition.round_steps:
+            return Link()
+        if name not in self.results["links"]:
+            group_size = condition.group_size or condition.peers
+            # In an all-reduce, each member sends all slices but its own, and then its mean to all others.
+            megabits = 2 * (group_size - 1) / group_size * 32 * self.results["parameters"] / 1e6
+            self.results["links"][name] = megabits / (condition.round_steps * self._measure_step_s(name))
+        return Link(mbit_per_s=self.results["links"][name])
+
+    def _measure_step_s(self, name: str) -> float:
+        """Returns the seconds of a local step while all peers of a condition train without communication."""
+        task = replace(self._task_in(name), steps=60, marks=TIMING_MARKS, replaces_a_peer=False)
+        known: dict[str, float] = self.results["step_s_by_peers"]
+        if str(task.world) not in known:
+            known[str(task.world)] = perform(Method("alone"), task, None, is_timing=True)["step_s"]
+            print(f"a local step of {task.world} peers takes {1000 * known[str(task.world)]:.1f} ms", flush=True)
+        return known[str(task.world)]
+
+
+def _load(options: argparse.Namespace, num_parameters: int) -> Results:
     """Returns the contents of the output file, or those of a new one."""
-    settings = {key: getattr(options, key) for key in SETTINGS}
-    if options.out.exists():
-        found: dict[str, Any] = json.loads(options.out.read_text())
-        if found["settings"] | {"lr": options.lr} != settings:  # each row records its own learning rate
-            raise SystemExit(f"{options.out} has other settings, {found['settings']}: pass another --out")
-        found["settings"]["lr"] = sorted({*found["settings"]["lr"], *options.lr})
-        return found
-    return {
+    settings = {
+        "text": options.text.name if options.text else "",
+        "data": options.data,
+        "model": "" if options.text else options.model,
+        **{key: getattr(options, key) for key in ("steps", "batch_size", "step_s")},
+    }
+    results: Results = {
         "date": datetime.date.today().isoformat(),
         "machine": f"{os.cpu_count()} cores, {platform.machine()}, Python {platform.python_version()}",
-        "versions": {name: _version(name, options.extras) for name in VERSIONS},
+        "versions": {},
         "settings": settings,
+        "parameters": num_parameters,
+        "step_s_by_peers": {},
+        "links": {},  # Mbit/s by condition
         "rows": [],
     }
-
-
-def _version(name: str, extras: Path | None) -> str | None:
-    paths = [*sys.path, *([str(extras)] if extras is not None else [])]
-    return next((each.version for each in importlib.metadata.distributions(name=name, path=paths)), None)
-
-
-def _perform(name: str, condition: Condition, seed: int, settings: dict[str, Any], extras: Path | None) -> Outcome:
-    method = METHODS[name]
-    if why_not := method.why_not(extras):
-        return Outcome(why_not=why_not)
-    task = Task(
-        folder="",
-        rank=0,
-        world=settings["peers"],
-        seed=seed,
-        steps=settings["steps"],
-        interval=settings["interval"],
-        warm_up=settings["steps"] // 10,
-        step_s=settings["step_s"],
-        slowness=1.0,
-        marks=settings.get("marks", 12),
-        data_factory=settings["data"],
-        model=settings["model"],
-        shards=settings["shards"],
-        lr=settings["lr"],
-        batch_size=settings["batch_size"],
-        method=method.variant,
-    )
-    return perform(method, task, condition, seconds=settings["seconds"], extras=extras)
+    options.out.parent.mkdir(parents=True, exist_ok=True)
+    if options.out.exists():
+        results = json.loads(options.out.read_text())
+    if results["settings"] != settings:
+        raise UserError(f"{options.out} has other settings, {results['settings']}: pass another --out")
+    results["rows"] = [row for row in results["rows"] if row["method"] not in options.forget]
+    paths = [*sys.path, *([str(options.extras)] if options.extras else [])]
+    for name in VERSIONS:
+        for distribution in importlib.metadata.distributions(name=name, path=paths):
+            results["versions"].setdefault(name, distribution.version)
+    return results
 
 
 if __name__ == "__main__":

@@ -2,8 +2,9 @@
 
 The work is `--epochs` of the digits in batches of 16, and each step sleeps for `--step_s`, as if it waited for a GPU.
 The time runs from the first step to the saved model. The ideal is the work divided by the peers' summed speed, which a
-plain loop measures first. ray_gossip runs on Ray, with `train.epochs` and with the loop of `ray-gossip init`. DDP and
-torchft give each process an equal share. torchft needs `--extras`: see `support/methods/requirements.txt`.
+plain loop measures first. ray_gossip runs on Ray, with `train.epochs` and with the loop of `ray-gossip init`. DDP gives
+each process an equal share. torchft's LocalSGD trains until its replicas together have committed the work; it needs
+`--extras`: see `support/methods/requirements.txt`.
 
     quiet              no disturbance
     slow 3, slow 10    the last peer is 3 or 10 times slower
@@ -30,12 +31,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 import torch
-from support.methods.catalogue import CONDITIONS, METHODS, Condition
-from support.methods.run import LOCALHOST, Evaluator, Processes, load_state
+from support.methods.catalogue import DDP, LOCAL_SGD, find_method
+from support.methods.run import LOCALHOST, Failed, Processes
 from support.methods.task import Task
+from support.methods.workloads import build_workload
 from support.processes import RAY_GOSSIP, ProcessTag
 from support.report import conclude, make_parser, print_table
-from support.training import mean_state
 
 from ray_gossip import models
 from ray_gossip.config import Config
@@ -43,10 +44,23 @@ from ray_gossip.config import Config
 NUM_PEERS, BATCH_SIZE, KILLED_PEER, KILLED_AT = 4, 16, 1, 0.25
 NUM_SAMPLES = Config().data.num_train or 0
 OURS = ("train.epochs", "init loop")
-OTHERS = ("DDP", "torchft, LocalSGD")
+OTHERS = (DDP, LOCAL_SGD)
 MAX_TIMES_IDEAL = 1.15
 MAX_ACCURACY_LOSS = 0.015  # five of the test images
 START_S, POLL_S = 300.0, 0.1
+
+
+class Condition(NamedTuple):
+    slowness: float = 1.0  # of the last peer
+    kills: bool = False
+
+
+CONDITIONS = {
+    "slow 3": Condition(slowness=3.0),
+    "quiet": Condition(),
+    "slow 10": Condition(slowness=10.0),
+    "killed": Condition(kills=True),
+}
 
 
 class Result(NamedTuple):
@@ -94,13 +108,15 @@ def measure_compute_s(step_s: float, num_steps: int = 30) -> float:
 
 def main() -> int:
     parser = make_parser(__doc__)
-    conditions = ["slow 3", "quiet", "slow 10", "killed"]
+    conditions = list(CONDITIONS)
     parser.add_argument("--only", nargs="+", choices=[*OURS, *OTHERS], default=[*OURS, *OTHERS], metavar="METHOD")
     parser.add_argument("--conditions", nargs="+", choices=conditions, default=conditions)
     parser.add_argument("--epochs", type=int, default=18)
     parser.add_argument("--step_s", type=float, default=0.1)
     parser.add_argument("--extras", type=Path, help="folder in which torchft is installed")
     options = parser.parse_args()
+    if LOCAL_SGD in options.only:
+        find_method(LOCAL_SGD, extras=options.extras)  # fails before the first run
     work = Work(options.epochs, options.step_s, measure_compute_s(options.step_s))
     results = measure_all(options, work)
     rows, failures = [], []
@@ -200,49 +216,37 @@ def first_step_time(folder: Path) -> float:
 
 
 def measure_other(name: str, condition: Condition, work: Work, folder: Path, extras: Path | None) -> Result:
-    method = METHODS[name]
-    if why_not := method.why_not(extras):
-        return Result(note=why_not)
-    interval = 10  # torchft's, as in the config of `ray-gossip init`
     task = Task(
         folder=str(folder),
-        rank=0,
         world=NUM_PEERS,
-        seed=0,
-        steps=max(1, round(work.quiet_s / work.step_s / interval)) * interval,
-        interval=interval,
-        warm_up=0,
+        steps=max(1, round(work.quiet_s / work.step_s)),
+        interval=10,  # torchft's, as in the config of `ray-gossip init`
         step_s=work.step_s,
         slowness=condition.slowness,
-        marks=1,
-        data_factory="",
-        model="cnn",
-        shards="iid",
         lr=0.05,
         batch_size=BATCH_SIZE,
-        method=method.variant,
     )
     deadline = work.deadline(condition)
     ranks = list(range(NUM_PEERS))
-    with Processes(method, task, [LOCALHOST] * NUM_PEERS, extras) as processes:
-        while True:
-            lines = processes.lines()
-            began = max(logged[0]["at"] if logged else math.inf for logged in lines.values())  # all have imported torch
-            if all(lines[rank] and lines[rank][-1]["mark"] == task.marks for rank in ranks):
-                break
-            if crash := processes.first_crash(but=None if KILLED_PEER in ranks else KILLED_PEER):
-                return Result(note=f"fails: {crash[:80]}")
+    with Processes(find_method(name, extras=extras), task, [LOCALHOST] * NUM_PEERS) as processes:
+        # The first process that finishes has the final model. torchft's slow replica may still be behind.
+        while not (finished := list(filter(processes.has_finished, ranks))):
+            began = min((line["at"] for line in processes.lines(0)), default=math.inf)
+            try:
+                processes.check(ranks)
+            except Failed as error:
+                return Result(note=f"fails: {str(error)[:80]}")
             if time.time() > deadline:
                 return Result(note="does not finish")
             if condition.kills and KILLED_PEER in ranks and time.time() > began + KILLED_AT * work.quiet_s:
                 processes.all[KILLED_PEER].kill()
                 ranks.remove(KILLED_PEER)
-            time.sleep(5 * POLL_S)
+            time.sleep(POLL_S)
+    first, *_, last = processes.lines(finished[0])
     return Result(
-        seconds=max(lines[rank][-1]["at"] for rank in ranks) - began,
-        accuracy=Evaluator(task).accuracy(mean_state([load_state(task, rank, task.marks) for rank in ranks])),
-        work=sum(logged[-1]["samples"] for logged in lines.values()) / (work.epochs * NUM_SAMPLES),
-        note="nobody takes over the dead peer's work" if condition.kills else "",
+        seconds=last["at"] - first["at"],
+        accuracy=build_workload(task).evaluate(processes.load_mean(finished[:1], task.marks)).accuracy,
+        work=last.get("batches", last["step"] * NUM_PEERS) * BATCH_SIZE / (work.epochs * NUM_SAMPLES),
     )
 
 

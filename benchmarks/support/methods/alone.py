@@ -1,18 +1,16 @@
-"""Training without communication, in several processes or in a single one."""
+"""Training without communication, which measures a local step."""
 
 from __future__ import annotations
 
 import sys
 
-from support.methods.task import Task, Training, loss_of
+from support.methods.task import Task, Training
 
 
 def main() -> None:
-    training = Training(Task.parse(sys.argv[1]))
-    for inputs, labels in training.batches():
-        training.optimizer.zero_grad()
-        loss_of(training.model, inputs, labels).backward()  # type: ignore[no-untyped-call]
-        training.optimizer.step()
+    training = Training(Task.from_json(sys.argv[1]))
+    for _ in training.steps():
+        pass
     training.finish()
 
 

@@ -1,44 +1,50 @@
-"""ray_gossip, with `join` in a plain loop.
-
-Variants: `default`, a number of local steps between rounds, `fp16`, `int8`, or a schedule with one group of all peers.
-"""
+"""ray_gossip with its default settings, and `join` in a plain loop. It also runs with earlier versions."""
 
 from __future__ import annotations
 
 import json
+import statistics
 import sys
-from typing import Any
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import ray_gossip
-from support.methods.task import Task, Training, loss_of
+from support.methods.task import Task, Training
+
+if TYPE_CHECKING:
+    from ray_gossip.events.records import RoundReport
 
 
 def main() -> None:
-    task = Task.parse(sys.argv[1])
+    task = Task.from_json(sys.argv[1])
     training = Training(task)
-    config: dict[str, Any] = {"gossip": {}}
-    if task.method.isdigit():
-        config["gossip"]["steps"] = int(task.method)
-    elif task.method in ("fp16", "int8"):
-        config["gossip"]["compression"] = task.method
-    elif task.method != "default":
-        config["gossip"] |= {"schedule": task.method, "group_size": task.world}
+    if task.is_joining:
+        task.wait_for("killed")
     peer = ray_gossip.join(
         training.model,
-        config=config,
-        founders=task.world,
-        initial_peers=json.loads(task.wait_for("address"))
-        if task.rank
-        else [],  # the runner reads it from rank 0's log
+        config={"gossip": {} if task.group_size is None else {"group_size": task.group_size}},
+        founders=1 if task.is_joining else task.world,
+        initial_peers=json.loads(task.wait_for("address")) if task.rank else [],  # from rank 0's output
         host_maddrs=[f"/ip4/{task.ip_address}/tcp/0"],
     )
-    for inputs, labels in training.batches():
-        training.optimizer.zero_grad()
-        loss_of(training.model, inputs, labels).backward()  # type: ignore[no-untyped-call]
-        training.optimizer.step()
-        peer.step()
-    peer.leave()
-    training.finish()
+    training.step = peer.local_step
+    reports = [report for _ in training.steps() for report in peer.step()]
+    final = peer.leave()
+    training.finish(package=str(Path(ray_gossip.__file__).parent), final=final, rounds=describe_rounds(reports))
+
+
+def describe_rounds(reports: Sequence[RoundReport]) -> dict[str, Any]:
+    """Returns the share of the rounds that averaged, and the medians of these."""
+    averaged = [report for report in reports if report.outcome == "averaged"]
+    values: dict[str, list[float]] = {
+        "bits": [getattr(report, "bits", None) or 32 for report in averaged],  # earlier versions lack both fields
+        "fragment_share": [getattr(report, "fragment_share", None) or 1.0 for report in averaged],
+        "interval": [report.interval_steps for report in averaged if report.interval_steps is not None],
+        "staleness": [report.staleness_steps for report in averaged],
+    }
+    medians = {name: statistics.median_low(each) if each else None for name, each in values.items()}
+    return {**medians, "averaged": len(averaged) / max(1, len(reports))}
 
 
 if __name__ == "__main__":

@@ -1,165 +1,161 @@
-"""The task that every method trains: the same network, data, batches and number of local steps."""
+"""The training that all methods share: the same network, batches, schedule and number of local steps."""
 
 from __future__ import annotations
 
-import atexit
 import json
 import math
 import os
+import signal
 import time
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Any
 
+import psutil
 import torch
-from torch import Tensor, nn
+from torch import nn
 
-from ray_gossip import data
-from ray_gossip.config import Config, parse
-from support.training import Paced, build_model
+from support.methods.workloads import build_workload, loss_of
+from support.training import Paced
 
-LOG_EVERY_S = 0.5
-WAIT_S, POLL_S = 180.0, 0.05
-ALPHA = 0.1  # of Dirichlet shards: each process has two or three classes
+WAIT_S, POLL_S = 600.0, 0.02
+KILLED_RANK = 1
+# Shares of the steps. The joining process has a learning rate of 0 until LEARNS_FROM, so that the number of samples
+# does not depend on how long it takes to join.
+KILLED_AT, LEARNS_FROM = 0.25, 0.625
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Task:
     """The settings of one process, passed as JSON on its command line."""
 
-    folder: str  # for logs, snapshots and messages between processes
-    rank: int
     world: int
-    seed: int
-    steps: int  # local steps of each process; never reached in a timed run
-    interval: int  # local steps between two rounds
-    warm_up: int  # local steps in which post-local SGD still averages gradients
+    steps: int  # local steps of each process
     step_s: float  # how long a local step sleeps, in addition to its arithmetic
-    slowness: float  # how many times longer the last rank's local step takes
-    marks: int  # the number of snapshots of the parameters, which are evaluated later
-    data_factory: str  # empty: the digits
-    model: str
-    shards: str
     lr: float
-    batch_size: int
+    batch_size: int  # of one process
+    seed: int = 0
+    text: str = ""  # the path of a text file; empty for images
+    data: str = ""  # the factory of the images; empty for the digits
+    model: str = "cnn"  # for images
+    marks: int = 1  # the number of evenly spaced snapshots, which are evaluated later
+    slowness: float = 1.0  # how many times longer the last rank sleeps
+    replaces_a_peer: bool = False  # KILLED_RANK kills itself, and then rank `world` joins
+    group_size: int | None = None  # of ray_gossip; None: its default
+    interval: int = 1  # local steps between two rounds of torchft
+    outer: tuple[float, float] | None = None  # learning rate and momentum of DiLoCo; None: LocalSGD
+    rank: int = 0
+    folder: str = ""  # for logs, snapshots and messages between processes
     ip_address: str = "127.0.0.1"
     interface: str = ""  # whose traffic is counted; empty without a network namespace
-    method: str = ""  # the variant of the program
-    seconds: float | None = None  # the training time of a timed run
 
     @property
-    def own_slowness(self) -> float:
-        return self.slowness if self.rank == self.world - 1 else 1.0
+    def is_joining(self) -> bool:
+        return self.rank == self.world
 
-    def text(self) -> str:
+    @property
+    def shard(self) -> int:
+        return KILLED_RANK if self.is_joining else self.rank
+
+    @property
+    def num_processes(self) -> int:
+        return self.world + self.replaces_a_peer
+
+    def to_json(self) -> str:
         return json.dumps(asdict(self))
 
     @classmethod
-    def parse(cls, text: str) -> Task:
+    def from_json(cls, text: str) -> Task:
         return cls(**json.loads(text))
 
-    def config(self) -> Config:
-        """Returns the config that selects the data set and the model."""
-        source: dict[str, object] = {"factory": self.data_factory} if self.data_factory else {"name": "digits"}
-        source |= {"augment": "standard" if self.data_factory else "none", "dirichlet_alpha": ALPHA}
-        return parse(
-            {
-                "seed": self.seed,
-                "data": {**source, "shards": self.shards, "batch_size": self.batch_size},
-                "model": {"name": self.model},
-            }
-        )
-
-    def publish(self, name: str, text: str) -> None:
+    def publish(self, name: str, text: str = "") -> None:
         """Publishes a value, such as an address, to the other processes."""
         path = Path(self.folder) / name
         fresh = path.with_suffix(".fresh")
         fresh.write_text(text)
         fresh.rename(path)
 
-    def wait_for(self, name: str, *, within_s: float = WAIT_S) -> str:
+    def wait_for(self, name: str) -> str:
         """Returns a published value. Raises SystemExit if it does not appear in time."""
-        path, deadline = Path(self.folder) / name, time.monotonic() + within_s
+        path = Path(self.folder) / name
+        deadline = time.monotonic() + WAIT_S
         while not path.exists():
             if time.monotonic() > deadline:
-                raise SystemExit(f"no process published {name} within {within_s:g} s")
+                raise SystemExit(f"no process published {name} within {WAIT_S:g} s")
             time.sleep(POLL_S)
         return path.read_text()
 
+    def wait_for_all(self, name: str) -> None:
+        """Returns when all initial processes have called it with this name."""
+        self.publish(f"{name}-{self.rank}")
+        for rank in range(self.world):
+            self.wait_for(f"{name}-{rank}")
+
 
 class Training:
-    """The model, optimizer and batches of one process. It logs its progress and saves snapshots."""
+    """The model and optimizer of one process. It logs its progress and saves snapshots.
+
+    Attributes:
+        model: the network, with a forward pass that sleeps. A method may replace it with a wrapper.
+        step: the local steps so far. A joining process sets it to the swarm's.
+    """
 
     def __init__(self, task: Task) -> None:
-        torch.set_num_threads(1)  # as Ray does for an actor with at most one CPU
-        self.task, config = task, task.config()
-        dataset = data.load(config.data)
-        network = build_model(config, dataset)
-        self.network, self.model = network, Paced(network, task.step_s * task.own_slowness)
-        self.optimizer = torch.optim.SGD(network.parameters(), lr=task.lr, momentum=0.9, weight_decay=5e-4)
-        shard = data.deal(dataset.train_labels, task.world, config=config.data, seed=task.seed)[task.rank]
-        seed, device = 1000 * task.seed + task.rank, torch.device("cpu")
-        self._batches = data.batches_of(dataset, shard, config.data, seed=seed, device=device)
-        self._folder = Path(task.folder)
-        self._log = (self._folder / f"log-{task.rank}.jsonl").open("a")
+        self.task = task
+        self._workload = build_workload(task)
+        slowness = task.slowness if task.rank == task.world - 1 else 1.0
+        self.model: nn.Module = Paced(self._workload.network, task.step_s * slowness)
+        self.optimizer = self._workload.build_optimizer(task.lr)
+        self.step = 0
+        self._samples = 0
         self._mark_at_step = {math.ceil(task.steps * (mark + 1) / task.marks): mark for mark in range(task.marks)}
-        self._step, self._logged_at, self._is_finished = 0, -math.inf, False
 
-    def batches(self) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yields the batch of each local step. A step counts as done when the next batch is requested."""
-        self._log_progress()
-        began = time.monotonic()
-        if self.task.seconds is not None:
-            atexit.register(self.finish)  # the model also counts if the method crashes
-        while self._step < self.task.steps:
-            if self.task.seconds is None:
-                progress = self._step / self.task.steps
-            else:
-                progress = min(1.0, (time.monotonic() - began) / self.task.seconds)
-            if progress == 1.0:
-                self.finish()  # training continues, because others may wait for this process in their last step
-            for group in self.optimizer.param_groups:
-                group["lr"] = self.task.lr * (1 + math.cos(math.pi * progress)) / 2
-            cpu_s = time.thread_time()
-            yield next(self._batches)
-            self._slow_down(time.thread_time() - cpu_s)
-            self._step += 1
-            if self._step in self._mark_at_step:
-                self._save(self._mark_at_step[self._step])
-            elif time.monotonic() - self._logged_at > LOG_EVERY_S or self._step == 1:
-                self._log_progress()
+    def steps(self) -> Iterator[None]:
+        """Takes the remaining local steps, and yields after each."""
+        self.begin()
+        while self.step < self.task.steps:
+            self.take_step(self.step + 1)
+            yield
+            if self.step in self._mark_at_step:
+                self._save(self._mark_at_step[self.step])
+            is_killed = self.task.replaces_a_peer and self.task.rank == KILLED_RANK
+            if is_killed and self.step >= KILLED_AT * self.task.steps:
+                self._log()
+                self.task.publish("killed")
+                os.kill(os.getpid(), signal.SIGKILL)
 
-    def finish(self) -> None:
-        """Saves the final parameters, once."""
-        if not self._is_finished:
-            self._is_finished = True
-            self._save(self.task.marks)
+    def begin(self) -> None:
+        """Starts the clock, together with the other initial processes."""
+        if not self.task.is_joining:
+            self.task.wait_for_all("ready")
+        self._log()
 
-    def _slow_down(self, cpu_s: float) -> None:
-        """Makes the arithmetic of a slow process take longer, where local steps consist of nothing else."""
-        if self.task.step_s == 0:
-            until = time.thread_time() + (self.task.own_slowness - 1) * cpu_s
-            while time.thread_time() < until:
-                pass
+    def take_step(self, scheduled_step: float) -> None:
+        """Trains on one batch, with the learning rate that the schedule has at `scheduled_step`."""
+        learns = not self.task.is_joining or self.step >= LEARNS_FROM * self.task.steps
+        lr = self.task.lr * self._workload.lr_factor(scheduled_step, self.task.steps) if learns else 0.0
+        for group in self.optimizer.param_groups:
+            group["lr"] = lr
+        inputs, labels = self._workload.batch(self.step)
+        self.optimizer.zero_grad()
+        loss_of(self.model(inputs), labels).backward()  # type: ignore[no-untyped-call]
+        if self._workload.max_gradient_norm is not None:
+            nn.utils.clip_grad_norm_(self.model.parameters(), self._workload.max_gradient_norm, foreach=True)
+        self.optimizer.step()
+        self.step += 1
+        self._samples += self.task.batch_size if learns else 0
 
-    def _save(self, mark: int) -> None:
-        state = {name: value.detach().clone() for name, value in self.network.state_dict().items()}
-        torch.save(state, self._folder / f"state-{self.task.rank}-{mark}.pt")
-        self._log_progress(mark)
+    def finish(self, **details: Any) -> None:
+        """Saves the final parameters. The details go into the last line of the log."""
+        self._save(self.task.marks, **details)
 
-    def _log_progress(self, mark: int | None = None) -> None:
-        self._logged_at = time.monotonic()
-        samples = self._step * self.task.batch_size
-        line = {"at": time.time(), "pid": os.getpid(), "step": self._step, "samples": samples, "mark": mark}
-        self._log.write(f"{json.dumps({**line, 'sent': self._sent()})}\n")
-        self._log.flush()
+    def _save(self, mark: int, **details: Any) -> None:
+        torch.save(self._workload.network.state_dict(), Path(self.task.folder) / f"state-{self.task.rank}-{mark}.pt")
+        self._log(mark, **details)
 
-    def _sent(self) -> int | None:
-        """Returns the bytes sent from this process's network namespace."""
-        if not self.task.interface:
-            return None
-        return int(Path(f"/sys/class/net/{self.task.interface}/statistics/tx_bytes").read_text())
-
-
-def loss_of(model: nn.Module, inputs: Tensor, labels: Tensor) -> Tensor:
-    return nn.functional.cross_entropy(model(inputs), labels)
+    def _log(self, mark: int | None = None, **details: Any) -> None:
+        sent = psutil.net_io_counters(pernic=True)[self.task.interface].bytes_sent if self.task.interface else None
+        line = {"at": time.time(), "step": self.step, "samples": self._samples, "mark": mark, "sent": sent, **details}
+        with (Path(self.task.folder) / f"log-{self.task.rank}.jsonl").open("a") as log:
+            print(json.dumps(line), file=log)

@@ -1,11 +1,10 @@
-"""torchft with gloo. Variants: `local` (LocalSGD) and `diloco`.
+"""torchft with gloo: DiLoCo if the task has an outer optimizer, otherwise LocalSGD.
 
 Each rank is one replica group. Rank 0 also runs the lighthouse.
 """
 
 from __future__ import annotations
 
-import contextlib
 import sys
 from datetime import timedelta
 from typing import Any
@@ -17,53 +16,60 @@ from torchft import Manager, ProcessGroupGloo
 from torchft.coordination import LighthouseServer
 from torchft.local_sgd import DiLoCo, LocalSGD
 
-from support.methods.task import Task, Training, loss_of
+from support.methods.task import Task, Training
 
 TIMEOUT = timedelta(seconds=10)  # with the default, a failure blocks all replicas for 60 s
 # How long the lighthouse waits for late replicas. With 5 s a slow or dead one blocks the others; with 0.1 s healthy
 # replicas miss each other.
-JOIN_TIMEOUT_S, MIN_REPLICAS = 1.0, 2
-OUTER_LR, OUTER_MOMENTUM = 0.7, 0.9  # as in the paper on DiLoCo
+JOIN_TIMEOUT_MS = 1000
 
 
 def main() -> None:
-    task = Task.parse(sys.argv[1])
+    task = Task.from_json(sys.argv[1])
     training = Training(task)
-    lighthouse: Any = None
+    min_replicas = 2 if task.outer is None else task.world  # DiLoCo's loss must not depend on who is late
     if task.rank == 0:
         lighthouse = LighthouseServer(
             bind="[::]:0",
-            min_replicas=MIN_REPLICAS,
-            join_timeout_ms=int(1000 * JOIN_TIMEOUT_S),
+            min_replicas=min_replicas,
+            join_timeout_ms=JOIN_TIMEOUT_MS,
             quorum_tick_ms=100,
-            heartbeat_timeout_ms=int(1000 * JOIN_TIMEOUT_S),
+            heartbeat_timeout_ms=JOIN_TIMEOUT_MS,
         )
         task.publish("lighthouse", f"http://{task.ip_address}:{lighthouse.address().rpartition(':')[2]}")
-    model: nn.Module = training.model
-    with contextlib.ExitStack() as stack:
-        store = TCPStore(task.ip_address, 0, is_master=True, wait_for_workers=False)  # serves while it is referenced
-        manager = _manager(task, model, training.optimizer, store.port)
-        stack.callback(manager.shutdown)
-        options = {"sync_every": task.interval}
-        if task.method == "diloco":
-            outer = torch.optim.SGD(model.parameters(), lr=OUTER_LR, momentum=OUTER_MOMENTUM, nesterov=True)
-            synchronised: Any = DiLoCo(manager, [model], training.optimizer, outer, **options)
-        else:
-            synchronised = LocalSGD(manager, model, training.optimizer, **options)
-        stack.enter_context(synchronised)
-        for inputs, labels in training.batches():
-            training.optimizer.zero_grad()
-            loss_of(model, inputs, labels).backward()  # type: ignore[no-untyped-call]
-            training.optimizer.step()  # torchft synchronizes in this call
-        training.finish()
-        task.publish(f"done-{task.rank}", "")
-        for rank in range(task.world):  # the others need rank 0's lighthouse until they are done
-            task.wait_for(f"done-{rank}")
-    if lighthouse is not None:
-        lighthouse.shutdown()
+    store = TCPStore(task.ip_address, 0, is_master=True, wait_for_workers=False)  # serves while it is referenced
+    manager = _manager(task, training.model, training.optimizer, store.port, min_replicas)
+    if task.outer is None:
+        _train_with_local_sgd(training, manager)
+    else:
+        _train_with_diloco(training, manager, *task.outer)
+    training.finish(batches=manager.batches_committed() * task.interval)
+    task.wait_for_all("done")  # the others need rank 0's lighthouse until they are done
+    manager.shutdown()
 
 
-def _manager(task: Task, model: nn.Module, optimizer: torch.optim.Optimizer, store_port: int) -> Manager:
+def _train_with_diloco(training: Training, manager: Manager, outer_lr: float, momentum: float) -> None:
+    outer = torch.optim.SGD(training.model.parameters(), lr=outer_lr, momentum=momentum, nesterov=momentum > 0)
+    with DiLoCo(manager, [training.model], training.optimizer, outer, sync_every=training.task.interval):
+        for _ in training.steps():  # torchft synchronizes in the optimizer's step
+            pass
+
+
+def _train_with_local_sgd(training: Training, manager: Manager) -> None:
+    """Trains until the replicas together have committed the work of all, so fast ones take over from the others.
+
+    A replica must not count its own steps: a slow one would then be left without a quorum when the others are done.
+    """
+    task = training.task
+    with LocalSGD(manager, training.model, training.optimizer, sync_every=task.interval):
+        training.begin()
+        while (swarm_step := manager.batches_committed() * task.interval / task.world) < task.steps:
+            training.take_step(swarm_step + 1)
+
+
+def _manager(
+    task: Task, model: nn.Module, optimizer: torch.optim.Optimizer, store_port: int, min_replicas: int
+) -> Manager:
     def load(state: dict[str, Any]) -> None:
         model.load_state_dict(state["model"])
         optimizer.load_state_dict(state["optimizer"])
@@ -72,7 +78,7 @@ def _manager(task: Task, model: nn.Module, optimizer: torch.optim.Optimizer, sto
         pg=ProcessGroupGloo(timeout=TIMEOUT),
         load_state_dict=load,
         state_dict=lambda: {"model": model.state_dict(), "optimizer": optimizer.state_dict()},
-        min_replica_size=MIN_REPLICAS,
+        min_replica_size=min_replicas,
         init_sync=False,  # all start from one seed; the initial sync would cost three of four an interval
         use_async_quorum=False,
         timeout=TIMEOUT,

@@ -1,10 +1,9 @@
-"""The comparison page and the README agree with the JSON files in `docs/benchmarks`."""
+"""The comparison page agrees with the JSON files in `docs/benchmarks`, and shows what `compare.py` has measured."""
 
 from __future__ import annotations
 
 import json
-import re
-import statistics
+import math
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +11,6 @@ import pytest
 
 ROOT = Path(__file__).parents[3]
 FOLDER = ROOT / "docs" / "benchmarks"
-METHODS = ("ours", "ours, every 20 steps", "DDP", "torchft, LocalSGD")  # the columns of the README's table
-
-Row = dict[str, Any]
 
 
 @pytest.fixture(autouse=True)
@@ -25,73 +21,62 @@ def importable_benchmarks(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_benchmark_page_matches_result_files() -> None:
     from page import page
 
-    text = page(FOLDER)
-    assert (FOLDER / "README.md").read_text() == text, "out of date: run python benchmarks/page.py"
-    assert set(re.findall(r"!\[.*\]\((.*)\)", text)) == {path.name for path in FOLDER.glob("*.svg")}
+    assert (FOLDER / "README.md").read_text() == page(FOLDER), "out of date: run python benchmarks/page.py"
 
 
-def test_page_shows_all_learning_rates_and_best_per_method(tmp_path: Path) -> None:
-    from page import page
+def _row(method: str, condition: str, *, lr: float, loss: float, seed: int = 0) -> dict[str, Any]:
+    row = {"method": method, "condition": condition, "seed": seed, "setting": {"lr": lr}, "loss": loss}
+    row |= {"seconds": 30.0, "steps_per_s": 25.0, "megabytes": 100.0, "samples": 51200, "accuracy": 0.4}
+    row["curve"] = [{"step": 400, "seconds": 15.0, "loss": 2.5}, {"step": 800, "seconds": 30.0, "loss": loss}]
+    if method != "DDP":
+        row["rounds"] = {"bits": 2, "fragment_share": 0.25, "interval": 1, "staleness": 1, "averaged": 1.0}
+        row["final"] = ["averaged"]
+    return row
 
-    found = json.loads((FOLDER / "cifar10-jpeg-copy.json").read_text())
-    template = found["rows"][0]
-    accuracies = {("ours", 0.05): 0.6, ("ours", 0.1): 0.5, ("DDP", 0.05): 0.3, ("DDP", 0.1): 0.4}
-    found["rows"] = [
-        {**template, "method": method, "seed": 0, "lr": lr, "marks": [{**template["marks"][-1], "merged": accuracy}]}
-        for (method, lr), accuracy in accuracies.items()
+
+@pytest.fixture
+def written_page(tmp_path: Path) -> str:
+    from page import write
+
+    timing = {"timed_steps": 6, "step_s": 0.5, "step_megabytes": 2.0}
+    rows = [
+        _row("ray_gossip", "slow", lr=0.1, loss=math.nan),
+        _row("ray_gossip", "slow", lr=0.003, loss=2.2),
+        _row("ray_gossip", "slow", lr=0.006, loss=2.0),
+        _row("ray_gossip", "slow", lr=0.006, loss=2.02, seed=1),
+        _row("earlier", "slow", lr=0.006, loss=2.345),
+        _row("DDP", "loss only", lr=0.003, loss=1.9),
+        _row("DDP", "loss only", lr=0.006, loss=1.95),
+        {"method": "DDP", "condition": "slow", "seed": 0, "setting": {"lr": 0.003}, **timing},
     ]
-    (tmp_path / "grid.json").write_text(json.dumps(found))
-
-    grid, results = page(tmp_path).split("### grid, quiet")
-    assert "| lr 0.05 | lr 0.1 | chosen |" in grid
-    assert "| ours | 0.6 | 0.5 | 0.05 |\n| DDP | 0.3 | 0.4 | 0.1 |" in grid
-    assert re.findall(r"^\| (ours|DDP) \| ([\d.]+) ", results, re.MULTILINE) == [("ours", "0.05"), ("DDP", "0.1")]
-
-
-def _rows(name: str, condition: str, method: str | None = None) -> list[Row]:
-    """Returns the rows of a file and condition, with each method at its best learning rate."""
-    from support.methods.tables import best_rows
-
-    rows = best_rows(condition, json.loads((FOLDER / f"{name}.json").read_text())["rows"])
-    return [row for row in rows if method in (None, row["method"])]
+    results = {
+        "machine": "2 cores",
+        "versions": {"torch": "2.4"},
+        "settings": {"text": "plays.txt", "steps": 800, "batch_size": 16, "step_s": 0.03},
+        "parameters": 110_000,
+        "links": {"slow": 8.0},
+        "rows": rows,
+    }
+    (tmp_path / "language-model.json").write_text(json.dumps(results))
+    write(tmp_path)
+    return (tmp_path / "README.md").read_text()
 
 
-def _three_seeds(name: str, condition: str, method: str) -> list[Row]:
-    rows = _rows(name, condition, method)
-    assert len(rows) == 3, f"the README gives the mean of three seeds for {name}, {method}"
-    return rows
+def test_page_shows_mean_over_seeds_at_best_learning_rate(written_page: str) -> None:
+    assert "| slow | 8 | ray_gossip | 2 | 2.010 ± 0.014 | 30 | 25 | 100 | 51,200 | 2 | 0.25 | 1 | 1 |" in written_page
+    assert "| ray_gossip | lr=0.003 | 2.200 |  |\n| ray_gossip | lr=0.006 | 2.000 | yes |" in written_page
 
 
-def _digits_accuracy(method: str) -> str:
-    rows = _three_seeds("digits", "quiet", method)
-    return f"{statistics.fmean(statistics.fmean(row['marks'][-1]['own']) for row in rows):.3f}"
+def test_page_labels_extrapolated_time_and_traffic(written_page: str) -> None:
+    (line,) = (line for line in written_page.splitlines() if line.startswith("| slow | 8 | DDP"))
+    assert "| 1.900 | 400 | 2 | 1600 |" in line
+    assert line.endswith("| timed for 6 steps |")
 
 
-def _cifar10_accuracy(method: str) -> str:
-    accuracies = [row["marks"][-1]["merged"] for row in _three_seeds("cifar10-jpeg-copy", "quiet", method)]
-    return f"{statistics.fmean(accuracies):.3f} ± {statistics.stdev(accuracies):.3f}"
+def test_page_leaves_out_earlier_versions(written_page: str) -> None:
+    assert "2.345" not in written_page
 
 
-def _seconds_on_a_slow_link(method: str) -> str:
-    from support.methods.tables import TARGET, reached
-
-    target = TARGET * max(row["marks"][-1]["merged"] for row in _rows("slow-link", "10 Mbit"))
-    (row,) = _rows("slow-link", "10 Mbit", method)
-    return f"{reached(row['marks'], target, 'seconds'):.0f}"
-
-
-def _relative_speed(method: str, condition: str) -> str:
-    (alone,) = _rows("digits", condition, "no communication")
-    rates = [row["samples_per_s"] for row in _rows("digits", condition, method)]
-    return f"{statistics.fmean(rates) / alone['samples_per_s']:.2f}"
-
-
-def test_readme_table_matches_result_files() -> None:
-    readme = (ROOT / "README.md").read_text()
-    for figures in (
-        [_digits_accuracy(method) for method in METHODS],
-        [_cifar10_accuracy("ours"), "-", _cifar10_accuracy("DDP"), "-"],
-        [_relative_speed(method, "quiet") for method in METHODS],
-        [_seconds_on_a_slow_link(method) for method in METHODS],
-    ):
-        assert f"| {' | '.join(figures)} |" in readme
+def test_page_shows_its_plot(written_page: str, tmp_path: Path) -> None:
+    assert "(language-model.svg)" in written_page
+    assert "DDP, time extrapolated" in (tmp_path / "language-model.svg").read_text()
