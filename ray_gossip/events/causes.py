@@ -29,7 +29,7 @@ class CodeInfo(NamedTuple):
 
 
 _DIVERGED = "the training has diverged: lower optimizer.lr"
-_SLOW_NETWORK = "the network is slow, or a groupmate stalls: {compress}{interval} or gossip.allreduce_s"
+_SLOW_NETWORK = "the network is slow, or a groupmate stalls: {compress}raise gossip.allreduce_s"
 _OVERLOADED = "machines are overloaded, or peers stall: start fewer on each machine, or {interval}"
 _OTHER_RELEASE = "give all peers the same release of ray_gossip, and the same gossip.*"
 _WAIT_LONGER = "raise swarm.final_s"
@@ -115,7 +115,7 @@ class Code(str, Enum):
 
     # There was nobody to average with.
     SCHEDULED_ALONE = CodeInfo("scheduled alone", is_expected=True)
-    IS_DONE = CodeInfo("has done its local steps", is_expected=True)
+    IS_DONE = CodeInfo("has done its local steps", "has finished training", is_expected=True)
     HAS_LEFT = CodeInfo("has left", final_advice=_WAIT_LONGER, is_expected=True)
     NO_OTHERS = CodeInfo("no other member in the swarm", final_advice=CHECK_NETWORK, is_expected=True)
     CUT_OFF = CodeInfo(

@@ -25,7 +25,7 @@ from ray_gossip.gossip.quantization import BlockLayout
 from ray_gossip.gossip.quantizer import Quantizer
 from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
-from ray_gossip.mixing.schedule import num_lasting_groups
+from ray_gossip.mixing.schedule import num_lasting_groups, padded_to_grid
 from ray_gossip.training.device import CPU, HostLink, HostLinkError
 
 
@@ -138,7 +138,7 @@ class StateExchange:
 
     def _device_bytes(self) -> int:
         """Returns the most device memory that rounds need: the state, a message, its answer, and the references."""
-        num_peers = max(self._num_peers, len(self._network.view.present))
+        num_peers = padded_to_grid(max(self._num_peers, len(self._network.view.present)), self._gossip.group_size)
         num_axes = max(1, num_lasting_groups(self._gossip.schedule, num_peers, self._gossip.group_size))
         return self._network.snapshot.nbytes * (2 + num_axes if self._gossip.is_quantized else 1)
 

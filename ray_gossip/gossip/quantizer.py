@@ -24,6 +24,7 @@ from ray_gossip.mixing.bit_budget import MIN_BITS_WITHOUT_REFERENCE, BitBudget, 
 from ray_gossip.protocol.messages import NO_REFERENCE, Encoding
 
 _GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples spread the fragments evenly, whatever their sizes
+_MIN_BYTES = 4096  # sending less saves no time
 _CPU_CHUNK, _DEVICE_CHUNK = 2**17, 2**24  # values at a time: a core's cache holds them, or a kernel is worth its launch
 
 
@@ -70,6 +71,8 @@ class Quantizer:
         self._axis = self._axis_of_round(round)
         if gossip.compression == "auto":
             wanted = self._budget.bits(within_s, turn=turn, has_reference=groups_last)
+            if self._layout.num_stripes == 1:  # else it must be able to probe
+                wanted = max(wanted, min(32.0, 8 * _MIN_BYTES / max(1, self._layout.num_parameters)))
         else:
             wanted = gossip.bits / gossip.fragments
         reference = self.references.get(self._axis)

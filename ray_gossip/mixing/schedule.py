@@ -95,6 +95,15 @@ def is_slow_mixing(schedule: str) -> bool:
     return schedule in _SCHEDULES and _SCHEDULES[schedule].mixes_slowly
 
 
+def padded_to_grid(num_members: int, group_size: int) -> int:
+    """Returns the size of the smallest full grid with room for the members, unless over a fifth of it would be empty.
+
+    A grid with empty cells mixes more slowly than a ragged one, but its groups last, which quantized rounds need.
+    """
+    sizes = range(num_members, num_members * 5 // 4 + 1)
+    return next((size for size in sizes if grid_shape(size, group_size)), num_members)
+
+
 def num_lasting_groups(schedule: str, num_members: int, group_size: int) -> int:
     """Returns the number of groups in which a member meets in turn, or 0 if its groups keep changing."""
     if schedule == "all" or (num_members <= group_size and schedule != "local"):

@@ -19,7 +19,7 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.events.causes import Cause, Causes, Code, describe_causes
 from ray_gossip.events.records import Outcome
-from ray_gossip.mixing.schedule import grid_shape, groups_for_round, is_slow_mixing, num_lasting_groups
+from ray_gossip.mixing.schedule import grid_shape, groups_for_round, is_slow_mixing, num_lasting_groups, padded_to_grid
 from ray_gossip.protocol.group_formation import Group, GroupFormation, short_id
 from ray_gossip.protocol.members import Member
 from ray_gossip.protocol.membership import Membership
@@ -258,6 +258,8 @@ class Rounds:
             sides = grid_shape(len(slots), gossip.group_size)
             has_grid = sides and (gossip.robust == "none" or min(sides) >= MIN_ROBUST_GROUP)
             turns = [("grid", turn) for turn in range(len(sides))] if sides and has_grid else [("all", 0)]
+        elif gossip.is_quantized and gossip.schedule == "grid":
+            slots = [*slots, *[None] * (padded_to_grid(len(slots), gossip.group_size) - len(slots))]
         nodes = tuple(member and member.node for member in slots) if gossip.schedule == "local" else None
         groups = [
             _groups_by_slot(schedule, turn, len(slots), gossip.group_size, self._seed, nodes, gossip.cross_every)

@@ -85,7 +85,7 @@ def test_replacement_peer_averages_successfully_in_most_rounds(with_losses: Run)
     ):
         reports = since(with_losses, "RoundReport", started)
         # a replacement begins a little behind the others: its last rounds find nobody who still trains
-        together = [report for report in reports if "has done its local steps" not in report["cause"]]
+        together = [report for report in reports if "has finished training" not in report["cause"]]
         missed = [(report["round"], report["cause"]) for report in together if report["outcome"] != "averaged"]
         assert len(missed) < 0.1 * len(together), missed
 

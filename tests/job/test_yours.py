@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from ray_gossip.events.causes import Code
 from tests.job.runs import ROOT, finish_in, train
 
 SCRIPT = str(Path(sys.executable).with_name("ray-gossip"))
@@ -108,6 +107,6 @@ def test_averaged_model_is_as_accurate_as_best_peer(
     assert summary["rounds"]["averaged"] >= 12
     # A peer whose rounds began early may start one more after its groupmate has finished.
     causes = [report["cause"] for report in run.events("RoundReport") if report["outcome"] != "averaged"]
-    assert all(Code.IS_DONE in cause for cause in causes), causes
+    assert all("has finished training" in cause for cause in causes), causes
     assert summary["averaged_bytes"] == averaged_bytes
     assert summary["merged_batch_norm"] == ("recalibrated" if kind == "Several" else "none")

@@ -17,7 +17,6 @@ from ray_gossip import config, data, models
 from ray_gossip.checkpoints.writer import ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError
-from ray_gossip.events.causes import Code
 from ray_gossip.events.records import Evaluation, Notice, PeerFinished, RoundReport, Saved
 from ray_gossip.loop.worker import Worker, WorkerSpec
 from ray_gossip.training.checkpoint_state import serialize_snapshot
@@ -96,7 +95,7 @@ def test_peers_resume_from_snapshot_with_same_parameters_and_step() -> None:
             assert [each.round for each in reports[:2]] == [8, 9]
             assert reports[0].local_step == pytest.approx(63, abs=3)  # a peer that is called begins with the faster one
             spoilt = [each.cause for each in reports if each.outcome != "averaged"]
-            assert all(Code.IS_DONE in cause for cause in spoilt), spoilt
+            assert all("has finished training" in cause for cause in spoilt), spoilt
             (finished,) = (record for record in records if isinstance(record, PeerFinished))
             assert (finished.local_step, finished.samples, finished.final_outcome) == (100, 100 * 16, "averaged")
             assert all((record.accuracy or 0) > 0.5 for record in records if isinstance(record, Evaluation))

@@ -145,7 +145,7 @@ def all_reduce(means, weights):
         (4, {"compression": "2bit", "fragments": 2}, 0.9),
         (4, {"compression": "2bit", "alpha": 0.5}, 0.65),
         (8, {"compression": "2bit", "group_size": 2}, 1.1),
-        (8, {"compression": "2bit", "group_size": 2, "fragments": 2}, 1.7),
+        (8, {"compression": "2bit", "group_size": 2, "fragments": 2}, 1.8),
     ],
 )
 def test_peers_stay_together_and_their_mean_follows_the_local_steps(num_peers, gossip, spread):
@@ -208,6 +208,11 @@ def test_auto_sends_what_fits_without_losing_a_round(uncompressed_steps, schedul
     assert (results[-1].encoding.bits, results[-1].fragment_share) == (bits, share)
     assert bool(swarm.peers[0].quantizer.references) == (bits < 16), "they take device memory"
     assert swarm.error_of_mean < 0.6
+
+
+def test_auto_never_rounds_a_tiny_model():
+    quantizer = Quantizer(GossipConfig(), BlockLayout(1000, 1000), torch.device("cpu"))
+    assert quantizer.choose_encoding(0, within_s=1e-6).bits == 32
 
 
 def test_auto_follows_a_link_that_changes():

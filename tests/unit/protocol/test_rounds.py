@@ -85,6 +85,14 @@ def test_lost_peer_disturbs_only_its_own_group(schedule):
     assert groups(13) == {(round, tuple(index for index in group if index != 13)) for round, group in groups(None)}
 
 
+@pytest.mark.parametrize(("compression", "groups_last"), [("2bit", True), ("none", False)])
+def test_quantized_rounds_keep_their_groups_although_the_swarm_fills_no_grid(compression, groups_last):
+    simulation, peers = start(11, group_size=4, compression=compression)
+    simulation.run(40.0)
+    assert {each.outcome for peer in peers for each in peer.rounds} == {"averaged"}
+    assert all(len({each.group for each in peer.rounds}) == 2 for peer in peers) == groups_last
+
+
 def test_groupmate_whose_process_has_died_is_not_awaited():
     simulation, peers = start(4, steps=8)
     simulation.run(7.0)
