@@ -24,8 +24,9 @@ class DeviceModule(types.ModuleType):
     """`torch.sim`: the part of `torch.cuda` that every accelerator has.
 
     Attributes:
-        counts: `bytes_to_device`, `bytes_to_host`, `transfers`, `collectives`, `races`, and the waits for the device,
-            which include blocking copies: `waits` of threads that have used the default stream, and `background_waits`.
+        counts: `bytes_to_device`, `bytes_to_host`, `transfers`, `side_copies_to_host`, `collectives`, `races`, and the
+            waits for the device, which include blocking copies: `waits` of the threads that have used the default
+            stream, and `background_waits` of the others.
         has_bfloat16, is_capturing, memory_bytes: tests set these to imitate an old GPU, the capture of a graph, or a
             small GPU.
         has_faulty_streams: a test sets this so that copies on other streams than the default one do nothing.
@@ -167,6 +168,7 @@ def _copy(target, source, non_blocking=False):
     is_to_host = is_on_device(source)
     streams.counts["transfers"] += 1
     streams.counts["bytes_to_host" if is_to_host else "bytes_to_device"] += source.nbytes
+    streams.counts["side_copies_to_host"] += is_to_host and thread_state.stream is not streams.DEFAULT_STREAM
     on_host, on_device = (to, values) if is_to_host else (values, to)
     if not (non_blocking and on_host.is_pinned() and on_host.is_contiguous()):  # CUDA goes through pageable memory
         thread_state.stream.synchronize()
@@ -196,7 +198,7 @@ def _dispatch(operator, *args, **kwargs):
         return args[0]
     is_random = torch.Tag.nondeterministic_seeded in operator.tags
     with torch.no_grad(), _device_generator() if is_random else contextlib.nullcontext():
-        result = _run_on_host(operator, args, kwargs)
+        result = _run_on_host(operator, _wrap_numbers(operator, args), kwargs)
     changed = [args[index] if index < len(args) else kwargs.get(name) for index, name in _written_arguments(operator)]
     writes = filter(is_on_device, tree_leaves((result, changed)))
     streams.queue_operator(operator, reads=filter(is_on_device, tensors), writes=writes)
@@ -209,6 +211,19 @@ def _dispatch(operator, *args, **kwargs):
 def _written_arguments(operator):
     arguments = enumerate(operator._schema.arguments)
     return [(index, each.name) for index, each in arguments if each.alias_info and each.alias_info.is_write]
+
+
+def _wrap_numbers(operator, args):
+    """Turns numbers back into tensors where the operator needs them. torch has unwrapped the 3 of `tensor & 3`."""
+    if torch._C._should_allow_numbers_as_tensors(operator.overloadpacket.__name__):
+        return args
+    pairs = zip(args, operator._schema.arguments, strict=False)
+    return [
+        torch.tensor(value, device="cpu")
+        if isinstance(value, int | float) and str(argument.type) == "Tensor"
+        else value
+        for value, argument in pairs
+    ]
 
 
 def _run_on_host(operator, args, kwargs):
