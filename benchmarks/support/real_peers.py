@@ -59,7 +59,7 @@ class VectorState:
     read_paused_state = read_state
 
     def add_to_state(self, delta: torch.Tensor) -> None:
-        self.values += delta
+        self.values += delta.to(self.device)
 
     def write_state(self, flat: torch.Tensor) -> None:
         self.values.copy_(flat)

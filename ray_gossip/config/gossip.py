@@ -86,8 +86,8 @@ class GossipConfig(Section):
     overlap: Annotated[bool, _PER_PEER] = True
     """Keep training while a round runs. engine=hivemind always waits."""
     matchmaking_s: Annotated[Seconds | None, _PER_PEER] = None
-    """Seconds that a group waits for a missing member that is alive. Unset, usually best: one interval, or 5 s plus a
-    local step with overlap=false, which also waits for busy members."""
+    """Seconds that a group waits for a missing member that is alive. Unset, usually best: one interval, 64 steps if
+    rounds are quantized, or 5 s plus a local step with overlap=false, which also waits for busy members."""
     allreduce_s: Annotated[Seconds, _PER_PEER] = 60.0
     """Deadline in seconds for an all-reduce, or 4 s per MB sent if that is longer. One that stalls fails sooner."""
 

@@ -78,7 +78,7 @@ class GossipEngine:
         self._joiner = SwarmJoiner(network, self.snapshot, swarm=config.swarm, peer_index=self.peer_index, data=data)
         self.has_swarm_already_started = self._joiner.has_swarm_already_started
         self._divergence_guard = DivergenceGuard(
-            self._joiner.restore_from_peer, most=config.train.max_restores, notices=self.notices
+            self._replace_diverged_model, most=config.train.max_restores, notices=self.notices
         )
 
     @property
@@ -118,6 +118,7 @@ class GossipEngine:
             SwarmError: no peer answered or shared its model within `swarm.start_s`.
         """
         joined = self._joiner.join_running_swarm(own_step=own_step)
+        self.exchange.drop_references()
         self._is_external = True
         pace = RoundTimer(
             self.gossip, position=self._timer_position_in_steps_or_seconds(joined.local_step), round=joined.from_round
@@ -247,6 +248,10 @@ class GossipEngine:
         with contextlib.suppress(*TIMEOUTS, SwarmError):  # if it has died, the others find that out
             self.network.call("leave").result(timeout=_LEAVE_S)
         self.network.shutdown()
+
+    def _replace_diverged_model(self) -> str:
+        self.exchange.drop_references()
+        return self._joiner.restore_from_peer()
 
     def _start_round_timer(self, pace: RoundTimer) -> None:
         """Starts counting intervals, once this peer has joined."""

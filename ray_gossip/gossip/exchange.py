@@ -26,7 +26,8 @@ from ray_gossip.gossip.quantizer import Quantizer
 from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
 from ray_gossip.mixing.schedule import num_lasting_groups, padded_to_grid
-from ray_gossip.training.device import CPU, HostLink, HostLinkError
+from ray_gossip.system.usage import check_memory
+from ray_gossip.training.device import CPU, HostLink, HostLinkError, set_current_device
 
 
 class StateExchange:
@@ -91,6 +92,11 @@ class StateExchange:
         if answer is not None:
             self._network.mark_round_applied(result)
 
+    def drop_references(self) -> None:
+        """Call it when the model is replaced: its distance from them would be rounded too coarsely."""
+        if self.quantizer is not None:
+            self.quantizer.references.clear()
+
     def _send(self, round: int, **arguments: Any) -> Future[RoundResult]:
         self.sent_at_s = time.monotonic()
         return self._network.gossip_round(round, **arguments)
@@ -103,6 +109,7 @@ class StateExchange:
 
         def run() -> None:
             try:
+                set_current_device(link.device)  # a new thread has GPU 0, on which CUDA could create a context
                 wait_for_copy()
                 _copy_bytes(link.pinned, self._network.message, num_bytes)
                 result = send().result()
@@ -127,20 +134,21 @@ class StateExchange:
         """Runs at a round and not before, because only a local step shows how much device memory training needs."""
         self._device = device
         self._link = self.quantizer = None
+        gossip, state_bytes = self._gossip, self._network.snapshot.nbytes
+        num_slots = padded_to_grid(max(self._num_peers, len(self._network.view.present)), gossip.group_size)
+        num_references = num_lasting_groups(gossip.schedule, num_slots, gossip.group_size)
         if device.type != "cpu" and not self._snapshot.live_state.is_sharded:
+            # The state, a message and its answer, or the references in place of one of these.
+            num_copies = 2 + max(1, num_references) if gossip.is_quantized else 1
             try:
-                self._link = HostLink(device, len(self._network.message), reserve_bytes=self._device_bytes())
+                self._link = HostLink(device, len(self._network.message), reserve_bytes=num_copies * state_bytes)
             except HostLinkError as error:
                 text = f"its rounds compute on the CPU and pause the local steps, because {error}"
                 self._network.notices.append(Notice.create(text))
-        if self._gossip.is_quantized:
-            self.quantizer = Quantizer(self._gossip, self._layout, CPU if self._link is None else device)
-
-    def _device_bytes(self) -> int:
-        """Returns the most device memory that rounds need: the state, a message, its answer, and the references."""
-        num_peers = padded_to_grid(max(self._num_peers, len(self._network.view.present)), self._gossip.group_size)
-        num_axes = max(1, num_lasting_groups(self._gossip.schedule, num_peers, self._gossip.group_size))
-        return self._network.snapshot.nbytes * (2 + num_axes if self._gossip.is_quantized else 1)
+        if gossip.is_quantized:
+            if self._link is None:
+                check_memory((1 + num_references) * state_bytes, what=f"quantizing {state_bytes / 1e6:,.0f} MB")
+            self.quantizer = Quantizer(gossip, self._layout, CPU if self._link is None else device)
 
 
 def _copy_bytes(source: Tensor, target: Tensor, num_bytes: int) -> None:

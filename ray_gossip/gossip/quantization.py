@@ -38,21 +38,25 @@ def block_bytes(bits: int) -> int:
 def quantize(values: Tensor, bits: int, *, out: Tensor) -> None:
     """Writes float32 [..., BLOCK] to uint8 [..., block_bytes(bits)].
 
-    The four levels of two bits are one root mean square apart, which minimizes the error for normal values, and clips
-    large ones. More bits span the block.
+    With four bits or more, the levels span the block. Two bits clip large values. Their thresholds are one root mean
+    square apart, which suits normal values, and their scale is fitted by least squares. So the result is never longer
+    than the block, which keeps rounds stable if a loop resets values, as pruning does.
     """
     if bits == 32:
         out.view(torch.float32).copy_(values)
         return
-    half = 2 ** (bits - 1)
+    half, tiny = 2 ** (bits - 1), torch.finfo(torch.float32).tiny
     if bits == 2:
         spacing = torch.linalg.vector_norm(values, dim=-1, keepdim=True).div_(math.sqrt(BLOCK))
     else:
-        spacing = values.abs().amax(dim=-1, keepdim=True).mul_(_HEADROOM / half)
-    scales = spacing.bfloat16()
-    out[..., -_SCALE_BYTES:].view(torch.bfloat16).copy_(scales)
-    divisors = scales.float().clamp_(min=torch.finfo(torch.float32).tiny)
-    codes = values.div(divisors).add_(half).clamp_(0, 2 * half - 1).int()
+        spacing = values.abs().amax(dim=-1, keepdim=True).mul_(_HEADROOM / half).bfloat16().float()
+    levels = values.div(spacing.clamp(min=tiny)).add_(half).clamp_(0, 2 * half - 1)
+    codes = levels.int()
+    if bits == 2:
+        levels.floor_().sub_(half - 0.5)
+        squared_length = torch.linalg.vector_norm(levels, dim=-1, keepdim=True).square_()
+        spacing = levels.mul_(values).sum(dim=-1, keepdim=True).div_(squared_length)
+    out[..., -_SCALE_BYTES:].view(torch.bfloat16).copy_(spacing)
     if bits < 8:  # neighbouring bytes form a word, whose codes move into its lowest byte
         codes = codes.byte().view(torch.int16 if bits == 4 else torch.int32)
         codes |= codes >> (8 - bits)
@@ -81,7 +85,7 @@ def dequantize(blocks: Tensor, bits: int) -> Tensor:
 def has_finite_values(blocks: Tensor, bits: int) -> bool:
     """Returns whether quantized blocks in host memory decode to finite values."""
     numbers = blocks.view(torch.float32) if bits == 32 else _scales(blocks)
-    return bool(np.isfinite(numbers.numpy()).all())
+    return bool(numbers.sum().isfinite())  # `isfinite` of all would allocate a byte for each
 
 
 def _scales(blocks: Tensor) -> Tensor:

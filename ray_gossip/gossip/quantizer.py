@@ -118,7 +118,7 @@ class Quantizer:
         if Code.NEW_REFERENCE in cause_codes(result.causes):
             self.references.pop(axis, None)
         if agreed is not None and answer is not None:
-            reference = self.references.pop(self._axis, None)  # of another axis, if this peer has skipped rounds
+            reference = self.references.pop(self._axis, None)  # of another axis, if the grid has changed
             is_whole = agreed.num_stripes == self._layout.num_stripes
             if agreed.bit_budget >= MIN_BITS_WITHOUT_REFERENCE or not self._num_axes:
                 reference = None
@@ -163,5 +163,6 @@ class Quantizer:
             self._host_vector = vector if vector.is_cpu else None  # fresh pages cost more than the arithmetic
         return vector
 
+    @torch.inference_mode(False)  # or rounds outside that mode could not change it
     def _empty(self, shape: tuple[int, ...]) -> Tensor:
         return torch.empty(shape, dtype=torch.float32, device=self._device)

@@ -25,6 +25,7 @@ def auto_interval(*, step_s: float, work_s: float) -> int:
 
 
 MIN_WAIT_S = 1.0  # an RPC can take this long on busy cores, however short the interval is
+_QUANTIZED_WAIT_STEPS = 64  # a member that is left out costs its group the reference parameters
 _SYNCHRONOUS_S = 5.0  # without overlap, the wait for a missing groupmate is this plus one local step
 _RECENT_STEPS = 16  # recent local steps over which the median duration is taken
 
@@ -121,12 +122,13 @@ class RoundTimer:
     def groupmate_wait_s(self) -> float:
         """How long this peer waits for late groupmates.
 
-        With overlap the wait is free, so it lasts one interval. Without overlap it blocks local steps, so it lasts only
-        until a called peer has finished its current step, plus a margin.
+        With overlap the wait is free, so it lasts one interval or more. Without overlap it blocks local steps, so it
+        lasts only until a called peer has finished its current step, plus a margin.
         """
         if not self._gossip.overlap:
             return self._gossip.matchmaking_s or _SYNCHRONOUS_S + self.usual_step_s
-        return min(self._gossip.matchmaking_s or float("inf"), max(MIN_WAIT_S, self.interval_s))
+        quantized_s = _QUANTIZED_WAIT_STEPS * self.usual_step_s if self._gossip.is_quantized else 0.0
+        return min(self._gossip.matchmaking_s or float("inf"), max(MIN_WAIT_S, self.interval_s, quantized_s))
 
 
 def round_timer_at_step(gossip: GossipConfig, local_step: int) -> RoundTimer:

@@ -26,6 +26,7 @@ from ray_gossip.gossip.quantization import (
 )
 from ray_gossip.gossip.shared_memory import SharedBuffers
 from ray_gossip.hive.allreduce import Block
+from ray_gossip.mixing.bit_budget import MIN_BITS_WITHOUT_REFERENCE
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.messages import NO_REFERENCE, Encoding
 
@@ -79,7 +80,7 @@ class QuantizedMeans:
 
     def keep_residual(self, mean: QuantizedMean, *, num_axes: int) -> None:
         """Keeps the residual of a complete round for the next one of its group."""
-        if mean.residual is not None:
+        if mean.residual is not None and mean.agreed.bit_budget < MIN_BITS_WITHOUT_REFERENCE:
             self._residuals[mean.agreed.reference_id, frozenset(mean.members)] = mean.residual
         while len(self._residuals) > num_axes:
             del self._residuals[next(iter(self._residuals))]

@@ -125,7 +125,7 @@ class RoundRunner:
             interval_s=interval_s,
             reference_id=self._mixer.reference_id,
             encoding=encoding,
-            excuse=lambda number: self._excuse(number, is_finite=is_finite, is_quantized=encoding is not None),
+            excuse=lambda number: self._excuse(number, is_finite=is_finite),
         )
         membership.record_progress(local_step=local_step)
         self._connections.set_expecting_allreduce(True)
@@ -223,16 +223,13 @@ class RoundRunner:
         if self._membership.is_replaced:
             raise SwarmError("the swarm considered this peer dead, and has replaced it")
 
-    def _excuse(self, round: int, *, is_finite: bool, is_quantized: bool) -> Cause | None:
+    def _excuse(self, round: int, *, is_finite: bool) -> Cause | None:
         """Returns why this peer cannot take part in a round, if it cannot."""
         if self._absence.is_stale(round, self._membership, step_s=self._signals.usual_step_s):
             return Cause(Code.WAS_AWAY)
         if not is_finite:
             return Cause(Code.NOT_FINITE)
-        is_exact = self._gossip.is_exact_round(round)
-        if self._gossip.is_quantized and is_quantized == is_exact:  # it has skipped to a round of the other format
-            return Cause(Code.CAME_LATE, str(round + 1))
-        return None if is_exact else self._mixer.fp16_overflow_cause(self._snapshot)
+        return None if self._gossip.is_exact_round(round) else self._mixer.fp16_overflow_cause(self._snapshot)
 
     async def _run_quantized_stage(self, round: Round, weight: float, measured: _Measurements) -> NDArray[np.float64]:
         """Writes the answer to this peer's message, and returns a sketch of the change. Raises RoundAborted."""

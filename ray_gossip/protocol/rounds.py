@@ -94,7 +94,8 @@ class Rounds:
     def begin(self, round: Round) -> None:
         """Begins a round. A peer that is several rounds behind skips to the swarm's."""
         latest = self._membership.progress.latest_round
-        round.number = max(latest if latest > round.number + 1 else round.number, self._membership.own.from_round)
+        is_behind = latest > round.number + 1 and not self._gossip.is_quantized
+        round.number = max(latest if is_behind else round.number, self._membership.own.from_round)
         self._round = round
         self._begin_first_stage(round)
 
@@ -220,12 +221,13 @@ class Rounds:
         """Ends a round without a group, or waits in the swarm's next round if this peer came too late.
 
         There it calls the others only after a whole interval. Otherwise a peer that is always late would make them run
-        rounds back to back. Without overlap it does not wait, but trains on until it is called.
+        rounds back to back. Without overlap it does not wait, but trains on until it is called. So it does if rounds
+        are quantized, because its message fits only the round for which it was made.
         """
         later = formation.later_round if round.position == 0 else None
         if later is None:
             round.aborted = RoundAborted("alone", Cause(Code.NO_GROUP, str(formation.min_size)), *formation.absent)
-        elif round.num_skips == _MAX_SKIPS or not self._gossip.overlap:
+        elif round.num_skips == _MAX_SKIPS or not self._gossip.overlap or self._gossip.is_quantized:
             round.aborted = RoundAborted("alone", Cause(Code.CAME_LATE, str(later)))
         else:
             round.num_skips += 1
@@ -280,7 +282,7 @@ class Rounds:
 
 
 def _round_aborted_error_for(excuse: Cause) -> RoundAborted:
-    if excuse.code in (Code.WAS_AWAY, Code.CAME_LATE):
+    if excuse.code is Code.WAS_AWAY:
         return RoundAborted("alone", excuse)
     return RoundAborted("failed", Cause(Code.NOT_SENT), excuse)
 

@@ -69,6 +69,18 @@ def test_restore_after_non_finite_loss_loads_donor_snapshot(swarm: RemotePeerGro
     assert torch.equal(swarm[1].call(restored_by_loss), values_of(0, SIZE)), "the donor's last snapshot"
 
 
+@pytest.mark.slow
+def test_restored_peer_drops_reference_parameters_that_are_far_from_its_new_model() -> None:
+    with start_swarm(blocking(2, "gossip.compression=2bit"), SIZE) as swarm:
+        swarm.call_with_per_peer_argument(GossipPeer.set_values, [1e4 * values_of(0, SIZE)] * 2)
+        swarm.call_all(gossip)
+        swarm.call_with_per_peer_argument(GossipPeer.set_values, [values_of(1, SIZE)] * 2)
+        swarm[1].call(restored_by_loss)
+        outcomes = [swarm.call_all(gossip)[1].report.outcome for _ in range(3)]
+        assert outcomes == ["alone", "averaged", "averaged"]
+        assert torch.allclose(swarm[1].call(GossipPeer.get_values), values_of(1, SIZE), atol=1e-3)
+
+
 def restored_and_kept(peer: GossipPeer) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     """Restores the peer. Returns its model, and the averaging state before and after."""
     before = peer.engine.network.averaging_state.clone()

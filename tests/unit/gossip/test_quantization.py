@@ -28,16 +28,21 @@ def normal(*shape):
 
 
 @pytest.mark.parametrize("scale", [1e-12, 1.0, 1e12])
-@pytest.mark.parametrize(("bits", "error"), [(2, 0.35), (4, 0.1), (8, 0.0065), (16, 2.5e-5), (32, 0.0)])
+@pytest.mark.parametrize(("bits", "error"), [(2, 0.36), (4, 0.1), (8, 0.0065), (16, 2.5e-5), (32, 0.0)])
 def test_relative_error_falls_with_the_bits_at_any_scale(bits, error, scale):
     values = scale * normal(50, 3, BLOCK)
     found = (dequantize(quantized(values, bits), bits) - values).double().norm() / values.double().norm()
     assert 0.8 * error <= found <= error
 
 
-def test_two_bits_have_four_levels_one_root_mean_square_apart():
-    values = torch.tensor([-1.4, -0.2, 0.2, 1.4]).repeat(1, BLOCK // 4)  # its root mean square is 1
+def test_two_bits_have_four_evenly_spaced_levels():
+    values = torch.tensor([-1.5, -0.4, 0.6, 1.5]).repeat(1, BLOCK // 4)
     assert dequantize(quantized(values, 2), 2).tolist() == [[-1.5, -0.5, 0.5, 1.5] * (BLOCK // 4)]
+
+
+def test_two_bits_never_lengthen_a_block():
+    values = (torch.arange(BLOCK) <= torch.arange(BLOCK)[:, None]).float()  # from one large value to all equal
+    assert (dequantize(quantized(values, 2), 2).norm(dim=1) <= 1.004 * values.norm(dim=1)).all()
 
 
 @pytest.mark.parametrize("bits", BIT_WIDTHS)
@@ -57,7 +62,7 @@ def test_value_that_is_not_finite_shows_in_its_block(bits, value):
 def test_repeated_rounding_of_what_is_left_converges_for_a_single_large_value():
     left = torch.zeros(1, BLOCK)
     left[0, 0] = 1.0
-    for _ in range(45):
+    for _ in range(70):
         left -= dequantize(quantized(left, 2), 2)
     assert left.norm() < 1e-4
 

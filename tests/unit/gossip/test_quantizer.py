@@ -168,6 +168,19 @@ def test_peers_agree_exactly_when_training_stops():
     assert swarm.error_of_mean < 0.05  # the first round, of 16 bits, keeps no residual
 
 
+@pytest.mark.parametrize("kept_of_64", [1, 6, 32])
+def test_rounds_stay_stable_if_the_loop_resets_most_values(kept_of_64):
+    """As pruning does, and as the padding of the last block is."""
+    swarm = Swarm(4, compression="2bit")
+    for _ in range(50):
+        swarm.step()
+        for peer in swarm.peers:
+            peer.state.values *= torch.arange(SIZE) % 64 < kept_of_64
+        before = swarm.values
+        swarm.run_round()
+    assert (swarm.values - before).abs().max() < 8 * UPDATE
+
+
 def test_mean_is_weighted():
     swarm = Swarm(3, compression="8bit")
     swarm.train(2)

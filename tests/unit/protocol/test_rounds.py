@@ -93,6 +93,15 @@ def test_quantized_rounds_keep_their_groups_although_the_swarm_fills_no_grid(com
     assert all(len({each.group for each in peer.rounds}) == 2 for peer in peers) == groups_last
 
 
+def test_quantized_rounds_leave_out_no_slow_peer_and_skip_no_round():
+    """Either would cost the group its reference parameters."""
+    simulation, peers = start(4, step_s=[2.0, 2.0, 2.5, 20.0], steps=1, compression="2bit")
+    simulation.run(300.0)
+    for peer in peers:
+        assert [each.round for each in peer.rounds] == [*range(len(peer.rounds))]
+        assert {each.group for each in peer.rounds[1:]} == {(0, 1, 2, 3)}
+
+
 def test_groupmate_whose_process_has_died_is_not_awaited():
     simulation, peers = start(4, steps=8)
     simulation.run(7.0)
