@@ -90,19 +90,22 @@ class CheckpointWriter:
         )
 
 
-def load_peer_file(place: str, step: int, name: str, *, only: str | None = None) -> dict[str, Any]:
+def load_peer_file(
+    place: str, step: int, name: str, *, only: str | None = None, is_sharded: bool = False
+) -> dict[str, Any]:
     """Loads a peer's file of a checkpoint.
 
     Args:
         only: the one entry that the caller needs, which must hold no tensors. A local file is then memory-mapped, so
             that its tensors are not read.
+        is_sharded: the caller copies only its parts of the tensors, so a local file is memory-mapped too.
 
     Raises:
         SwarmError: the file cannot be read.
     """
     try:
         folder = checkpoint_folder(place, step)
-        is_mapped = only is not None and not storage.is_uri(folder)
+        is_mapped = (only is not None or is_sharded) and not storage.is_uri(folder)
         source: Any = Path(folder, name) if is_mapped else io.BytesIO(storage.read(folder, name))
         state: dict[str, Any] = torch.load(source, map_location="cpu", weights_only=True, mmap=is_mapped)
     except Exception as error:  # torch raises many types for an invalid file

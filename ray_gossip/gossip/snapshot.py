@@ -24,6 +24,7 @@ from ray_gossip.training.optimizer_state import (
     import_optimizer_state,
     optimizer_state_bytes,
 )
+from ray_gossip.training.sharded_state import ShardedState
 
 _MAX_NAMES = 5  # tensors in a warning
 
@@ -284,7 +285,10 @@ class Snapshot:
             return export_untransferable_marker("the donor did not pass its optimizer to join")
         try:
             if budget.reserve(optimizer_state_bytes(optimizer)):
-                return export_optimizer_state(optimizer)
+                state = self.live_state
+                return export_optimizer_state(
+                    optimizer, state.copy_to_host if isinstance(state, ShardedState) else cpu_copy
+                )
         except Exception as error:  # a user's optimizer may raise anything, and the model is worth sending without it
             return export_untransferable_marker(_describe_transfer_error(error))
         return export_untransferable_marker("the donor's machine has no memory left for a copy of it")

@@ -12,12 +12,13 @@ import torch
 from ray_gossip.errors import UserError
 from ray_gossip.integrations.trainer_peer import (
     TrainerPeer,
-    check_single_process_or_ddp,
+    check_data_parallel,
     infer_batch_size,
     peer_folder_name,
 )
 from ray_gossip.loop import shard_of
 from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors
+from ray_gossip.training.sharded_state import reshard
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -40,7 +41,8 @@ class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ign
     """Joins the swarm when training begins, and runs the final round when it ends.
 
     It counts optimizer steps, so accumulated batches are one step, and a step that a gradient scaler skips is none.
-    With several optimizers it counts those of the first. With a `ddp` strategy, all processes form one peer.
+    With several optimizers it counts those of the first. With a `ddp` strategy, or with `fully_shard` under
+    `ModelParallelStrategy`, all processes form one peer.
 
     It reports what the module logs, and adds `gossip/peers`, `gossip/megabytes_sent` and `gossip/rounds_…` to the
     trainer's own loggers.
@@ -63,11 +65,12 @@ class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ign
         if stage != "fit":  # it evaluates the averaged model
             self._attach_logger(trainer)
             return
-        is_ddp = isinstance(trainer.strategy, _lightning_classes("strategies", "DDPStrategy"))
-        is_sharded = isinstance(trainer.strategy, _lightning_classes("strategies", "DeepSpeedStrategy"))
-        check_single_process_or_ddp(
-            trainer.world_size, is_ddp=is_ddp and not is_sharded, fix='use Trainer(strategy="ddp")'
+        is_known = isinstance(
+            trainer.strategy, _lightning_classes("strategies", "DDPStrategy", "ModelParallelStrategy")
         )
+        is_deepspeed = isinstance(trainer.strategy, _lightning_classes("strategies", "DeepSpeedStrategy"))
+        fix = 'use Trainer(strategy="ddp"), or ModelParallelStrategy with fully_shard'
+        check_data_parallel(trainer.world_size, is_supported=is_known and not is_deepspeed, fix=fix)
         self._has_begun = False
         self._order_after_weight_averaging_callbacks(trainer)
         folder = peer_folder_name()
@@ -76,6 +79,7 @@ class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ign
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._has_begun = True
+        reshard(pl_module)  # the sanity check leaves other parameters in the model than the optimizer's
         own = {id(parameter) for parameter in pl_module.parameters()}
         groups = [group for optimizer in trainer.optimizers for group in optimizer.param_groups]
         if not any(id(parameter) in own for group in groups for parameter in group["params"]):

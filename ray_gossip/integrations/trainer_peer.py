@@ -15,14 +15,14 @@ from ray_gossip.loop.session import current_session
 PREFIX = "gossip/"  # of the metrics for a trainer's own loggers
 
 
-def check_single_process_or_ddp(num_processes: int, *, is_ddp: bool, fix: str) -> None:
-    """Raises UserError unless a trainer runs in one process, or in the processes of a peer with DDP.
+def check_data_parallel(num_processes: int, *, is_supported: bool, fix: str) -> None:
+    """Raises UserError unless a trainer runs in one process, or in the processes of a peer with DDP or FSDP2.
 
     Args:
-        fix: how to make this trainer use DistributedDataParallel.
+        fix: how to make this trainer use one of them.
     """
-    if num_processes > 1 and not is_ddp:
-        raise UserError(f"this trainer uses {num_processes} devices without DistributedDataParallel: {fix}")
+    if num_processes > 1 and not is_supported:
+        raise UserError(f"this trainer uses {num_processes} devices without DistributedDataParallel or FSDP2: {fix}")
     session = current_session()
     if session is not None and num_processes not in (1, session.ranks.size):
         raise UserError(

@@ -10,7 +10,7 @@ from typing import Any
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from ray_gossip.errors import UserError
-from ray_gossip.integrations.trainer_peer import TrainerPeer, check_single_process_or_ddp, peer_folder_name
+from ray_gossip.integrations.trainer_peer import TrainerPeer, check_data_parallel, peer_folder_name
 from ray_gossip.loop import shard_of
 from ray_gossip.loop.session import current_session
 
@@ -31,7 +31,7 @@ def prepare_trainer(trainer: Trainer, **options: Any) -> Trainer:
         options: arguments of `ray_gossip.join`, such as `initial_peers`. Under a driver, only `extra_tensors`.
 
     Raises:
-        UserError: it uses several devices without DDP, or is prepared already, or has fewer samples than peers.
+        UserError: it uses several devices without DDP or FSDP2, is prepared already, or has fewer samples than peers.
     """
     _check_trainer_parallelism(trainer.args)
     if any(isinstance(callback, GossipCallback) for callback in trainer.callback_handler.callbacks):
@@ -49,9 +49,9 @@ def prepare_trainer(trainer: Trainer, **options: Any) -> Trainer:
 
 
 def _check_trainer_parallelism(args: TrainingArguments) -> None:
-    is_ddp = args.n_gpu <= 1 and not args.fsdp and not args.deepspeed  # several GPUs in one process are DataParallel
-    fix = "start it with torchrun, without fsdp and deepspeed"
-    check_single_process_or_ddp(max(args.world_size, args.n_gpu), is_ddp=is_ddp, fix=fix)
+    is_supported = args.n_gpu <= 1 and not args.deepspeed  # several GPUs in one process are DataParallel
+    fix = "start it with torchrun, without deepspeed"
+    check_data_parallel(max(args.world_size, args.n_gpu), is_supported=is_supported, fix=fix)
 
 
 def _wrap_trainer_train_method(

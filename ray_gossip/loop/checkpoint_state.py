@@ -23,6 +23,7 @@ from ray_gossip.training.optimizer_state import (
     move_state_to_parameter_device,
     optimizer_signature,
 )
+from ray_gossip.training.sharded_state import is_sharded, shard_like
 
 _PLAIN = (bool, int, float, str, bytes, type(None))
 _MISFITS = (RuntimeError, ValueError, KeyError, TypeError, AttributeError)  # raised by loading another model's state
@@ -41,6 +42,7 @@ class LoopCheckpointState:
         kept: the reference parameters and the outer momentum.
         round: the latest round that had begun.
         check: called with a number of bytes before they are copied. It may raise if memory is short.
+        gather: returns all of a DTensor in host memory.
     """
 
     def __init__(
@@ -60,6 +62,7 @@ class LoopCheckpointState:
         self.user_state: dict[str, Any] | None = None
         self.averaging_state: Tensor | None = None
         self.check_memory: Callable[[int], None] = lambda _: None
+        self.gather: Callable[[Tensor], Tensor] | None = None
         self._random: Mapping[str, Any] | None = None
         if state is not None:
             self._load(state)
@@ -91,7 +94,7 @@ class LoopCheckpointState:
             UserError: it belongs to another model or optimizer.
             SwarmError: it cannot be read.
         """
-        state = load_peer_file(resumed.place, resumed.checkpoint_step, resumed.name)
+        state = load_peer_file(resumed.place, resumed.checkpoint_step, resumed.name, is_sharded=is_sharded(model))
         samplers = [
             load_peer_file(resumed.place, resumed.checkpoint_step, name, only="samplers")["samplers"]
             for name in resumed.sampler_files
@@ -193,7 +196,7 @@ class LoopCheckpointState:
         try:
             with _RefuseCollectives(called) if distributed.is_initialized() else contextlib.nullcontext():
                 state = value.state_dict() if has_state else value
-            found = copy_state_to_cpu(state, check=self.check_memory)
+            found = copy_state_to_cpu(state, check=self.check_memory, gather=self.gather)
         except RecursionError:
             raise UserError(f"{called} holds itself") from None
         _check_serializable(found, called)
@@ -207,6 +210,8 @@ class LoopCheckpointState:
             raise ValueError(f"local step {local_step}, and kept a {type(kept).__name__}")
         if random is not None and random.keys() != random_states().keys():
             raise ValueError(f"random numbers of {', '.join(random) or 'nothing'}")
+        if is_sharded(self._model):
+            state = self._select_own_shards(state)
         self._model.load_state_dict(strip_wrapper_prefix(state["model"], self._model))
         if self._optimizer is not None and state["optimizer"] is not None:
             _check_same_optimizer(self._optimizer, state["optimizer_kind"], state["optimizer"])
@@ -216,6 +221,22 @@ class LoopCheckpointState:
         self.user_state = dict(state["own"])
         self.averaging_state = kept
         self.round = int(state.get("round", -1))
+
+    def _select_own_shards(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns the state with this rank's parts of the whole tensors that it holds."""
+        live = self._model.state_dict()
+        model = strip_wrapper_prefix(state["model"], self._model)
+        own = {**state, "model": {name: shard_like(value, live.get(name)) for name, value in model.items()}}
+        own["own"] = copy_state_to_cpu(state["own"])  # the loop keeps it, and the mapped file will be deleted
+        if self._optimizer is not None and state["optimizer"] is not None:
+            _check_same_optimizer(self._optimizer, state["optimizer_kind"], state["optimizer"])
+            parameters = [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
+            shards = {
+                index: {name: shard_like(value, parameters[index]) for name, value in values.items()}
+                for index, values in state["optimizer"]["state"].items()
+            }
+            own["optimizer"] = {**state["optimizer"], "state": shards}
+        return own
 
 
 class _RefuseCollectives(TorchDispatchMode):

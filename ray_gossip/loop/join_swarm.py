@@ -22,6 +22,7 @@ from ray_gossip.errors import UserError
 from ray_gossip.events.records import Notice
 from ray_gossip.gossip.auth_tokens import OPEN, Secret
 from ray_gossip.gossip.engine import GossipEngine
+from ray_gossip.gossip.host_memory import host_memory_bytes
 from ray_gossip.gossip.identity import ListenOptions, PeerSlot, SwarmSettings
 from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.gossip.secret_file import secret_for_swarm, store_secret
@@ -39,6 +40,7 @@ from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.named_tensors import unwrap_model
 from ray_gossip.training.ranks import RankGroup
+from ray_gossip.training.sharded_state import ShardedState, is_sharded, reshard, select_process_group
 
 _SHARED_KEYS = ("engine", "seed", "gossip.")  # the data, the model and the number of steps are each loop's own
 _ONE_PEER_OF_MACHINES = (
@@ -74,7 +76,7 @@ def join(
     Args:
         model: its trainable parameters (float32 or bfloat16) and the running statistics of its layers in training mode
             are averaged, so freeze parameters before joining. A peer that joins a running swarm takes over the swarm's
-            model. With a `DistributedDataParallel` model, every rank calls `join`, and the ranks form one peer.
+            model. With `DistributedDataParallel` or `fully_shard`, every rank calls `join`, and they form one peer.
         optimizer: each of its steps counts as a local step. None: the loop calls `peer.step()`.
         extra_tensors: further tensors to average, besides those of `gossip.extra_tensors`: an EMA, a codebook, layers
             that are unfrozen later. Give their names or those of their modules, in which * matches any text.
@@ -94,7 +96,7 @@ def join(
         resumed: the result of `peer.state_dict()` to resume from. A peer that joins a running swarm still takes over
             the swarm's model. Every rank passes the same state.
         process_group: the ranks that form this peer, which must average their gradients among themselves. None: the
-            group of a `DistributedDataParallel` model, or else this process alone. Only rank 0 uses the addresses.
+            group of a DDP or sharded model, or else this process alone. Only rank 0 uses the addresses.
 
     Raises:
         UserError: the model, the config or an address is invalid.
@@ -158,12 +160,14 @@ def join_without_driver(
     _check_join_arguments(model, optimizer, settings)
     if not isinstance(founders, int) or founders < 1:
         raise UserError(f"founders={founders!r}: it counts this peer, so give 1 or more")
-    state = LoopState(model, _build_model_state(model, extra_tensors, settings), optimizer, RankGroup(group))
+    averaged = _build_model_state(model, extra_tensors, settings)
+    ranks = RankGroup(group)
     saved = (
         LoopCheckpointState(model, optimizer)
         if resumed is None
-        else LoopCheckpointState.from_state_dict(model, optimizer, resumed, rank=state.ranks.rank)
+        else LoopCheckpointState.from_state_dict(model, optimizer, resumed, rank=ranks.rank)
     )
+    state = _build_loop_state(averaged, optimizer, ranks, settings)
     client, greeting = None, list[str]()
     if state.ranks.rank == 0:
         with state.ranks.forward_errors_to_other_ranks():
@@ -277,13 +281,14 @@ def _join_driver_swarm(
         )
     _check_join_arguments(model, optimizer, session.config)
     averaged = _build_model_state(model, extra_tensors, session.config)
-    state = LoopState(model, averaged, optimizer, _select_ranks(session, group))
+    ranks = _select_ranks(session, group)
     resumed, rank = session.resume_source, session.ranks.rank
     saved = (
         LoopCheckpointState(model, optimizer)
         if resumed is None
         else LoopCheckpointState.from_checkpoint(model, optimizer, resumed, rank=rank)
     )
+    state = _build_loop_state(averaged, optimizer, ranks, session.config)
     saved.check_memory = check_memory_for_copy  # skips a checkpoint for which there is no memory
     client = None
     if session.network is not None:
@@ -447,6 +452,14 @@ def _unwrap_arguments(
     ddp_models = _find_ddp_modules(model)
     if group is None and ddp_models:
         group = ddp_models[0].process_group
+    if isinstance(model, nn.Module):
+        reshard(model)
+        group = select_process_group(model, group)
+        if is_sharded(model) and _has_ranks_on_other_machines(group):
+            raise UserError(
+                "the model is sharded over several machines, but a peer is one machine: give fully_shard a mesh of "
+                "this machine's ranks, and call ray_gossip.join_torchrun(model)"
+            )
     return unwrap_model(model), _unwrap_optimizer(optimizer), group, ddp_models
 
 
@@ -470,8 +483,6 @@ def _check_join_arguments(model: nn.Module, optimizer: Optimizer | None, config:
         raise UserError(f"the model is {type(model).__name__}, not a torch.nn.Module: give the model itself")
     if optimizer is not None and not isinstance(optimizer, Optimizer):
         raise UserError(f"the optimizer is {type(optimizer).__name__}, not a torch.optim.Optimizer")
-    if _is_model_sharded(model):
-        raise UserError("the model is sharded (FSDP, DTensor), but a peer needs all of it: use DistributedDataParallel")
     models.check_model_can_be_averaged(model, called="the model")
 
 
@@ -482,7 +493,8 @@ def _build_model_state(model: nn.Module, extra_tensors: Sequence[str], config: C
     return ModelState(model, extra_tensors=[*config.gossip.extra_tensors, *map(str, names)])
 
 
-def _is_model_sharded(model: nn.Module) -> bool:
-    """Compares class names, because importing these classes takes a second."""
-    names = {type(each).__name__ for each in (*model.modules(), *model.parameters())}
-    return not names.isdisjoint({"DTensor", "FullyShardedDataParallel"})
+def _build_loop_state(averaged: ModelState, optimizer: Optimizer | None, ranks: RankGroup, config: Config) -> LoopState:
+    if not is_sharded(averaged.model):
+        return LoopState(averaged.model, averaged, optimizer, ranks)
+    num_bytes = host_memory_bytes(config.gossip, 4 * averaged.size, num_peers=config.swarm.num_peers)
+    return ShardedState(averaged.model, averaged, optimizer, ranks, averaging_bytes=num_bytes)

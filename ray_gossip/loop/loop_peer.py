@@ -35,11 +35,14 @@ from ray_gossip.training.loop_state import LoopState
 
 _Result = TypeVar("_Result")
 
+_OTHER_RANKS_S = 120.0  # rank 0 of a sharded model waits this long for the others to call `checkpoint` too
+
 
 class LoopPeer:
     """A member of a swarm, as `join` returns it. As a context manager, it leaves the swarm at the end.
 
     In a peer of several processes each rank has its own LoopPeer, and all ranks call `step`, `sampler` and `leave`.
+    With a sharded model, all also call `checkpoint` and `state_dict`.
 
     Args:
         client: None in the other ranks than 0.
@@ -76,6 +79,8 @@ class LoopPeer:
         self._state = state
         self._ranks = state.ranks
         self._checkpoint_state = saved
+        saved.gather = state.copy_to_host if state.is_sharded else None
+        self._do_all_ranks_save = False  # as far as is known
         self._optimizer = optimizer
         self._session = session
         self._seed = seed
@@ -271,14 +276,33 @@ class LoopPeer:
         Raises:
             UserError: a value is of another type.
         """
-        if self._session is not None and not self.has_left:
-            self._session.checkpoint_if_due(self.local_step, lambda: self.checkpoint_state(own))
+        if (session := self._session) is not None and not self.has_left:
+            self._save(
+                "checkpoint", lambda: session.checkpoint_if_due(self.local_step, lambda: self.checkpoint_state(own))
+            )
 
     def state_dict(self, **own: Any) -> dict[str, Any]:
-        """Returns a copy, in host memory, of all that `join(resumed=...)` needs. See `checkpoint` for `own`."""
-        if self.swarm_client is None:
+        """Returns a copy, in host memory, of all that `join(resumed=...)` needs. See `checkpoint` for `own`.
+
+        With a sharded model all ranks call it, before `leave`. Rank 0 gets the whole state, and the others {}.
+        """
+        if self.swarm_client is None and not self._state.is_sharded:
             raise UserError("peer.state_dict() holds the state of the whole peer: call it in rank 0 only")
-        return self._copy_state(self.swarm_client, own, on_optimizer_error=None)
+        state: dict[str, Any] = {}
+        self._save("state_dict", lambda: state.update(self._copy_state(own, on_optimizer_error=None)))
+        return state
+
+    def _save(self, method: str, action: Callable[[], None]) -> None:
+        """Runs an action that may copy the model. Of a sharded one, rank 0 runs it while the others send shards."""
+        if not self._state.is_sharded:
+            action()
+            return
+        if self.has_left:
+            raise UserError(f"peer.{method}() gathers the sharded model from all ranks: call it before leave()")
+        self._do_all_ranks_save = self._do_all_ranks_save or self._ranks.do_all_ranks_arrive(within_s=_OTHER_RANKS_S)
+        if not self._do_all_ranks_save:
+            raise UserError(f"peer.{method}() gathers the sharded model from all ranks: call it in every rank")
+        self._ranks.call_on_rank_zero(self.swarm_client, lambda _: action())
 
     def checkpoint_state(self, own: Mapping[str, Any]) -> dict[str, Any]:
         """Returns `state_dict` for a driver, whose request must not end the loop. Internal.
@@ -288,8 +312,7 @@ class LoopPeer:
         Raises:
             ResourceError: the model cannot be saved, so this checkpoint is skipped.
         """
-        assert self.swarm_client is not None
-        return self._copy_state(self.swarm_client, own, on_optimizer_error=self._warn_of_unsaved_optimizer)
+        return self._copy_state(own, on_optimizer_error=self._warn_of_unsaved_optimizer)
 
     def _warn_of_unsaved_optimizer(self, why: str) -> None:
         if self.swarm_client is not None and not self._has_warned_of_optimizer:
@@ -299,9 +322,10 @@ class LoopPeer:
             )
 
     def _copy_state(
-        self, client: SwarmClient, own: Mapping[str, Any], *, on_optimizer_error: Callable[[str], None] | None
+        self, own: Mapping[str, Any], *, on_optimizer_error: Callable[[str], None] | None
     ) -> dict[str, Any]:
-        network = client.network
+        assert self.swarm_client is not None
+        network = self.swarm_client.network
         return self._checkpoint_state.state_dict(
             own,
             local_step=self.local_step,
@@ -353,13 +377,15 @@ class LoopPeer:
                 self.swarm_client.stop_sampling()
             if agree:
                 self.final = self.call_on_rank_zero(self._run_final_round)
+                if self._state.is_sharded:
+                    self._gather_final_model()
             elif self.swarm_client is not None and self._is_safe_to_read_model():
                 self.swarm_client.warn_of_drift()
         finally:
             self._ranks.disconnect()
             if self.swarm_client is not None:
                 self.swarm_client.shutdown()
-        if agree and self._session is not None and self.swarm_client is not None:
+        if agree and self._session is not None and self.swarm_client is not None and not self._state.is_sharded:
             with self._state.optimizer_eval_mode():  # only now, because the network process has released its memory
                 self._session.store_final_model(self.model, self.status.present)
         return self.final.outcome if self.final is not None else None
@@ -413,7 +439,13 @@ class LoopPeer:
         """Returns whether the device surely answers: after an error it may be broken, or wait for a dead rank."""
         is_stopped = self._session is not None and self._session.stopping.is_set()
         has_crashed = sys.exc_info()[1] is not None or hasattr(sys, "last_value")  # the latter at exit
-        return not is_stopped and not has_crashed
+        return not is_stopped and not has_crashed and not self._state.is_sharded  # which all ranks must reshard first
+
+    def _gather_final_model(self) -> None:
+        if (session := self._session) is not None:
+            with self._state.optimizer_eval_mode():
+                gather = self._state.copy_to_host
+                self.call_on_rank_zero(lambda _: session.store_final_model(self.model, self.status.present, gather))
 
     def _attach_engine(self, client: SwarmClient) -> tuple[int, tuple[str, ...]]:
         client.engine.attach(self._state)

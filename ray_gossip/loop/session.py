@@ -16,7 +16,7 @@ from queue import SimpleQueue
 from typing import Any, Protocol
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
 from ray_gossip.config import Config
@@ -260,14 +260,19 @@ class Session:
             self.checkpoint_if_due(self.state_step, self.get_checkpoint_state)
         self.raise_if_stopping(may_save=self.state_step == self.last_step)
 
-    def store_final_model(self, model: nn.Module, present: Sequence[int]) -> None:
+    def store_final_model(
+        self, model: nn.Module, present: Sequence[int], gather: Callable[[Tensor], Tensor] | None = None
+    ) -> None:
         """Copies the model after the final round, because the script may change it later.
 
         Only the first two of the `present` peers do, since the copies of all may not fit into a machine's memory. The
         driver asks the second if the first has died.
+
+        Args:
+            gather: returns all of a sharded tensor. Such a model is always copied, because it cannot be read later.
         """
-        if self.peer_index in sorted(present)[:2]:
-            self.final_model = copy_state_to_cpu(model.state_dict())
+        if gather is not None or self.peer_index in sorted(present)[:2]:
+            self.final_model = copy_state_to_cpu(model.state_dict(), gather=gather)
 
 
 def current_session() -> Session | None:

@@ -22,6 +22,7 @@ from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import current_session
 from ray_gossip.system.addresses import any_port_multiaddr, local_ip_for_multiaddr
 from ray_gossip.training.device import CPU, collective_backend, set_current_device
+from ray_gossip.training.sharded_state import is_sharded
 
 _VARIABLES = ("RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 _calls = itertools.count()  # each call has its own keys in the store
@@ -52,7 +53,7 @@ def join_torchrun(
 
     Args:
         model: on this process's device, and not wrapped in `DistributedDataParallel`. Its `SyncBatchNorm` layers are
-            restricted to the processes of the peer.
+            restricted to the processes of the peer. It may be under `fully_shard`, with a mesh of this machine's ranks.
         optimizer: each of its steps counts as a local step. None: the loop calls `peer.step()`.
         peer_per: "process" makes each process a peer, so that no gradients are averaged at all.
         ddp_kwargs: arguments of `DistributedDataParallel`, such as `find_unused_parameters`.
@@ -60,7 +61,7 @@ def join_torchrun(
 
     Returns:
         The model to train with, and the peer. The model is a `DistributedDataParallel`, also on a machine with one
-        process. With `peer_per="process"`, it is the given model.
+        process. With `peer_per="process"` or a sharded model, it is the given model.
 
     Raises:
         UserError: torchrun has not started this process, or an argument is invalid.
@@ -83,7 +84,9 @@ def join_torchrun(
 
     group = _new_peer_process_group(peers, peer_index)
     _limit_sync_batch_norm_to_peer(model, group)
-    if peer_per == "machine":
+    if is_sharded(model):
+        options["process_group"] = group
+    elif peer_per == "machine":
         model = DistributedDataParallel(model, process_group=group, **ddp_kwargs)
 
     options.setdefault("founders", len(peers))
@@ -120,6 +123,8 @@ def _check_join_arguments(
         raise UserError(f'peer_per={peer_per!r}: give "machine" or "process"')
     if peer_per == "process" and ddp_kwargs:
         raise UserError('peer_per="process" uses no DistributedDataParallel: leave out ddp_kwargs')
+    if ddp_kwargs and isinstance(model, nn.Module) and is_sharded(model):
+        raise UserError("a sharded model uses no DistributedDataParallel: leave out ddp_kwargs")
     if "process_group" in options or "process_group" in ddp_kwargs:
         raise UserError("join_torchrun creates the process group of each peer: leave out process_group, or call join")
     if not isinstance(model, nn.Module):

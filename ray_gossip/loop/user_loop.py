@@ -8,9 +8,10 @@ from typing import Any
 
 from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories, bind_loop_arguments, import_callable
-from ray_gossip.errors import UserError, to_masked_printable_line
+from ray_gossip.errors import SwarmError, UserError, to_masked_printable_line
 from ray_gossip.loop.session import Session, StopRequested
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
+from ray_gossip.training.sharded_state import is_sharded
 
 INSTEAD_OF_RAY_TRAIN = (
     "in a loop that has joined, call peer.report for ray.train.report, peer.rank and peer.world_size for get_context, "
@@ -60,6 +61,8 @@ class UserLoop:
     def model_state_dict(self) -> dict[str, Any]:
         """Returns the model's state_dict after the final round, if this peer has kept it, or else as it is now."""
         assert self._session.peer is not None
+        if self._session.final_model is None and is_sharded(self._session.peer.model):
+            raise SwarmError("its ranks have not gathered its sharded model, because it left without the final round")
         return self._session.final_model or copy_state_to_cpu(self._session.peer.model.state_dict())
 
     def snapshot(self) -> None:

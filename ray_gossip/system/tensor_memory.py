@@ -34,6 +34,8 @@ class MemoryRegion(NamedTuple):
     @classmethod
     def from_tensor(cls, tensor: Tensor) -> MemoryRegion:
         """Returns the memory that a tensor occupies now. Does not synchronize with the device."""
+        if is_dtensor(tensor) and local_tensor(tensor).numel():
+            tensor = local_tensor(tensor)
         if tensor.layout is not torch.strided or not tensor.numel() or not tensor.data_ptr():
             return cls(tensor.device, id(tensor), 0, ())
         steps: list[tuple[int, int]] = []
@@ -110,6 +112,17 @@ def is_plain(tensor: Tensor) -> bool:
     return tensor.layout is torch.strided and not is_special
 
 
+def is_dtensor(value: Any) -> bool:
+    """Compares the name of the class, because importing it takes a second."""
+    return type(value).__name__ == "DTensor"
+
+
+def local_tensor(tensor: Any) -> Tensor:
+    """Returns this rank's part of a DTensor, and any other tensor itself."""
+    local: Tensor = tensor._local_tensor if is_dtensor(tensor) else tensor  # `to_local` would go through autograd
+    return local
+
+
 def sparse_parts(tensor: Tensor) -> dict[str, Tensor]:
     """Returns the indices and the values of a sparse tensor by name, and nothing for any other tensor."""
     tensor = tensor.detach().coalesce() if tensor.is_sparse else tensor
@@ -146,18 +159,26 @@ def join_sparse_tensors(split: Mapping[str, Tensor], *, like: Mapping[str, Tenso
     return joined
 
 
-def copy_state_to_cpu(value: Any, *, check: Callable[[int], None] = lambda _: None) -> Any:
+def copy_state_to_cpu(
+    value: Any, *, check: Callable[[int], None] = lambda _: None, gather: Callable[[Tensor], Tensor] | None = None
+) -> Any:
     """Returns a deep copy of a state on the CPU. Tied tensors stay tied.
 
     Mappings become dicts, except for the Counter of a scheduler. Sequences become lists, and numpy scalars Python's.
 
     Args:
         check: called with the bytes of each tensor before it is copied. It may raise.
+        gather: returns all of a DTensor on the CPU.
     """
-    return _copy_recursively(value, {}, check)
+
+    def copy(tensor: Tensor) -> Tensor:
+        check(tensor.numel() * tensor.element_size() if tensor.layout is torch.strided else 0)
+        return gather(tensor) if gather is not None and is_dtensor(tensor) else tensor.detach().to("cpu", copy=True)
+
+    return _copy_recursively(value, {}, copy)
 
 
-def _copy_recursively(value: Any, memo: dict[Any, tuple[Tensor, Tensor]], check: Callable[[int], None]) -> Any:
+def _copy_recursively(value: Any, memo: dict[Any, tuple[Tensor, Tensor]], copy: Callable[[Tensor], Tensor]) -> Any:
     """`memo` holds each original beside its copy, so that no other tensor can reuse its address meanwhile."""
     if isinstance(value, Tensor):
         strides = value.stride() if value.layout is torch.strided else None
@@ -170,22 +191,22 @@ def _copy_recursively(value: Any, memo: dict[Any, tuple[Tensor, Tensor]], check:
             value.is_neg(),
         )
         if key_of_tensor not in memo:
-            check(value.numel() * value.element_size() if strides is not None else 0)
-            memo[key_of_tensor] = value, value.detach().to("cpu", copy=True)
+            memo[key_of_tensor] = value, copy(value)
         return memo[key_of_tensor][1]
     if isinstance(value, np.generic):
         return value.item()
     if isinstance(value, Counter):
         return Counter(value)
     if isinstance(value, Mapping):
-        return {key: _copy_recursively(each, memo, check) for key, each in value.items()}
+        return {key: _copy_recursively(each, memo, copy) for key, each in value.items()}
     if isinstance(value, (list, tuple)):
-        return [_copy_recursively(each, memo, check) for each in value]
+        return [_copy_recursively(each, memo, copy) for each in value]
     return value
 
 
 def tensor_to_bytes(tensor: Tensor) -> bytes:
     """Returns the bytes of the elements in row-major order, or of the tensors that a sparse one or a wrapper holds."""
+    tensor = local_tensor(tensor)
     if tensor.is_meta:
         return b""
     if parts := sparse_parts(tensor):  # a dense copy may not fit into any memory

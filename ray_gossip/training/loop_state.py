@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ray_gossip.system.tensor_memory import is_plain, join_sparse_tensors, split_sparse_tensors
+from ray_gossip.system.tensor_memory import cpu_copy, is_plain, join_sparse_tensors, split_sparse_tensors
 from ray_gossip.training.eval_mode import optimizer_eval_mode
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.named_tensors import iter_named_tensors
@@ -110,7 +110,11 @@ class LoopState:
         return self._load_unaveraged_in_this_rank(rest)
 
     def digest(self) -> str:
-        return self.averaged.digest()
+        return self.averaged.digest(self.copy_to_host)
+
+    def copy_to_host(self, tensor: Tensor) -> Tensor:
+        """Returns a whole copy of a tensor of the model or the optimizer."""
+        return cpu_copy(tensor)
 
     def copy_from_rank(self, source: int) -> None:
         """Gives all ranks the averaged tensors and the optimizer's state of one. A collective call."""
@@ -142,13 +146,12 @@ class LoopState:
 
     def _broadcast_unaveraged_tensors(self, source: int) -> None:
         """Receives each tensor in place, unless it has another shape here, as a cache or a sparse tensor may."""
-        own = {
-            name: tensor for name, tensor in split_sparse_tensors(self.unaveraged_tensors()).items() if is_plain(tensor)
-        }
+        live = self.averaged.unaveraged_tensors_by_name()
+        own = {name: tensor for name, tensor in split_sparse_tensors(live).items() if is_plain(tensor)}
         outlines = self.ranks.broadcast_value_from_rank(
             source, {name: _Outline.of(tensor) for name, tensor in own.items()}
         )
-        live, rest = self.unaveraged_tensors(), {}
+        rest = {}
         for name, outline in outlines.items():
             fits = name in live and (live[name].shape, live[name].dtype) == (outline.shape, outline.dtype)
             rest[name] = own[name] if fits or self.ranks.rank == source else self._allocate_empty_tensor(outline)

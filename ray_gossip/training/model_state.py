@@ -23,7 +23,7 @@ trainable later is a UserError, unless it is an extra tensor.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
@@ -35,7 +35,14 @@ from torch.optim import Optimizer
 from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import AveragedTensor, Kind
-from ray_gossip.system.tensor_memory import MemoryRegion, first_overlapping_pair, narrow_expanded_dims, tensor_to_bytes
+from ray_gossip.system.tensor_memory import (
+    MemoryRegion,
+    first_overlapping_pair,
+    is_dtensor,
+    local_tensor,
+    narrow_expanded_dims,
+    tensor_to_bytes,
+)
 from ray_gossip.training.device import tensor_buckets_for_transfer
 from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors, unwrap_model
 
@@ -132,9 +139,13 @@ class ModelState:
             else:
                 out[span].copy_(torch.cat(pieces) if pieces[1:] else pieces[0])  # one transfer
 
-    @torch.no_grad()
     def add_flat_delta(self, delta: Tensor) -> None:
-        """Adds `delta`, [size] float32, to the state.
+        """Adds `delta`, [size] float32, to the state."""
+        self.add_pieces(self._copy_chunks_to_device(delta, self.current_tensors()))
+
+    @torch.no_grad()
+    def add_pieces(self, groups: Iterable[tuple[list[Tensor], list[Tensor]]]) -> None:
+        """Adds to each group of the state's tensors its pieces of a delta.
 
         A running variance that would become negative keeps its value, because the layer would return NaN. That happens
         when the variance has dropped during the local steps of the round.
@@ -142,7 +153,7 @@ class ModelState:
         tensors = self.current_tensors()
         variances = [tensor for part, tensor in zip(self._specs, tensors, strict=True) if part.is_variance]
         before = [tensor.clone() for tensor in variances]
-        for own, pieces in self._copy_chunks_to_device(delta, tensors):
+        for own, pieces in groups:
             torch._foreach_add_(own, pieces)
         for tensor, old in zip(variances, before, strict=True):
             tensor.copy_(torch.where(tensor < 0, old, tensor))
@@ -178,10 +189,7 @@ class ModelState:
             if given is not None and (given.shape, given.dtype) == (own.shape, own.dtype):
                 pairs.append((found, given))
             elif found.is_persistent:
-                there = "is missing" if given is None else f"is {list(given.shape)} {given.dtype}"
-                raise UserError(
-                    f"{found.name} is {list(own.shape)} {own.dtype} here and {there} in the swarm: use the same model"
-                )
+                check_same_shape_and_dtype(found.name, own, given)
         differing = []
         for found, given in pairs:
             own = found.tensor
@@ -194,17 +202,20 @@ class ModelState:
         return differing
 
     @torch.no_grad()
-    def digest(self) -> str:
+    def digest(self, gather: Callable[[Tensor], Tensor] = local_tensor) -> str:
         """Returns a digest that is equal for peers that start from the same model.
 
         It covers all parameters and persistent buffers, except the running statistics and counters of layers in
         training mode. It takes 0.5 s for 100 million parameters.
+
+        Args:
+            gather: returns all of a DTensor.
         """
         digest = hashlib.blake2b(digest_size=8)
         for found in iter_named_tensors(self.model):
             if found.is_persistent and not found.is_updated_by_forward:
                 digest.update(f"{found.name} {list(found.tensor.shape)} {found.tensor.dtype}".encode())
-                digest.update(tensor_to_bytes(found.tensor))
+                digest.update(tensor_to_bytes(gather(found.tensor) if is_dtensor(found.tensor) else found.tensor))
         return digest.hexdigest()
 
     def current_tensors(self) -> list[Tensor]:
@@ -320,6 +331,13 @@ class ModelState:
             yield from groups.values()
 
 
+def check_same_shape_and_dtype(name: str, own: Tensor, given: Tensor | None) -> None:
+    """Raises UserError unless the swarm's tensor fits this peer's."""
+    if given is None or (given.shape, given.dtype) != (own.shape, own.dtype):
+        there = "is missing" if given is None else f"is {list(given.shape)} {given.dtype}"
+        raise UserError(f"{name} is {list(own.shape)} {own.dtype} here and {there} in the swarm: use the same model")
+
+
 def _tensor_identities(model: nn.Module) -> Iterator[Any]:
     """Yields values that change when a tensor is replaced, frozen or unfrozen, or a module changes its mode."""
     for module in model.modules():
@@ -356,7 +374,7 @@ def _select_extra_tensors(model: nn.Module, patterns: Sequence[str]) -> set[str]
         for found in usable:
             if found.tensor.is_inference():
                 raise UserError(f"extra_tensors: {found.name} cannot change: create it outside of inference_mode")
-            if not is_lazy(found.tensor) and not found.tensor.isfinite().all():  # it would count as divergence
+            if not is_lazy(found.tensor) and not local_tensor(found.tensor).isfinite().all():  # as if it had diverged
                 raise UserError(f"extra_tensors: {found.name} is not finite, so it cannot be averaged: leave it out")
         selected |= {found.name for found in usable}
     return selected

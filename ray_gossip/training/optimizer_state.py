@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import inspect
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -17,6 +17,7 @@ from torch.optim import Adagrad, Optimizer
 from ray_gossip.system.tensor_memory import (
     cpu_copy,
     from_sparse_parts,
+    is_dtensor,
     is_finite,
     is_plain,
     sparse_parts,
@@ -39,7 +40,8 @@ def flatten_optimizer_state(optimizer: Optimizer) -> tuple[str, list[Tensor]]:
     It reads `optimizer.state`, because `state_dict()` may raise, or wait for other ranks.
 
     Raises:
-        NotTransferable: the state is sharded, hidden, or holds other objects than tensors, numbers and containers.
+        NotTransferable: the state is sharded while the parameters are not, is hidden, or holds other objects than
+            tensors, numbers and containers.
     """
     _check_state_transferable(optimizer)
     tensors = list[Tensor]()
@@ -52,6 +54,8 @@ def flatten_optimizer_state(optimizer: Optimizer) -> tuple[str, list[Tensor]]:
         }
         for each in _optimizer_and_wrapped_optimizers(optimizer)
     ]
+    if any(map(is_dtensor, tensors)) and not any(map(is_dtensor, _optimizer_parameters(optimizer))):
+        raise NotTransferable(f"{type(optimizer).__name__} shards its state")
     return json.dumps({"optimizers": optimizers}), tensors
 
 
@@ -79,11 +83,13 @@ def load_flattened_state(optimizer: Optimizer, description: str, tensors: Sequen
             group.update(own)
 
 
-def export_optimizer_state(optimizer: Optimizer) -> dict[str, Tensor]:
+def export_optimizer_state(
+    optimizer: Optimizer, copy_to_host: Callable[[Tensor], Tensor] = cpu_copy
+) -> dict[str, Tensor]:
     """Returns a copy of the state on the CPU, for another peer. Raises NotTransferable."""
     description, tensors = flatten_optimizer_state(optimizer)
     return _pack_exported_state(description) | {
-        _TENSOR.format(number): cpu_copy(each) for number, each in enumerate(tensors)
+        _TENSOR.format(number): copy_to_host(each) for number, each in enumerate(tensors)
     }
 
 
@@ -186,7 +192,7 @@ def _encode_value_for_json(value: Any, tensors: list[Tensor]) -> Any:
                 for key, each in value.items()
             ]
         }
-    if type(value) in (Tensor, Parameter) and is_plain(value):
+    if is_dtensor(value) or (type(value) in (Tensor, Parameter) and is_plain(value)):
         tensors.append(value.detach())
         return {"tensor": len(tensors) - 1}
     if type(value) is Tensor and value.is_sparse:
@@ -248,6 +254,10 @@ def _to_expected_device_and_dtype(value: Any, parameter: Tensor, group: Mapping[
         return value
     if name == "step" and not (group.get("capturable") or group.get("fused")):
         return value
+    if is_dtensor(parameter) and not is_dtensor(value) and value.dim():
+        if value.shape != parameter.shape or not name:
+            raise NotTransferable("the donor's cannot be sharded like the parameters")
+        return value  # it stays on the host until `ShardedState` gives each rank its part
     return _with_parameter_strides(parameter, value.to(parameter.device))
 
 

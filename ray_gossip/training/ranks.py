@@ -1,4 +1,4 @@
-"""The processes of one peer, which train one model with DistributedDataParallel."""
+"""The processes of one peer, which train one model with DistributedDataParallel or FSDP2."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ class RankGroup:
     Creating it is a collective call. Messages travel over a gloo group of their own, so that they never wait for a GPU.
 
     Attributes:
+        before_call: called in every rank at the start of `call_on_rank_zero`.
         on_notification: called in the other ranks with what rank 0 passes to `notify_other_ranks`.
         has_received_error: whether this rank has raised an error of rank 0.
         are_uneven: whether some ranks have run out of batches inside torch's `Join`, and do not listen.
@@ -37,6 +38,7 @@ class RankGroup:
         self.group = group
         self.size = len(members)
         self.rank = 0 if group is None else distributed.get_rank(group)
+        self.before_call: Callable[[], None] = lambda: None
         self.on_notification: Callable[[Any], None] = lambda _: None
         self.has_received_error = False
         self.are_uneven = False
@@ -69,6 +71,7 @@ class RankGroup:
                 "another rank has run out of batches inside model.join(), but peer.sampler and leave() need all ranks: "
                 "iterate the sampler to its end in every rank, or use a sampler of your own"
             )
+        self.before_call()
         if target is None:
             result: _Result = self._receive_from_rank_zero()
             return result
@@ -117,6 +120,34 @@ class RankGroup:
         message = [value]
         distributed.broadcast_object_list(message, self._members[source], group=self._message_group)
         return message[0]
+
+    def send(self, tensor: Tensor, *, to: int) -> None:
+        """Sends a tensor of any device to a rank that calls `receive`."""
+        if tensor.numel():
+            distributed.send(tensor.to("cpu").contiguous(), self._members[to], group=self._message_group)
+
+    def receive(self, shape: torch.Size, dtype: torch.dtype, *, source: int) -> Tensor:
+        """Returns, on the CPU, the tensor that the rank `source` sends."""
+        tensor = torch.empty(shape, dtype=dtype, device="cpu")
+        if tensor.numel():
+            distributed.recv(tensor, self._members[source], group=self._message_group)
+        return tensor
+
+    def do_all_ranks_arrive(self, *, within_s: float) -> bool:
+        """Returns False in rank 0 if another rank does not call this in time. The ranks are disconnected then."""
+        if self.rank > 0:
+            self.send(torch.zeros(1, device="cpu"), to=0)
+            return True
+        try:
+            for member in self._members[1:]:
+                work: Any = distributed.irecv(torch.zeros(1, device="cpu"), member, group=self._message_group)
+                work.wait(datetime.timedelta(seconds=within_s))
+        except RuntimeError as error:
+            if "Timed out" not in str(error):
+                raise
+            self.disconnect()
+            return False
+        return True
 
     def start_all_gather(self, *numbers: int) -> Callable[[], list[list[int]]]:
         """Starts to exchange a few numbers. Returns a function that waits for those of all ranks."""

@@ -22,7 +22,7 @@ from ray_gossip.events.records import Notice
 from ray_gossip.integrations import trainer_peer as callback_module
 from ray_gossip.integrations.trainer_peer import (
     TrainerPeer,
-    check_single_process_or_ddp,
+    check_data_parallel,
     infer_batch_size,
     peer_folder_name,
 )
@@ -130,12 +130,12 @@ def test_each_peer_of_multi_peer_run_gets_own_output_folder() -> None:
 
 
 def test_multi_device_trainer_requires_ddp_and_matching_process_count() -> None:
-    check_single_process_or_ddp(1, is_ddp=False, fix="how")
-    check_single_process_or_ddp(2, is_ddp=True, fix="how")
-    with pytest.raises(UserError, match="uses 2 devices without DistributedDataParallel: how"):
-        check_single_process_or_ddp(2, is_ddp=False, fix="how")
+    check_data_parallel(1, is_supported=False, fix="how")
+    check_data_parallel(2, is_supported=True, fix="how")
+    with pytest.raises(UserError, match="uses 2 devices without DistributedDataParallel or FSDP2: how"):
+        check_data_parallel(2, is_supported=False, fix="how")
     with use_session(session_of(0, 2)), pytest.raises(UserError, match=r"has 1: set swarm\.gpus_per_peer=2"):
-        check_single_process_or_ddp(2, is_ddp=True, fix="how")
+        check_data_parallel(2, is_supported=True, fix="how")
 
 
 def test_batch_size_is_inferred_from_first_tensor_without_consuming_iterators() -> None:

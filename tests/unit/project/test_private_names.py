@@ -41,6 +41,7 @@ USES = [
     Use("LRScheduler, ChainedScheduler", "_initial_step _schedulers", "unit/loop/test_schedule_follower.py"),
     Use("torch.utils", "_python_dispatch", "swarm/test_uneven_inputs.py"),
     Use("DistributedDataParallel", "_join_config", "swarm/test_uneven_inputs.py"),
+    Use("DTensor", "_local_tensor", "swarm/test_sharded.py"),
     # datasets 5.2
     Use("IterableDataset", "_ex_iterable", "unit/loop/test_streams.py"),
     # Lightning 2.6
