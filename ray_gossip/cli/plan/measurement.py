@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from statistics import mean, median, stdev
+from statistics import mean, median, median_low, stdev
 
 from ray_gossip.cli.plan.prediction import Conditions
 from ray_gossip.errors import ConfigError
@@ -27,7 +27,8 @@ class RunMeasurements:
     there: Conditions  # `--json` prints this name
     contraction: float  # factor by which a round reduces the squared spread
     contraction_error: float  # standard error: rounds vary by a third, and more if peers differ in speed
-    sent_bytes: float  # by a peer in a round that averaged
+    compression: tuple[int, float] | None  # the usual bits and fragment share; None if rounds were not quantized
+    sent_bytes: float  # by a peer in a round that averaged with that compression
     round_s: float  # median, once a group has met
     interval_s: float  # median
     num_lost: int  # peers
@@ -45,6 +46,9 @@ def measure_run(run_dir: Path, *, bytes_per_s: float, peers_per_node: int) -> Ru
     rounds = [each for each in records if isinstance(each, SwarmRound) and each.round >= _NUM_SKIPPED_ROUNDS]
     reports = [each for each in records if isinstance(each, RoundReport) and each.round >= _NUM_SKIPPED_ROUNDS]
     averaged = [report for report in reports if report.outcome == "averaged"]
+    chosen = [(report.bits, report.fragment_share or 1.0) for report in averaged if report.bits]
+    compression = median_low(chosen) if chosen else None
+    averaged = [report for report in averaged if compression in (None, (report.bits, report.fragment_share))]
     num_peers = max((each.num_peers for each in rounds), default=0)
     complete = [each for each in rounds if each.num_peers == num_peers and each.consensus_distance_before > 0]
     contractions = [each.contraction or 0.0 for each in complete]
@@ -69,6 +73,7 @@ def measure_run(run_dir: Path, *, bytes_per_s: float, peers_per_node: int) -> Ru
         ),
         contraction=mean(contractions),
         contraction_error=stdev(contractions) / math.sqrt(len(contractions)) if len(contractions) > 1 else math.inf,
+        compression=compression,
         sent_bytes=mean(report.bytes_sent for report in averaged),
         round_s=median(report.allreduce_s for report in averaged),
         interval_s=median(seconds for seconds, _ in intervals),

@@ -8,15 +8,18 @@ from functools import partial
 
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError, DataError
-from ray_gossip.gossip.round_timing import WORK_BUDGET
+from ray_gossip.gossip.round_timing import auto_interval
 from ray_gossip.mixing import Forecast, OuterMomentum, forecast
+from ray_gossip.mixing.bit_budget import STEP_SHARE, choose_bits
+from ray_gossip.mixing.schedule import num_lasting_groups, padded_to_grid
+from ray_gossip.protocol.messages import MAX_STRIPES
 
 # Input shape and number of classes, so that a plan does not need the data set's files.
 PUBLISHED = {"cifar10": ((3, 32, 32), 10), "tiny_imagenet": ((3, 64, 64), 200)}
 
 MIN_ROUND_S = 0.01  # a round with a tiny model: `benchmarks/wire.py`
 SENT_BYTE_S = 2.5e-9  # CPU time per byte sent: `benchmarks/wire.py`
-_COPIED_BYTE_S = 4e-10  # how long local steps wait per byte in a round: `benchmarks/overlap.py --millions`
+_SCALE_BITS = 16 / 64  # for each parameter of a quantized block
 _REPLACEMENT_S = 6.0  # until the replacement of a lost peer trains: `benchmarks/chaos.py`
 
 
@@ -63,6 +66,9 @@ class Prediction:
     schedule: str
     group_size: int
     mixing: Forecast
+    bits: int  # for each parameter that is sent
+    fragment_share: float  # of the parameters that a round sends, 0..1
+    num_references: int  # that a peer can keep, one for each group in which it meets again and again
     sent_bytes: float  # by a peer in a round
     round_s: float  # once a group has met
     interval_s: float  # between the starts of two rounds
@@ -72,24 +78,52 @@ class Prediction:
     rounds_lost: float  # rounds that a lost peer costs its groupmates
 
 
-def _round_duration_s(sent_bytes: float, conditions: Conditions) -> float:
-    return MIN_ROUND_S + sent_bytes * max(SENT_BYTE_S, 1 / conditions.bytes_per_s)
+def _transfer_s(sent_bytes: float, conditions: Conditions) -> float:
+    return sent_bytes * max(SENT_BYTE_S, 1 / conditions.bytes_per_s)
 
 
 def _interval_steps(gossip: GossipConfig, round_s: float, conditions: Conditions) -> int:
     """Returns the local steps between two rounds, as configured or as gossip.steps=auto would choose."""
     if not gossip.has_auto_interval:
         return gossip.interval_steps_or_default
-    return math.ceil(max(round_s, conditions.state_bytes * _COPIED_BYTE_S / WORK_BUDGET) / conditions.step_s)
+    return max(auto_interval(step_s=conditions.step_s, work_s=0.0), math.ceil(round_s / conditions.step_s))
 
 
-def predict(gossip: GossipConfig, group_size: int, conditions: Conditions) -> Prediction:
-    """Returns the prediction for these settings, with `group_size` in place of `gossip.group_size`."""
+def _choose_compression(
+    gossip: GossipConfig, conditions: Conditions, *, whole_bytes: float, has_reference: bool
+) -> tuple[int, float]:
+    """Returns the bits and the fragment share on which rounds settle, if one of 32 bits sends `whole_bytes`."""
+    if not gossip.is_quantized or (gossip.compression != "auto" and has_reference):
+        return gossip.bits, 1 / gossip.fragments
+    if gossip.compression != "auto":
+        return choose_bits(gossip.bits / gossip.fragments, has_reference=False)
+    bit_s = _transfer_s(whole_bytes / 32, conditions)  # of one bit for each parameter
+    target_s = conditions.step_s * max(1, _interval_steps(gossip, 0.0, conditions) / 2)
+    left_s = STEP_SHARE * target_s - MIN_ROUND_S
+    budget = left_s / bit_s
+    bits, _ = choose_bits(budget if budget >= 32 else budget - _SCALE_BITS, has_reference=has_reference)
+    share = max(left_s, MIN_ROUND_S) / bit_s / _bits_with_scale(bits)  # a smaller fragment would hardly be faster
+    return bits, min(1.0, max(1 / MAX_STRIPES, share))
+
+
+def _bits_with_scale(bits: int) -> float:
+    return min(32, bits + _SCALE_BITS)
+
+
+def predict(
+    gossip: GossipConfig, group_size: int, conditions: Conditions, *, compression: tuple[int, float] | None = None
+) -> Prediction:
+    """Returns the prediction for these settings, with `group_size` in place of `gossip.group_size`.
+
+    Args:
+        compression: the bits and the fragment share, if a run has shown them.
+    """
     outer = None
     if gossip.outer != "none":
         nesterov = gossip.outer == "nesterov"
         outer = partial(OuterMomentum, lr=gossip.outer_lr, momentum=gossip.outer_momentum, nesterov=nesterov)
-    mixing = forecast(
+    forecast_mixing = partial(
+        forecast,
         schedule=gossip.schedule,
         num_peers=conditions.num_peers,
         group_size=group_size,
@@ -97,12 +131,21 @@ def predict(gossip: GossipConfig, group_size: int, conditions: Conditions) -> Pr
         cross_every=gossip.cross_every,
         alpha=gossip.alpha,
         outer=outer,
-        fragments=gossip.fragments,
     )
-    compressed = 0.5 if gossip.average_momentum else 1.0  # momentum is half of the state, and is not compressed
-    sent_fraction = 1 - compressed * (1 - gossip.bits / 32)
-    sent_bytes = mixing.part_sent * conditions.state_bytes * sent_fraction
-    round_s = _round_duration_s(sent_bytes, conditions)
+    mixing = forecast_mixing(fragments=gossip.fragments)
+    whole_bytes = mixing.part_sent * gossip.fragments * conditions.state_bytes
+    num_slots = padded_to_grid(conditions.num_peers, group_size) if gossip.schedule == "grid" else conditions.num_peers
+    num_references = num_lasting_groups(gossip.schedule, num_slots, group_size) if gossip.is_quantized else 0
+    bits, share = compression or _choose_compression(
+        gossip, conditions, whole_bytes=whole_bytes, has_reference=num_references > 0
+    )
+    if (num_fragments := round(1 / share)) != gossip.fragments:
+        mixing = forecast_mixing(fragments=num_fragments)
+    sent_bits = _bits_with_scale(bits) if gossip.is_quantized else bits
+    if gossip.average_momentum:  # momentum is half of the state, and is not compressed
+        sent_bits = (sent_bits + 32) / 2
+    sent_bytes = whole_bytes * share * sent_bits / 32
+    round_s = MIN_ROUND_S + _transfer_s(sent_bytes, conditions)
     between_s = gossip.seconds or _interval_steps(gossip, round_s, conditions) * conditions.step_s
     blocked_s = max(0.0, round_s - between_s) if gossip.overlap else round_s  # local steps wait for a late round
     interval_s = between_s + blocked_s
@@ -114,6 +157,9 @@ def predict(gossip: GossipConfig, group_size: int, conditions: Conditions) -> Pr
         schedule=gossip.schedule,
         group_size=group_size,
         mixing=mixing,
+        bits=bits,
+        fragment_share=share,
+        num_references=num_references,
         sent_bytes=sent_bytes,
         round_s=round_s,
         interval_s=interval_s,

@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 from ray_gossip.cli.plan.measurement import measure_run
 from ray_gossip.cli.plan.prediction import MIN_ROUND_S, SENT_BYTE_S, Conditions, Prediction, predict
-from ray_gossip.config import Config, unused_setting_notices
+from ray_gossip.config import Config, GossipConfig, unused_setting_notices
 from ray_gossip.driver.preflight import check_gossip_settings
 from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.mixing import MOST_SIMULATED, schedule
 from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry import read_run_config
+from ray_gossip.telemetry.diagnostics import fewer_bytes_advice, format_bytes
+from ray_gossip.telemetry.status_text import format_compression
 from ray_gossip.text import format_count
 
 if TYPE_CHECKING:
@@ -26,6 +28,7 @@ _GROUP_SIZES = (2, 4, 8, 16)  # shown next to the configured one
 _MAX_PEERS = 10_000  # the config's limit
 _MAX_FRAGMENTS = 1000  # the config's limit
 _NEGLIGIBLE_S = 0.1  # a shorter round needs no advice
+_NEGLIGIBLE_BYTES = 100e6  # of a GPU's memory
 _IGNORED_KEYS = ("exact_every", "consensus_target", "warmup_rounds", "robust", "weight_by_samples")
 
 
@@ -77,7 +80,8 @@ def compare_run_with_plan(run_dir: Path, *, bytes_per_s: float, peers_per_node: 
     config = read_run_config(run_dir)
     actual = measure_run(run_dir, bytes_per_s=bytes_per_s, peers_per_node=peers_per_node)
     check_can_predict(config, actual.there.num_peers)
-    planned = predict(config.gossip, _largest_group_size(config, actual.there), actual.there)
+    group_size = _largest_group_size(config, actual.there)
+    planned = predict(config.gossip, group_size, actual.there, compression=actual.compression)
     # The cost of a lost peer depends on the duration of rounds, which varies by machine, so it uses the measured one.
     hit = min(1.0, actual.round_s / actual.interval_s)  # probability that a peer is lost during a round
     lost = planned.mixing.num_groupmates * actual.num_lost * hit
@@ -96,6 +100,8 @@ def compare_run_with_plan(run_dir: Path, *, bytes_per_s: float, peers_per_node: 
         "rounds they left without a group": ("not planned", str(actual.rounds_alone)),
     }
     _write_table({"": ("planned", "measured"), **rows}, stream)
+    if actual.compression is not None:
+        stream.write(f"Both are for the run's usual round, with {format_compression(*actual.compression)}.\n")
     return {"planned": dataclasses.asdict(planned), "measured": dataclasses.asdict(actual)}
 
 
@@ -142,7 +148,9 @@ def _advice_lines(config: Config, yours: Prediction, conditions: Conditions) -> 
         left_s = between_s / 2 - MIN_ROUND_S  # time for the transfer, which fragments shorten
         pieces = gossip.fragments * (yours.round_s - MIN_ROUND_S) / left_s if left_s > 0 else math.inf
         fragments = f", or gossip.fragments={math.ceil(pieces)}" if pieces <= _MAX_FRAGMENTS else ""
-        yield f"a round takes longer than the interval between rounds: set {longer}{fragments}"
+        fixes = filter(None, [fewer_bytes_advice(gossip), f"set {longer}{fragments}"])
+        yield f"a round takes longer than the interval between rounds: {', or '.join(fixes)}"
+    yield from _compression_advice_lines(gossip, yours, conditions)
     if yours.sent_bytes * SENT_BYTE_S > max(yours.sent_bytes / conditions.bytes_per_s, _NEGLIGIBLE_S):
         yield "rounds are limited by the CPU, not by the link: 2.5 ns per byte, as measured on two cores"
     if not math.isfinite(yours.mixing.fresh.distance):
@@ -153,6 +161,30 @@ def _advice_lines(config: Config, yours: Prediction, conditions: Conditions) -> 
     skipped = [f"gossip.{key}" for key in _IGNORED_KEYS if getattr(gossip, key) not in (0, None, False, "none")]
     if skipped:
         yield f"this prediction ignores: {', '.join(skipped)}"
+
+
+def _compression_advice_lines(gossip: GossipConfig, yours: Prediction, conditions: Conditions) -> Iterator[str]:
+    num_steps = _seconds_to_steps(yours.round_s, conditions)
+    is_late = gossip.has_auto_interval and num_steps > 1 and yours.round_s > 2 * MIN_ROUND_S
+    if is_late and (fix := fewer_bytes_advice(gossip)):
+        yield f"the mean arrives {num_steps:,} local steps late, which costs accuracy: {fix}"
+    if not gossip.is_quantized:
+        return
+    if not yours.num_references and yours.fragment_share < 1 / gossip.fragments:
+        fix = (
+            "choose a gossip.group_size that gives fewer bits"
+            if gossip.schedule == "grid"
+            else "set gossip.schedule=grid"
+        )
+        yield f"groups that change in every round cannot send fewer than {yours.bits} bits, only fragments: {fix}"
+    elif gossip.compression == "auto" and yours.fragment_share < 1:
+        yield (
+            f"a local step has time for {format_compression(yours.bits, yours.fragment_share)}, so the swarm mixes "
+            "more slowly: longer steps help, with a larger data.batch_size or train.accumulate"
+        )
+    num_bytes = conditions.state_bytes * (2 + max(1, yours.num_references))
+    if num_bytes >= _NEGLIGIBLE_BYTES:
+        yield f"quantized rounds need up to {format_bytes(round(num_bytes))} of each peer's GPU memory"
 
 
 def _seconds_to_steps(seconds: float, conditions: Conditions) -> int:
@@ -178,6 +210,8 @@ def _print_predictions(yours: Prediction, others: Sequence[Prediction], conditio
         "rounds to consensus": [_format_rounds_to_consensus(each) for each in columns],
         "spread left after a round": [_format_contraction(each) for each in columns],
         "distance, in local steps": [_format_distance(each) for each in columns],
+        "bits for each parameter": [str(each.bits) for each in columns],
+        "parameters sent per round": [f"{each.fragment_share:.0%}" for each in columns],
         "MB sent per round": [_format_rounded_number(each.sent_bytes / 1e6) for each in columns],
         "seconds per round": [f"{each.round_s:,.2f}" for each in columns],
         "seconds between rounds": [f"{each.interval_s:,.2f}" for each in columns],

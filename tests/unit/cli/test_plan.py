@@ -9,7 +9,9 @@ import numpy as np
 import pytest
 
 from ray_gossip import cli
+from ray_gossip.cli.plan import Conditions, predict
 from ray_gossip.cli.plan.measurement import count_lost_rounds, measure_run
+from ray_gossip.config import GossipConfig
 from ray_gossip.mixing import (
     OuterMomentum,
     average_round,
@@ -105,11 +107,15 @@ def test_plan_suggests_config_changes_for_slow_links(capsys):
     assert found["yours"]["interval_s"] == found["yours"]["round_s"]
     # local steps wait for the round
     assert found["yours"]["steps_kept"] == pytest.approx(2 / found["yours"]["round_s"], rel=0.01)
-    assert "gossip.steps=97" in found["advice"][0]
-    chosen = planned(capsys, *slow_link)["yours"]
+    assert "set gossip.steps=auto, or set gossip.steps=97" in found["advice"][0]
+    uncompressed = planned(capsys, *slow_link, "gossip.compression=none")
+    assert uncompressed["advice"] == [
+        "the mean arrives 49 local steps late, which costs accuracy: set gossip.compression=auto"
+    ]
+    chosen = uncompressed["yours"]
     assert chosen["steps_kept"] == pytest.approx(1.0, rel=0.01), "peers choose an interval in which nobody waits"
     assert chosen["interval_s"] == pytest.approx(found["yours"]["round_s"], abs=0.1)
-    slow = planned(capsys, "--peers", "8", "--parameters", "0.8M", "--bandwidth", "0.4")["advice"]
+    slow = planned(capsys, "--peers", "8", "--parameters", "0.8M", "--bandwidth", "0.4", "gossip.steps=20")["advice"]
     assert "gossip.allreduce_s" in slow[0]
 
 
@@ -181,3 +187,43 @@ def test_plan_names_settings_without_effect(capsys):
     advice = planned(capsys, *OWN_MODEL, "train.loop=mine:loop", "train.epochs=3", "gossip.robust=clip")["advice"]
     assert sum("train.epochs is skipped" in line for line in advice) == 1
     assert sum("does not compress with gossip.robust=clip" in line for line in advice) == 1
+
+
+@pytest.mark.parametrize(
+    ("gossip", "fitting_bits", "bits", "share", "steps"),
+    [
+        ({}, 33, 32, 1, 1),
+        ({}, 31, 16, 1, 1),
+        ({}, 4.3, 4, 1, 1),
+        ({}, 4.2, 2, 1, 1),  # the scales do not fit
+        ({}, 2.25 / 4, 2, 1 / 4, 1),
+        ({}, 2.25 / 64, 2, 1 / 32, 2),
+        ({"schedule": "random"}, 16.25 / 4, 16, 1 / 4, 1),
+        ({"compression": "4bit"}, 33, 4, 1, 1),
+        ({"compression": "4bit", "schedule": "random"}, 33, 16, 1 / 4, 1),
+    ],
+)
+def test_plan_chooses_most_bits_that_fit_into_a_step(gossip, fitting_bits, bits, share, steps):
+    """Four peers in pairs, with a million parameters. A step takes 1 s, so the transfer may take 0.89 s."""
+    conditions = Conditions(
+        num_peers=4, step_s=1.0, bytes_per_s=1e6 * fitting_bits / 8 / 0.89, lifetime_s=math.inf, state_bytes=4e6
+    )
+    found = predict(GossipConfig(**gossip), 2, conditions)
+    assert (found.bits, found.fragment_share, found.steps_between) == pytest.approx((bits, share, steps))
+    assert found.sent_bytes == pytest.approx(1e6 * share * (4 if bits == 32 else bits / 8 + 2 / 64))
+    if found.schedule == "grid":
+        assert found.mixing.rounds_to_agree == round(2 / share)
+
+
+@pytest.mark.parametrize(
+    ("words", "starts"),
+    [
+        (["--bandwidth", "1000"], []),
+        (["--bandwidth", "7"], ["a local step has time for 2 bits for each of 25% of the parameters"]),
+        (["--bandwidth", "7", "gossip.schedule=random"], ["groups that change in every round cannot send fewer"]),
+        (["--parameters", "1e8", "--step-ms", "9000"], ["quantized rounds need up to 1.6 GB"]),
+    ],
+)
+def test_plan_explains_what_auto_compression_costs(words, starts, capsys):
+    advice = planned(capsys, *OWN_MODEL, "gossip.group_size=2", *words)["advice"]
+    assert [line[: len(start)] for line, start in zip(advice, starts, strict=True)] == starts
