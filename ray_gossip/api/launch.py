@@ -102,7 +102,8 @@ def train(
     run: Run | None = None
     with nullcontext() if monitor is None else monitor(run_dir):
         try:
-            with open_progress_view(stream) as view, connect_or_start_ray(address), ExitStack() as stack:
+            view = open_progress_view(stream, elapsed_s=time.time() - started_at)
+            with view, connect_or_start_ray(address), ExitStack() as stack:
                 raise_first_fatal_finding(preflight.check_cluster_capacity([config.swarm]))
                 group = trial.placement_group(config.swarm) if trial is not None else None
                 stack.enter_context(lock_run_dir(run_dir, terms.run_dir))

@@ -95,7 +95,7 @@ def run_peer(
         hint = f"other users and machines also need {OPTION} with a copy of {secret_file}" if secret_file else ""
         _print_addresses(worker, join_command, stream, hint=OPEN if secret is None else hint)
         with (
-            open_progress_view(stream) as view,
+            open_progress_view(stream, elapsed_s=time.time() - started_at) as view,
             RunLog(run_dir, observer, run_id=run_id, started_at=started_at) as log,
             _run_heartbeat_thread(log),
         ):

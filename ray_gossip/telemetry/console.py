@@ -65,13 +65,17 @@ def open_console(stream: TextIO) -> Console:
     return Console(file=stream, markup=False, emoji=False, highlight=False)
 
 
-def open_progress_view(stream: TextIO) -> ProgressView:
-    """Returns a live view for a terminal that can move its cursor, and a plain view otherwise."""
+def open_progress_view(stream: TextIO, *, elapsed_s: float = 0.0) -> ProgressView:
+    """Returns a live view for a terminal that can move its cursor, and a plain view otherwise.
+
+    Args:
+        elapsed_s: since the run's start. The view counts on from there, so that its times match the summary's.
+    """
     if stream.isatty():
         console = open_console(stream)
         if not console.is_dumb_terminal:
-            return LiveView(console)
-    return PlainView(stream)
+            return LiveView(console, elapsed_s=elapsed_s)
+    return PlainView(stream, elapsed_s=elapsed_s)
 
 
 class _EventFeed:
@@ -118,11 +122,11 @@ class _EventFeed:
 class PlainView:
     """Prints a status line every few seconds, and a line for each event."""
 
-    def __init__(self, stream: TextIO, *, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, stream: TextIO, *, clock: Callable[[], float] = time.monotonic, elapsed_s: float = 0.0) -> None:
         self._stream = stream
         self._clock = clock
-        self._started = clock()
-        self._last_status = self._started
+        self._last_status = clock()
+        self._started = self._last_status - elapsed_s
         self._events = _EventFeed(clock)
         self._state: SwarmState | None = None
 
@@ -158,7 +162,9 @@ class PlainView:
 class LiveView:
     """Repaints a table of the peers and a progress bar in place. Lost peers and notices are printed above it."""
 
-    def __init__(self, console: Console, *, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, console: Console, *, clock: Callable[[], float] = time.monotonic, elapsed_s: float = 0.0
+    ) -> None:
         self._clock = clock
         self._console = console
         self._bar = Progress(
@@ -171,6 +177,7 @@ class LiveView:
             expand=True,
         )
         self._task = self._bar.add_task("starting", total=None, left="")
+        self._bar.tasks[0].start_time = self._bar.get_time() - elapsed_s
         self._live = Live(self._bar, console=console, refresh_per_second=_REFRESH_PER_S)
         self._drawn_at = float("-inf")
         self._events = _EventFeed(clock)

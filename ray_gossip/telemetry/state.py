@@ -139,6 +139,7 @@ class PeerState:
     merged_evaluation: Evaluation | None = None  # of the averaged model
     evaluating: Evaluating | None = None  # the evaluation in progress
     last_round_report: RoundReport | None = None
+    interval_steps: int | None = None  # before its latest round that averaged; a lone peer waits longer
     recent_compression: tuple[tuple[int, float], ...] = ()  # bits and fragment share of its latest quantized rounds
     round: int = -1  # the latest that it has reported or summed up
     finished: PeerFinished | None = None
@@ -360,6 +361,7 @@ class SwarmState:
                     peer.recent_compression = (*peer.recent_compression, latest)[-_NUM_RECENT_ROUNDS:]
                 self._count_rounds(record.outcome, record.causes, 1)
                 if record.outcome == "averaged":
+                    peer.interval_steps = record.interval_steps
                     self._count_pairs(peer, ((mate, 1) for mate in peer.groupmates))
                 self._update_bytes_sent(peer, peer.bytes_sent + record.bytes_sent)
                 if self.last_round is None or record.round > self.last_round.round:

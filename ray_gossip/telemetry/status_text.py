@@ -47,8 +47,7 @@ def averaging_lines(state: SwarmState) -> list[str]:
 
 def _format_pace(state: SwarmState) -> str:
     """Returns how often the latest rounds began and what they sent, or "" if that is unknown."""
-    latest = [peer.last_round_report for peer in state.peers.values() if peer.last_round_report is not None]
-    intervals = [each.interval_steps for each in latest if each.interval_steps is not None]
+    intervals = [peer.interval_steps for peer in state.peers.values() if peer.interval_steps is not None]
     if not intervals:
         return ""
     steps = round(statistics.median(intervals))

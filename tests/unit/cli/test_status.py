@@ -73,7 +73,8 @@ def test_status_and_why_commands_summarize_healthy_active_run(tmp_path: Path, ru
 
 
 def test_status_of_ended_run_shows_pace_and_final_average(tmp_path: Path, run: Command) -> None:
-    write(tmp_path, [*training(), replace(report(0, 3), interval_steps=8), *the_end()], ends=True)
+    last = [replace(report(0, 3), interval_steps=8), replace(alone(0, 4, Code.IS_DONE), interval_steps=16)]
+    write(tmp_path, [*training(), *last, *the_end()], ends=True)
     status = run("status")
     assert "\na round every 8 steps\n" in status
     assert "\nthe final average succeeded\n" in status

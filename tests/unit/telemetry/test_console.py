@@ -164,6 +164,13 @@ class TestPlainView:
         fold(state, [*(evaluation(peer, 100, 0.9, merged=True) for peer in range(4)), *map(finished, range(4))])
         assert "averag" not in format_status_line(state).removesuffix("of rounds averaged")
 
+    @pytest.mark.parametrize(("stream_class", "time"), [(io.StringIO, r"\b60\d\.\d s "), (Terminal, r"0:10:0\d")])
+    def test_views_count_time_from_start_of_run(self, stream_class, time, monkeypatch):
+        monkeypatch.setenv("TERM", "xterm-256color")
+        with open_progress_view(stream := stream_class(), elapsed_s=600.0) as view:
+            view.update(training())
+        assert re.search(time, stream.getvalue())
+
     def test_plain_view_is_used_for_pipes_and_dumb_terminals(self, monkeypatch):
         monkeypatch.setenv("TERM", "xterm-256color")
         assert isinstance(open_progress_view(Terminal()), LiveView)
