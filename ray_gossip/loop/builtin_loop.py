@@ -267,6 +267,7 @@ class BuiltinLoop:
         with self._step_lock.hold():
             self._step()
             if session.stopping.is_set():  # the driver counts the samples up to the last checkpoint
+                self.trainer.collect_losses(wait=True)
                 session.report_progress()
             session.checkpoint_if_due(self.trainer.local_step, self._checkpoint_state)
         self._forward_notices()
@@ -304,6 +305,7 @@ class BuiltinLoop:
         peer = self._peer
         local_step = self.trainer.local_step
         with self._step_lock.hold():
+            self.trainer.collect_losses(wait=True)
             peer.call_on_rank_zero(lambda client: client.finish_round(local_step))
         self._evaluate("peer", last_step)
         peer.call_on_rank_zero(lambda client: client.wait_for_driver_peers(local_step))
@@ -340,6 +342,7 @@ class BuiltinLoop:
         with self._step_lock.hold():
             if session.is_moving and client is not None:  # the snapshot for its next process includes the result
                 client.finish_round(self.trainer.local_step, within_s=_LAST_ROUND_S)
+            self.trainer.collect_losses(wait=True)
             session.report_progress()
             session.checkpoint_if_due(self.trainer.local_step, self._checkpoint_state)
 

@@ -111,6 +111,31 @@ def is_capturing_graph() -> bool:
     return is_capturing is not None and is_gpu_initialized() and bool(is_capturing())
 
 
+class HostCopy:
+    """A copy of a small dense tensor in host memory. It is queued behind the work of the tensor's device."""
+
+    def __init__(self, tensor: Tensor) -> None:
+        self._event: Any = None
+        if tensor.is_cpu:
+            self._values = tensor.clone()
+            return
+        module = torch.get_device_module(tensor.device)
+        self._values = torch.empty(tensor.shape, dtype=tensor.dtype, device=CPU).pin_memory()
+        self._values.copy_(tensor, non_blocking=True)
+        self._event = module.Event()
+        self._event.record(module.current_stream(tensor.device))
+
+    @property
+    def has_arrived(self) -> bool:
+        return self._event is None or bool(self._event.query())
+
+    def result(self) -> Tensor:
+        """Returns the copy. Waits for the device unless it has arrived."""
+        if not self.has_arrived:
+            self._event.synchronize()
+        return self._values
+
+
 def gpu_random_states() -> dict[str, list[Tensor]]:
     """Returns the states of the GPUs' generators under the accelerator's name, or none if no GPU is in use."""
     return {_accelerator_type(): _accelerator().get_rng_state_all() if is_gpu_initialized() else []}
@@ -177,10 +202,12 @@ class HostLink:
                     f"{spare_bytes / 1e6:,.0f} MB"
                 )
             self._stream = module.Stream(device)
-            self.pinned = torch.empty(num_bytes, dtype=torch.uint8, device=CPU).pin_memory()
+            with torch.inference_mode(False):  # or rounds outside that mode could not write to it
+                self.pinned = torch.empty(num_bytes, dtype=torch.uint8, device=CPU).pin_memory()
             self._check_copies()
         except (AttributeError, RuntimeError) as error:  # an accelerator that lacks one of these calls, or memory
-            raise HostLinkError(f"{device} cannot copy beside its work: {str(error).splitlines()[0]}") from None
+            cause = str(error).partition("\n")[0] or type(error).__name__
+            raise HostLinkError(f"{device} cannot copy beside its work: {cause}") from None
 
     def start_copy_to_host(self, source: Tensor) -> Callable[[], None]:
         """Queues a copy of uint8 [size] to `pinned`, after the queued work. Returns a function that waits for it."""

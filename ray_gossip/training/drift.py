@@ -11,11 +11,12 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ray_gossip.system.tensor_memory import MemoryRegion, narrow_expanded_dims, tensor_to_bytes
+from ray_gossip.system.tensor_memory import MemoryRegion, is_plain, narrow_expanded_dims, tensor_to_bytes
+from ray_gossip.training.device import HostCopy
 from ray_gossip.training.model_state import HOW_TO_ADD, ModelState
 from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors
 
-_TIME_SHARE = 0.002  # of training, for checks: each reads all frozen tensors, and waits for the device
+_TIME_SHARE = 0.002  # of training, for checks: each reads all frozen tensors
 _MIN_INTERVAL_S = 1.0
 _ROW_WORDS = 1024
 _MAX_NAMES = 8
@@ -35,6 +36,19 @@ class _Fingerprint(NamedTuple):
     digest: bytes
 
 
+class _Reading(NamedTuple):
+    """A watched tensor, and the summary of its values that is on its way to the host."""
+
+    found: NamedTensor
+    is_registered: bool  # as a parameter or buffer
+    shape: torch.Size
+    dtype: torch.dtype
+    summary: HostCopy
+
+    def fingerprint(self) -> _Fingerprint:
+        return _Fingerprint(self.shape, self.dtype, _digest(self.summary.result()))
+
+
 class DriftCheck:
     """Compares all tensors that are not averaged with their values when this peer got its model.
 
@@ -46,18 +60,27 @@ class DriftCheck:
         self._averaged = averaged
         self._optimizer = optimizer
         self._reported: set[str] = set()
+        self._readings: list[_Reading] | None = None  # of the check that has begun
         self._reset()
 
     def find_drift_if_due(self) -> list[str]:
-        """Returns the result of `find_drift` if the last one was long enough ago, or else no warnings."""
+        """Begins a check if the last one was long enough ago. Returns its warnings once the device has done it."""
         if self._num_transfers != self._averaged.num_transfers:
             self._reset()
-        return self.find_drift() if time.monotonic() >= self._due_at else []
+        if self._readings is None and time.monotonic() >= self._due_at:
+            self._read_tensors()
+        if self._readings is None or not all(reading.summary.has_arrived for reading in reversed(self._readings)):
+            return []
+        return self._new_warnings()
 
     def find_drift(self) -> list[str]:
-        """Returns warnings about the tensors that have changed. Each tensor is reported once."""
+        """Returns warnings about the tensors that have changed. Each is reported once. Waits for the device."""
         if self._num_transfers != self._averaged.num_transfers:
             self._reset()
+        self._read_tensors()
+        return self._new_warnings()
+
+    def _new_warnings(self) -> list[str]:
         changed: dict[_Fix, list[str]] = {}
         for name, fix in [*self._changed_tensors(), *self._parameters_outside_model()]:
             if name not in self._reported:
@@ -73,14 +96,27 @@ class DriftCheck:
         """Starts from the current values: another peer's model has replaced this one."""
         self._num_transfers = self._averaged.num_transfers
         self._fingerprints: dict[str, _Fingerprint] = {}
+        self._read_tensors()
         self._changed_tensors()
 
-    def _changed_tensors(self) -> list[tuple[str, _Fix]]:
+    def _read_tensors(self) -> None:
         began_at = time.monotonic()
+        self._readings = [
+            _Reading(found, is_registered, found.tensor.shape, found.tensor.dtype, HostCopy(_summarize(found.tensor)))
+            for found, is_registered in self._watched_tensors()
+        ]
+        ended_at = time.monotonic()
+        self._due_at = ended_at + max(_MIN_INTERVAL_S, (ended_at - began_at) / _TIME_SHARE)
+
+    def _changed_tensors(self) -> list[tuple[str, _Fix]]:
+        """Ends the check that `_read_tensors` has begun."""
+        readings = self._readings or []
+        self._readings = None
         changed: list[tuple[str, _Fix]] = []
-        for found, is_registered in self._watched_tensors():
+        for reading in readings:
+            found = reading.found
             before = self._fingerprints.get(found.name)
-            now = self._fingerprints[found.name] = _tensor_fingerprint(found.tensor)
+            now = self._fingerprints[found.name] = reading.fingerprint()
             if before is None or before.shape != now.shape:
                 has_changed = found.is_persistent  # a tensor outside the state_dict that appears or grows is a cache
             elif before.dtype != now.dtype:  # an update promotes a buffer's dtype; any other change of it is a cast
@@ -89,9 +125,7 @@ class DriftCheck:
                 has_changed = before.digest != now.digest
             if has_changed:
                 fix: _Fix = "name" if found.can_be_averaged else "convert"
-                changed.append((found.name, fix if is_registered else "register"))
-        ended_at = time.monotonic()
-        self._due_at = ended_at + max(_MIN_INTERVAL_S, (ended_at - began_at) / _TIME_SHARE)
+                changed.append((found.name, fix if reading.is_registered else "register"))
         return changed
 
     def _watched_tensors(self) -> Iterator[tuple[NamedTensor, bool]]:
@@ -137,21 +171,28 @@ def _is_derived_tensor(found: NamedTensor) -> bool:
 
 
 @torch.no_grad()
-def _tensor_fingerprint(tensor: Tensor) -> _Fingerprint:
-    """Reads all values on their device. Of a large tensor only the sums of its rows and columns go to the host."""
-    digest = hashlib.blake2b(digest_size=8)
+def _summarize(tensor: Tensor) -> Tensor:
+    """Returns a few bytes that depend on all values: of a large tensor, the sums of its rows and columns.
+
+    It waits for the device only if the tensor is sparse, quantized or of a subclass.
+    """
     values = narrow_expanded_dims(tensor.detach())
-    is_plain = type(values) is Tensor and values.layout is torch.strided and not values.is_quantized
-    if is_plain and not values.is_complex() and values.numel() > 4 * _ROW_WORDS:
-        raw = values.resolve_neg().contiguous().view(-1).view(torch.uint8)
-        raw = raw.clone() if raw.storage_offset() % 4 else raw  # an int32 must be aligned
-        end = len(raw) - len(raw) % (4 * _ROW_WORDS)
-        rows = raw[:end].view(torch.int32).view(-1, _ROW_WORDS)
-        sums = [rows.sum(dim, dtype=torch.int32) for dim in (0, 1)]  # exact in any order, unlike sums of floats
-        values = torch.cat([*(each.view(torch.uint8) for each in sums), raw[end:]])
-    if not values.is_meta:
-        digest.update(tensor_to_bytes(values))
-    return _Fingerprint(tensor.shape, tensor.dtype, digest.digest())
+    if type(values) is not Tensor or not is_plain(values):
+        return torch.tensor(list(_digest(values)), dtype=torch.uint8, device="cpu")
+    flat = values.resolve_conj().resolve_neg().reshape(-1)
+    is_dense = flat.stride() == (1,)  # `contiguous` would keep any stride of a single element
+    raw = (flat if is_dense else flat.clone(memory_format=torch.contiguous_format)).view(torch.uint8)
+    if values.numel() <= 4 * _ROW_WORDS:
+        return raw
+    raw = raw.clone() if raw.storage_offset() % 4 else raw  # an int32 must be aligned
+    end = len(raw) - len(raw) % (4 * _ROW_WORDS)
+    rows = raw[:end].view(torch.int32).view(-1, _ROW_WORDS)
+    sums = [rows.sum(dim, dtype=torch.int32) for dim in (0, 1)]  # exact in any order, unlike sums of floats
+    return torch.cat([*(each.view(torch.uint8) for each in sums), raw[end:]])
+
+
+def _digest(tensor: Tensor) -> bytes:
+    return hashlib.blake2b(tensor_to_bytes(tensor), digest_size=8).digest()
 
 
 def _abbreviate_names(names: list[str]) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Generator, Mapping
 from typing import Any, Literal, NamedTuple
 
@@ -21,7 +22,7 @@ from ray_gossip.errors import DataError
 from ray_gossip.events.records import Statistics
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.criterion import Criterion, EvaluationResult
-from ray_gossip.training.device import check_precision, choose_memory_format
+from ray_gossip.training.device import HostCopy, check_precision, choose_memory_format
 from ray_gossip.training.eval_mode import eval_mode, set_optimizer_train_mode
 from ray_gossip.training.evaluation import EvaluationSplit, recalibrate_batch_norm, training_batch_norm_layers
 from ray_gossip.training.loop_state import LoopState
@@ -50,6 +51,15 @@ class LocalProgress(NamedTuple):
     loss: float  # mean since progress was last taken; nan when there was no local step
     lr: float  # of the next local step
     samples_per_s: float  # since progress was last taken
+
+
+class _Position(NamedTuple):
+    """The counters of a trainer between two local steps."""
+
+    local_step: int
+    samples: int
+    data_epoch: float
+    lr: float
 
 
 class Trainer(LoopState):
@@ -118,8 +128,9 @@ class Trainer(LoopState):
         self._check_inputs_finite("train")
         self._check_inputs_finite("test")
         self._calibration = self._batch_norm_calibration_inputs(config, dataset)
-        self._loss_sum = torch.zeros((), device=device)  # since the last `take_progress`
-        self._taken_step = 0
+        self._queued_steps = deque[tuple[_Position, HostCopy]]()  # on the device: the position before, and the loss
+        self._loss_sum = 0.0  # of the steps that it has finished since the last `take_progress`
+        self._num_losses = 0
         self._taken_samples = 0
         self._taken_time = time.monotonic()
 
@@ -162,7 +173,8 @@ class Trainer(LoopState):
 
     def skip_to_step(self, local_step: int) -> None:
         """Sets the local step, and with it the learning rate, as a peer does that joins a running swarm."""
-        self.local_step = self._taken_step = local_step
+        self.local_step = local_step
+        self._drop_losses()
         self._lr_schedule = LambdaLR(self.optimizer, lr_schedule(self._config, first_step=local_step))
 
     def follow_swarm(self, step: float, num_steps: float) -> None:
@@ -181,6 +193,7 @@ class Trainer(LoopState):
         Raises:
             OverflowsError: fp16 skips every update.
         """
+        before = self._position()
         is_applied = False
         while not is_applied:
             self.optimizer.zero_grad(set_to_none=True)
@@ -190,8 +203,9 @@ class Trainer(LoopState):
             is_applied = self._stepper.step(self.optimizer)
         if not self._is_following_swarm:
             self._lr_schedule.step()
-        self._loss_sum += self.ranks.all_reduce_mean(sum(losses[1:], losses[0]))
+        self._queued_steps.append((before, HostCopy(self.ranks.all_reduce_mean(sum(losses[1:], losses[0])))))
         self.local_step += 1
+        self.collect_losses(wait=False)
 
     def _forward_backward(self) -> Tensor:
         """Accumulates the gradients of the next batch, and returns its loss."""
@@ -202,29 +216,40 @@ class Trainer(LoopState):
         self._stepper.backward(loss)
         return loss.detach()
 
+    def collect_losses(self, *, wait: bool) -> None:
+        """Counts the steps that the device has finished toward the progress. With `wait`, it finishes all."""
+        while self._queued_steps and (wait or self._queued_steps[0][1].has_arrived):
+            _, loss = self._queued_steps.popleft()
+            self._loss_sum += loss.result().item()
+            self._num_losses += self._stepper.num_batches
+
     @property
     def has_unreported_progress(self) -> bool:
-        """Whether there was a local step since the last `take_progress`."""
-        return self.local_step > self._taken_step
+        """Whether the device has finished a local step since the last `take_progress`."""
+        return self._num_losses > 0
 
     def take_progress(self) -> LocalProgress:
-        """Returns the progress, and resets its mean loss and its rate. Waits for the queued steps."""
-        num_steps = self.local_step - self._taken_step
-        loss = self._loss_sum.item() / (num_steps * self._stepper.num_batches) if num_steps else math.nan
+        """Returns the progress up to the last step that the device has finished, and resets its mean loss and rate."""
+        position = self._queued_steps[0][0] if self._queued_steps else self._position()
         now = time.monotonic()
         progress = LocalProgress(
-            local_step=self.local_step,
-            samples=self.samples,
-            data_epoch=self.data_epoch,
-            loss=loss,
-            lr=self.lr,
-            samples_per_s=(self.samples - self._taken_samples) / max(now - self._taken_time, 1e-9),
+            **position._asdict(),
+            loss=self._loss_sum / self._num_losses if self._num_losses else math.nan,
+            samples_per_s=(position.samples - self._taken_samples) / max(now - self._taken_time, 1e-9),
         )
-        self._loss_sum.zero_()
-        self._taken_step = self.local_step
-        self._taken_samples = self.samples
+        self._loss_sum = 0.0
+        self._num_losses = 0
+        self._taken_samples = position.samples
         self._taken_time = now
         return progress
+
+    def _position(self) -> _Position:
+        return _Position(self.local_step, self.samples, self.data_epoch, self.lr)
+
+    def _drop_losses(self) -> None:
+        self._queued_steps.clear()
+        self._loss_sum = 0.0
+        self._num_losses = 0
 
     def evaluate(self) -> EvaluationResult:
         """Evaluates the model on the test split, without any effect on training."""
@@ -262,8 +287,7 @@ class Trainer(LoopState):
     def write_state(self, flat: Tensor) -> None:
         """Replaces the model, and drops the losses of the old one."""
         super().write_state(flat)
-        self._loss_sum.zero_()
-        self._taken_step = self.local_step
+        self._drop_losses()
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the model, the optimizer and the local step, not copied. Copy them within `optimizer_eval_mode`."""

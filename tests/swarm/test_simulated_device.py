@@ -1,5 +1,7 @@
 """The code for GPUs, on the simulated device. Each `check_` function runs in a process that has that device."""
 
+import atexit
+import contextlib
 import time
 from pathlib import Path
 
@@ -21,12 +23,11 @@ from tests import simulated_device
 from tests.fork_server import kept_fork_server
 from tests.swarm.workers import RUN_S, only, run, start_workers
 
-_fork_servers = []  # in the process that has the device
-
 
 def keep_fork_server():
-    _fork_servers.append(kept_fork_server())
-    _fork_servers[0].__enter__()
+    stack = contextlib.ExitStack()
+    stack.enter_context(kept_fork_server())
+    atexit.register(stack.close)
 
 
 @pytest.fixture(scope="module")
@@ -215,7 +216,8 @@ def check_steps_do_not_wait():
     torch.sim.counts.clear()
     for _ in range(10):  # several epochs
         trainer.step()
-    assert torch.sim.counts["waits"] == torch.sim.counts["bytes_to_host"] == 0
+    assert torch.sim.counts["waits"] == 0
+    assert torch.sim.counts["bytes_to_host"] == 10 * 4  # the losses
 
 
 def check_round_takes_one_transfer_each_way():
