@@ -13,6 +13,13 @@ Targets: at most 3 times gloo's time; a round of 0.1 MB takes at most 10 ms, and
     python benchmarks/wire.py                        45 MB in a group of 4, 100 and 400 MB in a pair; 0.1 and 1 MB
     python benchmarks/wire.py --sizes 45:4 --rounds 3
     python benchmarks/wire.py --compression fp16     only ours is compressed
+
+Two other measurements replace all that:
+
+    python benchmarks/wire.py --two-bits     25 million parameters in a group of 4. Target: a two-bit round takes the
+                                             network process at most a quarter of an uncompressed round's CPU time
+    python benchmarks/wire.py --auto         what the default settings choose for a pair with 11 million parameters,
+                                             whose steps sleep for 20 ms
 """
 
 from __future__ import annotations
@@ -36,12 +43,16 @@ from support.real_peers import GossipPeer, RemotePeer, peer_processes, start_swa
 from support.report import conclude, make_parser, print_table
 
 from ray_gossip.config import Config, parse
+from ray_gossip.events.records import RoundReport
 
 WAIT_S, CHUNK = 600.0, 2**20
 MAX_TIMES_GLOO = 3.0
 SHORT_MB, SHORT_ROUNDS = (0.1, 1.0), 300
 MAX_SHORT_S, MAX_SHORT_CPU_S = 0.010, 0.005  # targets for a round of 0.1 MB in a pair
 SHARE = {"none": 1.0, "fp16": 0.5, "int8": 0.25}  # share of the uncompressed bytes
+MAX_TWO_BIT_CPU_SHARE = 0.25
+WARM_UP_ROUNDS = 3  # the first quantized ones send 16 bits
+AUTO_STEP_S = 0.02
 
 
 class GlooPeer:
@@ -132,16 +143,98 @@ def measure(peers: Sequence[RemotePeer], once: Callable[[Any], float], rounds: i
 
 
 def _cpu_s(peers: Sequence[RemotePeer]) -> dict[str, float]:
-    """Returns the CPU seconds so far of all the peers' processes, and of their libp2p daemons."""
-    processes = [process for peer in peers for process in peer_processes(peer.process.pid or 0)]
-    return {"all": cpu_seconds(processes), "p2pd": cpu_seconds(each for each in processes if each.name() == "p2pd")}
+    """Returns the CPU seconds so far of all the peers' processes, of their libp2p daemons, and of those that train."""
+    pids = [peer.process.pid or 0 for peer in peers]
+    processes = [process for pid in pids for process in peer_processes(pid)]
+    return {
+        "all": cpu_seconds(processes),
+        "p2pd": cpu_seconds(each for each in processes if each.name() == "p2pd"),
+        "training": cpu_seconds(each for each in processes if each.pid in pids),
+    }
+
+
+def blocking_config(world: int, compression: str) -> Config:
+    gossip = {"group_size": world, "steps": 1, "overlap": False, "compression": compression, "allreduce_s": WAIT_S}
+    return parse({"swarm": {"num_peers": world}, "gossip": gossip})
 
 
 def ours(size: int, world: int, rounds: int, compression: str) -> Cost:
-    gossip = {"group_size": world, "steps": 1, "overlap": False, "compression": compression, "allreduce_s": WAIT_S}
-    config: Config = parse({"swarm": {"num_peers": world}, "gossip": gossip})
-    with start_swarm(config, size) as peers:
+    with start_swarm(blocking_config(world, compression), size) as peers:
         return measure(peers, reduce_ours, rounds)
+
+
+def move_at_random(peer: GossipPeer) -> None:
+    torch.set_num_threads(1)
+    generator = torch.Generator().manual_seed(1000 * peer.step + peer.engine.peer_index)
+    peer.state.values += torch.randn(len(peer.state.values), generator=generator)
+
+
+def round_cost(size: int, compression: str, rounds: int) -> dict[str, float]:
+    """Returns the mean cost of a round for one peer in a group of four."""
+    costs = []
+    with start_swarm(blocking_config(4, compression), size) as peers:
+        for index in range(WARM_UP_ROUNDS + rounds):
+            call_all(peers, move_at_random, wait_s=WAIT_S)
+            before = _cpu_s(peers)
+            reports: list[RoundReport] = call_all(peers, GossipPeer.run_round, wait_s=WAIT_S)
+            used = {name: (seconds - before[name]) / len(peers) for name, seconds in _cpu_s(peers).items()}
+            if index < WARM_UP_ROUNDS:
+                continue
+            if any(each.outcome != "averaged" or each.bits not in (None, 2) for each in reports):
+                raise RuntimeError(f"round {index}: {[(each.outcome, each.cause, each.bits) for each in reports]}")
+            costs.append(
+                {
+                    "network_cpu_s": used["all"] - used["training"],
+                    "training_cpu_s": used["training"],
+                    "allreduce_s": max(each.allreduce_s for each in reports),
+                    "sent_mb": statistics.fmean(each.bytes_sent for each in reports) / 1e6,
+                }
+            )
+    return {name: statistics.fmean(cost[name] for cost in costs) for name in costs[0]}
+
+
+def compare_two_bits(size: int, rounds: int) -> int:
+    found = {compression: round_cost(size, compression, rounds) for compression in ("none", "2bit")}
+    print_table(
+        f"a round of {size:,} parameters in a group of 4, for each peer",
+        ["", "CPU s, network", "CPU s, training", "all-reduce s", "MB sent"],
+        [[compression, *cost.values()] for compression, cost in found.items()],
+    )
+    share = found["2bit"]["network_cpu_s"] / found["none"]["network_cpu_s"]
+    failure = f"a two-bit round takes {share:.2f} of an uncompressed one's CPU time in the network process"
+    return conclude({**found, "cpu_share": share}, [failure] if share > MAX_TWO_BIT_CPU_SHARE else [])
+
+
+def sleep_and_average(peer: GossipPeer, seconds: float) -> tuple[float, list[RoundReport]]:
+    """Takes steps that sleep. Returns their number per second, and the reports of the rounds."""
+    first_step, started = peer.step, time.monotonic()
+    reports: list[RoundReport] = []
+    while time.monotonic() - started < seconds:
+        time.sleep(AUTO_STEP_S)
+        peer.step += 1
+        reports += peer.engine.after_step(peer.step)
+    return (peer.step - first_step) / (time.monotonic() - started), reports
+
+
+def show_auto(size: int, seconds: float) -> int:
+    with start_swarm(parse({"swarm": {"num_peers": 2}}), size) as peers:
+        call_all(peers, move_at_random, wait_s=WAIT_S)
+        call_all(peers, sleep_and_average, seconds / 2, wait_s=WAIT_S)  # until the choices have settled
+        found = call_all(peers, sleep_and_average, seconds, wait_s=WAIT_S)
+    reports = [report for _, own in found for report in own if report.outcome == "averaged"]
+    if not reports:
+        return conclude({}, ["no round was averaged"])
+    columns = {
+        name: [getattr(report, name) or 0 for report in reports]
+        for name in ("interval_steps", "staleness_steps", "bits", "fragment_share", "allreduce_s", "blocked_s")
+    }
+    speed = AUTO_STEP_S * statistics.fmean(steps_per_s for steps_per_s, _ in found)
+    print_table(
+        f"{len(reports) // 2} rounds of {size:,} parameters, at {speed:.2f} of the speed of steps that only sleep",
+        ["", "least", "median", "most"],
+        [[name, min(values), statistics.median(values), max(values)] for name, values in columns.items()],
+    )
+    return conclude({**{name: statistics.median(values) for name, values in columns.items()}, "speed": speed}, [])
 
 
 def short(megabytes: float) -> tuple[float, float]:
@@ -203,7 +296,14 @@ def main() -> int:
     parser.add_argument("--sizes", nargs="+", default=["45:4", "100:2", "400:2"], help="megabytes:peers")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--compression", default="none", choices=list(SHARE))
+    parser.add_argument("--two-bits", type=float, nargs="?", const=25.0, metavar="MILLIONS", help="of parameters")
+    parser.add_argument("--auto", type=float, nargs="?", const=11.0, metavar="MILLIONS", help="of parameters")
+    parser.add_argument("--seconds", type=float, default=40.0, help="for which --auto measures")
     options = parser.parse_args()
+    if options.two_bits:
+        return compare_two_bits(int(1e6 * options.two_bits), options.rounds)
+    if options.auto:
+        return show_auto(int(1e6 * options.auto), options.seconds)
     rows, figures, failures = [], [], []
     for megabytes, world in (tuple(map(int, each.split(":"))) for each in options.sizes):
         size = megabytes * 1_000_000 // 4
