@@ -1,0 +1,288 @@
+"""Rounds of real peers on the simulated device. Each `check_` function runs in a process that has that device."""
+
+import functools
+import math
+import statistics
+import time
+
+import pytest
+import torch
+from torch import nn
+
+import ray_gossip
+from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
+from ray_gossip import config
+from ray_gossip.events.records import Notice, Progress, RoundReport
+from ray_gossip.training.device import HostCopy, HostLink
+from ray_gossip.training.drift import DriftCheck
+from ray_gossip.training.model_state import ModelState
+from tests import simulated_device
+from tests.swarm.test_simulated_device import keep_fork_server, make_trainer
+from tests.swarm.workers import RUN_S, only, run, start_workers
+
+SIZE = 10_000
+STEP_S = 0.02  # of the device
+SLOW_STEP_S = 0.3  # a round fits into it even on a busy machine
+
+
+@pytest.fixture(scope="module")
+def on_device():
+    with simulated_device.process() as call:
+        call(keep_fork_server)
+        yield call
+
+
+def make_link():
+    return HostLink(torch.device("sim", 0), 4, reserve_bytes=0)
+
+
+def check_link_copies_to_host_after_queued_work():
+    link = make_link()
+    wait = link.start_copy_to_host(torch.full((4,), 7, dtype=torch.uint8, device="sim"))
+    torch.zeros(4, dtype=torch.uint8, device="sim")  # the allocator must not reuse the source for this
+    wait()
+    assert link.pinned.tolist() == [7] * 4
+
+
+def check_link_copies_to_device_before_later_work():
+    link = make_link()
+    link.pinned.fill_(7)
+    totals = [link.copy_to_device(4).sum() for _ in range(2)]  # the second must not reuse the memory of the first
+    assert [total.item() for total in totals] == [28, 28]
+
+
+def check_host_copy_arrives_after_queued_work():
+    torch.sim.sleep(SLOW_STEP_S)
+    assert HostCopy(torch.full((), 7, device="sim")).result() == 7
+
+
+def check_periodic_drift_check_does_not_wait():
+    model = nn.Sequential(nn.Linear(128, 128).requires_grad_(False), nn.Linear(128, 1)).to("sim")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("ray_gossip.training.drift._TIME_SHARE", 1.0)  # the simulated operators are slow
+        drift = DriftCheck(ModelState(model))
+    model[0].weight[70].add_(1.0)
+    torch.sim.counts.clear()
+    deadline = time.monotonic() + RUN_S
+    while not (warnings := drift.find_drift_if_due()):
+        assert time.monotonic() < deadline
+        torch.sim.sleep(STEP_S)
+    assert "its own: 0.weight;" in warnings[0]
+    assert torch.sim.counts["waits"] == 0
+
+
+def check_progress_covers_only_finished_steps():
+    trainer, undisturbed = make_trainer(), make_trainer()
+    expected = []
+    for _ in range(2):
+        undisturbed.step()
+        expected.append(undisturbed.take_progress()[:-1])  # without the rate
+    trainer.step()
+    torch.sim.sleep(2.0)
+    trainer.step()
+    assert trainer.take_progress()[:-1] == expected[0]
+    assert not trainer.has_unreported_progress
+    trainer.collect_losses(wait=True)
+    assert trainer.take_progress()[:-1] == expected[1]
+
+
+COPY_CHECKS = [
+    check_link_copies_to_host_after_queued_work,
+    check_link_copies_to_device_before_later_work,
+    check_host_copy_arrives_after_queued_work,
+    check_periodic_drift_check_does_not_wait,
+    check_progress_covers_only_finished_steps,
+]
+
+
+@pytest.mark.parametrize("check", COPY_CHECKS)
+def test_copies_keep_their_order_with_work_of_device(on_device, check):
+    on_device(check)
+
+
+class VectorPeer(GossipPeer):
+    """The first peer has its vector on the device, whose module gets `attributes`. The others stay on the CPU."""
+
+    def __init__(self, options, peer_index, size, initial_peers, **attributes):
+        super().__init__(options, peer_index, size, initial_peers)
+        vars(torch.sim).update(attributes)
+        self.state.values = self.state.values.to("cpu" if peer_index else "sim")
+        self.state.device = self.state.values.device
+
+    def move_and_average(self, changes):
+        """Returns the reports of a round after each change, the values, the references and the notices."""
+        reports = []
+        for index, change in enumerate(changes):
+            self.state.values += change.to(self.state.device)
+            torch.sim.sleep(STEP_S)
+            with torch.inference_mode(index < len(changes) / 2):  # what it keeps must be writable outside that mode
+                reports.append(self.run_round())
+        assert torch.sim.counts["races"] == 0
+        quantizer = self.engine.exchange.quantizer
+        references = [each.values.cpu() for each in quantizer.references.values()] if quantizer else []
+        return reports, self.state.values.cpu(), references, [notice.text for notice in self.engine.notices]
+
+    def train(self, wait_every):
+        """Returns the step time that the engine has measured, and the reports of the second half of the steps."""
+        reports = []
+        for _ in range(12):
+            self.step += 1
+            torch.sim.sleep(SLOW_STEP_S)
+            if self.step % wait_every == 0 or self.state.values.is_cpu:
+                torch.sim.synchronize()
+            reports += self.engine.after_step(self.step)
+        return self.engine.pace.usual_step_s, [report for report in reports if report.local_step > 6]
+
+
+def pair_config(**gossip):
+    return config.parse({"swarm": {"num_peers": 2}, "gossip": {"group_size": 2, **gossip}})
+
+
+def check_device_and_cpu_average(compression, attributes, notice):
+    changes = torch.randn(2, 16, SIZE, generator=torch.Generator().manual_seed(0))
+    changes[:, 6:] = 0.0  # later rounds send what rounding has left out
+    options = pair_config(steps=1, overlap=False, compression=compression)
+    with start_swarm(options, SIZE, build=functools.partial(VectorPeer, **attributes)) as peers:
+        found = peers.call_with_per_peer_argument(VectorPeer.move_and_average, changes)
+    mean = changes.sum(dim=1).mean(dim=0)
+    for reports, values, _, _ in found:
+        assert {report.outcome for report in reports} == {"averaged"}
+        assert {report.bits for report in reports[3:]} == {2 if compression == "2bit" else None}
+        assert (values - mean).norm() < 0.01 * mean.norm()
+    (_, _, references, notices), (_, _, cpu_references, _) = found
+    assert len(references) == (compression == "2bit")
+    torch.testing.assert_close(references, cpu_references, rtol=0, atol=0)
+    assert [notice in text for text in notices] == ([True] if notice else []), notices
+
+
+@pytest.mark.parametrize("compression", ["2bit", "none"])
+def test_peer_on_device_averages_with_peer_on_cpu(on_device, compression):
+    on_device(check_device_and_cpu_average, compression, {}, None)
+
+
+def test_rounds_fall_back_to_cpu_if_device_memory_is_short(on_device):
+    on_device(check_device_and_cpu_average, "2bit", {"memory_bytes": 8 * SIZE}, "where training leaves")
+
+
+def test_rounds_fall_back_to_cpu_if_side_stream_copies_wrongly(on_device):
+    on_device(check_device_and_cpu_average, "2bit", {"has_faulty_streams": True}, "differed from a blocking one")
+
+
+def choices_of_auto(wait_every):
+    """Returns the step time, and the median interval and bits of the peer on the device."""
+    with start_swarm(pair_config(), SIZE, build=VectorPeer) as peers:
+        (step_s, reports), _ = peers.call_all(VectorPeer.train, wait_every)
+    averaged = [report for report in reports if report.outcome == "averaged"]
+    interval = statistics.median_low(report.interval_steps for report in averaged)
+    return step_s, (interval, statistics.median_high(report.bits * report.fragment_share for report in averaged))
+
+
+def test_auto_chooses_same_interval_and_bits_when_host_runs_ahead(on_device):
+    (step_s, choices), (ahead_step_s, ahead_choices) = (on_device(choices_of_auto, every) for every in (1, 4))
+    print(
+        f"step, interval and bits: {step_s:.3f} s {choices}; with the host ahead: {ahead_step_s:.3f} s {ahead_choices}"
+    )
+    assert step_s == pytest.approx(SLOW_STEP_S, rel=0.25)
+    assert ahead_step_s == pytest.approx(SLOW_STEP_S, rel=0.25)
+    assert ahead_choices == choices
+
+
+def make_model():
+    """Its steps take device time, and record the device's counts."""
+    model = nn.Sequential(nn.Flatten(), nn.Linear(64, 4096), nn.ReLU(), nn.Linear(4096, 10), nn.BatchNorm1d(10))
+    model.register_buffer("table", torch.ones(8))  # for the drift check
+    model.register_forward_pre_hook(_begin_step)
+    return model
+
+
+_counts_by_step = []  # in the process of a peer
+
+
+def _begin_step(model, _):
+    if model.training:
+        _counts_by_step.append(torch.sim.counts.copy())
+        torch.sim.sleep(STEP_S)
+
+
+def get_counts_by_step(_):
+    return _counts_by_step
+
+
+class Loop:
+    def __init__(self, initial_peers, gossip):
+        self.model = make_model().to("sim")
+        self.optimizer = torch.optim.AdamW(self.model.parameters())
+        self.inputs = torch.randn(8, 64).to("sim")
+        self.peer = ray_gossip.join(self.model, initial_peers=initial_peers, config={"gossip": gossip})
+
+    def multiaddrs(self):
+        return list(self.peer.multiaddrs)
+
+    def train(self):
+        reports = []
+        deadline = time.monotonic() + RUN_S
+        while self.peer.rounds["averaged"] < 10:
+            assert time.monotonic() < deadline
+            self.optimizer.zero_grad()
+            self.model(self.inputs).square().mean().backward()
+            self.optimizer.step()
+            reports += self.peer.step()
+        self.peer.leave(agree=False)
+        return reports
+
+
+def assert_no_waits(name, counts_by_step, reports):
+    """Checks the steps after the end of the first two-bit round, up to the beginning of the last."""
+    first, *_, last = (report for report in reports if report.bits == 2)
+    first_step = first.local_step + first.staleness_steps
+    counts = counts_by_step[min(last.local_step, len(counts_by_step) - 1)] - counts_by_step[first_step]
+    num_rounds = counts["side_copies_to_host"]
+    share = counts["bytes_to_host"] / num_rounds / sum(parameter.nbytes for parameter in make_model().parameters())
+    print(f"{name}: {last.local_step - first_step} steps, {dict(counts)}, 1/{1 / share:.1f} to the host in a round")
+    assert num_rounds >= 3, reports
+    assert counts["waits"] == counts["races"] == 0, counts
+    assert share <= 1 / 12, counts
+
+
+def check_own_loop_does_not_wait():
+    gossip = {"compression": "2bit"}
+    peers = [RemotePeer(Loop, [], gossip)]
+    try:
+        peers[0].receive(START_S)
+        addresses = peers[0].call(Loop.multiaddrs)
+        peers[0].send(Loop.train)
+        peers.append(RemotePeer(Loop, addresses, gossip))
+        peers[1].receive(START_S)
+        peers[1].send(Loop.train)
+        reports = peers[0].receive(RUN_S)
+        assert_no_waits("join", peers[0].call(get_counts_by_step), reports)
+    finally:
+        RemotePeerGroup(peers).__exit__(None, None, None)
+
+
+def check_builtin_loop_does_not_wait():
+    overrides = [
+        f"model.factory={__name__}:make_model",
+        "swarm.num_peers=2",
+        "swarm.gpus_per_peer=1",
+        "gossip.compression=2bit",
+        "gossip.steps=2",
+        "train.local_steps=60",
+        "train.eval_every=100",
+        "train.report_s=0.05",
+    ]
+    with start_workers(config.load(overrides=overrides)) as peers:
+        records, _ = peers.call_all(run)
+        counts_by_step = peers[0].call(get_counts_by_step)
+    assert_no_waits("built-in loop", counts_by_step, only(RoundReport, records))
+    progress = only(Progress, records)
+    assert len(progress) > 5
+    assert progress[-1].local_step == 60
+    assert all(math.isfinite(each.loss) for each in progress)
+    assert progress[-1].loss < progress[0].loss
+    assert not [notice for notice in only(Notice, records) if "on the CPU" in notice.text]
+
+
+@pytest.mark.parametrize("check", [check_own_loop_does_not_wait, check_builtin_loop_does_not_wait])
+def test_steps_and_two_bit_rounds_do_not_wait_for_device(on_device, check):
+    on_device(check)
