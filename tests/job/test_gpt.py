@@ -5,15 +5,17 @@ from __future__ import annotations
 import json
 import shutil
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
 
 from tests.job.runs import COMMAND, ROOT, finish_in
+from tests.job.test_jobs import Head
 
 pytestmark = pytest.mark.slow
 
-SENTENCE = "Zoë packs my box with five dozen jugs.\n"
+SENTENCE = "Zoë packs my box with seven dozen jugs.\n"  # 41 bytes, so pieces of 32 begin at each of them
 
 
 @pytest.fixture
@@ -33,7 +35,7 @@ def test_gpt_learns_text_and_continues_prompt(ray: str, folder: Path) -> None:
     assert done.returncode == 0, done
     assert json.loads(done.stdout)["merged_loss"] < 0.2
 
-    options = ["--prompt", "Zoë packs", "--temperature", "0", "--num_bytes", "70"]
+    options = ["--prompt", "Zoë packs", "--temperature", "0", "--num_bytes", "72"]
     sampled = finish_in(folder, [sys.executable, "configs/gpt.py", "runs/gpt", *options])
     assert sampled.stdout == f"{SENTENCE * 2}\n", sampled
 
@@ -46,3 +48,16 @@ def test_missing_text_prints_one_line_error(ray: str, folder: Path) -> None:
         f"ray-gossip: data.factory=gpt:load_text: {folder / 'missing.txt'} cannot be read (No such file or directory): "
         "give the path of a text file"
     )
+
+
+def test_submit_uploads_gpt_and_text(folder: Path) -> None:
+    (folder / "input.txt").write_text(SENTENCE * 200, encoding="utf-8")
+    words = ["configs/gpt.yaml", "data.args.path=input.txt", "swarm.num_peers=2", "train.local_steps=20"]
+    with tempfile.TemporaryDirectory(prefix="rg-", dir="/tmp", ignore_cleanup_errors=True) as short:  # for sockets
+        head = Head(Path(short))
+        try:
+            done = head.our_submit(*words, f"--run-dir={folder / 'run'}", folder=folder)
+        finally:
+            head.end()
+    assert done.returncode == 0, done
+    assert (folder / "run" / "model.pt").is_file()
