@@ -28,6 +28,7 @@ _SCALE_BYTES = 2
 _MIN_ROWS = 64  # so that padding adds little, and each member has rows
 _MAX_SKETCHED_BLOCKS = 1024
 _HEADROOM = 1.005  # the scale may be rounded down by 0.4 %, and must not clip even then
+_LEVELS_OF_BYTE = ((np.arange(256)[:, None] >> np.arange(0, 8, 2) & 3) - 1.5).astype(np.float32).view("V16").ravel()
 
 
 def block_bytes(bits: int) -> int:
@@ -70,6 +71,8 @@ def dequantize(blocks: Tensor, bits: int) -> Tensor:
     if bits == 32:
         return blocks.view(torch.float32).clone()
     codes = blocks[..., :-_SCALE_BYTES]
+    if bits == 2 and blocks.is_cpu:  # one look-up for each byte is faster than five passes
+        return torch.from_numpy(_LEVELS_OF_BYTE.take(codes.numpy(), mode="wrap").view(np.float32)).mul_(_scales(blocks))
     if bits == 16:
         codes = codes.view(torch.int16).int().bitwise_and_(0xFFFF)
     elif bits == 4:

@@ -30,7 +30,8 @@ from ray_gossip.mixing.bit_budget import MIN_BITS_WITHOUT_REFERENCE
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.messages import NO_REFERENCE, Encoding
 
-_VALUES_PER_MESSAGE = 2**17  # 512 KB in float32: a core's cache holds them, and a channel takes 1 MB
+_CHUNK = 2**17  # values at a time, 512 KB in float32: a core's cache holds them
+_BITS_PER_MESSAGE = 2**21  # 256 KB and the scales: each message has a fixed cost, and a channel takes 1 MB
 
 
 def agree_on_encoding(group: Group, layout: BlockLayout) -> tuple[Encoding, bool]:
@@ -110,8 +111,9 @@ class QuantizedMean:
         if residual is None and group.encodings[own].reference_id != NO_REFERENCE:
             residual = torch.zeros(len(rows[own]), layout.num_stripes, BLOCK)
         self.residual = residual
+        max_values = _BITS_PER_MESSAGE // min(16, max(self.bits.values()))
         self.blocks: dict[str, list[Block]] = {
-            member: [_Rows(self, each) for each in split_rows(rows[member], agreed, max_values=_VALUES_PER_MESSAGE)]
+            member: [_Rows(self, each) for each in split_rows(rows[member], agreed, max_values=max_values)]
             for member in self.members
         }
 
@@ -159,21 +161,28 @@ class _Rows:
         self._parts[member] = torch.from_numpy(part.copy())
 
     def finish_mean(self, weights: Mapping[str, float]) -> list[str]:
+        self._parts[self._mean.own] = torch.from_numpy(self._own)
+        for rows in split_rows(range(self._shape[0]), self._mean.agreed, max_values=_CHUNK):
+            self._average(rows, weights)
+        self._parts.clear()
+        return []
+
+    def _average(self, rows: slice, weights: Mapping[str, float]) -> None:
         mean, agreed, total_weight = self._mean, self._mean.agreed, sum(weights.values())
-        total = dequantize(torch.from_numpy(self._own), mean.bits[mean.own]).mul_(weights[mean.own] / total_weight)
-        while self._parts:
-            member, part = self._parts.popitem()
-            total.add_(dequantize(part, mean.bits[member]), alpha=weights[member] / total_weight)
-        answer = torch.from_numpy(self._answer)
+        total = None
+        for member, part in self._parts.items():
+            values, share = dequantize(part[rows], mean.bits[member]), weights[member] / total_weight
+            total = values.mul_(share) if total is None else total.add_(values, alpha=share)
+        assert total is not None
+        answer = torch.from_numpy(self._answer[rows])
         if mean.residual is None:
             quantize(total, agreed.bits, out=answer)
-            return []
-        residual = mean.residual[self._rows.start - mean.first_row : self._rows.stop - mean.first_row]
+            return
+        residual = mean.residual[self._rows.start - mean.first_row :][rows]
         quantize(total.add_(mean.layout.select_fragment(residual, agreed)), agreed.bits, out=answer)
         rounded = dequantize(answer, agreed.bits)
         for stripes, positions in mean.layout.stripe_ranges(agreed):
             torch.sub(total[:, positions], rounded[:, positions], out=residual[:, stripes])
-        return []
 
     def encode_mean(self, member: str) -> Any:
         return self._answer
