@@ -8,6 +8,7 @@ from functools import partial
 
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError, DataError
+from ray_gossip.gossip.host_memory import host_memory_bytes
 from ray_gossip.gossip.round_timing import auto_interval
 from ray_gossip.mixing import Forecast, OuterMomentum, forecast
 from ray_gossip.mixing.bit_budget import STEP_SHARE, choose_bits
@@ -76,6 +77,7 @@ class Prediction:
     distance: tuple[float, float]  # between peers before a round, in step lengths, for similar and dissimilar data
     steps_kept: float  # throughput relative to a swarm that neither averages nor loses peers
     rounds_lost: float  # rounds that a lost peer costs its groupmates
+    host_bytes: int  # that a peer needs for averaging, at most
 
 
 def _transfer_s(sent_bytes: float, conditions: Conditions) -> float:
@@ -167,4 +169,7 @@ def predict(
         distance=(mixing.fresh.distance * math.sqrt(steps), mixing.lasting.distance * steps),
         steps_kept=between_s / interval_s / (1 + _REPLACEMENT_S / conditions.lifetime_s),
         rounds_lost=mixing.num_groupmates * round_s / interval_s,
+        host_bytes=host_memory_bytes(
+            gossip.model_copy(update={"group_size": group_size}), conditions.state_bytes, num_peers=conditions.num_peers
+        ),
     )

@@ -218,6 +218,7 @@ def _print_predictions(yours: Prediction, others: Sequence[Prediction], conditio
         "local steps between rounds": [f"{each.steps_between:,.0f}" for each in columns],
         "relative throughput": [f"{each.steps_kept:.3f}" for each in columns],
         "rounds lost per lost peer": [f"{each.rounds_lost:.2f}" for each in columns],
+        "GB of host memory per peer": [_format_rounded_number(each.host_bytes / 1e9) for each in columns],
     }
     _write_table(rows, stream)
     stream.write(
@@ -226,6 +227,7 @@ def _print_predictions(yours: Prediction, others: Sequence[Prediction], conditio
         "so it matters which of them have different data.\n"
         "Distance: before a round, in lengths of a local step. Similar data give the lower number.\n"
         "Throughput: relative to a swarm that neither averages nor loses peers.\n"
+        "Host memory: for averaging, in a sharded peer or on CPUs. A peer whose GPU holds the model needs less.\n"
     )
 
 

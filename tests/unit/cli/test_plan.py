@@ -227,3 +227,13 @@ def test_plan_chooses_most_bits_that_fit_into_a_step(gossip, fitting_bits, bits,
 def test_plan_explains_what_auto_compression_costs(words, starts, capsys):
     advice = planned(capsys, *OWN_MODEL, "gossip.group_size=2", *words)["advice"]
     assert [line[: len(start)] for line, start in zip(advice, starts, strict=True)] == starts
+
+
+@pytest.mark.parametrize(
+    ("words", "bytes_per_parameter"),
+    [((), 24), (("gossip.group_size=2",), 32), (("gossip.compression=none",), 16), (("gossip.compression=int8",), 32)],
+)
+def test_plan_gives_host_memory_of_peer(capsys, words, bytes_per_parameter):
+    """Eight peers in pairs keep a reference for each of three axes."""
+    plan = planned(capsys, *words, *OWN_MODEL, "--peers", "8")
+    assert plan["yours"]["host_bytes"] == bytes_per_parameter * 1e6
