@@ -1,39 +1,50 @@
-"""Measures the overhead of the trainer and of averaging on one GPU, without Ray.
+"""Checks rounds on one GPU, and measures their overhead and the trainer's, without Ray.
 
-    trainer    images per second of `training.Trainer`, compared with a plain PyTorch loop on one fixed batch
-    state      the time to copy the averaged state from the GPU, and to add a difference to it
-    batches    images per second of batches that are augmented on the device
-    peers      the speed of peers that share the GPU, with and without rounds
+    mixed pair  a peer on the GPU and one on the CPU: the error of their mean, whether their references have the same
+                bits, the GPU's time to quantize and to apply a round, and the memory that this takes
+    peers       the speed of two peers that share the GPU, with and without rounds, what `auto` chooses, and the waits
+                for the GPU that torch reports
+    trainer     images per second of `training.Trainer`, compared with a plain PyTorch loop on one fixed batch
+    state       the time of the blocking copies to which rounds fall back, and images per second of augmented batches
 
-Targets: without augmentation, the trainer reaches 0.95 of the plain loop's speed, and peers keep 0.97 of their speed.
+Checks: the means are right, the references are equal, no round falls back to the CPU, and no step waits for the GPU.
+Targets: without augmentation, the trainer reaches 0.95 of the plain loop's speed. Peers keep 0.85 of their speed with
+the default settings, and 0.97 with a round every 2 s.
 
-    python benchmarks/gpu.py             ResNet-18 on CIFAR-shaped batches of 512 in bf16: about 6 minutes
-    python benchmarks/gpu.py --tiny      checks the program on a CPU, without targets
+    python benchmarks/gpu.py             ResNet-18 on CIFAR-shaped batches of 512 in bf16: planned for 5 minutes
+    python benchmarks/gpu.py --tiny      the checks without the targets, on any device
 """
 
 from __future__ import annotations
 
-import resource
+import hashlib
 import statistics
 import sys
 import time
+import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from support.peers import ReusablePeer, averaged_share, call_all, start_peers
+from support.real_peers import GossipPeer, start_swarm
 from support.report import conclude, make_parser, print_table
 from support.training import build_model
 
 from ray_gossip import data
 from ray_gossip.config import Config, parse
 from ray_gossip.events.records import RoundReport
+from ray_gossip.training.device import CPU, describe_device, standalone_device
 from ray_gossip.training.trainer import Trainer
 
 SCALE = data.Scale(mean=(0.4914, 0.4822, 0.4465), std=(0.2470, 0.2435, 0.2616))
 WARM_UP, TURNS = 10, 3
-MIN_TRAINER_SPEED, MIN_PEER_SPEED = 0.95, 0.97
+MIN_TRAINER_SPEED = 0.95
+MIN_PEER_SPEED = {"default": 0.85, "timed": 0.97}
+MOVING_ROUNDS, SETTLING_ROUNDS = 6, 10  # the latter send what rounding has left out
+MAX_ERROR = 0.01  # of the mean, relative to its norm
+FALLBACK = "compute on the CPU"  # in a notice
 
 
 @dataclass(frozen=True)
@@ -47,12 +58,12 @@ class Size:
     steps: int  # of one timing
     seconds: float  # for which peers train, both with and without rounds
     round_s: float  # from one round to the next
-    peers: tuple[int, ...]
+    vector_size: int  # of the mixed pair
     compiles: bool
 
 
-FULL = Size("resnet18", 50_000, 512, "bf16", 100, 30.0, 2.0, (1, 2, 4), compiles=True)
-TINY = Size("resnet20", 64, 4, "fp32", 3, 8.0, 0.5, (1, 2), compiles=False)
+FULL = Size("resnet18", 50_000, 512, "bf16", 100, 20.0, 2.0, 25_000_000, compiles=True)
+TINY = Size("cnn", 64, 4, "fp32", 3, 4.0, 0.5, 20_000, compiles=False)
 
 
 @dataclass(frozen=True)
@@ -61,9 +72,9 @@ class Measured:
 
     steps_per_s: float
     reports: tuple[RoundReport, ...]
-    in_rounds: float  # share of the time in `Engine.after_step`, which includes waiting for the device
+    waits: tuple[str, ...]  # the file and line of each wait for the device
+    notices: tuple[str, ...]
     device_mb: float  # peak of this process's tensors; 0 without a GPU
-    host_mb: float  # peak of this process
 
 
 def config_of(
@@ -107,7 +118,7 @@ def trainer_of(config: Config, dataset: data.Dataset, device: torch.device) -> T
 def plain_loop(config: Config, dataset: data.Dataset, device: torch.device) -> Callable[[], None]:
     """Returns a training step in plain PyTorch, on one batch that is already on the device."""
     model: Any = build_model(config, dataset).to(device)
-    if device.type == "cuda":
+    if device != CPU:
         model = model.to(memory_format=torch.channels_last)
     network = torch.compile(model) if config.train.compile else model
     wanted = config.optimizer
@@ -129,8 +140,23 @@ def plain_loop(config: Config, dataset: data.Dataset, device: torch.device) -> C
 
 
 def wait_for(device: torch.device) -> None:
-    if device.type == "cuda":
-        torch.cuda.synchronize()
+    torch.get_device_module(device).synchronize(device)
+
+
+def take_peak_mb(device: torch.device) -> float:
+    """Returns the most memory that tensors on a GPU have taken since the last call."""
+    if device == CPU:
+        return 0.0
+    module = torch.get_device_module(device)
+    peak_bytes = int(module.max_memory_allocated(device))
+    module.reset_peak_memory_stats(device)
+    return peak_bytes / 1e6
+
+
+def warn_of_waits(device: torch.device, is_on: bool) -> None:
+    """Makes torch warn of operators and copies that wait for the GPU. With CUDA it misses waits for events."""
+    if set_mode := getattr(torch.get_device_module(device), "set_sync_debug_mode", None):
+        set_mode("warn" if is_on else "default")
 
 
 def seconds_per_call(call: Callable[[], object], calls: int, device: torch.device) -> float:
@@ -173,7 +199,7 @@ def trainers(size: Size, device: torch.device) -> dict[str, dict[str, float]]:
 def copies(size: Size, device: torch.device) -> dict[str, float]:
     """Times the copies of the state between device and host, and the creation of batches."""
     trainer = trainer_of(config_of(size, augment="standard"), dataset_of(size), device)
-    out = torch.empty(trainer.averaged.size, pin_memory=device.type == "cuda")
+    out = torch.empty(trainer.averaged.size)
     difference = torch.zeros(trainer.averaged.size)
     calls: dict[str, Callable[[], object]] = {
         "out": lambda: trainer.read_state(out),
@@ -197,6 +223,75 @@ def copies(size: Size, device: torch.device) -> dict[str, float]:
     }
 
 
+class VectorPeer(GossipPeer):
+    """A peer whose vector moves at random. That of the first peer is on the device."""
+
+    def check_rounds(self, device_name: str) -> dict[str, Any]:
+        device = CPU if self.engine.peer_index else torch.device(device_name)
+        self.state.values = self.state.values.to(device)
+        self.state.device = self.state.values.device
+        exchange: Any = self.engine.exchange
+        quantize_s, apply_s = list[float](), list[float]()
+        exchange.begin_round = _timed(exchange.begin_round, device, quantize_s)
+        exchange.end_round = _timed(exchange.end_round, device, apply_s)
+        generator = torch.Generator().manual_seed(0)
+        mean = torch.zeros(len(self.state.values))
+        for _ in range(MOVING_ROUNDS):
+            changes = torch.randn(2, len(mean), generator=generator)
+            mean += changes.mean(dim=0)
+            self.state.values += changes[self.engine.peer_index].to(device)
+            self.run_round()
+        take_peak_mb(device)
+        reports = [self.run_round() for _ in range(SETTLING_ROUNDS)]
+        references = [] if exchange.quantizer is None else exchange.quantizer.references.values()
+        return {
+            "averaged": averaged_share(reports),
+            "error": float((self.state.values.cpu() - mean).norm() / mean.norm()),
+            "quantize_s": statistics.median(quantize_s[MOVING_ROUNDS:]),
+            "apply_s": statistics.median(apply_s[MOVING_ROUNDS:]),
+            "extra_mb": max(0.0, take_peak_mb(device) - mean.nbytes / 1e6),
+            "references": [hashlib.sha256(each.values.cpu().numpy()).hexdigest() for each in references],
+            "notices": [notice.text for notice in self.engine.notices],
+        }
+
+
+def _timed(function: Callable[..., Any], device: torch.device, seconds: list[float]) -> Callable[..., Any]:
+    """Returns a function that also waits for the device, and appends its duration to `seconds`."""
+
+    def call(*arguments: Any, **keywords: Any) -> Any:
+        wait_for(device)
+        started = time.perf_counter()
+        result = function(*arguments, **keywords)
+        wait_for(device)
+        seconds.append(time.perf_counter() - started)
+        return result
+
+    return call
+
+
+def mixed_pair(size: Size, device: torch.device, failures: list[str]) -> dict[str, dict[str, float]]:
+    """Returns, by compression, the figures of a peer on the device that averages with one on the CPU."""
+    found = {}
+    for compression in ("none", "8bit", "4bit", "2bit"):
+        gossip = {"group_size": 2, "steps": 1, "overlap": False, "compression": compression, "matchmaking_s": 60.0}
+        config = parse({"swarm": {"num_peers": 2}, "gossip": gossip})
+        with start_swarm(config, size.vector_size, build=VectorPeer) as peers:
+            own, of_cpu = call_all(peers, VectorPeer.check_rounds, str(device))
+        references = own.pop("references")
+        if references != of_cpu["references"] or bool(references) != config.gossip.is_quantized:
+            failures.append(f"{compression}: the references on {device} and on the CPU differ")
+        if own["averaged"] < 1.0 or not all(each["error"] < MAX_ERROR for each in (own, of_cpu)):
+            failures.append(f"{compression}: {own['averaged']:.0%} averaged, with an error of {own['error']:.2g}")
+        failures += [f"{compression}: {text}" for text in own.pop("notices") if FALLBACK in text]
+        found[compression] = own
+    print_table(
+        f"a peer on {device} with one on the CPU, {4 * size.vector_size / 1e6:g} MB; the times include the copies",
+        ["", "averaged", "error", "s to quantize", "s to apply", "further device MB"],
+        [[compression, *figures.values()] for compression, figures in found.items()],
+    )
+    return found
+
+
 class GpuPeer(ReusablePeer):
     """A peer that trains on a device that it shares with other peers."""
 
@@ -210,109 +305,110 @@ class GpuPeer(ReusablePeer):
         self.join()
 
     def measure(self, seconds: float) -> Measured:
-        if self._device.type == "cuda":
-            torch.cuda.reset_peak_memory_stats()
-        first, in_rounds, reports = self._trainer.local_step, 0.0, list[RoundReport]()
+        take_peak_mb(self._device)
+        first_step, reports = self.local_step, list[RoundReport]()
         begun = time.monotonic()
-        while time.monotonic() - begun < seconds:
-            self._trainer.step()
-            started = time.monotonic()
-            reports += self.engine.after_step(self._trainer.local_step - first)
-            in_rounds += time.monotonic() - started
+        warn_of_waits(self._device, True)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            while time.monotonic() - begun < seconds:
+                self._trainer.step()
+                self.local_step += 1
+                reports += self.engine.after_step(self.local_step)
+        warn_of_waits(self._device, False)
         wait_for(self._device)
-        took = time.monotonic() - begun
         return Measured(
-            steps_per_s=(self._trainer.local_step - first) / took,
+            steps_per_s=(self.local_step - first_step) / (time.monotonic() - begun),
             reports=tuple(reports),
-            in_rounds=in_rounds / took,
-            device_mb=torch.cuda.max_memory_allocated() / 1e6 if self._device.type == "cuda" else 0.0,
-            host_mb=resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1e3,
+            waits=tuple(f"{each.filename}:{each.lineno}" for each in caught if "synchronizing" in str(each.message)),
+            notices=tuple(notice.text for notice in self.engine.notices),
+            device_mb=take_peak_mb(self._device),
         )
 
-    def close(self) -> None:
-        super().close()
-        del self._trainer
-        if self._device.type == "cuda":
-            torch.cuda.empty_cache()
 
-
-def sharing(size: Size, device: torch.device) -> dict[int, dict[str, float]]:
-    """Returns the speed of peers that share the device, with and without rounds, by number of peers."""
-    found: dict[int, dict[str, float]] = {}
-    rows = []
-    for count in size.peers:
-        alone = _share(size, device, count, {"group_size": 1})
-        figures = {
-            "alone": statistics.fmean(each.steps_per_s for each in alone),
-            "relative_speed": 1.0,
-            "averaged": 1.0,
+def sharing(size: Size, device: torch.device, failures: list[str]) -> dict[str, dict[str, float]]:
+    """Returns the figures of two peers that share the device, without rounds and with three kinds of them."""
+    cases: dict[str, dict[str, Any]] = {
+        "no rounds": {"group_size": 1},
+        "default": {"group_size": 2},
+        "2bit": {"group_size": 2, "compression": "2bit"},
+        "timed": {"group_size": 2, "steps": None, "seconds": size.round_s},
+    }
+    found: dict[str, dict[str, float]] = {}
+    for name, gossip in cases.items():
+        peers = _share(size, device, gossip)
+        reports = [report for each in peers for report in each.reports]
+        waits = [wait for each in peers for wait in each.waits]
+        steps_per_s = statistics.fmean(each.steps_per_s for each in peers)
+        found[name] = {
+            "steps_per_s": steps_per_s,
+            "relative_speed": steps_per_s / found["no rounds"]["steps_per_s"] if found else 1.0,
+            "averaged": averaged_share(reports),
+            **{key: _median(reports, key) for key in ("interval_steps", "staleness_steps", "bits", "fragment_share")},
+            "waits": len(waits),
+            "device_mb": statistics.fmean(each.device_mb for each in peers),
         }
-        rows.append([count, "no communication", figures["alone"], "-", "-", "-", *_memory(alone)])
-        if count > 1:
-            together = _share(size, device, count, {"group_size": 2, "steps": None, "seconds": size.round_s})
-            reports = [report for each in together for report in each.reports]
-            figures["together"] = statistics.fmean(each.steps_per_s for each in together)
-            figures["relative_speed"] = figures["together"] / figures["alone"]
-            figures["in_rounds"] = statistics.fmean(each.in_rounds for each in together)
-            figures["rounds"] = float(len(reports))
-            figures["averaged"] = averaged_share(reports)
-            blocked_s = statistics.median(report.blocked_s for report in reports) if reports else 0.0
-            what = f"pairs, every {size.round_s:g} s"
-            cells = [figures["relative_speed"], figures["in_rounds"], blocked_s]
-            rows.append([count, what, figures["together"], *cells, *_memory(together)])
-        found[count] = figures
-    header = ["peers", "", "steps/s", "relative speed", "in rounds", "blocked s", "device MB", "host MB"]
-    print_table(f"peers on one device, {size.seconds:g} s each", header, rows)
+        if waits:
+            failures.append(f"{name}: steps waited for the device at {', '.join(sorted(set(waits)))}")
+        if gossip["group_size"] > 1 and not found[name]["averaged"]:
+            failures.append(f"{name}: no round was averaged")
+        failures += [f"{name}: {text}" for text in peers[0].notices if FALLBACK in text]
+    print_table(
+        f"two peers on one device, {size.seconds:g} s each; timed: an uncompressed round every {size.round_s:g} s",
+        ["", "steps/s", "relative", "averaged", "interval", "staleness", "bits", "fragment", "waits", "device MB"],
+        [[name, *figures.values()] for name, figures in found.items()],
+    )
     return found
 
 
-def _share(size: Size, device: torch.device, count: int, gossip: dict[str, Any]) -> list[Measured]:
-    config = config_of(size, augment="standard", gossip=gossip, peers=count)
-    with start_peers(GpuPeer, count) as peers:
-        call_all(peers, GpuPeer.open, config, f"gpu{count}", size, str(device))
+def _share(size: Size, device: torch.device, gossip: dict[str, Any]) -> list[Measured]:
+    config = config_of(size, augment="standard", gossip=gossip, peers=2)
+    with start_peers(GpuPeer, 2) as peers:
+        call_all(peers, GpuPeer.open, config, "gpu", size, str(device))
+        call_all(peers, GpuPeer.measure, 3 * size.round_s)  # the first round waits for the device, to check it
         found: list[Measured] = call_all(peers, GpuPeer.measure, size.seconds)
         call_all(peers, GpuPeer.close)
     return found
 
 
-def _memory(peers: Sequence[Measured]) -> list[float]:
-    return [statistics.fmean(each.device_mb for each in peers), statistics.fmean(each.host_mb for each in peers)]
+def _median(reports: Sequence[RoundReport], key: str) -> float:
+    return float(statistics.median([value for each in reports if (value := getattr(each, key)) is not None] or [0]))
 
 
 def main() -> int:
     parser = make_parser(__doc__)
-    parser.add_argument("--tiny", action="store_true", help="use sizes for a CPU, without targets")
+    parser.add_argument("--tiny", action="store_true", help="use sizes for a CPU, without the targets")
     options = parser.parse_args()
-    has_gpu = torch.cuda.is_available()
-    if not has_gpu and not options.tiny:
+    device = standalone_device()
+    if device == CPU and not options.tiny:
         parser.error("no GPU found: use --tiny to check the program on a CPU")
-    size, device = TINY if options.tiny else FULL, torch.device("cuda" if has_gpu else "cpu")
-    shared = sharing(size, device)  # first, so that the peers are forked before CUDA is initialized
+    size = TINY if options.tiny else FULL
+    failures: list[str] = []
+    mixed = mixed_pair(size, device, failures)
+    shared = sharing(size, device, failures)  # before this process takes memory on the GPU
     torch.backends.cudnn.benchmark = True
     rates = trainers(size, device)
     figures = {
-        "device": torch.cuda.get_device_name() if has_gpu else "CPU",
+        "device": describe_device(device),
         "torch": torch.__version__,
+        "mixed_pair": mixed,
+        "peers": shared,
         "images_per_s": rates,
         **copies(size, device),
-        "peers": shared,
     }
-    failures = [] if options.tiny else _failures(rates, shared)
-    if any(not each["averaged"] for each in shared.values()):
-        failures.append("no round was averaged")
-    return conclude(figures, failures)
+    return conclude(figures, failures if options.tiny else failures + _missed_targets(rates, shared))
 
 
-def _failures(rates: dict[str, dict[str, float]], shared: dict[int, dict[str, float]]) -> list[str]:
+def _missed_targets(rates: dict[str, dict[str, float]], shared: dict[str, dict[str, float]]) -> list[str]:
     found = []
     for kind, own in rates.items():
         if own["trainer"] < MIN_TRAINER_SPEED * own["plain loop"]:
             found.append(
                 f"{kind}: the trainer reaches {own['trainer'] / own['plain loop']:.3f} of the plain loop's speed"
             )
-    for count, figures in shared.items():
-        if figures["relative_speed"] < MIN_PEER_SPEED:
-            found.append(f"{count} peers kept {figures['relative_speed']:.3f} of their speed")
+    for name, least in MIN_PEER_SPEED.items():
+        if shared[name]["relative_speed"] < least:
+            found.append(f"{name}: the peers kept {shared[name]['relative_speed']:.3f} of their speed")
     return found
 
 

@@ -1,4 +1,4 @@
-"""Runs the GPU benchmark on a CPU, so that it is known to work before GPU time is spent on it."""
+"""Runs the GPU benchmark on the simulated device, so that it is known to work before GPU time is spent on it."""
 
 from __future__ import annotations
 
@@ -10,20 +10,26 @@ from pathlib import Path
 
 import pytest
 
+from tests import simulated_device
+
 pytestmark = pytest.mark.slow
 
 PROGRAM = Path(__file__).parents[2] / "benchmarks" / "gpu.py"
 ENV = {**os.environ, "CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1"}
 
 
-def test_tiny_benchmark_reports_all_measurements_on_cpu() -> None:
-    ended = subprocess.run([sys.executable, PROGRAM, "--tiny"], capture_output=True, text=True, timeout=300, env=ENV)
-    assert ended.returncode == 0, f"{ended.stdout[-2000:]}{ended.stderr[-2000:]}"
+def test_tiny_benchmark_passes_its_checks_on_simulated_device() -> None:
+    environment = simulated_device.environment() | {"CUDA_VISIBLE_DEVICES": ""}
+    command = [sys.executable, PROGRAM, "--tiny"]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=450, env=environment)
+    print(ended.stdout)
+    assert ended.returncode == 0, ended.stderr[-4000:]
     found = json.loads(ended.stdout.splitlines()[-1])
+    assert found["device"] == "sim (Simulated)"
+    assert found["mixed_pair"]["2bit"]["extra_mb"] > 0
+    assert found["peers"]["2bit"]["averaged"] > 0
     assert found["images_per_s"]["eager"].keys() == {"plain loop", "trainer", "trainer, augmented"}
-    assert found["state_mb"] > 1.0
-    assert found["peers"]["2"]["relative_speed"] > 0
-    assert found["peers"]["2"]["averaged"] > 0
+    assert found["read_s"] > 0
 
 
 def test_benchmark_without_gpu_fails_and_suggests_tiny_option() -> None:
