@@ -328,7 +328,7 @@ def two_sharded_peers_and_a_plain_one():
     distributed.init_process_group("gloo")
     mesh = pretend_machines([2, 2, 1])
     results = {}
-    for compression in ("none", "auto"):
+    for compression in ("none", "2bit"):
         model = Net(seed=distributed.get_rank() // 2)  # so the others download the first peer's
         results[compression] = train_in_lockstep(shard(model, mesh) if mesh.size() > 1 else model, compression)
     distributed.destroy_process_group()
