@@ -184,7 +184,7 @@ def states(num_peers, size=5000):
 
 def summaries(values):
     sketch = Sketch(values.shape[1])
-    return [parameter_summary(np.linalg.norm(row), sketch(row)) for row in values]
+    return [parameter_summary(np.linalg.norm(row.astype(np.float64)), sketch(row)) for row in values]
 
 
 def test_distance_can_be_estimated_from_half_of_peers():

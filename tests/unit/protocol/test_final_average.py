@@ -33,7 +33,7 @@ def test_all_peers_end_with_exact_mean_in_small_groups(num_peers, monkeypatch):
     monkeypatch.setattr(simulation, "join_allreduce", lambda peer, part: (groups.append(part.group), join(peer, part)))
     assert_one_model(peers, finish(simulation, peers, within_s=3.0))
     assert max(len(group.members) for group in groups) <= ARITY
-    assert num_peers > ARITY or len({*groups}) == 1
+    assert num_peers > ARITY or len({group.id for group in groups}) == 1
 
 
 def test_external_peers_with_distant_or_equal_indices_count_once_each():
