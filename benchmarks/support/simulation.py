@@ -412,6 +412,10 @@ class SimulatedPeer:
         assert self._result is not None
         self.rounds.append(self._result)
         self._pace.end_round(
-            self._round.number, interval_multiplier=1, position=self._position, is_early=self._round.is_early
+            self._round.number,
+            interval_multiplier=1,
+            position=self._position,
+            is_early=self._round.is_early,
+            causes=self._result.causes,
         )
         self._round = self._result = None

@@ -297,7 +297,8 @@ class GossipEngine:
         return result.done()
 
     def _begin_round(self, local_step: int) -> _PendingRound:
-        called = max(self.network.signals.latest_round_started_by_groupmate, self.network.first_round)
+        self.pace.next_round = max(self.pace.next_round, self.network.first_round)
+        called = self.network.signals.latest_round_started_by_groupmate
         round = self.pace.begin_round(self._timer_position_in_steps_or_seconds(local_step), called=called)
         self.network.signals.record_round_start(round)  # before the copy, or the others would consider this peer busy
         started = clock_s_excluding_cpu_waits()
@@ -341,7 +342,11 @@ class GossipEngine:
         self._wait_policy.record_round(result)
         position = self._timer_position_in_steps_or_seconds(local_step)
         self.pace.end_round(
-            result.round, interval_multiplier=result.interval_multiplier, position=position, is_early=result.is_early
+            result.round,
+            interval_multiplier=result.interval_multiplier,
+            position=position,
+            is_early=result.is_early,
+            causes=result.causes,
         )
         self._update_roster(result)
         return result.to_report(

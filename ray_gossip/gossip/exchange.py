@@ -138,8 +138,8 @@ class StateExchange:
         num_slots = padded_to_grid(max(self._num_peers, len(self._network.view.present)), gossip.group_size)
         num_references = num_lasting_groups(gossip.schedule, num_slots, gossip.group_size)
         if device.type != "cpu" and not self._snapshot.live_state.is_sharded:
-            # The state, a message and its answer, or the references in place of one of these.
-            num_copies = 2 + max(1, num_references) if gossip.is_quantized else 1
+            # A message, its answer, and if they are quantized the state. References halve the first two.
+            num_copies = 2 + (max(1, num_references) if gossip.is_quantized else 0)
             try:
                 self._link = HostLink(device, len(self._network.message), reserve_bytes=num_copies * state_bytes)
             except HostLinkError as error:

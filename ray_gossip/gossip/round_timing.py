@@ -7,6 +7,7 @@ import time
 from collections import deque
 
 from ray_gossip.config import GossipConfig
+from ray_gossip.events.causes import Causes, Code, cause_codes
 
 WORK_BUDGET = 0.25  # the time that quantizing and applying rounds may take, relative to that of local steps
 _SHORT_STEP_S = 0.01  # a round costs some milliseconds of CPU time however little it sends
@@ -26,6 +27,7 @@ def auto_interval(*, step_s: float, work_s: float) -> int:
 
 MIN_WAIT_S = 1.0  # an RPC can take this long on busy cores, however short the interval is
 _QUANTIZED_WAIT_STEPS = 64  # a member that is left out costs its group the reference parameters
+_MAX_LAG = 8  # rounds; a peer whose groupmates wait for it is behind by at most the number of the grid's axes
 _SYNCHRONOUS_S = 5.0  # without overlap, the wait for a missing groupmate is this plus one local step
 _RECENT_STEPS = 16  # recent local steps over which the median duration is taken
 
@@ -42,10 +44,11 @@ class RoundTimer:
         self._gossip = gossip
         self._last_round_position = position  # when the peer began its last round, or joined
         self.next_round = round  # the next round
+        self._came_late = False  # to the latest round
         self.interval_multiplier = 1  # set by consensus control
         self._step_s: deque[float] = deque(maxlen=_RECENT_STEPS)
         self._work_s: deque[float] = deque(maxlen=_RECENT_ROUNDS)
-        self.auto_interval = 1
+        self.auto_interval = 2  # the first round checks the device's memory, which is fullest from the second step on
 
     @property
     def is_counting_steps(self) -> bool:
@@ -70,18 +73,27 @@ class RoundTimer:
         return position - self._last_round_position >= self.interval_before_round(self.next_round)
 
     def begin_round(self, position: float, *, called: int) -> int:
-        """Begins the next round, or the one to which this peer was called if that is later. Returns its number."""
-        round = max(self.next_round, called)
+        """Begins the next round, or the one to which this peer was called if that is later. Returns its number.
+
+        Quantized rounds are taken in order, unless they are over: on a grid, other groups are often a few rounds ahead
+        while this peer's groupmates still wait for it.
+        """
+        keeps_order = self._gossip.is_quantized and not self._came_late and called <= self.next_round + _MAX_LAG
+        round = self.next_round if keeps_order else max(self.next_round, called)
         self._last_round_position = position
         self.next_round = round + 1
         return round
 
-    def end_round(self, round: int, *, interval_multiplier: int, position: float, is_early: bool = False) -> None:
+    def end_round(
+        self, round: int, *, interval_multiplier: int, position: float, is_early: bool = False, causes: Causes = ()
+    ) -> None:
         """Records the end of a round, which is later than the one that was begun if this peer had to catch up.
 
         Args:
             is_early: the others have not begun this round yet, and will within one interval.
+            causes: why it did not average.
         """
+        self._came_late = Code.CAME_LATE in cause_codes(causes)
         if round >= self.next_round:
             self._last_round_position = position + (self.interval_before_round(round) if is_early else 0.0)
             self.next_round = round + 1

@@ -90,7 +90,7 @@ def interval_after(num_rounds, *, work_s, step_s, has_averaged=True):
 
 @pytest.mark.parametrize(
     ("num_rounds", "work_s", "step_s", "interval"),
-    [(10, 0.002, 0.011, 1), (10, 0.05, 0.02, 10), (1, 5.0, 0.1, 2), (10, 0.0, 0.005, 4), (10, 0.0, 0.0001, 500)],
+    [(10, 0.002, 0.011, 1), (10, 0.05, 0.02, 10), (1, 5.0, 0.1, 4), (10, 0.0, 0.005, 4), (10, 0.0, 0.0001, 500)],
     ids=["usual", "rounds are much work", "slow first round", "short steps", "very short steps"],
 )
 def test_automatic_interval_is_one_step_unless_steps_are_too_short(num_rounds, work_s, step_s, interval):
@@ -99,12 +99,12 @@ def test_automatic_interval_is_one_step_unless_steps_are_too_short(num_rounds, w
 
 def test_automatic_interval_grows_while_rounds_do_not_average():
     intervals = [interval_after(count, work_s=0.0, step_s=0.1, has_averaged=False) for count in (1, 2, 10)]
-    assert intervals == [2, 4, 16]
+    assert intervals == [4, 8, 16]
 
 
 def test_automatically_tuned_interval_applies_only_if_gossip_steps_is_unset():
     pace = RoundTimer(GossipConfig(), position=0.0)
-    assert pace.is_due(1.0)
+    assert pace.is_due(2.0)
     pace.auto_interval = 7
     assert (pace.is_due(6.0), pace.is_due(7.0)) == (False, True)
     fixed = RoundTimer(GossipConfig(steps=3), position=0.0)
@@ -114,7 +114,7 @@ def test_automatically_tuned_interval_applies_only_if_gossip_steps_is_unset():
 
 def test_automatic_interval_counts_from_resumed_step():
     assert not round_timer_at_step(GossipConfig(), 100).is_due(100.0)
-    assert round_timer_at_step(GossipConfig(), 100).is_due(101.0)
+    assert round_timer_at_step(GossipConfig(), 100).is_due(102.0)
 
 
 def test_outer_momentum_makes_default_round_interval_20_steps():

@@ -102,6 +102,20 @@ def test_quantized_rounds_leave_out_no_slow_peer_and_skip_no_round():
         assert {each.group for each in peer.rounds[1:]} == {(0, 1, 2, 3)}
 
 
+def test_quantized_rounds_on_a_grid_all_average_although_groups_are_out_of_step():
+    simulation, peers = start(8, step_s=[1.0] * 6 + [1.3, 2.0], steps=1, group_size=2, compression="2bit")
+    simulation.run(100.0)
+    assert {each.outcome for peer in peers for each in peer.rounds} == {"averaged"}
+
+
+def test_peer_returns_to_quantized_rounds_after_a_pause():
+    simulation, peers = start(8, steps=1, group_size=2, compression="2bit")
+    simulation.run(20.0)
+    peers[3].stall(20.0)
+    simulation.run(40.0)
+    assert {each.outcome for peer in peers for each in rounds_since(peer, 50.0)} == {"averaged"}
+
+
 def test_groupmate_whose_process_has_died_is_not_awaited():
     simulation, peers = start(4, steps=8)
     simulation.run(7.0)
