@@ -125,7 +125,7 @@ class RoundRunner:
             interval_s=interval_s,
             reference_id=self._mixer.reference_id,
             encoding=encoding,
-            excuse=lambda number: self._excuse(number, is_finite=is_finite),
+            excuse=lambda number: self._reason_to_skip_round(number, is_finite=is_finite),
         )
         membership.record_progress(local_step=local_step)
         self._connections.set_expecting_allreduce(True)
@@ -135,7 +135,7 @@ class RoundRunner:
         measured = _Measurements({membership.own.peer_index})
         outcome: Outcome = "averaged"
         try:
-            average = self._run_stages if encoding is None else self._run_quantized_stage
+            average = self._run_allreduce_stages if encoding is None else self._run_quantized_allreduce
             after = before + await average(round, weight, measured)
             self._absence.reset(round.number, membership)
         except RoundAborted as ended:
@@ -223,7 +223,7 @@ class RoundRunner:
         if self._membership.is_replaced:
             raise SwarmError("the swarm considered this peer dead, and has replaced it")
 
-    def _excuse(self, round: int, *, is_finite: bool) -> Cause | None:
+    def _reason_to_skip_round(self, round: int, *, is_finite: bool) -> Cause | None:
         """Returns why this peer cannot take part in a round, if it cannot."""
         if self._absence.is_stale(round, self._membership, step_s=self._signals.usual_step_s):
             return Cause(Code.WAS_AWAY)
@@ -231,7 +231,9 @@ class RoundRunner:
             return Cause(Code.NOT_FINITE)
         return None if self._gossip.is_exact_round(round) else self._mixer.fp16_overflow_cause(self._snapshot)
 
-    async def _run_quantized_stage(self, round: Round, weight: float, measured: _Measurements) -> NDArray[np.float64]:
+    async def _run_quantized_allreduce(
+        self, round: Round, weight: float, measured: _Measurements
+    ) -> NDArray[np.float64]:
         """Writes the answer to this peer's message, and returns a sketch of the change. Raises RoundAborted."""
         group = await self._form_group(round, measured)
         agreed, fits = agree_on_encoding(group, self._quantized.layout)
@@ -250,7 +252,7 @@ class RoundRunner:
         measured.fragment_share = agreed.num_stripes / mean.layout.num_stripes
         return self._gossip.alpha * change
 
-    async def _run_stages(self, round: Round, weight: float, measured: _Measurements) -> NDArray[np.float64]:
+    async def _run_allreduce_stages(self, round: Round, weight: float, measured: _Measurements) -> NDArray[np.float64]:
         """Runs the stages of a round, writes the change of the state into the delta, and returns a sketch of it.
 
         If a later stage of an exact round fails, the change is that of the completed stages.

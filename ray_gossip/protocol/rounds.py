@@ -215,7 +215,7 @@ class Rounds:
             round.aborted = _round_aborted_error_for(excuse)
             formation.advance()  # tells the groupmates
         elif len(scheduled) == 1:
-            round.aborted = RoundAborted("alone", *self._causes_of_being_alone(round.number))
+            round.aborted = RoundAborted("alone", *self._reasons_for_no_groupmates(round.number))
 
     def _skip_or_abort(self, round: Round, formation: GroupFormation) -> None:
         """Ends a round without a group, or waits in the swarm's next round if this peer came too late.
@@ -235,7 +235,7 @@ class Rounds:
             round.calls_at = self._membership.clock() + round.interval_s
             self._begin_first_stage(round)
 
-    def _causes_of_being_alone(self, round: int) -> list[Cause]:
+    def _reasons_for_no_groupmates(self, round: int) -> list[Cause]:
         others = [each for each in self._membership.view.present if each.peer_id != self._membership.own.peer_id]
         if any(member.is_training and member.from_round <= round for member in others):
             return [Cause(Code.SCHEDULED_ALONE)]

@@ -74,18 +74,18 @@ def check_uri(uri: str) -> None:
 
 def basename(place: str) -> str:
     """Returns the last path component, without a URI's query."""
-    return _split_query(place)[0].rpartition("/")[2]
+    return _split_off_uri_query(place)[0].rpartition("/")[2]
 
 
 def dirname(place: str) -> str:
     """Returns the parent. A URI keeps its query, such as ?endpoint_override=..."""
-    path, query = _split_query(place)
+    path, query = _split_off_uri_query(place)
     return path.rpartition("/")[0] + query
 
 
 def join_path(place: str, name: str) -> str:
     """Appends a path component. A URI keeps its query."""
-    path, query = _split_query(place)
+    path, query = _split_off_uri_query(place)
     return f"{path}/{name}{query}"
 
 
@@ -218,7 +218,7 @@ def upload(folder: Path, place: str) -> None:
         [*pool.map(copy, (path for path in folder.rglob("*") if path.is_file()))]
 
 
-def _split_query(place: str) -> tuple[str, str]:
+def _split_off_uri_query(place: str) -> tuple[str, str]:
     """Returns the path, and the query of a URI with its question mark."""
     path, separator, query = place.partition("?") if is_uri(place) else (place, "", "")
     return path.rstrip("/"), separator + query

@@ -37,7 +37,7 @@ def has_untrained_run(run_dir: Path) -> bool:
 def remove_untrained_run(run_dir: Path) -> None:
     """Removes the files of a run that ended before its first step, if there is one. Other files are kept."""
     if has_untrained_run(run_dir):
-        files = _glob_if_run_dir(run_dir, (*_CURVES, *_FILES))
+        files = _find_files_of_run(run_dir, (*_CURVES, *_FILES))
         for file in files:
             file.unlink()
         _remove_empty_parents(run_dir, files)
@@ -49,7 +49,7 @@ def archive_earlier_attempt(run_dir: Path, *, with_checkpoints: bool = False) ->
     Args:
         with_checkpoints: move its checkpoints too, because a new run refuses a folder that has some.
     """
-    earlier = _glob_if_run_dir(run_dir, (*([_CHECKPOINTS] if with_checkpoints else []), *_CURVES, *_FILES))
+    earlier = _find_files_of_run(run_dir, (*([_CHECKPOINTS] if with_checkpoints else []), *_CURVES, *_FILES))
     if not earlier:
         return
     folders = (run_dir / f"attempt-{number}" for number in count(1))
@@ -61,7 +61,7 @@ def archive_earlier_attempt(run_dir: Path, *, with_checkpoints: bool = False) ->
     _remove_empty_parents(run_dir, earlier)
 
 
-def _glob_if_run_dir(run_dir: Path, patterns: Iterable[str]) -> list[Path]:
+def _find_files_of_run(run_dir: Path, patterns: Iterable[str]) -> list[Path]:
     """Returns the paths that match, or none if the folder holds no run, because they then belong to someone else."""
     try:
         with (run_dir / "events.jsonl").open("rb") as events:

@@ -204,7 +204,7 @@ class HostLink:
             self._stream = module.Stream(device)
             with torch.inference_mode(False):  # or rounds outside that mode could not write to it
                 self.pinned = torch.empty(num_bytes, dtype=torch.uint8, device=CPU).pin_memory()
-            self._check_copies()
+            self._compare_with_blocking_copies()
         except (AttributeError, RuntimeError) as error:  # an accelerator that lacks one of these calls, or memory
             cause = str(error).partition("\n")[0] or type(error).__name__
             raise HostLinkError(f"{device} cannot copy beside its work: {cause}") from None
@@ -230,7 +230,7 @@ class HostLink:
         target.record_stream(current)
         return target
 
-    def _check_copies(self) -> None:
+    def _compare_with_blocking_copies(self) -> None:
         """Compares a copy in each direction with a blocking one."""
         num_bytes = min(len(self.pinned), _TRIAL_BYTES)
         source = torch.arange(num_bytes, dtype=torch.int32, device=self.device).remainder_(251).byte()

@@ -339,7 +339,7 @@ def load(path: Path | None, overrides: Sequence[str]) -> Sweep:
     sweep = _parse_sweep(configs.load_unvalidated_tree(path, overrides))
     pinned = {override.partition("=")[0] for override in overrides}
     pinned |= {f"{section}.{other}" for section, one, other in EXCLUSIVE_KEYS if f"{section}.{one}" in pinned} - {
-        key for key in sweep.space if any(_is_space_override(override, key) for override in overrides)
+        key for key in sweep.space if any(_overrides_search_space(override, key) for override in overrides)
     }
     sweep = replace(sweep, space={key: sweep.space[key] for key in sweep.space if key not in pinned})
     _check_sweep(sweep)
@@ -352,7 +352,7 @@ def load(path: Path | None, overrides: Sequence[str]) -> Sweep:
     return sweep
 
 
-def _is_space_override(override: str, key: str) -> bool:
+def _overrides_search_space(override: str, key: str) -> bool:
     """Returns whether the override adds `key` to the space, as `space.gossip.steps.choice=[5, 10]` does."""
     name = override.partition("=")[0]
     return (name.startswith("space") and f"space.{key}.".startswith(f"{name}.")) or name.startswith(f"space.{key}.")

@@ -53,7 +53,7 @@ def count_seen(folder, peer_index="*"):
     return Counter(line for path in folder.glob(f"seen-{peer_index}-*.txt") for line in path.read_text().split())
 
 
-def test_page_shows_loop_of_example():
+def test_training_loop_in_docs_matches_example_script():
     script = Path(accelerate_script.__file__).read_text()
     lines = script[script.index("    model, optimizer = accelerator.prepare") : script.index("\n\nif __name__")]
     assert textwrap.dedent(lines) in (ROOT / "docs" / "integrations.md").read_text()

@@ -89,7 +89,7 @@ def test_peer_with_hanging_rank_is_replaced(ray: str, tmp_path: Path) -> None:
     assert "hang_if_ordered" in stacks.partition("Rank 1:")[2]
 
 
-def test_long_evaluation_and_suspended_driver_cause_no_peer_loss(ray: str, tmp_path: Path) -> None:
+def test_no_peer_is_dropped_during_long_evaluation_or_driver_pause(ray: str, tmp_path: Path) -> None:
     words = (
         "model.factory=tests.job.networks:Slow",
         "model.args={batch_s: 4, step_s: 0.01}",  # at full speed one is through before the other has begun

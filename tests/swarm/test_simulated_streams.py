@@ -133,5 +133,5 @@ def check_memory_is_counted():
 @pytest.mark.parametrize(
     "check", [check_waits_are_counted_by_thread, check_host_runs_ahead_of_device, check_memory_is_counted]
 )
-def test_device_measures_waits_time_and_memory(on_device, check):
+def test_device_reports_its_waits_elapsed_time_and_memory_use(on_device, check):
     on_device(run_on_idle_device, check)

@@ -104,7 +104,7 @@ def test_copied_run_and_original_keep_separate_checkpoints(runs, first, second):
     assert (runs.steps(first), runs.steps(second)) == ([150], [300])
 
 
-def test_copied_run_rejects_later_checkpoint_saved_by_original(runs, first, second):
+def test_copied_run_rejects_checkpoint_that_original_saved_after_copying(runs, first, second):
     runs.run(first, 100)
     shutil.copytree(first, second)
     runs.run(first, 200)

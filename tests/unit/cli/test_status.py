@@ -97,7 +97,7 @@ def test_status_shows_final_average_only_when_all_peers_have_finished(tmp_path: 
         (Code.TOOK_LONGER, "the all-reduce took longer than ... s"),
     ],
 )
-def test_why_command_gives_each_counted_cause_a_subject(code: Code, line: str, tmp_path: Path, run: Command) -> None:
+def test_why_command_prints_each_cause_as_a_full_sentence(code: Code, line: str, tmp_path: Path, run: Command) -> None:
     write(tmp_path, [*training(), alone(0, 3, str(code))], ends=False)
     assert f"\n1 time: {line}\n" in run("why")
 
@@ -167,7 +167,7 @@ def test_why_command_says_when_no_round_has_happened_yet(tmp_path: Path, run: Co
 
 
 @pytest.mark.parametrize(("value", "code"), [(1.0, 0), (math.nan, 3)])
-def test_why_command_prints_nothing_to_fix_only_if_run_has_no_warnings(
+def test_why_command_reports_all_clear_only_without_warnings(
     value: float, code: int, tmp_path: Path, run: Command
 ) -> None:
     ends = [finished(peer, sketch=(value,)) for peer in PEERS]

@@ -190,7 +190,7 @@ def test_mean_is_weighted():
     assert (swarm.values - expected).abs().max() < 0.05 * UPDATE
 
 
-def test_sketch_of_the_change_is_that_of_the_applied_change():
+def test_reported_sketch_and_norm_match_the_applied_update():
     swarm = Swarm(2, compression="2bit", fragments=2)
     swarm.train(4)
     swarm.step()

@@ -235,7 +235,7 @@ def test_sketches_resolve_tiny_differences_between_peers():
     assert estimate == pytest.approx(mixing.squared_spread(values), rel=0.2)
 
 
-def test_consensus_distance_is_square_root_of_squared_spread():
+def test_consensus_distance_is_rms_distance_from_mean():
     values = np.array([[0.0, 0.0], [6.0, 8.0]], dtype=np.float32)
     assert mixing.squared_spread(values) == 25
     assert mixing.consensus_distance(values) == 5

@@ -63,7 +63,7 @@ def test_run_without_quantized_rounds_shows_no_bits(tmp_path):
         (["gossip.robust=clip", "gossip.compression=none"], ""),
     ],
 )
-def test_setting_that_prevents_compression_is_named_once(overrides, obstacle, capsys):
+def test_warns_once_about_setting_that_disables_compression(overrides, obstacle, capsys):
     config = load(None, overrides)
     notices = unused_setting_notices(config)
     assert [f"does not compress with {obstacle};" in notice for notice in notices] == [True] * bool(obstacle)

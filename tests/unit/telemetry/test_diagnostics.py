@@ -165,7 +165,7 @@ class TestFailedRounds:
         assert len(swarm.warnings) == 1
 
 
-def test_failures_of_one_peer_are_counted_from_zero_after_rest_of_swarm_recovers():
+def test_failure_count_of_peer_resets_when_other_peers_recover():
     tally = SymptomTally()
 
     def add_round(number, failing):
@@ -457,7 +457,7 @@ class TestDivergedModel:
             == num_warnings
         )
 
-    def test_diverged_peer_triggers_warning_only_if_its_model_is_the_one_saved(self):
+    def test_warns_of_divergence_only_if_saved_model_diverged(self):
         diverged, healthy = finished(0, sketch=(math.nan,), outcome="failed"), finished(1, sketch=(1.0,))
         assert self.warnings(diverged, healthy) == []
         assert self.warnings(replace(diverged, final_outcome="averaged"), healthy) != []

@@ -152,7 +152,7 @@ def test_state_layout_is_unchanged_by_unfreezing_extra_tensors():
     ("pattern", "message"),
     [("emma", "did you mean ema"), ("usage", "no dense floating-point"), ("*", "bias_mask is not finite")],
 )
-def test_unusable_extra_tensor_is_rejected(pattern, message):
+def test_extra_tensor_that_cannot_be_averaged_is_rejected(pattern, message):
     model = make_model()
     model.register_buffer("bias_mask", torch.full((2,), -torch.inf))
     with pytest.raises(UserError, match=message):
