@@ -21,7 +21,7 @@ from ray_gossip.gossip.joining import DivergenceGuard, SwarmJoiner
 from ray_gossip.gossip.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
 from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.round_timing import RoundTimer, round_timer_at_step
-from ray_gossip.gossip.round_wait import RoundWaitPolicy, clock_s_excluding_cpu_waits
+from ray_gossip.gossip.round_wait import RoundWaitPolicy, clock_s_excluding_cpu_waits, core_wait_s
 from ray_gossip.gossip.snapshot import Snapshot
 from ray_gossip.protocol.members import MembershipView, Roster
 from ray_gossip.training.device import DeviceStopwatch
@@ -70,6 +70,7 @@ class GossipEngine:
         self._last_round_step: int | None = None  # local step of the latest round
         self.exchange = StateExchange(config, network, self.snapshot)
         self._step_stopwatch = DeviceStopwatch()
+        self._core_wait_before_step_s = 0.0
         self._work_stopwatch = DeviceStopwatch()
         self._work_laps_s: list[float] = []
         self._wait_policy = RoundWaitPolicy(network, is_device_behind=self._step_stopwatch.is_behind)
@@ -143,10 +144,7 @@ class GossipEngine:
 
     def after_step(self, local_step: int) -> list[RoundReport]:
         """Advances averaging after a local step. Returns reports of the rounds that have ended, usually none."""
-        device = self.snapshot.live_state.device
-        self._step_stopwatch.stop(device)
-        for step_s in self._step_stopwatch.take_laps():
-            self.pace.record_step_duration(step_s)
+        self._stop_timing_step()
         self.network.signals.record_step(self.pace.usual_step_s)
         self.network.restart_if_dead_or_hung()
         self.snapshot.serve_model_requests(local_step)
@@ -157,7 +155,7 @@ class GossipEngine:
             self._pending_round = self._begin_round(local_step)
             if self._wait_for_round(self._pending_round, local_step):
                 reports.append(self._complete_round(local_step))
-        self._step_stopwatch.start(device)
+        self._start_timing_step()
         return reports
 
     def wait_for_driver_peers(self, local_step: int, over: threading.Event) -> Iterator[None]:
@@ -258,7 +256,7 @@ class GossipEngine:
         self.pace = pace
         self._snapshot_samples = self.snapshot.live_state.samples
         self.roster = self._last_roster = Roster.from_members(self.network.view.present)
-        self._step_stopwatch.start(self.snapshot.live_state.device)
+        self._start_timing_step()
         self.network.signals.record_step(0.0)  # waiting for the others must not count as being busy
 
     def _timer_position_in_steps_or_seconds(self, local_step: int) -> float:
@@ -356,6 +354,18 @@ class GossipEngine:
             interval_steps=pending.interval_steps,
             blocked_s=pending.blocked_s + clock_s_excluding_cpu_waits() - started,
         )
+
+    def _start_timing_step(self) -> None:
+        device = self.snapshot.live_state.device
+        self._step_stopwatch.start(device)
+        self._core_wait_before_step_s = core_wait_s() if device.type == "cpu" else 0.0
+
+    def _stop_timing_step(self) -> None:
+        device = self.snapshot.live_state.device
+        self._step_stopwatch.stop(device)
+        waited_s = max(0.0, core_wait_s() - self._core_wait_before_step_s) if device.type == "cpu" else 0.0
+        for step_s in self._step_stopwatch.take_laps():
+            self.pace.record_step_duration(step_s, core_wait_s=waited_s)
 
     @contextlib.contextmanager
     def _timing_round_work(self) -> Iterator[None]:

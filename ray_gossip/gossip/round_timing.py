@@ -10,19 +10,20 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Causes, Code, cause_codes
 
 WORK_BUDGET = 0.25  # the time that quantizing and applying rounds may take, relative to that of local steps
-_SHORT_STEP_S = 0.01  # a round costs some milliseconds of CPU time however little it sends
+_SHORT_STEP_S = 0.008  # a round costs some milliseconds of CPU time however little it sends
 _IDLE_INTERVAL = 16  # local steps
 _RECENT_ROUNDS = 16
 
 
-def auto_interval(*, step_s: float, work_s: float) -> int:
+def auto_interval(*, step_s: float, work_s: float, core_wait_s: float = 0.0) -> int:
     """Returns the local steps between two rounds for `gossip.steps=auto`: one, unless steps are too short for that.
 
     Args:
         work_s: how long the device works on a round.
+        core_wait_s: the part of a step that it waits for a core. More rounds would only lengthen that.
     """
-    shortest_s = _SHORT_STEP_S * min(5.0, _SHORT_STEP_S / step_s)  # the shorter the step, the more that cost counts
-    return max(1, round(max(work_s / WORK_BUDGET, shortest_s) / step_s))
+    shortness = _SHORT_STEP_S / max(step_s - core_wait_s, 1e-5)  # the shorter the step, the more that cost counts
+    return max(1, round(max(work_s / WORK_BUDGET / step_s, shortness * min(6.0, shortness))))
 
 
 MIN_WAIT_S = 1.0  # an RPC can take this long on busy cores, however short the interval is
@@ -47,6 +48,7 @@ class RoundTimer:
         self._came_late = False  # to the latest round
         self.interval_multiplier = 1  # set by consensus control
         self._step_s: deque[float] = deque(maxlen=_RECENT_STEPS)
+        self._core_wait_s: deque[float] = deque(maxlen=_RECENT_STEPS)
         self._work_s: deque[float] = deque(maxlen=_RECENT_ROUNDS)
         self.auto_interval = 2  # the first round checks the device's memory, which is fullest from the second step on
 
@@ -99,8 +101,9 @@ class RoundTimer:
             self.next_round = round + 1
         self.interval_multiplier = interval_multiplier
 
-    def record_step_duration(self, step_s: float) -> None:
-        """Records the duration of a local step."""
+    def record_step_duration(self, step_s: float, *, core_wait_s: float = 0.0) -> None:
+        """Records the duration of a local step, and the part of it in which it has waited for a core."""
+        self._core_wait_s.append(min(step_s, core_wait_s))
         self._step_s.append(step_s)
 
     def record_round_work(self, work_s: float) -> None:
@@ -110,7 +113,11 @@ class RoundTimer:
     def update_auto_interval(self, *, has_averaged: bool) -> None:
         """Chooses the interval of `gossip.steps=auto` after a round. It grows while rounds find nobody."""
         if self._work_s and self.usual_step_s > 0.0:
-            wanted = auto_interval(step_s=self.usual_step_s, work_s=statistics.median(self._work_s))
+            wanted = auto_interval(
+                step_s=self.usual_step_s,
+                work_s=statistics.median(self._work_s),
+                core_wait_s=statistics.median(self._core_wait_s),
+            )
             wanted = wanted if has_averaged else max(wanted, _IDLE_INTERVAL)
             self.auto_interval = min(wanted, 2 * self.auto_interval)  # the first rounds are the slowest
 

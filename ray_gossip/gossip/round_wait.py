@@ -59,7 +59,7 @@ class RoundWaitPolicy:
         self._trials = (_Trial(), _Trial())  # by staleness
         self._has_late_groupmates = False  # in the round in flight
         self._core_wait_share = 0.0
-        self._sampled_at = time.monotonic(), _core_wait_s()
+        self._sampled_at = time.monotonic(), core_wait_s()
 
     def record_round(self, result: RoundResult) -> None:
         """Records a round that has ended."""
@@ -69,7 +69,7 @@ class RoundWaitPolicy:
         if result.outcome == "averaged":  # a failed all-reduce says nothing about durations
             self._matchmaking_s.append(result.matchmaking_s)
             self._allreduce_s.append(result.allreduce_s)
-        (before_s, waited_s), self._sampled_at = self._sampled_at, (time.monotonic(), _core_wait_s())
+        (before_s, waited_s), self._sampled_at = self._sampled_at, (time.monotonic(), core_wait_s())
         share = (self._sampled_at[1] - waited_s) / max(self._sampled_at[0] - before_s, 1e-9)
         self._core_wait_share += _SMOOTHING * (min(1.0, max(0.0, share)) - self._core_wait_share)
 
@@ -135,10 +135,10 @@ class RoundWaitPolicy:
 
 def clock_s_excluding_cpu_waits() -> float:
     """Returns seconds without this thread's waits for a core, which would delay a local step just as much."""
-    return time.monotonic() - _core_wait_s()
+    return time.monotonic() - core_wait_s()
 
 
-def _core_wait_s() -> float:
+def core_wait_s() -> float:
     """Returns how long this thread has waited for a core."""
     try:
         with _SCHEDULED.open("rb", buffering=0) as file:  # unbuffered, because each round reads it five times

@@ -125,13 +125,13 @@ class VectorPeer(GossipPeer):
     def train(self, wait_every):
         """Returns the step time that the engine has measured, and the reports of the second half of the steps."""
         reports = []
-        for _ in range(12):
+        for _ in range(32):  # the first rounds also open connections, and count for nine more
             self.step += 1
             torch.sim.sleep(SLOW_STEP_S)
             if self.step % wait_every == 0 or self.state.values.is_cpu:
                 torch.sim.synchronize()
             reports += self.engine.after_step(self.step)
-        return self.engine.pace.usual_step_s, [report for report in reports if report.local_step > 6]
+        return self.engine.pace.usual_step_s, [report for report in reports if report.local_step > 16]
 
 
 def pair_config(**gossip):
@@ -177,6 +177,7 @@ def choices_of_auto(wait_every):
     return step_s, (interval, statistics.median_high(report.bits * report.fragment_share for report in averaged))
 
 
+@pytest.mark.slow
 def test_auto_chooses_same_interval_and_bits_when_host_runs_ahead(on_device):
     (step_s, choices), (ahead_step_s, ahead_choices) = (on_device(choices_of_auto, every) for every in (1, 4))
     print(

@@ -79,9 +79,9 @@ def test_round_started_by_another_peer_resets_interval():
 # The interval of `gossip.steps=auto`.
 
 
-def interval_after(num_rounds, *, work_s, step_s, has_averaged=True):
+def interval_after(num_rounds, *, work_s, step_s, core_wait_s=0.0, has_averaged=True):
     pace = RoundTimer(GossipConfig(), position=0.0)
-    pace.record_step_duration(step_s)
+    pace.record_step_duration(step_s, core_wait_s=core_wait_s)
     for _ in range(num_rounds):
         pace.record_round_work(work_s)
         pace.update_auto_interval(has_averaged=has_averaged)
@@ -90,11 +90,15 @@ def interval_after(num_rounds, *, work_s, step_s, has_averaged=True):
 
 @pytest.mark.parametrize(
     ("num_rounds", "work_s", "step_s", "interval"),
-    [(10, 0.002, 0.011, 1), (10, 0.05, 0.02, 10), (1, 5.0, 0.1, 4), (10, 0.0, 0.005, 4), (10, 0.0, 0.0001, 500)],
+    [(10, 0.002, 0.011, 1), (10, 0.05, 0.02, 10), (1, 5.0, 0.1, 4), (10, 0.0, 0.004, 4), (10, 0.0, 0.0001, 480)],
     ids=["usual", "rounds are much work", "slow first round", "short steps", "very short steps"],
 )
 def test_automatic_interval_is_one_step_unless_steps_are_too_short(num_rounds, work_s, step_s, interval):
     assert interval_after(num_rounds, work_s=work_s, step_s=step_s) == interval
+
+
+def test_short_steps_count_as_short_although_they_wait_for_a_core():
+    assert interval_after(10, work_s=0.0, step_s=0.02, core_wait_s=0.016) == 4
 
 
 def test_automatic_interval_grows_while_rounds_do_not_average():

@@ -22,7 +22,7 @@ def train(monkeypatch):
 
     monkeypatch.setattr(round_wait, "time", SimpleNamespace(monotonic=lambda: clock.now))
     monkeypatch.setattr(round_wait, "wait", wait)
-    monkeypatch.setattr(round_wait, "_core_wait_s", lambda: clock.now * clock.core_wait_share)
+    monkeypatch.setattr(round_wait, "core_wait_s", lambda: clock.now * clock.core_wait_share)
     result = Future()
     result.done = lambda: clock.now >= clock.ends_at
 
