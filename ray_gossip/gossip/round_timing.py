@@ -115,7 +115,7 @@ class RoundTimer:
         if self._work_s and self.usual_step_s > 0.0:
             wanted = auto_interval(
                 step_s=self.usual_step_s,
-                work_s=statistics.median(self._work_s),
+                work_s=statistics.median_low([0.0, *self._work_s]),  # the first round also sets everything up
                 core_wait_s=statistics.median(self._core_wait_s),
             )
             wanted = wanted if has_averaged else max(wanted, _IDLE_INTERVAL)
