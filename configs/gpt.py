@@ -160,6 +160,7 @@ def main() -> None:
     parser.add_argument("--num_bytes", type=int, default=500)
     parser.add_argument("--temperature", type=float, default=0.8, help="lower is more predictable")
     options = parser.parse_args()
+    torch.set_num_threads(1)  # more only wait for each other on so little work
     path = options.model / "model.pt" if options.model.is_dir() else options.model
     try:
         model = load_model(path)

@@ -85,7 +85,7 @@ class Code(str, Enum):
     BUSY = CodeInfo(
         "is busy",
         "is busy: no local step for {} s",
-        "peers evaluate, save or wait for data: let them do that less often, or {interval}",
+        "peers evaluate, save or wait for data: let them do that less often",
     )
     SILENT = CodeInfo("does not answer", advice=_OVERLOADED)
     NO_ANSWER = CodeInfo("did not answer in time", advice=_OVERLOADED)

@@ -200,7 +200,7 @@ def _print_predictions(yours: Prediction, others: Sequence[Prediction], conditio
     bandwidth = _format_rounded_number(8 * conditions.bytes_per_s / 1e6)
     stream.write(
         f"{conditions.num_peers:,} peers that average {_format_rounded_number(conditions.state_bytes / 1e6)} "
-        "MB; a local step takes "
+        "MB; assuming that a local step takes "
         f"{_format_rounded_number(1000 * conditions.step_s)} ms, a link carries {bandwidth} Mbit/s, {lifetime}\n\n"
     )
     columns = sorted([yours, *others], key=lambda each: each.group_size)
