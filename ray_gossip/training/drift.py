@@ -132,9 +132,13 @@ class DriftCheck:
         """Yields the tensors that are not averaged, and whether each is a parameter or buffer."""
         model = self._averaged.model
         registered = {MemoryRegion.from_tensor(found.tensor) for found in iter_named_tensors(model)}
+        averaged = set(self._averaged.averaged_names())
         for found in self._averaged.iter_unaveraged_tensors():
             is_counter = found.tensor.numel() == 1 and not found.tensor.is_floating_point()
-            is_expected = is_counter and (found.is_updated_by_forward or self._averaged.is_extra_tensor(found.name))
+            counts_statistics = found.name.replace("num_batches_tracked", "running_mean") in averaged  # in any mode
+            is_expected = is_counter and (
+                counts_statistics or found.is_updated_by_forward or self._averaged.is_extra_tensor(found.name)
+            )
             if not is_expected and not _is_derived_tensor(found):
                 yield found, True
         for path, module in model.named_modules():

@@ -192,3 +192,11 @@ def test_inference_tensor_is_rejected_as_extra_tensor():
         model.register_buffer("center", torch.ones(2))
     with pytest.raises(UserError, match="outside of inference_mode"):
         ModelState(model, extra_tensors=["center"])
+
+
+def test_batch_counter_is_not_reported_after_the_model_is_put_into_eval_mode():
+    model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
+    check = DriftCheck(ModelState(model))
+    model(torch.randn(8, 4))
+    model.eval()
+    assert check.find_drift() == []
