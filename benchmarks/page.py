@@ -43,7 +43,7 @@ that is sent, steps between two rounds, and steps until the mean is applied |
 | averaged | the share of the rounds that averaged |
 
 DDP and DiLoCo wait for every round, so their loss does not depend on the link. It was measured once, without a limit.
-They appear among the results once a shorter run on a link has timed them, from which seconds and MB are extrapolated."""
+They appear among the results once a shorter run has timed them on a link. Seconds and MB are extrapolated from it."""
 SECTIONS = {  # by the name of the JSON file: title, description, and the options that name the data
     PLOTTED: (
         "Language model",
