@@ -23,9 +23,9 @@ from ray_gossip.events.records import Notice
 from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.gossip.quantization import BlockLayout
 from ray_gossip.gossip.quantizer import Quantizer
+from ray_gossip.gossip.round_memory import count_references, device_memory_bytes
 from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
-from ray_gossip.mixing.schedule import num_lasting_groups, padded_to_grid
 from ray_gossip.system.usage import check_memory
 from ray_gossip.training.device import CPU, HostLink, HostLinkError, set_current_device
 
@@ -135,19 +135,18 @@ class StateExchange:
         self._device = device
         self._link = self.quantizer = None
         gossip, state_bytes = self._gossip, self._network.snapshot.nbytes
-        num_slots = padded_to_grid(max(self._num_peers, len(self._network.view.present)), gossip.group_size)
-        num_references = num_lasting_groups(gossip.schedule, num_slots, gossip.group_size)
+        num_peers = max(self._num_peers, len(self._network.view.present))
         if device.type != "cpu" and not self._snapshot.live_state.is_sharded:
-            # A message, its answer, and if they are quantized the state. References halve the first two.
-            num_copies = 2 + (max(1, num_references) if gossip.is_quantized else 0)
+            reserve_bytes = device_memory_bytes(gossip, state_bytes, num_peers=num_peers)
             try:
-                self._link = HostLink(device, len(self._network.message), reserve_bytes=num_copies * state_bytes)
+                self._link = HostLink(device, len(self._network.message), reserve_bytes=reserve_bytes)
             except HostLinkError as error:
                 text = f"its rounds compute on the CPU and pause the local steps, because {error}"
                 self._network.notices.append(Notice.create(text))
         if gossip.is_quantized:
             if self._link is None:
-                check_memory((1 + num_references) * state_bytes, what=f"quantizing {state_bytes / 1e6:,.0f} MB")
+                num_copies = 1 + count_references(gossip, num_peers)
+                check_memory(num_copies * state_bytes, what=f"quantizing {state_bytes / 1e6:,.0f} MB")
             self.quantizer = Quantizer(gossip, self._layout, CPU if self._link is None else device)
 
 

@@ -22,9 +22,9 @@ from ray_gossip.errors import UserError
 from ray_gossip.events.records import Notice
 from ray_gossip.gossip.auth_tokens import OPEN, Secret
 from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.gossip.host_memory import host_memory_bytes
 from ray_gossip.gossip.identity import ListenOptions, PeerSlot, SwarmSettings
 from ray_gossip.gossip.network_client import NetworkClient
+from ray_gossip.gossip.round_memory import host_memory_bytes
 from ray_gossip.gossip.secret_file import secret_for_swarm, store_secret
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.invitations import Invitations

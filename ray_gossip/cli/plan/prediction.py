@@ -8,11 +8,10 @@ from functools import partial
 
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError, DataError
-from ray_gossip.gossip.host_memory import host_memory_bytes
+from ray_gossip.gossip.round_memory import count_references, host_memory_bytes
 from ray_gossip.gossip.round_timing import auto_interval
 from ray_gossip.mixing import Forecast, OuterMomentum, forecast
 from ray_gossip.mixing.bit_budget import STEP_SHARE, choose_bits
-from ray_gossip.mixing.schedule import num_lasting_groups, padded_to_grid
 from ray_gossip.protocol.messages import MAX_STRIPES
 
 # Input shape and number of classes, so that a plan does not need the data set's files.
@@ -136,8 +135,8 @@ def predict(
     )
     mixing = forecast_mixing(fragments=gossip.fragments)
     whole_bytes = mixing.part_sent * gossip.fragments * conditions.state_bytes
-    num_slots = padded_to_grid(conditions.num_peers, group_size) if gossip.schedule == "grid" else conditions.num_peers
-    num_references = num_lasting_groups(gossip.schedule, num_slots, group_size) if gossip.is_quantized else 0
+    resized = gossip.model_copy(update={"group_size": group_size})
+    num_references = count_references(resized, conditions.num_peers)
     bits, share = compression or _choose_compression(
         gossip, conditions, whole_bytes=whole_bytes, has_reference=num_references > 0
     )
@@ -169,7 +168,5 @@ def predict(
         distance=(mixing.fresh.distance * math.sqrt(steps), mixing.lasting.distance * steps),
         steps_kept=between_s / interval_s / (1 + _REPLACEMENT_S / conditions.lifetime_s),
         rounds_lost=mixing.num_groupmates * round_s / interval_s,
-        host_bytes=host_memory_bytes(
-            gossip.model_copy(update={"group_size": group_size}), conditions.state_bytes, num_peers=conditions.num_peers
-        ),
+        host_bytes=host_memory_bytes(resized, conditions.state_bytes, num_peers=conditions.num_peers),
     )

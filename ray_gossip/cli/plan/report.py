@@ -14,6 +14,7 @@ from ray_gossip.cli.plan.prediction import MIN_ROUND_S, SENT_BYTE_S, Conditions,
 from ray_gossip.config import Config, GossipConfig, unused_setting_notices
 from ray_gossip.driver.preflight import check_gossip_settings
 from ray_gossip.errors import ConfigError, to_masked_printable_line
+from ray_gossip.gossip.round_memory import device_memory_bytes
 from ray_gossip.mixing import MOST_SIMULATED, schedule
 from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry import read_run_config
@@ -182,9 +183,9 @@ def _compression_advice_lines(gossip: GossipConfig, yours: Prediction, condition
             f"a local step has time for {format_compression(yours.bits, yours.fragment_share)}, so the swarm mixes "
             "more slowly: longer steps help, with a larger data.batch_size or train.accumulate"
         )
-    num_bytes = conditions.state_bytes * (2 + max(1, yours.num_references))
+    num_bytes = device_memory_bytes(gossip, conditions.state_bytes, num_peers=conditions.num_peers)
     if num_bytes >= _NEGLIGIBLE_BYTES:
-        yield f"quantized rounds need up to {format_bytes(round(num_bytes))} of each peer's GPU memory"
+        yield f"quantized rounds need up to {format_bytes(num_bytes)} of each peer's GPU memory"
 
 
 def _seconds_to_steps(seconds: float, conditions: Conditions) -> int:
