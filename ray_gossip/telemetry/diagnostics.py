@@ -692,6 +692,7 @@ def advice_for_failed_rounds(reports: Sequence[RoundReport], gossip: GossipConfi
     fewer_bytes = fewer_bytes_advice(gossip)
     fix = advice.format(
         interval=_longer_interval_advice(gossip),
+        or_interval="" if gossip.has_auto_interval else f", or {_longer_interval_advice(gossip)}",
         compress=f"{fewer_bytes}, or " if fewer_bytes else "",
         late=f"unset gossip.matchmaking_s={wait_s:g}"
         if wait_s
