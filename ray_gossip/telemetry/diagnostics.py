@@ -376,6 +376,7 @@ class DriftDetector(Detector):
 
     kind = "distance"
     START_UP, BLOCK, NUM_BLOCKS = 10, 5, 4  # rounds that are skipped; rounds per block; blocks that must rise
+    AUTO_STRIDE = 10  # with a round at every step, the distance follows the gradients, which rise and fall for a while
 
     def setup(self) -> None:
         self._distances: deque[float] = deque()  # before each of the latest rounds
@@ -388,7 +389,8 @@ class DriftDetector(Detector):
             return
         # The distance rises until each fragment has been averaged, so all of them together count as one round.
         fragment_share = self.state.compression()[1] or 1 / self.gossip.fragments
-        if 0 < record.round - self._last_round < round(1 / fragment_share):
+        stride = max(round(1 / fragment_share), self.AUTO_STRIDE if self.gossip.has_auto_interval else 1)
+        if 0 < record.round - self._last_round < stride:
             return
         self._last_round = record.round
         if len(self._distances) == self.BLOCK * self.NUM_BLOCKS:
@@ -401,9 +403,9 @@ class DriftDetector(Detector):
         blocks = [math.fsum(values[i : i + self.BLOCK]) / self.BLOCK for i in range(0, len(values), self.BLOCK)]
         is_growing = all(a < b for a, b in pairwise(blocks)) and blocks[-1] > max(2 * blocks[0], self._highest)
         if is_growing and (known is None or known.is_over):
-            rise = f"from {blocks[0]:.3g} to {blocks[-1]:.3g} in {len(values)} rounds"
+            rise = f"from {blocks[0]:.3g} to {blocks[-1]:.3g} in {len(values) * stride} rounds"
             text = f"the peers drift apart: the consensus distance rose {rise}; {self._suggest_fix()}"
-            self.warn(text, first_round=record.round - len(values) + 1, count=len(values))
+            self.warn(text, first_round=record.round - (len(values) - 1) * stride, count=len(values))
         elif known is not None:
             known.count += is_growing
             known.is_over |= blocks[-1] <= blocks[-2]

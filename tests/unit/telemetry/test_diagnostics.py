@@ -541,12 +541,14 @@ def test_advice_for_slow_network_suggests_defaults_where_they_compress(gossip, f
     assert f"stalls: {fix}" in advice_for_failed_rounds([slow], GossipConfig(**gossip))
 
 
-@pytest.mark.parametrize(("fragment_share", "kinds"), [(1.0, ["distance"]), (1 / 32, [])])
-def test_distance_may_rise_until_each_fragment_was_averaged(fragment_share, kinds):
+@pytest.mark.parametrize(
+    ("num_rounds", "fragment_share", "kinds"), [(40, 1.0, []), (320, 1.0, ["distance"]), (320, 1 / 32, [])]
+)
+def test_distance_may_rise_for_some_steps_and_until_each_fragment_was_averaged(num_rounds, fragment_share, kinds):
     swarm = Watched(steps="auto")
-    for number in range(64):
+    for number in range(num_rounds):
         for each in rounds_of(range(2), number, bits=2, fragment_share=fragment_share):
-            swarm.see([replace(each, sketch_before=(each.peer_index * min(number + 1.0, 32.0),))])
+            swarm.see([replace(each, sketch_before=(each.peer_index * (number + 1.0),))])
     assert [*swarm.state.warnings] == kinds
 
 
