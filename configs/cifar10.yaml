@@ -1,8 +1,8 @@
 # ray-gossip data prepare configs/cifar10.yaml data.download=true   # once on each node: 170 MB
 # ray-gossip train configs/cifar10.yaml
 #
-# Eight peers with one GPU each train a ResNet-18 on CIFAR-10 and average in groups of four. Two rounds give the exact
-# mean of all eight. 82 epochs are about 4,000 steps of 128 samples in each peer.
+# Eight peers with one GPU each train a ResNet-18 on CIFAR-10 and average in groups of up to four. Two rounds mix
+# all eight. 82 epochs are about 4,000 steps of 128 samples in each peer.
 #
 # Four GPUs: swarm.num_peers=4
 # One GPU:   swarm.num_peers=4 swarm.gpus_per_peer=0.25

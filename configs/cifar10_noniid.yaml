@@ -3,8 +3,8 @@
 #
 # Like cifar10.yaml, but each peer sees mostly two or three of the ten classes. The TensorBoard image
 # swarm/classes_of_peers shows which. Expect a peer's own accuracy to fall between rounds, and the averaged model to be
-# well above all peers. GroupNorm replaces BatchNorm because the peers' batch statistics differ widely. The interval is
-# short and momentum is averaged because skewed shards pull the peers apart.
+# well above all peers. GroupNorm replaces BatchNorm because the peers' batch statistics differ widely. Momentum is
+# averaged too, because skewed shards pull the peers apart. These rounds are not compressed.
 #
 # A harder split: data.shards=label_sorted. With BatchNorm: model.norm=batch.
 swarm:

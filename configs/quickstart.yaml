@@ -1,7 +1,7 @@
 # ray-gossip train configs/quickstart.yaml
 #
-# Four peers on one machine learn handwritten digits and average in pairs. It needs no GPU and takes about a minute on
-# two cores. Expect a test accuracy above 0.93 for every peer, and above 0.95 for the averaged model.
+# Four peers on one machine learn handwritten digits and average in pairs. It needs no GPU.
+# Expect a test accuracy above 0.93 for every peer, and above 0.95 for the averaged model.
 swarm:
   num_peers: 4
 gossip:

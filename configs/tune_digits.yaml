@@ -1,7 +1,7 @@
 # ray-gossip tune configs/tune_digits.yaml
 #
 # Ten gossip settings and two baselines train on handwritten digits, with three peers each and no GPU. Two cores run two
-# trials at once and finish in about five minutes. ASHA stops the worse half at 50, 100, 200 and 400 steps.
+# trials at once. ASHA stops the worse half at 50, 100, 200 and 400 steps.
 # The sweep writes report.json, three plots, and best.yaml for `ray-gossip train`. TensorBoard shows it under HParams.
 swarm:
   num_peers: 3

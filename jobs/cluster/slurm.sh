@@ -8,7 +8,7 @@
 #SBATCH --gpus-per-node=4
 # 4 for each GPU; 8 or more if 0.1 billion parameters or more are averaged
 #SBATCH --cpus-per-task=16
-# all memory of the nodes: averaging takes 16 bytes per parameter and GPU, and SLURM's default may be small
+# all memory of the nodes: each peer needs 16 bytes or more per parameter for averaging, and SLURM's default may be small
 #SBATCH --mem=0
 #SBATCH --time=24:00:00
 #SBATCH --requeue
