@@ -22,7 +22,10 @@ def auto_interval(*, step_s: float, work_s: float, core_wait_s: float = 0.0) -> 
         work_s: how long the device works on a round.
         core_wait_s: the part of a step that it waits for a core. More rounds would only lengthen that.
     """
-    shortness = _SHORT_STEP_S / max(step_s - core_wait_s, 1e-5)  # the shorter the step, the more that cost counts
+    running_s = max(step_s - core_wait_s, 1e-5)
+    # If cores are scarce, the CPU time of the network process is also lost to training, which doubles a round's cost.
+    crowding = min(2.0, max(1.0, step_s / running_s))
+    shortness = crowding * _SHORT_STEP_S / running_s  # the shorter the step, the more that cost counts
     return max(1, round(max(work_s / WORK_BUDGET / step_s, shortness * min(6.0, shortness))))
 
 

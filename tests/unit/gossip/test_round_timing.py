@@ -97,8 +97,9 @@ def test_automatic_interval_is_one_step_unless_steps_are_too_short(num_rounds, w
     assert interval_after(num_rounds, work_s=work_s, step_s=step_s) == interval
 
 
-def test_short_steps_count_as_short_although_they_wait_for_a_core():
-    assert interval_after(10, work_s=0.0, step_s=0.02, core_wait_s=0.016) == 4
+@pytest.mark.parametrize(("running_s", "interval"), [(0.004, 16), (0.008, 4), (0.015, 1)])
+def test_short_steps_average_less_often_when_they_wait_for_a_core(running_s, interval):
+    assert interval_after(10, work_s=0.0, step_s=0.04, core_wait_s=0.04 - running_s) == interval
 
 
 def test_automatic_interval_grows_while_rounds_do_not_average():
