@@ -12,6 +12,9 @@ ARGS ?=
 WHICH ?= not slow
 UV := $(or $(shell command -v uv 2>/dev/null),.uv/bin/uv)
 
+# Tests start hundreds of processes, and each would compile the package for itself.
+unexport PYTHONDONTWRITEBYTECODE
+
 BIN := .venv/bin
 READY := .venv/.ready
 

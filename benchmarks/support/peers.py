@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 import operator
 import statistics
@@ -22,11 +21,9 @@ from ray_gossip.gossip.interfaces import Engine, StateShape, TrainingState
 from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.hive import install_fork_hooks, silence_hivemind_logs, start_dht
 from ray_gossip.hive.hivemind_engine import HivemindEngine
-from support.real_peers import RemotePeer, RemotePeerGroup, VectorState
+from support.real_peers import RemotePeer, RemotePeerGroup
 
 WAIT_S = 300.0  # for the answer of a peer, beyond the time for which it trains
-
-_run_ids = itertools.count()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -142,44 +139,6 @@ class ReusablePeer(Peer):
         return self.initial_peers
 
 
-class FlatModel(VectorState):
-    """One flat parameter with an optimizer and a constant gradient."""
-
-    def __init__(self, size: int) -> None:
-        self._parameter, self._gradient = torch.nn.Parameter(torch.zeros(size)), torch.ones(size)
-        super().__init__(self._parameter.detach())
-        self.optimizer = torch.optim.SGD([self._parameter], lr=1e-3)
-
-    def step(self) -> None:
-        """Runs the optimizer. With `engine=hivemind`, this call also starts the rounds."""
-        self._parameter.grad = self._gradient
-        self.optimizer.step()
-        self.samples += 1
-
-    def digest(self) -> str:
-        return ""
-
-
-class FlatPeer(ReusablePeer):
-    """A peer that updates a `FlatModel` in each local step."""
-
-    def open(self, config: Config, run_id: str, size: int, is_running: bool = False) -> None:
-        """Joins the swarm `run_id` with a new model of `size` parameters."""
-        self.model = FlatModel(size)
-        self.connect(config, run_id, self.model, size)
-        if is_running:
-            self.join_running_swarm()
-        else:
-            self.join()
-
-    def compute(self) -> None:
-        self.model.step()
-
-
-def new_run_id() -> str:
-    return f"benchmark{next(_run_ids)}"
-
-
 def start_peers(build: Callable[[int, Sequence[str]], Peer], num_peers: int) -> RemotePeerGroup:
     """Starts `build(peer_index, initial_peers)` in one process each. The returned context manager ends them."""
     started: list[RemotePeer] = []
@@ -222,11 +181,3 @@ def call_all(
 def train_all(peers: Sequence[RemotePeer], step_s: float, seconds: float) -> list[Phase]:
     """Trains all peers for `seconds`."""
     return call_all(peers, Peer.train, step_s, seconds, wait_s=seconds + WAIT_S)
-
-
-def measure(peers: Sequence[RemotePeer], config: Config, *, step_s: float, size: int, seconds: float) -> Summary:
-    """Trains `FlatPeer`s in a new swarm for `seconds`, then closes that swarm."""
-    call_all(peers, FlatPeer.open, config, new_run_id(), size)
-    phases = train_all(peers, step_s, seconds)
-    call_all(peers, Peer.close)
-    return Summary(phases)

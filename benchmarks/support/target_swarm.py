@@ -1,4 +1,4 @@
-"""A swarm on 127.0.0.1 that trains while a client sends it requests, for `access_control.py` and `malformed.py`."""
+"""A swarm on 127.0.0.1 that trains while a client sends it requests, for `access_control.py`."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ from ray_gossip.system.storage import is_uri
 from ray_gossip.telemetry.diagnostics import format_bytes
 from ray_gossip.text import format_count
 
-_PEER_BYTES = 300_000_000  # without model and data: `benchmarks/start_up.py`
+_PEER_BYTES = 300_000_000  # without model and data
 _MIN_OPEN_FILES = 1024
 _MIN_SHM_BYTES = 256_000_000
 _MIN_TMP_BYTES = 100_000_000

@@ -129,6 +129,7 @@ def test_connection_loss_in_second_stage_preserves_swarm_mean(exact_swarm: Remot
     assert get_values(exact_swarm) == [300] * 4
 
 
+@pytest.mark.slow
 def test_first_stage_result_is_kept_when_second_stage_matchmaking_fails(exact_swarm: RemotePeerGroup) -> None:
     set_values(exact_swarm, VALUES)
     exact_swarm[0].call(BreakingPeer.break_in, 1)
@@ -138,6 +139,7 @@ def test_first_stage_result_is_kept_when_second_stage_matchmaking_fails(exact_sw
     assert Code.NO_GROUP in cause_codes(reports[1].causes)
 
 
+@pytest.mark.slow
 def test_first_stage_overflow_does_not_spread_to_second_stage(exact_swarm: RemotePeerGroup) -> None:
     states = [torch.full((SIZE,), value) for value in VALUES]
     states[0][0] = states[2][0] = 2e38  # their sum exceeds float32

@@ -155,7 +155,7 @@ def check_device_and_cpu_average(compression, attributes, notice):
     assert [notice in text for text in notices] == ([True] if notice else []), notices
 
 
-@pytest.mark.parametrize("compression", ["2bit", "none"])
+@pytest.mark.parametrize("compression", ["2bit", pytest.param("none", marks=pytest.mark.slow)])
 def test_peer_on_device_averages_with_peer_on_cpu(on_device, compression):
     on_device(check_device_and_cpu_average, compression, {}, None)
 
