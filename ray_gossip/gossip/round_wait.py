@@ -84,12 +84,15 @@ class RoundWaitPolicy:
             staleness: local steps since the round began.
             is_cpu: local steps run on the CPU. If threads outnumber its cores, other peers use the time.
         """
-        if result.done() or not (earliest := self._earliest_staleness(step_s)) <= staleness < len(self._trials):
+        if result.done():
+            return 0.0
+        price = max(0.0, 1.0 - self._core_wait_share / _SATURATED) if is_cpu else 1.0
+        earliest = self._earliest_staleness(step_s, price=price)
+        if not earliest <= staleness < len(self._trials):
             return 0.0
         self._wait_while(result, lambda: self._is_device_behind(0))
         started = time.monotonic()
         wait([result], timeout=step_s)
-        price = max(0.0, 1.0 - self._core_wait_share / _SATURATED) if is_cpu else 1.0
         lost_s = price * min(step_s, time.monotonic() - started)
         self._credit -= lost_s / step_s
         if self._credit < 0.0:
@@ -119,11 +122,17 @@ class RoundWaitPolicy:
             self._network.restart_if_dead_or_hung()
         return time.monotonic() - started
 
-    def _earliest_staleness(self, step_s: float) -> int:
-        """Returns the lowest staleness that is worth a try: 0, 1, or 2 for none."""
+    def _earliest_staleness(self, step_s: float, *, price: float) -> int:
+        """Returns the lowest staleness that is worth a try: 0, 1, or 2 for none.
+
+        Args:
+            price: the share of a wait that is lost to training.
+        """
         if self._allreduce_s and statistics.median(self._matchmaking_s) < 1.25 * step_s:  # no groupmate is slower
             allreduce_steps = statistics.median(self._allreduce_s) / step_s
-            for staleness, trial in enumerate(self._trials):
+            # A peer that waits at once waits for its slowest groupmate too, which takes about as long again.
+            earliest = 0 if 2 * price * allreduce_steps <= WAIT_BUDGET else 1
+            for staleness, trial in enumerate(self._trials[earliest:], start=earliest):
                 if allreduce_steps < staleness + 0.5 and self._num_rounds >= trial.resumes_at:
                     return staleness
         return len(self._trials)
