@@ -10,7 +10,7 @@ each process an equal share. torchft's LocalSGD trains until its replicas togeth
     slow 3, slow 10    the last peer is 3 or 10 times slower
     killed             the second peer is killed when a quarter of the work is done, and is not replaced
 
-    python benchmarks/slow_peers.py --extras FOLDER                        about ten minutes on two idle cores
+    python benchmarks/slow_peers.py --extras FOLDER                        about 18 minutes on two idle cores
     python benchmarks/slow_peers.py --only "init loop" --conditions "slow 3"
 """
 
@@ -134,38 +134,27 @@ def main() -> int:
 
 
 def measure_all(options: argparse.Namespace, work: Work) -> dict[tuple[str, str], Result]:
-    """Runs two methods at a time. The longest runs, which hardly use the processor, go on beside all others."""
-
-    starting = set[str]()
+    """Runs one method at a time. The longest runs, which hardly use the processor, go on beside the others."""
 
     def measure(condition: str, method: str) -> Result:
         with tempfile.TemporaryDirectory() as folder:
             if method in OURS:
-                result = measure_ours(method, CONDITIONS[condition], work, Path(folder), starting)
+                result = measure_ours(method, CONDITIONS[condition], work, Path(folder))
             else:
                 result = measure_other(method, CONDITIONS[condition], work, Path(folder), options.extras)
         print(f"{condition}, {method}: {result.seconds:.1f} s {result.note}", flush=True)
         return result
 
-    pairs = [
-        [(condition, method) for method in methods if method in options.only]
-        for methods in (OTHERS, OURS)
-        for condition in options.conditions
-    ]
-    longest = [run for pair in pairs for run in pair if run[0] == "slow 10" and run[1] in OTHERS]
-    with ThreadPoolExecutor(max_workers=4) as pool:
+    runs = [(each, method) for method in (*OTHERS, *OURS) if method in options.only for each in options.conditions]
+    longest = [(condition, method) for condition, method in runs if condition == "slow 10" and method in OTHERS]
+    with ThreadPoolExecutor(max_workers=len(OTHERS)) as pool:
         futures = {run: pool.submit(measure, *run) for run in longest}
-        for pair in pairs:
-            starting.update(method for _, method in pair if method in OURS)
-            started = {run: pool.submit(measure, *run) for run in pair if run not in longest}
-            futures |= started
-            for future in started.values():
-                future.result()
-    return {run: future.result() for run, future in futures.items()}
+        results = {run: measure(*run) for run in runs if run not in longest}
+    return results | {run: future.result() for run, future in futures.items()}
 
 
-def measure_ours(method: str, condition: Condition, work: Work, folder: Path, starting: set[str]) -> Result:
-    """Trains when no method is `starting` any more, because importing torch takes both cores."""
+def measure_ours(method: str, condition: Condition, work: Work, folder: Path) -> Result:
+    """Starts the clock when all peers are ready for their first step."""
     pace = json.dumps({"folder": str(folder), "step_s": work.step_s, "slowness": condition.slowness})
     environment = {**ProcessTag().environment(), "OMP_NUM_THREADS": "1"}
     if method == "init loop":
@@ -186,9 +175,7 @@ def measure_ours(method: str, condition: Condition, work: Work, folder: Path, st
     ):
         try:
             while run.poll() is None and time.time() < deadline:
-                if len(list(folder.glob("ready-*"))) == NUM_PEERS:
-                    starting.discard(method)
-                if not starting and not (folder / "go").exists():
+                if len(list(folder.glob("ready-*"))) == NUM_PEERS and not (folder / "go").exists():
                     (folder / "go").touch()
                 if should_kill and time.time() > first_step_time(folder) + KILLED_AT * work.quiet_s:
                     (ready,) = folder.glob(f"ready-{KILLED_PEER}-*")
@@ -196,7 +183,6 @@ def measure_ours(method: str, condition: Condition, work: Work, folder: Path, st
                     should_kill = False
                 time.sleep(POLL_S)
         finally:
-            starting.discard(method)
             run.terminate()
     model = folder / "run" / "model.pt"
     if not model.exists():
