@@ -13,7 +13,6 @@ swarm:
   gpus_per_peer: 1
 gossip:
   group_size: 4
-  steps: 5
   average_momentum: true
 data:
   name: cifar10

@@ -13,8 +13,6 @@ swarm:
   start_s: 600
 gossip:
   group_size: 4
-  steps: 40
-  compression: fp16
 data:
   name: tiny_imagenet
   root: ~/data
