@@ -206,7 +206,7 @@ def measure_other(name: str, condition: Condition, work: Work, folder: Path, ext
         folder=str(folder),
         world=NUM_PEERS,
         steps=max(1, round(work.quiet_s / work.step_s)),
-        interval=10,  # torchft's, as in the config of `ray-gossip init`
+        interval=10,  # torchft's
         step_s=work.step_s,
         slowness=condition.slowness,
         lr=0.05,

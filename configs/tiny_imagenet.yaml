@@ -2,8 +2,7 @@
 # ray-gossip train configs/tiny_imagenet.yaml
 #
 # Eight peers with one GPU each train a ResNet-50 (3x3 stem) on Tiny ImageNet and average in groups of four. 205
-# epochs are about 20,000 steps of 128 samples in each peer. In a round, each peer sends and receives 72 MB. Training
-# does not wait for that as long as 40 local steps take longer.
+# epochs are about 20,000 steps of 128 samples in each peer.
 #
 # If data.root is on a slow disk: data.cache=/local/disk.
 swarm:

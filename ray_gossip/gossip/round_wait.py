@@ -23,6 +23,7 @@ from ray_gossip.gossip.round_result import RoundResult
 WAIT_BUDGET = 0.1  # share of its time that a peer may lose by waiting, with `gossip.steps=auto`
 _MAX_CREDIT = 2.0  # local steps that it may lose beyond that share
 _MIN_PAUSE, _MAX_PAUSE = 16, 1024  # rounds without a wait that has proved too costly
+_WAIT_PER_ALLREDUCE = 4.0  # a peer that waits at once also waits for its slowest groupmate, and for both processes
 _SATURATED = 0.25  # a thread that waits for a core for this share of its time is on a saturated machine
 _SMOOTHING = 0.1  # the weight of the latest round in that share
 
@@ -130,8 +131,7 @@ class RoundWaitPolicy:
         """
         if self._allreduce_s and statistics.median(self._matchmaking_s) < 1.25 * step_s:  # no groupmate is slower
             allreduce_steps = statistics.median(self._allreduce_s) / step_s
-            # A peer that waits at once waits for its slowest groupmate too, which takes about as long again.
-            earliest = 0 if 2 * price * allreduce_steps <= WAIT_BUDGET else 1
+            earliest = 0 if price * _WAIT_PER_ALLREDUCE * allreduce_steps <= WAIT_BUDGET else 1
             for staleness, trial in enumerate(self._trials[earliest:], start=earliest):
                 if allreduce_steps < staleness + 0.5 and self._num_rounds >= trial.resumes_at:
                     return staleness

@@ -49,7 +49,7 @@ def train(monkeypatch):
 
 @pytest.mark.parametrize(
     ("allreduce_steps", "staleness", "speed"),
-    [(0.04, 0, 0.96), (0.12, 1, 0.999), (0.9, 1, 0.999), (1.08, 1, 0.92), (1.3, 2, 0.98), (4.5, 5, 0.999)],
+    [(0.02, 0, 0.98), (0.05, 1, 0.999), (0.9, 1, 0.999), (1.08, 1, 0.92), (1.3, 2, 0.98), (4.5, 5, 0.999)],
 )
 def test_peer_waits_for_the_mean_only_while_that_costs_at_most_a_tenth(train, allreduce_steps, staleness, speed):
     found = train(allreduce_steps)
