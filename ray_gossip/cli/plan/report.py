@@ -56,19 +56,20 @@ def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, str
     sizes = [size for size in _GROUP_SIZES if size in possible and size != yours.group_size]
     grouped = gossip.model_copy(update={"schedule": "grid"}) if gossip.schedule == "all" else gossip
     others = [predict(grouped, size, conditions) for size in sizes]
-    advice = list(_advice_lines(config, yours, conditions))
+    warnings = list(_warning_lines(config, yours, conditions))
+    notes = list(_note_lines(gossip, yours, conditions))
     if plot is not None:
         _save_plot(plot, [yours, *others], yours, conditions)
     _print_predictions(yours, others, conditions, stream)
-    for line in advice:
-        stream.write(f"{line}\n")
     if plot is not None:
         stream.write(f"saved the plot to {to_masked_printable_line(str(plot))}\n")
+    for label, lines in (("note", notes), ("warning", warnings)):  # the last lines are the ones that users see
+        stream.write("".join(f"\n{label}: {line}\n" for line in lines))
     return {
         "conditions": dataclasses.asdict(conditions),
         "yours": dataclasses.asdict(yours),
         "others": [dataclasses.asdict(each) for each in others],
-        "advice": advice,
+        "advice": [*warnings, *notes],
     }
 
 
@@ -126,7 +127,7 @@ def check_can_predict(config: Config, num_peers: int) -> None:
         )
 
 
-def _advice_lines(config: Config, yours: Prediction, conditions: Conditions) -> Iterator[str]:
+def _warning_lines(config: Config, yours: Prediction, conditions: Conditions) -> Iterator[str]:
     gossip = config.gossip
     if conditions.num_peers <= _MAX_PEERS:
         swarm = config.swarm.model_copy(update={"num_peers": conditions.num_peers})
@@ -151,20 +152,26 @@ def _advice_lines(config: Config, yours: Prediction, conditions: Conditions) -> 
         fragments = f", or gossip.fragments={math.ceil(pieces)}" if pieces <= _MAX_FRAGMENTS else ""
         fixes = filter(None, [fewer_bytes_advice(gossip), f"set {longer}{fragments}"])
         yield f"a round takes longer than the interval between rounds: {', or '.join(fixes)}"
-    yield from _compression_advice_lines(gossip, yours, conditions)
-    if yours.sent_bytes * SENT_BYTE_S > max(yours.sent_bytes / conditions.bytes_per_s, _NEGLIGIBLE_S):
-        yield "rounds are limited by the CPU, not by the link: 2.5 ns per byte, as measured on two cores"
+    yield from _compression_warning_lines(gossip, yours, conditions)
     if not math.isfinite(yours.mixing.fresh.distance):
         other = ", or set gossip.outer=nesterov" if gossip.outer == "heavy_ball" else ""
         yield f"the peers drift apart without bound: lower gossip.outer_lr or gossip.outer_momentum{other}"
     if schedule.is_slow_mixing(gossip.schedule) and conditions.num_peers > gossip.group_size:
         yield "this schedule mixes more slowly as the swarm grows: gossip.schedule=grid does not"
+
+
+def _note_lines(gossip: GossipConfig, yours: Prediction, conditions: Conditions) -> Iterator[str]:
+    num_bytes = device_memory_bytes(gossip, conditions.state_bytes, num_peers=conditions.num_peers)
+    if gossip.is_quantized and num_bytes >= _NEGLIGIBLE_BYTES:
+        yield f"quantized rounds need up to {format_bytes(num_bytes)} of each peer's GPU memory"
+    if yours.sent_bytes * SENT_BYTE_S > max(yours.sent_bytes / conditions.bytes_per_s, _NEGLIGIBLE_S):
+        yield "rounds are limited by the CPU, not by the link: 2.5 ns per byte, as measured on two cores"
     skipped = [f"gossip.{key}" for key in _IGNORED_KEYS if getattr(gossip, key) not in (0, None, False, "none")]
     if skipped:
         yield f"this prediction ignores: {', '.join(skipped)}"
 
 
-def _compression_advice_lines(gossip: GossipConfig, yours: Prediction, conditions: Conditions) -> Iterator[str]:
+def _compression_warning_lines(gossip: GossipConfig, yours: Prediction, conditions: Conditions) -> Iterator[str]:
     num_steps = _seconds_to_steps(yours.round_s, conditions)
     is_late = gossip.has_auto_interval and num_steps > 1 and yours.round_s > 2 * MIN_ROUND_S
     if is_late and (fix := fewer_bytes_advice(gossip)):
@@ -183,9 +190,6 @@ def _compression_advice_lines(gossip: GossipConfig, yours: Prediction, condition
             f"a local step has time for {format_compression(yours.bits, yours.fragment_share)}, so the swarm mixes "
             "more slowly: longer steps help, with a larger data.batch_size or train.accumulate"
         )
-    num_bytes = device_memory_bytes(gossip, conditions.state_bytes, num_peers=conditions.num_peers)
-    if num_bytes >= _NEGLIGIBLE_BYTES:
-        yield f"quantized rounds need up to {format_bytes(num_bytes)} of each peer's GPU memory"
 
 
 def _seconds_to_steps(seconds: float, conditions: Conditions) -> int:
@@ -227,8 +231,12 @@ def _print_predictions(yours: Prediction, others: Sequence[Prediction], conditio
         "Spread: the squared distance. The range holds for 90 % of swarms: on a grid the same peers meet repeatedly,\n"
         "so it matters which of them have different data.\n"
         "Distance: before a round, in lengths of a local step. Similar data give the lower number.\n"
+        "MB sent: by each peer, which receives as much. In a group of M, it sends 2 (M - 1) / M times the size of the\n"
+        "parameters of that round, at the bits shown: once to the groupmates that average them, and once as the mean.\n"
         "Throughput: relative to a swarm that neither averages nor loses peers.\n"
         "Host memory: for averaging, in a sharded peer or on CPUs. A peer whose GPU holds the model needs less.\n"
+        f"A sharded peer also needs {_format_rounded_number(conditions.state_bytes / 1e9)} GB for a copy of the model, "
+        "and twice the size of any frozen parameters.\n"
     )
 
 

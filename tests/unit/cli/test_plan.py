@@ -237,3 +237,20 @@ def test_plan_gives_host_memory_of_peer(capsys, words, bytes_per_parameter):
     """Eight peers in pairs keep a reference for each of three axes."""
     plan = planned(capsys, *words, *OWN_MODEL, "--peers", "8")
     assert plan["yours"]["host_bytes"] == bytes_per_parameter * 1e6
+
+
+def test_plan_ends_with_labelled_warnings_after_its_notes(capsys):
+    words = ["--bandwidth", "10", "--peers", "8", "gossip.steps=20", "gossip.warmup_rounds=5"]
+    assert cli.main(["plan", *OWN_MODEL, *words]) == 0
+    *_, note, warning = capsys.readouterr().out.split("\n\n")
+    assert note == "note: this prediction ignores: gossip.warmup_rounds"
+    assert warning.startswith("warning: a round takes longer than the interval between rounds: ")
+
+
+def test_plan_explains_traffic_and_memory_of_sharded_peer(capsys):
+    assert cli.main(["plan", *OWN_MODEL, "--peers", "4", "gossip.compression=none"]) == 0
+    out = capsys.readouterr().out
+    (row,) = (line for line in out.splitlines() if line.startswith("MB sent per round"))
+    assert [float(cell) for cell in row.split()[-2:]] == [4 * 2 * (size - 1) / size for size in (2, 4)]
+    assert "MB sent: by each peer, which receives as much. In a group of M, it sends 2 (M - 1) / M times" in out
+    assert "A sharded peer also needs 0.004 GB for a copy of the model" in out
