@@ -6,7 +6,7 @@ import math
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Annotated, Any, ClassVar
+from typing import Annotated, Any, ClassVar, Literal, get_args, get_origin
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationInfo, field_validator
 
@@ -62,8 +62,10 @@ class Section(BaseModel):
     @classmethod
     def _reject_bool_for_non_bool_field(cls, value: Any, info: ValidationInfo) -> Any:
         """Rejects booleans for other types: YAML reads yes and on as true, which Python would accept as 1."""
-        if isinstance(value, bool) and cls.model_fields[info.field_name or ""].annotation is not bool:
-            raise ValueError(f"this key does not take true or false, got {str(value).lower()}")
+        annotation = cls.model_fields[info.field_name or ""].annotation
+        if isinstance(value, bool) and annotation is not bool:
+            fix = f"; write one of {', '.join(get_args(annotation))}" if get_origin(annotation) is Literal else ""
+            raise ValueError(f"this key does not take true or false, got {str(value).lower()}{fix}")
         return value
 
 

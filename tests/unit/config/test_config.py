@@ -262,3 +262,17 @@ def test_peer_command_rejects_config_with_custom_loop(capsys):
 def test_standalone_peer_config_can_be_reloaded(words, tmp_path):
     (tmp_path / "config.yaml").write_text(dump(single_peer_config(load(None, words))))
     assert load(tmp_path / "config.yaml", []).swarm.num_peers == 1
+
+
+@pytest.mark.parametrize(
+    ("override", "ending"),
+    [
+        ("gossip.compression=false", "got false; write one of auto, none, 8bit, 4bit, 2bit, fp16, int8"),
+        ("data.augment=off", "got false; write one of auto, none, standard"),
+        ("gossip.group_size=true", "does not take true or false, got true"),
+    ],
+)
+def test_boolean_for_key_with_choices_lists_them(override, ending):
+    with pytest.raises(ConfigError) as error:
+        load(None, [override])
+    assert str(error.value).endswith(ending)
