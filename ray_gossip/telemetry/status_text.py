@@ -325,6 +325,8 @@ def _result_lines(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
         merged = summary[f"merged_{name}"]
         own = _drop_none(summary[f"peer_{name}"])
         parts = [] if merged is None else [f"averaged model {merged:.4f}"]
+        if parts and name == "accuracy":  # a language model is judged by its loss
+            parts[0] += f" (loss {format_number(summary['merged_loss'], '.4f')})"
         if parts:
             parts += [f"{each} {format_number(value, '.4g')}" for each, value in summary["merged_metrics"].items()]
         if own:
