@@ -65,12 +65,12 @@ class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ign
         if stage != "fit":  # it evaluates the averaged model
             self._attach_logger(trainer)
             return
-        is_known = isinstance(
-            trainer.strategy, _lightning_classes("strategies", "DDPStrategy", "ModelParallelStrategy")
-        )
-        is_deepspeed = isinstance(trainer.strategy, _lightning_classes("strategies", "DeepSpeedStrategy"))
         fix = 'use Trainer(strategy="ddp"), or ModelParallelStrategy with fully_shard'
-        check_data_parallel(trainer.world_size, is_supported=is_known and not is_deepspeed, fix=fix)
+        for name, strategy in (("DeepSpeed", "DeepSpeedStrategy"), ("FSDP1", "FSDPStrategy")):
+            if isinstance(trainer.strategy, _lightning_classes("strategies", strategy)):
+                raise UserError(f"this trainer uses {name}, which a peer cannot: {fix}")
+        supported = _lightning_classes("strategies", "DDPStrategy", "ModelParallelStrategy")
+        check_data_parallel(trainer.world_size, is_supported=isinstance(trainer.strategy, supported), fix=fix)
         self._has_begun = False
         self._order_after_weight_averaging_callbacks(trainer)
         folder = peer_folder_name()
@@ -117,9 +117,8 @@ class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ign
         """Runs the final round. `WeightAveraging` has copied its weights into the model by now."""
         self._leave_swarm(trainer, agree=True)
         for callback in trainer.callbacks:
-            if isinstance(
-                callback, _lightning_classes("callbacks", "WeightAveraging")
-            ):  # it validates and saves its own copy
+            if isinstance(callback, _lightning_classes("callbacks", "WeightAveraging")):
+                # It validates and saves its own copy.
                 callback._average_model.module.load_state_dict(pl_module.state_dict())
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:

@@ -31,7 +31,8 @@ def prepare_trainer(trainer: Trainer, **options: Any) -> Trainer:
         options: arguments of `ray_gossip.join`, such as `initial_peers`. Under a driver, only `extra_tensors`.
 
     Raises:
-        UserError: it uses several devices without DDP or FSDP2, is prepared already, or has fewer samples than peers.
+        UserError: it uses DeepSpeed, or several devices without DDP or FSDP2, is prepared already, or has fewer samples
+            than peers.
     """
     _check_trainer_parallelism(trainer.args)
     if any(isinstance(callback, GossipCallback) for callback in trainer.callback_handler.callbacks):
@@ -49,9 +50,10 @@ def prepare_trainer(trainer: Trainer, **options: Any) -> Trainer:
 
 
 def _check_trainer_parallelism(args: TrainingArguments) -> None:
-    is_supported = args.n_gpu <= 1 and not args.deepspeed  # several GPUs in one process are DataParallel
-    fix = "start it with torchrun, without deepspeed"
-    check_data_parallel(max(args.world_size, args.n_gpu), is_supported=is_supported, fix=fix)
+    if args.deepspeed_plugin is not None:  # from `deepspeed=`, or from `accelerate launch`
+        raise UserError("this trainer uses DeepSpeed, which a peer cannot: use TrainingArguments(fsdp=True) (FSDP2)")
+    is_supported = args.n_gpu <= 1  # several GPUs in one process are DataParallel
+    check_data_parallel(max(args.world_size, args.n_gpu), is_supported=is_supported, fix="start it with torchrun")
 
 
 def _wrap_trainer_train_method(
