@@ -168,9 +168,7 @@ def handle_submit(options: Namespace, _: GracefulStop) -> int:
         config = _load_config(options.config)
     from ray_gossip.driver import preflight
 
-    preflight.raise_first_fatal_finding(
-        preflight.check_user_source(config)
-    )  # the job runs the other checks on the cluster
+    preflight.raise_first_fatal_finding(preflight.check_user_source(config))  # the job runs the other checks
     from ray_gossip.cli import submission
 
     arguments = ["tune" if is_sweep else "train", *options.config, "--run-dir", options.run_dir]

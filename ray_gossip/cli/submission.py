@@ -120,9 +120,8 @@ def submit(
     masked_entrypoint = shlex.join(["python", "-m", "ray_gossip", *map(mask_secrets_in_cli_argument, arguments)])
 
     def mask(text: str) -> str:
-        return mask_secrets_for_printing(
-            text.replace(entrypoint, masked_entrypoint)
-        )  # Ray repeats the command in the job's log
+        # Ray repeats the command in the job's log.
+        return mask_secrets_for_printing(text.replace(entrypoint, masked_entrypoint))
 
     try:
         return follow_job(client, job_id, stream, answer_s=answer_s, mask=mask)

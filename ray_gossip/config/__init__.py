@@ -18,7 +18,7 @@ run. Sections are frozen and reject unknown keys. The docstring of a field is it
 from __future__ import annotations
 
 from ray_gossip.config.data import DataConfig
-from ray_gossip.config.faults import TIMED_FAULTS, FaultKind, FaultsConfig
+from ray_gossip.config.faults import TIMED_FAULTS, FaultsConfig
 from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.config.loading import (
     check_key,
@@ -46,7 +46,6 @@ __all__ = [
     "TIMED_FAULTS",
     "Config",
     "DataConfig",
-    "FaultKind",
     "FaultsConfig",
     "GossipConfig",
     "ModelConfig",

@@ -97,9 +97,8 @@ class LoopState:
     def write_state(self, flat: Tensor) -> None:
         with self.optimizer_eval_mode():
             self.averaged.write_flat_state(flat)
-        self._broadcast_change_to_ranks(
-            _Changed(rest=self._has_taken_rest, optimizer=True)
-        )  # a state transfer sets these two first
+        # A state transfer sets these two first.
+        self._broadcast_change_to_ranks(_Changed(rest=self._has_taken_rest, optimizer=True))
         self._has_taken_rest = False
 
     def unaveraged_tensors(self) -> dict[str, Tensor]:
@@ -165,9 +164,8 @@ class LoopState:
         is_source = self.ranks.rank == source
         description, tensors = "", list[Tensor]()
         if is_source and optimizer is not None:
-            with contextlib.suppress(
-                Exception
-            ):  # a user's optimizer may raise anything; `load_transferred_model` has said why
+            # A user's optimizer may raise anything, and `load_transferred_model` has said why.
+            with contextlib.suppress(Exception):
                 description, tensors = flatten_optimizer_state(optimizer)
         is_reset = optimizer is not None and not has_state(optimizer)
         description, outlines, is_reset = self.ranks.broadcast_value_from_rank(

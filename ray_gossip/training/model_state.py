@@ -221,9 +221,8 @@ class ModelState:
     def current_tensors(self) -> list[Tensor]:
         """Returns the current tensors of the vector. Raises UserError if the model has changed since the start."""
         present = list(_tensor_identities(self.model))
-        if (
-            present != self._checked_identities or self._optimizer is not None
-        ):  # the full check takes longer than a small round
+        # The full check takes longer than a small round.
+        if present != self._checked_identities or self._optimizer is not None:
             self._tensors = self._look_up_tensors()
             self._checked_identities = present
         return self._tensors

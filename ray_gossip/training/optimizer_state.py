@@ -290,10 +290,8 @@ def param_groups_with_counters(optimizer: Optimizer, counters: Sequence[Mapping[
 
 def _initial_param_group_counters(optimizer: Optimizer) -> dict[str, Any]:
     arguments = inspect.signature(type(optimizer)).parameters
-    if (
-        "params" not in arguments or _optimizer_and_wrapped_optimizers(optimizer)[1:]
-    ):  # a wrapper's defaults are the other's arguments
-        return {}
+    if "params" not in arguments or _optimizer_and_wrapped_optimizers(optimizer)[1:]:
+        return {}  # a wrapper's defaults are the other's arguments
     return {name: value for name, value in getattr(optimizer, "defaults", {}).items() if name not in arguments}
 
 

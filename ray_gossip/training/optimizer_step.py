@@ -68,7 +68,7 @@ class OptimizerStepper:
         return {} if self._scaler is None else self._scaler.state_dict()
 
     def load_state_dict(self, state: dict[str, float]) -> None:
-        """Loads a result of `state`, if both runs use a gradient scaler."""
+        """Loads a result of `state_dict`, if both runs use a gradient scaler."""
         if self._scaler is not None and state:
             self._scaler.load_state_dict(state)
 

@@ -301,7 +301,7 @@ class Trainer(LoopState):
         }
 
     def load_state_dict(self, found: Mapping[str, Any]) -> None:
-        """Loads a result of `state`, but keeps this config's hyperparameters. Call it before the first local step.
+        """Loads a result of `state_dict`, but keeps this config's hyperparameters. Call it before the first local step.
 
         The batches go on where they were, so that the same config takes the same steps bit for bit.
 
