@@ -29,11 +29,9 @@ from ray_gossip.hive.patches import (
     patch_routing_table,
     patch_to_ignore_late_answers,
 )
-from ray_gossip.hive.peer_indices import claim_index
 from ray_gossip.hive.stream_patch import patch_streams
-from ray_gossip.hive.swarm_settings import read_swarm_settings
 
-__all__ = ["claim_index", "install_fork_hooks", "read_swarm_settings", "silence_hivemind_logs", "start_dht", "stop_dht"]
+__all__ = ["install_fork_hooks", "silence_hivemind_logs", "start_dht", "stop_dht"]
 
 patch_to_ignore_late_answers()
 limit_message_size()

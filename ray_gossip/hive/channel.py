@@ -21,7 +21,6 @@ KEY_BYTES = 16
 MAX_MESSAGE_BYTES = 2**20  # per message
 _HEAD = struct.Struct("!BI")  # kind, number of encrypted bytes that follow
 _TAG_BYTES = 16  # the authentication tag that encryption adds
-_TCP_INFO = struct.Struct("8xI")  # the beginning of Linux's tcp_info, up to tcpi_rto in microseconds
 _KEEPALIVE_S = 30  # routers drop idle connections
 
 
@@ -64,14 +63,6 @@ class Channel:
     def num_messages(self) -> int:
         """The number of messages so far, in both directions."""
         return self._num_sent + self._num_received
-
-    @property
-    def retransmit_s(self) -> float:
-        """The time after which TCP sends a lost packet again. It grows with the latency. 0 for a libp2p stream."""
-        if not self.is_direct:
-            return 0.0
-        (microseconds,) = _TCP_INFO.unpack(self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
-        return float(microseconds) / 1e6
 
     @property
     def is_closed(self) -> bool:

@@ -8,12 +8,10 @@ import logging
 import multiprocessing.util
 import os
 import re
-import resource
 import select
 import signal
 import socket
 import stat
-import struct
 import tempfile
 import time
 import warnings
@@ -37,13 +35,13 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.gossip.identity import ListenOptions
 from ray_gossip.hive.auth import require_tokens, take_auth_refusal_messages
 from ray_gossip.protocol.messages import MalformedMessageError, unpack_untrusted
+from ray_gossip.system.forking.launcher import socket_peer_credentials
 from ray_gossip.system.linux import open_process_exit_fd, request_signal_on_parent_death
+from ray_gossip.system.usage import raise_open_file_limit
 
 _MAX_RECORD_BYTES = 64 * 1024  # our largest record, the swarm settings, has a few thousand
 _MAX_LIFETIME_S = 8 * 24 * 3600.0  # a claim to a peer index lasts a week
 _ED25519_KEY = b"\x08\x01\x12\x40"  # libp2p's protobuf of a private key: its type, then seed and public key
-_CREDENTIALS = struct.Struct("3i")  # struct ucred: pid, uid, gid
-_OPEN_FILES = 65_536
 _MAX_FOLDER_BYTES = 107 - len("/pymp-12345678/listener-12345678")  # a socket's path holds 107 bytes
 _CLOCKS = re.compile(r"local: (?P<local>[\d.]+), peer: (?P<peer>[\d.]+)")  # in hivemind's message, seconds since 1970
 _guarded = False
@@ -63,7 +61,7 @@ def install_fork_hooks() -> None:
     # Restore torch's default of unnamed shared memory, which importing hivemind changes.
     torch.multiprocessing.set_sharing_strategy("file_descriptor")
     _shorten_socket_paths()
-    _raise_open_file_limit(_OPEN_FILES)  # that takes one file per tensor, and engine=hivemind shares a whole model
+    raise_open_file_limit()  # that takes one file per tensor, and engine=hivemind shares a whole model
     parent = os.getpid()
     inherited = _list_open_sockets()
 
@@ -92,14 +90,6 @@ def _shorten_socket_paths() -> None:
             multiprocessing.util.get_temp_dir()  # creates the folder for this process and its children
         finally:
             tempfile.tempdir = usual
-
-
-def _raise_open_file_limit(number: int) -> None:
-    """Raises the soft limit on open files, often 1,024, as far as the hard limit allows."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    allowed = number if hard == resource.RLIM_INFINITY else min(number, hard)
-    if soft != resource.RLIM_INFINITY and soft < allowed:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
 
 
 def reset_inherited_locks() -> None:
@@ -165,7 +155,7 @@ def _is_socket_to_child(descriptor: int) -> bool:
     with socket.socket(fileno=os.dup(descriptor)) as duplicate:
         if duplicate.family != socket.AF_UNIX:
             return False
-        pid, _, _ = _CREDENTIALS.unpack(duplicate.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+        pid, _ = socket_peer_credentials(duplicate)
     try:
         status = Path(f"/proc/{pid}/stat").read_text()
     except OSError:  # not a process of this machine, or gone

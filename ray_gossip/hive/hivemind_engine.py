@@ -185,7 +185,6 @@ class HivemindEngine:
     def __init__(self, config: Config, gossip_engine: GossipEngine, identity: PeerIdentity) -> None:
         self.config = config
         self._gossip_engine = gossip_engine
-        self._identity = identity
         self.peer_index = identity.peer_index
         self.peer_indices_with_shard: tuple[int, ...] | None = None  # hivemind does not expose them
         install_fork_hooks()

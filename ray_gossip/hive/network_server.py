@@ -56,14 +56,7 @@ from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.secret_file import share_secret_with_local_peers
 from ray_gossip.gossip.shared_memory import SharedBuffers, SharedSignals, averaging_state_size
 from ray_gossip.gossip.snapshot import StateTransfer
-from ray_gossip.hive import (
-    claim_index,
-    install_fork_hooks,
-    read_swarm_settings,
-    silence_hivemind_logs,
-    start_dht,
-    stop_dht,
-)
+from ray_gossip.hive import install_fork_hooks, silence_hivemind_logs, start_dht, stop_dht
 from ray_gossip.hive.auth import take_auth_refusal_messages
 from ray_gossip.hive.connections import ConnectionPool
 from ray_gossip.hive.dht import (
@@ -78,9 +71,11 @@ from ray_gossip.hive.health import wait_for_hung_process
 from ray_gossip.hive.hivemind_matchmaking import WINDOW_S, find_group_with_hivemind
 from ray_gossip.hive.messenger import ANSWER_S, GONE, Messenger
 from ray_gossip.hive.mixer import Mixer
+from ray_gossip.hive.peer_indices import claim_index
 from ray_gossip.hive.rounds import RoundRunner
 from ray_gossip.hive.rpc_endpoints import GossipAverager
 from ray_gossip.hive.state_transfer import download_model
+from ray_gossip.hive.swarm_settings import read_swarm_settings
 from ray_gossip.protocol.members import MAX_ADDRESSES, Member, MembershipView, SwarmProgress
 from ray_gossip.protocol.messages import Note
 from ray_gossip.protocol.peer import PeerProtocol

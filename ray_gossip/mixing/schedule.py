@@ -17,7 +17,6 @@ import functools
 import math
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -38,14 +37,6 @@ class _ScheduleInput:
     seed: int
     nodes: Sequence[Hashable] | None
     cross_every: int
-
-
-@dataclass(frozen=True)
-class _Schedule:
-    """A schedule and the properties that `ray-gossip plan` needs to know."""
-
-    split: Callable[[_ScheduleInput], Iterable[NDArray[Any]]]
-    mixes_slowly: bool = False  # the contraction per round approaches 1 as the swarm grows
 
 
 def groups_for_round(
@@ -87,12 +78,12 @@ def groups_for_round(
         nodes=nodes,
         cross_every=cross_every,
     )
-    return tuple(sorted(tuple(sorted(group.tolist())) for group in _SCHEDULES[schedule].split(request)))
+    return tuple(sorted(tuple(sorted(group.tolist())) for group in _SCHEDULES[schedule](request)))
 
 
 def is_slow_mixing(schedule: str) -> bool:
     """Returns whether the schedule mixes ever more slowly as the swarm grows."""
-    return schedule in _SCHEDULES and _SCHEDULES[schedule].mixes_slowly
+    return schedule == "ring"
 
 
 def padded_to_grid(num_members: int, group_size: int) -> int:
@@ -245,11 +236,11 @@ def _seeded_permutation(num_members: int, *seed: int) -> _Order:
     return np.argsort(words, kind="stable")
 
 
-_SCHEDULES = {
-    "random": _Schedule(_random_groups),
-    "grid": _Schedule(_grid_groups),
-    "ring": _Schedule(_ring_groups, mixes_slowly=True),
-    "all": _Schedule(_single_group),
-    "local": _Schedule(_node_local_groups),
+_SCHEDULES: dict[str, Callable[[_ScheduleInput], Iterable[_Order]]] = {
+    "random": _random_groups,
+    "grid": _grid_groups,
+    "ring": _ring_groups,
+    "all": _single_group,
+    "local": _node_local_groups,
 }
 SCHEDULES: tuple[str, ...] = tuple(_SCHEDULES)

@@ -82,12 +82,3 @@ def test_listener_accepts_only_peer_with_correct_key():
             assert bytes(found[0].receive()[1]) == b"content"
     with pytest.raises(OSError):  # noqa: PT011 - the port is closed by now
         dial(address, port, KEY, WITHIN_S)
-
-
-def test_tcp_channel_reports_retransmission_timeout(ends):
-    (local, _), _ = ends
-    assert local.retransmit_s == 0.0
-    with socket.create_server(("127.0.0.1", 0)) as listening:
-        connection = socket.create_connection(listening.getsockname())
-        with contextlib.closing(Channel(connection, KEY, is_dialer=True)) as channel:
-            assert 0.01 < channel.retransmit_s < 5.0  # Linux starts at 0.2 s
