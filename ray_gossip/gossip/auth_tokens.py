@@ -79,9 +79,8 @@ class RateLimiter:
         self._burst = burst
         self._per_s = per_s
         self._clock = clock
-        self._balances: OrderedDict[bytes, tuple[float, float]] = (
-            OrderedDict()
-        )  # balance and its time; latest caller last
+        # The balance and its time, with the latest caller last.
+        self._balances: OrderedDict[bytes, tuple[float, float]] = OrderedDict()
 
     def admit_request(self, caller: bytes, num_bytes: int = 0) -> None:
         """Counts a request. Raises Refused if the caller has exceeded its rate."""

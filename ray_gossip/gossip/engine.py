@@ -27,7 +27,7 @@ from ray_gossip.protocol.members import MembershipView, Roster
 from ray_gossip.training.device import DeviceStopwatch
 
 _LEAVE_S = 3.0  # to announce a departure
-_REST_S = 1.0  # how often a peer that has finished checks for requests of its model
+_IDLE_POLL_S = 1.0  # how often a peer that has finished checks for requests of its model
 
 
 @dataclass
@@ -57,7 +57,9 @@ class GossipEngine:
         self.network = network
         self.pace = RoundTimer(config.gossip, position=0.0)
         self.snapshot = Snapshot(
-            network.snapshot, kept=lambda: network.averaging_state, usual_step_s=lambda: self.pace.usual_step_s
+            network.snapshot,
+            averaging_state=lambda: network.averaging_state,
+            usual_step_s=lambda: self.pace.usual_step_s,
         )
         network.set_state_provider(self.snapshot.copy_for_transfer)
         self.roster: Roster | None = None  # confirmed by two rounds in a row; None until the peer has joined
@@ -79,7 +81,7 @@ class GossipEngine:
         self._joiner = SwarmJoiner(network, self.snapshot, swarm=config.swarm, peer_index=self.peer_index, data=data)
         self.has_swarm_already_started = self._joiner.has_swarm_already_started
         self._divergence_guard = DivergenceGuard(
-            self._replace_diverged_model, most=config.train.max_restores, notices=self.notices
+            self._replace_diverged_model, max_restores=config.train.max_restores, notices=self.notices
         )
 
     @property
@@ -121,9 +123,7 @@ class GossipEngine:
         joined = self._joiner.join_running_swarm(own_step=own_step)
         self.exchange.drop_references()
         self._is_external = True
-        pace = RoundTimer(
-            self.gossip, position=self._timer_position_in_steps_or_seconds(joined.local_step), round=joined.from_round
-        )
+        pace = RoundTimer(self.gossip, position=self._timer_position(joined.local_step), round=joined.from_round)
         self._start_round_timer(pace)
         return joined.local_step
 
@@ -178,7 +178,7 @@ class GossipEngine:
                     has_told = True
             self.snapshot.serve_model_requests(local_step)
             yield
-            over.wait(_REST_S)
+            over.wait(_IDLE_POLL_S)
 
     def run_final_round(self, local_step: int) -> FinalResult:
         """Averages with all peers, and leaves the swarm. Waits at most `swarm.final_s` for those that still train."""
@@ -201,7 +201,7 @@ class GossipEngine:
         had_others = len(self.network.view.present) > 1
         while True:
             self.network.wait_for_restart(self.swarm.start_s)
-            wait_s = max(_REST_S, deadline - time.monotonic())
+            wait_s = max(_IDLE_POLL_S, deadline - time.monotonic())
             with contextlib.suppress(CallInterruptedError):  # too many restarts raise SwarmError
                 final = self.network.wait(self.network.final_average(local_step=local_step, wait_s=wait_s))
                 return replace(final, agreed=final.has_mean or (final.agreed and not had_others))
@@ -259,7 +259,7 @@ class GossipEngine:
         self._start_timing_step()
         self.network.signals.record_step(0.0)  # waiting for the others must not count as being busy
 
-    def _timer_position_in_steps_or_seconds(self, local_step: int) -> float:
+    def _timer_position(self, local_step: int) -> float:
         """Returns this peer's position on its clock: local steps or seconds."""
         return float(local_step) if self.pace.is_counting_steps else time.monotonic()
 
@@ -268,7 +268,7 @@ class GossipEngine:
         if self.gossip.group_size == 1:
             return False
         return (
-            self.pace.is_due(self._timer_position_in_steps_or_seconds(local_step))
+            self.pace.is_due(self._timer_position(local_step))
             or self.network.signals.latest_round_started_by_groupmate >= self.pace.next_round
         )
 
@@ -288,7 +288,7 @@ class GossipEngine:
                 )
         elif local_step == pending.local_step:
             return False
-        elif self.pace.is_due(self._timer_position_in_steps_or_seconds(local_step)):
+        elif self.pace.is_due(self._timer_position(local_step)):
             pending.blocked_s += policy.wait_for_allreduce(
                 result, sent_at_s=lambda: self.exchange.sent_at_s, blocked_s=pending.blocked_s
             )
@@ -297,11 +297,11 @@ class GossipEngine:
     def _begin_round(self, local_step: int) -> _PendingRound:
         self.pace.next_round = max(self.pace.next_round, self.network.first_round)
         called = self.network.signals.latest_round_started_by_groupmate
-        round = self.pace.begin_round(self._timer_position_in_steps_or_seconds(local_step), called=called)
+        round = self.pace.begin_round(self._timer_position(local_step), called=called)
         self.network.signals.record_round_start(round)  # before the copy, or the others would consider this peer busy
         started = clock_s_excluding_cpu_waits()
         samples = self.snapshot.live_state.samples
-        with self._timing_round_work():
+        with self._time_round_work():
             future = self.exchange.begin_round(
                 round,
                 local_step=local_step,
@@ -324,10 +324,10 @@ class GossipEngine:
             result: RoundResult = self.network.wait(pending.result)
         except CallInterruptedError as died:
             result = RoundResult.from_interruption(pending.round, str(died))
-            self.network.signals.set_in_allreduce(begins=False)  # it may have died in an all-reduce
+            self.network.signals.set_in_allreduce(is_running=False)  # it may have died in an all-reduce
         # Not earlier: Ctrl-C in a notebook ends the wait, but the round still reads the snapshot.
         self._pending_round = None
-        with self._timing_round_work():
+        with self._time_round_work():
             self.exchange.end_round(result)
         self._record_round_work()
         self.pace.update_auto_interval(has_averaged=result.outcome == "averaged")
@@ -338,7 +338,7 @@ class GossipEngine:
         if result.outcome == "averaged":
             self._divergence_guard.record_averaged_round()
         self._wait_policy.record_round(result)
-        position = self._timer_position_in_steps_or_seconds(local_step)
+        position = self._timer_position(local_step)
         self.pace.end_round(
             result.round,
             interval_multiplier=result.interval_multiplier,
@@ -368,7 +368,7 @@ class GossipEngine:
             self.pace.record_step_duration(step_s, core_wait_s=waited_s)
 
     @contextlib.contextmanager
-    def _timing_round_work(self) -> Iterator[None]:
+    def _time_round_work(self) -> Iterator[None]:
         device = self.snapshot.live_state.device
         self._work_stopwatch.start(device)
         yield

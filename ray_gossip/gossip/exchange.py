@@ -69,11 +69,11 @@ class StateExchange:
             return send()
         self._snapshot.invalidate()
         if quantizer is None:
-            message = self._message_memory(network.snapshot.nbytes)
+            message = self._message_buffer(network.snapshot.nbytes)
             state.read_state(message.view(torch.float32))
         else:
             encoding = quantizer.choose_encoding(round, within_s=within_s)
-            message = self._message_memory(self._layout.message_bytes(encoding))
+            message = self._message_buffer(self._layout.message_bytes(encoding))
             quantizer.encode(state, message)
             send = functools.partial(send, encoding=encoding)
         return send() if self._link is None else self._send_from_device(self._link, message, send)
@@ -122,7 +122,7 @@ class StateExchange:
         threading.Thread(target=run, name="round", daemon=True).start()
         return future
 
-    def _message_memory(self, num_bytes: int) -> Tensor:
+    def _message_buffer(self, num_bytes: int) -> Tensor:
         if self._link is None:
             return self._network.message[:num_bytes]
         return torch.empty(num_bytes, dtype=torch.uint8, device=self._link.device)

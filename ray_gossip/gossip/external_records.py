@@ -17,7 +17,7 @@ from ray_gossip.mixing import SKETCH_SIZE
 from ray_gossip.protocol.members import MAX_PEER_INDEX, MembershipView
 from ray_gossip.protocol.messages import MalformedMessageError, unpack_untrusted
 
-_MAX_KEPT = 4096  # records; bounds the memory if the driver fetches none
+_MAX_BUFFERED_RECORDS = 4096  # records; bounds the memory if the driver fetches none
 _MAX_RECORD_BYTES = 64 * 1024  # per record; a round report has 12,000
 _MAX_STRING_CHARS = 2000  # per string, because the driver prints them
 
@@ -92,7 +92,7 @@ class ExternalRecordBuffer:
         self._present[peer_id] = indices.pop()
         if any(isinstance(record, (PeerFinished, PeerLeft)) for record in records):
             del self._present[peer_id]
-        self._records = [*self._records, *records][-_MAX_KEPT:]
+        self._records = [*self._records, *records][-_MAX_BUFFERED_RECORDS:]
 
     def take_records(self, view: MembershipView) -> list[Record]:
         """Returns the records since the last call, plus `PeerLost` for each external peer that has vanished."""

@@ -32,7 +32,7 @@ from ray_gossip.system.usage import raise_open_file_limit
 
 _SERVER = "ray_gossip.hive.network_server"  # only the fork server imports it, and hivemind with it
 _IDLE_S = 0.5  # it exits after this long without a network process
-_REMOVE_S, _AGAIN_S = 5.0, 0.05  # how long and how often to retry removing a folder
+_REMOVE_S, _RETRY_S = 5.0, 0.05  # how long and how often to retry removing a folder
 
 
 @functools.cache  # a restarted network process uses the same fork server, even if the code has changed since
@@ -62,7 +62,7 @@ class FolderCleanup:
     def remove_all_with_retries(self) -> None:
         """Retries until all folders are removed or their deadlines have passed."""
         while self.try_remove_once():
-            time.sleep(_AGAIN_S)
+            time.sleep(_RETRY_S)
 
     def try_remove_once(self) -> bool:
         """Tries to remove each folder once. Returns whether any remain."""
@@ -119,7 +119,7 @@ class NetworkForkServer(ForkServer):
             self._folder_cleanup.add(folder)
 
     def _run_periodic_maintenance(self) -> float | None:
-        return _AGAIN_S if self._folder_cleanup.try_remove_once() else None
+        return _RETRY_S if self._folder_cleanup.try_remove_once() else None
 
 
 def import_lazily(name: str) -> None:

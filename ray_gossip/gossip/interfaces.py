@@ -62,7 +62,7 @@ class TrainingState(Protocol):
         """Returns the tensors that are not averaged, without copying them. Safe in any thread."""
 
     def load_unaveraged_tensors(self, rest: Mapping[str, torch.Tensor]) -> list[str]:
-        """Loads another peer's `split_sparse_tensors(rest())`. Returns the names of frozen parameters that differed."""
+        """Loads another peer's, split by `split_sparse_tensors`. Returns the names of changed frozen parameters."""
 
     def digest(self) -> str:
         """Returns a digest that is equal on peers that start from the same model."""

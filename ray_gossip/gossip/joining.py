@@ -156,9 +156,7 @@ class SwarmJoiner:
         """
         deadline = time.monotonic() + _RESTORE_S
         if self._snapshot.live_state.optimizer is not None:
-            reset_optimizer_state(
-                self._snapshot.live_state.optimizer
-            )  # the donor may send no optimizer state to replace it
+            reset_optimizer_state(self._snapshot.live_state.optimizer)  # the donor may send no state to replace it
         while True:
             others: list[Member] = self._call_with_retry(lambda: self._network.call("rank_donors"))
             why = "there is no other peer"
@@ -197,28 +195,27 @@ class SwarmJoiner:
 
     def _download_from_any_peer(self, deadline: float) -> int:
         """Downloads the model of any peer, and returns its local step."""
-        rest_id = self._snapshot.unaveraged_digest()  # computed once, because it takes seconds for a large model
-        while not isinstance(answer := self._try_download_model(rest_id=rest_id), int):
+        unaveraged_digest = (
+            self._snapshot.unaveraged_digest()
+        )  # computed once, because it takes seconds for a large model
+        while not isinstance(answer := self._try_download_model(unaveraged_digest=unaveraged_digest), int):
             self._pause_or_raise_timeout(deadline, answer)
         return answer
 
-    def _try_download_model(self, *, donor: str = "", rest_id: str = "") -> int | str:
+    def _try_download_model(self, *, donor: str = "", unaveraged_digest: str = "") -> int | str:
         """Loads the model of `donor`, or of any peer. Returns its local step, or the reason for the failure."""
-        rest_id = rest_id or self._snapshot.unaveraged_digest()
+        unaveraged_digest = unaveraged_digest or self._snapshot.unaveraged_digest()
         state_transfer: StateTransfer | str = self._call_with_retry(
-            lambda: self._network.call("download", donor=donor, rest_id=rest_id), within_s=math.inf
+            lambda: self._network.call("download", donor=donor, unaveraged_digest=unaveraged_digest), within_s=math.inf
         )
         if isinstance(state_transfer, str):
             return state_transfer
         if not donor:  # this peer is joining, and is no member yet
-            self._network.has_loaded_averaging_state = (
-                False  # drop what it kept before an absence, even if the donor sends nothing
-            )
+            # Drop what it kept before an absence, even if the donor sends nothing.
+            self._network.has_loaded_averaging_state = False
             self._network.load_averaging_state(state_transfer.averaging_state)
         if self._has_joined and self._snapshot.live_state.optimizer is not None:
-            reset_optimizer_state(
-                self._snapshot.live_state.optimizer
-            )  # the donor may send no optimizer state to replace it
+            reset_optimizer_state(self._snapshot.live_state.optimizer)  # the donor may send no state to replace it
         for warning in self._snapshot.load_transferred_model(state_transfer):
             if warning not in self._warnings:
                 self._warnings.add(warning)
@@ -269,7 +266,7 @@ class DivergenceGuard:
 
     Args:
         restore: downloads a model and returns the donor's name.
-        most: the number of restores allowed. The count resets after an hour without one.
+        max_restores: the number of restores allowed. The count resets after an hour without one.
         notices: receives a notice for each restore.
         clock: returns seconds.
     """
@@ -278,12 +275,12 @@ class DivergenceGuard:
         self,
         restore: Callable[[], str],
         *,
-        most: int,
+        max_restores: int,
         notices: list[Notice],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._restore = restore
-        self._max_restores = most
+        self._max_restores = max_restores
         self._notices = notices
         self._clock = clock
         self.num_restores = self._num_recent = 0

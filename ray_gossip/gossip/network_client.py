@@ -93,7 +93,7 @@ class NetworkClient:
     delta: Tensor  # float32 [size], the change that a round computes
     message: Tensor  # uint8, the memory of the snapshot
     answer: Tensor  # uint8, the memory of the delta
-    averaging_state: Tensor  # float32 [num_kept], the reference parameters and outer momentum of the current model
+    averaging_state: Tensor  # float32, the reference parameters and outer momentum of the current model
     signals: SharedSignals
 
     def __init__(
@@ -107,9 +107,7 @@ class NetworkClient:
     ) -> None:
         self.notices: list[Notice] = []  # for the user; the caller removes those that it has shown
         self.first_round = -1  # set in a resumed run, else -1
-        self.has_loaded_averaging_state = (
-            False  # `load_averaging_state` has filled `kept`, and averaging continues from it
-        )
+        self.has_loaded_averaging_state = False  # if so, averaging continues from `averaging_state`
         self.lost_initial_peers: frozenset[int] = frozenset()  # indices of initial peers that will not come
         self.is_leaving = False  # if set, local steps wait for no round, unless `gossip.overlap` is off
         self.view = MembershipView()  # the network process keeps it current
@@ -156,7 +154,7 @@ class NetworkClient:
         self.shape = shape
         self._heartbeat = SilenceTimer()
         self._memory = memory = SharedBuffers(
-            shape.size, num_kept=averaging_state_size(self._config.gossip, shape.num_parameters)
+            shape.size, averaging_state_size=averaging_state_size(self._config.gossip, shape.num_parameters)
         )
         self.snapshot = memory.snapshot
         self.delta = memory.delta
@@ -178,10 +176,10 @@ class NetworkClient:
         """Sets the function that copies this peer's model for a joining peer. It runs in a separate thread."""
         self._copy_for_transfer = self._process.copy_for_transfer = copy_for_transfer
 
-    def load_averaging_state(self, kept: Tensor) -> None:
+    def load_averaging_state(self, saved: Tensor) -> None:
         """Loads saved reference parameters and outer momentum, if they fit the config. Call it before `join`."""
-        if kept.shape == self.averaging_state.shape:
-            self.averaging_state.copy_(kept)
+        if saved.shape == self.averaging_state.shape:
+            self.averaging_state.copy_(saved)
             self.has_loaded_averaging_state = True
 
     def mark_round_applied(self, result: RoundResult) -> None:
@@ -238,9 +236,13 @@ class NetworkClient:
     def join(self, from_round: int, *, is_initial_peer: bool, began_as: str = "") -> Future[None]:
         self._own_member = self._own_member._replace(from_round=from_round, began_as=began_as)
         self._has_joined = True
-        kept_in = self._averaging_state_index if self.has_loaded_averaging_state else None
+        averaging_state_index = self._averaging_state_index if self.has_loaded_averaging_state else None
         return self.call(
-            "join", is_initial_peer=is_initial_peer, kept_in=kept_in, from_round=from_round, began_as=began_as
+            "join",
+            is_initial_peer=is_initial_peer,
+            averaging_state_index=averaging_state_index,
+            from_round=from_round,
+            began_as=began_as,
         )
 
     def record_progress(self, local_step: int, *, is_done: bool = False) -> Future[None]:
@@ -369,8 +371,14 @@ class NetworkClient:
             if self._shares_state:
                 process.call_and_wait("enable_model_downloads", within_s=within_s)
             if self._has_joined:
-                kept_in = self._averaging_state_index
-                process.call_and_wait("join", within_s=within_s, is_initial_peer=False, kept_in=kept_in, known=known)
+                averaging_state_index = self._averaging_state_index
+                process.call_and_wait(
+                    "join",
+                    within_s=within_s,
+                    is_initial_peer=False,
+                    averaging_state_index=averaging_state_index,
+                    known=known,
+                )
         except Exception:
             process.kill()
             raise

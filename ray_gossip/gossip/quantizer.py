@@ -49,7 +49,7 @@ class Quantizer:
         self._device = device
         self._chunk = _CPU_CHUNK if device.type == "cpu" else _DEVICE_CHUNK
         self._sketch = BlockSketch(layout, device)
-        self._host_vector: Tensor | None = None
+        self._host_buffer: Tensor | None = None
         self._budget = BitBudget()
         self._num_axes = 1  # 0: groups do not last
         self._group_budgets: dict[int, float] = {}  # by axis: what its group has agreed on for its next round
@@ -90,7 +90,7 @@ class Quantizer:
         """Writes the message for the result of `choose_encoding` to `out`, uint8. Keep it unchanged meanwhile."""
         layout, encoding = self._layout, self._encoding
         message = layout.message(out, encoding)
-        vector = self._vector()
+        vector = self._state_buffer()
         state.read_state(vector[: layout.size])
         message.others.copy_(vector[layout.num_parameters : layout.size])
         vector[layout.num_parameters :].zero_()
@@ -137,7 +137,7 @@ class Quantizer:
         layout = self._layout
         message = layout.message(answer, agreed)
         sent = layout.select_fragment(self._sent_blocks, agreed)
-        delta = self._vector()
+        delta = self._state_buffer()
         if agreed.num_stripes < layout.num_stripes:
             delta.zero_()
         blocks = delta[: layout.padded_size].view(layout.shape)
@@ -155,12 +155,12 @@ class Quantizer:
     def _axis_of_round(self, round: int) -> int:
         return round // self._gossip.fragments % max(1, self._num_axes)
 
-    def _vector(self) -> Tensor:
+    def _state_buffer(self) -> Tensor:
         """Returns room for the padded state. On an accelerator, activations can use that memory between two rounds."""
-        vector = self._host_vector
+        vector = self._host_buffer
         if vector is None:
             vector = self._empty((max(self._layout.size, self._layout.padded_size),))
-            self._host_vector = vector if vector.is_cpu else None  # fresh pages cost more than the arithmetic
+            self._host_buffer = vector if vector.is_cpu else None  # fresh pages cost more than the arithmetic
         return vector
 
     @torch.inference_mode(False)  # or rounds outside that mode could not change it

@@ -107,9 +107,9 @@ class SharedSignals:
         """Records that a groupmate has begun this round."""
         self._values[_SignalIndex.CALLED] = max(round, self.latest_round_started_by_groupmate)
 
-    def set_in_allreduce(self, begins: bool) -> None:
+    def set_in_allreduce(self, is_running: bool) -> None:
         """Records the beginning or the end of an all-reduce."""
-        self._values[_SignalIndex.IS_REDUCING] = int(begins)
+        self._values[_SignalIndex.IS_REDUCING] = int(is_running)
 
     @property
     def last_started_round(self) -> int:
@@ -128,7 +128,7 @@ class SharedSignals:
         return int(self._values[_SignalIndex.USUAL_STEP_NS]) / 1e9
 
 
-_SIGNALS = 64  # int64 numbers
+_NUM_SIGNALS = 64  # int64 numbers
 
 
 def averaging_state_size(gossip: GossipConfig, num_parameters: int) -> int:
@@ -142,16 +142,16 @@ class SharedBuffers:
 
     Args:
         size: elements of the snapshot, and of the delta.
-        num_kept: elements of the averaging state; see `num_kept`.
+        averaging_state_size: elements of the averaging state; see the function of this name.
         file: the descriptor of existing memory. None creates new memory filled with zeros.
 
     Raises:
         ResourceError: the machine has too little free memory.
     """
 
-    def __init__(self, size: int, *, num_kept: int, file: int | None = None) -> None:
+    def __init__(self, size: int, *, averaging_state_size: int, file: int | None = None) -> None:
         message_bytes = 4 * (size + MAX_EXTRA_VALUES)
-        num_bytes = 8 * _SIGNALS + 2 * message_bytes + 2 * 4 * num_kept
+        num_bytes = 8 * _NUM_SIGNALS + 2 * message_bytes + 2 * 4 * averaging_state_size
         self.file = create_memfd("ray_gossip") if file is None else file
         weakref.finalize(self, os.close, self.file)  # an open descriptor keeps the memory alive, like the mapping
         if file is None:
@@ -159,7 +159,7 @@ class SharedBuffers:
             check_memory(2 * num_bytes, what=f"averaging {4 * size / 1e6:,.0f} MB")
             os.ftruncate(self.file, num_bytes)
         whole = torch.frombuffer(mmap.mmap(self.file, num_bytes), dtype=torch.uint8)  # keeps the mapping alive
-        sizes = [8 * _SIGNALS, message_bytes, message_bytes, 4 * num_kept, 4 * num_kept]
+        sizes = [8 * _NUM_SIGNALS, message_bytes, message_bytes, 4 * averaging_state_size, 4 * averaging_state_size]
         signals, self.message, self.answer, *kept = torch.split(whole, sizes)
         self.signals: NDArray[np.int64] = signals.numpy().view(np.int64)
         # The message of a quantized round and its answer, uint8, take the place of these two.

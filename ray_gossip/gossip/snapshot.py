@@ -39,9 +39,7 @@ class StateTransfer:
     # no memory to copy them.
     unaveraged_tensors: Mapping[str, Tensor] | None = field(default_factory=dict)
     unaveraged_digest: str = ""  # see `unaveraged_tensors_digest`
-    optimizer_state: Mapping[str, Tensor] = field(
-        default_factory=dict
-    )  # the optimizer's state; see `training.optimizer_state`
+    optimizer_state: Mapping[str, Tensor] = field(default_factory=dict)  # see `training.optimizer_state`
     # float32: reference parameters and outer momentum
     averaging_state: Tensor = field(default_factory=lambda: torch.empty(0, device="cpu"))
     layout: str = ""  # of the state
@@ -59,14 +57,14 @@ class StateTransfer:
         return sum(tensor.untyped_storage().nbytes() for tensor in tensors)
 
 
-def unaveraged_tensors_digest(rest: Mapping[str, Tensor]) -> str:
+def unaveraged_tensors_digest(unaveraged: Mapping[str, Tensor]) -> str:
     """Returns a digest of the non-averaged tensors, such as the frozen base of a LoRA.
 
     A joining peer with the same digest skips their download. BatchNorm's batch counters are left out, because they
     differ between any two peers.
     """
     digest = hashlib.blake2b(digest_size=16)
-    for name, tensor in sorted(rest.items()):
+    for name, tensor in sorted(unaveraged.items()):
         if name.rpartition(".")[2] == "num_batches_tracked":
             continue
         digest.update(f"{name} {list(tensor.shape)} {tensor.dtype}".encode())
@@ -124,7 +122,7 @@ class ModelRequestQueue:
             return None if model.cancel() else model.result()
 
 
-_SHARE_S = 2.0  # a joining peer waits this long for the donor's current step, and then gets the last snapshot
+_STEP_WAIT_S = 2.0  # a joining peer waits this long for the donor's current step, and then gets the last snapshot
 
 
 class Snapshot:
@@ -132,15 +130,15 @@ class Snapshot:
 
     Args:
         values: float32 [size], in the memory that is shared with the network process.
-        kept: returns the averaging state that belongs to the current model.
+        averaging_state: returns the averaging state that belongs to the current model.
         usual_step_s: returns the usual duration of a local step.
     """
 
     def __init__(
-        self, values: torch.Tensor, *, kept: Callable[[], torch.Tensor], usual_step_s: Callable[[], float]
+        self, values: torch.Tensor, *, averaging_state: Callable[[], torch.Tensor], usual_step_s: Callable[[], float]
     ) -> None:
         self.values = values
-        self._get_averaging_state = kept
+        self._get_averaging_state = averaging_state
         self._usual_step_s = usual_step_s
         self._model_requests = ModelRequestQueue()
         self._state: TrainingState | None = None
@@ -178,11 +176,8 @@ class Snapshot:
 
     def load_transferred_model(self, state_transfer: StateTransfer) -> list[str]:
         """Loads another peer's model. Returns warnings about what was overwritten, or did not arrive."""
-        warnings = (
-            []
-            if state_transfer.unaveraged_tensors is None
-            else self._load_unaveraged_and_list_warnings(state_transfer.unaveraged_tensors)
-        )
+        unaveraged = state_transfer.unaveraged_tensors
+        warnings = [] if unaveraged is None else self._load_unaveraged_tensors(unaveraged)
         if self.live_state.optimizer is not None:
             try:
                 import_optimizer_state(self.live_state.optimizer, state_transfer.optimizer_state)
@@ -213,35 +208,37 @@ class Snapshot:
         Raises:
             SwarmError: the parameters are not finite, or there is no memory for a copy.
         """
-        if (
-            budget := _MemoryBudget(self.values)
-        ).num_bytes < 0:  # running out of memory would kill one donor after another
+        budget = _MemoryBudget(self.values)
+        if budget.num_bytes < 0:  # running out of memory would kill one donor after another
             raise SwarmError("its machine has no memory left for a copy of its model")
-        state_transfer = self._model_requests.request_model(within_s=max(_SHARE_S, 2 * self._usual_step_s()))
+        state_transfer = self._model_requests.request_model(within_s=max(_STEP_WAIT_S, 2 * self._usual_step_s()))
         if state_transfer is None:
-            rest, memory = (
-                self._copy_unaveraged_tensors(budget),
-                export_untransferable_marker("the donor did not finish a local step in time"),
-            )
+            unaveraged = self._copy_unaveraged_tensors(budget)
+            marker = export_untransferable_marker("the donor did not finish a local step in time")
             local_step, state = self._copy_without_training_thread()
             state_transfer = StateTransfer(
-                local_step=local_step, state=state, unaveraged_tensors=rest, optimizer_state=memory, is_current=False
+                local_step=local_step,
+                state=state,
+                unaveraged_tensors=unaveraged,
+                optimizer_state=marker,
+                is_current=False,
             )
         if not is_finite(state_transfer.state):
             raise SwarmError("its parameters are not finite")
-        rest = {
+        unaveraged = {
             **split_sparse_tensors(self.live_state.unaveraged_tensors()),
             **(state_transfer.unaveraged_tensors or {}),
         }
-        return replace(state_transfer, unaveraged_digest=unaveraged_tensors_digest(rest))
+        return replace(state_transfer, unaveraged_digest=unaveraged_tensors_digest(unaveraged))
 
     def unaveraged_digest(self) -> str:
         """Returns the digest of this peer's non-averaged tensors."""
         return unaveraged_tensors_digest(split_sparse_tensors(self.live_state.unaveraged_tensors()))
 
-    def _load_unaveraged_and_list_warnings(self, rest: Mapping[str, Tensor]) -> list[str]:
+    def _load_unaveraged_tensors(self, unaveraged: Mapping[str, Tensor]) -> list[str]:
+        """Loads them, and returns warnings."""
         warnings = []
-        if frozen := self.live_state.load_unaveraged_tensors(rest):
+        if frozen := self.live_state.load_unaveraged_tensors(unaveraged):
             warnings.append(
                 f"frozen parameters differed from the swarm's and were overwritten: {_format_name_list(frozen)}"
             )
@@ -268,14 +265,16 @@ class Snapshot:
 
     def _copy_live_state(self, local_step: int) -> StateTransfer:
         budget = _MemoryBudget(self.values)
-        kept = self._get_averaging_state()
+        averaging_state = self._get_averaging_state()
         fresh = torch.empty_like(self.values)
         self.live_state.read_state(fresh)
         return StateTransfer(
             local_step=local_step,
             state=fresh,
             unaveraged_tensors=self._copy_unaveraged_tensors(budget),
-            averaging_state=kept.clone() if budget.reserve(kept.nbytes) else torch.empty(0, device="cpu"),
+            averaging_state=averaging_state.clone()
+            if budget.reserve(averaging_state.nbytes)
+            else torch.empty(0, device="cpu"),
             optimizer_state=self._optimizer_state(budget),
         )
 
@@ -295,13 +294,13 @@ class Snapshot:
 
     def _copy_unaveraged_tensors(self, budget: _MemoryBudget) -> dict[str, torch.Tensor] | None:
         """Returns a copy of the non-averaged tensors, or None if memory is short. Most joining peers have them."""
-        rest = {
+        unaveraged = {
             name: tensor
             for name, tensor in split_sparse_tensors(self.live_state.unaveraged_tensors()).items()
             if is_plain(tensor)
         }
-        has_room = budget.reserve(sum(tensor.numel() * tensor.element_size() for tensor in rest.values()))
-        return {name: cpu_copy(tensor) for name, tensor in rest.items()} if has_room else None
+        has_room = budget.reserve(sum(tensor.numel() * tensor.element_size() for tensor in unaveraged.values()))
+        return {name: cpu_copy(tensor) for name, tensor in unaveraged.items()} if has_room else None
 
 
 def _describe_transfer_error(error: Exception) -> str:

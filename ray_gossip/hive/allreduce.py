@@ -174,7 +174,7 @@ class _BlockReduction:
     def add(self, member: str, payload: bytes) -> None:
         """Adds a member's part."""
         with self._lock:
-            with _as_bad_part():
+            with _reraise_as_bad_part():
                 self.block.add_part(member, payload, self._weights)
             self.missing.discard(member)
             if not self.missing:
@@ -191,7 +191,7 @@ class _BlockReduction:
 
 
 @contextlib.contextmanager
-def _as_bad_part() -> Iterator[None]:
+def _reraise_as_bad_part() -> Iterator[None]:
     try:
         yield
     except ValueError:
@@ -208,7 +208,7 @@ class AllReduce:
         segments: this peer's state.
         difference: float32 of the state's size; receives the group's mean minus the state. Valid only if the all-reduce
             is complete.
-        more_blocks: further blocks by their owner, which store their means themselves.
+        extra_blocks: further blocks by their owner, which store their means themselves.
         weight: of this peer in the mean.
         equal_weights: reject members whose weight differs from this peer's.
         robust: the value of `gossip.robust`.
@@ -225,7 +225,7 @@ class AllReduce:
         channels: Mapping[str, Channel],
         segments: Sequence[Segment],
         difference: Array,
-        more_blocks: Mapping[str, Sequence[Block]] | None = None,
+        extra_blocks: Mapping[str, Sequence[Block]] | None = None,
         weight: float = 1.0,
         equal_weights: bool = False,
         robust: str = "none",
@@ -241,7 +241,7 @@ class AllReduce:
         self._equal_weights = equal_weights
         new_block = functools.partial(_FloatBlock, own=own, robust=robust, subtracts_state=subtracts_state)
         self._blocks = _split_into_blocks(members, segments, difference, new_block)
-        for member, blocks in (more_blocks or {}).items():
+        for member, blocks in (extra_blocks or {}).items():
             self._blocks[member] += blocks
         self._reductions = [_BlockReduction(block, {*members} - {own}, self._weights) for block in self._blocks[own]]
         self._size = sum(block.size for blocks in self._blocks.values() for block in blocks)
@@ -443,7 +443,7 @@ class AllReduce:
             reduction.add(member, _receive_payload(channel, MessageKind.PART))
         for block in self._blocks[member]:
             payload = _receive_payload(channel, MessageKind.MEAN)
-            with _as_bad_part():
+            with _reraise_as_bad_part():
                 block.store_mean(payload)
             self._num_received[member] += block.size
 

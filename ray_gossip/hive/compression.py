@@ -16,7 +16,7 @@ _NUM_CODES = 256
 class Codec(NamedTuple):
     """Encodes float32 arrays as bytes and decodes them. Decoding raises ValueError for invalid bytes."""
 
-    bytes_per_value: int  # per value
+    bytes_per_value: int
     encode: Callable[[NDArray[np.float32]], Any]  # returns a contiguous buffer
     decode: Callable[[Any], NDArray[np.float32]]  # the result may share memory with the buffer
 

@@ -244,9 +244,8 @@ class ConnectionPool:
     async def _dial_direct_connection(self, peer_id: str, *, is_successor: bool) -> Channel | None:
         """Returns a direct connection, or None if the peer cannot listen or cannot be reached."""
         if not (address := await self._peer_ip_address(peer_id)):
-            await self._send_connect_request(
-                peer_id, ConnectRequest("", is_successor)
-            )  # any request connects the two daemons
+            # Any request connects the two daemons.
+            await self._send_connect_request(peer_id, ConnectRequest("", is_successor))
             address = await self._peer_ip_address(peer_id)
         reply = await self._send_connect_request(peer_id, ConnectRequest(address, is_successor))
         if reply.port:

@@ -50,18 +50,20 @@ class Mixer:
             self.set_reference_parameters(state)
 
     def save_averaging_state(self, out: torch.Tensor) -> None:
-        """Copies the state that later rounds depend on into `out`, float32 [num_kept]."""
+        """Copies the state that later rounds depend on into `out`, float32 [averaging_state_size]."""
         if out.numel():
             out[0] = float(self._reference is not None)
             for there, here in zip(self._split_averaging_state(out), self._averaging_state_tensors(), strict=True):
                 there.copy_(here)
 
-    def load_averaging_state(self, kept: torch.Tensor) -> None:
+    def load_averaging_state(self, averaging_state: torch.Tensor) -> None:
         """Loads the state that `save_averaging_state` has written. Call it after `start`."""
-        if kept.numel():
-            if kept[0] and self._reference is None:
+        if averaging_state.numel():
+            if averaging_state[0] and self._reference is None:
                 self._reference = torch.empty(self._num_parameters)
-            for there, here in zip(self._split_averaging_state(kept), self._averaging_state_tensors(), strict=True):
+            for there, here in zip(
+                self._split_averaging_state(averaging_state), self._averaging_state_tensors(), strict=True
+            ):
                 here.copy_(there)
             self.reference_id = NO_REFERENCE if self._reference is None else compute_reference_id(self._reference)
 
@@ -69,9 +71,9 @@ class Mixer:
         outer = () if self._outer is None else map(torch.from_numpy, self._outer.kept)
         return [*([] if self._reference is None else [self._reference]), *outer]
 
-    def _split_averaging_state(self, kept: torch.Tensor) -> list[torch.Tensor]:
-        """Returns the views into `kept` for `_averaging_state_tensors`. The reference parameters are stored last."""
-        arrays = kept[1:].split(self._num_parameters) if self._num_parameters else []
+    def _split_averaging_state(self, averaging_state: torch.Tensor) -> list[torch.Tensor]:
+        """Returns the views that match `_averaging_state_tensors`. The reference parameters are stored last."""
+        arrays = averaging_state[1:].split(self._num_parameters) if self._num_parameters else []
         num_outer = 0 if self._outer is None else 2
         return [*([] if self._reference is None else [arrays[-1]]), *arrays[:num_outer]]
 

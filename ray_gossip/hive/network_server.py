@@ -126,7 +126,7 @@ def _ignore_lost_connections(kind: type[BaseException], error: BaseException, tr
 
 
 class NetworkServer:
-    """Executes the commands of `Network.call`, which are the public methods below `run`.
+    """Executes the commands of `NetworkClient.call`, which are the public methods below `run`.
 
     A command that runs in the event loop returns a value or raises `SwarmError`. Any other error ends this process,
     and the client starts a new one.
@@ -218,7 +218,7 @@ class NetworkServer:
         self._shape = shape
         self._mixer = Mixer(gossip, num_parameters=shape.num_parameters)
         self._memory = SharedBuffers(
-            shape.size, num_kept=averaging_state_size(gossip, shape.num_parameters), file=memory_file
+            shape.size, averaging_state_size=averaging_state_size(gossip, shape.num_parameters), file=memory_file
         )
         self._signals = SharedSignals(self._memory.signals)
         self._protocol = PeerProtocol(
@@ -259,16 +259,16 @@ class NetworkServer:
         return await self._rounds.run_final_average(local_step=local_step, wait_s=wait_s)
 
     async def join(
-        self, *, is_initial_peer: bool, kept_in: int | None, known: tuple[Member, ...] = (), **fields: Any
+        self, *, is_initial_peer: bool, averaging_state_index: int | None, known: tuple[Member, ...] = (), **fields: Any
     ) -> None:
         """Makes this peer a member. The snapshot must hold the parameters that it starts with.
 
         Args:
-            kept_in: the half of the averaging states to continue from, if any.
+            averaging_state_index: the half of the averaging states to continue from, if any.
             known: the members that the previous network process knew.
             fields: of this peer's record.
         """
-        self._start_mixer(is_initial_peer=is_initial_peer, kept_in=kept_in)
+        self._start_mixer(is_initial_peer=is_initial_peer, averaging_state_index=averaging_state_index)
         is_new = not self._membership.has_joined
         self._membership.join(known=known, **fields)
         if not self._membership.sample_of_others(1):
@@ -306,15 +306,19 @@ class NetworkServer:
         assert self._averager is not None
         self._averager.shares_state = True
 
-    async def download(self, donor: str, rest_id: str) -> StateTransfer | str:
+    async def download(self, donor: str, unaveraged_digest: str) -> StateTransfer | str:
         """Returns the model of the peer `donor`, or of any if that is empty; or why there is none.
 
         Args:
-            rest_id: a digest of the tensors that are not averaged. They are left out if the donor has the same.
+            unaveraged_digest: a digest of the tensors that are not averaged. They are left out if the donor has the same.
         """
         asked = [donor] if donor else [member.peer_id for member in await self.rank_donors()]
         return await download_model(
-            asked, stub=self._rpc_stub_for_peer, size=self._shape.size, layout=self._shape.layout, rest_id=rest_id
+            asked,
+            stub=self._rpc_stub_for_peer,
+            size=self._shape.size,
+            layout=self._shape.layout,
+            unaveraged_digest=unaveraged_digest,
         )
 
     async def rank_donors(self) -> list[Member]:
@@ -490,11 +494,11 @@ class NetworkServer:
         if file is not None:
             os.close(file)
 
-    def _start_mixer(self, *, is_initial_peer: bool, kept_in: int | None = None) -> None:
-        self._mixer.start(self._memory.snapshot, is_initial_peer=is_initial_peer and kept_in is None)
-        if kept_in is not None:
-            self._averaging_state_index = kept_in
-            self._mixer.load_averaging_state(self._memory.averaging_states[kept_in])
+    def _start_mixer(self, *, is_initial_peer: bool, averaging_state_index: int | None = None) -> None:
+        self._mixer.start(self._memory.snapshot, is_initial_peer=is_initial_peer and averaging_state_index is None)
+        if averaging_state_index is not None:
+            self._averaging_state_index = averaging_state_index
+            self._mixer.load_averaging_state(self._memory.averaging_states[averaging_state_index])
         self._mixer.save_averaging_state(self._memory.averaging_states[self._averaging_state_index])
 
     def _rpc_stub_for_peer(self, peer_id: str) -> Any:

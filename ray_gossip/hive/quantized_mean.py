@@ -56,7 +56,7 @@ def agree_on_encoding(group: Group, layout: BlockLayout) -> tuple[Encoding, bool
     return agreed, fits
 
 
-class QuantizedMeans:
+class QuantizedAverager:
     """Creates the mean of each round, and keeps what the rounding of this peer's rows has left over.
 
     These residuals are a fraction of one step's update. They are dropped when a round fails or the group changes.
@@ -68,7 +68,7 @@ class QuantizedMeans:
         self.sketch = BlockSketch(layout, torch.device("cpu"))
         self._residuals: dict[tuple[int, frozenset[str]], Tensor] = {}  # by reference id and members, oldest first
 
-    def read_summary(self, encoding: Encoding) -> tuple[float, NDArray[np.float64]]:
+    def read_norm_and_sketch(self, encoding: Encoding) -> tuple[float, NDArray[np.float64]]:
         """Returns the norm and the sketch of this peer's parameters. They are finite only if the whole state is."""
         message = self.layout.message(self.memory.message, encoding)
         norm, sketch = float(message.norm), message.sketch.numpy().astype(np.float64)
@@ -95,15 +95,15 @@ class QuantizedMean:
         residual: float32 [own rows, stripes, BLOCK]. None without a reference, because 16 bits leave next to nothing.
     """
 
-    def __init__(self, means: QuantizedMeans, group: Group, own: str, agreed: Encoding, residual: Tensor | None):
-        self.layout = layout = means.layout
+    def __init__(self, averager: QuantizedAverager, group: Group, own: str, agreed: Encoding, residual: Tensor | None):
+        self.layout = layout = averager.layout
         self.members = sorted(group.members)  # so that each keeps the rows of its residual
         self.bits = {member: encoding.bits for member, encoding in group.encodings.items()}
         self.own = own
         self.agreed = agreed
-        self._sketch = means.sketch
-        self.message = layout.message(means.memory.message, group.encodings[own])
-        self.answer = layout.message(means.memory.answer, agreed)
+        self._sketch = averager.sketch
+        self.message = layout.message(averager.memory.message, group.encodings[own])
+        self.answer = layout.message(averager.memory.answer, agreed)
         self.sent = layout.select_fragment(self.message.blocks, agreed).contiguous()
         cuts = [layout.num_rows * index // len(self.members) for index in range(len(self.members) + 1)]
         rows = {member: range(cuts[index], cuts[index + 1]) for index, member in enumerate(self.members)}
@@ -113,7 +113,7 @@ class QuantizedMean:
         self.residual = residual
         max_values = _BITS_PER_MESSAGE // min(16, max(self.bits.values()))
         self.blocks: dict[str, list[Block]] = {
-            member: [_Rows(self, each) for each in split_rows(rows[member], agreed, max_values=max_values)]
+            member: [_QuantizedBlock(self, each) for each in split_rows(rows[member], agreed, max_values=max_values)]
             for member in self.members
         }
 
@@ -137,7 +137,7 @@ class QuantizedMean:
         return norm, self._sketch(change).numpy().astype(np.float64)
 
 
-class _Rows:
+class _QuantizedBlock:
     """A `Block` of the all-reduce: the rows of a fragment that one message carries."""
 
     def __init__(self, mean: QuantizedMean, rows: slice) -> None:

@@ -27,7 +27,7 @@ from ray_gossip.hive.allreduce import AllReduce, Block
 from ray_gossip.hive.connections import ConnectionPool
 from ray_gossip.hive.messenger import ANSWER_S, Messenger
 from ray_gossip.hive.mixer import Mixer
-from ray_gossip.hive.quantized_mean import QuantizedMeans, agree_on_encoding
+from ray_gossip.hive.quantized_mean import QuantizedAverager, agree_on_encoding
 from ray_gossip.mixing import Sketch
 from ray_gossip.protocol.consensus_control import parameter_summary
 from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, Step
@@ -48,9 +48,7 @@ class _Measurements:
     """What the report of a round says."""
 
     group: set[int]  # peer indices
-    causes: list[Cause] = field(
-        default_factory=list
-    )  # includes missing groupmates of a round that went on without them
+    causes: list[Cause] = field(default_factory=list)  # includes groupmates without which the round went on
     matchmaking_s: float = 0.0
     allreduce_s: float = 0.0
     moved: float = 0.0  # the norm of the change
@@ -95,7 +93,7 @@ class RoundRunner:
         self._find_group_with_hivemind = match
         self._num_fragments = min(gossip.fragments, len(self._snapshot))
         self._sketch = Sketch(num_parameters)
-        self._quantized = QuantizedMeans(BlockLayout(len(self._snapshot), num_parameters), memory)
+        self._quantized = QuantizedAverager(BlockLayout(len(self._snapshot), num_parameters), memory)
 
     async def run(
         self,
@@ -116,7 +114,9 @@ class RoundRunner:
         membership, control = self._membership, self._protocol.consensus_control
         self._raise_if_replaced()
         sent_before = self._averager.bytes_sent
-        norm, before = self._summarize_snapshot() if encoding is None else self._quantized.read_summary(encoding)
+        norm, before = (
+            self._summarize_snapshot() if encoding is None else self._quantized.read_norm_and_sketch(encoding)
+        )
         after = before
         is_finite = bool(np.isfinite(before).all())
         round = Round(
@@ -143,7 +143,7 @@ class RoundRunner:
             measured.causes[:0] = ended.causes
         finally:
             self._protocol.rounds.end()
-            self._signals.set_in_allreduce(begins=False)
+            self._signals.set_in_allreduce(is_running=False)
             self._connections.set_expecting_allreduce(False)
         indirect = map(membership.record_of, self._connections.indirect_peers)
         return RoundResult(
@@ -242,7 +242,7 @@ class RoundRunner:
             raise RoundAborted("alone", Cause(Code.NEW_REFERENCE))
         mean = self._quantized.begin(group, self._membership.own.peer_id, agreed)
         await self._run_allreduce(
-            group, mean.message.others, measured, out=mean.answer.others, weight=weight, more_blocks=mean.blocks
+            group, mean.message.others, measured, out=mean.answer.others, weight=weight, extra_blocks=mean.blocks
         )
         if not mean.is_finite:
             raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
@@ -338,7 +338,7 @@ class RoundRunner:
         measured.group |= {*self._averager.peer_indices(group).values()}
         measured.causes += rounds.absent
         started = time.monotonic()
-        self._signals.set_in_allreduce(begins=True)
+        self._signals.set_in_allreduce(is_running=True)
         try:
             measured.causes += await self._averager.allreduce(
                 group, state, out=out, weight=weight, exact=exact, **arguments
@@ -411,7 +411,7 @@ class GroupAverager:
         weight: float,
         exact: bool,
         begin: int = 0,
-        more_blocks: Mapping[str, Sequence[Block]] | None = None,
+        extra_blocks: Mapping[str, Sequence[Block]] | None = None,
         is_final: bool = False,
         is_robust: bool = True,
     ) -> Causes:
@@ -420,7 +420,7 @@ class GroupAverager:
         Args:
             state: [size], or the fragment of it that starts at `begin`.
             exact: disables compression.
-            more_blocks: see `AllReduce`.
+            extra_blocks: see `AllReduce`.
             is_final: writes the mean itself, and allows any weights.
             is_robust: applies `gossip.robust`.
 
@@ -439,7 +439,7 @@ class GroupAverager:
             channels=channels,
             segments=segments,
             difference=out.numpy(),
-            more_blocks=more_blocks,
+            extra_blocks=extra_blocks,
             weight=weight,
             equal_weights=not is_final and (exact or not self._gossip.weight_by_samples),
             robust=self._gossip.robust if is_robust else "none",

@@ -78,12 +78,12 @@ async def stream_model(model: Future[StateTransfer], *, layout: str) -> AsyncIte
 
 
 async def download_model(
-    asked: Sequence[str], *, stub: Callable[[str], Any], size: int, layout: str, rest_id: str = ""
+    asked: Sequence[str], *, stub: Callable[[str], Any], size: int, layout: str, unaveraged_digest: str = ""
 ) -> StateTransfer | str:
     """Returns the model of one of these peers, preferably a current one, or the reason why none sent any.
 
     Args:
-        rest_id: the digest of this peer's non-averaged tensors, which are skipped if the donor's are the same.
+        unaveraged_digest: the digest of this peer's non-averaged tensors, which are skipped if the donor's are the same.
 
     Raises:
         SwarmError: all of the peers average different tensors.
@@ -91,12 +91,12 @@ async def download_model(
     why = "no other peer was found"
     others = dict[str, SwarmError]()
     tries = [(peer_id, False) for peer_id in asked[:_CURRENT_ATTEMPTS]] if len(asked) > 1 else []
-    for peer_id, takes_old in [*tries, *((peer_id, True) for peer_id in asked)]:
+    for peer_id, accepts_stale in [*tries, *((peer_id, True) for peer_id in asked)]:
         try:
             stream = await stub(peer_id).rpc_download_state(averaging_pb2.DownloadRequest())
             async with contextlib.aclosing(stream):
                 state_transfer = await receive_model(
-                    stream, size=size, layout=layout, rest_id=rest_id, takes_old=takes_old
+                    stream, size=size, layout=layout, unaveraged_digest=unaveraged_digest, accepts_stale=accepts_stale
                 )
         except SwarmError as error:
             why, others[peer_id] = str(error), error
@@ -124,13 +124,13 @@ async def receive_model(
     *,
     size: int,
     layout: str,
-    rest_id: str = "",
-    takes_old: bool = False,
+    unaveraged_digest: str = "",
+    accepts_stale: bool = False,
 ) -> StateTransfer | None:
     """Reads a model from a donor's messages. Returns None if the donor shares none.
 
     Args:
-        takes_old: accept the last snapshot of a stalled donor.
+        accepts_stale: accept the last snapshot of a stalled donor.
 
     Raises:
         StaleModelError: the model is old.
@@ -140,7 +140,7 @@ async def receive_model(
         asyncio.TimeoutError: the donor is silent or too slow.
     """
     try:
-        head = await _next_message_after_keep_alives(messages)
+        head = await _skip_keep_alives(messages)
     except StopAsyncIteration:
         return None
     try:
@@ -153,9 +153,9 @@ async def receive_model(
         raise SwarmError(
             f"the swarm averages {other}: use the same model, with the same parts frozen and the same extra_tensors"
         )
-    if not (offered.is_current or takes_old):
+    if not (offered.is_current or accepts_stale):
         raise StaleModelError(f"its training has stalled at local step {offered.local_step}")
-    is_known = bool(rest_id) and offered.unaveraged_digest == rest_id
+    is_known = bool(unaveraged_digest) and offered.unaveraged_digest == unaveraged_digest
     coming = () if is_known else offered.unaveraged_tensors
     if coming is None:
         raise BadTransferError(
@@ -164,16 +164,17 @@ async def receive_model(
     _check_dtypes_and_free_memory(
         [*offered.optimizer_state, *coming], more_bytes=4 * (size + offered.averaging_state_size)
     )
-    state, kept, memory, rest = (
-        torch.empty(size),
-        torch.empty(offered.averaging_state_size),
-        _allocate_tensors(offered.optimizer_state),
-        _allocate_tensors(coming),
-    )
+    state = torch.empty(size)
+    averaging_state = torch.empty(offered.averaging_state_size)
+    optimizer_state = _allocate_tensors(offered.optimizer_state)
+    unaveraged = _allocate_tensors(coming)
     digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
     began = monotonic()
     num_bytes = 0
-    for tensors in ([state, kept, *memory.values()], *([] if is_known else [[*rest.values()]])):
+    for tensors in (
+        [state, averaging_state, *optimizer_state.values()],
+        *([] if is_known else [[*unaveraged.values()]]),
+    ):
         for chunk in itertools.chain.from_iterable(map(_split_into_chunks, tensors)):
             payload = bytearray((await _wait_for_next_message(messages)).tensor_part.buffer)
             if len(payload) != chunk.nbytes:
@@ -188,15 +189,15 @@ async def receive_model(
     return StateTransfer(
         local_step=offered.local_step,
         state=state,
-        unaveraged_tensors=None if is_known else rest,
-        optimizer_state=memory,
-        averaging_state=kept,
+        unaveraged_tensors=None if is_known else unaveraged,
+        optimizer_state=optimizer_state,
+        averaging_state=averaging_state,
         layout=layout,
         is_current=offered.is_current,
     )
 
 
-async def _next_message_after_keep_alives(
+async def _skip_keep_alives(
     messages: AsyncIterator[averaging_pb2.DownloadData],
 ) -> averaging_pb2.DownloadData:
     """Returns the first message that is not a keep-alive."""

@@ -17,7 +17,7 @@ from hivemind.p2p.p2p_daemon_bindings.datastructures import StreamInfo
 from hivemind.proto.p2pd_pb2 import RPCError
 
 _LINGER_S = 5.0  # a caller that has not closed its stream by then is gone
-_AGAIN_S = 0.1
+_RETRY_S = 0.1
 
 
 def patch_streams() -> None:
@@ -64,7 +64,7 @@ async def _cancel_and_wait(*tasks: asyncio.Task[None]) -> None:
     while left:
         for task in left:
             task.cancel()
-        ended, left = await asyncio.wait(left, timeout=_AGAIN_S)
+        ended, left = await asyncio.wait(left, timeout=_RETRY_S)
         for task in ended:
             _ = task.cancelled() or task.exception()  # marks the exception as retrieved
 

@@ -86,7 +86,7 @@ def is_slow_mixing(schedule: str) -> bool:
     return schedule == "ring"
 
 
-def padded_to_grid(num_members: int, group_size: int) -> int:
+def padded_grid_size(num_members: int, group_size: int) -> int:
     """Returns the size of the smallest full grid with room for the members, unless over a fifth of it would be empty.
 
     A grid with empty cells mixes more slowly than a ragged one, but its groups last, which quantized rounds need.

@@ -62,27 +62,27 @@ class FinalOutcome(NamedTuple):
 
 def next_step(own: Member, members: Cell) -> Step | None:
     """Returns the all-reduce in which `own` takes part now, if any."""
-    holder = _holder_of_mean(members)
+    holder = _find_mean_holder(members)
     while len(members) > 1:
         level, cells = split_cell(members, arity=ARITY)
-        step = _step_up(level, cells) if holder is None else _step_down(holder, members, cells)
+        step = _plan_step_up(level, cells) if holder is None else _plan_step_down(holder, members, cells)
         if step is not None and own in step.members:
             return step
         members = cell_containing(own, cells)
-        if holder is None and _holder_of_mean(members) is not None:
+        if holder is None and _find_mean_holder(members) is not None:
             break
     return None
 
 
-def _holder_of_mean(members: Cell) -> Member | None:
+def _find_mean_holder(members: Cell) -> Member | None:
     """Returns the first member that holds the best mean of this cell, or None if there is none yet."""
     best = max(members, key=lambda member: member.mean or ())
     level = split_cell((members[0], members[-1]), arity=ARITY)[0] if len(members) > 1 else 0
     return best if best.mean is not None and best.mean.level >= level else None
 
 
-def _step_up(level: int, cells: list[Cell]) -> Step | None:
-    holders = tuple(holder for cell in cells if (holder := _holder_of_mean(cell)) is not None)
+def _plan_step_up(level: int, cells: list[Cell]) -> Step | None:
+    holders = tuple(holder for cell in cells if (holder := _find_mean_holder(cell)) is not None)
     if len(holders) < len(cells):
         return None
     weights = tuple(holder.mean.weight for holder in holders if holder.mean is not None)
@@ -90,7 +90,7 @@ def _step_up(level: int, cells: list[Cell]) -> Step | None:
     return Step(holders, weights, step_id, PartialMean(level, sum(weights), step_id))
 
 
-def _step_down(holder: Member, members: Cell, cells: list[Cell]) -> Step | None:
+def _plan_step_down(holder: Member, members: Cell, cells: list[Cell]) -> Step | None:
     source = next((member for member in members if member.mean == holder.mean), None)
     lacking = [cell for cell in cells if all(member.mean != holder.mean for member in cell)]
     receivers = [first for cell in lacking if (first := next((each for each in cell if each.mean), None))]
@@ -125,7 +125,7 @@ class FinalAverage:
         self._planned: Step | None = None
         self._withdrawn_id = 0
         self._abandoned_id = 0  # a step from which another member has withdrawn; its failure does not count
-        self._ready_for: dict[str, int] = {}  # the step that each peer has proposed last
+        self._proposed_step_ids: dict[str, int] = {}  # the step that each peer has proposed last
         self._num_unanswered = Counter[str]()  # repeats, by member
         self._repeat_at = self._finish_at = math.inf
         self._failures = Counter[tuple[str, ...]]()
@@ -152,10 +152,10 @@ class FinalAverage:
     def receive(self, sender: str, proposal: FinalProposal) -> None:
         if not self._membership.is_present(sender):
             return
-        self._ready_for[sender] = proposal.step_id
+        self._proposed_step_ids[sender] = proposal.step_id
         del self._num_unanswered[sender]
         if self.step is not None and proposal.withdrawn_id == self.step.id:
-            self._abandon(self.step, sender)
+            self._abandon_step(self.step, sender)
         if proposal.wants_answer:
             self._propose_to(sender)
 
@@ -164,7 +164,7 @@ class FinalAverage:
         if self.step is not None:
             for peer_id in self.step.group.members:
                 if not self._membership.is_present(peer_id):  # nobody leaves with the result while this peer lacks it
-                    self._abandon(self.step, peer_id)
+                    self._abandon_step(self.step, peer_id)
         if self.result is not None or self.step is not None:
             return math.inf
         now = self._membership.clock()
@@ -183,7 +183,7 @@ class FinalAverage:
             self._wait_for_members(self._planned, now)
         return min(at for at in (self._repeat_at, self._finish_at, overdue_at, now + DEAD_S) if at > now)
 
-    def _abandon(self, step: Step, peer_id: str) -> None:
+    def _abandon_step(self, step: Step, peer_id: str) -> None:
         """Ends an all-reduce that would wait in vain for a member."""
         self._abandoned_id = step.id
         self._membership.disconnects.append(peer_id)
@@ -198,7 +198,7 @@ class FinalAverage:
             self._members[member.peer_id] = member
             self._is_overdue |= member.is_overdue
         members = [each for each in view.present if each.layout == own.layout and (each.mean or not self._is_overdue)]
-        if _holder_of_mean(members) and all(member.mean == own.mean for member in members):
+        if _find_mean_holder(members) and all(member.mean == own.mean for member in members):
             self._finish()
             return
         # A member leaves with a mean only after it has seen that all hold it. This peer may have missed some of that.
@@ -215,7 +215,7 @@ class FinalAverage:
 
     def _wait_for_members(self, step: Step, now: float) -> None:
         others = [member for member in step.members if member.peer_id != self._membership.own.peer_id]
-        pending = [member for member in others if self._ready_for.get(member.peer_id) != step.id]
+        pending = [member for member in others if self._proposed_step_ids.get(member.peer_id) != step.id]
         if not pending:
             self.step = step
         elif now >= self._repeat_at:

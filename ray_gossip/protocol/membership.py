@@ -107,7 +107,7 @@ class Membership:
         self._differing: dict[str, int] = {}  # members with another digest, and that digest
         self._differs_since = math.inf
         self._recent_digests: dict[int, float] = {}  # this peer's, and until when it had them
-        self._greeted = set[str]()  # the neighbours at the last news
+        self._previous_neighbour_ids = set[str]()  # the neighbours at the last news
 
         self._latency = (0.0, clock())  # the highest recent one, and its time
         self._heard_at: dict[str, float] = {}
@@ -277,7 +277,7 @@ class Membership:
 
     def _send_records(self, peer_id: str, records: list[Member], *, is_repair: bool = False) -> None:
         # Of a dead member, the receiver keeps the record that it has.
-        records = [_without_details(each) if each.status == "dead" else each for each in records]
+        records = [_strip_details(each) if each.status == "dead" else each for each in records]
         for start in range(0, max(1, len(records)), MAX_RECORDS):
             self.send(peer_id, Records(tuple(records[start : start + MAX_RECORDS]), is_repair))
 
@@ -291,7 +291,11 @@ class Membership:
                 self._refute(member, sender)
             elif not self._is_newer(member, known):
                 continue
-            elif member.status == "dead" and self.is_present(member.peer_id) and self._doubts(member, is_repair):
+            elif (
+                member.status == "dead"
+                and self.is_present(member.peer_id)
+                and self._should_verify_death(member, is_repair)
+            ):
                 unconfirmed.append(member)
             elif known is not None and member.status == "dead":
                 self._store(known._replace(version=member.version, status="dead"), source=sender)
@@ -307,7 +311,7 @@ class Membership:
             return member.status != "dead" and not is_replaced and len(self._records) < _MAX_RECORDS_KEPT
         return (member.version, member.status != "alive") > (known.version, known.status != "alive")
 
-    def _doubts(self, dead: Member, is_repair: bool) -> bool:
+    def _should_verify_death(self, dead: Member, is_repair: bool) -> bool:
         """Returns whether to check a death first. One that is no news may stem from a partition that has healed."""
         return is_repair or self.clock() - self._heard_at.get(dead.peer_id, -math.inf) < DEAD_S / 2
 
@@ -421,9 +425,11 @@ class Membership:
             peer_id = neighbour.peer_id
             records = [self._records[subject] for subject, source in self._news.items() if source != peer_id]
             lacks_round = self.announces_rounds and self._known_rounds.get(peer_id, -1) < self._announced_round
-            if records or lacks_round or peer_id not in self._greeted:  # a new neighbour may have missed earlier news
+            if (
+                records or lacks_round or peer_id not in self._previous_neighbour_ids
+            ):  # a new neighbour may have missed earlier news
                 self._send_records(peer_id, records)
-        self._greeted = {neighbour.peer_id for neighbour in self._neighbours}
+        self._previous_neighbour_ids = {neighbour.peer_id for neighbour in self._neighbours}
         self._news = {}
 
     def _repair(self) -> None:
@@ -477,7 +483,7 @@ class Membership:
                 self.send(member.peer_id, Records((member, self.own)))
 
 
-def _without_details(member: Member) -> Member:
+def _strip_details(member: Member) -> Member:
     return Member(member.peer_id, member.peer_index, member.incarnation, member.version, member.status)
 
 

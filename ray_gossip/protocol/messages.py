@@ -194,8 +194,8 @@ class TransferHeader(NamedTuple):
     num_elements: _Size
     unaveraged_tensors: tuple[TensorInfo, ...] | None  # None if the donor cannot send them
     optimizer_state: tuple[TensorInfo, ...]
-    unaveraged_digest: _Text  # a digest of the rest; a receiver with the same digest stops before it
-    averaging_state_size: _Size  # elements of the averaging state, sent between the state and the optimizer's memory
+    unaveraged_digest: _Text  # a receiver with the same digest stops before these tensors
+    averaging_state_size: _Size  # elements of the averaging state, sent between the state and the optimizer's state
 
 
 _Form = TypeVar("_Form")

@@ -19,7 +19,13 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.events.causes import Cause, Causes, Code, describe_causes
 from ray_gossip.events.records import Outcome
-from ray_gossip.mixing.schedule import grid_shape, groups_for_round, is_slow_mixing, num_lasting_groups, padded_to_grid
+from ray_gossip.mixing.schedule import (
+    grid_shape,
+    groups_for_round,
+    is_slow_mixing,
+    num_lasting_groups,
+    padded_grid_size,
+)
 from ray_gossip.protocol.group_formation import Group, GroupFormation, short_id
 from ray_gossip.protocol.members import Member
 from ray_gossip.protocol.membership import Membership
@@ -88,7 +94,7 @@ class Rounds:
         self._busy_s = busy_s
         self._round: Round | None = None
         self._formation: GroupFormation | None = None  # of the latest stage; it answers late peers
-        self._early: dict[str, Proposal] = {}  # the latest proposal of each peer that is at a later stage
+        self._early_proposals: dict[str, Proposal] = {}  # the latest proposal of each peer that is at a later stage
         self._slots: tuple[tuple[Member, ...], int, list[Member | None], int] | None = None  # a cache
 
     def begin(self, round: Round) -> None:
@@ -132,7 +138,7 @@ class Rounds:
         if formation is not None:
             formation.receive(sender, proposal)
         if short_id(own.peer_id) not in proposal.members:  # the sender does not wait for this peer
-            self._keep_if_early(sender, proposal, stage)
+            self._store_if_early(sender, proposal, stage)
         elif proposal.stage > stage:
             is_called = proposal.stage.round <= self._membership.progress.latest_round
             busy_s = self._busy_s(proposal.stage.round) if is_called and self._round is None else 0.0
@@ -141,19 +147,19 @@ class Rounds:
                 absent = (cause._replace(peer_index=own.peer_index),)
                 self._membership.send(sender, Proposal(proposal.stage, (short_id(own.peer_id),), absent))
                 return
-            self._keep_if_early(sender, proposal, stage)
+            self._store_if_early(sender, proposal, stage)
             if proposal.wants_answer:
                 self._membership.send(sender, Proposal(stage))
         elif formation and (proposal.wants_answer or proposal.stage < stage or not formation.includes(sender)):
             self._membership.send(sender, formation.proposal())
 
-    def _keep_if_early(self, sender: str, proposal: Proposal, stage: Stage) -> None:
+    def _store_if_early(self, sender: str, proposal: Proposal, stage: Stage) -> None:
         if proposal.stage > stage and proposal.members and self._membership.is_present(sender):
-            earlier = self._early.get(sender, proposal)
-            self._early[sender] = max(proposal, earlier, key=lambda each: (each.stage, -len(each.members)))
+            earlier = self._early_proposals.get(sender, proposal)
+            self._early_proposals[sender] = max(proposal, earlier, key=lambda each: (each.stage, -len(each.members)))
 
     def on_connection_lost(self, peer_id: str) -> None:
-        self._early.pop(peer_id, None)
+        self._early_proposals.pop(peer_id, None)
         if self._formation is not None:
             self._formation.on_connection_lost(peer_id)
 
@@ -191,7 +197,7 @@ class Rounds:
         else:
             self._formation = None
             if excuse := round.excuse(round.number):
-                round.aborted = _round_aborted_error_for(excuse)
+                round.aborted = _error_for_excuse(excuse)
 
     def _begin_stage(self, round: Round) -> None:
         scheduled = round.stages[round.position]
@@ -208,14 +214,16 @@ class Rounds:
             encoding=round.encoding,
             excuse=excuse,
         )
-        for sender, proposal in self._early.items():
+        for sender, proposal in self._early_proposals.items():
             formation.receive(sender, proposal)
-        self._early = {sender: proposal for sender, proposal in self._early.items() if proposal.stage > stage}
+        self._early_proposals = {
+            sender: proposal for sender, proposal in self._early_proposals.items() if proposal.stage > stage
+        }
         if excuse and (len(scheduled) > 1 or excuse.code is Code.WAS_AWAY):
-            round.aborted = _round_aborted_error_for(excuse)
+            round.aborted = _error_for_excuse(excuse)
             formation.advance()  # tells the groupmates
         elif len(scheduled) == 1:
-            round.aborted = RoundAborted("alone", *self._reasons_for_no_groupmates(round.number))
+            round.aborted = RoundAborted("alone", *self._causes_of_being_alone(round.number))
 
     def _skip_or_abort(self, round: Round, formation: GroupFormation) -> None:
         """Ends a round without a group, or waits in the swarm's next round if this peer came too late.
@@ -235,7 +243,7 @@ class Rounds:
             round.calls_at = self._membership.clock() + round.interval_s
             self._begin_first_stage(round)
 
-    def _reasons_for_no_groupmates(self, round: int) -> list[Cause]:
+    def _causes_of_being_alone(self, round: int) -> list[Cause]:
         others = [each for each in self._membership.view.present if each.peer_id != self._membership.own.peer_id]
         if any(member.is_training and member.from_round <= round for member in others):
             return [Cause(Code.SCHEDULED_ALONE)]
@@ -261,7 +269,7 @@ class Rounds:
             has_grid = sides and (gossip.robust == "none" or min(sides) >= MIN_ROBUST_GROUP)
             turns = [("grid", turn) for turn in range(len(sides))] if sides and has_grid else [("all", 0)]
         elif gossip.is_quantized and gossip.schedule == "grid":
-            slots = [*slots, *[None] * (padded_to_grid(len(slots), gossip.group_size) - len(slots))]
+            slots = [*slots, *[None] * (padded_grid_size(len(slots), gossip.group_size) - len(slots))]
         nodes = tuple(member and member.node for member in slots) if gossip.schedule == "local" else None
         groups = [
             _groups_by_slot(schedule, turn, len(slots), gossip.group_size, self._seed, nodes, gossip.cross_every)
@@ -281,7 +289,7 @@ class Rounds:
         return self._slots[2:]
 
 
-def _round_aborted_error_for(excuse: Cause) -> RoundAborted:
+def _error_for_excuse(excuse: Cause) -> RoundAborted:
     if excuse.code is Code.WAS_AWAY:
         return RoundAborted("alone", excuse)
     return RoundAborted("failed", Cause(Code.NOT_SENT), excuse)

@@ -27,9 +27,7 @@ class MemoryRegion(NamedTuple):
     device: torch.device
     start: int  # address of the first element; the object's id if it has no address, as for sparse tensors
     item_bytes: int
-    strides_and_sizes: tuple[
-        tuple[int, int], ...
-    ]  # (stride, size) in elements, by stride; contiguous dimensions are merged
+    strides_and_sizes: tuple[tuple[int, int], ...]  # in elements, by stride; contiguous dimensions are merged
 
     @classmethod
     def from_tensor(cls, tensor: Tensor) -> MemoryRegion:

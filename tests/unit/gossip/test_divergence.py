@@ -46,7 +46,7 @@ def test_spike_guard_learns_new_baseline_after_reset():
 
 def test_max_restores_count_resets_after_one_healthy_hour():
     now, notices = [0.0], []
-    guard = DivergenceGuard(lambda: "peer-01", most=2, notices=notices, clock=lambda: now[0])
+    guard = DivergenceGuard(lambda: "peer-01", max_restores=2, notices=notices, clock=lambda: now[0])
     for _ in range(10):
         guard.restore_from_peer("its training loss is not finite")
         now[0] += HOUR_S
@@ -63,4 +63,6 @@ def test_max_restores_count_resets_after_one_healthy_hour():
 
 def test_divergence_raises_immediately_if_max_restores_is_zero():
     with pytest.raises(DivergedError, match=r"train\.max_restores=0"):
-        DivergenceGuard(lambda: "peer-01", most=0, notices=[]).restore_from_peer("its training loss is not finite")
+        DivergenceGuard(lambda: "peer-01", max_restores=0, notices=[]).restore_from_peer(
+            "its training loss is not finite"
+        )

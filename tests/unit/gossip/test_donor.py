@@ -27,7 +27,9 @@ class Peer:
         self.model = model or nn.Embedding(6, 4)
         self.optimizer = make_optimizer and make_optimizer(self.model.parameters())
         averaged = ModelState(self.model)
-        self.snapshot = Snapshot(torch.empty(averaged.size), kept=lambda: torch.empty(0), usual_step_s=lambda: 30.0)
+        self.snapshot = Snapshot(
+            torch.empty(averaged.size), averaging_state=lambda: torch.empty(0), usual_step_s=lambda: 30.0
+        )
         self.snapshot.attach(LoopState(self.model, averaged, self.optimizer))
 
     def train(self):
@@ -53,7 +55,11 @@ class Peer:
         """Returns the donor's model after the whole way through both network processes."""
         model = Future()
         model.set_result(load_from_memfd(save_to_memfd(donor.request().result()), is_read_only=True))
-        options = {"size": len(self.snapshot.values), "layout": "", "rest_id": self.snapshot.unaveraged_digest()}
+        options = {
+            "size": len(self.snapshot.values),
+            "layout": "",
+            "unaveraged_digest": self.snapshot.unaveraged_digest(),
+        }
         return load_from_memfd(save_to_memfd(asyncio.run(receive_model(stream_model(model, layout=""), **options))))
 
     def join(self, donor):

@@ -60,7 +60,7 @@ class KilledInItsAllReduce(Rounds):
         if method == "gossip_round":
             if arguments["round"] > 0:
                 return Future()
-            self.signals.set_in_allreduce(begins=True)
+            self.signals.set_in_allreduce(is_running=True)
         return super().call(method, **arguments)
 
 
@@ -180,7 +180,7 @@ class EndlessAllReduce(Rounds):
     def call(self, method, **arguments):
         if method != "gossip_round":
             return super().call(method, **arguments)
-        self.signals.set_in_allreduce(begins=True)
+        self.signals.set_in_allreduce(is_running=True)
         return answered(None)
 
 

@@ -138,7 +138,9 @@ def test_peer_restored_from_donor_discards_own_optimizer_state(gives_memory):
         remembered["exp_avg"].fill_(1e30)
     memory = export_optimizer_state(donor.optimizer) if gives_memory else {}
     given = StateTransfer(local_step=1, state=state_of(donor), optimizer_state=memory, unaveraged_tensors=None)
-    snapshot = Snapshot(torch.empty(sick.averaged.size), kept=lambda: torch.empty(0), usual_step_s=lambda: 0.0)
+    snapshot = Snapshot(
+        torch.empty(sick.averaged.size), averaging_state=lambda: torch.empty(0), usual_step_s=lambda: 0.0
+    )
     snapshot.attach(sick)
     assert entry(ScriptedNetwork([member("B", 1)], given, "done"), snapshot).restore_from_peer() == "peer-01"
     assert torch.equal(state_of(sick), state_of(donor))

@@ -29,7 +29,7 @@ def normal(*shape):
 
 @pytest.mark.parametrize("scale", [1e-12, 1.0, 1e12])
 @pytest.mark.parametrize(("bits", "error"), [(2, 0.36), (4, 0.1), (8, 0.0065), (16, 2.5e-5), (32, 0.0)])
-def test_relative_error_falls_with_the_bits_at_any_scale(bits, error, scale):
+def test_relative_error_decreases_with_bit_width_at_any_scale(bits, error, scale):
     values = scale * normal(50, 3, BLOCK)
     found = (dequantize(quantized(values, bits), bits) - values).double().norm() / values.double().norm()
     assert 0.8 * error <= found <= error
@@ -40,7 +40,7 @@ def test_two_bits_have_four_evenly_spaced_levels():
     assert dequantize(quantized(values, 2), 2).tolist() == [[-1.5, -0.5, 0.5, 1.5] * (BLOCK // 4)]
 
 
-def test_two_bits_never_lengthen_a_block():
+def test_two_bit_quantization_never_increases_block_norm():
     values = (torch.arange(BLOCK) <= torch.arange(BLOCK)[:, None]).float()  # from one large value to all equal
     assert (dequantize(quantized(values, 2), 2).norm(dim=1) <= 1.004 * values.norm(dim=1)).all()
 
@@ -52,14 +52,14 @@ def test_block_of_zeros_stays_zero(bits):
 
 @pytest.mark.parametrize("value", [torch.nan, torch.inf])
 @pytest.mark.parametrize("bits", BIT_WIDTHS)
-def test_value_that_is_not_finite_shows_in_its_block(bits, value):
+def test_non_finite_value_is_detected_in_quantized_block(bits, value):
     values = normal(3, BLOCK)
     assert has_finite_values(quantized(values, bits), bits)
     values[1, 7] = value
     assert not has_finite_values(quantized(values, bits), bits)
 
 
-def test_repeated_rounding_of_what_is_left_converges_for_a_single_large_value():
+def test_repeatedly_quantized_residual_converges_for_single_outlier():
     left = torch.zeros(1, BLOCK)
     left[0, 0] = 1.0
     for _ in range(70):

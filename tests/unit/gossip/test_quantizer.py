@@ -13,7 +13,7 @@ from ray_gossip.gossip.quantization import BlockLayout
 from ray_gossip.gossip.quantizer import Quantizer
 from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.shared_memory import SharedBuffers
-from ray_gossip.hive.quantized_mean import QuantizedMeans, agree_on_encoding
+from ray_gossip.hive.quantized_mean import QuantizedAverager, agree_on_encoding
 from ray_gossip.mixing.schedule import groups_for_round, num_lasting_groups
 from ray_gossip.protocol.group_formation import Group
 
@@ -26,11 +26,11 @@ class Peer:
         self.layout = BlockLayout(SIZE, NUM_PARAMETERS)
         self.state = VectorState(values.clone())
         self.quantizer = Quantizer(gossip, self.layout, torch.device("cpu"))
-        self.memory = SharedBuffers(SIZE, num_kept=0)
+        self.memory = SharedBuffers(SIZE, averaging_state_size=0)
         self.restart_network_process()
 
     def restart_network_process(self):
-        self.means = QuantizedMeans(self.layout, self.memory)
+        self.means = QuantizedAverager(self.layout, self.memory)
 
 
 class Swarm:
@@ -197,9 +197,9 @@ def test_reported_sketch_and_norm_match_the_applied_update():
     peer, before = swarm.peers[0], swarm.values[0]
     (result,) = swarm.run_round()
     norm, change = swarm.means["0"].measure_change()
-    _, sketch_before = peer.means.read_summary(result.encoding)
+    _, sketch_before = peer.means.read_norm_and_sketch(result.encoding)
     peer.quantizer.encode(peer.state, peer.memory.message)
-    _, sketch_after = peer.means.read_summary(result.encoding)
+    _, sketch_after = peer.means.read_norm_and_sketch(result.encoding)
     assert norm == pytest.approx(float((swarm.values[0] - before)[:NUM_PARAMETERS].norm()), rel=0.01)
     assert abs(sketch_after - sketch_before - change).max() < 0.3 * abs(change).max()
 
@@ -214,7 +214,7 @@ def test_reported_sketch_and_norm_match_the_applied_update():
         (3.5, "random", 16, 0.5),
     ],
 )
-def test_auto_sends_what_fits_without_losing_a_round(uncompressed_steps, schedule, bits, share):
+def test_auto_compression_matches_bandwidth_without_losing_rounds(uncompressed_steps, schedule, bits, share):
     swarm = Swarm(4, uncompressed_steps=uncompressed_steps, schedule=schedule, group_size=2)
     results = swarm.train(40)
     assert {result.outcome for result in results} == {"averaged"}
@@ -223,12 +223,12 @@ def test_auto_sends_what_fits_without_losing_a_round(uncompressed_steps, schedul
     assert swarm.error_of_mean < 0.6
 
 
-def test_auto_never_rounds_a_tiny_model():
+def test_auto_compression_does_not_quantize_tiny_model():
     quantizer = Quantizer(GossipConfig(), BlockLayout(1000, 1000), torch.device("cpu"))
     assert quantizer.choose_encoding(0, within_s=1e-6).bits == 32
 
 
-def test_auto_follows_a_link_that_changes():
+def test_auto_compression_adapts_to_changing_bandwidth():
     swarm, chosen = Swarm(4), []
     for swarm.uncompressed_steps in (0.1, 12, 0.1, 6):
         results = swarm.train(15)
@@ -238,7 +238,7 @@ def test_auto_follows_a_link_that_changes():
 
 
 @pytest.mark.parametrize("fault", ["absent", "failing"])
-def test_member_that_misses_a_round_costs_its_group_one_more(fault):
+def test_group_loses_one_more_round_after_member_misses_round(fault):
     swarm = Swarm(4, compression="2bit")
     swarm.train(5)
     swarm.run_round(**{fault: [2]})

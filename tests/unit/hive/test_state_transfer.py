@@ -87,7 +87,7 @@ def test_received_model_matches_sent_model_bitwise(monkeypatch: pytest.MonkeyPat
 def test_unaveraged_tensors_are_downloaded_only_when_different() -> None:
     given = replace(a_model(100), unaveraged_digest=unaveraged_tensors_digest(REST))
     counted_on = {**REST, "norm.num_batches_tracked": torch.tensor(70)}
-    for rest_id, num_messages in (
+    for unaveraged_digest, num_messages in (
         (unaveraged_tensors_digest(counted_on), 6),
         (unaveraged_tensors_digest({**REST, "count": torch.tensor(8)}), 14),
     ):
@@ -99,7 +99,7 @@ def test_unaveraged_tensors_are_downloaded_only_when_different() -> None:
                 taken += 1
                 yield message
 
-        arrived = asyncio.run(receive_model(counted(), size=100, layout="abc", rest_id=rest_id))
+        arrived = asyncio.run(receive_model(counted(), size=100, layout="abc", unaveraged_digest=unaveraged_digest))
         assert arrived is not None
         assert torch.equal(arrived.state, given.state)
         assert all(torch.equal(arrived.optimizer_state[name], tensor) for name, tensor in MEMORY.items())
@@ -299,7 +299,7 @@ def model():
 
 def snapshot_of(own):
     averaged, kept = ModelState(own), torch.empty(0)
-    snapshot = Snapshot(torch.empty(averaged.size), kept=lambda: kept, usual_step_s=lambda: 30.0)
+    snapshot = Snapshot(torch.empty(averaged.size), averaging_state=lambda: kept, usual_step_s=lambda: 30.0)
     snapshot.attach(LoopState(own, averaged))
     return snapshot
 
@@ -315,7 +315,9 @@ def given_by(snapshot):
 
 def received(given, joining_peer):
     size = given.state.numel()
-    return asyncio.run(receive_model(sent(given), size=size, layout="", rest_id=joining_peer.unaveraged_digest()))
+    return asyncio.run(
+        receive_model(sent(given), size=size, layout="", unaveraged_digest=joining_peer.unaveraged_digest())
+    )
 
 
 def test_low_memory_donor_serves_only_peers_with_same_frozen_weights(monkeypatch):

@@ -41,7 +41,7 @@ def test_groups_without_reference_send_fragments_of_sixteen_bits():
     assert choose_bits(2.0, has_reference=False) == (16, 0.125)
 
 
-def test_budget_recovers_within_a_few_rounds_when_the_link_does():
+def test_budget_recovers_within_few_rounds_after_link_recovers():
     budget = BitBudget()
     assert sent_bits(lambda sent: 100.0 * sent, budget=budget) < 0.2
     assert sent_bits(lambda sent: 0.05 + sent / 100, budget=budget, num_rounds=60) == 32

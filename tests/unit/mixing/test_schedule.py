@@ -77,7 +77,7 @@ def test_unpaired_member_rotates_each_round_in_odd_sized_swarm(half: int, round:
     assert sorted(alone) == list(range(2 * half + 1))
 
 
-def test_radices_returns_fewest_balanced_factors_in_descending_order() -> None:
+def test_grid_shape_has_fewest_balanced_sides_in_descending_order() -> None:
     assert grid_shape(8, 2) == (2, 2, 2)
     assert grid_shape(6, 4) == (3, 2)
     assert grid_shape(16, 4) == (4, 4)

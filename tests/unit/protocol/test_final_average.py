@@ -78,7 +78,7 @@ def test_only_larger_side_of_partition_reports_averaged(minority):
     assert [peers[index].model.value for index in minority] == pytest.approx([mean] * len(minority))
 
 
-def test_only_peer_is_alone_without_others():
+def test_single_peer_finishes_alone():
     simulation, (peer,) = start(1)
     finish(simulation, [peer], within_s=1.0)
     assert peer.outcome == ("alone", peer.outcome.causes, False)

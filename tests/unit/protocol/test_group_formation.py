@@ -27,7 +27,7 @@ def formation_at_deadline(now):
     return formation
 
 
-def test_member_that_came_is_kept_when_groupmate_reaches_deadline_first():
+def test_ready_member_is_kept_when_groupmate_reaches_deadline_first():
     formation = formation_at_deadline([0.0])
     formation.receive("C", proposal("ABC", D_IS_LATE))
     formation.advance()

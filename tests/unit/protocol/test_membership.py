@@ -59,7 +59,7 @@ def test_death_of_whole_machine_is_detected_without_rounds():
     assert simulation.run(DETECTED_S + 8.0, until=simulation.has_equal_views)
 
 
-def test_departure_is_known_at_once_and_is_no_death():
+def test_departure_spreads_immediately_and_does_not_count_as_death():
     simulation, peers = start(20)
     peers[0].after(0.0, peers[0].membership.leave)
     simulation.after(0.001, peers[0].die)
@@ -68,7 +68,7 @@ def test_departure_is_known_at_once_and_is_no_death():
     assert not any(peer.membership.vanished for peer in simulation.living)
 
 
-def test_replacement_overrides_its_predecessor_which_gives_up():
+def test_predecessor_gives_up_when_replacement_joins():
     simulation, peers = start(6)
     peers[2].freeze(5.0)
     successor = SimulatedPeer(simulation, 2, incarnation=1)
@@ -90,20 +90,20 @@ def test_peer_that_was_frozen_refutes_its_death_and_accuses_nobody():
     assert [peer.index for peer, was in zip(peers, versions, strict=True) if peer.membership.own.version != was] == [3]
 
 
-def test_suspension_of_all_peers_kills_nobody():
+def test_no_peer_is_declared_dead_after_whole_swarm_is_suspended():
     simulation, peers = start(4)
     for peer in peers:
         peer.freeze(600.0 + peer.index)
     assert not simulation.run(630.0, until=lambda: not simulation.has_equal_views())
 
 
-def test_broken_link_between_two_peers_kills_neither():
+def test_no_peer_is_declared_dead_when_single_link_breaks():
     simulation, _ = start(6)
     simulation.broken_links = {frozenset((1, 2))}
     assert not simulation.run(60.0, until=lambda: not simulation.has_equal_views())
 
 
-def test_peer_that_is_cut_off_knows_it_and_its_accusations_remove_nobody():
+def test_isolated_peer_detects_isolation_and_removes_no_live_members():
     simulation, peers = start(6)
     simulation.cut_off = {4}
     simulation.run(40.0)

@@ -270,7 +270,7 @@ async def messages_of(*sent):
 @given(WIRE | altered(TRANSFER))
 def test_arbitrary_transfer_header_raises_only_expected_errors(wire):
     with contextlib.suppress(BadTransferError, SwarmError, EOFError):
-        asyncio.run(receive_model(messages_of(wire), size=100, layout="abc", takes_old=True))
+        asyncio.run(receive_model(messages_of(wire), size=100, layout="abc", accepts_stale=True))
 
 
 @pytest.mark.parametrize("described", [TensorInfo("mask", "load", ()), TensorInfo("mask", "float32", (2**40,))])

@@ -86,14 +86,14 @@ def test_lost_peer_disturbs_only_its_own_group(schedule):
 
 
 @pytest.mark.parametrize(("compression", "groups_last"), [("2bit", True), ("none", False)])
-def test_quantized_rounds_keep_their_groups_although_the_swarm_fills_no_grid(compression, groups_last):
+def test_quantized_rounds_keep_their_groups_on_incomplete_grid(compression, groups_last):
     simulation, peers = start(11, group_size=4, compression=compression)
     simulation.run(40.0)
     assert {each.outcome for peer in peers for each in peer.rounds} == {"averaged"}
     assert all(len({each.group for each in peer.rounds}) == 2 for peer in peers) == groups_last
 
 
-def test_quantized_rounds_leave_out_no_slow_peer_and_skip_no_round():
+def test_quantized_rounds_wait_for_slow_peer_and_run_in_order():
     """Either would cost the group its reference parameters."""
     simulation, peers = start(4, step_s=[2.0, 2.0, 2.5, 20.0], steps=1, compression="2bit")
     simulation.run(300.0)
@@ -125,7 +125,7 @@ def test_groupmate_whose_process_has_died_is_not_awaited():
         assert (peer.rounds[0].group, named(peer.rounds[0].causes)) == ((0, 2, 3), [(Code.UNREACHABLE, 1)])
 
 
-def test_frozen_groupmate_costs_one_interval_and_then_half_a_second():
+def test_frozen_groupmate_is_awaited_for_one_interval_then_half_a_second_per_round():
     simulation, peers = start(4, steps=30, step_s=[0.1] * 4)
     simulation.run(5.0)
     peers[1].freeze(60.0)
@@ -137,7 +137,7 @@ def test_frozen_groupmate_costs_one_interval_and_then_half_a_second():
     assert second.at_s - first.at_s < 1.0
 
 
-def test_busy_groupmate_says_so_and_is_not_awaited():
+def test_busy_groupmate_declines_round_and_is_not_awaited():
     simulation, peers = start(3, steps=50, step_s=[0.1] * 3)
     peers[2].stall(8.0)
     simulation.run(6.0)
@@ -161,7 +161,7 @@ def test_rounds_average_although_a_tenth_of_packets_is_lost():
     assert all(len(peer.rounds) >= 45 and share_averaged(peer.rounds) >= 0.95 for peer in peers)
 
 
-def test_peer_that_others_hold_dead_does_not_make_rounds_more_frequent():
+def test_peer_declared_dead_does_not_make_rounds_more_frequent():
     simulation, peers = start(4, group_size=2)
     simulation.cut_off = {3}
     simulation.run(60.0)
