@@ -258,7 +258,10 @@ def unpack_untrusted(wire: bytes) -> Any:
         )
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise MalformedMessageError(f"it cannot be unpacked: {error}") from None
-    return _sanitize_value(value)
+    try:
+        return _sanitize_value(value)
+    except RecursionError:  # msgpack allows deeper nesting than Python does
+        raise MalformedMessageError("it is nested too deeply") from None
 
 
 def _sanitize_value(value: Any) -> Any:

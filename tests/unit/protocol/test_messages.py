@@ -186,6 +186,12 @@ def test_invalid_or_oversized_msgpack_is_rejected(wire):
         unpack_untrusted(wire)
 
 
+def test_deeply_nested_message_is_rejected():
+    """msgpack unpacks 1,024 levels, and Python's default recursion limit is 1,000."""
+    with pytest.raises(MalformedMessageError):
+        packet_from_wire(b"\x91" * 1020 + b"\x00")
+
+
 def test_control_characters_are_replaced_with_question_marks():
     sent = Notice(peer_index=5, wall_time=1.0, text="\x1b]0;mine\x07größe\n\tand \x9b2Jmore")
     (came,) = unpack_record_batch(pack_record_batch([pack_record(sent)]))
