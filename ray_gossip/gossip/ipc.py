@@ -80,9 +80,6 @@ class MessageSocket:
         """Process id and user id of the other side."""
         return socket_peer_credentials(self._socket)
 
-    def fileno(self) -> int:
-        return self._socket.fileno()
-
     def send(self, message: Any, *, file: int | None = None) -> None:
         """Sends a message. Blocks while the other side does not read.
 

@@ -195,10 +195,8 @@ class SwarmJoiner:
 
     def _download_from_any_peer(self, deadline: float) -> int:
         """Downloads the model of any peer, and returns its local step."""
-        unaveraged_digest = (
-            self._snapshot.unaveraged_digest()
-        )  # computed once, because it takes seconds for a large model
-        while not isinstance(answer := self._try_download_model(unaveraged_digest=unaveraged_digest), int):
+        digest = self._snapshot.unaveraged_digest()  # computed once, because it takes seconds for a large model
+        while not isinstance(answer := self._try_download_model(unaveraged_digest=digest), int):
             self._pause_or_raise_timeout(deadline, answer)
         return answer
 

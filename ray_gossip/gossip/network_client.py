@@ -236,11 +236,11 @@ class NetworkClient:
     def join(self, from_round: int, *, is_initial_peer: bool, began_as: str = "") -> Future[None]:
         self._own_member = self._own_member._replace(from_round=from_round, began_as=began_as)
         self._has_joined = True
-        averaging_state_index = self._averaging_state_index if self.has_loaded_averaging_state else None
+        index = self._averaging_state_index if self.has_loaded_averaging_state else None
         return self.call(
             "join",
             is_initial_peer=is_initial_peer,
-            averaging_state_index=averaging_state_index,
+            averaging_state_index=index,
             from_round=from_round,
             began_as=began_as,
         )
@@ -371,13 +371,9 @@ class NetworkClient:
             if self._shares_state:
                 process.call_and_wait("enable_model_downloads", within_s=within_s)
             if self._has_joined:
-                averaging_state_index = self._averaging_state_index
+                index = self._averaging_state_index
                 process.call_and_wait(
-                    "join",
-                    within_s=within_s,
-                    is_initial_peer=False,
-                    averaging_state_index=averaging_state_index,
-                    known=known,
+                    "join", within_s=within_s, is_initial_peer=False, averaging_state_index=index, known=known
                 )
         except Exception:
             process.kill()

@@ -21,10 +21,8 @@ def device_memory_bytes(gossip: GossipConfig, state_bytes: float, *, num_peers: 
 
 def host_memory_bytes(gossip: GossipConfig, state_bytes: float, *, num_peers: int) -> int:
     """Returns about the most that a sharded peer, or one on CPUs, needs for a state of this size in float32."""
-    num_state_arrays = (gossip.compression == "int8") + 2 * (gossip.outer != "none")
-    num_copies = 4 * (
-        1 + num_state_arrays
-    )  # two of each are shared with the network process, which needs as much again
+    num_arrays = (gossip.compression == "int8") + 2 * (gossip.outer != "none")  # of the averaging state
+    num_copies = 4 * (1 + num_arrays)  # two of each are shared with the network process, which needs as much again
     if gossip.is_quantized:  # the vector that is rounded, and a reference for each group
         num_copies += 1 + max(1, count_references(gossip, num_peers))
     return int(num_copies * state_bytes)

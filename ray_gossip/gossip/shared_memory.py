@@ -142,7 +142,7 @@ class SharedBuffers:
 
     Args:
         size: elements of the snapshot, and of the delta.
-        averaging_state_size: elements of the averaging state; see the function of this name.
+        averaging_state_size: elements of the averaging state.
         file: the descriptor of existing memory. None creates new memory filled with zeros.
 
     Raises:

@@ -265,16 +265,14 @@ class Snapshot:
 
     def _copy_live_state(self, local_step: int) -> StateTransfer:
         budget = _MemoryBudget(self.values)
-        averaging_state = self._get_averaging_state()
+        current = self._get_averaging_state()
         fresh = torch.empty_like(self.values)
         self.live_state.read_state(fresh)
         return StateTransfer(
             local_step=local_step,
             state=fresh,
             unaveraged_tensors=self._copy_unaveraged_tensors(budget),
-            averaging_state=averaging_state.clone()
-            if budget.reserve(averaging_state.nbytes)
-            else torch.empty(0, device="cpu"),
+            averaging_state=current.clone() if budget.reserve(current.nbytes) else torch.empty(0, device="cpu"),
             optimizer_state=self._optimizer_state(budget),
         )
 

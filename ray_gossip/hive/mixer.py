@@ -56,14 +56,12 @@ class Mixer:
             for there, here in zip(self._split_averaging_state(out), self._averaging_state_tensors(), strict=True):
                 there.copy_(here)
 
-    def load_averaging_state(self, averaging_state: torch.Tensor) -> None:
+    def load_averaging_state(self, saved: torch.Tensor) -> None:
         """Loads the state that `save_averaging_state` has written. Call it after `start`."""
-        if averaging_state.numel():
-            if averaging_state[0] and self._reference is None:
+        if saved.numel():
+            if saved[0] and self._reference is None:
                 self._reference = torch.empty(self._num_parameters)
-            for there, here in zip(
-                self._split_averaging_state(averaging_state), self._averaging_state_tensors(), strict=True
-            ):
+            for there, here in zip(self._split_averaging_state(saved), self._averaging_state_tensors(), strict=True):
                 here.copy_(there)
             self.reference_id = NO_REFERENCE if self._reference is None else compute_reference_id(self._reference)
 
@@ -71,9 +69,9 @@ class Mixer:
         outer = () if self._outer is None else map(torch.from_numpy, self._outer.kept)
         return [*([] if self._reference is None else [self._reference]), *outer]
 
-    def _split_averaging_state(self, averaging_state: torch.Tensor) -> list[torch.Tensor]:
+    def _split_averaging_state(self, saved: torch.Tensor) -> list[torch.Tensor]:
         """Returns the views that match `_averaging_state_tensors`. The reference parameters are stored last."""
-        arrays = averaging_state[1:].split(self._num_parameters) if self._num_parameters else []
+        arrays = saved[1:].split(self._num_parameters) if self._num_parameters else []
         num_outer = 0 if self._outer is None else 2
         return [*([] if self._reference is None else [arrays[-1]]), *arrays[:num_outer]]
 

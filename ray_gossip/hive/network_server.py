@@ -310,7 +310,7 @@ class NetworkServer:
         """Returns the model of the peer `donor`, or of any if that is empty; or why there is none.
 
         Args:
-            unaveraged_digest: a digest of the tensors that are not averaged. They are left out if the donor has the same.
+            unaveraged_digest: of the tensors that are not averaged. They are left out if the donor has the same.
         """
         asked = [donor] if donor else [member.peer_id for member in await self.rank_donors()]
         return await download_model(

@@ -114,9 +114,10 @@ class RoundRunner:
         membership, control = self._membership, self._protocol.consensus_control
         self._raise_if_replaced()
         sent_before = self._averager.bytes_sent
-        norm, before = (
-            self._summarize_snapshot() if encoding is None else self._quantized.read_norm_and_sketch(encoding)
-        )
+        if encoding is None:
+            norm, before = self._summarize_snapshot()
+        else:
+            norm, before = self._quantized.read_norm_and_sketch(encoding)
         after = before
         is_finite = bool(np.isfinite(before).all())
         round = Round(

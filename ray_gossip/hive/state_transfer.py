@@ -83,7 +83,7 @@ async def download_model(
     """Returns the model of one of these peers, preferably a current one, or the reason why none sent any.
 
     Args:
-        unaveraged_digest: the digest of this peer's non-averaged tensors, which are skipped if the donor's are the same.
+        unaveraged_digest: of this peer's non-averaged tensors, which are skipped if the donor's are the same.
 
     Raises:
         SwarmError: all of the peers average different tensors.

@@ -291,11 +291,7 @@ class Membership:
                 self._refute(member, sender)
             elif not self._is_newer(member, known):
                 continue
-            elif (
-                member.status == "dead"
-                and self.is_present(member.peer_id)
-                and self._should_verify_death(member, is_repair)
-            ):
+            elif member.status == "dead" and self.is_present(member.peer_id) and self._doubts_death(member, is_repair):
                 unconfirmed.append(member)
             elif known is not None and member.status == "dead":
                 self._store(known._replace(version=member.version, status="dead"), source=sender)
@@ -311,7 +307,7 @@ class Membership:
             return member.status != "dead" and not is_replaced and len(self._records) < _MAX_RECORDS_KEPT
         return (member.version, member.status != "alive") > (known.version, known.status != "alive")
 
-    def _should_verify_death(self, dead: Member, is_repair: bool) -> bool:
+    def _doubts_death(self, dead: Member, is_repair: bool) -> bool:
         """Returns whether to check a death first. One that is no news may stem from a partition that has healed."""
         return is_repair or self.clock() - self._heard_at.get(dead.peer_id, -math.inf) < DEAD_S / 2
 
@@ -425,9 +421,8 @@ class Membership:
             peer_id = neighbour.peer_id
             records = [self._records[subject] for subject, source in self._news.items() if source != peer_id]
             lacks_round = self.announces_rounds and self._known_rounds.get(peer_id, -1) < self._announced_round
-            if (
-                records or lacks_round or peer_id not in self._previous_neighbour_ids
-            ):  # a new neighbour may have missed earlier news
+            is_new = peer_id not in self._previous_neighbour_ids  # it may have missed earlier news
+            if records or lacks_round or is_new:
                 self._send_records(peer_id, records)
         self._previous_neighbour_ids = {neighbour.peer_id for neighbour in self._neighbours}
         self._news = {}
