@@ -270,13 +270,16 @@ class Rounds:
             turns = [("grid", turn) for turn in range(len(sides))] if sides and has_grid else [("all", 0)]
         elif gossip.is_quantized and gossip.schedule == "grid":
             slots = [*slots, *[None] * (padded_grid_size(len(slots), gossip.group_size) - len(slots))]
+        num_axes = None if is_exact else num_lasting_groups(gossip.schedule, len(slots), gossip.group_size)
+        if num_axes:  # lasting groups repeat, so they come from the cache
+            turns = [(schedule, turn % num_axes) for schedule, turn in turns]
         nodes = tuple(member and member.node for member in slots) if gossip.schedule == "local" else None
         groups = [
             _groups_by_slot(schedule, turn, len(slots), gossip.group_size, self._seed, nodes, gossip.cross_every)
             for schedule, turn in turns
         ]
         stages = [[member for slot in each[own_slot] if (member := slots[slot]) is not None] for each in groups]
-        return stages, None if is_exact else num_lasting_groups(gossip.schedule, len(slots), gossip.group_size)
+        return stages, num_axes
 
     def _slots_of_round(self, round: int) -> tuple[list[Member | None], int]:
         """Returns the member in each slot, and this peer's slot. They stay the same while nobody comes or goes."""

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ray_gossip.mixing import average_round, squared_spread
-from ray_gossip.mixing.schedule import SCHEDULES, grid_shape, groups_for_round, is_slow_mixing
+from ray_gossip.mixing.schedule import SCHEDULES, grid_shape, groups_for_round, is_slow_mixing, num_lasting_groups
 
 SWARMS = {"num_members": st.integers(1, 60), "group_size": st.integers(1, 12)}
 MOMENTS = {"round": st.integers(0, 500), "seed": st.integers(0, 2**40)}
@@ -191,3 +191,14 @@ def test_invalid_schedule_arguments_raise_descriptive_errors() -> None:
 
 def test_empty_swarm_has_no_groups() -> None:
     assert groups_for_round("grid", round=0, num_members=0, group_size=2) == ()
+
+
+@pytest.mark.parametrize("name", SCHEDULES)
+@pytest.mark.parametrize("group_size", [2, 3, 4, 8])
+def test_lasting_groups_repeat_after_one_round_per_axis(name: str, group_size: int) -> None:
+    for num_members in range(1, 34):
+        num_axes = num_lasting_groups(name, num_members, group_size)
+        options = {"num_members": num_members, "group_size": group_size, "nodes": [0] * num_members}
+        for round in range(num_axes, 3 * num_axes):
+            first = groups_for_round(name, round=round % num_axes, **options)
+            assert groups_for_round(name, round=round, **options) == first
