@@ -83,9 +83,8 @@ class CheckpointCoordinator:
         self._requested_step = self.latest_step = -1  # steps of the last requested and the last complete checkpoint
         self._kept_steps: list[int] = []  # checkpoints that this run may prune
         self._resumed_step = -1  # checkpoint step from which the run resumed
-        self._peers_by_repeated_step: dict[
-            int, set[int]
-        ] = {}  # by step up to the resumed one: peers that saved for it again
+        # By step up to the resumed one: the peers that saved for it again.
+        self._peers_by_repeated_step: dict[int, set[int]] = {}
         if manifest is not None:
             assignments = assign_files_to_peers(manifest, num_peers=self._num_peers)
             # This includes peers that start later.

@@ -53,10 +53,10 @@ class CheckpointWriter:
         """Reports why nothing is written for this checkpoint step."""
         self._queue_saved_record(step, {"local_step": 0, "samples": 0}, cause=cause)
 
-    def wait(self, within_s: float | None = None) -> None:
-        """Waits until the current write has ended, for at most `within_s`."""
+    def wait(self) -> None:
+        """Waits until the current write has ended."""
         if self._thread is not None:
-            self._thread.join(within_s)
+            self._thread.join()
 
     def _write(self, step: int, state: Mapping[str, Any]) -> None:
         hashing: _HashingFile | None = None
@@ -148,7 +148,7 @@ class ResumeSource:
     """The checkpoint file from which a peer resumes."""
 
     place: str  # the folder or URI of the checkpoints
-    checkpoint_step: int  # the checkpoint step
+    checkpoint_step: int
     name: str  # of the file
     num_bytes: int  # of the file
     samples: int  # counted as already seen by this peer

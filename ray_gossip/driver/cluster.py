@@ -193,10 +193,8 @@ def local_ray() -> Iterator[None]:
     """
     temp_dir = _ray_temp_dir()
     earlier_children = set(psutil.Process().children())
-    with (
-        _temporary_auth_token(),
-        temporary_default_env_vars(RAY),
-    ):  # the command line has already set RAY, but a script has not
+    # The command line has already set RAY, but a script has not.
+    with _temporary_auth_token(), temporary_default_env_vars(RAY):
         try:
             with preserve_signal_handlers(hold_ctrl_c=True):
                 ray.init(

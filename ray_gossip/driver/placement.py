@@ -105,9 +105,8 @@ class Placement:
         if not is_placed:
             cache_s = max(_NO_ROOM_CACHE_S, len(self._no_room_until) / _MAX_NO_ROOM_CALLS_PER_S)
             self._no_room_until[index] = time.monotonic() + cache_s
-        self._worker_launchers.prefetch_launcher_commands(
-            [node] if is_placed and node else []
-        )  # ask early, so that new nodes answer in parallel
+        # Ask early, so that new nodes answer in parallel.
+        self._worker_launchers.prefetch_launcher_commands([node] if is_placed and node else [])
         return is_placed
 
     def placed_peer_indices(self) -> list[int]:

@@ -136,10 +136,8 @@ def summary_if_finished(config: Config, run_dir: Path, terms: OptionNames = COMM
             return None
     except (OSError, ValueError, KeyError, TypeError):
         return None
-    previous, current = (
-        masked_config(read_run_config(run_dir)),
-        masked_config(config),
-    )  # earlier versions saved the secrets
+    previous = masked_config(read_run_config(run_dir))  # earlier versions saved the secrets
+    current = masked_config(config)
     if previous.train != current.train or previous.model != current.model or previous.data != current.data:
         key = "local_steps" if previous.train.epochs is None else "epochs"
         length = getattr(previous.train, key)

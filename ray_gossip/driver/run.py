@@ -283,9 +283,8 @@ class Run:
             argument = f", secret_file={str(secret_file)!r}" if secret_file is not None else ""
             return f"optional: another loop can join with ray_gossip.join(model, initial_peers=[{address!r}]{argument})"
         command = ["ray-gossip", "peer", str((self.run_dir / "config.yaml").absolute())]
-        command += [
-            f"{key}=..." for key in keys_with_masked_secrets(masked_config(self.config))
-        ]  # config.yaml has no secrets
+        # config.yaml has no secrets.
+        command += [f"{key}=..." for key in keys_with_masked_secrets(masked_config(self.config))]
         command += ["--initial_peer", address]
         command += [OPTION, str(secret_file)] if secret_file is not None else []
         return f"optional: add a peer from another shell with: {shell_command(command)}"

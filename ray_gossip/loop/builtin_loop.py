@@ -316,9 +316,8 @@ class BuiltinLoop:
             return
         if final.agreed:
             self._evaluate("merged", last_step, batch_norm=batch_norm)
-        if (
-            final.vanished_peers and not session.identity.swarm_settings.has_driver
-        ):  # a driver reports lost peers itself
+        # A driver reports lost peers itself.
+        if final.vanished_peers and not session.identity.swarm_settings.has_driver:
             session.notify(final.vanished_peers_warning)
         self._forward_notices()
         self._forward_last_external_records(peer.swarm_client)

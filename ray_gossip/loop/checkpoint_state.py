@@ -33,15 +33,15 @@ class LoopCheckpointState:
     """The saved state of a loop. Creating it loads the model and the optimizer.
 
     Args:
-        state: a result of the method `state`, or None for a new run.
+        state: a result of the method `state_dict`, or None for a new run.
         samplers: the states of the samplers of each earlier peer whose data this one goes on with.
 
     Attributes:
         local_step: the step at which the state was saved.
-        own: what the loop added to the state. None for a new run.
-        kept: the reference parameters and the outer momentum.
+        user_state: what the loop added to the state. None for a new run.
+        averaging_state: the reference parameters and the outer momentum.
         round: the latest round that had begun.
-        check: called with a number of bytes before they are copied. It may raise if memory is short.
+        check_memory: called with a number of bytes before they are copied. It may raise if memory is short.
         gather: returns all of a DTensor in host memory.
     """
 

@@ -32,7 +32,7 @@ from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import Session, StopRequested, current_session
 from ray_gossip.loop.stderr_reporter import print_notice
 from ray_gossip.loop.swarm_client import SwarmClient
-from ray_gossip.loop.uncounted_steps import warn_of_uncounted_steps
+from ray_gossip.loop.uncounted_steps import trainable_parameter_ids, warn_of_uncounted_steps
 from ray_gossip.system.addresses import check_identity_file, check_multiaddr
 from ray_gossip.system.linux import machine_id
 from ray_gossip.system.usage import check_memory_for_copy
@@ -223,9 +223,8 @@ def join_without_driver(
 
 def start_swarm(engine: GossipEngine, saved: LoopCheckpointState, *, num_initial_peers: int) -> int:
     """Starts a swarm with the other initial peers, or resumes one from their saved models. Returns the local step."""
-    if (
-        saved.user_state is None and engine.has_swarm_already_started()
-    ):  # its untrained model would undo some of the others' training
+    # Its untrained model would undo some of the others' training.
+    if saved.user_state is None and engine.has_swarm_already_started():
         local_step = engine.join_running_swarm()
         text = f"the other peers started without it, so it continues from their model at local step {local_step}"
         engine.notices.append(Notice.create(text))
@@ -418,13 +417,13 @@ def _end_earlier_peer_of_same_model(model: nn.Module) -> WeakSet[LoopPeer]:
     Returns:
         The other peers of this process that are still members.
     """
-    trained = _trainable_parameter_ids(model)
+    trained = trainable_parameter_ids(model)
     others = WeakSet[LoopPeer]()
     if any(peer.has_left for peer in _joined):
         gc.collect()  # frees the models and shared memory of earlier peers, which a steady loop may keep for long
     for peer, pid in list(_joined.items()):
         is_member = pid == os.getpid() and not peer.has_left and peer.swarm_client is not None
-        if trained & _trainable_parameter_ids(peer.model):
+        if trained & trainable_parameter_ids(peer.model):
             peer.leave(agree=False)
             if is_member:
                 print_notice(f"peer {peer.peer_index} of this process has left, because its model joins again")
@@ -435,11 +434,6 @@ def _end_earlier_peer_of_same_model(model: nn.Module) -> WeakSet[LoopPeer]:
                 "are meant: for each in peer.earlier: each.leave(agree=False)"
             )
     return others
-
-
-def _trainable_parameter_ids(model: nn.Module) -> set[int]:
-    """Returns the ids of the trainable parameters."""
-    return {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
 
 
 # The arguments

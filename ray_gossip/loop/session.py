@@ -81,7 +81,7 @@ class Session:
     is_sharded: bool = False  # the loop has called `shard_of`
     stream_orders: StreamOrders = field(default_factory=StreamOrders)  # it may split streams before it joins
     get_checkpoint_state: Callable[[], dict[str, Any]] | None = None  # returns a copy; None: the loop saves none
-    state_step: int = -1  # the local step for which `state` is valid
+    state_step: int = -1  # the local step for which `get_checkpoint_state` is valid
     last_step: int | None = None  # once the loop waits for the other peers
     final_model: dict[str, Any] | None = None  # see `store_final_model`
 

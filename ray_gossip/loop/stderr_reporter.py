@@ -31,7 +31,7 @@ class StderrReporter:
     """Prints who joins and leaves, and the warnings that a driver would derive from the rounds."""
 
     def __init__(self, config: Config, peer_index: int) -> None:
-        self.has_seen_other_peer = False  # another peer
+        self.has_seen_other_peer = False
         self._index = peer_index
         self._observer = Observer(config, peers=[peer_index])
         self._present: tuple[int, ...] = ()  # the peer indices that were last printed
@@ -66,7 +66,7 @@ class StderrReporter:
     def _print_membership_changes(self, present: tuple[int, ...]) -> None:
         before, now = ({*peers} - {self._index} for peers in (self._present, present))
         for peers, what in ((now - before, "here"), (before - now, "gone")):
-            if peers and now:  # `rounds` says it if all are gone
+            if peers and now:  # `report_rounds` says it if all are gone
                 self.notify(f"{format_peers(peers)} {'is' if len(peers) == 1 else 'are'} {what}")
         self._present = present
 

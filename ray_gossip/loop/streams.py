@@ -90,7 +90,7 @@ class StreamOrder:
         number: how many streams this peer has split before. A stream that is created anew gets a new order.
     """
 
-    def __init__(self, seed: int = 0, number: int = 0) -> None:
+    def __init__(self, seed: int, number: int) -> None:
         self._seed = seed
         shared = torch.zeros(2 + _MAX_WORKERS, dtype=torch.int64, device="cpu")
         shared.share_memory_()  # type: ignore[no-untyped-call]
@@ -194,14 +194,14 @@ class PeerStream(IterableDataset[Item]):
         *,
         own: int,
         members: Callable[[], Sequence[int]],
-        order: StreamOrder | None = None,
+        order: StreamOrder,
         rank: int = 0,
         num_ranks: int = 1,
     ) -> None:
         self._stream = stream
         self._own = own
         self._members = members
-        self._order = order or StreamOrder()
+        self._order = order
         self._rank = rank
         self._num_ranks = num_ranks
 

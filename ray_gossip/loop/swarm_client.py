@@ -29,9 +29,7 @@ class SwarmStatus(NamedTuple):
     """What every rank of a peer knows about its swarm."""
 
     present: tuple[int, ...]  # indices of the peers that were there in the latest rounds
-    peer_indices_with_shard: (
-        tuple[int, ...] | None
-    )  # indices of the peers that shard the swarm's data set; None: not known
+    peer_indices_with_shard: tuple[int, ...] | None  # the peers that shard the swarm's data set; None: not known
     rounds: Counter[Outcome]  # that have ended
     bytes_sent: int
     num_sampled: int  # indices that the peer's samplers have yielded

@@ -23,15 +23,17 @@ TRAINS_INSTEAD = (
 _FIRST_STEP_S = 300.0  # a model may take minutes to compile
 
 
+def trainable_parameter_ids(model: torch.nn.Module) -> set[int]:
+    return {id(parameter) for parameter in model.parameters() if parameter.requires_grad}
+
+
 class _UncountedStepDetector:
     """Counts the steps of other optimizers on one peer's model. Keeps neither the peer nor its optimizer alive."""
 
     def __init__(self, peer: LoopPeer, optimizer: Optimizer, warn: Callable[[str], None]) -> None:
         self._joined_optimizer = ref(optimizer)
         self._warn = warn
-        self._trainable_parameter_ids = {
-            id(parameter) for parameter in peer.model.parameters() if parameter.requires_grad
-        }
+        self._trainable_parameter_ids = trainable_parameter_ids(peer.model)
         self._local_step = self._num_steps = 0
         self._has_warned = False
 

@@ -242,8 +242,7 @@ class Worker:
                 raise failure
             session.notify(f"its training is done and its model is kept; after that, {failure}")
         elif session.peer is not None and time.monotonic() > self.rank_failed_at + self.config.swarm.final_s:
-            self._final_records = [_peer_finished_record(self.joined_peer, samples_before=session.earlier_samples)]
-            self._is_over = True
+            self._finish_without_waiting_for_loop()
 
     def _handle_hang(self) -> Iterator[list[Record]]:
         """Yields the stacks of all threads and ranks, and ends the peer if the config allows that.
@@ -262,8 +261,7 @@ class Worker:
             return
         self.rank_failed_at = time.monotonic()  # its device may hang too
         if is_finished:
-            self._final_records = [_peer_finished_record(self.joined_peer, samples_before=session.earlier_samples)]
-            self._is_over = True
+            self._finish_without_waiting_for_loop()
             return
         self._followers.kill()
         for child in multiprocessing.active_children():  # a deadlocked DataLoader worker would outlive this process
@@ -272,6 +270,10 @@ class Worker:
         raise SwarmError(
             f"it hangs for swarm.hang_s={hang_limit_s(self.config):g}; if its work only takes that long, {fix}"
         )
+
+    def _finish_without_waiting_for_loop(self) -> None:
+        self._final_records = [_peer_finished_record(self.joined_peer, samples_before=self.session.earlier_samples)]
+        self._is_over = True
 
     def _run_loop(self) -> None:
         try:
@@ -308,9 +310,8 @@ class Worker:
         session = self.session
         session.flush_requested.clear()
         records = [session.records.get_nowait() for _ in range(session.records.qsize())]
-        records = [each for each in records[:-1] if not isinstance(each, Evaluating)] + records[
-            -1:
-        ]  # the rest is stale
+        # The progress of an evaluation is stale unless it is the latest record.
+        records = [each for each in records[:-1] if not isinstance(each, Evaluating)] + records[-1:]
         records = self._round_sampler.summarize_unsampled_rounds(records, age_s=session.age_s)
         if session.peer is not None and session.peer.has_begun and not session.peer.has_left:
             records += self._meter.measure_if_due(peer_index=session.peer_index, local_step=self.local_step)

@@ -11,7 +11,7 @@ It runs in the driver.
       summary.json      the results, written at the end
 
 `observer` owns the current state of a run. `state` folds records into it, `diagnostics` warns of problems, and
-`recovery` follows injected faults. `curves` and `summary` read the state. Only `log` writes to the disk.
+`recovery` follows injected faults. `curves` and `summary` read the state. Only `run_log` writes to the disk.
 """
 
 from ray_gossip.telemetry.earlier_runs import archive_earlier_attempt, has_untrained_run, remove_untrained_run
@@ -25,7 +25,7 @@ from ray_gossip.telemetry.replay import (
     restore_observer,
 )
 from ray_gossip.telemetry.run_log import RUN_FILES, RunLog, dump_json
-from ray_gossip.telemetry.state import News, PeerState, RunWarning, Status, SwarmRound, SwarmState
+from ray_gossip.telemetry.state import News, PeerState, RunWarning, SwarmRound, SwarmState
 from ray_gossip.telemetry.summary import Summary, mean_metrics
 from ray_gossip.telemetry.symptom_tally import format_peers
 
@@ -38,7 +38,6 @@ __all__ = [
     "Replayer",
     "RunLog",
     "RunWarning",
-    "Status",
     "Summary",
     "SwarmRound",
     "SwarmState",

@@ -41,7 +41,7 @@ from ray_gossip.events.records import (
 from ray_gossip.telemetry.state import PeerState, RunWarning, SwarmRound, SwarmState, without_sketches
 from ray_gossip.telemetry.symptom_tally import IN_A_ROW, SHORT_WINDOW, SymptomTally, format_peers
 
-_MIN_ROUNDS = 3  # rounds
+_MIN_ROUNDS = 3
 _MAX_QUOTE = 100  # characters of a cause in a warning
 
 
@@ -79,7 +79,7 @@ class Diagnostics:
 
 
 class Detector:
-    """Finds one problem. A subclass overrides `observe` or `end`, and calls `warn` or `warn_or_resolve`."""
+    """Finds one problem. A subclass overrides `observe` or `check_run_end`, and calls `warn` or `warn_or_resolve`."""
 
     kind: str  # names the warning in summary.json
 

@@ -38,9 +38,7 @@ class _Incident:
     detected_at: float | None = None  # Unix time, like all times in this file
     recovered_at: float | None = None  # when the peer averaged again, or its network process had restarted
     samples_lost: float = 0.0  # samples that the peer would have seen meanwhile
-    lost_rounds_by_peer: Counter[int] = field(
-        default_factory=Counter
-    )  # by peer: rounds that did not average due to the fault
+    lost_rounds_by_peer: Counter[int] = field(default_factory=Counter)  # that did not average due to the fault
 
     @property
     def is_fatal(self) -> bool:
@@ -70,7 +68,7 @@ class RecoveryTracker:
         self._sample_counts: defaultdict[int, list[_SampleCount]] = defaultdict(list)  # by peer
         self._rounds: Counter[Outcome] = Counter()  # counted once per peer
         self._finished_peers: set[int] = set()
-        self._latest_wall_time = -math.inf  # wall time
+        self._latest_wall_time = -math.inf
 
     def observe(self, record: Record) -> None:
         self._latest_wall_time = max(self._latest_wall_time, record.wall_time)

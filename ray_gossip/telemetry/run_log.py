@@ -42,7 +42,7 @@ def plot_pair_counts(pair_counts: Mapping[tuple[int, int], int], peers: Sequence
     """Returns a PNG that shows how often each pair of peers averaged together.
 
     Args:
-        meetings: (peer_index, groupmate's peer_index) -> rounds averaged together.
+        pair_counts: (peer_index, groupmate's peer_index) -> rounds averaged together.
         peers: the peer indices, in the order of rows and columns.
     """
     from matplotlib.figure import Figure

@@ -101,7 +101,7 @@ def format_sweep_status(num_ended: int, running: Sequence[str]) -> str:
 def format_point(point: Mapping[str, Any]) -> str:
     """Returns a point of the space as one line."""
     return (
-        to_masked_printable_line(", ".join(f"{key}={_format_value(value)}" for key, value in point.items()))
+        to_masked_printable_line(", ".join(f"{key}={format_value(value)}" for key, value in point.items()))
         or "the base config"
     )
 
@@ -114,5 +114,5 @@ def trial_failure_cause(trial: Trial) -> str:
     return to_masked_printable_line(re.sub(r"^[\w.]*\.(?=\w+(: |$))", "", lines[-1])) if lines else "its process died"
 
 
-def _format_value(value: Any) -> str:
+def format_value(value: Any) -> str:
     return f"{value:.4g}" if isinstance(value, float) else str(value)

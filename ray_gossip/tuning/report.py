@@ -19,7 +19,7 @@ from ray_gossip.telemetry import dump_json
 from ray_gossip.text import shell_command
 from ray_gossip.tuning.outcome import ENDS, Outcome, pareto_front, rank_trials, read_outcomes
 from ray_gossip.tuning.plots import draw_plots, hyperparameter_importance
-from ray_gossip.tuning.progress import format_point
+from ray_gossip.tuning.progress import format_point, format_value
 from ray_gossip.tuning.settings import OBJECTIVES, is_user_metric, objective_metric_name
 from ray_gossip.tuning.sweep import PLOT_FILES, Sweep
 
@@ -145,9 +145,7 @@ def _format_metric(name: str, value: float | None) -> str:
 
 
 def _format_cell(value: Any) -> str:
-    if value is None:
-        return "-"
-    return f"{value:.4g}" if isinstance(value, float) else str(value)
+    return "-" if value is None else format_value(value)
 
 
 def _outcome_as_json(outcome: Outcome) -> dict[str, Any]:

@@ -144,9 +144,8 @@ class _Sparing:
 
     def on_trial_result(self, controller: Any, trial: Trial, result: dict[str, Any]) -> str:
         metric: Objective = self._metric  # type: ignore[attr-defined]
-        is_pending = (
-            is_user_metric(metric) and objective_metric_name(metric) not in result
-        )  # that is no reason to stop a loop
+        # A metric that has not been reported yet is no reason to stop a loop.
+        is_pending = is_user_metric(metric) and objective_metric_name(metric) not in result
         if _is_baseline(trial) or not result["local_step"] or is_pending:
             return TrialScheduler.CONTINUE
         return super().on_trial_result(controller, trial, self._with_bounded_objective(result))  # type: ignore[misc]

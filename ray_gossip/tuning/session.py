@@ -57,7 +57,7 @@ def run_sweep(
     """Runs the trials of a sweep, or the remaining ones if `resume` is set, and writes the results to `place`.
 
     Args:
-        points, notices: the result of `sweep.points()`.
+        points, notices: the result of `sweep.sample_points()`.
         address: the Ray cluster. If None, starts a local one.
         place: an absolute path or a URI.
         stream: receives the progress messages.
@@ -76,9 +76,8 @@ def run_sweep(
         if not storage.is_uri(place):
             stack.enter_context(lock_run_dir(folder))
         check_storage(place)
-        trainable = _build_trainable(
-            sweep, place
-        )  # only the trials get the secrets: Tune saves all else that it is given
+        # Only the trials get the secrets: Tune saves all else that it is given.
+        trainable = _build_trainable(sweep, place)
         masked = sweep.with_masked_secrets()
         points = [sweep.mask_secrets_in_point(point) for point in points]
         if resume:
@@ -174,7 +173,7 @@ def _restore_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str
 
 def _build_sweep_scheduler(sweep: Sweep, points: list[Point], place: str) -> TrialScheduler:
     num_at_once = min(_concurrent_trial_counts(sweep, points))
-    return build_scheduler(sweep, max_steps=_max_local_steps(sweep, points), num_at_once=num_at_once, place=place)
+    return build_scheduler(sweep, max_steps=_max_local_steps(sweep), num_at_once=num_at_once, place=place)
 
 
 def _build_callbacks(sweep: Sweep, place: str) -> list[tune.Callback]:
@@ -227,7 +226,7 @@ def _name(trial: Trial) -> str:
     return f"trial-{int(trial.experiment_tag.partition('_')[0]):03d}"
 
 
-def _max_local_steps(sweep: Sweep, points: list[Point]) -> int:
+def _max_local_steps(sweep: Sweep) -> int:
     if sweep.base.train.loop is not None or sweep.base.train.local_steps is None or "train.epochs" in sweep.space:
         return UNLIMITED  # the length of a user's loop is unknown, and that of an epoch may be
     varied = sweep.space.get("train.local_steps")

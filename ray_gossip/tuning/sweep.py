@@ -231,7 +231,7 @@ class Sweep:
         return configs
 
     def _sample_valid_points(self, num: int) -> tuple[list[Point], list[str]]:
-        """Returns the valid points of up to `num` distinct draws, and the notices described in `points`."""
+        """Returns the valid points of up to `num` distinct draws, and the notices described in `sample_points`."""
         found: list[Point] = []
         errors: list[str] = []
         seen: set[str] = set()

@@ -44,8 +44,8 @@ class Stream(IterableDataset):
         return item
 
 
-def share(stream, own=0, members=(0,), **options):
-    return PeerStream(stream, own=own, members=lambda: members, **options)
+def share(stream, own=0, members=(0,), order=None, **options):
+    return PeerStream(stream, own=own, members=lambda: members, order=order or StreamOrder(0, 0), **options)
 
 
 def load(stream, num_workers=0):
@@ -163,7 +163,7 @@ def test_epoch_reaches_files_of_hugging_face_stream():
     ],
 )
 def test_digests_of_peers_differ_only_if_orders_do(make_stream, workers, agree):
-    orders = [StreamOrder(), StreamOrder()]
+    orders = [StreamOrder(0, 0), StreamOrder(0, 0)]
     for own, order in enumerate(orders):
         list(DataLoader(share(make_stream(), own, (0, 1), order=order), batch_size=None, num_workers=workers[own]))
     assert None not in [order.digest for order in orders]
