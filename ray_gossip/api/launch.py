@@ -118,7 +118,7 @@ def train(
                     group=group,
                     factories=factories,
                     checkpoints=checkpoints,
-                    resumption=start,
+                    resume_point=start,
                     terms=terms,
                 )
                 with run:

@@ -36,8 +36,8 @@ class CheckpointCoordinator:
 
     Args:
         place: the folder or URI of the checkpoints.
-        ask: tells all peers to save for the given checkpoint step.
-        measured: returns the peers' mean of their latest evaluated or reported metrics.
+        request_save: tells all peers to save for the given checkpoint step.
+        get_metrics: returns the peers' mean of their latest evaluated or reported metrics.
     """
 
     def __init__(
@@ -46,16 +46,16 @@ class CheckpointCoordinator:
         *,
         place: str,
         run_id: str,
-        ask: Callable[[int], None],
-        measured: Callable[[], Mapping[str, float]],
+        request_save: Callable[[int], None],
+        get_metrics: Callable[[], Mapping[str, float]],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.place = place
         self._settings = config.checkpoint
         self._model = mask_secrets(config.model.model_dump(mode="json"))
         self._run_id = run_id
-        self._request_save = ask
-        self._metrics = measured
+        self._request_save = request_save
+        self._metrics = get_metrics
         self._clock = clock
         self._num_peers = config.swarm.num_peers
         self._requested_at = clock()

@@ -71,7 +71,7 @@ def blocks_by_owner(members: tuple[int, ...], num_initial_peers: int) -> dict[in
     return {index: _flags_to_blocks(owners == index) for index in members}
 
 
-def last_blocks(blocks: int, count: int) -> int:
+def highest_blocks(blocks: int, count: int) -> int:
     """Returns the `count` highest of these blocks, or all if there are fewer."""
     rest = blocks
     for _ in range(min(count, blocks.bit_count())):
@@ -115,7 +115,7 @@ class BegunBlocks:
         """Returns plain data. Checkpoints store these keys and this order of bits, so they must not change."""
         num_bytes = -(-self.layout.num_blocks // 8)
         begun = {
-            epoch: np.packbits(_unpack(blocks.to_bytes(num_bytes, "little"), "little")).tobytes().hex()
+            epoch: np.packbits(_unpack_bits(blocks.to_bytes(num_bytes, "little"), "little")).tobytes().hex()
             for epoch, blocks in self.by_epoch.items()
         }
         return {"deck": asdict(self.layout), "first": self.first_open_epoch, "begun": begun}
@@ -133,12 +133,13 @@ class BegunBlocks:
             raise ValueError("expected non-negative integers")
         layout = EpochLayout(stored["num_samples"], stored["seed"], bool(stored.get("shuffle", True)))
         by_epoch = {
-            int(epoch): _flags_to_blocks(_unpack(bytes.fromhex(bits), "big")) for epoch, bits in values["begun"].items()
+            int(epoch): _flags_to_blocks(_unpack_bits(bytes.fromhex(bits), "big"))
+            for epoch, bits in values["begun"].items()
         }
         return cls(layout, values["first"], by_epoch)
 
 
-def _unpack(packed: bytes, bit_order: Any) -> NDArray[np.uint8]:
+def _unpack_bits(packed: bytes, bit_order: Any) -> NDArray[np.uint8]:
     return np.unpackbits(np.frombuffer(packed, dtype=np.uint8), bitorder=bit_order)
 
 

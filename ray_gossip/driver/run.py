@@ -41,7 +41,7 @@ class Run:
         factories: the user's model and data, if they are passed as objects instead of named in the config.
         start: a snapshot that all peers start from, at its local step. None: they start with a new model.
         checkpoints: the folder or URI for checkpoints. None: the run saves none.
-        resumption: the point from which an interrupted run continues.
+        resume_point: the point from which an interrupted run continues.
         terms: how messages name the options that resume it.
     """
 
@@ -56,7 +56,7 @@ class Run:
         factories: Factories = NAMED,
         start: bytes | None = None,
         checkpoints: str | None = None,
-        resumption: ResumePoint = _NEW_RUN,
+        resume_point: ResumePoint = _NEW_RUN,
         terms: OptionNames = COMMAND_LINE,
     ) -> None:
         self.config = config
@@ -68,21 +68,21 @@ class Run:
         self._factories = factories
         self._checkpoint_dir = checkpoints
         self._observer = Observer(config)
-        self._resumption = resumption
-        if resumption.log_dir is not None:
-            restore_observer(self._observer, resumption.log_dir)
+        self._resume_point = resume_point
+        if resume_point.log_dir is not None:
+            restore_observer(self._observer, resume_point.log_dir)
         self._log = RunLog(
             run_dir,
             self._observer,
             run_id=run_id,
             started_at=started_at,
-            kept_until=resumption.last_tensorboard_steps(),
+            last_valid_steps=resume_point.last_tensorboard_steps(),
         )
         self._faults = FaultInjector(
             config.faults, num_peers=config.swarm.num_peers, seed=config.seed, happened=self.state.faults
         )
         self._secret = None if config.swarm.open else Secret.generate()
-        self._supervisor = self._new_supervisor(resumption, snapshot=start)
+        self._supervisor = self._new_supervisor(resume_point, snapshot=start)
         self._metrics = RayMetrics(run_id)
         self._ticked_at = -math.inf
         self._restart_step = -1  # the checkpoint of the last restart
@@ -93,10 +93,11 @@ class Run:
                 config,
                 place=checkpoints,
                 run_id=run_id,
-                ask=lambda step: self._supervisor.request_checkpoint(step),  # a restart replaces the supervisor
-                measured=lambda: mean_metrics(peer.latest_metrics for peer in self.state.live_peers()),
+                # A lambda, because a restart replaces the supervisor.
+                request_save=lambda step: self._supervisor.request_checkpoint(step),
+                get_metrics=lambda: mean_metrics(peer.latest_metrics for peer in self.state.live_peers()),
             )
-            self._coordinator.reset_to_manifest(resumption.manifest)
+            self._coordinator.reset_to_manifest(resume_point.manifest)
         self._exit_stack: ExitStack
 
     def __enter__(self) -> Run:
@@ -124,9 +125,9 @@ class Run:
         Yields records after they are logged, and None when nothing has happened for a moment. Of the records that
         peers send all the time, it yields only a few each second.
         """
-        yield from self._log_and_yield_records(self._resumption.initial_records(self.config.swarm.num_peers))
+        yield from self._log_and_yield_records(self._resume_point.initial_records(self.config.swarm.num_peers))
         remarks = [*unused_setting_notices(self.config), *map(str, check_gossip_settings(self.config))]
-        yield from self._log_and_yield_records([*self._resumption.notices_as_records(), *map(Notice.create, remarks)])
+        yield from self._log_and_yield_records([*self._resume_point.notices_as_records(), *map(Notice.create, remarks)])
         while True:
             yield from self._log_and_yield_records(self._supervisor.start())
             if self.config.engine == "gossip":
@@ -206,7 +207,7 @@ class Run:
         finally:
             self.summary = self._log.write_summary()
 
-    def _new_supervisor(self, resumption: ResumePoint, *, snapshot: bytes | None = None) -> Supervisor:
+    def _new_supervisor(self, resume_point: ResumePoint, *, snapshot: bytes | None = None) -> Supervisor:
         return Supervisor(
             self.config,
             run_id=self._run_id,
@@ -216,7 +217,7 @@ class Run:
             factories=self._factories,
             snapshot=snapshot,
             checkpoint_dir=self._checkpoint_dir,
-            resumed=resumption.peer_resume_sources(self.config.swarm.num_peers),
+            resumed=resume_point.peer_resume_sources(self.config.swarm.num_peers),
             faults=self._faults,
             secret=self._secret,
         )
@@ -238,9 +239,9 @@ class Run:
         notices: list[str] = []
         place: str | None = coordinator.place
         manifest = latest_usable_manifest(self.config, coordinator.place, notices=notices)
-        if manifest is None and self._resumption.place != place:  # it has saved nothing since its folder was moved
-            manifest = self._resumption.manifest
-            place = self._resumption.place
+        if manifest is None and self._resume_point.place != place:  # it has saved nothing since its folder was moved
+            manifest = self._resume_point.manifest
+            place = self._resume_point.place
         if manifest is None:
             return None
         if manifest.mark > self._restart_step:  # the swarm has made progress since the last restart

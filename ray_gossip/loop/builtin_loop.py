@@ -43,9 +43,9 @@ from ray_gossip.training.trainer import Trainer, build_model_state
 
 _EXTERNAL_RECORDS_S = 2.0
 _LAST_ROUND_S = 2.0  # a peer that moves to another node waits this long for its round
-_CHANGE_S = 2.0  # to apply the final mean and recalibrate BatchNorm
+_MODEL_UPDATE_S = 2.0  # to apply the final mean and recalibrate BatchNorm
 _ROUNDING = 1e-6  # of a step; a progress of exactly k steps must not round down to k - 1
-_EVALUATING_S = 1.0  # between two reports of how far an evaluation is
+_EVALUATION_REPORT_S = 1.0  # between two reports of how far an evaluation is
 
 
 class BuiltinLoop:
@@ -141,7 +141,7 @@ class BuiltinLoop:
 
     def model_state_dict(self) -> dict[str, Any]:
         """Returns a copy of the model's state_dict. Waits for a change to end, but not for the other peers."""
-        with self._step_lock.hold(timeout_s=_CHANGE_S):
+        with self._step_lock.hold(timeout_s=_MODEL_UPDATE_S):
             return self.trainer.model_state_dict()
 
     def snapshot(self) -> bytes:
@@ -209,7 +209,7 @@ class BuiltinLoop:
             ]
             epochs.load_checkpoint_positions([file["sampler"] for file in files if "sampler" in file])
             if files and "sampler" not in files[0]:
-                epochs.skip(resumed.swarm_samples)
+                epochs.skip_samples(resumed.swarm_samples)
         self._swarm_epochs = epochs
 
     @property
@@ -245,7 +245,7 @@ class BuiltinLoop:
 
         def take_samples(_: SwarmClient) -> list[int]:
             assert self._swarm_epochs is not None
-            return self._swarm_epochs.take(num_samples)
+            return self._swarm_epochs.take_samples(num_samples)
 
         while True:
             self._session.raise_if_stopping(may_save=False)
@@ -383,7 +383,7 @@ class BuiltinLoop:
                 except StopIteration as end:
                     measured: EvaluationResult = end.value
                     break
-                if time.monotonic() - reported_at >= _EVALUATING_S:
+                if time.monotonic() - reported_at >= _EVALUATION_REPORT_S:
                     if session.stopping.is_set():
                         return
                     reported_at = time.monotonic()

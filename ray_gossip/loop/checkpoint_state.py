@@ -25,8 +25,9 @@ from ray_gossip.training.optimizer_state import (
 )
 from ray_gossip.training.sharded_state import is_sharded, shard_like
 
-_PLAIN = (bool, int, float, str, bytes, type(None))
-_MISFITS = (RuntimeError, ValueError, KeyError, TypeError, AttributeError)  # raised by loading another model's state
+_PLAIN_TYPES = (bool, int, float, str, bytes, type(None))
+# Raised by loading another model's state.
+_MISMATCH_ERRORS = (RuntimeError, ValueError, KeyError, TypeError, AttributeError)
 
 
 class LoopCheckpointState:
@@ -79,7 +80,7 @@ class LoopCheckpointState:
         try:
             state = state if rank == 0 else {**state, "random": None}
             return cls(model, optimizer, state=state, samplers=[state["samplers"]])
-        except _MISFITS as error:
+        except _MISMATCH_ERRORS as error:
             raise UserError(
                 f"join(resumed=...) was saved from a different model or optimizer: {error_message_as_one_line(error)}"
             ) from error
@@ -103,7 +104,7 @@ class LoopCheckpointState:
             if rank > 0 or not resumed.is_same_shard:  # processes that load one file need different random numbers
                 state["random"] = None
             return cls(model, optimizer, state=state, samplers=samplers)
-        except _MISFITS as error:
+        except _MISMATCH_ERRORS as error:
             raise UserError(
                 f"checkpoint {resumed.checkpoint_step} was saved from a different "
                 f"model or optimizer: {error_message_as_one_line(error)}"
@@ -120,7 +121,7 @@ class LoopCheckpointState:
         """Tells the other peers which blocks were begun. They cannot wait until the loop creates its samplers."""
         for states in self._sampler_states:
             for number, state in enumerate(states):
-                sharing.load(number, *parse_position(state))
+                sharing.load_position(number, *parse_position(state))
 
     def register_sampler(self, sampler: PeerSampler) -> None:
         """Registers the loop's next sampler, and restores its position. Samplers are matched by their order."""
@@ -137,7 +138,7 @@ class LoopCheckpointState:
         local_step: int,
         samples: int,
         counts_samples: bool,
-        kept: Tensor,
+        averaging_state: Tensor,
         averaged: Sequence[str],
         on_optimizer_error: Callable[[str], None] | None = None,
     ) -> dict[str, Any]:
@@ -161,7 +162,7 @@ class LoopCheckpointState:
             "optimizer": self._optimizer_state(on_optimizer_error),
             "optimizer_kind": None if self._optimizer is None else optimizer_signature(self._optimizer),
             "random": random_states(),
-            "kept": copy_state_to_cpu(kept, check=self.check_memory),
+            "kept": copy_state_to_cpu(averaging_state, check=self.check_memory),
             "averaged": [*averaged],
             "samplers": [
                 each.state_dict(seen=each.num_trained_samples if is_exact else None) for each in self._samplers
@@ -190,16 +191,16 @@ class LoopCheckpointState:
             on_error(error_message_as_one_line(error))
             return None
 
-    def _copy_serializable_state(self, value: Any, called: str) -> Any:
+    def _copy_serializable_state(self, value: Any, description: str) -> Any:
         """Returns a copy that loads without running code. Raises UserError if there is none."""
         has_state = hasattr(value, "state_dict") and not isinstance(value, type)
         try:
-            with _RefuseCollectives(called) if distributed.is_initialized() else contextlib.nullcontext():
+            with _RefuseCollectives(description) if distributed.is_initialized() else contextlib.nullcontext():
                 state = value.state_dict() if has_state else value
             found = copy_state_to_cpu(state, check=self.check_memory, gather=self.gather)
         except RecursionError:
-            raise UserError(f"{called} holds itself") from None
-        _check_serializable(found, called)
+            raise UserError(f"{description} holds itself") from None
+        _check_serializable(found, description)
         return found
 
     def _load(self, state: Mapping[str, Any]) -> None:
@@ -242,13 +243,13 @@ class LoopCheckpointState:
 class _RefuseCollectives(TorchDispatchMode):
     """Raises instead of starting a collective. Only rank 0 saves, so it would wait forever."""
 
-    def __init__(self, called: str) -> None:
+    def __init__(self, description: str) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
-        self._called = called
+        self._description = description
 
     def __torch_dispatch__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if "c10d" in function.namespace:
-            raise UserError(f"the state_dict() of {self._called} needs all ranks, but only rank 0 saves")
+            raise UserError(f"the state_dict() of {self._description} needs all ranks, but only rank 0 saves")
         return function(*args, **(kwargs or {}))
 
 
@@ -287,12 +288,12 @@ def _make_hook_to_move_optimizer_state() -> Callable[..., None]:
     return hook
 
 
-def _check_serializable(value: Any, called: str) -> None:
+def _check_serializable(value: Any, description: str) -> None:
     if isinstance(value, (Mapping, list)):
         for each in [*value, *value.values()] if isinstance(value, Mapping) else value:
-            _check_serializable(each, called)
-    elif type(value) not in (*_PLAIN, Tensor):
+            _check_serializable(each, description)
+    elif type(value) not in (*_PLAIN_TYPES, Tensor):
         raise UserError(
-            f"{called} holds a {type(value).__name__}, which a checkpoint cannot store: pass objects with a "
+            f"{description} holds a {type(value).__name__}, which a checkpoint cannot store: pass objects with a "
             "state_dict(), tensors, numbers, strings, lists or mappings"
         )

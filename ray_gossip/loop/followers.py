@@ -58,11 +58,11 @@ class FollowerProcesses:
     Create it on the main thread: Linux kills the processes when the thread that started them ends.
 
     Args:
-        assignment: is pickled for each process.
+        spec: is pickled for each process.
         main: a function at the top level of a module, which each process runs. It enters `follower_context`.
     """
 
-    def __init__(self, config: Config, assignment: Any, *, main: Callable[[], None]) -> None:
+    def __init__(self, config: Config, spec: Any, *, main: Callable[[], None]) -> None:
         self._config = config
         self._size = config.processes_per_peer
         self._processes: list[_RankProcess] = []
@@ -78,9 +78,7 @@ class FollowerProcesses:
         os.environ.update(_torchrun_environment(rank=0, size=self._size, port=port))
         for rank in range(1, self._size):
             self._processes.append(
-                _start_rank_process(
-                    rank, main, assignment, _torchrun_environment(rank=rank, size=self._size, port=port)
-                )
+                _start_rank_process(rank, main, spec, _torchrun_environment(rank=rank, size=self._size, port=port))
             )
 
     def connect(self, device: torch.device) -> RankGroup:
@@ -145,8 +143,8 @@ class FollowerProcesses:
 class Follower:
     """One of the ranks 1 to k - 1, seen from its own process."""
 
-    def __init__(self, assignment: Any) -> None:
-        self.assignment = assignment
+    def __init__(self, spec: Any) -> None:
+        self.spec = spec
         self.rank = int(os.environ["RANK"])
         self.ranks: RankGroup | None = None
 
@@ -161,15 +159,15 @@ class Follower:
 @contextlib.contextmanager
 def follower_context() -> Iterator[Follower]:
     """Ties this process to rank 0, and passes an error of the block to it. For the main function of a follower."""
-    parent_pid, error_fd, stacks_fd, assignment = pickle.load(sys.stdin.buffer)  # noqa: S301 - from rank 0
+    parent_pid, error_fd, stacks_fd, spec = pickle.load(sys.stdin.buffer)  # noqa: S301 - from rank 0
     faulthandler.register(_STACKS_SIGNAL, stacks_fd)
-    os.dup2(os.open(os.devnull, os.O_RDONLY), sys.stdin.fileno())  # releases the memory of the assignment
+    os.dup2(os.open(os.devnull, os.O_RDONLY), sys.stdin.fileno())  # releases the memory of the spec
     request_signal_on_parent_death(signal.SIGKILL)
     if os.getppid() != parent_pid:  # rank 0 has died before that
         os._exit(1)
     # A node that shuts down signals all processes, and rank 0 needs this one for its last step.
     signal.signal(signal.SIGTERM, lambda *_: terminate_after_grace_period())
-    follower = Follower(assignment)
+    follower = Follower(spec)
     try:
         yield follower
     except Exception as error:
@@ -196,14 +194,12 @@ def _torchrun_environment(*, rank: int, size: int, port: int) -> dict[str, str]:
     }
 
 
-def _start_rank_process(
-    rank: int, main: Callable[[], None], assignment: Any, environment: dict[str, str]
-) -> _RankProcess:
+def _start_rank_process(rank: int, main: Callable[[], None], spec: Any, environment: dict[str, str]) -> _RankProcess:
     error_file = os.fdopen(create_memfd("ray_gossip error"), "rb")
     stacks_file = os.fdopen(create_memfd("ray_gossip stacks"), "rb")
     descriptors = [error_file.fileno(), stacks_file.fileno()]
-    with os.fdopen(create_memfd("ray_gossip assignment"), "w+b") as arguments:
-        for value in (sys.path, main, (os.getpid(), *descriptors, assignment)):
+    with os.fdopen(create_memfd("ray_gossip spec"), "w+b") as arguments:
+        for value in (sys.path, main, (os.getpid(), *descriptors, spec)):
             pickle.dump(value, arguments)
         arguments.seek(0)
         popen = subprocess.Popen(

@@ -43,11 +43,12 @@ from ray_gossip.training.ranks import RankGroup
 from ray_gossip.training.sharded_state import ShardedState, is_sharded, reshard, select_process_group
 
 _SHARED_KEYS = ("engine", "seed", "gossip.")  # the data, the model and the number of steps are each loop's own
-_ONE_PEER_OF_MACHINES = (
+_MULTI_MACHINE_PEER_WARNING = (
     "the machines of this job are one peer, so they all-reduce in every step and nothing gossips between them: to "
     "make each a peer, call model, peer = ray_gossip.join_torchrun(model) in place of DistributedDataParallel and join"
 )
-_joined: WeakKeyDictionary[LoopPeer, int] = WeakKeyDictionary()  # the peers without a driver, and their process ids
+# The peers without a driver, and their process ids.
+_joined_peers: WeakKeyDictionary[LoopPeer, int] = WeakKeyDictionary()
 
 
 def join(
@@ -192,7 +193,7 @@ def join_without_driver(
             if invitations is not None:
                 invitations.send(client.network.identity)
             if _has_ranks_on_other_machines(group):
-                greeting.append(_ONE_PEER_OF_MACHINES)
+                greeting.append(_MULTI_MACHINE_PEER_WARNING)
     else:
         earlier = _end_earlier_peer_of_same_model(model)
     try:
@@ -202,7 +203,7 @@ def join_without_driver(
             client.network.shutdown()
         raise
     peer.earlier = earlier
-    _joined[peer] = os.getpid()
+    _joined_peers[peer] = os.getpid()
 
     def enter(client: SwarmClient) -> int:
         for line in greeting:
@@ -419,9 +420,9 @@ def _end_earlier_peer_of_same_model(model: nn.Module) -> WeakSet[LoopPeer]:
     """
     trained = trainable_parameter_ids(model)
     others = WeakSet[LoopPeer]()
-    if any(peer.has_left for peer in _joined):
+    if any(peer.has_left for peer in _joined_peers):
         gc.collect()  # frees the models and shared memory of earlier peers, which a steady loop may keep for long
-    for peer, pid in list(_joined.items()):
+    for peer, pid in list(_joined_peers.items()):
         is_member = pid == os.getpid() and not peer.has_left and peer.swarm_client is not None
         if trained & trainable_parameter_ids(peer.model):
             peer.leave(agree=False)

@@ -80,7 +80,7 @@ class LoopPeer:
         self._ranks = state.ranks
         self._checkpoint_state = saved
         saved.gather = state.copy_to_host if state.is_sharded else None
-        self._do_all_ranks_save = False  # as far as is known
+        self._all_ranks_save = False  # as far as is known
         self._optimizer = optimizer
         self._session = session
         self._seed = seed
@@ -100,14 +100,14 @@ class LoopPeer:
         self._began_at = self._stepped_at = self._reported_at = time.monotonic()
         self._reported_step = self._reported_samples = 0
         self._num_peers = 1  # at its start
-        self._unfollowed_step: int | None = None  # at which it joined a running swarm, until a scheduler is checked
+        self._late_join_step: int | None = None  # at which it joined a running swarm, until a scheduler is checked
         self.peer_index, self.multiaddrs = self.call_on_rank_zero(self._attach_engine)
-        self._uneven = UnevenInputs(
+        self._uneven_inputs = UnevenInputs(
             ddp_models if self._ranks.size > 1 else (), self._ranks, catch_up=self._sync_ranks_after_uneven_steps
         )
-        self._even_step = 0  # the latest local step that all ranks took together
-        self._unreturned: list[RoundReport] = []  # rounds that ended with a `Join` block, for the next `step`
-        self._has_warned_of_uneven = self._has_warned_of_optimizer = False
+        self._last_common_step = 0  # the latest local step that all ranks took together
+        self._pending_reports: list[RoundReport] = []  # rounds that ended with a `Join` block, for the next `step`
+        self._has_warned_of_uneven_inputs = self._has_warned_of_optimizer = False
         self._step_hook = None
         if optimizer is not None:  # torch.compile(optimizer.step) would trace through the hook, and all of the engine
             self._step_hook = optimizer.register_step_post_hook(torch.compiler.disable(self._on_optimizer_step))
@@ -157,10 +157,10 @@ class LoopPeer:
         self.has_begun = True
         self._num_peers = num_peers
         if local_step > self._checkpoint_state.local_step:
-            self._unfollowed_step = local_step
+            self._late_join_step = local_step
         self.local_step = local_step
         self._reported_step = local_step
-        self._even_step = local_step
+        self._last_common_step = local_step
         self._began_at = self._stepped_at = self._reported_at = time.monotonic()
         if self.swarm_client is not None:
             self.swarm_client.forward_reports()
@@ -236,7 +236,7 @@ class LoopPeer:
         Raises:
             UserError: the scheduler does not count steps, or its length is unknown.
         """
-        self._unfollowed_step = None
+        self._late_join_step = None
         return ScheduleFollower(
             scheduler, total_steps, progress=lambda: self.swarm_progress, local_step=lambda: self.local_step
         )
@@ -277,7 +277,7 @@ class LoopPeer:
             UserError: a value is of another type.
         """
         if (session := self._session) is not None and not self.has_left:
-            self._save(
+            self._run_save_action(
                 "checkpoint", lambda: session.checkpoint_if_due(self.local_step, lambda: self.checkpoint_state(own))
             )
 
@@ -289,18 +289,18 @@ class LoopPeer:
         if self.swarm_client is None and not self._state.is_sharded:
             raise UserError("peer.state_dict() holds the state of the whole peer: call it in rank 0 only")
         state: dict[str, Any] = {}
-        self._save("state_dict", lambda: state.update(self._copy_state(own, on_optimizer_error=None)))
+        self._run_save_action("state_dict", lambda: state.update(self._copy_state(own, on_optimizer_error=None)))
         return state
 
-    def _save(self, method: str, action: Callable[[], None]) -> None:
+    def _run_save_action(self, method: str, action: Callable[[], None]) -> None:
         """Runs an action that may copy the model. Of a sharded one, rank 0 runs it while the others send shards."""
         if not self._state.is_sharded:
             action()
             return
         if self.has_left:
             raise UserError(f"peer.{method}() gathers the sharded model from all ranks: call it before leave()")
-        self._do_all_ranks_save = self._do_all_ranks_save or self._ranks.do_all_ranks_arrive(within_s=_OTHER_RANKS_S)
-        if not self._do_all_ranks_save:
+        self._all_ranks_save = self._all_ranks_save or self._ranks.do_all_ranks_arrive(within_s=_OTHER_RANKS_S)
+        if not self._all_ranks_save:
             raise UserError(f"peer.{method}() gathers the sharded model from all ranks: call it in every rank")
         self._ranks.call_on_rank_zero(self.swarm_client, lambda _: action())
 
@@ -331,7 +331,7 @@ class LoopPeer:
             local_step=self.local_step,
             samples=self._total_samples,
             counts_samples=self._counts_samples,
-            kept=network.averaging_state,
+            averaging_state=network.averaging_state,
             averaged=self.averaged.averaged_names(),
             on_optimizer_error=on_optimizer_error,
         ) | {"round": network.last_started_round}
@@ -365,7 +365,7 @@ class LoopPeer:
         atexit.unregister(self.leave)
         if self._step_hook is not None:
             self._step_hook.remove()
-        self._uneven.close()
+        self._uneven_inputs.close()
         if os.getpid() != self._pid:
             return None
         if agree and self._ranks.size > 1 and sys.exc_info()[1] is not None:
@@ -484,7 +484,7 @@ class LoopPeer:
             )
         self.has_stepped_or_left.set()
         self.local_step += 1
-        return self._report_steps_to_swarm_client(1) if self._uneven.is_step_taken_by_all_ranks() else []
+        return self._report_steps_to_swarm_client(1) if self._uneven_inputs.is_step_taken_by_all_ranks() else []
 
     def _sync_ranks_after_uneven_steps(self, is_last_joiner: bool) -> None:
         """Counts the steps that only some ranks took, and gives all ranks the state of one that took them all."""
@@ -494,15 +494,15 @@ class LoopPeer:
         self._state.copy_from_rank(are_last.index(True))
         self.local_step = max(steps)
         self._samples_seen = self._samples_at_last_step + sum(samples)
-        if not (num_steps := self.local_step - self._even_step):
+        if not (num_steps := self.local_step - self._last_common_step):
             return
-        if self.swarm_client is not None and not self._has_warned_of_uneven:
-            self._has_warned_of_uneven = True
+        if self.swarm_client is not None and not self._has_warned_of_uneven_inputs:
+            self._has_warned_of_uneven_inputs = True
             self.swarm_client.output.notify(
-                f"a rank ran out of batches after local step {self._even_step}, and others went on to "
+                f"a rank ran out of batches after local step {self._last_common_step}, and others went on to "
                 f"{self.local_step}: rounds pause from then until the join block ends"
             )
-        self._unreturned = self._report_steps_to_swarm_client(num_steps)
+        self._pending_reports = self._report_steps_to_swarm_client(num_steps)
 
     def _report_steps_to_swarm_client(self, num_steps: int) -> list[RoundReport]:
         self._state.count_samples(
@@ -515,15 +515,15 @@ class LoopPeer:
                 sampler.count_step(is_reported=self._counts_samples and len(samplers) == 1)
             self._warn_of_restarted_schedule(self.swarm_client)
         self.local_step, reports = self.call_on_rank_zero(lambda client: client.after_step(self.local_step))
-        self._even_step = self.local_step
+        self._last_common_step = self.local_step
         self._stepped_at = time.monotonic()
-        reports = [*self._unreturned, *reports]
-        self._unreturned = []
+        reports = [*self._pending_reports, *reports]
+        self._pending_reports = []
         return reports
 
     def _warn_of_restarted_schedule(self, client: SwarmClient) -> None:
-        joined_at = self._unfollowed_step
-        self._unfollowed_step = None
+        joined_at = self._late_join_step
+        self._late_join_step = None
         if joined_at is None or self._optimizer is None:
             return
         if any("initial_lr" in group for group in self._optimizer.param_groups):  # every scheduler of torch adds it

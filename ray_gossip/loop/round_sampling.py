@@ -25,7 +25,7 @@ _GOLDEN_RATIO = (5**0.5 - 1) / 2
 _YOUNG_RUN_S = 600.0  # for this long, the sample is as dense as the next two limits allow
 _MAX_PEER_ROUNDS_PER_S = 25.0
 _MAX_SWARM_ROUNDS_PER_S = 200.0  # of all peers together; each takes 450 bytes of the log
-_ADVANCE_S = 10.0  # a peer reports all its first rounds, as many as these limits allow in this time
+_FIRST_ROUNDS_S = 10.0  # a peer reports all its first rounds, as many as these limits allow in this time
 _LONG_RUN_REPORTS_PER_S = 20.0  # of all peers together
 _SMOOTHING = 0.02  # the weight of the latest interval between two rounds
 
@@ -63,13 +63,13 @@ class RoundSampler:
         summed: list[RoundReport] = []
         for record in records:
             is_own = record.peer_index == self._peer_index  # an external peer has condensed its own
-            if isinstance(record, RoundReport) and is_own and not self._sample(record, interval_s):
+            if isinstance(record, RoundReport) and is_own and not self._should_sample(record, interval_s):
                 summed.append(record)
             else:
                 kept.append(record)
-        return [*kept, _sum_up(summed)] if summed else kept
+        return [*kept, _summarize_rounds(summed)] if summed else kept
 
-    def _sample(self, report: RoundReport, sample_interval_s: float) -> bool:
+    def _should_sample(self, report: RoundReport, sample_interval_s: float) -> bool:
         """Updates the usual time between rounds, and returns whether this round is in the sample."""
         previous_at = self._last_round_at
         self._last_round_at = report.wall_time
@@ -78,11 +78,11 @@ class RoundSampler:
         self._num_intervals += 1
         weight = max(_SMOOTHING, 1 / self._num_intervals)
         self._round_interval_s += weight * (max(0.0, report.wall_time - previous_at) - self._round_interval_s)
-        is_among_first = self._num_intervals * sample_interval_s < _ADVANCE_S
+        is_among_first = self._num_intervals * sample_interval_s < _FIRST_ROUNDS_S
         return is_among_first or report.round * _GOLDEN_RATIO % 1 < self._round_interval_s / sample_interval_s
 
 
-def _sum_up(reports: Sequence[RoundReport]) -> RoundSummary:
+def _summarize_rounds(reports: Sequence[RoundReport]) -> RoundSummary:
     own = reports[0].peer_index
     similar: dict[tuple[Outcome, Causes], list[tuple[int, tuple[int, ...]]]] = defaultdict(list)
     groupmates = Counter[int]()

@@ -107,13 +107,13 @@ class PeerSampler(DistributedSampler[int]):
         self._pieces: deque[_Piece] = deque(maxlen=2 * MAX_BLOCKS)
         self._pass: _Pass | None = None
         self._is_epoch_set = False  # otherwise epochs advance by themselves
-        self._is_in_epochs = False
+        self._is_in_epochs_loop = False
         self._position = 0  # samples yielded since the sampler was created, without repeats
         self._num_prefetched = 0
         self._iteration_start = (0, 0)  # the position and the reported samples when this iteration began
-        self._saved_at: int | None = None  # `position_at_step` at the latest `state_dict`
+        self._position_at_save: int | None = None  # `position_at_step` at the latest `state_dict`
         self._num_evaluations = 0
-        self._is_loaded = False
+        self._has_loaded_state = False
 
     @property
     def epoch(self) -> int:  # type: ignore[override]
@@ -127,7 +127,7 @@ class PeerSampler(DistributedSampler[int]):
         """The share of `epochs(n)` that the swarm has done, from 0 to 1. None before `epochs` has begun."""
         if self.num_epochs is None:
             return None
-        num_untrained = self._num_begun - self.position_at_step
+        num_untrained = self._num_begun_samples - self.position_at_step
         num_done = self._sharing.num_begun_samples(self.ledger, self.num_epochs) - num_untrained
         return max(0.0, num_done / (self.num_epochs * self.layout.num_samples)) if self.num_epochs else 1.0
 
@@ -141,7 +141,7 @@ class PeerSampler(DistributedSampler[int]):
         if not isinstance(epoch, int) or epoch < 0:
             raise UserError(f"set_epoch({epoch!r}): give the number of an epoch, 0, 1, ...")
         self._is_epoch_set = True
-        if not self._is_in_epochs and (self._pass is None or self._pass.epoch != epoch):
+        if not self._is_in_epochs_loop and (self._pass is None or self._pass.epoch != epoch):
             self._start_pass(epoch)
 
     def epochs(self, num_epochs: int) -> Iterator[int]:
@@ -156,30 +156,30 @@ class PeerSampler(DistributedSampler[int]):
         if not isinstance(num_epochs, int) or num_epochs < 0:
             raise UserError(f"epochs({num_epochs!r}): give a whole number of epochs")
         self.num_epochs = num_epochs
-        self._is_epoch_set = self._is_in_epochs = True
+        self._is_epoch_set = self._is_in_epochs_loop = True
         try:
-            if self._is_loaded and self._pass is None:  # or its first pass would end after its unfinished block
-                self._sharing.wait_until_informed(self._on_wait)
+            if self._has_loaded_state and self._pass is None:  # or its first pass would end after its unfinished block
+                self._sharing.wait_for_swarm_progress(self._on_wait)
             while (current := self._next_pass(num_epochs)) is not None:
                 before = self.position_at_step
                 yield current.epoch
                 if not current.is_complete and self.position_at_step == before:
                     raise UserError("peer.sampler(...).epochs cannot advance: iterate the sampler in every epoch")
         finally:
-            self._is_in_epochs = False
+            self._is_in_epochs_loop = False
         self.position_at_step = self._position  # what the loop has dropped stays dropped
         self._pass = self._pass or _Pass(max(0, num_epochs - 1), self._position, is_complete=True)
 
     def __iter__(self) -> Iterator[int]:
         current = self._pass
-        if current is not None and self._is_repeat(current):
+        if current is not None and self._should_repeat_pass(current):
             for piece in list(current.pieces):
                 yield from self._sample_indices(piece, current.start)
         elif not self._is_epoch_set and not torch.is_grad_enabled():
-            yield from self._fixed_share()
+            yield from self._evaluation_indices()
         else:
             if current is None:
-                self._sharing.wait_until_informed(self._on_wait)
+                self._sharing.wait_for_swarm_progress(self._on_wait)
             if current is None or (current.is_complete and not self._is_epoch_set):
                 current = self._start_pass(self.epoch)
             yield from self._iterate_pass(current)
@@ -226,9 +226,9 @@ class PeerSampler(DistributedSampler[int]):
         seen = self.num_yielded if seen is None else seen
         if not self._can_rewind_to_position(seen):
             raise ValueError(f"state_dict(seen={seen}): expected {self._position}, the samples yielded, or a few less")
-        self._saved_at = self.position_at_step
-        begun, remainders = self._sharing.saved_position(self.ledger)
-        offsets = remainders | self._offsets_after(seen)
+        self._position_at_save = self.position_at_step
+        begun, remainders = self._sharing.position_to_save(self.ledger)
+        offsets = remainders | self._unfinished_offsets(seen)
         return begun | {"offsets": [[*block, offset] for block, offset in offsets.items()]}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -244,36 +244,36 @@ class PeerSampler(DistributedSampler[int]):
             raise UserError(
                 f"the saved sampler has {saved.layout}, but this one has {self.layout}: give it the same data and seed"
             )
-        self._sharing.load(self.ledger.number, saved, offsets)
-        self._is_loaded = True
+        self._sharing.load_position(self.ledger.number, saved, offsets)
+        self._has_loaded_state = True
 
     def unfinished_blocks(self) -> dict[Block, int]:
         """Returns what a leaving peer hands over. Nothing if it has just been saved: it will resume from there."""
-        if self._saved_at == self.position_at_step:
+        if self._position_at_save == self.position_at_step:
             return {}
         is_exhausted = self._pass is not None and self._pass.is_complete
-        _, remainders = self._sharing.saved_position(self.ledger)
-        return remainders | self._offsets_after(self._position if is_exhausted else self.position_at_step)
+        _, remainders = self._sharing.position_to_save(self.ledger)
+        return remainders | self._unfinished_offsets(self._position if is_exhausted else self.position_at_step)
 
     @property
-    def _num_begun(self) -> int:
+    def _num_begun_samples(self) -> int:
         return self._pieces[-1].end if self._pieces else 0
 
     def _can_rewind_to_position(self, position: int) -> bool:
         """Returns whether this position has been reached, and is recent enough that its block is remembered."""
         return (self._pieces[0].start if self._pieces else 0) <= position <= self._position
 
-    def _offsets_after(self, position: int) -> dict[Block, int]:
+    def _unfinished_offsets(self, position: int) -> dict[Block, int]:
         pieces = list(self._pieces)  # another thread may make the peer leave
         return {piece.block: piece.offset + max(0, position - piece.start) for piece in pieces if piece.end > position}
 
-    def _is_repeat(self, current: _Pass) -> bool:
+    def _should_repeat_pass(self, current: _Pass) -> bool:
         """Returns whether a new iteration only looks at the samples again, as to measure the training loss."""
         if current.has_gradients and not torch.is_grad_enabled():
             return True
         return self._is_epoch_set and current.is_complete and self.position_at_step > current.start
 
-    def _fixed_share(self) -> list[int]:
+    def _evaluation_indices(self) -> list[int]:
         """Returns every n-th sample, for an evaluation: a peer that came late to shared work would get none."""
         peers = self._sharing.peer_indices
         order = self._sample_order(self._num_evaluations)
@@ -284,7 +284,7 @@ class PeerSampler(DistributedSampler[int]):
         """Starts a pass, with the samples that the previous one has left."""
         previous = self._pass
         if previous is None or previous.is_complete:
-            self._pass = _Pass(epoch, self._num_begun)
+            self._pass = _Pass(epoch, self._num_begun_samples)
         else:
             start = max(previous.start, self.position_at_step)
             self._pass = _Pass(epoch, start, [piece for piece in previous.pieces if piece.end > start])
@@ -293,7 +293,7 @@ class PeerSampler(DistributedSampler[int]):
     def _next_pass(self, num_epochs: int) -> _Pass | None:
         """Returns a pass that has samples left, or None when the swarm has begun all blocks of these epochs."""
         current = self._pass
-        if current and current.pieces and not current.is_complete and self.position_at_step < self._num_begun:
+        if current and current.pieces and not current.is_complete and self.position_at_step < self._num_begun_samples:
             return current if current.epoch < num_epochs else None
         found = self._sharing.wait_for_block(
             self.ledger,
@@ -325,7 +325,7 @@ class PeerSampler(DistributedSampler[int]):
         """Adds a block to the pass. Returns False if the epoch has been handed out."""
         if current.is_complete or current is not self._pass:
             return False
-        if self._is_in_epochs:
+        if self._is_in_epochs_loop:
             found = self._sharing.begin_block(self.ledger, current.epoch, current.epoch)
         else:  # the loop will not return to an earlier epoch, and this may be its last
             found = self._sharing.wait_for_block(
@@ -340,7 +340,7 @@ class PeerSampler(DistributedSampler[int]):
         return found is not None
 
     def _add_piece(self, current: _Pass, block: Block, offset: int) -> None:
-        start = self._num_begun
+        start = self._num_begun_samples
         piece = _Piece(start, start + self.layout.block_size(block[1]) - offset, block, offset)
         self._pieces.append(piece)
         current.pieces.append(piece)

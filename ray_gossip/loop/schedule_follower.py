@@ -54,12 +54,12 @@ class ScheduleFollower:
         self._total_steps = total_steps
         self._progress = progress
         self._local_step = local_step
-        self._num_steps = _undo_restored_rates(scheduler)
+        self._num_steps = _reset_rates_to_scheduler_step(scheduler)
         self.optimizer.register_step_pre_hook(torch.compiler.disable(self._before_optimizer_step))
 
     def step(self) -> None:
         """Catches up with the swarm. Calling it is optional."""
-        self._advance(max_steps=self._total_steps)
+        self._step_to_swarm_progress(max_steps=self._total_steps)
 
     def get_last_lr(self) -> list[Any]:
         return self.scheduler.get_last_lr()
@@ -72,9 +72,10 @@ class ScheduleFollower:
         """Ignores the state, for the same reason."""
 
     def _before_optimizer_step(self, *_: Any) -> None:
-        self._advance(max_steps=self._total_steps - 1)  # beyond that, the rate of some schedules is 0 or negative
+        # Beyond that, the rate of some schedules is 0 or negative.
+        self._step_to_swarm_progress(max_steps=self._total_steps - 1)
 
-    def _advance(self, *, max_steps: int) -> None:
+    def _step_to_swarm_progress(self, *, max_steps: int) -> None:
         progress = self._progress()
         wanted = self._local_step() if progress is None else int(progress * self._total_steps + _ROUNDING)
         if self._num_steps == 0 < min(wanted, max_steps):
@@ -87,7 +88,7 @@ class ScheduleFollower:
             self._num_steps += 1
 
 
-def _undo_restored_rates(scheduler: LRScheduler) -> int:
+def _reset_rates_to_scheduler_step(scheduler: LRScheduler) -> int:
     """Gives the optimizer the rates of the scheduler's own step, and returns that step.
 
     `join` restores the rates of a checkpoint, and most schedulers compute each rate from the previous one.

@@ -34,10 +34,11 @@ from ray_gossip.training.device import describe_device
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.ranks import RankGroup
 
-LONGEST_NAME = 100  # of a metric
-MOST_ELEMENTS = 200  # of one metric: each becomes a curve for every peer
-_TOO_MANY = f"it has more than {MOST_ELEMENTS} elements"
-_CAN_WAIT = (RoundReport, Reported, Notice, Evaluating)  # these may come often, so they travel with the next record
+_MAX_NAME_LENGTH = 100  # of a metric
+_MAX_ELEMENTS = 200  # of one metric: each becomes a curve for every peer
+_TOO_MANY_ELEMENTS = f"it has more than {_MAX_ELEMENTS} elements"
+# These may come often, so they travel with the next record.
+_NON_URGENT_RECORDS = (RoundReport, Reported, Notice, Evaluating)
 _current: Session | None = None
 
 
@@ -125,7 +126,7 @@ class Session:
             self.num_signs_of_life += not isinstance(record, Notice)  # other threads queue notices too
             if isinstance(record, Progress) and record.peer_index == self.peer_index:
                 self.latest_progress = record
-            if not isinstance(record, _CAN_WAIT):
+            if not isinstance(record, _NON_URGENT_RECORDS):
                 self.flush_requested.set()
 
     def notify(self, text: str) -> None:
@@ -317,9 +318,9 @@ def metrics_to_scalars(metrics: Any) -> tuple[dict[str, float], dict[str, str]]:
     points, skipped = dict[str, float](), dict[str, str]()
     for name, value in metrics.items():
         try:
-            of_value = dict(islice(_flatten_metric(str(name), value), MOST_ELEMENTS + 1))
-            if len(of_value) > MOST_ELEMENTS:
-                raise ValueError(_TOO_MANY)
+            of_value = dict(islice(_flatten_metric(str(name), value), _MAX_ELEMENTS + 1))
+            if len(of_value) > _MAX_ELEMENTS:
+                raise ValueError(_TOO_MANY_ELEMENTS)
             points |= of_value
         except Exception as error:  # the user's object may raise anything, and a curve is not worth a failed run
             skipped[to_masked_printable_line(repr(name))] = to_masked_printable_line(str(error) or type(error).__name__)
@@ -328,8 +329,8 @@ def metrics_to_scalars(metrics: Any) -> tuple[dict[str, float], dict[str, str]]:
 
 def _flatten_metric(name: str, value: Any) -> Iterator[tuple[str, float]]:
     if hasattr(value, "tolist"):  # torch, numpy and pandas
-        if (size := math.prod(value.shape)) > MOST_ELEMENTS:
-            raise ValueError(_TOO_MANY)
+        if (size := math.prod(value.shape)) > _MAX_ELEMENTS:
+            raise ValueError(_TOO_MANY_ELEMENTS)
         value = value.item() if size == 1 else value.tolist()
     if isinstance(value, (Mapping, list, tuple)):
         for key, part in value.items() if isinstance(value, Mapping) else enumerate(value):
@@ -342,7 +343,7 @@ def _flatten_metric(name: str, value: Any) -> Iterator[tuple[str, float]]:
 
 def _shorten_metric_name(name: str) -> str:
     """Keeps the end of a long name, after a checksum that keeps different names apart."""
-    if len(name) <= LONGEST_NAME:
+    if len(name) <= _MAX_NAME_LENGTH:
         return name
     checksum = f"{zlib.crc32(name.encode()):08x}~"
-    return checksum + name[len(checksum) - LONGEST_NAME :]
+    return checksum + name[len(checksum) - _MAX_NAME_LENGTH :]

@@ -48,7 +48,7 @@ def shard_of(dataset: Any) -> Any:
     if is_instance_of(dataset, "ray.data", "Dataset"):
         return split_ray_dataset(dataset, index=own, num_parts=num_peers)
     if is_instance_of(dataset, "datasets", "IterableDataset"):
-        session.stream_orders.add(dataset, seed=session.config.seed).record_beginning(describe_shuffling(dataset))
+        session.stream_orders.add(dataset, seed=session.config.seed).record_digest(describe_shuffling(dataset))
         return _split_hugging_face_stream(dataset, index=own, num_parts=num_peers)
     if isinstance(dataset, IterableDataset) or not isinstance(dataset, Sized):
         if not isinstance(dataset, Iterable):

@@ -41,7 +41,7 @@ def split_by_files(stream: Any, *, index: int, num_parts: int) -> Any | None:
         return None
     if num_parts == 1:
         return stream
-    if any(type(stage).__name__.startswith(("Skip", "Take")) for stage in _stages(stream._ex_iterable)):
+    if any(type(stage).__name__.startswith(("Skip", "Take")) for stage in _pipeline_stages(stream._ex_iterable)):
         return None  # each part would skip its own first rows, and train on those that were held out
     part = stream.shard(num_shards=num_parts, index=index, contiguous=False)
     part.set_epoch(stream.epoch)
@@ -50,15 +50,15 @@ def split_by_files(stream: Any, *, index: int, num_parts: int) -> Any | None:
 
 def describe_shuffling(stream: Any) -> str:
     """Returns the states of the random generators that determine the order of a Hugging Face stream."""
-    generators = [getattr(stage, "generator", None) for stage in _stages(stream._ex_iterable)]
+    generators = [getattr(stage, "generator", None) for stage in _pipeline_stages(stream._ex_iterable)]
     return repr([each.bit_generator.state for each in generators if isinstance(each, np.random.Generator)])
 
 
-def _stages(stage: Any) -> Iterator[Any]:
+def _pipeline_stages(stage: Any) -> Iterator[Any]:
     """Yields a stage of a Hugging Face stream, and all those before it."""
     yield stage
     for source in [stage.ex_iterable] if hasattr(stage, "ex_iterable") else getattr(stage, "ex_iterables", ()):
-        yield from _stages(source)
+        yield from _pipeline_stages(source)
 
 
 def split_ray_dataset(dataset: Any, *, index: int, num_parts: int) -> Any:
@@ -113,7 +113,7 @@ class StreamOrder:
         self._passes[worker_id] += 1
         return random.Random(f"{self._seed} {number}").getrandbits(31) + worker_id
 
-    def record_beginning(self, description: str) -> None:
+    def record_digest(self, description: str) -> None:
         """Sets the digest, unless an earlier pass has."""
         if self.digest is None:
             without_addresses = re.sub(r"0x[0-9a-fA-F]+|cuda:\d+", "", description)
@@ -151,7 +151,7 @@ class StreamOrders:
             if 0 <= number < _NUM_COMPARED_STREAMS:
                 self._received[number] = (sender, *digest)
 
-    def compare(self, network: NetworkClient) -> list[str]:
+    def compare_with_peers(self, network: NetworkClient) -> list[str]:
         """Sends each digest once to the next peer, and returns new warnings."""
         own = network.identity.peer_index
         for number, order in enumerate(self._orders):
@@ -211,7 +211,7 @@ class PeerStream(IterableDataset[Item]):
         seed = self._order.begin_pass(worker_id)
         info = _WatchedWorkerInfo(worker, seed=seed, dataset=self._stream)
         items = self._items_of_rank(self._items_of_peer(info, worker_id))
-        return _iterate_in_isolation(items, seed, None if worker is None else info)
+        return _iterate_with_own_random_state(items, seed, None if worker is None else info)
 
     def __getstate__(self) -> dict[str, Any]:
         """Freezes the current members for a DataLoader worker."""
@@ -223,17 +223,17 @@ class PeerStream(IterableDataset[Item]):
         if hasattr(self._stream, "set_epoch"):
             self._stream.set_epoch(epoch)
 
-    def _place(self) -> tuple[int, int]:
+    def _position_among_peers(self) -> tuple[int, int]:
         """Returns the position of this peer among the live peers, and their number."""
         members = sorted({self._own, *self._members()})
         return members.index(self._own), len(members)
 
     def _items_of_peer(self, info: _WatchedWorkerInfo, worker_id: int) -> Iterator[Item]:
-        index, num_peers = self._place()
+        index, num_peers = self._position_among_peers()
         files = split_by_files(self._stream, index=index, num_parts=num_peers)
         if files is not None:
             if worker_id == 0:
-                self._order.record_beginning(describe_shuffling(self._stream))
+                self._order.record_digest(describe_shuffling(self._stream))
             yield from files
             return
         beginning = []
@@ -245,8 +245,8 @@ class PeerStream(IterableDataset[Item]):
             if worker_id == 0 and position < _NUM_COMPARED_ITEMS:
                 beginning.append(repr(item))
                 if len(beginning) == _NUM_COMPARED_ITEMS:
-                    self._order.record_beginning(f"{info.num_readers()} {beginning}")
-            index, num_peers = self._place()
+                    self._order.record_digest(f"{info.num_readers()} {beginning}")
+            index, num_peers = self._position_among_peers()
             if (position + worker_id) % num_peers == index:  # the offset spreads the workers' remainders over the peers
                 yield item
 
@@ -259,7 +259,7 @@ class SizedPeerStream(PeerStream[Item]):
     """A PeerStream over a stream of known length, for one rank."""
 
     def __len__(self) -> int:
-        index, num_peers = self._place()
+        index, num_peers = self._position_among_peers()
         stream: Any = self._stream
         return len(range(index, len(stream), num_peers))
 
@@ -281,7 +281,7 @@ class _WatchedWorkerInfo:
         return int(self.num_workers) if self.is_read else 1
 
 
-def _iterate_in_isolation(items: Iterator[Item], seed: int, worker_info: Any) -> Iterator[Item]:
+def _iterate_with_own_random_state(items: Iterator[Item], seed: int, worker_info: Any) -> Iterator[Item]:
     """Runs an iterator with its own global random generators and worker info. It adds about 70 µs to each item."""
     states = (random.Random(seed).getstate(), np.random.MT19937(seed), torch.Generator().manual_seed(seed).get_state())
     while True:

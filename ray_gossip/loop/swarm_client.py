@@ -207,7 +207,7 @@ class SwarmClient:
             self._sharing_thread.queue_note(sender, payload)
 
     def _compare_stream_orders(self) -> None:
-        for text in self.stream_orders.compare(self.network):
+        for text in self.stream_orders.compare_with_peers(self.network):
             self.output.notify(text)
 
     def _report_progress(self, session: Session) -> None:

@@ -28,7 +28,7 @@ class SwarmEpochs:
         client.samplers.append(sampler)
         self._indices = (index for _ in sampler.epochs(num_epochs) for index in sampler)
 
-    def take(self, num_samples: int) -> list[int]:
+    def take_samples(self, num_samples: int) -> list[int]:
         """Returns the indices of the next samples. A batch may span two epochs, so only the last one is short."""
         return list(islice(self._indices, num_samples))
 
@@ -42,14 +42,14 @@ class SwarmEpochs:
 
     def snapshot_position(self) -> dict[str, Any]:
         """Returns the position of the whole swarm, as far as this peer knows it. Safe in any thread."""
-        begun, _ = self._sharing.saved_position(self._sampler.ledger, is_whole=True)
+        begun, _ = self._sharing.position_to_save(self._sampler.ledger, covers_all_peers=True)
         return begun | {"offsets": []}
 
     def load_snapshot_position(self, position: Mapping[str, Any]) -> None:
-        self._sharing.load(_SAMPLER_NUMBER, *parse_position(position), is_whole=True)
+        self._sharing.load_position(_SAMPLER_NUMBER, *parse_position(position), covers_all_peers=True)
 
-    def skip(self, num_samples: int) -> None:
+    def skip_samples(self, num_samples: int) -> None:
         """Counts the first samples as done, for a run that began with `train.local_steps`."""
         layout = self._sampler.layout
         epoch, num_blocks = divmod(num_samples * layout.num_blocks // layout.num_samples, layout.num_blocks)
-        self._sharing.load(_SAMPLER_NUMBER, BegunBlocks(layout, epoch, {epoch: (1 << num_blocks) - 1}), {})
+        self._sharing.load_position(_SAMPLER_NUMBER, BegunBlocks(layout, epoch, {epoch: (1 << num_blocks) - 1}), {})

@@ -15,10 +15,10 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.stderr_reporter import NO_STEPS
 
-_MANY = 200  # steps in a row
-TRAINS_INSTEAD = (
-    f"for {_MANY} steps another optimizer has trained its model than the one that was given to join, whose steps alone "
-    "are counted: no round begins; join without one, and call peer.step() after each step"
+_WARN_AFTER_STEPS = 200  # steps in a row
+OTHER_OPTIMIZER_WARNING = (
+    f"for {_WARN_AFTER_STEPS} steps another optimizer has trained its model than the one that was given to join, "
+    "whose steps alone are counted: no round begins; join without one, and call peer.step() after each step"
 )
 _FIRST_STEP_S = 300.0  # a model may take minutes to compile
 
@@ -47,12 +47,12 @@ class _UncountedStepDetector:
             for parameter in group["params"]
         ):
             self._num_steps += 1
-            if self._num_steps == _MANY and not self._has_warned:
+            if self._num_steps == _WARN_AFTER_STEPS and not self._has_warned:
                 self._has_warned = True
-                self._warn(TRAINS_INSTEAD)
+                self._warn(OTHER_OPTIMIZER_WARNING)
 
 
-_watches: WeakKeyDictionary[LoopPeer, _UncountedStepDetector] = WeakKeyDictionary()
+_detectors: WeakKeyDictionary[LoopPeer, _UncountedStepDetector] = WeakKeyDictionary()
 
 
 def warn_of_uncounted_steps(peer: LoopPeer, optimizer: Optimizer | None, warn: Callable[[str], None]) -> None:
@@ -69,7 +69,7 @@ def warn_of_uncounted_steps(peer: LoopPeer, optimizer: Optimizer | None, warn: C
     threading.Thread(target=wait_for_first_step, name="first step", daemon=True).start()
     if optimizer is not None:
         _register_global_optimizer_hook()
-        _watches[peer] = _UncountedStepDetector(peer, optimizer, warn)
+        _detectors[peer] = _UncountedStepDetector(peer, optimizer, warn)
 
 
 @functools.cache
@@ -79,8 +79,8 @@ def _register_global_optimizer_hook() -> None:
 
 
 def _on_any_optimizer_step(optimizer: Optimizer, *_: Any) -> None:
-    for peer, watch in list(_watches.items()):
+    for peer, detector in list(_detectors.items()):
         if peer.has_left:
-            _watches.pop(peer, None)
+            _detectors.pop(peer, None)
         else:
-            watch.on_optimizer_step(peer, optimizer)
+            detector.on_optimizer_step(peer, optimizer)

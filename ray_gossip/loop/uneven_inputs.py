@@ -91,19 +91,19 @@ class UnevenInputs:
             self._ranks.are_uneven = len({event for (event,) in pending()}) > 1
 
 
-class _Hook(JoinHook):
+class _PeerJoinHook(JoinHook):
     """Adds the peer's part to DDP's hook."""
 
-    def __init__(self, of_model: JoinHook, watcher: UnevenInputs) -> None:
-        self._of_model = of_model
+    def __init__(self, ddp_hook: JoinHook, watcher: UnevenInputs) -> None:
+        self._ddp_hook = ddp_hook
         self._watcher = watcher
 
     def main_hook(self) -> None:
         self._watcher.announce(_Event.OUT_OF_BATCHES)
-        self._of_model.main_hook()
+        self._ddp_hook.main_hook()
 
     def post_hook(self, is_last_joiner: bool) -> None:
-        self._of_model.post_hook(is_last_joiner)
+        self._ddp_hook.post_hook(is_last_joiner)
         self._watcher.end_join_block(is_last_joiner=is_last_joiner)
 
 
@@ -112,7 +112,7 @@ def _make_ddp_join_hook_with_watcher(model: DistributedDataParallel, **options: 
     if (watcher := _watchers.get(model)) is None:
         return hook
     watcher.watch(model)
-    return _Hook(hook, watcher)
+    return _PeerJoinHook(hook, watcher)
 
 
 def _announce_forward_pass(model: DistributedDataParallel, _: Any) -> None:

@@ -52,9 +52,9 @@ class Watchdog:
         session, now = self._session, self._clock()
         tick_s = 0.0 if self._ticked_at is None else min(now - self._ticked_at, _MAX_TICK_S)
         self._ticked_at = now
-        self._report_standstill(tick_s)
+        self._report_zero_speed_if_overdue(tick_s)
         signs_of_life = (session.peer.local_step if session.peer is not None else 0, session.num_signs_of_life)
-        if signs_of_life != self._signs_of_life or self._is_excused():
+        if signs_of_life != self._signs_of_life or self._is_pause_expected():
             self._signs_of_life = signs_of_life
             self._pause_s = 0.0
             self._has_fired = False
@@ -67,13 +67,13 @@ class Watchdog:
         self._has_fired = True
         return True
 
-    def _is_excused(self) -> bool:
+    def _is_pause_expected(self) -> bool:
         session = self._session
         is_joining = session.peer is not None and not session.peer.has_begun
         waits_for_others = session.last_step is not None and not session.may_finish.is_set()
         return is_joining or waits_for_others or session.num_untimed_blocks > 0
 
-    def _report_standstill(self, tick_s: float) -> None:
+    def _report_zero_speed_if_overdue(self, tick_s: float) -> None:
         """Repeats the latest progress with a speed of 0, once, if the next one is overdue."""
         session = self._session
         latest = session.latest_progress

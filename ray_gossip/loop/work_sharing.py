@@ -24,7 +24,7 @@ from typing import Annotated, Any, NamedTuple
 import msgpack
 from pydantic import Field, TypeAdapter
 
-from ray_gossip.data.sample_blocks import MAX_BLOCKS, BegunBlocks, Block, EpochLayout, blocks_by_owner, last_blocks
+from ray_gossip.data.sample_blocks import MAX_BLOCKS, BegunBlocks, Block, EpochLayout, blocks_by_owner, highest_blocks
 from ray_gossip.errors import UserError
 from ray_gossip.protocol.members import Member, MembershipView
 
@@ -83,7 +83,7 @@ class Ledger:
     borrowed: dict[str, dict[int, int]] = field(default_factory=dict)  # the same
     taken_remainders_of: set[str] = field(default_factory=set)
     last_lender: str = ""  # if it may have more
-    other_user: str = ""  # a peer that has this sampler
+    sampling_peer: str = ""  # a peer that has this sampler
     is_used: bool = False  # by a sampler of this peer
     first_begun_at: float = math.inf  # by this peer
     changed_at: float = -math.inf
@@ -126,11 +126,11 @@ class WorkSharing:
         self._ledgers: dict[tuple[int, EpochLayout], Ledger] = {}
         self._view: MembershipView | None = None
         self._others: dict[str, Member] = {}  # by peer id
-        self._owned: dict[str, int] = {}  # by peer id
-        self._frozen: list[tuple[float, int]] = []  # until when, and which blocks
-        self._to_tell: list[str] = []  # the peers that have not had their turn
-        self._silent = set[str]()  # peers whose answer is overdue
-        self._question: tuple[str, float] | None = None  # the peer and the time of the one that the loop waits for
+        self._owned_blocks: dict[str, int] = {}  # by peer id
+        self._freezes: list[tuple[float, int]] = []  # until when, and which blocks
+        self._peers_to_inform: list[str] = []  # the peers that have not had their turn
+        self._silent_peers = set[str]()  # peers whose answer is overdue
+        self._pending_request: tuple[str, float] | None = None  # its peer and time; the loop waits for it
         self._answer: _Note | None = None
         self._round_trips_s = deque[float](maxlen=8)
         self._departure_at = -math.inf  # of the latest peer that has gone
@@ -138,7 +138,7 @@ class WorkSharing:
         self._has_stopped = False
         self._update_members()
         if is_first_start or not self._others:
-            self._frozen.clear()
+            self._freezes.clear()
 
     @property
     def freeze_s(self) -> float:
@@ -159,11 +159,13 @@ class WorkSharing:
             ledger.is_used = True
             return ledger
 
-    def load(self, number: int, saved: BegunBlocks, remainders: Mapping[Block, int], *, is_whole: bool = False) -> None:
+    def load_position(
+        self, number: int, saved: BegunBlocks, remainders: Mapping[Block, int], *, covers_all_peers: bool = False
+    ) -> None:
         """Adds a saved position.
 
         Args:
-            is_whole: it holds the blocks of all peers, so there is no need to wait for theirs.
+            covers_all_peers: it holds the blocks of all peers, so there is no need to wait for theirs.
         """
         with self._lock:
             ledger = self._find_or_add_ledger(number, saved.layout)
@@ -172,15 +174,17 @@ class WorkSharing:
                 by_epoch[epoch] = by_epoch.get(epoch, 0) | 1 << block
             ledger.remainders |= remainders
             ledger.to_save.add(by_epoch, first_open_epoch=saved.first_open_epoch)
-            if self._add_begun(ledger, by_epoch, first_open_epoch=saved.first_open_epoch):
+            if self._mark_begun(ledger, by_epoch, first_open_epoch=saved.first_open_epoch):
                 self.is_first_start = False
-                if self._others and not is_whole:
-                    self._freeze(self._owned[self._own.peer_id])
+                if self._others and not covers_all_peers:
+                    self._freeze(self._owned_blocks[self._own.peer_id])
 
-    def saved_position(self, ledger: Ledger, *, is_whole: bool = False) -> tuple[dict[str, Any], dict[Block, int]]:
-        """Returns this peer's part of the begun blocks, or with `is_whole` all that it knows, and its remainders."""
+    def position_to_save(
+        self, ledger: Ledger, *, covers_all_peers: bool = False
+    ) -> tuple[dict[str, Any], dict[Block, int]]:
+        """Returns this peer's part of the begun blocks, or all that it knows of, and its remainders."""
         with self._lock:
-            return (ledger.begun if is_whole else ledger.to_save).to_dict(), dict(ledger.remainders)
+            return (ledger.begun if covers_all_peers else ledger.to_save).to_dict(), dict(ledger.remainders)
 
     def num_begun_samples(self, ledger: Ledger, num_epochs: int) -> float:
         """Returns about how many samples of the first `num_epochs` the swarm has begun."""
@@ -210,14 +214,14 @@ class WorkSharing:
             if lender is None:
                 return None
             refused.add(lender)
-            if lender in self._silent:  # it may be dead, so only find out whether it is back
-                self._ask(ledger, lender, within_s=0.0)
+            if lender in self._silent_peers:  # it may be dead, so only find out whether it is back
+                self._request(ledger, lender, within_s=0.0)
                 continue
             loan_s = min(max(_LOAN_S, 20 * min(self._round_trips_s, default=0.0)), _MAX_LOAN_S)
             since = self._clock() - loan_s
             num_wanted = max(1, sum(at > since for at in ledger.begin_times))
-            if self._ask(ledger, lender, within_s=loan_s, wanted=(first, last, num_wanted)) is None:
-                self._silent.add(lender)
+            if self._request(ledger, lender, within_s=loan_s, wanted=(first, last, num_wanted)) is None:
+                self._silent_peers.add(lender)
         return found
 
     def wait_for_block(
@@ -237,11 +241,11 @@ class WorkSharing:
     def has_blocks_on_hold(self, ledger: Ledger, last: int) -> bool:
         """Returns whether this peer owns blocks up to epoch `last` that are frozen or too far ahead."""
         with self._lock:
-            frozen = self._owned[self._own.peer_id] & self._frozen_blocks()
+            frozen = self._owned_blocks[self._own.peer_id] & self._frozen_blocks()
             epochs = self._open_epochs(ledger, 0, last)
             return last >= epochs.stop or any(frozen & ledger.begun.remaining(epoch) for epoch in epochs)
 
-    def wait_until_informed(self, on_wait: Callable[[], None]) -> None:
+    def wait_for_swarm_progress(self, on_wait: Callable[[], None]) -> None:
         """Waits until a peer that has just joined or resumed has heard of the others' progress."""
         deadline = self._clock() + self.freeze_s
         while self._frozen_blocks() and self._clock() < deadline:
@@ -256,7 +260,7 @@ class WorkSharing:
         """
         with self._lock:
             self._has_stopped = True
-            others = sorted(self._others, key=lambda peer_id: (peer_id in self._silent, self._random.random()))
+            others = sorted(self._others, key=lambda peer_id: (peer_id in self._silent_peers, self._random.random()))
         for ledger, offsets in unfinished.items():
             remainders = tuple((*block, offset) for block, offset in offsets.items())[:_MAX_REMAINDERS]
             if remainders or self._clock() < ledger.changed_at + self.freeze_s:
@@ -269,12 +273,12 @@ class WorkSharing:
         with self._lock:
             self._update_members()
             for ledger in self._ledgers.values():
-                ledger.lent = _without_begun(ledger.lent, ledger.begun)
-                ledger.borrowed = _without_begun(ledger.borrowed, ledger.begun)
+                ledger.lent = _open_loans(ledger.lent, ledger.begun)
+                ledger.borrowed = _open_loans(ledger.borrowed, ledger.begun)
                 if ledger.lent:  # the loan may have been lost, or the borrower may have stopped
                     self._send(ledger, self._random.choice(list(ledger.lent)), asked_at=self._clock())
                 if self._others and self._clock() < ledger.changed_at + self.freeze_s:
-                    self._send(ledger, self._next_peer_to_tell())
+                    self._send(ledger, self._next_peer_to_inform())
 
     def receive(self, sender: str, payload: bytes) -> None:
         """Handles a note. Ignores one that is malformed, or from a peer that is not a member."""
@@ -294,18 +298,18 @@ class WorkSharing:
                 self._send(ledger, sender, answers=note.asked_at)
             if note.answers is not None:
                 self._round_trips_s.append(self._clock() - note.answers)
-                if (sender, note.answers) == self._question:
+                if (sender, note.answers) == self._pending_request:
                     self._answer = note
 
     def _update_ledger_from_note(self, ledger: Ledger, sender: str, note: _Note) -> None:
-        self._silent.discard(sender)
+        self._silent_peers.discard(sender)
         epochs = range(note.first_open_epoch, note.first_open_epoch + MAX_OPEN_EPOCHS)
-        self._add_begun(ledger, _from_wire(note.begun, epochs), first_open_epoch=note.first_open_epoch)
-        for epoch, blocks in _from_wire(note.lent, epochs).items():
+        self._mark_begun(ledger, _decode_blocks(note.begun, epochs), first_open_epoch=note.first_open_epoch)
+        for epoch, blocks in _decode_blocks(note.lent, epochs).items():
             loans = ledger.borrowed.setdefault(sender, {})
-            loans[epoch] = loans.get(epoch, 0) | (blocks & self._owned[sender])
+            loans[epoch] = loans.get(epoch, 0) | (blocks & self._owned_blocks[sender])
         if note.is_sampling:
-            ledger.other_user = sender
+            ledger.sampling_peer = sender
         if note.has_stopped:
             ledger.lent.pop(sender, None)
         if note.wanted is not None:
@@ -322,9 +326,9 @@ class WorkSharing:
         if ledger.first_begun_at == math.inf and self._clock() < self._started_at + self.freeze_s:
             return
         for epoch in self._open_epochs(ledger, first, last):
-            if free := self._free_blocks(ledger, epoch):
+            if free := self._usable_own_blocks(ledger, epoch):
                 loans = ledger.lent.setdefault(borrower, {})
-                loans[epoch] = loans.get(epoch, 0) | last_blocks(free, num_blocks)
+                loans[epoch] = loans.get(epoch, 0) | highest_blocks(free, num_blocks)
                 return
 
     def _begin_available_block(self, ledger: Ledger, first: int, last: int) -> tuple[Block, int] | None:
@@ -336,9 +340,9 @@ class WorkSharing:
             for epoch in self._open_epochs(ledger, first, last if remainder is None else remainder[0] - 1):
                 borrowed = _union(loans.get(epoch, 0) for loans in ledger.borrowed.values())
                 # Borrowed blocks come first, because no other peer can take them over.
-                if blocks := borrowed & ledger.begun.remaining(epoch) or self._free_blocks(ledger, epoch):
+                if blocks := borrowed & ledger.begun.remaining(epoch) or self._usable_own_blocks(ledger, epoch):
                     lowest = blocks & -blocks
-                    self._add_begun(ledger, {epoch: lowest})
+                    self._mark_begun(ledger, {epoch: lowest})
                     ledger.to_save.add({epoch: lowest})
                     ledger.begin_times.append(self._clock())
                     ledger.first_begun_at = min(ledger.first_begun_at, self._clock())
@@ -351,9 +355,9 @@ class WorkSharing:
         if self._clock() > ledger.first_begun_at + self.freeze_s:  # the mistake of a later peer must not end this one
             return
         for other in self._ledgers.values():
-            if other.number == ledger.number and other is not ledger and other.other_user in self._others:
+            if other.number == ledger.number and other is not ledger and other.sampling_peer in self._others:
                 raise UserError(
-                    f"the sampler of {self._others[other.other_user].name} has {other.layout}, but this one has "
+                    f"the sampler of {self._others[other.sampling_peer].name} has {other.layout}, but this one has "
                     f"{ledger.layout}: give peer.sampler the same data in every peer, and create several samplers in "
                     "the same order"
                 )
@@ -365,7 +369,7 @@ class WorkSharing:
             counts = {
                 peer_id: blocks.bit_count()
                 for peer_id in self._others
-                if (blocks := self._owned[peer_id] & remaining) and peer_id not in refused
+                if (blocks := self._owned_blocks[peer_id] & remaining) and peer_id not in refused
             }
             if ledger.last_lender in counts:
                 return ledger.last_lender
@@ -376,17 +380,17 @@ class WorkSharing:
     def _hand_over(self, ledger: Ledger, remainders: tuple[tuple[int, int, int], ...], peer_ids: list[str]) -> None:
         for peer_id in peer_ids:
             for _ in range(_HANDOVER_ATTEMPTS):
-                answer = self._ask(ledger, peer_id, within_s=_HANDOVER_S, remainders=remainders)
+                answer = self._request(ledger, peer_id, within_s=_HANDOVER_S, remainders=remainders)
                 if answer is not None or peer_id not in self._others:
                     break
             if answer is not None and (answer.has_taken_remainders if remainders else not answer.has_stopped):
                 return
 
-    def _ask(self, ledger: Ledger, peer_id: str, *, within_s: float, **fields: Any) -> _Note | None:
+    def _request(self, ledger: Ledger, peer_id: str, *, within_s: float, **fields: Any) -> _Note | None:
         """Sends a note, and returns the answer, or None if there is none in time."""
         with self._lock:
             asked_at = self._clock()
-            self._question = (peer_id, asked_at)
+            self._pending_request = (peer_id, asked_at)
             self._answer = None
             self._send(ledger, peer_id, asked_at=asked_at, **fields)
         while self._answer is None and self._clock() < asked_at + within_s:
@@ -402,20 +406,20 @@ class WorkSharing:
             is_sampling=ledger.is_used and not self._has_stopped,
             has_stopped=self._has_stopped,
             first_open_epoch=epochs.start,
-            begun=_to_wire(ledger.begun.by_epoch, epochs),
-            lent=_to_wire(_without_begun(ledger.lent, ledger.begun).get(peer_id, {}), epochs),
+            begun=_encode_blocks(ledger.begun.by_epoch, epochs),
+            lent=_encode_blocks(_open_loans(ledger.lent, ledger.begun).get(peer_id, {}), epochs),
             has_taken_remainders=peer_id in ledger.taken_remainders_of,
             **fields,
         )
         self._send_bytes(peer_id, msgpack.packb(note))
 
-    def _next_peer_to_tell(self) -> str:
+    def _next_peer_to_inform(self) -> str:
         """Returns the peers 1, 2, 4, ... places further in turn: news reaches everybody over few connections."""
-        if not self._to_tell:
+        if not self._peers_to_inform:
             ring = sorted(self._others.values(), key=lambda each: (each.peer_index < self.peer_index, each.peer_index))
-            self._to_tell = [ring[2**power - 1].peer_id for power in range(len(ring).bit_length())]
-            self._random.shuffle(self._to_tell)
-        return self._to_tell.pop()
+            self._peers_to_inform = [ring[2**power - 1].peer_id for power in range(len(ring).bit_length())]
+            self._random.shuffle(self._peers_to_inform)
+        return self._peers_to_inform.pop()
 
     def _update_members(self) -> None:
         if (view := self._current_view()) is self._view:
@@ -424,14 +428,14 @@ class WorkSharing:
         by_index = {each.peer_index: each for each in sorted(view.present, key=lambda each: each.incarnation)}
         by_index[self.peer_index] = self._own
         others = {member.peer_id: member for member in by_index.values() if member is not self._own}
-        if self._owned and others.keys() == self._others.keys():
+        if self._owned_blocks and others.keys() == self._others.keys():
             return
         gone = self._others.keys() - others.keys()
-        owned_before = self._owned.get(self._own.peer_id, 0)
+        owned_before = self._owned_blocks.get(self._own.peer_id, 0)
         owned = blocks_by_owner(tuple(sorted(by_index)), self._num_initial_peers)
         self._others = others
-        self._owned = {member.peer_id: owned[index] for index, member in by_index.items()}
-        self._to_tell = []
+        self._owned_blocks = {member.peer_id: owned[index] for index, member in by_index.items()}
+        self._peers_to_inform = []
         self._freeze(owned[self.peer_index] & ~owned_before)
         if gone:
             self._departure_at = self._clock()
@@ -439,13 +443,13 @@ class WorkSharing:
             for peer_id in gone:
                 self._freeze(_union(ledger.lent.pop(peer_id, {}).values()))
             ledger.borrowed = {
-                lender: {epoch: blocks & self._owned.get(lender, 0) for epoch, blocks in loans.items()}
+                lender: {epoch: blocks & self._owned_blocks.get(lender, 0) for epoch, blocks in loans.items()}
                 for lender, loans in ledger.borrowed.items()
             }
-            self._add_begun(ledger, {})
+            self._mark_begun(ledger, {})
             ledger.changed_at = self._clock()  # so that new owners hear of it
 
-    def _add_begun(self, ledger: Ledger, by_epoch: Mapping[int, int], *, first_open_epoch: int = 0) -> bool:
+    def _mark_begun(self, ledger: Ledger, by_epoch: Mapping[int, int], *, first_open_epoch: int = 0) -> bool:
         if is_new := ledger.begun.add(by_epoch, first_open_epoch=first_open_epoch):
             ledger.changed_at = self._clock()
         # A peer that has gone saves nothing, and its blocks cannot be told from those of others.
@@ -463,25 +467,25 @@ class WorkSharing:
         earliest = ledger.begun.first_open_epoch
         return range(max(first, earliest), int(min(last + 1, earliest + MAX_OPEN_EPOCHS)))
 
-    def _free_blocks(self, ledger: Ledger, epoch: int) -> int:
+    def _usable_own_blocks(self, ledger: Ledger, epoch: int) -> int:
         """Returns the blocks that this peer may begin or lend."""
         lent = _union(loans.get(epoch, 0) for loans in ledger.lent.values())
-        return self._owned[self._own.peer_id] & ledger.begun.remaining(epoch) & ~lent & ~self._frozen_blocks()
+        return self._owned_blocks[self._own.peer_id] & ledger.begun.remaining(epoch) & ~lent & ~self._frozen_blocks()
 
     def _freeze(self, blocks: int) -> None:
         now = self._clock()
-        self._frozen = [*(each for each in self._frozen if each[0] > now), (now + self.freeze_s, blocks)]
+        self._freezes = [*(each for each in self._freezes if each[0] > now), (now + self.freeze_s, blocks)]
 
     def _frozen_blocks(self) -> int:
         now = self._clock()
-        return _union(blocks for until, blocks in self._frozen if until > now)
+        return _union(blocks for until, blocks in self._freezes if until > now)
 
 
 def _union(sets: Iterable[int]) -> int:
     return reduce(or_, sets, 0)
 
 
-def _without_begun(loans: Mapping[str, Mapping[int, int]], begun: BegunBlocks) -> dict[str, dict[int, int]]:
+def _open_loans(loans: Mapping[str, Mapping[int, int]], begun: BegunBlocks) -> dict[str, dict[int, int]]:
     open_loans = {
         peer_id: {epoch: left for epoch, blocks in by_epoch.items() if (left := blocks & begun.remaining(epoch))}
         for peer_id, by_epoch in loans.items()
@@ -489,7 +493,7 @@ def _without_begun(loans: Mapping[str, Mapping[int, int]], begun: BegunBlocks) -
     return {peer_id: by_epoch for peer_id, by_epoch in open_loans.items() if by_epoch}
 
 
-def _to_wire(by_epoch: Mapping[int, int], epochs: range) -> dict[int, bytes]:
+def _encode_blocks(by_epoch: Mapping[int, int], epochs: range) -> dict[int, bytes]:
     return {
         epoch: blocks.to_bytes(-(-blocks.bit_length() // 8), "little")
         for epoch, blocks in by_epoch.items()
@@ -497,5 +501,5 @@ def _to_wire(by_epoch: Mapping[int, int], epochs: range) -> dict[int, bytes]:
     }
 
 
-def _from_wire(by_epoch: Mapping[int, bytes], epochs: range) -> dict[int, int]:
+def _decode_blocks(by_epoch: Mapping[int, bytes], epochs: range) -> dict[int, int]:
     return {epoch: int.from_bytes(bits, "little") for epoch, bits in by_epoch.items() if epoch in epochs}

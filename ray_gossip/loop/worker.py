@@ -76,19 +76,19 @@ class Worker:
 
     def __init__(
         self,
-        assignment: WorkerSpec,
+        spec: WorkerSpec,
         *,
         listen: ListenOptions,
         initial_peers: Callable[[], Sequence[str]],
         node: str = "",
         checkpoint_dir: str | None = None,
     ) -> None:
-        self.config = config = assignment.config
-        role = assignment.role
+        self.config = config = spec.config
+        role = spec.role
         with contextlib.ExitStack() as on_failure:
-            self._followers = FollowerProcesses(config, assignment, main=follower_main)
+            self._followers = FollowerProcesses(config, spec, main=follower_main)
             on_failure.callback(self._followers.kill)
-            self._loop = assignment.build_loop()
+            self._loop = spec.build_loop()
             place = role.to_peer_slot(config) if role is not None else None
             self._network = network = NetworkClient(config, listen=listen, initial_peers=initial_peers(), place=place)
             on_failure.callback(network.shutdown)
@@ -108,7 +108,7 @@ class Worker:
                 node=node,
                 earlier_samples=role.samples if role is not None else 0,
                 checkpoint_saver=self._checkpoint_saver,
-                resume_source=assignment.resumed,
+                resume_source=spec.resumed,
             )
             self._loop.set_up_for_session(self.session)
             on_failure.pop_all()
@@ -321,13 +321,13 @@ class Worker:
 def follower_main() -> None:
     """Runs the same loop as rank 0. This is the main function of a peer's other ranks."""
     with follower_context() as follower:
-        assignment: WorkerSpec = follower.assignment
-        device = reserved_device(assignment.config, rank=follower.rank)
+        spec: WorkerSpec = follower.spec
+        device = reserved_device(spec.config, rank=follower.rank)
         set_current_device(device)  # before any code of the user, which would else run on the GPU of rank 0
-        loop = assignment.build_loop()
-        ranks = follower.connect(assignment.config, device)
+        loop = spec.build_loop()
+        ranks = follower.connect(spec.config, device)
         identity = ranks.call_on_rank_zero(None, lambda network: network.identity)
-        session = Session(assignment.config, identity, device, ranks=ranks, resume_source=assignment.resumed)
+        session = Session(spec.config, identity, device, ranks=ranks, resume_source=spec.resumed)
         loop.set_up_for_session(session)
         with contextlib.suppress(StopRequested):
             _run_in_session(loop, session)

@@ -20,10 +20,10 @@ class EventFile:
 
     Args:
         folder: created if missing; TensorBoard shows it as a run. Raises OSError if that fails.
-        kept_until: makes TensorBoard discard the points after this step in the folder's earlier files.
+        last_valid_step: makes TensorBoard discard the points after this step in the folder's earlier files.
     """
 
-    def __init__(self, folder: Path, *, kept_until: int | None = None) -> None:
+    def __init__(self, folder: Path, *, last_valid_step: int | None = None) -> None:
         from tensorboard.compat.proto.event_pb2 import Event, SessionLog
         from tensorboard.summary.writer.record_writer import RecordWriter
 
@@ -34,9 +34,9 @@ class EventFile:
         self._records = RecordWriter(self._journal)
         self._has_header = False
         self._header = [Event(wall_time=now, file_version=_FILE_VERSION)]
-        if kept_until is not None:
+        if last_valid_step is not None:
             session = SessionLog(status=SessionLog.START)
-            self._header.append(Event(wall_time=now, step=kept_until + 1, session_log=session))
+            self._header.append(Event(wall_time=now, step=last_valid_step + 1, session_log=session))
 
     def add(self, *values: Any, step: int, wall_time: float) -> None:
         """Appends an event with each `Summary.Value`. If it raises OSError, none of them was written."""

@@ -102,10 +102,10 @@ def figure_to_png(figure: Figure) -> bytes:
 RUN_FILES = ("events.jsonl", "config.yaml", "summary.json", "model.pt", STATE_FILE)
 
 _KEEP_ALL: Mapping[str, int] = {}
-_BEAT_S = 5.0
+_HEARTBEAT_S = 5.0
 _STATE_EVERY_BYTES = 1_000_000  # of events.jsonl; a reader replays that much in a fraction of a second
-_PICTURE_S = 30.0  # the minimum time between two images of who met whom; each takes 0.1 s and 15 KB
-_PICTURE_SHARE = 0.05  # the same, as a fraction of the run's duration so far
+_IMAGE_INTERVAL_S = 30.0  # the minimum time between two images of who met whom; each takes 0.1 s and 15 KB
+_IMAGE_INTERVAL_SHARE = 0.05  # the same, as a fraction of the run's duration so far
 
 
 class RunLog:
@@ -118,7 +118,7 @@ class RunLog:
     Args:
         run_dir: created if missing. A resumed run appends to its files.
         started_at: the Unix time from which the summary's durations count. Default: now.
-        kept_until: for a resumed run, the last valid step of each TensorBoard folder. Later points are discarded.
+        last_valid_steps: for a resumed run, the last valid step of each TensorBoard folder. Later points are discarded.
     """
 
     def __init__(
@@ -128,14 +128,14 @@ class RunLog:
         *,
         run_id: str,
         started_at: float | None = None,
-        kept_until: Mapping[str, int] = _KEEP_ALL,
+        last_valid_steps: Mapping[str, int] = _KEEP_ALL,
     ) -> None:
         self.run_dir = run_dir
         self.run_id = run_id
         self._observer = observer
         self._state = observer.state
         self._config = observer.config
-        self._last_valid_steps = kept_until
+        self._last_valid_steps = last_valid_steps
         self._started_at = time.time() if started_at is None else started_at
         self._curves = CurveBuilder(self._state)
         self._event_files: dict[str, EventFile] = {}  # by the name of the TensorBoard run
@@ -168,7 +168,7 @@ class RunLog:
         """Passes a record to the observer, and writes the result to `events.jsonl` and TensorBoard."""
         self._append_records(self._observer.observe(_without_secrets(record)))
         now = time.monotonic()
-        if now - self._pair_image_added_at > max(_PICTURE_S, _PICTURE_SHARE * (now - self._opened_at)):
+        if now - self._pair_image_added_at > max(_IMAGE_INTERVAL_S, _IMAGE_INTERVAL_SHARE * (now - self._opened_at)):
             self._add_pair_count_image()
         if isinstance(record, (PeerStarted, PeerLost)) and not self._has_class_count_image:
             self._add_class_count_image()
@@ -178,7 +178,7 @@ class RunLog:
         """Saves the state when the log has grown, and from then on also when warnings change: readers take those."""
         position = self._events.num_bytes
         is_due = position - self._saved_position > _STATE_EVERY_BYTES
-        if not is_due and (not self._saved_position or now - self._warnings_checked_at < _BEAT_S):
+        if not is_due and (not self._saved_position or now - self._warnings_checked_at < _HEARTBEAT_S):
             return
         self._warnings_checked_at = now
         warnings = [warning.kind for warning in self._state.active_warnings()]
@@ -190,17 +190,17 @@ class RunLog:
 
     def heartbeat(self) -> None:
         """Touches `events.jsonl`, so that `ray-gossip status` can tell an idle driver from a dead one."""
-        if time.monotonic() - self._heartbeat_at > _BEAT_S:
+        if time.monotonic() - self._heartbeat_at > _HEARTBEAT_S:
             self._heartbeat_at = time.monotonic()
             with self._tolerate_full_disk():
                 os.utime(self.run_dir / "events.jsonl")
 
-    def rewind_curves(self, kept_until: Mapping[str, int]) -> None:
+    def rewind_curves(self, last_valid_steps: Mapping[str, int]) -> None:
         """Discards the points after these steps from TensorBoard, because all peers restart from a checkpoint."""
         for file in self._event_files.values():
             file.close()
         self._event_files.clear()
-        self._last_valid_steps = kept_until
+        self._last_valid_steps = last_valid_steps
         self._curves = CurveBuilder(self._state)
 
     def _append_records(self, records: Iterable[Record]) -> None:
@@ -311,7 +311,7 @@ class RunLog:
 
     def _add_values(self, run: str, *values: Any, step: int, wall_time: float) -> None:
         if run not in self._event_files:
-            self._event_files[run] = EventFile(self.run_dir / run, kept_until=self._last_valid_steps.get(run))
+            self._event_files[run] = EventFile(self.run_dir / run, last_valid_step=self._last_valid_steps.get(run))
             self._files.callback(self._event_files[run].close)
         self._event_files[run].add(*values, step=step, wall_time=wall_time)
 

@@ -166,7 +166,7 @@ class PeerState:
             return "final"
         return "training" if self.progress else "starting"
 
-    def update_metrics_count_and_step(self, record: Evaluation | Reported) -> None:
+    def count_measurement(self, record: Evaluation | Reported) -> None:
         self.measured_step = record.local_step
         self.num_measured += 1
 
@@ -347,12 +347,12 @@ class SwarmState:
                     self.first_step_time = min(record.wall_time, self.first_step_time or record.wall_time)
             case Evaluation(model="peer"):
                 peer.evaluation = record
-                peer.update_metrics_count_and_step(record)
+                peer.count_measurement(record)
             case Evaluation(model="merged"):
                 peer.merged_evaluation = record
             case Reported():
                 peer.reported |= record.metrics
-                peer.update_metrics_count_and_step(record)
+                peer.count_measurement(record)
             case RoundReport():
                 peer.last_round_report = without_sketches(record)
                 peer.round = record.round

@@ -51,7 +51,7 @@ def is_maximized(objective: Objective) -> bool:
     return objective in ("merged_accuracy", "peer_accuracy") or objective.startswith("max:")
 
 
-def describe_length(config: Config) -> str:
+def describe_run_length(config: Config) -> str:
     """Returns the key that sets the length of the built-in loop, with its value."""
     if config.train.epochs is None:
         return f"train.local_steps={config.train.local_steps}"
@@ -166,7 +166,7 @@ class SweepConfig(Config):
         if is_compared and self.train.eval_every >= (self.num_swarm_steps or math.inf):
             raise ValueError(
                 f"tune.scheduler={self.tune.scheduler} compares evaluations during training, but "
-                f"train.eval_every={self.train.eval_every} is not below {describe_length(self)}; "
+                f"train.eval_every={self.train.eval_every} is not below {describe_run_length(self)}; "
                 "lower train.eval_every, or set tune.scheduler=none"
             )
         return self
@@ -221,7 +221,7 @@ class SweepConfig(Config):
             steps: int | None = getattr(self.tune, key)
             if self.train.loop is None and steps is not None and steps > (self.num_swarm_steps or math.inf):
                 raise ValueError(
-                    f"tune.{key}={steps} is above {describe_length(self)}, so no trial could ever "
+                    f"tune.{key}={steps} is above {describe_run_length(self)}, so no trial could ever "
                     "be stopped or changed; lower it, or set tune.scheduler=none"
                 )
         return self

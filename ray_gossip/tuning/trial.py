@@ -65,7 +65,7 @@ class SwarmTrial(tune.Trainable):
         self._destination = storage.join_path(place, own_folder.name) if storage.is_uri(place) else None
         self._run_dir = own_folder if self._destination else Path(place) / own_folder.name
         own_config = _without_checkpoint_place(sweep.config(config))
-        self._config = with_evaluations_at_equal_work(own_config, sweep.base)
+        self._config = scale_eval_interval(own_config, sweep.base)
         self._step_size = own_config.train.eval_every / self._config.train.eval_every  # in steps of the sweep
         self._tune = sweep.settings.tune
         # With scheduler=pbt, Tune saves the trials. With a URI, peers on other nodes cannot see the local folder.
@@ -140,7 +140,7 @@ class SwarmTrial(tune.Trainable):
                 group=get_current_placement_group(),
                 start=self._start,
                 checkpoints=place,
-                resumption=before,
+                resume_point=before,
             )
         )
         self._start = None
@@ -188,7 +188,7 @@ def _metrics_of_earlier_attempt(place: str, trial: str) -> Metrics:
     return {}
 
 
-def with_evaluations_at_equal_work(config: Config, base: Config) -> Config:
+def scale_eval_interval(config: Config, base: Config) -> Config:
     """Returns the config of a trial with `train.epochs` that evaluates after as many samples as `base` would."""
     if config.train.epochs is None or config.train.loop is not None:
         return config

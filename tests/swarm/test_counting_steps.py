@@ -56,8 +56,8 @@ def test_peer_warns_once_when_different_optimizer_trains_model(capsys):
             other.step()
         for _ in range(250):
             elsewhere.step()
-        assert uncounted_steps.TRAINS_INSTEAD not in capsys.readouterr().err
+        assert uncounted_steps.OTHER_OPTIMIZER_WARNING not in capsys.readouterr().err
         for _ in range(450):
             other.step()
-        assert capsys.readouterr().err.count(uncounted_steps.TRAINS_INSTEAD) == 1
+        assert capsys.readouterr().err.count(uncounted_steps.OTHER_OPTIMIZER_WARNING) == 1
     given.step()  # torch calls all global hooks, which must not mind a peer that has left

@@ -25,8 +25,8 @@ class Driver:
             parse({"swarm": {"num_peers": num_peers}, "checkpoint": settings, "model": dict(model)}),
             place=str(place),
             run_id="r",
-            ask=self.requested.append,
-            measured=lambda: self.measured,
+            request_save=self.requested.append,
+            get_metrics=lambda: self.measured,
             clock=lambda: self.now,
         )
         self.send(*map(started, range(num_peers)))

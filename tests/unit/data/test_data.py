@@ -23,13 +23,13 @@ def digits():
     return data.load(DataConfig(name="digits"))
 
 
-def numbered(num_samples, *, batch_size, seed=0, device=CPU):
+def numbered_batches(num_samples, *, batch_size, seed=0, device=CPU):
     """Returns batches in which each input and label is the sample's index."""
     numbers = torch.arange(num_samples)
     return data.Batches(numbers.float(), numbers, batch_size=batch_size, seed=seed, device=device)
 
 
-def drawn(batches, num_batches):
+def draw_labels(batches, num_batches):
     return torch.cat([labels for _, labels in itertools.islice(batches, num_batches)])
 
 
@@ -61,23 +61,23 @@ def test_dataset_digest_depends_on_values_and_order(digits):
 
 @pytest.mark.parametrize(("num_samples", "batch_size"), [(12, 4), (10, 4), (3, 8), (1, 5), (50, 20)])
 def test_each_epoch_yields_every_sample_once_in_new_order(num_samples, batch_size):
-    batches = numbered(num_samples, batch_size=batch_size)
-    epochs = drawn(batches, 3 * num_samples).split(num_samples)
+    batches = numbered_batches(num_samples, batch_size=batch_size)
+    epochs = draw_labels(batches, 3 * num_samples).split(num_samples)
     assert batches.data_epoch == len(epochs) == 3 * batch_size
     assert all(epoch.sort().values.equal(torch.arange(num_samples)) for epoch in epochs)
     assert num_samples < 10 or not epochs[0].equal(epochs[1])
 
 
 def test_batch_order_depends_only_on_seed():
-    first = drawn(numbered(50, batch_size=8, seed=1), 20)
+    first = draw_labels(numbered_batches(50, batch_size=8, seed=1), 20)
     torch.rand(3)
-    assert first.equal(drawn(numbered(50, batch_size=8, seed=1), 20))
-    assert not first.equal(drawn(numbered(50, batch_size=8, seed=2), 20))
+    assert first.equal(draw_labels(numbered_batches(50, batch_size=8, seed=1), 20))
+    assert not first.equal(draw_labels(numbered_batches(50, batch_size=8, seed=2), 20))
 
 
 @pytest.mark.parametrize("batch_size", [4, 10, 13, 30])
 def test_batch_skipping_takes_constant_time_and_matches_iteration(batch_size):
-    all_of_them, skipped = (numbered(10, batch_size=batch_size) for _ in range(2))
+    all_of_them, skipped = (numbered_batches(10, batch_size=batch_size) for _ in range(2))
     for _ in range(20):
         next(all_of_them)
     skipped.skip(5 * batch_size)
@@ -96,7 +96,7 @@ EXTREME = [DataConfig(shards="dirichlet", dirichlet_alpha=alpha) for alpha in (1
 ALL = [IID, DIRICHLET, SORTED, BY_SIZE]
 
 
-def balanced(num_classes, each):
+def balanced_labels(num_classes, each):
     """Returns shuffled labels with `each` samples per class."""
     labels = torch.arange(num_classes).repeat(each)
     return labels[torch.randperm(len(labels), generator=torch.Generator().manual_seed(0))]
@@ -122,21 +122,21 @@ def test_shards_are_disjoint_non_empty_and_cover_dataset(config, labels, num_sha
 
 @pytest.mark.parametrize("config", ALL, ids=lambda config: config.shards)
 def test_shard_assignment_is_determined_by_seed(config):
-    labels = balanced(10, 100)
+    labels = balanced_labels(10, 100)
     first, again, other = (torch.cat(data.deal(labels, 4, config=config, seed=seed)) for seed in (7, 7, 8))
     assert first.equal(again)
     assert not first.equal(other)
 
 
 def test_iid_shards_are_balanced_and_contain_all_classes():
-    labels = balanced(10, 101)
+    labels = balanced_labels(10, 101)
     shards = data.deal(labels, 4, seed=0)
     assert sorted(len(shard) for shard in shards) == [252, 252, 253, 253]
     assert all(min(each) > 10 for each in counts(labels, shards))
 
 
 def test_label_sorted_shards_have_equal_size_and_few_classes():
-    labels = balanced(10, 100)
+    labels = balanced_labels(10, 100)
     shards = data.deal(labels, 4, config=SORTED, seed=0)
     assert [len(shard) for shard in shards] == [250] * 4
     assert [sum(count > 0 for count in each) for each in counts(labels, shards)] == [3, 3, 3, 3]
@@ -148,13 +148,13 @@ def test_label_sorted_shards_have_equal_size_and_few_classes():
 
 
 def test_shards_by_size_have_requested_proportions():
-    labels = balanced(10, 100)
+    labels = balanced_labels(10, 100)
     assert [len(shard) for shard in data.deal(labels, 4, config=BY_SIZE, seed=0)] == [100, 400, 100, 400]
     assert [len(shard) for shard in data.deal(labels, 3, config=BY_SIZE, seed=0)] == [167, 666, 167]
 
 
 def test_dirichlet_alpha_controls_label_skew():
-    labels = balanced(10, 500)
+    labels = balanced_labels(10, 500)
     even = DataConfig(shards="dirichlet", dirichlet_alpha=1000)
 
     def share_of_three_classes(config):
@@ -209,7 +209,7 @@ def image_batches(num_images=100, *, seed=0, device=CPU, augmentation=EVERYTHING
     )
 
 
-def one_by_one(images, draws, asked, scale):
+def reference_augmentation(images, draws, asked, scale):
     """A reference implementation of Augmenter that loops over the images."""
     results = []
     _, height, width = images.shape[1:]
@@ -247,7 +247,7 @@ def test_batched_augmentation_matches_per_image_reference(asked, scale):
     augmenter = Augmenter(images, asked, Normaliser(scale, device=CPU), device=CPU)
     chosen = torch.tensor([49, 0, 7, 7, 3])
     draws = torch.stack(augmenter.draw_random_parameters(5, torch.Generator().manual_seed(1)))
-    torch.testing.assert_close(augmenter(chosen, draws), one_by_one(images[chosen], draws, asked, scale))
+    torch.testing.assert_close(augmenter(chosen, draws), reference_augmentation(images[chosen], draws, asked, scale))
 
 
 def test_augmentation_offsets_cover_exactly_the_valid_range():
@@ -256,7 +256,9 @@ def test_augmentation_offsets_cover_exactly_the_valid_range():
     assert [(int(column.min()), int(column.max())) for column in draws] == [(0, 8), (0, 8), (0, 1), (0, 24), (0, 24)]
     extreme = torch.tensor([[0, 8], [0, 8], [0, 1], [0, 24], [0, 24]])
     both = torch.arange(2)
-    torch.testing.assert_close(augmenter(both, extreme), one_by_one(pictures(2), extreme, EVERYTHING, SCALE))
+    torch.testing.assert_close(
+        augmenter(both, extreme), reference_augmentation(pictures(2), extreme, EVERYTHING, SCALE)
+    )
 
 
 def test_augmentation_varies_by_epoch_and_seed_but_keeps_sample_order():
@@ -270,7 +272,7 @@ def test_augmentation_varies_by_epoch_and_seed_but_keeps_sample_order():
 
 def test_normalization_does_not_modify_source_images():
     images = pictures(40)
-    drawn(data.Batches(images, torch.arange(40), batch_size=8, seed=0, device=CPU, scale=SCALE), 10)
+    draw_labels(data.Batches(images, torch.arange(40), batch_size=8, seed=0, device=CPU, scale=SCALE), 10)
     assert images.equal(pictures(40))
 
 

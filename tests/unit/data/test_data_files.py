@@ -75,7 +75,7 @@ def dead_server():
 
 
 @contextlib.contextmanager
-def serving(folder):
+def serve_folder(folder):
     """Serves a folder over HTTP, and yields the address."""
 
     class Quiet(SimpleHTTPRequestHandler):
@@ -129,7 +129,7 @@ def test_cifar10_is_downloaded_only_if_download_is_enabled(cifar10, tmp_path, mo
         tar.add(cifar10.root / "cifar-10-batches-py", "cifar-10-batches-py")
     monkeypatch.setattr(CIFAR10, "tgz_md5", hashlib.md5(archive.read_bytes()).hexdigest())
     empty = cifar10.model_copy(update={"root": tmp_path / "empty"})
-    with serving(tmp_path) as address:
+    with serve_folder(tmp_path) as address:
         monkeypatch.setattr(CIFAR10, "url", f"{address}/{archive.name}")
         assert "set data.download=true" in load_error(empty)
         assert data.load(empty.model_copy(update={"download": True})).num_train == 100
@@ -224,7 +224,7 @@ def test_download_is_skipped_if_another_process_just_finished_it(tiny, tmp_path,
     assert data.load(late).num_train == 200 * NUM_TRAIN_PER_CLASS
 
 
-def edited(tiny, tmp_path, name):
+def mirror_with_editable_file(tiny, tmp_path, name):
     """Mirrors the tree with symlinks, but copies the file `name`. Returns a config for the mirror, and that copy."""
     source, copy = tiny.root / "tiny-imagenet-200", tmp_path / "edited" / "tiny-imagenet-200"
     on_path = (Path(name), *Path(name).parents)
@@ -271,7 +271,7 @@ TRAIN_IMAGE = f"train/{WNIDS[4]}/images/{WNIDS[4]}_0.JPEG"
     ],
 )
 def test_malformed_dataset_folder_raises_one_line_error_and_leaves_no_cache(tiny, tmp_path, name, change, message):
-    config, file = edited(tiny, tmp_path, name)
+    config, file = mirror_with_editable_file(tiny, tmp_path, name)
     if change is None:
         file.unlink()
     else:
@@ -282,7 +282,7 @@ def test_malformed_dataset_folder_raises_one_line_error_and_leaves_no_cache(tiny
 
 @pytest.mark.parametrize("damaged", [lambda image: b"no image", lambda image: b"", lambda image: image[:-200]])
 def test_corrupt_jpeg_is_named_in_error_and_leaves_no_cache(tiny, tmp_path, damaged):
-    config, file = edited(tiny, tmp_path, TRAIN_IMAGE)
+    config, file = mirror_with_editable_file(tiny, tmp_path, TRAIN_IMAGE)
     file.write_bytes(damaged(file.read_bytes()))
     assert f"{file} is damaged" in load_error(config)
     assert not list((tmp_path / "new").glob("[!.]*"))

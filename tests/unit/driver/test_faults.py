@@ -29,7 +29,7 @@ def an_injector(clock, *, seed=0, num_peers=4, **faults):
     return FaultInjector(config.faults, num_peers=num_peers, seed=seed, clock=clock)
 
 
-def happened(injector, clock, *, seconds, peers=4):
+def collect_faults(injector, clock, *, seconds, peers=4):
     """What happens while all peers take part; those that fall are away for one look."""
     found, away = [], set()
     for _ in range(round(seconds)):
@@ -92,7 +92,7 @@ class TestRandomFaults:
         def found():
             clock = Clock()
             injector = an_injector(clock, seed=seed, num_peers=num_peers, per_peer_hour=rate)
-            return happened(injector, clock, seconds=HOUR_S / 4, peers=num_peers)
+            return collect_faults(injector, clock, seconds=HOUR_S / 4, peers=num_peers)
 
         first, expected = found(), rate * num_peers / 4
         assert first == found()
@@ -104,9 +104,9 @@ class TestRandomFaults:
     def test_stopped_injector_injects_no_faults(self):
         clock = Clock()
         injector = an_injector(clock, per_peer_hour=3600, plan=[{"kind": "kill", "at_s": 5}])
-        assert happened(injector, clock, seconds=4)
+        assert collect_faults(injector, clock, seconds=4)
         injector.stop()
-        assert happened(injector, clock, seconds=100) == []
+        assert collect_faults(injector, clock, seconds=100) == []
 
 
 def fault(kind, at, *, peer=2, for_s=0.0):

@@ -7,7 +7,7 @@ from ray_gossip.events.records import Notice, PeerLeft, PeerLost
 from tests.unit.fake_cluster import training_cluster
 
 
-def evicted(records):
+def evicted_peer_indices(records):
     return [record.peer_index for record in records if isinstance(record, Notice)]
 
 
@@ -21,7 +21,7 @@ def test_peers_on_drained_node_are_asked_once_to_leave():
         cluster.nodes |= {1: "b", 2: "b", 3: "c"}
         cluster.actors[2].is_hung = True  # it does not leave
         cluster.draining, cluster.spare_node = {"b"}, None
-        assert evicted(cluster.run_for()) == [1, 2]
+        assert evicted_peer_indices(cluster.run_for()) == [1, 2]
         assert cluster.run_for(10.0) == []
     assert [actor.calls.count("leave") for actor in cluster.actors.values()] == [0, 1, 1, 0]
 
@@ -29,10 +29,10 @@ def test_peers_on_drained_node_are_asked_once_to_leave():
 def test_last_peer_stays_on_draining_node_until_another_peer_restarts_elsewhere():
     with training_cluster(num_peers=2) as cluster:
         cluster.draining, cluster.spare_node = {"a"}, None
-        assert evicted(cluster.run_for()) == [1]
+        assert evicted_peer_indices(cluster.run_for()) == [1]
         assert cluster.run_for(10.0) == [], "it is the last that has the model"
         cluster.nodes[1] = "b"
-        assert evicted(cluster.run_for()) == [0]
+        assert evicted_peer_indices(cluster.run_for()) == [0]
 
 
 @given(st.lists(st.sampled_from("abc"), min_size=1, max_size=8), st.sets(st.sampled_from("abc")))
@@ -40,7 +40,7 @@ def test_at_least_one_peer_keeps_training_while_others_move_off_draining_nodes(n
     with training_cluster(num_peers=len(nodes)) as cluster:
         cluster.nodes, cluster.draining, cluster.spare_node = dict(enumerate(nodes)), draining, None
         for _ in range(2 * len(nodes)):
-            away = evicted(cluster.run_for())
+            away = evicted_peer_indices(cluster.run_for())
             assert cluster.run_for(1.0) == [], "nobody else leaves while they are away"
             assert len(away) < len(nodes) or len(nodes) == 1, "nobody is left"
             cluster.nodes |= dict.fromkeys(away, "elsewhere")

@@ -130,7 +130,7 @@ def swarm(**values):
     return parse({"swarm": {"cpus_per_peer": 1, "num_peers": 8, **values}})
 
 
-def complaint(config, *nodes):
+def fit_error_message(config, *nodes):
     with pytest.raises(ResourceError) as refused:
         check_swarm_fits(config.swarm, nodes)
     return str(refused.value)
@@ -141,8 +141,8 @@ def test_fit_check_counts_only_gpus_of_requested_accelerator_type():
     check_swarm_fits(config.swarm, [A100, H100])
     assert num_swarms_that_fit(config.swarm, [A100, H100]) == 1
     assert num_swarms_that_fit(swarm(gpus_per_peer=1).swarm, [A100, H100]) == 2
-    assert "there is A100" in complaint(config, A100)
-    assert "only 8 peers" in complaint(swarm(gpus_per_peer=1, accelerator_type="H100", num_peers=9), A100, H100)
+    assert "there is A100" in fit_error_message(config, A100)
+    assert "only 8 peers" in fit_error_message(swarm(gpus_per_peer=1, accelerator_type="H100", num_peers=9), A100, H100)
 
 
 @pytest.mark.parametrize(
@@ -153,16 +153,16 @@ def test_fit_check_never_splits_peer_across_gpus_or_nodes(share, gpus_by_node, n
     nodes = [{"CPU": 64.0, "GPU": float(gpus)} for gpus in gpus_by_node]
     check_swarm_fits(swarm(gpus_per_peer=share, num_peers=num_fit).swarm, nodes)
     assert num_swarms_that_fit(swarm(gpus_per_peer=share, num_peers=1).swarm, nodes) == num_fit
-    assert "lower swarm.num_peers" in complaint(swarm(gpus_per_peer=share, num_peers=num_fit + 1), *nodes)
+    assert "lower swarm.num_peers" in fit_error_message(swarm(gpus_per_peer=share, num_peers=num_fit + 1), *nodes)
 
 
 def test_fit_error_explains_that_peer_cannot_span_gpus_or_nodes():
     node = {"CPU": 8.0, "GPU": 2.0}
-    assert complaint(swarm(gpus_per_peer=0.4, num_peers=5), node) == (
+    assert fit_error_message(swarm(gpus_per_peer=0.4, num_peers=5), node) == (
         "swarm.num_peers=5 but the cluster has room for only 4 peers, because each needs 1 CPU and 0.4 GPUs and "
         "cannot span GPUs or nodes: lower swarm.num_peers or the resources per peer"
     )
-    assert complaint(swarm(cpus_per_peer=12, num_peers=1), node, node) == (
+    assert fit_error_message(swarm(cpus_per_peer=12, num_peers=1), node, node) == (
         "swarm.cpus_per_peer=12 but the largest node has 8, and a peer cannot span nodes: lower it"
     )
 
@@ -173,12 +173,12 @@ def test_exactly_fitting_swarm_is_accepted_despite_float_rounding():
 
 def test_fit_check_rejects_swarm_exceeding_custom_resources():
     check_swarm_fits(swarm(num_peers=4, resources_per_peer={"fast_network": 1}).swarm, [A100, H100])
-    line = complaint(swarm(num_peers=5, resources_per_peer={"fast_network": 1}), A100, H100)
+    line = fit_error_message(swarm(num_peers=5, resources_per_peer={"fast_network": 1}), A100, H100)
     assert line.endswith("lower swarm.num_peers or swarm.resources_per_peer.fast_network")
 
 
 def test_local_fit_check_rejects_custom_resources_and_defers_gpu_check():
-    assert "but the cluster has 0" in complaint(
+    assert "but the cluster has 0" in fit_error_message(
         swarm(num_peers=1, resources_per_peer={"link": 1}), local_machine_resources()
     )
     check_swarm_fits(swarm(num_peers=1, gpus_per_peer=1, accelerator_type="H100").swarm, [{"CPU": 2.0}])

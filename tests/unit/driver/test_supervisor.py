@@ -16,7 +16,7 @@ from tests.unit.telemetry_records import progress
 
 def test_first_peer_startup_error_is_raised_and_kills_all_peers():
     with fake_cluster(num_peers=3) as cluster:
-        cluster.start_failures[0] = caught(ConfigError("model.name=x: choose another"))
+        cluster.start_failures[0] = pickled_failure(ConfigError("model.name=x: choose another"))
         cluster.slow_starts = {1, 2}
         with pytest.raises(ConfigError, match="choose another"):
             cluster.start()
@@ -155,7 +155,7 @@ def test_interrupted_close_leaves_no_actors():
     assert cluster.num_releases == 1
 
 
-def caught(error):
+def pickled_failure(error):
     try:
         raise error
     except Exception as raised:
@@ -163,7 +163,7 @@ def caught(error):
 
 
 def test_wrapped_user_error_keeps_its_type_and_message():
-    failure = caught(ConfigError("gossip.alpha=2: raise it"))
+    failure = pickled_failure(ConfigError("gossip.alpha=2: raise it"))
     assert type(failure.user_error) is ConfigError
     assert str(failure.user_error) == "gossip.alpha=2: raise it"
 
@@ -177,7 +177,7 @@ def test_wrapped_non_user_error_is_formatted_with_location_and_traceback():
         (Unpicklable("of a user's own"), "Unpicklable: of a user's own"),
         (KeyError(), "KeyError"),
     ]:
-        failure = caught(error)
+        failure = pickled_failure(error)
         assert failure.user_error is None
         first, *below = str(failure).splitlines()
         assert first.startswith(cause)

@@ -80,12 +80,12 @@ class Split(IterableDataset[int]):
         yield from range(10) if worker is None else range(worker.id, 10, worker.num_workers)
 
 
-def hugging_faces() -> Any:
+def hugging_face_stream() -> Any:
     datasets = pytest.importorskip("datasets")
     return datasets.Dataset.from_dict({"number": [*range(10)]}).to_iterable_dataset(num_shards=2)
 
 
-@pytest.mark.parametrize("stream", [Split, hugging_faces])
+@pytest.mark.parametrize("stream", [Split, hugging_face_stream])
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_worker_aware_iterable_dataset_items_belong_to_exactly_one_shard(stream: Any, num_workers: int) -> None:
     items: list[int] = []
@@ -180,7 +180,7 @@ def joined(monkeypatch: pytest.MonkeyPatch) -> list[Peer]:
     return peers
 
 
-def begun(how_to_shard: str = "dealing it") -> TrainerPeer:
+def joined_trainer_peer(how_to_shard: str = "dealing it") -> TrainerPeer:
     model = nn.Linear(1, 1)
     member = TrainerPeer({}, how_to_shard=how_to_shard)
     member.join_swarm(model, torch.optim.SGD(model.parameters(), lr=0.1))
@@ -188,7 +188,7 @@ def begun(how_to_shard: str = "dealing it") -> TrainerPeer:
 
 
 def test_logged_metrics_are_reported_except_non_numeric_and_gossip_keys(joined: list[Peer]) -> None:
-    ours = begun().report({"loss": 0.5, "text": "none", "gossip/peers": 3.0, "epoch": 1})
+    ours = joined_trainer_peer().report({"loss": 0.5, "text": "none", "gossip/peers": 3.0, "epoch": 1})
     assert joined[0].reported == [{"loss": 0.5, "epoch": 1}]
     assert ours == {
         "gossip/peers": 3.0,
@@ -199,7 +199,7 @@ def test_logged_metrics_are_reported_except_non_numeric_and_gossip_keys(joined: 
 
 
 def test_overlong_metric_name_is_truncated_to_its_suffix(joined: list[Peer]) -> None:
-    begun().report({f"{150 * 'x'}_loss": 1.0})
+    joined_trainer_peer().report({f"{150 * 'x'}_loss": 1.0})
     assert [name[-20:] for name in joined[0].reported[0]] == [f"{15 * 'x'}_loss"]
 
 
@@ -209,7 +209,7 @@ def test_metrics_logged_after_leaving_swarm_are_reported_only_if_run_has_driver(
     assert TrainerPeer({}, how_to_shard="").report({"loss": 1.0}) == {}
     for session, reported in ((None, []), (session_of(0, 1), [{"eval_loss": 1.0}])):
         with nullcontext() if session is None else use_session(session):
-            member = begun()
+            member = joined_trainer_peer()
             member.leave_swarm(agree=True)
             member.leave_swarm(agree=True)
             assert member.report({"eval_loss": 1.0}) == {}
@@ -217,7 +217,7 @@ def test_metrics_logged_after_leaving_swarm_are_reported_only_if_run_has_driver(
 
 
 def test_restarting_training_leaves_swarm_before_joining_again(joined: list[Peer]) -> None:
-    member = begun()
+    member = joined_trainer_peer()
     model = nn.Linear(1, 1)
     member.join_swarm(model, torch.optim.SGD(model.parameters(), lr=0.1))
     assert [peer.left for peer in joined] == [[False], []]
@@ -226,16 +226,16 @@ def test_restarting_training_leaves_swarm_before_joining_again(joined: list[Peer
 def test_peer_warns_when_training_on_unsharded_data_in_swarm(joined: list[Peer]) -> None:
     session = session_of(0, 2)
     with use_session(session):
-        begun("shard_of(dataset)")
+        joined_trainer_peer("shard_of(dataset)")
         notice = session.records.get_nowait()
         assert isinstance(notice, Notice)
         assert "it trains on the whole data set" in notice.text
         assert "shard_of(dataset) gives each its part" in notice.text
         ray_gossip.shard_of([1, 2, 3])
-        begun()
+        joined_trainer_peer()
         assert session.records.empty()
     with use_session(alone := session_of(0, 1)):
-        begun()
+        joined_trainer_peer()
         assert alone.records.empty()
 
 
@@ -308,7 +308,7 @@ class Line(nn.Module):
         return {"loss": nn.functional.mse_loss(outputs, labels), "logits": outputs}
 
 
-def hugging_faces_trainer(
+def hugging_face_trainer(
     folder: Path, *, max_steps: int = 2, saves: str = "no", extra_tensors: Any = (), **hooks: Any
 ) -> Any:
     """Each step is logged and followed by an evaluation. `hooks` are those of one more callback."""
@@ -339,7 +339,7 @@ def test_hugging_face_gossip_metrics_appear_in_logs_but_not_evaluation_results(
 ) -> None:
     """A search for hyperparameters sums up all that it returns."""
     logged, evaluated = list[dict[str, Any]](), list[dict[str, Any]]()
-    hugging_faces_trainer(
+    hugging_face_trainer(
         tmp_path,
         on_log=lambda *_, logs, **__: logged.append(logs),
         on_evaluate=lambda *_, metrics, **__: evaluated.append(metrics),
@@ -355,7 +355,7 @@ def test_interrupted_hugging_face_training_leaves_swarm(joined: list[Peer], tmp_
         raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        hugging_faces_trainer(tmp_path, on_step_end=interrupt).train()
+        hugging_face_trainer(tmp_path, on_step_end=interrupt).train()
     assert joined[0].left == [False]
 
 
@@ -368,7 +368,7 @@ def test_hugging_face_trainer_resumes_from_latest_checkpoint_of_any_peer(joined:
             steps.append(state.global_step)
 
         with use_session(session):
-            trainer = hugging_faces_trainer(tmp_path, max_steps=until, saves="steps", on_step_end=count)
+            trainer = hugging_face_trainer(tmp_path, max_steps=until, saves="steps", on_step_end=count)
             trainer.train(resume_from_checkpoint=True)
         return steps
 
@@ -386,6 +386,6 @@ def test_misspelled_extra_tensor_name_raises_in_lightning_and_hugging_face(tmp_p
     pytest.importorskip("lightning")
     pytest.importorskip("transformers")
     with use_session(session_of(0, 1)), pytest.raises(UserError, match="the model has no tensor or module 'lien'"):
-        hugging_faces_trainer(tmp_path, extra_tensors=["lien"]).train()
+        hugging_face_trainer(tmp_path, extra_tensors=["lien"]).train()
     with use_session(session_of(0, 1)), pytest.raises(UserError, match="the model has no tensor or module 'lyer'"):
         fit(tmp_path, extra_tensors=["lyer"])

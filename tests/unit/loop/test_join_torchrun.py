@@ -23,12 +23,12 @@ FIRST = PeerIdentity(
 )
 
 
-def meet(store: distributed.Store, *, sends_secret: bool = True) -> list[Invitations]:
+def make_invitations(store: distributed.Store, *, sends_secret: bool = True) -> list[Invitations]:
     return [Invitations(store, peer_index=index, num_peers=3, sends_secret=sends_secret) for index in range(3)]
 
 
 def test_peers_receive_join_details_and_secret_is_deleted_from_store() -> None:
-    first, *others = meet(store := distributed.HashStore())
+    first, *others = make_invitations(store := distributed.HashStore())
     first.send(FIRST)
     first.cancel("a later error")
     for index, other in enumerate(others, 1):
@@ -37,7 +37,7 @@ def test_peers_receive_join_details_and_secret_is_deleted_from_store() -> None:
 
 
 def test_user_provided_secret_is_not_written_to_store() -> None:
-    first, second, _ = meet(distributed.HashStore(), sends_secret=False)
+    first, second, _ = make_invitations(distributed.HashStore(), sends_secret=False)
     first.send(FIRST)
     assert second.receive().secret is None
 
@@ -46,7 +46,7 @@ def test_unresponsive_first_peer_raises_one_line_error() -> None:
     store = distributed.HashStore()
     store.set_timeout(datetime.timedelta(milliseconds=10))
     with pytest.raises(SwarmError, match=r"^peer 0 has sent no address: see the output of the machine with rank 0$"):
-        meet(store)[1].receive()
+        make_invitations(store)[1].receive()
 
 
 @pytest.mark.parametrize(

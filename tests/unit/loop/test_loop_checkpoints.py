@@ -36,7 +36,7 @@ ROUND_TRIP: dict[str, Any] = {
 OF_STATE: Any = {"local_step": 7, "samples": 56, "counts_samples": False, "kept": torch.ones(2), "averaged": []}
 
 
-def stepped(seed: int) -> tuple[nn.Module, torch.optim.Optimizer]:
+def stepped_model_and_optimizer(seed: int) -> tuple[nn.Module, torch.optim.Optimizer]:
     torch.manual_seed(seed)
     model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4))
     optimizer = torch.optim.Adam(model.parameters())
@@ -54,10 +54,10 @@ def state_of(saved: LoopCheckpointState, **own: Any) -> dict[str, Any]:
 
 
 def test_resume_restores_model_optimizer_rng_and_user_state() -> None:
-    model, optimizer = stepped(0)
+    model, optimizer = stepped_model_and_optimizer(0)
     state = state_of(LoopCheckpointState(model, optimizer), **ROUND_TRIP)
     expected = torch.rand(4), np.random.rand()
-    other, other_optimizer = stepped(1)
+    other, other_optimizer = stepped_model_and_optimizer(1)
     saved = LoopCheckpointState.from_state_dict(other, other_optimizer, state)
     saved.restore_rng_and_hook_optimizer()
     assert torch.equal(torch.rand(4), expected[0])
@@ -99,12 +99,12 @@ def test_resumed_lr_scheduler_matches_uninterrupted_schedule(make: Any) -> None:
             found.append(optimizer.param_groups[0]["lr"])
         return found
 
-    model, optimizer = stepped(0)
+    model, optimizer = stepped_model_and_optimizer(0)
     scheduler = make(optimizer)
     rates(optimizer, scheduler, 3)
     state = state_of(LoopCheckpointState(model, optimizer), scheduler=scheduler)
     expected = rates(optimizer, scheduler, 5)
-    other, other_optimizer = stepped(1)
+    other, other_optimizer = stepped_model_and_optimizer(1)
     other_scheduler = make(other_optimizer)
     saved = LoopCheckpointState.from_state_dict(other, other_optimizer, state)
     assert saved.user_state is not None
@@ -113,10 +113,10 @@ def test_resumed_lr_scheduler_matches_uninterrupted_schedule(make: Any) -> None:
 
 
 def test_saved_state_is_unaffected_by_later_in_place_changes() -> None:
-    model, optimizer = stepped(0)
+    model, optimizer = stepped_model_and_optimizer(0)
     weight = torch.ones(2)
     state = LoopCheckpointState(model, optimizer).state_dict(
-        {"weight": weight}, local_step=1, samples=1, counts_samples=False, kept=torch.ones(1), averaged=[]
+        {"weight": weight}, local_step=1, samples=1, counts_samples=False, averaging_state=torch.ones(1), averaged=[]
     )
     before = state["model"]["0.weight"].clone()
     weight.zero_()
@@ -136,26 +136,26 @@ REFUSED = {"date": datetime.date(2026, 1, 1), "object": [{"deep": object()}], "s
 @pytest.mark.parametrize("kind", REFUSED)
 def test_unsupported_user_state_type_is_rejected_by_name(kind: str) -> None:
     with pytest.raises(UserError, match=rf"checkpoint\(mine=\.\.\.\) holds a {kind}, which a checkpoint cannot store"):
-        state_of(LoopCheckpointState(*stepped(0)), mine=REFUSED[kind])
+        state_of(LoopCheckpointState(*stepped_model_and_optimizer(0)), mine=REFUSED[kind])
 
 
 def test_self_referencing_user_state_is_rejected_by_name() -> None:
     circle: list[Any] = []
     circle.append(circle)
     with pytest.raises(UserError, match=r"checkpoint\(circle=\.\.\.\) holds itself"):
-        state_of(LoopCheckpointState(*stepped(0)), circle=circle)
+        state_of(LoopCheckpointState(*stepped_model_and_optimizer(0)), circle=circle)
 
 
 def test_optimizer_state_containing_function_is_rejected() -> None:
-    model, optimizer = stepped(0)
+    model, optimizer = stepped_model_and_optimizer(0)
     optimizer.param_groups[0]["schedule"] = lambda step: step
     with pytest.raises(UserError, match="the optimizer holds a function, which a checkpoint cannot store"):
         state_of(LoopCheckpointState(model, optimizer))
 
 
 def test_state_of_different_optimizer_type_is_rejected() -> None:
-    state = state_of(LoopCheckpointState(*stepped(0)))
-    model, _ = stepped(1)
+    state = state_of(LoopCheckpointState(*stepped_model_and_optimizer(0)))
+    model, _ = stepped_model_and_optimizer(1)
     with pytest.raises(UserError, match="its optimizer is Adam, and this one SGD"):
         LoopCheckpointState.from_state_dict(model, torch.optim.SGD(model.parameters(), lr=0.1), state)
 
@@ -184,7 +184,9 @@ def test_corrupt_saved_state_raises_one_line_error(damage: dict[str, Any]) -> No
     with pytest.raises(
         UserError, match=r"join\(resumed=\.\.\.\) was saved from a different model or optimizer: [^\n]+$"
     ):
-        LoopCheckpointState.from_state_dict(*stepped(1), state_of(LoopCheckpointState(*stepped(0))) | damage)
+        LoopCheckpointState.from_state_dict(
+            *stepped_model_and_optimizer(1), state_of(LoopCheckpointState(*stepped_model_and_optimizer(0))) | damage
+        )
 
 
 @pytest.mark.parametrize("state", [{}, {"model": {}}, {"samplers": [], "model": {"0.weight": torch.ones(1)}}])
@@ -192,7 +194,7 @@ def test_mismatched_saved_state_raises_one_line_error(state: dict[str, Any]) -> 
     with pytest.raises(
         UserError, match=r"join\(resumed=\.\.\.\) was saved from a different model or optimizer: [^\n]+$"
     ):
-        LoopCheckpointState.from_state_dict(*stepped(0), state)
+        LoopCheckpointState.from_state_dict(*stepped_model_and_optimizer(0), state)
 
 
 def test_repeated_save_request_for_same_step_does_not_overwrite_checkpoint(tmp_path: Path) -> None:
@@ -243,7 +245,7 @@ def test_stop_requested_during_earlier_save_still_saves_final_checkpoint(tmp_pat
 
 def test_resume_hook_does_not_disturb_other_optimizer_hooks() -> None:
     """torch goes through all of them, and none may vanish meanwhile."""
-    model, optimizer = stepped(0)
+    model, optimizer = stepped_model_and_optimizer(0)
     LoopCheckpointState(model, optimizer).restore_rng_and_hook_optimizer()
     called = list[int]()
     optimizer.register_step_pre_hook(lambda *_: called.append(1))
@@ -270,14 +272,14 @@ def test_step_skipped_by_grad_scaler_is_not_counted_even_with_fused_optimizer() 
 
 def test_only_first_two_peers_keep_copy_of_averaged_model() -> None:
     """All peers of a machine would fill its memory; whom the driver asks may have died."""
-    model, _ = stepped(0)
+    model, _ = stepped_model_and_optimizer(0)
     kept = dict[int, Any]()
     for index in (0, 2, 3, 5):  # others were lost
         session = Session(Config(), SimpleNamespace(peer_index=index), torch.device("cpu"))
         session.store_final_model(model, (5, 3, 2, 0))
         kept[index] = session.final_model
     weight = model.get_parameter("0.weight").clone()
-    model.load_state_dict(stepped(1)[0].state_dict())  # as a script may do later
+    model.load_state_dict(stepped_model_and_optimizer(1)[0].state_dict())  # as a script may do later
     assert [index for index, merged in kept.items() if merged is not None] == [0, 2]
     assert kept[0]["0.weight"].equal(weight)
 

@@ -78,7 +78,7 @@ def train_four_peers(slowness, *, kill_at=None):
 
 
 @pytest.mark.parametrize("slowness", [1, 3, 10])
-def test_slow_peer_delays_nobody(slowness):
+def test_slow_peer_does_not_delay_other_peers(slowness):
     world = train_four_peers(slowness)
     ideal_s = 24 * 100 * 0.05 / (3 + 1 / slowness)
     assert max(peer.ended_at for peer in world.peers) < 1.1 * ideal_s
@@ -89,7 +89,7 @@ def test_slow_peer_delays_nobody(slowness):
         assert epochs == sorted(epochs)
 
 
-def test_dead_peer_delays_nobody():
+def test_dead_peer_does_not_delay_other_peers():
     world = train_four_peers(1, kill_at=10.0)
     ideal_s = 10 + (24 * 100 * 0.05 - 4 * 10) / 3
     assert max(peer.ended_at or 0 for peer in world.peers) < 1.1 * ideal_s
@@ -121,7 +121,7 @@ def test_loop_with_set_epoch_shares_work_with_slow_and_joining_peers():
 
 
 @pytest.mark.parametrize("num_peers", [100, pytest.param(1000, marks=pytest.mark.slow)])
-def test_notes_of_each_peer_do_not_grow_with_number_of_peers(num_peers):
+def test_traffic_per_peer_does_not_grow_with_swarm_size(num_peers):
     """Each peer has the same work in both swarms. One is ten times slower, so that all want its blocks."""
 
     def busiest_peer(num_peers):
@@ -163,7 +163,7 @@ def test_work_sharing_ignores_malformed_notes_and_unknown_senders():
     assert peer.sharing.earliest_epoch(peer.sampler.ledger) == 7
 
 
-def test_peer_with_different_dataset_size_is_rejected_and_others_go_on():
+def test_peer_with_different_dataset_size_is_rejected_without_stopping_others():
     world = World(1, 100)
     world.start(partial(world.peers[0].train, num_epochs=1, step_s=0.2))
     world.sleep(6)
@@ -184,7 +184,7 @@ def test_sampler_raises_after_peer_has_left():
 # Passes
 
 
-def alone(num_samples, *, seed=0, shuffle=True):
+def single_peer_sampler(num_samples, *, seed=0, shuffle=True):
     return PeerSampler(EpochLayout(num_samples, seed, shuffle), World(1, 1).peers[0].sharing, number=1)
 
 
@@ -199,13 +199,13 @@ def train_on(sampler, samples):
 
 @pytest.mark.parametrize("num_samples", [1, 7, 5000, 9001])
 def test_single_peer_sees_every_sample_once_per_epoch_in_new_order(num_samples):
-    sampler = alone(num_samples)
+    sampler = single_peer_sampler(num_samples)
     assert len(sampler) == num_samples
     epochs = [list(sampler) for _ in range(3)]
     assert all(sorted(epoch) == list(range(num_samples)) for epoch in epochs)
     assert num_samples == 1 or epochs[0] != epochs[1]
-    assert list(alone(num_samples, shuffle=False)) == list(range(num_samples))
-    assert list(alone(num_samples, seed=1)) != epochs[0] or num_samples == 1
+    assert list(single_peer_sampler(num_samples, shuffle=False)) == list(range(num_samples))
+    assert list(single_peer_sampler(num_samples, seed=1)) != epochs[0] or num_samples == 1
 
 
 def with_set_epoch(sampler, num_epochs):
@@ -216,8 +216,8 @@ def with_set_epoch(sampler, num_epochs):
 
 @pytest.mark.parametrize("has_gradients", [False, True])
 @pytest.mark.parametrize("epochs", [PeerSampler.epochs, with_set_epoch])
-def test_further_passes_within_epoch_repeat_its_samples_and_advance_nothing(epochs, has_gradients):
-    sampler, plain, trained_epochs = alone(10), alone(10), []
+def test_second_pass_within_epoch_repeats_samples_without_advancing(epochs, has_gradients):
+    sampler, plain, trained_epochs = single_peer_sampler(10), single_peer_sampler(10), []
     for epoch in epochs(sampler, 6):
         trained_epochs.append(epoch)
         with torch.set_grad_enabled(has_gradients):
@@ -230,8 +230,8 @@ def test_further_passes_within_epoch_repeat_its_samples_and_advance_nothing(epoc
     assert list(sampler) == trained
 
 
-def test_pass_without_gradients_advances_nothing_even_without_epoch_numbers():
-    sampler, plain = alone(10), alone(10)
+def test_pass_under_no_grad_does_not_advance_sampler():
+    sampler, plain = single_peer_sampler(10), single_peer_sampler(10)
     with torch.no_grad():
         assert sorted(sampler) == list(range(10))
     for _ in range(3):
@@ -245,7 +245,7 @@ def test_pass_without_gradients_advances_nothing_even_without_epoch_numbers():
         assert trained == repeated == list(plain)
 
 
-def test_peer_that_comes_late_to_evaluation_gets_its_share():
+def test_evaluation_pass_splits_samples_equally_among_peers():
     first, second = World(2, 10).peers
     with torch.no_grad():
         shares = [list(first.sampler), list(second.sampler)]
@@ -253,8 +253,8 @@ def test_peer_that_comes_late_to_evaluation_gets_its_share():
     assert sorted(shares[0] + shares[1]) == list(range(10))
 
 
-def test_looking_at_first_batch_loses_no_sample():
-    sampler, plain = alone(10), alone(10)
+def test_peeking_at_first_batch_loses_no_samples():
+    sampler, plain = single_peer_sampler(10), single_peer_sampler(10)
     loader = DataLoader(range(10), batch_size=4, sampler=sampler)
     assert len(loader) == 3
     next(iter(loader))
@@ -264,7 +264,7 @@ def test_looking_at_first_batch_loses_no_sample():
 
 
 def test_sampler_continues_interrupted_epoch_and_skips_finished_epochs():
-    sampler = alone(10)
+    sampler = single_peer_sampler(10)
     first = train_on(sampler, islice(sampler, 4))
     assert sampler.epoch == 0
     assert sorted(first + train_on(sampler, sampler)) == list(range(10))
@@ -274,22 +274,22 @@ def test_sampler_continues_interrupted_epoch_and_skips_finished_epochs():
 
 
 def test_epochs_ignores_set_epoch_of_wrapping_loader():
-    sampler, plain = alone(10), alone(10)
+    sampler, plain = single_peer_sampler(10), single_peer_sampler(10)
     for _ in sampler.epochs(3):
         sampler.set_epoch(0)
         assert train_on(sampler, sampler) == list(plain)
 
 
-def test_misused_epochs_are_rejected():
+def test_invalid_use_of_epochs_and_set_epoch_is_rejected():
     with pytest.raises(UserError, match="iterate the sampler in every epoch"):
-        list(alone(10).epochs(2))
+        list(single_peer_sampler(10).epochs(2))
     with pytest.raises(UserError, match="whole number of epochs"):
-        list(alone(10).epochs(1.5))
+        list(single_peer_sampler(10).epochs(1.5))
     with pytest.raises(UserError, match="number of an epoch"):
-        alone(10).set_epoch(-1)
+        single_peer_sampler(10).set_epoch(-1)
 
 
-def test_length_is_same_in_all_peers_whoever_has_come_or_gone():
+def test_sampler_length_is_unchanged_when_peers_join_or_leave():
     world = World(3, 100)
     world.peers[2].leave()
     world.join(3)
@@ -325,22 +325,26 @@ def test_loaded_sampler_resumes_at_next_sample(num_samples, cut):
         endless = (index for _ in iter(int, 1) for index in sampler)
         return list(islice(endless, num))
 
-    straight, first, second = alone(num_samples), alone(num_samples), alone(num_samples)
+    straight, first, second = (
+        single_peer_sampler(num_samples),
+        single_peer_sampler(num_samples),
+        single_peer_sampler(num_samples),
+    )
     everything = taken(straight, 130)
     before = taken(first, cut)
     state = json.loads(json.dumps(first.state_dict()))
     second.load_state_dict(state)
     assert before + taken(second, 130 - cut) == everything
-    ahead = alone(num_samples)
+    ahead = single_peer_sampler(num_samples)
     assert taken(ahead, cut + 20)[:cut] == before
-    third = alone(num_samples)
+    third = single_peer_sampler(num_samples)
     third.load_state_dict(ahead.state_dict(seen=cut))
     assert before + taken(third, 130 - cut) == everything
 
 
 @pytest.mark.parametrize("is_first", [True, False])
 def test_prefetched_samples_are_not_lost_when_merging_sampler_states(is_first):
-    ahead, other, later = (alone(100) for _ in range(3))
+    ahead, other, later = (single_peer_sampler(100) for _ in range(3))
     taken = list(islice(ahead, 10))
     other.load_state_dict(ahead.state_dict())
     for state in (ahead.state_dict(seen=5), other.state_dict())[:: 1 if is_first else -1]:
@@ -348,20 +352,20 @@ def test_prefetched_samples_are_not_lost_when_merging_sampler_states(is_first):
     saved = later.state_dict()
     seen = [sample for _ in later.epochs(1) for sample in later]
     assert sorted(taken[:5] + seen) == list(range(100))
-    again = alone(100)
+    again = single_peer_sampler(100)
     again.load_state_dict(saved)
     assert list(again) == seen
 
 
 def test_sampler_state_dict_format_is_stable():
-    sampler = alone(10, shuffle=False)
+    sampler = single_peer_sampler(10, shuffle=False)
     list(islice(sampler, 3))
     layout = {"num_samples": 10, "seed": 0, "shuffle": False}
     assert sampler.state_dict() == {"deck": layout, "first": 0, "begun": {0: "e000"}, "offsets": []}
 
 
-def test_position_of_earlier_version_resumes():
-    sampler = alone(10, shuffle=False)
+def test_sampler_loads_state_dict_of_earlier_version():
+    sampler = single_peer_sampler(10, shuffle=False)
     layout = {"num_samples": 10, "founders": 2, "seed": 0, "shuffle": False}
     sampler.load_state_dict(
         {"deck": layout, "members": [0, 1], "first": 1, "begun": {"1": "ffc0", "2": "a880"}, "offsets": [[2, 6, 0]]}
@@ -375,12 +379,12 @@ OFFSETS = [[[1]], [["a", 1, 2]], [[0, 4, 99]], [[0, 11, 0]], [[-1, 0, 0]]]
 
 @pytest.mark.parametrize("damage", [*DAMAGES, *({"offsets": each} for each in OFFSETS)])
 def test_corrupt_or_mismatched_sampler_state_is_rejected(damage):
-    sampler = alone(10)
+    sampler = single_peer_sampler(10)
     for state in ({**sampler.state_dict(), **damage}, {}, None):
         with pytest.raises(UserError, match="damaged"):
             sampler.load_state_dict(state)
     with pytest.raises(UserError, match=r"num_samples=10.*num_samples=11"):
-        alone(11).load_state_dict(sampler.state_dict())
+        single_peer_sampler(11).load_state_dict(sampler.state_dict())
 
 
 @pytest.mark.parametrize("num_peers", [1, 2, 5])
@@ -418,11 +422,11 @@ def test_peer_that_saves_and_leaves_keeps_its_unfinished_block():
 
 def test_unseen_samples_at_epoch_end_survive_second_resume():
     def resumed(state):
-        sampler = alone(100)
+        sampler = single_peer_sampler(100)
         sampler.load_state_dict(state)
         return sampler
 
-    sampler = alone(100)
+    sampler = single_peer_sampler(100)
     seen = list(sampler)
     again = resumed(sampler.state_dict(seen=90))
     assert next(iter(again)) == seen[-10]

@@ -32,7 +32,7 @@ def new_optimizer():
     return torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.1, momentum=0.9)
 
 
-def train_plainly(kind, num_steps):
+def train_without_follower(kind, num_steps):
     """Returns the optimizer and the scheduler after these steps, and the rate of each step."""
     optimizer, rates = new_optimizer(), []
     scheduler = SCHEDULERS[kind](optimizer)
@@ -46,9 +46,9 @@ def train_plainly(kind, num_steps):
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("start", ["joins", "restored later", "restored first", "scheduler restored too"])
 @pytest.mark.parametrize("kind", SCHEDULERS)
-def test_scheduler_has_rate_of_swarm_progress(kind, start):
-    saved_optimizer, saved_scheduler, _ = train_plainly(kind, 15)
-    *_, rates = train_plainly(kind, TOTAL)
+def test_learning_rate_follows_swarm_progress(kind, start):
+    saved_optimizer, saved_scheduler, _ = train_without_follower(kind, 15)
+    *_, rates = train_without_follower(kind, TOTAL)
     optimizer = new_optimizer()
     if start == "restored first":
         optimizer.load_state_dict(saved_optimizer.state_dict())

@@ -95,7 +95,7 @@ def test_each_pass_has_new_order_and_set_epoch_repeats_one(num_workers):
     assert first != second == load(stream, num_workers)
 
 
-def test_stream_that_is_split_anew_has_new_order():
+def test_sharding_stream_again_gives_new_order():
     orders = StreamOrders()
     stream = Stream(SHUFFLES["random"])
     assert load(share(stream, order=orders.add(stream, seed=0))) != load(
@@ -113,12 +113,12 @@ def test_stream_leaves_random_state_of_loop_unchanged():
     assert draws(share(ChainDataset([Stream(shuffle) for shuffle in SHUFFLES.values()]))) == draws(ITEMS * 3)
 
 
-def test_later_part_of_chain_that_splits_itself_loses_no_item():
+def test_chain_dataset_with_worker_aware_second_part_loses_no_items():
     chain = ChainDataset([Stream(items=ITEMS[:50]), Stream(splits_itself=True, items=ITEMS[50:])])
     assert sorted(load(share(chain), 2)) == ITEMS
 
 
-def test_ranks_get_equally_many_items_and_drop_none():
+def test_ranks_get_equal_item_counts_without_dropping_items():
     shares = [load(share(Stream(SHUFFLES["torch"]), rank=rank, num_ranks=3)) for rank in range(3)]
     assert [len(items) for items in shares] == [34] * 3
     assert sorted(Counter(item for items in shares for item in items)) == ITEMS
@@ -139,12 +139,12 @@ def test_hugging_face_stream_of_one_file_is_split_by_rows(split):
     assert [load(split(hugging_face_stream(1), own, range(2))) for own in range(2)] == [ITEMS[::2], ITEMS[1::2]]
 
 
-def test_rows_that_hugging_face_stream_skips_stay_held_out():
+def test_skipped_rows_of_hugging_face_stream_reach_no_peer():
     stream = hugging_face_stream(4).skip(20)
     assert sorted(item for own in range(2) for item in load(share(stream, own, range(2)))) == ITEMS[20:]
 
 
-def test_epoch_reaches_files_of_hugging_face_stream():
+def test_set_epoch_is_forwarded_to_sharded_hugging_face_stream():
     stream = share(hugging_face_stream(4).shuffle(seed=0), 0, (0, 1))
     first = load(stream)
     stream.set_epoch(1)
@@ -162,7 +162,7 @@ def test_epoch_reaches_files_of_hugging_face_stream():
         (lambda: Stream(splits_itself=True), (1, 2), False),
     ],
 )
-def test_digests_of_peers_differ_only_if_orders_do(make_stream, workers, agree):
+def test_stream_digests_differ_only_if_item_order_differs(make_stream, workers, agree):
     orders = [StreamOrder(0, 0), StreamOrder(0, 0)]
     for own, order in enumerate(orders):
         list(DataLoader(share(make_stream(), own, (0, 1), order=order), batch_size=None, num_workers=workers[own]))

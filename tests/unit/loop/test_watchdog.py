@@ -13,7 +13,7 @@ from ray_gossip.telemetry import Observer
 from tests.unit.telemetry_records import Clock, lost, progress, started
 
 
-class Watched:
+class WatchedPeer:
     """A peer that has joined, on a clock that moves when the test waits."""
 
     def __init__(self, **sections):
@@ -34,7 +34,7 @@ class Watched:
 
 @pytest.fixture
 def watched():
-    return Watched(swarm={"hang_s": 100})
+    return WatchedPeer(swarm={"hang_s": 100})
 
 
 def test_watchdog_fires_once_for_each_long_pause(watched):
@@ -43,7 +43,7 @@ def test_watchdog_fires_once_for_each_long_pause(watched):
     assert [watched.wait(99), watched.wait(5)] == [0, 1]
 
 
-def test_evaluation_is_a_sign_of_life_but_a_notice_is_not(watched):
+def test_evaluation_records_reset_hang_timer_but_notices_do_not(watched):
     for _ in range(5):
         watched.session.queue_records(Evaluating(peer_index=0, wall_time=1.0, model="peer", share_done=0.5))
         assert watched.wait(90) == 0
@@ -51,7 +51,7 @@ def test_evaluation_is_a_sign_of_life_but_a_notice_is_not(watched):
     assert watched.wait(20) == 1
 
 
-def test_waiting_for_other_peers_is_no_hang(watched):
+def test_waiting_for_other_peers_does_not_count_as_hang(watched):
     for _ in range(5):
         watched.session.raise_if_stopping()  # as a sampler does while it waits
         assert watched.wait(90) == 0
@@ -71,18 +71,18 @@ def test_no_hang_timeout_suspends_the_limit_also_before_join(watched):
         assert [watched.wait(99), watched.wait(5)] == [0, 1]
 
 
-def test_suspended_process_is_no_hang(watched):
+def test_suspended_process_does_not_count_as_hang(watched):
     watched.wait(2)
     watched.clock.now += 3600
     assert watched.wait(50) == 0
 
 
 @pytest.mark.parametrize(("loop", "hang_s", "may_end"), [(None, None, True), ("a:b", None, False), ("a:b", 5, True)])
-def test_own_loop_is_ended_only_if_the_limit_is_set(loop, hang_s, may_end):
-    assert Watched(swarm={"hang_s": hang_s}, train={"loop": loop}).watchdog.may_end_peer == may_end
+def test_hung_custom_loop_is_ended_only_if_hang_s_is_set(loop, hang_s, may_end):
+    assert WatchedPeer(swarm={"hang_s": hang_s}, train={"loop": loop}).watchdog.may_end_peer == may_end
 
 
-def test_speed_of_peer_that_stands_still_counts_as_zero_unless_that_is_usual(watched):
+def test_unusually_long_pause_reports_zero_speed(watched):
     records = watched.session.records
     for speeds in ([100.0, 0.0], [100.0]):
         watched.session.queue_records(progress(0, 10))

@@ -268,7 +268,7 @@ class TestWarningSensitivity:
         assert len(swarm.warnings) == 1
 
 
-def test_long_wait_for_slow_peer_names_train_epochs_once():
+def test_long_wait_for_slow_peer_suggests_train_epochs_once():
     swarm = Watched()
     swarm.see([PeerDone(peer_index=0, wall_time=1201.0, local_step=1000)])  # after 200 s of training
     assert swarm.see([progress(1, 500, wall_time=1240.0)]) == []
@@ -544,7 +544,7 @@ def test_advice_for_slow_network_suggests_defaults_where_they_compress(gossip, f
 @pytest.mark.parametrize(
     ("num_rounds", "fragment_share", "kinds"), [(40, 1.0, []), (320, 1.0, ["distance"]), (320, 1 / 32, [])]
 )
-def test_distance_may_rise_for_some_steps_and_until_each_fragment_was_averaged(num_rounds, fragment_share, kinds):
+def test_drift_warning_waits_longer_with_auto_interval_and_fragments(num_rounds, fragment_share, kinds):
     swarm = Watched(steps="auto")
     for number in range(num_rounds):
         for each in rounds_of(range(2), number, bits=2, fragment_share=fragment_share):

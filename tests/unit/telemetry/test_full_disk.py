@@ -21,7 +21,9 @@ SMALL_DISK = 'mount -t tmpfs -o size=5m tmpfs "$1" && shift && exec "$@"'
 
 def save_twice(place):
     """Saves two checkpoints of 4 MB, of which only one fits. Prints the notices and the valid checkpoints."""
-    coordinator = CheckpointCoordinator(Config(), place=place, run_id="r", ask=lambda mark: None, measured=dict)
+    coordinator = CheckpointCoordinator(
+        Config(), place=place, run_id="r", request_save=lambda mark: None, get_metrics=dict
+    )
     notices = [notice.text for notice in coordinator.observe(started(0))]
     writer = CheckpointWriter(place, peer_index=0)
     for mark in (100, 200):

@@ -57,7 +57,7 @@ def long_run(config, make_round, *, num_reports=12, age_s=DAY_S):
     return sent
 
 
-def observed(config, records):
+def observe_all(config, records):
     observer = Observer(config)
     for record in records:
         observer.observe(record)
@@ -96,11 +96,11 @@ def test_rate_of_full_reports_is_limited_at_100_rounds_per_second(
     assert in_last_20_s == pytest.approx(20 * swarm_reports_per_s / num_peers, rel=0.02, abs=1)
 
 
-def test_small_swarm_reports_all_its_first_rounds_however_fast_they_are():
+def test_small_swarm_reports_all_early_rounds_at_any_rate():
     assert reported_rounds(4, rounds_per_s=100, age_s=1)[:250] == [*range(250)]
 
 
-def test_report_on_faults_counts_summed_rounds():
+def test_recovery_report_counts_summarized_rounds():
     def make_round(peer, number):
         return a_round(peer, number, *[Cause(Code.SILENT, peer_index=3)] * (peer == 0 and number % 4 == 0))
 
@@ -120,10 +120,10 @@ def test_plan_measures_run_from_sample_of_its_rounds(tmp_path):
     assert (found.interval_s, found.there.step_s) == pytest.approx((0.1, 0.0099))
 
 
-def test_summed_rounds_give_same_counts_as_single_ones():
+def test_round_summaries_give_same_counts_as_full_reports():
     config = config_of(4)
     sent = long_run(config, sometimes_failing)
-    summed, single = observed(config, sent), observed(config, long_run(config, sometimes_failing, age_s=0))
+    summed, single = observe_all(config, sent), observe_all(config, long_run(config, sometimes_failing, age_s=0))
     assert len(sent) < 4 * 12 * 4
     assert single.state.rounds["failed"] > 100
     for name in ("rounds", "causes", "bytes_sent", "pair_counts"):
@@ -143,14 +143,14 @@ def test_peers_sample_same_rounds_of_every_stage(tmp_path):
     assert [line["round"] for line in events(tmp_path) if line["event"] == "SwarmRound"] == sorted(sampled)
 
 
-def test_round_that_most_peers_have_summed_gives_no_consensus_distance():
+def test_round_sampled_by_few_peers_gives_no_consensus_distance():
     summary = RoundSummary(peer_index=2, wall_time=1.0, first_round=0, round=9, num_complete=10, bytes_sent=1)
     assert fold(a_swarm(), [a_round(0, 5), a_round(1, 5), summary, replace(summary, peer_index=3)]) == []
     (complete,) = fold(a_swarm(), [a_round(0, 5), a_round(1, 5), a_round(3, 5), summary])
     assert isinstance(complete, SwarmRound)
 
 
-def test_summary_of_external_peer_survives_the_wire():
+def test_round_summary_survives_serialization():
     summary = next(each for each in long_run(config_of(4), sometimes_failing) if getattr(each, "incomplete", ()))
     assert unpack_record(pack_record(summary)) == summary
 
@@ -164,12 +164,12 @@ def test_summary_of_external_peer_survives_the_wire():
         (lambda peer, number: replace(a_round(peer, number), local_step=20 * number), ["pace"]),
     ],
 )
-def test_sample_of_rounds_gives_the_warnings(make_round, kinds):
+def test_warnings_are_derived_from_sampled_rounds(make_round, kinds):
     config = config_of(4, steps=10)
-    assert [*observed(config, long_run(config, make_round)).state.warnings] == kinds
+    assert [*observe_all(config, long_run(config, make_round)).state.warnings] == kinds
 
 
-def test_why_command_explains_summed_rounds(tmp_path, capsys, monkeypatch):
+def test_why_command_explains_summarized_rounds(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr("ray_gossip.telemetry.replay._BLOCK_BYTES", 700)  # lines span blocks
     config = config_of(4)
     sent = long_run(config, sometimes_failing, num_reports=3)

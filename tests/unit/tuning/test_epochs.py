@@ -6,7 +6,7 @@ from ray_gossip import config
 from ray_gossip.config.unused_settings import unused_setting_notices
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep as sweeps
-from ray_gossip.tuning.trial import with_evaluations_at_equal_work
+from ray_gossip.tuning.trial import scale_eval_interval
 
 
 def test_epochs_and_local_steps_replace_each_other(tmp_path):
@@ -28,7 +28,7 @@ def test_epochs_and_local_steps_replace_each_other(tmp_path):
         (["train.epochs=0.5"], "train.epochs"),
     ],
 )
-def test_run_without_one_length_is_rejected(words, message):
+def test_invalid_epochs_or_local_steps_are_rejected(words, message):
     with pytest.raises(ConfigError, match=message):
         config.load(overrides=words)
 
@@ -41,7 +41,7 @@ def test_epochs_with_own_loop_are_reported_as_unused():
 def test_trials_evaluate_after_equally_many_samples():
     base = config.load(overrides=["train.epochs=10", "train.eval_every=24"])
     for values in ({}, {"data.batch_size": 8}, {"swarm.num_peers": 6}, {"train.accumulate": 2}):
-        trial = with_evaluations_at_equal_work(config.replace_values(base, values), base)
+        trial = scale_eval_interval(config.replace_values(base, values), base)
         assert trial.train.eval_every * trial.samples_per_swarm_step == 24 * base.samples_per_swarm_step
 
 
