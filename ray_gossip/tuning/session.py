@@ -230,7 +230,7 @@ def _max_local_steps(sweep: Sweep) -> int:
     if sweep.base.train.loop is not None or sweep.base.train.local_steps is None or "train.epochs" in sweep.space:
         return UNLIMITED  # the length of a user's loop is unknown, and that of an epoch may be
     varied = sweep.space.get("train.local_steps")
-    longest = max(varied.values_to_validate()) if varied else 0
+    longest = max(filter(None, varied.values_to_validate()), default=0) if varied else 0
     return max(int(longest), sweep.base.train.local_steps)
 
 

@@ -79,12 +79,12 @@ def _check_trials_comparable(sweep: Sweep) -> None:
     for key in ("train.local_steps", "train.epochs"):
         if (lengths := sweep.space.get(key)) is None:
             continue
-        shortest = min(lengths.values_to_validate(), default=0)
-        if (configs.replace_values(sweep.base, {key: shortest}).num_swarm_steps or needed) < needed:
-            raise ConfigError(
-                f"space.{key}={shortest} is below the {needed} local steps at which {scheduler} first compares; "
-                "raise it, or lower tune.grace_steps and train.eval_every"
-            )
+        for length in sorted(filter(None, lengths.values_to_validate())):  # with null, the other key sets the length
+            if (configs.replace_values(sweep.base, {key: length}).num_swarm_steps or needed) < needed:
+                raise ConfigError(
+                    f"space.{key}={length} is below the {needed} local steps at which {scheduler} first compares; "
+                    "raise it, or lower tune.grace_steps and train.eval_every"
+                )
 
 
 def _check_num_points(sweep: Sweep) -> None:

@@ -6,6 +6,7 @@ from ray_gossip import config
 from ray_gossip.config.unused_settings import unused_setting_notices
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep as sweeps
+from ray_gossip.tuning.session import _max_local_steps
 from ray_gossip.tuning.trial import scale_eval_interval
 
 
@@ -53,3 +54,13 @@ def test_sweep_measures_epochs_in_swarm_steps():
         sweeps.load(None, [*words, "train.epochs=2"])
     with pytest.raises(ConfigError, match=r"space\.train\.epochs=2 is below"):
         sweeps.load(None, [*words, "space.train.epochs.choice=[2, 80]"])
+
+
+def test_sweep_compares_epochs_with_local_steps_under_scheduler():
+    words = ["tune.scheduler=asha", "train.local_steps=1000", "train.eval_every=50"]
+    sweep = sweeps.load(None, [*words, "space.train.epochs.grid=[null, 80]"])
+    assert [sweep.config(point).num_swarm_steps for point in sweep.sample_points()[0]] == [1000, 896]
+
+
+def test_null_among_swept_local_steps_does_not_count_as_a_length():
+    assert _max_local_steps(sweeps.load(None, ["space.train.local_steps.grid=[null, 2000]"])) == 2000
