@@ -33,7 +33,13 @@ ROUND_TRIP: dict[str, Any] = {
     "mask": torch.tensor([True, False]),
     "nothing": None,
 }
-OF_STATE: Any = {"local_step": 7, "samples": 56, "counts_samples": False, "kept": torch.ones(2), "averaged": []}
+OF_STATE: Any = {
+    "local_step": 7,
+    "samples": 56,
+    "counts_samples": False,
+    "averaging_state": torch.ones(2),
+    "averaged": [],
+}
 
 
 def stepped_model_and_optimizer(seed: int) -> tuple[nn.Module, torch.optim.Optimizer]:
