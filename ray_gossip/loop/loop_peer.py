@@ -377,9 +377,10 @@ class LoopPeer:
                 self.swarm_client.stop_sampling()
             if agree:
                 self.final = self.call_on_rank_zero(self._run_final_round)
-                if self._state.is_sharded:
+            if self._state.is_sharded:
+                if agree or self._is_safe_to_read_model():
                     self._gather_final_model()
-            elif self.swarm_client is not None and self._is_safe_to_read_model():
+            elif not agree and self.swarm_client is not None and self._is_safe_to_read_model():
                 self.swarm_client.warn_of_drift()
         finally:
             self._ranks.disconnect()
@@ -439,7 +440,7 @@ class LoopPeer:
         """Returns whether the device surely answers: after an error it may be broken, or wait for a dead rank."""
         is_stopped = self._session is not None and self._session.stopping.is_set()
         has_crashed = sys.exc_info()[1] is not None or hasattr(sys, "last_value")  # the latter at exit
-        return not is_stopped and not has_crashed and not self._state.is_sharded  # which all ranks must reshard first
+        return not is_stopped and not has_crashed
 
     def _gather_final_model(self) -> None:
         if (session := self._session) is not None:

@@ -125,3 +125,26 @@ def test_sharded_trainers_average_and_end_with_one_plain_model(loop, tmp_path):
         assert [notice.text for notice in only(Notice, own)] == []
     assert {type(tensor) for tensor in first.values()} == {torch.Tensor}
     torch.testing.assert_close(first, second, rtol=0, atol=0)
+
+
+def loop_without_final_round():
+    from torch.distributed.fsdp import fully_shard
+
+    model = fully_shard(autoencoder())
+    peer = ray_gossip.join(model)
+    with torch.no_grad():
+        for parameter in model.parameters():
+            parameter.add_(1.0)
+        model(rows())  # leaves whole parameters behind
+    peer.leave(agree=False)
+
+
+def test_sharded_peer_that_leaves_without_final_round_gives_its_model_to_driver():
+    words = [f"train.loop={__name__}:loop_without_final_round", "swarm.num_peers=1", "swarm.processes_per_peer=2"]
+    with start_workers(config.load(overrides=words)) as peers:
+        peers[0].send(run)
+        records = peers[0].receive(RUN_S)
+        (saved,) = peers.call_all(final_model)
+    assert [finished.final_outcome for finished in only(PeerFinished, records)] == ["alone"]
+    expected = {name: tensor + 1.0 for name, tensor in autoencoder().state_dict().items()}
+    torch.testing.assert_close(torch.load(io.BytesIO(saved), weights_only=True), expected, rtol=0, atol=0)
