@@ -14,6 +14,7 @@ swarm:
 gossip:
   group_size: 4
   average_momentum: true
+  compression: none
 data:
   name: cifar10
   root: ~/data
