@@ -155,15 +155,18 @@ def check_device_and_cpu_average(compression, attributes, notice):
     assert [notice in text for text in notices] == ([True] if notice else []), notices
 
 
-@pytest.mark.parametrize("compression", ["2bit", pytest.param("none", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.parametrize("compression", ["2bit", "none"])
 def test_peer_on_device_averages_with_peer_on_cpu(on_device, compression):
     on_device(check_device_and_cpu_average, compression, {}, None)
 
 
+@pytest.mark.slow
 def test_rounds_fall_back_to_cpu_if_device_memory_is_short(on_device):
     on_device(check_device_and_cpu_average, "2bit", {"memory_bytes": 8 * SIZE}, "where training leaves")
 
 
+@pytest.mark.slow
 def test_rounds_fall_back_to_cpu_if_side_stream_copies_wrongly(on_device):
     on_device(check_device_and_cpu_average, "2bit", {"has_faulty_streams": True}, "differed from a blocking one")
 
@@ -274,7 +277,8 @@ def check_builtin_loop_does_not_wait():
     ]
     with start_workers(config.load(overrides=overrides)) as peers:
         records, _ = peers.call_all(run)
-        counts_by_step = peers[0].call(get_counts_by_step)
+        # Later forward passes recalibrate BatchNorm, after the final average, which does wait.
+        counts_by_step = peers[0].call(get_counts_by_step)[:60]
     assert_no_waits("built-in loop", counts_by_step, only(RoundReport, records))
     progress = only(Progress, records)
     assert len(progress) > 5
