@@ -7,4 +7,5 @@ swarm:
 gossip:
   group_size: 2
 train:
-  epochs: 90
+  epochs: 30
+  eval_every: 25
